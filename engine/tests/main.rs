@@ -15,6 +15,7 @@ mod core_leases;
 mod core_limits;
 mod core_lost_everywhere;
 mod core_members;
+mod core_metrics;
 mod core_priorities;
 mod core_random;
 mod core_relief;

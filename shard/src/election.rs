@@ -61,7 +61,7 @@ impl Group {
     }
 
     fn become_pre_candidate<S: Sink>(&mut self, env: &mut Env<'_, S>) {
-        self.note(env.now, HistoryEvent::Rehearsed);
+        self.note(env, HistoryEvent::Rehearsed);
         self.role = RoleState::PreCandidate(PreCandidate::default());
         self.arm_election(env);
         self.tell_role(env);
@@ -81,7 +81,7 @@ impl Group {
         self.term = Term(self.term.0 + 1);
         self.cold.vote = self.cold.me;
         self.flags.set(Flags::UNSAVED);
-        self.note(env.now, HistoryEvent::Campaigned { by_order: transfer });
+        self.note(env, HistoryEvent::Campaigned { by_order: transfer });
         self.save(env);
         self.arm_election(env);
         self.tell_role(env);
@@ -168,7 +168,7 @@ impl Group {
         let probe = Progress::probe(self.tail.last.next());
         self.role = RoleState::Leader(Leader { progress: [probe; INLINE_PEERS] });
         self.leader = self.cold.me;
-        self.note(env.now, HistoryEvent::Elected);
+        self.note(env, HistoryEvent::Elected);
         self.cold.failed_campaigns = 0;
         self.cold.leader.lease.begin();
         self.cold.leader.reads.forget_questions();
@@ -210,7 +210,7 @@ impl Group {
                 false if self.is_unfit() && self.may_lead(env.config) => StepDown::Unreadable,
                 false => StepDown::NoQuorum,
             };
-            self.note(env.now, HistoryEvent::SteppedDown { why });
+            self.note(env, HistoryEvent::SteppedDown { why });
             self.cold.members.asks_in_vain = !self.may_campaign() || self.is_unfit();
             self.cold.leader.reads.forget_questions();
             self.flags.clear(Flags::LEADERSHIP);
@@ -270,12 +270,12 @@ impl Group {
         };
         let granted = refusal.is_none();
         if let Some(why) = refusal {
-            self.note(env.now, HistoryEvent::Refused { candidate: from, pre_vote: message.pre_vote, why });
+            self.note(env, HistoryEvent::Refused { candidate: from, pre_vote: message.pre_vote, why });
             if sticks {
                 self.doubt_leader(env);
             }
         } else if !message.pre_vote {
-            self.note(env.now, HistoryEvent::Voted { candidate: from });
+            self.note(env, HistoryEvent::Voted { candidate: from });
             if self.cold.vote != from {
                 self.cold.vote = from;
                 if !mutant::VOTE_UNSAVED.on() {

@@ -335,6 +335,13 @@ impl Group {
         }
     }
 
+    /// For each peer of a leader, the committed entries that it has not confirmed. Empty for other roles.
+    pub fn peer_lags(&self) -> impl Iterator<Item = (NodeId, u64)> {
+        (0..self.peers()).filter_map(|peer| {
+            Some((self.id(peer), self.commit.0.saturating_sub(self.progress(peer)?.matched.0)))
+        })
+    }
+
     /// Whose votes count in the campaign that this member is in, if it is in one.
     fn counted_votes(&self) -> Vec<NodeId> {
         let RoleState::Candidate(candidate) = self.role else { return Vec::new() };

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 
-use crate::{Group, LogIndex, Moment, NodeId, Term};
+use crate::{Env, Group, LogIndex, Moment, NodeId, Sink, Term};
 
 /// Entries kept, at most; the oldest go first.
 pub const HISTORY_MAX: usize = 32;
@@ -157,8 +157,9 @@ impl Group {
         self.cold.history.0.iter().copied()
     }
 
-    pub(crate) fn note(&mut self, at: Moment, event: HistoryEvent) {
-        self.cold.history.note(at, self.term, event);
+    pub(crate) fn note<S: Sink>(&mut self, env: &mut Env<'_, S>, event: HistoryEvent) {
+        self.cold.history.note(env.now, self.term, event);
+        env.sink.history_event(event);
     }
 }
 

@@ -1,9 +1,9 @@
 //! What a step produces. The sink is owned by the caller and shared by all its groups; a step allocates nothing.
 
 use crate::{
-    Append, AppendReply, HardState, Heartbeat, HeartbeatReply, LogIndex, Membership, Moment, NodeId,
-    ReadIndexReply, ReadIndexRequest, Role, Route, SnapshotWanted, Support, Term, TermQuery, TermReport,
-    TimeoutNow, TransferEnd, VoteReply, VoteRequest,
+    Append, AppendReply, HardState, Heartbeat, HeartbeatReply, HistoryEvent, LogIndex, Membership, Moment,
+    NodeId, ReadIndexReply, ReadIndexRequest, Role, Route, SnapshotWanted, Support, Term, TermQuery,
+    TermReport, TimeoutNow, TransferEnd, VoteReply, VoteRequest,
 };
 
 /// How much of a run of entries fits into one append message.
@@ -109,6 +109,10 @@ pub trait Sink {
     }
     /// The role or the known leader changed.
     fn role_changed(&mut self, role: Role, leader: NodeId, term: Term);
+    /// An event was added to [`crate::Group::history`]: for callers that count them. By default nothing happens.
+    fn history_event(&mut self, event: HistoryEvent) {
+        let _ = event;
+    }
 
     /// The way to a node that the group has no place for, and whether it is in contact: it sent something that must not be passed over.
     /// By default there is none, and such messages are ignored.

@@ -292,7 +292,7 @@ impl Group {
         };
         let keeps = decision == SnapshotDecision::FastForward;
         self.members_installed(env, snapshot, keeps);
-        self.note(env.now, HistoryEvent::SnapshotInstalled { index: snapshot.index });
+        self.note(env, HistoryEvent::SnapshotInstalled { index: snapshot.index });
         if self.has_losses() {
             self.maybe_whole(env);
         }

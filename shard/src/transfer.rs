@@ -40,7 +40,7 @@ impl Group {
         let until = env.now.after(env.config.election_base);
         self.cold.leader.transfer = Some(Transfer { peer, to, until, commit: self.commit });
         self.flags.set(Flags::TRANSFER);
-        self.note(env.now, HistoryEvent::TransferBegan { to });
+        self.note(env, HistoryEvent::TransferBegan { to });
         self.arm_repeat(env);
         self.deadline = self.deadline.min(until);
         self.send_appends(env, peer);
@@ -181,7 +181,7 @@ impl Group {
     }
 
     fn tell_transfer<S: Sink>(&mut self, env: &mut Env<'_, S>, to: NodeId, end: TransferEnd) {
-        self.note(env.now, HistoryEvent::TransferEnded { to, end });
+        self.note(env, HistoryEvent::TransferEnded { to, end });
         env.sink.transfer_ended(to, end);
     }
 

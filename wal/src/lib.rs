@@ -70,6 +70,7 @@
 //! | `sim` | [`SimDisk`]: memory that fails like a disk |
 //! | `format` | the bytes, see FORMAT.md |
 //! | `fuzzing` | the parsers as fuzzers see them |
+//! | `histogram` | latencies of durable writes |
 //! | `index` | where the entries are, about four bytes each |
 //! | `mutant` | known bugs that a test build can turn on, for the tests to catch |
 //! | `wal` | the log: batches, group commit, segments and budget, reads, recovery |
@@ -87,6 +88,7 @@ mod disk;
 mod format;
 #[doc(hidden)]
 pub mod fuzzing;
+mod histogram;
 mod index;
 mod mutant;
 pub mod offline;
@@ -99,6 +101,7 @@ mod wal;
 pub use buffer::Buffer;
 pub use buggify::{Buggify, CUT_BATCH, Point};
 pub use disk::{ALIGNMENT, Completion, Disk, DiskError, Done, FileId, Op, OpenMode, Token};
+pub use histogram::Histogram;
 pub use ring::{DiskFacts, DurableChoice, DurableWrites, RingDisk, RingError, RingOptions};
 pub use sim::{
     DurableLog, Fault, FaultKind, OpKind, SimDisk, SimOptions, SimPlatter, Untrue, list_faults, minimise,

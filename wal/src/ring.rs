@@ -3,6 +3,7 @@
 //! A ring belongs to the thread that built it (`SINGLE_ISSUER`); it is not `Send`. Writes and reads of segments, syncs,
 //! opens, renames and removals run through the ring. Only closing a file and listing the directory are direct calls.
 
+mod container;
 mod entry;
 mod files;
 mod lock;

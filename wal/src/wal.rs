@@ -132,6 +132,7 @@ pub struct Wal<D: Disk> {
     /// Something happened that the owner has not been told by `poll`.
     news: bool,
     stats: Stats,
+    write_latency: crate::Histogram,
     last_write_nanos: Option<u64>,
     last_submit_nanos: u64,
     mean_write_nanos: u64,
@@ -394,6 +395,11 @@ impl<D: Disk> Wal<D> {
     /// Counters since open.
     pub fn stats(&self) -> Stats {
         self.stats
+    }
+
+    /// Latencies of the durable writes since open.
+    pub fn write_latency(&self) -> &crate::Histogram {
+        &self.write_latency
     }
 
     /// Bytes of memory that the positions of entries take. Counts them: not for every turn.

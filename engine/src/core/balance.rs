@@ -128,6 +128,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(super) fn on_campaign(&mut self, slot: Slot) {
         let slot = slot.0;
         if (slot as usize) < self.groups.len() {
+            self.io.elections.set_cause(slot, super::ElectionCause::Operator);
             self.step(slot, |group, env| group.campaign(env));
             self.end_step(slot);
         }

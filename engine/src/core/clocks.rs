@@ -84,6 +84,11 @@ impl Clocks {
         self.own.map_or(0, |own| time_at(own, now))
     }
 
+    /// How far a peer's clock is ahead, less the time that its pulses travel.
+    pub(super) fn offset_ms(&self, peer: NodeId) -> Option<i64> {
+        Some(self.of(NodeId::NONE, peer)? - self.own?)
+    }
+
     /// What most clocks say: one's own may be hours behind.
     fn usual(&self) -> Option<i64> {
         let mut clocks: Vec<i64> = self.own.into_iter().chain(self.peers.iter().map(|peer| peer.1)).collect();

@@ -33,6 +33,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             pulse_back |= self.io.links[at].on_pulse(self.io.now, pulse);
             self.io.links[at].peer_behind = frame.pulse_is_behind();
             self.io.links[at].told_time = frame.pulse_time();
+            let heartbeat = self.config.heartbeat_interval;
+            self.io.links[at].time_echo(self.io.now, pulse.echo, frame.pulse_echo_delay(), heartbeat);
         }
         self.io.links[at].wants_answer |= pulse_back;
         if frame.pulse().is_some() {

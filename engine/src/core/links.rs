@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use logdrive_shard::{Moment, NodeId, ReplicaNumber, Support};
 
+use super::round_trips::RoundTrips;
 use super::types::CoreId;
 use crate::mutant;
 use crate::wire::{FRAME_BYTES_MAX, FrameBuilder, Pulse, ReplicaNews};
@@ -161,6 +162,10 @@ pub(super) struct Link {
     pub(super) peer_behind: bool,
     /// When the latest of our pulses that the peer has echoed was sent.
     echoed_sent_at: Moment,
+    /// For monitoring only.
+    pub(super) round_trips: RoundTrips,
+    pub(super) contact_losses: u64,
+    pub(super) sends_echo_delay: bool,
 
     sent_bytes: u64,
     arrived_bytes: u64,
@@ -213,6 +218,9 @@ impl Link {
             peer_drained: false,
             peer_behind: false,
             echoed_sent_at: Moment(0),
+            round_trips: RoundTrips::default(),
+            contact_losses: 0,
+            sends_echo_delay: false,
             sent_bytes: 0,
             arrived_bytes: 0,
             received_since_pulse: 0,
@@ -235,6 +243,8 @@ impl Link {
 
     fn reset(&mut self) {
         self.up = false;
+        self.contact_losses += u64::from(self.contact);
+        self.sends_echo_delay = false;
         self.contact = false;
         self.generation = self.generation.wrapping_add(1);
         self.builder.clear();
@@ -456,6 +466,9 @@ impl Link {
             promise_ms,
             durable_end,
         });
+        if self.sends_echo_delay && echo == self.came {
+            self.builder.pulse_echo_delay(now.since(self.heard_at));
+        }
         let latest = self.pulses[self.latest];
         let is_later = now.since(latest.at) >= self.limits.timeout / FINENESS;
         let has_more = self.bytes_at_pulse >= latest.bytes + self.pulse_bytes();
@@ -483,6 +496,13 @@ impl Link {
             self.arrived_bytes = self.arrived_bytes.max(sent.bytes);
         }
         first
+    }
+
+    /// Measures the round trip of the pulse that the peer echoes.
+    pub(super) fn time_echo(&mut self, now: Moment, echo: u64, delay: Option<Duration>, heartbeat: Duration) {
+        if let Some(sent) = self.pulses.iter().find(|sent| sent.seq == echo && echo != 0) {
+            self.round_trips.on_echo(now, sent.at, delay, heartbeat);
+        }
     }
 
     /// The turn has read the clock: from now on the pulses that came are echoed, and each echo is a promise from now on.

@@ -25,6 +25,7 @@
 //! | `balance` | leader placement, hand-over; `transfers`: orders to hand over |
 //! | `room` | room in the logs of a group's members; `pressure`: what the log asks to be given up; `share`: a group's part of it; `relief`: who cannot write makes way |
 //! | `held` | what is bounded, beside its bounds; `holders`: what holds a log that is nearly full, for people |
+//! | `status`, `metrics` | what the core reports; `elections`, `round_trips`: what is counted for that alone |
 //! | `clocks` | what time it is for state machines |
 //! | `heal` | entries that the disk lost while the node runs |
 //! | `snapshots` | when they are taken, writing, loading, installing; what of the log may go then |
@@ -41,6 +42,7 @@ mod balance;
 mod buggify;
 mod cache;
 mod clocks;
+mod elections;
 mod frames;
 mod gap;
 mod heal;
@@ -52,6 +54,7 @@ mod links;
 mod lives;
 mod loads;
 mod members;
+mod metrics;
 mod open;
 mod parked;
 mod patience;
@@ -66,6 +69,7 @@ mod replicas;
 mod requests;
 mod retire;
 mod room;
+mod round_trips;
 mod sessions;
 mod share;
 mod snapshots;
@@ -98,11 +102,14 @@ use step::Io;
 use stopped::Stops;
 
 pub use clocks::LEVEL_WITH_TIME;
+pub use elections::{ElectionCause, ElectionCounts, VOTE_REFUSALS};
 pub use held::Held;
 pub(crate) use links::APPEND_BYTES_MAX;
+pub use metrics::{CoreMetrics, LinkMetrics, RefusedVotes, Survey};
 pub use open::{Disks, OpenError};
 pub(crate) use prefetch::prefetch_bytes;
 pub use replicas::LEVEL_WITH_REPLICAS;
+pub use round_trips::RoundTrip;
 pub use snapshots::{
     Offered, SnapshotCounters, SnapshotStatus, TransferCounters, TransferStatus, TransferStep,
 };

@@ -12,6 +12,7 @@ use super::applier::Applier;
 use super::balance::Balance;
 use super::cache::Cache;
 use super::clocks::Clocks;
+use super::elections::Elections;
 use super::heal::Heal;
 use super::lane::{Flags, Lane};
 use super::lives::stream_of;
@@ -111,6 +112,7 @@ impl<D: Disk> Io<D> {
             heal: Heal::new(),
             effects: Effects::default(),
             counters: Counters { applied, ..Counters::default() },
+            elections: Elections::new(lanes.len()),
             lanes,
             settings,
         }

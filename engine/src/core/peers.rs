@@ -168,6 +168,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         let node = link.node;
         self.io.links[at].contact = alive;
+        self.io.links[at].contact_losses += u64::from(!alive);
         if alive {
             self.balance.hear_again(self.io.now, node);
         }

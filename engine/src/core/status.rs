@@ -1,5 +1,7 @@
 //! What a core tells about itself.
 
+use std::ops::Range;
+
 use logdrive_shard::{Group, GroupId, LogIndex, Membership, NodeId, ReplicaNumber, Role, Term};
 use logdrive_wal::{Disk, Health, Wal};
 
@@ -57,13 +59,20 @@ pub struct Counters {
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Counts over all groups: takes time in their number.
     pub fn status(&self) -> CoreStatus {
+        let mut status = self.status_without_roles();
+        self.count_roles(0..self.groups.len(), &mut status);
+        status
+    }
+
+    /// The status before [`Core::count_roles`].
+    pub(super) fn status_without_roles(&self) -> CoreStatus {
         let counters = self.io.counters;
         let (space, stats) = (self.io.wal.space(), self.io.wal.stats());
         let (files, snapshots) = (self.snapshots.store.stats(), self.snapshot_counters());
         let transfers = self.transfer_counters();
         let is_refusing = *self.io.wal.health() == Health::OutOfSpace
             || self.refuses_proposals_of(self.io.settings.payload_bytes_max.min(LARGE_BYTES));
-        let mut status = CoreStatus {
+        CoreStatus {
             core: self.core.0,
             groups: self.groups.len() as u32,
             applied: counters.applied,
@@ -99,9 +108,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             transfers_refused: transfers.refused,
             group_logs_full: snapshots.logs_full,
             ..CoreStatus::default()
-        };
+        }
+    }
+
+    /// Adds the roles and lags of some groups to a status.
+    pub(super) fn count_roles(&self, slots: Range<usize>, status: &mut CoreStatus) {
         let heard = self.heard_nodes();
-        for ((slot, group), lane) in (0..).zip(&self.groups).zip(&self.io.lanes) {
+        for at in slots {
+            let (slot, group, lane) = (at as u32, &self.groups[at], &self.io.lanes[at]);
             if !group.is_member() {
                 continue;
             }
@@ -119,7 +133,6 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             );
             status.apply_lag += group.commit().0 - lane.applied.0;
         }
-        status
     }
 
     /// One group's state.
@@ -171,7 +184,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// This node, and those that were heard lately: whoever leads is one of them. Until a group notices that its leader is gone it goes on to
     /// name it.
-    fn heard_nodes(&self) -> Vec<NodeId> {
+    pub(super) fn heard_nodes(&self) -> Vec<NodeId> {
         let heard = self.io.links.iter().filter(|link| link.is_heard(self.io.now));
         std::iter::once(self.io.me).chain(heard.map(|link| link.node)).collect()
     }
@@ -195,17 +208,21 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// All groups of the core, by slot, added to `list`.
     pub fn group_list(&self, list: &mut Vec<GroupSummary>) {
         let heard = self.heard_nodes();
-        let leader = |leader: NodeId| if heard.contains(&leader) { leader } else { NodeId::NONE };
-        list.extend(self.groups.iter().enumerate().map(|(at, group)| GroupSummary {
+        list.extend((0..self.groups.len()).map(|at| self.group_summary(at, &heard)));
+    }
+
+    pub(super) fn group_summary(&self, at: usize, heard: &[NodeId]) -> GroupSummary {
+        let group = &self.groups[at];
+        GroupSummary {
             id: self.ids[at],
             role: group.role(),
             term: group.term(),
-            leader: leader(group.leader()),
+            leader: if heard.contains(&group.leader()) { group.leader() } else { NodeId::NONE },
             commit: group.commit(),
             applied: self.io.lanes[at].applied,
             last: group.last_index(),
             durable: group.durable(),
-        }));
+        }
     }
 
     /// Counters since the core opened.

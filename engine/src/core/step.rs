@@ -3,13 +3,14 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use logdrive_shard::{
-    Append, AppendReply, Fit, HardState, Heartbeat, HeartbeatReply, LogIndex, Membership, Moment, NodeId,
-    ReadIndexReply, ReadIndexRequest, Role, Route, Sink, SnapshotWanted, Support, Term, TermQuery,
-    TermReport, TimeoutNow, TransferEnd, VoteReply, VoteRequest,
+    Append, AppendReply, Fit, HardState, Heartbeat, HeartbeatReply, HistoryEvent, LogIndex, Membership,
+    Moment, NodeId, ReadIndexReply, ReadIndexRequest, Role, Route, Sink, SnapshotWanted, Support, Term,
+    TermQuery, TermReport, TimeoutNow, TransferEnd, VoteReply, VoteRequest,
 };
 use logdrive_wal::{AppendError, Disk, EntryHeader, Point, StreamSlot, Ticket, Wal};
 
 use super::cache::Cache;
+use super::elections::{ElectionCause, Elections};
 use super::heal::Heal;
 use super::lane::{Flags, Lane, unpack};
 use super::links::Link;
@@ -132,6 +133,7 @@ pub(super) struct Io<D: Disk> {
     pub(super) heal: Heal,
     pub(super) effects: Effects,
     pub(super) counters: Counters,
+    pub(super) elections: Elections,
 }
 
 impl Unwritten {
@@ -561,8 +563,15 @@ impl<D: Disk> Sink for StepSink<'_, D> {
         self.io.queues.gone.push((self.slot, node));
     }
 
-    fn role_changed(&mut self, role: Role, _leader: NodeId, _term: Term) {
+    fn history_event(&mut self, event: HistoryEvent) {
+        self.io.elections.on_event(self.io.now, self.slot, event);
+    }
+
+    fn role_changed(&mut self, role: Role, leader: NodeId, _term: Term) {
         let io = &mut *self.io;
+        if leader.is_some() {
+            io.elections.set_cause(self.slot, ElectionCause::LeaderLost);
+        }
         let away = io.gives_away() || io.heal.is_wounded(self.slot);
         io.note_leader(self.slot);
         io.tell_leader(self.slot, role == Role::Leader);

@@ -23,7 +23,7 @@ use super::reply::reply;
 use super::settings::PeerAddress;
 use super::shared::Place;
 use super::upgrade::UpgradeError;
-use super::{ANSWER_MAX, PeerStatus, RuntimeCounters};
+use super::{ANSWER_MAX, PeerStatus, Reading, RuntimeCounters, Scope};
 
 /// The batched API of one core, for what runs on its executor (not `Send`; cheap to clone).
 ///
@@ -166,6 +166,11 @@ impl CoreClient {
     /// [`ANSWER_MAX`], are left out.
     pub async fn node_status(&self) -> Vec<CoreStatus> {
         self.ask_cores(Item::Status).await
+    }
+
+    /// As [`super::Meter::measure`].
+    pub async fn measure(&self, scope: Scope) -> Reading {
+        Reading::new(&self.base().node, self.ask_cores(|reply| Item::Measure(scope, reply)).await)
     }
 
     /// The state of one group on this node.

@@ -314,6 +314,9 @@ pub(crate) fn link_up<M: StateMachine>(
     let _ = cell.input(Event::LinkUp { hello: theirs });
     let Some(id) = id(cell) else { return Err(HandshakeFailed::Refused(Reject::Stopping)) };
     cell.with_core(|core| core.set_link_version(id, version));
+    if greeting.introduction.as_ref().is_some_and(|peer| peer.wants_echo_delay) {
+        cell.with_core(|core| core.send_echo_delays(id));
+    }
     let hears_news = greeting.introduction.is_some();
     let link = Rc::new(Link::new(id, connection, (theirs.node, theirs.core), version, hears_news));
     cell.links.put(link.clone());

@@ -41,7 +41,7 @@ pub(crate) fn dial<M: StateMachine>(cell: &Rc<CoreCell<M>>, connector: &Arc<Conn
     }
     dialled.push(peer.node);
     let is_lower = peer.node > cell.base.node.settings.node;
-    let dialler = Dialler { cell: cell.clone(), connector: connector.clone(), peer };
+    let dialler = Dialler { cell: cell.clone(), connector: connector.clone(), peer, attempt: Cell::new(0) };
     if is_lower {
         cell.base.tasks.spawn(dialler.dial_node());
     } else if cell.base.id == CoreId(0) {
@@ -54,11 +54,18 @@ struct Dialler<M: StateMachine> {
     cell: Rc<CoreCell<M>>,
     connector: Arc<Connector>,
     peer: Arc<Peer>,
+    /// Counts failed dials. Each failure moves on to the next address of the peer's name.
+    attempt: Cell<usize>,
 }
 
 impl<M: StateMachine> Clone for Dialler<M> {
     fn clone(&self) -> Dialler<M> {
-        Dialler { cell: self.cell.clone(), connector: self.connector.clone(), peer: self.peer.clone() }
+        Dialler {
+            cell: self.cell.clone(),
+            connector: self.connector.clone(),
+            peer: self.peer.clone(),
+            attempt: self.attempt.clone(),
+        }
     }
 }
 
@@ -112,6 +119,8 @@ impl<M: StateMachine> Dialler<M> {
 
     fn failed(&self, core: CoreId, error: &HandshakeFailed, is_visit: bool) {
         count(&self.cell.base.node.counters.dials_failed);
+        self.peer().set_dial_error(Some(error.to_string()));
+        self.attempt.set(self.attempt.get().wrapping_add(1));
         let from = format!("node {} core {}", self.peer().node, core.0);
         note_failure(Some(self.peer()), &from, error, is_visit);
     }
@@ -183,7 +192,8 @@ impl<M: StateMachine> Dialler<M> {
     async fn resolve(&self) -> io::Result<SocketAddr> {
         let base = &self.cell.base;
         let name = base.node.roll.peer_address(self.peer().node).unwrap_or_default();
-        look_up(&base.tasks, &self.peer().place, name, self.patience()).await
+        let addresses = look_up(&base.tasks, &self.peer().place, name, self.patience()).await?;
+        Ok(addresses[self.attempt.get() % addresses.len()])
     }
 
     /// What an answer may take where groups may wait for it.

@@ -26,7 +26,7 @@ use super::start_error::{SettingsError, StartError};
 use super::thread::{self, CoreStart, LogEnd};
 use super::upgrade::UpgradeError;
 use super::watch::Watch;
-use super::{PeerStatus, RuntimeCounters, Service};
+use super::{Meter, PeerStatus, RuntimeCounters, Service};
 
 /// Groups of one cluster, at most: what one handshake can list for one core.
 pub const GROUPS_MAX: u64 = crate::wire::handshake::HELLO_GROUPS_MAX as u64;
@@ -66,6 +66,8 @@ impl Engine {
     ) -> Result<Engine, StartError> {
         check(&settings)?;
         check_memlock(&settings)?;
+        // Before the directory is touched, and before glommio panics about it.
+        logdrive_wal::RingDisk::check_available().map_err(|error| StartError::ring(0, error))?;
         let Opened { identity, memory, keeper, places, mut groups, dirs, roll, level } =
             identity::open(&settings)?;
         let listener = listen(&settings)?;
@@ -138,6 +140,11 @@ impl Engine {
     /// A handle to a group, from any thread.
     pub fn group(&self, id: GroupId) -> Result<Group, Error> {
         Group::new(self.node.clone(), id)
+    }
+
+    /// A handle that measures this node, from any thread.
+    pub fn meter(&self) -> Meter {
+        Meter { node: self.node.clone() }
     }
 
     /// Where peers reach this node.

@@ -407,7 +407,15 @@ impl Memory {
         let own = self.roll.configured().into_iter().find(|node| node.node == self.identity.node);
         let (peer, client) = own.map_or_else(Default::default, |own| (own.peer, own.client));
         let list_version = self.known.roster().version();
-        Introduction { level: self.level(), is_visit, is_new: self.is_new(), list_version, peer, client }
+        Introduction {
+            level: self.level(),
+            is_visit,
+            is_new: self.is_new(),
+            wants_echo_delay: true,
+            list_version,
+            peer,
+            client,
+        }
     }
 
     /// Whether this node is a founder that has met nobody.

@@ -13,6 +13,7 @@ use crate::core::{CoreStatus, Fatal, GroupDigest, GroupStatus, GroupSummary, Slo
 use crate::mesh::Lane;
 
 use super::connect::{Greeting, Permit};
+use super::meter::{CoreReading, Scope};
 use super::nodes::{AddNodeError, LedGroups, RemoveNodeError};
 use super::reply::Reply;
 use super::session::SessionRequest;
@@ -61,6 +62,8 @@ pub(crate) enum Item {
     Answer(Reply<()>),
     /// Counts of the core.
     Status(Reply<CoreStatus>),
+    /// Measurements for monitoring.
+    Measure(Scope, Reply<CoreReading>),
     /// State of a group.
     GroupStatus(Slot, Reply<GroupStatus>),
     /// Digest of a group's state.

@@ -83,6 +83,11 @@ impl Connection {
         Ok(())
     }
 
+    /// The socket, to read its statistics.
+    pub(crate) fn fd(&self) -> std::os::fd::BorrowedFd<'_> {
+        std::os::fd::AsFd::as_fd(&self.socket)
+    }
+
     /// Ends the connection for both sides; whoever reads from it learns that.
     pub(crate) fn shut(&self) {
         // It may be gone already.

@@ -23,7 +23,7 @@ pub(crate) struct Whereabouts(Mutex<Found>);
 #[derive(Debug, Default)]
 struct Found {
     name: String,
-    address: Option<SocketAddr>,
+    addresses: Option<Vec<SocketAddr>>,
     is_asking: bool,
 }
 
@@ -32,10 +32,10 @@ impl Whereabouts {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The address that was found last, if it is that of `name`.
-    fn known(&self, name: &str) -> Option<SocketAddr> {
+    /// The addresses that were found last, if they are those of `name`.
+    fn known(&self, name: &str) -> Option<Vec<SocketAddr>> {
         let found = self.found();
-        found.address.filter(|_| found.name == name)
+        found.addresses.clone().filter(|_| found.name == name)
     }
 
     /// Whether the service is to be asked: one question is under way at most, for each takes a thread.
@@ -43,28 +43,28 @@ impl Whereabouts {
         !std::mem::replace(&mut self.found().is_asking, true)
     }
 
-    fn end(&self, name: &str, answer: Option<SocketAddr>) {
+    fn end(&self, name: &str, answer: Option<Vec<SocketAddr>>) {
         let mut found = self.found();
         found.is_asking = false;
         if answer.is_some() {
-            (found.name, found.address) = (name.to_owned(), answer);
+            (found.name, found.addresses) = (name.to_owned(), answer);
         }
     }
 }
 
-/// The address of `host:port`. If it was known before, the service has `patience` to say something else.
+/// The addresses of `host:port`, at least one. If they were known before, the service has `patience` to say something else.
 pub(crate) async fn look_up(
     tasks: &Rc<TaskSet>,
     place: &Arc<Whereabouts>,
     name: String,
     patience: Duration,
-) -> io::Result<SocketAddr> {
+) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = name.parse() {
-        return Ok(address);
+        return Ok(vec![address]);
     }
     if place.known(&name).is_none() {
         let answer = ask(name.clone()).await;
-        place.end(&name, answer.as_ref().ok().copied());
+        place.end(&name, answer.as_ref().ok().cloned());
         return answer;
     }
     if place.begin() {
@@ -81,14 +81,19 @@ pub(crate) async fn look_up(
     place.known(&name).ok_or_else(|| nobody(&name))
 }
 
-async fn ask(name: String) -> io::Result<SocketAddr> {
+async fn ask(name: String) -> io::Result<Vec<SocketAddr>> {
     let asked = name.clone();
     // A panic in the pool would leave this task waiting for ever.
     let found = glommio::executor()
-        .spawn_blocking(move || catch_unwind(|| asked.to_socket_addrs().map(|mut all| all.next())))
+        .spawn_blocking(move || catch_unwind(|| asked.to_socket_addrs().map(Vec::from_iter)))
         .await;
     match found {
-        Ok(Ok(Some(address))) => Ok(address),
+        Ok(Ok(mut addresses)) if !addresses.is_empty() => {
+            // A name service that rotates its answers must not undo the dialler's own rotation.
+            addresses.sort_unstable();
+            addresses.dedup();
+            Ok(addresses)
+        }
         Ok(Err(error)) => Err(io::Error::new(error.kind(), format!("cannot look up {name}: {error}"))),
         _ => Err(nobody(&name)),
     }
@@ -105,16 +110,17 @@ mod tests {
     #[test]
     fn an_address_is_kept_while_the_service_does_not_answer_or_knows_nothing() {
         let (place, old, new) = (Whereabouts::default(), "10.0.0.1:9000", "10.0.0.2:9000");
+        let found = |address: &str| Some(vec![address.parse().unwrap()]);
         assert!(place.begin() && !place.begin(), "one question at a time");
-        place.end("a:9000", old.parse().ok());
-        assert_eq!(place.known("a:9000"), old.parse().ok());
+        place.end("a:9000", found(old));
+        assert_eq!(place.known("a:9000"), found(old));
         assert_eq!(place.known("b:9000"), None, "the node has moved to another name");
         assert!(place.begin());
-        assert_eq!(place.known("a:9000"), old.parse().ok());
+        assert_eq!(place.known("a:9000"), found(old));
         place.end("a:9000", None);
-        assert_eq!(place.known("a:9000"), old.parse().ok());
+        assert_eq!(place.known("a:9000"), found(old));
         assert!(place.begin());
-        place.end("a:9000", new.parse().ok());
-        assert_eq!(place.known("a:9000"), new.parse().ok());
+        place.end("a:9000", found(new));
+        assert_eq!(place.known("a:9000"), found(new));
     }
 }

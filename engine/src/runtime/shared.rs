@@ -60,6 +60,7 @@ pub(crate) struct Peer {
     pub(crate) speaks: AtomicU16,
     pub(crate) place: Arc<Whereabouts>,
     refused: Mutex<Option<String>>,
+    dial_error: Mutex<Option<String>>,
 }
 
 impl Peer {
@@ -71,6 +72,7 @@ impl Peer {
             speaks: AtomicU16::new(0),
             place: Arc::default(),
             refused: Mutex::new(None),
+            dial_error: Mutex::new(None),
         }
     }
 
@@ -91,7 +93,17 @@ impl Peer {
 
     /// A handshake succeeded. True if the last one did not.
     pub(crate) fn accept(&self) -> bool {
+        self.set_dial_error(None);
         self.refused.lock().unwrap_or_else(PoisonError::into_inner).take().is_some()
+    }
+
+    /// Why the last dial failed, unless a handshake has succeeded since.
+    pub(crate) fn dial_error(&self) -> Option<String> {
+        self.dial_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_dial_error(&self, error: Option<String>) {
+        *self.dial_error.lock().unwrap_or_else(PoisonError::into_inner) = error;
     }
 
     fn status(&self) -> PeerStatus {

@@ -28,7 +28,7 @@ use super::reply::Reply;
 use super::settings::say_last;
 use super::shared::Node;
 use super::start_error::StartError;
-use super::{Service, clock, upgrade};
+use super::{Service, clock, meter, upgrade};
 
 /// What a core's thread starts with.
 pub(crate) struct CoreStart {
@@ -341,6 +341,7 @@ fn take_item<M: StateMachine>(
                 reply.send(list);
             }
         }
+        Item::Measure(scope, reply) => cell.base.tasks.spawn(meter::answer(cell.clone(), scope, reply)),
         Item::Answer(reply) => reply.send(()),
         Item::Status(reply) => {
             if let Some(status) = cell.with_core(|core| core.status()) {

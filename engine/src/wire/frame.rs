@@ -357,6 +357,14 @@ impl FrameBuilder {
         }
     }
 
+    /// Adds to the pulse how long ago the pulse that it echoes arrived, if that fits. Only for peers that ask for it.
+    pub(crate) fn pulse_echo_delay(&mut self, delay: std::time::Duration) {
+        let steps = delay.as_micros() as u64 / super::ECHO_DELAY_STEP_US + 1;
+        if let Some(pulse) = self.body.pulses.first_mut().filter(|_| steps <= 0xfff) {
+            pulse.flags |= steps << 4;
+        }
+    }
+
     /// Adds news of replicas. They leave only in frames of version 3 or later.
     pub fn replica_news(&mut self, news: &ReplicaNews<'_>) {
         news.encode(&mut self.news);

@@ -47,6 +47,8 @@ pub const VERSION_MAX: u16 = 4;
 pub(crate) const VERSION_WITH_NEWS: u16 = 3;
 /// From this version on leaders make themselves known to nodes without a replica.
 pub(crate) const VERSION_WITH_LEADERS: u16 = 4;
+/// The unit of the echo delay in a pulse.
+const ECHO_DELAY_STEP_US: u64 = 32;
 
 /// What one core tells another when they connect, beside the identity exchange: boot and the groups they share.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -31,6 +31,8 @@ const INTRODUCED_BYTES_MAX: usize = 259;
 const FLAG_VISIT: u16 = 1;
 /// See [`Introduction::is_new`].
 const FLAG_NEW: u16 = 2;
+/// See [`Introduction::wants_echo_delay`].
+const FLAG_ECHO_DELAY: u16 = 4;
 
 /// What a node says of itself behind its `Hello`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -41,6 +43,8 @@ pub(crate) struct Introduction {
     pub(crate) is_visit: bool,
     /// It is a founder that has met nobody. Two of these begin a cluster, at the highest level that both know.
     pub(crate) is_new: bool,
+    /// It measures round trips, and understands pulses with an echo delay.
+    pub(crate) wants_echo_delay: bool,
     /// Of its list of nodes; 0 if nobody was ever added to it.
     pub(crate) list_version: u64,
     /// Where its peers reach it; empty if that is too long to be told.
@@ -73,7 +77,11 @@ impl Introduction {
     /// Appends it to `message`, an encoded `Hello`.
     pub(crate) fn append_to(&self, message: &mut Vec<u8>) {
         message.put_u16(self.level);
-        message.put_u16((u16::from(self.is_visit) * FLAG_VISIT) | (u16::from(self.is_new) * FLAG_NEW));
+        message.put_u16(
+            (u16::from(self.is_visit) * FLAG_VISIT)
+                | (u16::from(self.is_new) * FLAG_NEW)
+                | (u16::from(self.wants_echo_delay) * FLAG_ECHO_DELAY),
+        );
         message.put_u64(self.list_version);
         let both = self.peer.len() + self.client.len();
         let fits = [&self.peer, &self.client].iter().all(|text| text.len() <= INTRODUCED_BYTES_MAX)
@@ -97,6 +105,7 @@ impl Introduction {
             level,
             is_visit: flags & FLAG_VISIT != 0,
             is_new: flags & FLAG_NEW != 0,
+            wants_echo_delay: flags & FLAG_ECHO_DELAY != 0,
             list_version: body.u64()?,
             peer: text(&mut body)?,
             client: text(&mut body)?,

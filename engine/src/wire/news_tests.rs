@@ -42,9 +42,10 @@ proptest! {
     #[test]
     fn an_introduction_is_read_back_and_skipped_by_who_does_not_know_it(
         level in any::<u16>(), is_visit in any::<bool>(), is_new in any::<bool>(), list_version in any::<u64>(),
+        wants_echo_delay in any::<bool>(),
         peer in "[a-z.]{0,250}:17001", client in "[a-z.]{0,250}:7001",
     ) {
-        let introduction = Introduction { level, is_visit, is_new, list_version, peer, client };
+        let introduction = Introduction { level, is_visit, is_new, wants_echo_delay, list_version, peer, client };
         let bytes = introduced(&introduction);
         prop_assert!(bytes.len() <= HELLO_BYTES_MAX);
         prop_assert_eq!(Handshake::decode(&bytes), Ok(Handshake::Hello(a_hello())));

@@ -133,7 +133,7 @@ pub(super) struct WirePulse {
     pub(super) echo: u64,
     pub(super) durable_end: u64,
     /// Bit 0: healthy. Bit 1: full. Bit 2: drained. From version 3 on, bit 3: behind; bits 16 and up: the sender's clock, in milliseconds
-    /// since 1970, or 0.
+    /// since 1970, or 0. Bits 4 to 15, only to a peer whose introduction asks for it: the echo delay in steps of 32 microseconds, plus one; or 0.
     pub(super) flags: u64,
     /// The sender's support for the receiver's leaders: another epoch when a group has withdrawn it, and how many milliseconds
     /// the promise lasts from hearing the pulse that is echoed. 0: none is made.

@@ -99,7 +99,7 @@ impl<'a> FrameView<'a> {
         let entry_bytes = (payloads.len() as u64).checked_sub(offer_bytes + part_bytes);
         let entry_bytes = entry_bytes.ok_or(malformed("snapshots and payload area do not fit each other"))?;
         check(body, entry_bytes).map_err(malformed)?;
-        let unknown_flags = if version < VERSION_WITH_NEWS { !7 } else { 0xfff0 };
+        let unknown_flags = if version < VERSION_WITH_NEWS { !7 } else { 0 };
         if body.pulses.iter().any(|pulse| pulse.flags.to_native() & unknown_flags != 0) {
             return Err(malformed("a pulse of an unknown form"));
         }
@@ -132,6 +132,12 @@ impl<'a> FrameView<'a> {
     /// What the sender's clock says, in milliseconds since 1970; 0 if the frame does not tell.
     pub fn pulse_time(&self) -> u64 {
         self.body.pulses.first().map_or(0, |pulse| pulse.flags.to_native() >> 16)
+    }
+
+    /// How long the sender held the pulse that it echoes, if it says so.
+    pub(crate) fn pulse_echo_delay(&self) -> Option<std::time::Duration> {
+        let steps = (self.body.pulses.first()?.flags.to_native() >> 4 & 0xfff).checked_sub(1)?;
+        Some(std::time::Duration::from_micros(steps * super::ECHO_DELAY_STEP_US))
     }
 
     /// Whether the frame has a pulse that says that the sender is behind.

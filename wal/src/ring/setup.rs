@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use io_uring::IoUring;
 
+use super::container::seccomp_hint;
 use crate::buffer::Buffer;
 use crate::disk::ALIGNMENT;
 
@@ -205,22 +206,38 @@ pub(super) fn build_ring(options: &RingOptions) -> Result<Built, RingError> {
     }
 }
 
+impl super::RingDisk {
+    /// Checks that this process may use io_uring, without touching a directory.
+    pub fn check_available() -> Result<(), RingError> {
+        match IoUring::new(1) {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM | libc::EACCES)) => {
+                Err(setup_error(error))
+            }
+            // Limits are reported when the real ring meets them.
+            _ => Ok(()),
+        }
+    }
+}
+
 fn setup_error(source: io::Error) -> RingError {
     match source.raw_os_error() {
-        Some(libc::ENOSYS) => RingError::Missing { source },
+        Some(libc::ENOSYS) => match seccomp_hint() {
+            Some(hint) => RingError::Forbidden { hint, source },
+            None => RingError::Missing { source },
+        },
         Some(libc::ENOMEM) => RingError::LockedMemory { limit: memlock_limit(), source },
         _ => {
             let sysctl = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
+            let seccomp = seccomp_hint();
             let hint = match sysctl.trim() {
                 "1" => {
                     "kernel.io_uring_disabled is 1: `sysctl kernel.io_uring_disabled=0`, or run as a member of \
                         kernel.io_uring_group"
                 }
                 "2" => "kernel.io_uring_disabled is 2: `sysctl kernel.io_uring_disabled=0`",
-                _ => {
-                    "The container's seccomp profile probably blocks it: allow io_uring_setup, io_uring_enter and \
-                      io_uring_register, or run with --security-opt seccomp=unconfined"
-                }
+                _ => seccomp.as_deref().unwrap_or(
+                    "Check the policy of SELinux or AppArmor, and the seccomp profile of a container",
+                ),
             };
             RingError::Forbidden { hint: hint.to_owned(), source }
         }

@@ -114,6 +114,7 @@ pub(super) fn open<D: Disk>(
         last_write_nanos: None,
         last_submit_nanos: 0,
         mean_write_nanos: 0,
+        write_latency: crate::Histogram::default(),
         recovered: replay.recovered,
         completions: Vec::new(),
         others: VecDeque::new(),

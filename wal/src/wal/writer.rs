@@ -401,6 +401,7 @@ impl<D: Disk> Wal<D> {
                 self.stats.writes += 1;
                 self.stats.write_bytes += u64::from(len);
                 self.stats.write_nanos += nanos;
+                self.write_latency.record(nanos);
                 // The mean of about the last sixteen.
                 self.mean_write_nanos = self.mean_write_nanos - self.mean_write_nanos / 16 + nanos / 16;
                 self.last_write_nanos = Some(now_nanos);

@@ -1,0 +1,135 @@
+//! Counts of elections by cause, and of refused votes by candidate and reason. Nothing is decided by them.
+
+use std::collections::BTreeMap;
+
+use logdrive_shard::{HistoryEvent, Moment, NodeId, StepDown, VoteRefusal};
+
+/// Why a member campaigned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ElectionCause {
+    /// It has known no leader since the node started.
+    Startup,
+    /// It lost the leader that it followed: a failover.
+    LeaderLost,
+    /// It led the group itself, and lost contact with the majority.
+    QuorumLost,
+    /// Its previous campaign produced no leader.
+    Retry,
+    /// The leader handed the group over.
+    Transfer,
+    /// An operator ordered the campaign.
+    Operator,
+}
+
+impl ElectionCause {
+    /// Every cause, with its name in metrics.
+    pub const NAMED: &[(ElectionCause, &str)] = &[
+        (ElectionCause::Startup, "startup"),
+        (ElectionCause::LeaderLost, "leader_lost"),
+        (ElectionCause::QuorumLost, "quorum_lost"),
+        (ElectionCause::Retry, "retry"),
+        (ElectionCause::Transfer, "transfer"),
+        (ElectionCause::Operator, "operator"),
+    ];
+}
+
+/// Elections of a core's groups since it opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ElectionCounts {
+    started: [u64; ElectionCause::NAMED.len()],
+    /// Rounds of pre-votes.
+    pub pre_votes: u64,
+    /// Elections won.
+    pub won: u64,
+    /// Elections won after the leader was lost.
+    pub failovers: u64,
+}
+
+impl ElectionCounts {
+    /// Campaigns that had this cause.
+    pub fn started(&self, cause: ElectionCause) -> u64 {
+        self.started[cause as usize]
+    }
+}
+
+/// The votes refused to one candidate for one reason.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Refused {
+    pub(super) count: u64,
+    pub(super) last_at: Moment,
+    pub(super) last_slot: u32,
+}
+
+/// Why a group's next campaign would start.
+#[derive(Clone, Copy, Debug)]
+struct Next {
+    cause: ElectionCause,
+    has_campaigned: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Elections {
+    pub(super) counts: ElectionCounts,
+    /// By candidate and reason. Candidates are nodes with a link, which bounds the map.
+    pub(super) refused: BTreeMap<(NodeId, &'static str), Refused>,
+    /// By slot.
+    next: Vec<Next>,
+}
+
+impl Elections {
+    pub(super) fn new(slots: usize) -> Elections {
+        let next = vec![Next { cause: ElectionCause::Startup, has_campaigned: false }; slots];
+        Elections { counts: ElectionCounts::default(), refused: BTreeMap::new(), next }
+    }
+
+    /// The next campaign of a group has this cause.
+    pub(super) fn set_cause(&mut self, slot: u32, cause: ElectionCause) {
+        self.next[slot as usize] = Next { cause, has_campaigned: false };
+    }
+
+    #[cold]
+    pub(super) fn on_event(&mut self, now: Moment, slot: u32, event: HistoryEvent) {
+        let next = &mut self.next[slot as usize];
+        match event {
+            HistoryEvent::Rehearsed => self.counts.pre_votes += 1,
+            HistoryEvent::Campaigned { by_order } => {
+                if by_order {
+                    *next = Next { cause: ElectionCause::Transfer, has_campaigned: false };
+                }
+                let cause = if next.has_campaigned { ElectionCause::Retry } else { next.cause };
+                next.has_campaigned = true;
+                self.counts.started[cause as usize] += 1;
+            }
+            HistoryEvent::Elected => {
+                self.counts.won += 1;
+                self.counts.failovers += u64::from(next.cause == ElectionCause::LeaderLost);
+            }
+            HistoryEvent::SteppedDown { why: StepDown::NoQuorum } => {
+                self.set_cause(slot, ElectionCause::QuorumLost)
+            }
+            HistoryEvent::Refused { candidate, why, .. } => {
+                let refused = self.refused.entry((candidate, reason(why))).or_default();
+                *refused = Refused { count: refused.count + 1, last_at: now, last_slot: slot };
+            }
+            _ => {}
+        }
+    }
+}
+
+/// The names of all reasons to refuse a vote.
+pub const VOTE_REFUSALS: &[&str] =
+    &["has_leader", "lease", "old_term", "already_voted", "log_behind", "state_in_doubt"];
+
+fn reason(why: VoteRefusal) -> &'static str {
+    match why {
+        VoteRefusal::HasLeader(_) => "has_leader",
+        VoteRefusal::Bound => "lease",
+        VoteRefusal::OldTerm => "old_term",
+        VoteRefusal::VotedFor(_) => "already_voted",
+        VoteRefusal::LogBehind { .. } => "log_behind",
+        VoteRefusal::StateInDoubt => "state_in_doubt",
+        _ => "other",
+    }
+}

@@ -1,0 +1,151 @@
+//! Measurements of a running node, for monitoring.
+
+use std::os::fd::{AsRawFd, BorrowedFd};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use logdrive_shard::NodeId;
+
+use super::cell::CoreCell;
+use super::inbox::Item;
+use super::reply::{Reply, reply};
+use super::shared::Node;
+use super::{ANSWER_MAX, PeerAddress, PeerStatus, RuntimeCounters, clock};
+use crate::api::StateMachine;
+use crate::core::{CoreMetrics, Survey};
+
+/// The pause between two slices of a survey. Merely yielding would not let the executor poll its sockets.
+const SURVEY_PAUSE: Duration = Duration::from_micros(100);
+
+/// How much to measure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Scope {
+    /// Elections, links and disks: no work per group. Surveys are empty.
+    Cores,
+    /// A survey of all groups as well.
+    Groups,
+}
+
+/// Measurements of one core.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct CoreReading {
+    /// Elections, links and the disk.
+    pub metrics: CoreMetrics,
+    /// Its groups.
+    pub survey: Survey,
+    /// The longest that the survey kept the core from other work.
+    pub longest_slice: Duration,
+}
+
+/// Measurements of a node.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Reading {
+    /// The cores that answered within [`ANSWER_MAX`].
+    pub cores: Vec<CoreReading>,
+    /// All nodes, this one included.
+    pub nodes: Vec<PeerAddress>,
+    /// The connections to the others.
+    pub peers: Vec<PeerStatus>,
+    /// Why the last dial failed, for nodes that have not been connected since.
+    pub dial_errors: Vec<(NodeId, String)>,
+    /// Counts of connections.
+    pub counters: RuntimeCounters,
+    /// The cluster's level.
+    pub level: u16,
+}
+
+impl Reading {
+    pub(super) fn new(node: &Node, cores: Vec<CoreReading>) -> Reading {
+        Reading {
+            cores,
+            nodes: node.roll.nodes().to_vec(),
+            peers: node.peer_status(),
+            dial_errors: node
+                .peers()
+                .iter()
+                .filter_map(|peer| Some((peer.node, peer.dial_error()?)))
+                .collect(),
+            counters: node.counters(),
+            level: node.level.load(Ordering::Acquire),
+        }
+    }
+}
+
+/// Measures a node from any thread. It may outlive the engine: then no core answers.
+#[derive(Clone)]
+pub struct Meter {
+    pub(super) node: Arc<Node>,
+}
+
+impl std::fmt::Debug for Meter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Meter").field("node", &self.node.settings.node).finish()
+    }
+}
+
+impl Meter {
+    /// Blocks until the cores answer. On an executor's thread use [`super::CoreClient::measure`].
+    pub fn measure(&self, scope: Scope) -> Reading {
+        let asked = self.node.inboxes.iter().filter_map(|inbox| {
+            let (sender, waiting) = reply();
+            inbox.put(Item::Measure(scope, sender)).is_ok().then_some(waiting)
+        });
+        let asked: Vec<_> = asked.collect();
+        let until = clock::now().after(ANSWER_MAX);
+        Reading::new(&self.node, asked.into_iter().filter_map(|waiting| waiting.wait_until(until)).collect())
+    }
+}
+
+/// The task that answers [`Item::Measure`].
+pub(super) async fn answer<M: StateMachine>(cell: Rc<CoreCell<M>>, scope: Scope, reply: Reply<CoreReading>) {
+    if let Some(reading) = measure(&cell, scope).await {
+        reply.send(reading);
+    }
+}
+
+async fn measure<M: StateMachine>(cell: &CoreCell<M>, scope: Scope) -> Option<CoreReading> {
+    let metrics = cell.with_core(|core| core.metrics(clock::now()))?;
+    let mut reading = CoreReading { metrics, ..CoreReading::default() };
+    for metrics in &mut reading.metrics.links {
+        if let Some(info) = cell.links.get(metrics.link).and_then(|link| tcp_info(link.connection.fd())) {
+            metrics.segments_sent = info.tcpi_data_segs_out.into();
+            metrics.segments_retransmitted = info.tcpi_total_retrans.into();
+        }
+    }
+    if scope == Scope::Cores {
+        return Some(reading);
+    }
+    let mut began = clock::now();
+    reading.survey = cell.with_core(|core| core.begin_survey())?;
+    loop {
+        let has_more = cell.with_core(|core| core.continue_survey(&mut reading.survey))?;
+        reading.longest_slice = reading.longest_slice.max(clock::now().since(began));
+        if !has_more {
+            return Some(reading);
+        }
+        glommio::timer::sleep(SURVEY_PAUSE).await;
+        began = clock::now();
+    }
+}
+
+/// The kernel's counters of a connection: TCP_INFO of tcp(7).
+fn tcp_info(socket: BorrowedFd<'_>) -> Option<libc::tcp_info> {
+    let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;
+    // SAFETY: `tcp_info` consists of integers, so zeros are a valid value. The kernel writes at most `len` bytes into it.
+    unsafe {
+        let mut info: libc::tcp_info = std::mem::zeroed();
+        let result = libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            libc::TCP_INFO,
+            (&raw mut info).cast(),
+            &mut len,
+        );
+        (result == 0).then_some(info)
+    }
+}
