@@ -1,5 +1,7 @@
 //! What the tools ask running nodes, over the same protocol that clients use.
 
+pub(crate) mod login;
+
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
@@ -86,13 +88,29 @@ pub(crate) enum AskError {
     /// The node refused, with a reason.
     #[error("{0}")]
     Refused(Box<Refusal>),
+    /// TLS or the login failed. The text names the remedy.
+    #[error("{0}")]
+    Denied(String),
     /// Something answers there, but not a logdrive node of a version we know.
     #[error("not the answer of a logdrive node: {0}")]
     Strange(String),
 }
 
+impl AskError {
+    /// What to do when the node of `--addr` fails this way.
+    pub(crate) fn help(&self) -> &'static str {
+        match self {
+            AskError::Denied(_) => "docs/security.md shows how commands log in",
+            _ => "name the client address of a running node with --addr",
+        }
+    }
+}
+
 impl From<redis::RedisError> for AskError {
     fn from(error: redis::RedisError) -> AskError {
+        if let Some(reason) = login::explain(&error) {
+            return AskError::Denied(reason);
+        }
         // The system says that the resource is temporarily unavailable.
         if error.is_timeout() { AskError::Silent } else { AskError::Redis(error) }
     }
@@ -136,7 +154,10 @@ pub(crate) struct Holder {
 impl Refusal {
     /// From the first word of an error and the rest; `None` if the rest is not what a node says to operators.
     fn parse(code: &str, rest: &str) -> Option<Refusal> {
-        let refusal: Refusal = serde_json::from_str(rest).ok()?;
+        let refusal = match code {
+            "NOPERM" => Refusal { message: rest.to_owned(), ..Refusal::default() },
+            _ => serde_json::from_str(rest).ok()?,
+        };
         Some(Refusal { code: code.to_owned(), ..refusal })
     }
 }
@@ -149,11 +170,7 @@ pub(crate) struct Connection {
 impl Connection {
     /// Connects; `timeout` bounds this and every answer.
     pub(crate) fn open(address: &str, timeout: Duration) -> Result<Connection, AskError> {
-        let client = redis::Client::open(format!("redis://{address}"))?;
-        let inner = client.get_connection_with_timeout(timeout)?;
-        inner.set_read_timeout(Some(timeout))?;
-        inner.set_write_timeout(Some(timeout))?;
-        Ok(Connection { inner })
+        Ok(Connection { inner: login::connect(address, timeout)? })
     }
 
     /// Asks for the node's counts.

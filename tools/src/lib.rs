@@ -2,4 +2,5 @@
 
 pub mod memory;
 pub mod redis;
+pub mod security;
 pub mod sim;

@@ -1,15 +1,19 @@
 //! `logdrive`: runs nodes, clusters on one machine, and the tools around them.
 
+mod account;
 mod allocator;
+mod cert;
 mod client;
 mod config;
 mod dev;
 mod failure;
 mod group;
 mod import;
+mod logging;
 mod node;
 mod os;
 mod output;
+mod secrets;
 mod serve;
 mod simulate;
 mod snapshot;
@@ -19,10 +23,10 @@ mod wal;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
-use tracing_subscriber::EnvFilter;
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use failure::{EXIT_CODES, Failure};
+use failure::{EXIT_CODES, Exit, Failure};
+use logging::start_tracing;
 
 /// Thousands of Raft groups on one shared log per core, spoken to like a Redis Cluster.
 #[derive(Debug, Parser)]
@@ -51,6 +55,10 @@ enum Command {
     Cluster(upgrade::Command),
     /// Copy the keys of a running Redis into the cluster.
     Import(import::Args),
+    /// Make a certificate authority and certificates for the nodes, or renew them.
+    Cert(cert::Args),
+    /// Edit the accounts file: users, rights and passwords.
+    Account(account::Args),
     /// Look into the logs of a stopped node, without changing anything.
     #[command(subcommand)]
     Wal(wal::Command),
@@ -65,23 +73,13 @@ fn main() -> ExitCode {
     allocator::tune();
     logdrive_tools::memory::measure_with(allocator::used_bytes);
     failure::install_printer();
-    let cli = Cli::parse();
+    let matches = client::login::add_options(Cli::command()).get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if !matches!(cli.command, Command::Sim(_)) {
         // The simulator catches panics of production code: they are its findings.
         logdrive::runtime::abort_on_panics();
     }
-    let result = match &cli.command {
-        Command::Serve(args) => serve::run(args),
-        Command::Dev(args) => dev::run(args),
-        Command::Status(args) => status::run(args),
-        Command::Group(command) => group::run(command),
-        Command::Node(command) => node::run(command),
-        Command::Cluster(command) => upgrade::run(command),
-        Command::Import(args) => import::run(args),
-        Command::Wal(command) => wal::run(command),
-        Command::Snapshot(command) => snapshot::run(command),
-        Command::Sim(args) => simulate::run(args),
-    };
+    let result = client::login::configure(&matches).and_then(|()| run(&cli.command));
     let exit = result.unwrap_or_else(|Failure { exit, report }| {
         output::note(format_args!("{report:?}"));
         exit
@@ -89,11 +87,19 @@ fn main() -> ExitCode {
     exit.into()
 }
 
-/// Log lines go to standard error; `RUST_LOG` chooses which. What glommio warns about in passing (buffers that are not
-/// registered) the engine says itself, with what to do about it.
-fn start_tracing() {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,glommio=error"));
-    let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    // Fails only if a subscriber is there already, and then that one prints.
-    let _ = subscriber.with_ansi(false).try_init();
+fn run(command: &Command) -> Result<Exit, Failure> {
+    match command {
+        Command::Serve(args) => serve::run(args),
+        Command::Dev(args) => dev::run(args),
+        Command::Status(args) => status::run(args),
+        Command::Group(command) => group::run(command),
+        Command::Node(command) => node::run(command),
+        Command::Cluster(command) => upgrade::run(command),
+        Command::Import(args) => import::run(args),
+        Command::Cert(args) => cert::run(args),
+        Command::Account(args) => account::run(args),
+        Command::Wal(command) => wal::run(command),
+        Command::Snapshot(command) => snapshot::run(command),
+        Command::Sim(args) => simulate::run(args),
+    }
 }

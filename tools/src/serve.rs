@@ -1,5 +1,7 @@
 //! `logdrive serve`: one node, until it is told to stop.
 
+mod security;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -11,6 +13,7 @@ use logdrive_tools::memory;
 use logdrive_tools::redis::{self, FrontDoorError};
 use miette::Report;
 
+use self::security::Reloader;
 use crate::config::{self, Bytes, LoadError, NodeConfig, Problem};
 use crate::failure::{Exit, Failure};
 use crate::os;
@@ -61,6 +64,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let mut config = load(&args.config)?;
     if args.check {
+        Reloader::new(&config)?;
         say(format_args!("{}: ok", args.config.display()));
         return Ok(Exit::Done);
     }
@@ -73,16 +77,18 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     config.engine.hooks = hooks();
     let stop = os::stop_signals().map_err(|error| Failure::io("signal handlers", &error))?;
     os::block_stop_signals().map_err(|error| Failure::io("blocking signals", &error))?;
+    let reloader = Reloader::new(&config)?;
+    reloader.check_exposure(&config)?;
+    let (tls, security) = (reloader.tls.clone(), reloader.security.clone());
+    reloader.spawn(args.config.clone(), config.security.clone())?;
 
     let (node, groups, cores) = (config.engine.node, config.engine.groups, config.engine.cores);
     let clients = config.front_door.listen;
-    let front_door = match config.replicas {
-        Some(replicas) => redis::service_with_replicas(config.front_door, replicas),
-        None => redis::service(config.front_door),
-    };
+    let front_door = redis::service_with_security(config.front_door, config.replicas, security);
     let front_door = front_door.map_err(|error| front_door_failure(&error))?;
-    let engine = Engine::start(config.engine, |_: CoreId| redis::Machine::new(), vec![front_door])
-        .map_err(|error| start_failure(&error))?;
+    let engine =
+        Engine::start_with_tls(config.engine, Some(tls), |_: CoreId| redis::Machine::new(), vec![front_door])
+            .map_err(|error| start_failure(&error))?;
     warn(config.listed.warnings(&engine.removed_nodes()));
     let peers = engine.peer_address();
     let pid = std::process::id();
@@ -122,7 +128,8 @@ fn warn(warnings: Vec<Problem>) {
     }
 }
 
-fn load(path: &Path) -> Result<NodeConfig, Failure> {
+/// Loads a configuration and prints its warnings.
+pub(crate) fn load(path: &Path) -> Result<NodeConfig, Failure> {
     match config::load(path) {
         Ok((config, warnings)) => {
             warn(warnings);

@@ -59,7 +59,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let found = ask_all(vec![address], (deadline, Duration::ZERO), find);
     let nodes = found.into_iter().next().map_or(Err(AskError::Silent), |(_, nodes)| nodes);
     let nodes = nodes.map_err(|error| {
-        let help = "name the client address of a running node with --addr";
+        let help = error.help();
         Failure::said(Exit::Unwell, format!("{}: {error}", args.addr), help)
     })?;
     let ask = move |node: &KnownNode| Connection::open(&node.address, timeout)?.status();

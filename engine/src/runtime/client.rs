@@ -282,6 +282,11 @@ impl CoreClient {
         self.base().node.counters()
     }
 
+    /// The number of this node's links that are up without TLS.
+    pub fn plain_links(&self) -> u64 {
+        self.base().node.counters.plain_links.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// Sleeps (so that users need not depend on the runtime's timers).
     pub async fn sleep(&self, duration: Duration) {
         glommio::timer::sleep(duration).await;

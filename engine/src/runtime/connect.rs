@@ -23,24 +23,65 @@ use crate::wire::handshake::{
 use crate::wire::news::{Introduction, News, ToldNode};
 
 use super::cell::CoreCell;
+use super::clock;
+use super::connection::{Connection, Detached};
 use super::dial::dial;
 use super::fd;
 use super::identity::{LearnError, Memory, NotSaved};
 use super::inbox::Item;
-use super::links::{Connection, Link, LinkEnd, run_link};
+use super::links::{Link, LinkEnd, run_link};
 use super::news;
+use super::notify::yield_once;
 use super::settings::PeerAddress;
 use super::shared::{Peer, count};
+use super::throttle::LogThrottle;
+use super::tls::{PeerTls, TLS_FIRST_BYTE, TlsMode};
 
 /// What the connections of all cores of a node share.
 pub(crate) struct Connector {
     pub(crate) memory: Memory,
     handshakes: AtomicU32,
+    tls: Option<Arc<dyn PeerTls>>,
+    refusals: LogThrottle,
 }
 
 impl Connector {
-    pub(crate) fn new(memory: Memory) -> Connector {
-        Connector { memory, handshakes: AtomicU32::new(0) }
+    pub(crate) fn new(memory: Memory, tls: Option<Arc<dyn PeerTls>>) -> Connector {
+        Connector { memory, handshakes: AtomicU32::new(0), tls, refusals: LogThrottle::default() }
+    }
+
+    /// The node's TLS, if it has reached `mode`.
+    pub(crate) fn tls_from(&self, mode: TlsMode) -> Option<&dyn PeerTls> {
+        self.tls.as_deref().filter(|tls| tls.mode() >= mode)
+    }
+
+    /// Runs the TLS handshake on a dialled connection, if the mode asks for it.
+    pub(crate) async fn secure_dialled(&self, connection: &mut Connection, node: NodeId) -> io::Result<()> {
+        match self.tls_from(TlsMode::Dial) {
+            Some(tls) => connection.dial_tls(tls, node).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Reads the greeting of an accepted connection, after a TLS handshake if the first byte announces one.
+    async fn receive_first(&self, connection: &mut Connection) -> Result<Greeting, HandshakeFailed> {
+        let header = read_header(connection).await?;
+        if header[0] != TLS_FIRST_BYTE {
+            return Greeting::decode(&read_body(connection, header, HELLO_BYTES_MAX).await?);
+        }
+        let Some(tls) = self.tls_from(TlsMode::Accept) else {
+            return Err(refuse(connection, Reject::TlsOff).await);
+        };
+        connection.accept_tls(tls, header).await?;
+        receive_greeting(connection).await
+    }
+
+    /// Checks that a connection may speak for `node`. Nothing that it says is believed before this.
+    fn authenticate(&self, connection: &Connection, node: NodeId) -> Result<(), Reject> {
+        if connection.is_plain() && self.tls_from(TlsMode::Require).is_some() {
+            return Err(Reject::TlsRequired);
+        }
+        if connection.may_be(node) { Ok(()) } else { Err(Reject::WrongCertificate { node }) }
     }
 }
 
@@ -133,7 +174,9 @@ async fn accept<M: StateMachine>(cell: Rc<CoreCell<M>>, connector: Arc<Connector
         let socket = match socket {
             Ok(socket) => socket,
             Err(error) => {
-                tracing::warn!(%error, "cannot accept connections of peers");
+                if connector.refusals.admit(clock::now()).is_some() {
+                    tracing::warn!(%error, "cannot accept connections of peers");
+                }
                 glommio::timer::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
@@ -143,6 +186,8 @@ async fn accept<M: StateMachine>(cell: Rc<CoreCell<M>>, connector: Arc<Connector
             Some(permit) => cell.base.tasks.spawn(greet(cell.clone(), socket, permit)),
             None => count(&counters.handshakes_over_limit),
         }
+        // A flood of connections must not keep the turn from running.
+        yield_once().await;
     }
 }
 
@@ -151,19 +196,20 @@ async fn greet<M: StateMachine>(cell: Rc<CoreCell<M>>, socket: OwnedFd, permit: 
     let node = &cell.base.node;
     let from = peer_name(&socket);
     let greeted = async {
-        let connection = Connection::new(socket, &node.settings.runtime)?;
-        let bytes =
-            within(node.settings.runtime.handshake_timeout, read_message(&connection, HELLO_BYTES_MAX))
-                .await?;
-        let greeting = Greeting::decode(&bytes)?;
+        let mut connection = Connection::new(socket, &node.settings.runtime)?;
+        let greeting = permit.connector.receive_first(&mut connection).await?;
+        // Here already, so that a stranger leaves no trace in the status of the node that it names.
+        if let Err(reject) = permit.connector.authenticate(&connection, greeting.hello.node) {
+            return Err(refuse(&connection, reject).await);
+        }
         let (cores, to_core) = (node.settings.cores, greeting.hello.to_core);
         if to_core.0 >= cores {
             let reject = Reject::NoSuchCore { core: to_core.0, cores };
             return Err(refuse(&connection, reject).await);
         }
-        Ok((connection.into_socket(), greeting))
+        Ok((connection.detach(), greeting))
     };
-    match greeted.await {
+    match within(node.settings.runtime.handshake_timeout, greeted).await {
         Ok((socket, greeting)) => {
             let to_core = greeting.hello.to_core;
             let item = Item::Accepted { socket, greeting: Box::new(greeting), permit };
@@ -172,7 +218,9 @@ async fn greet<M: StateMachine>(cell: Rc<CoreCell<M>>, socket: OwnedFd, permit: 
         }
         Err(error) => {
             count(&node.counters.handshakes_failed);
-            tracing::info!(%from, %error, "a connection to the peer address was closed");
+            if let Some(suppressed) = permit.connector.refusals.admit(clock::now()) {
+                tracing::info!(%from, %error, suppressed, "a connection to the peer address was closed");
+            }
         }
     }
 }
@@ -181,7 +229,7 @@ async fn greet<M: StateMachine>(cell: Rc<CoreCell<M>>, socket: OwnedFd, permit: 
 pub(crate) fn adopt<M: StateMachine>(
     cell: &Rc<CoreCell<M>>,
     connector: &Arc<Connector>,
-    socket: OwnedFd,
+    socket: Detached,
     greeting: Greeting,
     permit: Permit,
 ) {
@@ -189,7 +237,7 @@ pub(crate) fn adopt<M: StateMachine>(
     cell.base.tasks.spawn(async move {
         let cell = task_cell;
         let timeout = cell.base.node.settings.runtime.handshake_timeout;
-        let from = peer_name(&socket);
+        let from = peer_name(&socket.socket);
         let shaken = within(timeout, answer(&cell, &connector, socket, &greeting)).await;
         drop(permit);
         match shaken {
@@ -200,7 +248,7 @@ pub(crate) fn adopt<M: StateMachine>(
                 let is_visit =
                     greeting.introduction.as_ref().is_some_and(|introduction| introduction.is_visit);
                 let peer = cell.base.node.peer(greeting.hello.node);
-                note_failure(peer.as_deref(), &from, &error, is_visit);
+                note_failure(&connector, peer.as_deref(), &from, &error, is_visit);
             }
         }
     });
@@ -210,10 +258,10 @@ pub(crate) fn adopt<M: StateMachine>(
 async fn answer<M: StateMachine>(
     cell: &Rc<CoreCell<M>>,
     connector: &Connector,
-    socket: OwnedFd,
+    socket: Detached,
     greeting: &Greeting,
 ) -> Result<Option<(Rc<Link>, Arc<Peer>)>, HandshakeFailed> {
-    let connection = Connection::new(socket, &cell.base.node.settings.runtime)?;
+    let connection = socket.attach(&cell.base.node.settings.runtime)?;
     let hello = &greeting.hello;
     let version = take(cell, connector, &connection, greeting, None).await?;
     let Some(peer) = cell.base.node.peer(hello.node) else {
@@ -246,7 +294,7 @@ pub(crate) async fn greet_back<M: StateMachine>(
     let mut bytes = Vec::new();
     Handshake::Hello(connector.memory.hello(cell.base.id, durable_end(cell), to, to_core)).encode(&mut bytes);
     connector.memory.introduction(is_visit).append_to(&mut bytes);
-    connection.write_all(&bytes).await
+    connection.write_all(bytes).await
 }
 
 /// Judges the other side. If it is accepted, what it says of itself and of the cluster is remembered, durably, and the version to speak is
@@ -259,7 +307,8 @@ pub(crate) async fn take<M: StateMachine>(
     dialled: Option<(NodeId, CoreId)>,
 ) -> Result<u16, HandshakeFailed> {
     let Greeting { hello, introduction } = greeting;
-    let version = match judge(cell, connector, greeting, dialled) {
+    let authentic = connector.authenticate(connection, hello.node);
+    let version = match authentic.and_then(|()| judge(cell, connector, greeting, dialled)) {
         Ok(version) => version,
         Err(reject) => return Err(refuse(connection, reject).await),
     };
@@ -336,17 +385,18 @@ pub(crate) async fn live<M: StateMachine>(
     peer.cores.store(hello.cores, Ordering::Relaxed);
     peer.speaks.store(hello.versions.max, Ordering::Relaxed);
     peer.links.fetch_add(1, Ordering::Relaxed);
+    let (plain_links, plain) = (&cell.base.node.counters.plain_links, u64::from(link.connection.is_plain()));
+    plain_links.fetch_add(plain, Ordering::Relaxed);
     cell.base.node.roll.connected(peer.node, true);
     if peer.accept() {
         tracing::info!(peer = peer.node.0, "the peer is accepted again");
     }
     tracing::debug!(core = cell.base.id.0, peer = peer.node.0, peer_core = hello.core.0, "connected");
-    let end = futures_lite::future::or(
-        run_link(cell, connector, link),
-        remember_ends(cell, connector, link, hello),
-    )
-    .await;
+    let end =
+        futures_lite::future::or(run_link(cell, connector, link), maintain(cell, connector, link, hello))
+            .await;
     peer.links.fetch_sub(1, Ordering::Relaxed);
+    plain_links.fetch_sub(plain, Ordering::Relaxed);
     cell.base.node.roll.connected(peer.node, false);
     if let LinkEnd::Garbage(error) = &end {
         count(&cell.base.node.counters.frames_refused);
@@ -364,7 +414,8 @@ pub(crate) async fn live<M: StateMachine>(
 /// How often a node notes how far its peers' logs are durable.
 const REMEMBER_INTERVAL: Duration = Duration::from_secs(1);
 
-async fn remember_ends<M: StateMachine>(
+/// Notes the peer's durable end, and ends a plain link once TLS is required.
+async fn maintain<M: StateMachine>(
     cell: &CoreCell<M>,
     connector: &Connector,
     link: &Link,
@@ -373,6 +424,9 @@ async fn remember_ends<M: StateMachine>(
     loop {
         glommio::timer::sleep(REMEMBER_INTERVAL).await;
         remember_end(cell, connector, link, hello);
+        if link.connection.is_plain() && connector.tls_from(TlsMode::Require).is_some() {
+            return LinkEnd::TlsRequired;
+        }
     }
 }
 
@@ -400,17 +454,28 @@ fn judge<M: StateMachine>(
     connector.memory.judge(greeting, durable_end(cell), dialled)
 }
 
-pub(crate) fn note_failure(peer: Option<&Peer>, from: &str, error: &HandshakeFailed, is_visit: bool) {
-    let refusal = matches!(error, HandshakeFailed::Refused(_) | HandshakeFailed::RefusedByPeer(_));
-    match peer {
-        // Each dial and each visit is refused by another side, in other words: one of them is enough.
-        Some(peer) if refusal && !(is_visit && peer.is_refused()) => {
-            // Dialled again and again: said once, and kept for the status.
-            if peer.refuse(&error.to_string()) {
-                tracing::warn!(%from, %error, "the peer is not connected");
-            }
-        }
-        _ => tracing::debug!(%from, %error, "no connection"),
+pub(crate) fn note_failure(
+    connector: &Connector,
+    peer: Option<&Peer>,
+    from: &str,
+    error: &HandshakeFailed,
+    is_visit: bool,
+) {
+    let refusal = match error {
+        HandshakeFailed::Refused(_) | HandshakeFailed::RefusedByPeer(_) => true,
+        HandshakeFailed::Io(error) => error.kind() == io::ErrorKind::InvalidData,
+        _ => false,
+    };
+    let Some(peer) = peer.filter(|_| refusal) else {
+        return tracing::debug!(%from, %error, "no connection");
+    };
+    // Dials and visits are refused in different words. The status keeps one reason, and the log gets it once.
+    if !(is_visit && peer.is_refused()) && peer.refuse(&error.to_string()) {
+        peer.is_refusal_unlogged.store(true, Ordering::Relaxed);
+    }
+    if peer.is_refusal_unlogged.load(Ordering::Relaxed) && connector.refusals.admit(clock::now()).is_some() {
+        peer.is_refusal_unlogged.store(false, Ordering::Relaxed);
+        tracing::warn!(%from, %error, "the peer is not connected");
     }
 }
 
@@ -424,7 +489,7 @@ pub(crate) async fn refuse(connection: &Connection, reject: Reject) -> Handshake
 pub(crate) async fn send(connection: &Connection, message: &Handshake) -> io::Result<()> {
     let mut bytes = Vec::new();
     message.encode(&mut bytes);
-    connection.write_all(&bytes).await
+    connection.write_all(bytes).await
 }
 
 /// The next message; a refusal is an error.
@@ -436,8 +501,21 @@ pub(crate) async fn receive(connection: &Connection) -> Result<Handshake, Handsh
 }
 
 async fn read_message(connection: &Connection, bytes_max: usize) -> Result<Vec<u8>, HandshakeFailed> {
+    read_body(connection, read_header(connection).await?, bytes_max).await
+}
+
+async fn read_header(connection: &Connection) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; HANDSHAKE_HEADER_LEN];
     connection.read_exact(&mut bytes).await?;
+    Ok(bytes)
+}
+
+/// Completes the message whose header is in `bytes`.
+async fn read_body(
+    connection: &Connection,
+    mut bytes: Vec<u8>,
+    bytes_max: usize,
+) -> Result<Vec<u8>, HandshakeFailed> {
     let len = handshake_len(&bytes)?;
     if len > bytes_max {
         return Err(HandshakeError::TooLong { len: len as u64, limit: bytes_max as u64 }.into());

@@ -26,11 +26,14 @@ use super::connect::{
     Connector, Greeting, HandshakeFailed, greet_back, link_up, live, note_failure, our_groups, receive,
     receive_greeting, refuse, send, take, within,
 };
+use super::connection::Connection;
 use super::fd;
-use super::links::{Connection, Link};
+use super::links::Link;
 use super::lookup::look_up;
+use super::notify::Notify;
 use super::settings::RuntimeSettings;
 use super::shared::{Peer, count};
+use super::tls::TlsMode;
 
 /// Begins to dial a node, or to visit it, as is this node's part.
 pub(crate) fn dial<M: StateMachine>(cell: &Rc<CoreCell<M>>, connector: &Arc<Connector>, peer: Arc<Peer>) {
@@ -102,13 +105,53 @@ impl<M: StateMachine> Dialler<M> {
                     Ok((link, greeting)) => {
                         backoff.reset();
                         on_cores(greeting.hello.cores);
-                        live(&self.cell, &self.connector, &link, self.peer(), &greeting.hello).await;
+                        self.keep(core, (link, greeting)).await;
                         lost_at = Some(clock::now());
                     }
                     Err(error) => self.failed(core, &error, false),
                 }
             }
             glommio::timer::sleep(backoff.next().min(patience)).await;
+        }
+    }
+
+    /// Runs a link, and then the one with TLS that replaces it.
+    async fn keep(&self, core: CoreId, first: (Rc<Link>, Greeting)) {
+        let mut next = Some(first);
+        while let Some((link, greeting)) = next {
+            let ended = Notify::default();
+            let run = async {
+                live(&self.cell, &self.connector, &link, self.peer(), &greeting.hello).await;
+                ended.notify();
+            };
+            ((), next) = futures_lite::future::zip(run, self.move_to_tls(core, &link, &ended)).await;
+        }
+    }
+
+    /// Dials again beside a plain link once the mode asks for TLS. The plain link serves until that succeeds, so a wrong
+    /// certificate interrupts nothing.
+    async fn move_to_tls(&self, core: CoreId, link: &Link, ended: &Notify) -> Option<(Rc<Link>, Greeting)> {
+        self.connector.tls_from(TlsMode::Off).filter(|_| link.connection.is_plain())?;
+        // The jitter keeps a leader from replacing all its links at the same moment.
+        let mut pauses = Backoff::new(TLS_CHECK_INTERVAL, TLS_CHECK_INTERVAL);
+        let mut has_failed = false;
+        loop {
+            let pause = async { Some(glommio::timer::Timer::new(pauses.next()).await) };
+            let end = async {
+                ended.notified().await;
+                None
+            };
+            futures_lite::future::or(end, pause).await?;
+            if self.connector.tls_from(TlsMode::Dial).is_some() {
+                match self.dial(core, self.runtime().connect_timeout).await {
+                    Ok(secured) => return Some(secured),
+                    Err(error) => self.failed(core, &error, false),
+                }
+                has_failed = true;
+            } else if std::mem::take(&mut has_failed) {
+                // The operator went back a step.
+                self.peer().accept();
+            }
         }
     }
 
@@ -122,7 +165,7 @@ impl<M: StateMachine> Dialler<M> {
         self.peer().set_dial_error(Some(error.to_string()));
         self.attempt.set(self.attempt.get().wrapping_add(1));
         let from = format!("node {} core {}", self.peer().node, core.0);
-        note_failure(Some(self.peer()), &from, error, is_visit);
+        note_failure(&self.connector, Some(self.peer()), &from, error, is_visit);
     }
 
     async fn dial(
@@ -147,10 +190,11 @@ impl<M: StateMachine> Dialler<M> {
 
     async fn ask(
         &self,
-        connection: Connection,
+        mut connection: Connection,
         core: CoreId,
     ) -> Result<(Rc<Link>, Greeting), HandshakeFailed> {
         let (cell, connector, node) = (&self.cell, &self.connector, self.peer().node);
+        connector.secure_dialled(&mut connection, node).await?;
         greet_back(cell, connector, &connection, (node, core), false).await?;
         let greeting = receive_greeting(&connection).await?;
         let version = take(cell, connector, &connection, &greeting, Some((node, core))).await?;
@@ -179,9 +223,10 @@ impl<M: StateMachine> Dialler<M> {
     }
 
     async fn visit(&self) -> Result<(), HandshakeFailed> {
-        let connection = self.connect(self.runtime().connect_timeout).await?;
+        let mut connection = self.connect(self.runtime().connect_timeout).await?;
         let core_0 = (self.peer().node, CoreId(0));
         let met = async {
+            self.connector.secure_dialled(&mut connection, core_0.0).await?;
             greet_back(&self.cell, &self.connector, &connection, core_0, true).await?;
             let greeting = receive_greeting(&connection).await?;
             take(&self.cell, &self.connector, &connection, &greeting, Some(core_0)).await
@@ -208,6 +253,9 @@ const URGENT_FOR: Duration = Duration::from_secs(60);
 const URGENT_MIN: Duration = Duration::from_millis(100);
 /// So many times longer are dials, and the pauses between them, after that.
 const LATER: u32 = 4;
+
+/// How often a plain link checks whether it should move to TLS.
+const TLS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The longest pause between visits, in longest pauses between dials.
 const VISIT_BACKOFF: u32 = 4;

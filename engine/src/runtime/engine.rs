@@ -24,6 +24,7 @@ use super::settings::{NodeSettings, PeerAddress};
 use super::shared::Node;
 use super::start_error::{SettingsError, StartError};
 use super::thread::{self, CoreStart, LogEnd};
+use super::tls::PeerTls;
 use super::upgrade::UpgradeError;
 use super::watch::Watch;
 use super::{Meter, PeerStatus, RuntimeCounters, Service};
@@ -64,6 +65,16 @@ impl Engine {
         machine: impl Fn(CoreId) -> M + Send + Sync + 'static,
         services: Vec<Box<Service>>,
     ) -> Result<Engine, StartError> {
+        Engine::start_with_tls(settings, None, machine, services)
+    }
+
+    /// As [`Engine::start`], with TLS between the nodes. The crate `logdrive-tls` provides it.
+    pub fn start_with_tls<M: StateMachine>(
+        settings: NodeSettings,
+        tls: Option<Arc<dyn PeerTls>>,
+        machine: impl Fn(CoreId) -> M + Send + Sync + 'static,
+        services: Vec<Box<Service>>,
+    ) -> Result<Engine, StartError> {
         check(&settings)?;
         check_memlock(&settings)?;
         // Before the directory is touched, and before glommio panics about it.
@@ -78,7 +89,7 @@ impl Engine {
             is_rightful[(group.id.0 - 1) as usize] = group.preferred_leader == settings.node;
         }
         let node = Arc::new(Node::new(settings, places, &is_rightful, roll, level));
-        let connector = Arc::new(Connector::new(memory));
+        let connector = Arc::new(Connector::new(memory, tls));
         let (services, machine) = (Arc::new(services), Arc::new(machine));
         let mut listener = Some(listener);
         let mut starting = Starting::new(node.clone());

@@ -1,6 +1,5 @@
 //! What other threads bring to a core: the other cores of the node (lanes of the mesh) and the program that embeds it (a queue).
 
-use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
@@ -13,6 +12,7 @@ use crate::core::{CoreStatus, Fatal, GroupDigest, GroupStatus, GroupSummary, Slo
 use crate::mesh::Lane;
 
 use super::connect::{Greeting, Permit};
+use super::connection::Detached;
 use super::meter::{CoreReading, Scope};
 use super::nodes::{AddNodeError, LedGroups, RemoveNodeError};
 use super::reply::Reply;
@@ -69,7 +69,7 @@ pub(crate) enum Item {
     /// Digest of a group's state.
     GroupDigest(Slot, Reply<GroupDigest>),
     /// A connection of a peer that asked for this core, accepted by core 0, with the first message of its handshake.
-    Accepted { socket: OwnedFd, greeting: Box<Greeting>, permit: Permit },
+    Accepted { socket: Detached, greeting: Box<Greeting>, permit: Permit },
     /// Hand leadership over; answered when that is done or takes too long.
     HandOver(Reply<()>),
     /// Tell services to stop; answered when they returned or take too long.

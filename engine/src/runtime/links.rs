@@ -3,18 +3,14 @@
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
-use std::os::fd::OwnedFd;
-use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::Poll;
 use std::time::Duration;
 
-use futures_lite::{AsyncRead, AsyncWrite};
-use glommio::net::TcpStream;
 use logdrive_shard::NodeId;
 use logdrive_wal::Disk;
 use rustix::io::Errno;
-use rustix::net::{SendFlags, Shutdown, send, shutdown};
+use rustix::net::{SendFlags, send};
 
 use crate::api::StateMachine;
 use crate::core::{Core, CoreId, Event, LinkId};
@@ -23,84 +19,10 @@ use crate::wire::{FRAME_BYTES_MAX, FrameError, HEADER_LEN, HandshakeError, frame
 
 use super::cell::CoreCell;
 use super::connect::Connector;
-use super::fd;
+use super::connection::Connection;
 use super::identity::LearnError;
 use super::news;
 use super::notify::{Notify, yield_once};
-use super::settings::RuntimeSettings;
-
-/// A connection as the executor sees it: one descriptor for direct system calls, one that glommio waits on.
-pub(crate) struct Connection {
-    socket: OwnedFd,
-    stream: RefCell<TcpStream>,
-}
-
-impl Connection {
-    /// Takes a connected socket over.
-    pub(crate) fn new(socket: OwnedFd, settings: &RuntimeSettings) -> io::Result<Connection> {
-        let socket = socket2::Socket::from(socket);
-        if settings.socket_buffer_bytes > 0 {
-            socket.set_send_buffer_size(settings.socket_buffer_bytes)?;
-            socket.set_recv_buffer_size(settings.socket_buffer_bytes)?;
-        }
-        socket.set_tcp_nodelay(true)?;
-        socket.set_nonblocking(true)?;
-        // A peer that vanished without a word (power, cable): pulses are sent all the time, so unacknowledged bytes tell.
-        socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
-        // Where frames get lost, what is lost twice is sent again as soon as what is lost once: doubled pauses would outlast an election.
-        socket.set_tcp_thin_linear_timeouts(true)?;
-        let stream = fd::stream(socket.try_clone()?.into());
-        Ok(Connection { socket: socket.into(), stream: RefCell::new(stream) })
-    }
-
-    pub(crate) async fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        poll_fn(|context| Pin::new(&mut *self.stream.borrow_mut()).poll_read(context, buffer)).await
-    }
-
-    fn poll_write(&self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.stream.borrow_mut()).poll_write(context, bytes)
-    }
-
-    pub(crate) async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
-        while !bytes.is_empty() {
-            let written = poll_fn(|context| self.poll_write(context, bytes)).await?;
-            if written == 0 {
-                return Err(io::ErrorKind::WriteZero.into());
-            }
-            bytes = &bytes[written..];
-        }
-        Ok(())
-    }
-
-    pub(crate) async fn read_exact(&self, mut buffer: &mut [u8]) -> io::Result<()> {
-        while !buffer.is_empty() {
-            let read = self.read(buffer).await?;
-            if read == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-            buffer = &mut buffer[read..];
-        }
-        Ok(())
-    }
-
-    /// The socket, to read its statistics.
-    pub(crate) fn fd(&self) -> std::os::fd::BorrowedFd<'_> {
-        std::os::fd::AsFd::as_fd(&self.socket)
-    }
-
-    /// Ends the connection for both sides; whoever reads from it learns that.
-    pub(crate) fn shut(&self) {
-        // It may be gone already.
-        let _ = shutdown(&self.socket, Shutdown::Both);
-    }
-
-    /// The socket, to be handed to another core.
-    pub(crate) fn into_socket(self) -> OwnedFd {
-        self.socket
-    }
-}
-
-const USER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// One link: a connection after its handshake.
 pub(crate) struct Link {
@@ -120,13 +42,11 @@ pub(crate) struct Link {
     closed: Cell<bool>,
     /// Whatever the peer sends is taken at once. Not so while the core has too much to do.
     is_listening: Cell<bool>,
-    /// Bytes that came.
-    received: Cell<u64>,
     write_wanted: Notify,
 }
 
 /// A write buffer that grew beyond this gives the memory back.
-const OUT_KEEP_BYTES: usize = 4 << 20;
+pub(super) const OUT_KEEP_BYTES: usize = 4 << 20;
 
 impl Link {
     pub(crate) fn new(
@@ -148,7 +68,6 @@ impl Link {
             blocked: Cell::new(false),
             closed: Cell::new(false),
             is_listening: Cell::new(false),
-            received: Cell::new(0),
             write_wanted: Notify::default(),
         }
     }
@@ -174,9 +93,12 @@ impl Link {
         }
     }
 
-    /// Sends what `out` holds without waiting.
+    /// Sends what `out` holds without waiting. The link is not blocked, so all of it is new plaintext.
     fn send_now(&self) {
         let mut out = self.out.borrow_mut();
+        if self.connection.encrypt(&mut out).is_err() {
+            return self.close();
+        }
         while self.sent.get() < out.len() {
             let rest = &out[self.sent.get()..];
             match send(&self.connection.socket, rest, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
@@ -300,7 +222,7 @@ async fn watch_silence(link: &Link, silence: Duration) -> LinkEnd {
     while silent < LOOKS {
         glommio::timer::sleep(silence / LOOKS).await;
         // Bytes, not pulses: a large frame takes its time on a slow way.
-        let received = link.received.get();
+        let received = link.connection.received_bytes();
         silent = if received == before && link.is_listening.get() { silent + 1 } else { 0 };
         before = received;
     }
@@ -328,6 +250,8 @@ async fn write_link<M: StateMachine>(cell: &CoreCell<M>, link: &Link) -> LinkEnd
 pub(crate) enum LinkEnd {
     #[error("the peer closed the connection")]
     Closed,
+    #[error("the connection is plain, and TLS is required now")]
+    TlsRequired,
     #[error("the connection failed: {0}")]
     Io(#[from] io::Error),
     #[error("nothing was heard for {} ms", silence.as_millis())]
@@ -370,7 +294,6 @@ async fn read_link<M: StateMachine>(cell: &CoreCell<M>, connector: &Connector, l
         if link.closed.get() {
             return LinkEnd::Closed;
         }
-        link.received.set(link.received.get() + read as u64);
         buffer.filled(read);
         loop {
             let news = match buffer.message(link.version) {

@@ -16,6 +16,7 @@ mod cell;
 mod client;
 mod clock;
 mod connect;
+mod connection;
 mod dial;
 mod embedded;
 mod engine;
@@ -38,6 +39,8 @@ mod shared;
 mod start_error;
 mod tasks;
 mod thread;
+mod throttle;
+mod tls;
 mod upgrade;
 mod watch;
 
@@ -52,6 +55,8 @@ pub use meter::{CoreReading, Meter, Reading, Scope};
 pub use nodes::{AddNodeError, LedGroups, RemoveNodeError};
 pub use settings::{EXIT_FATAL, Hooks, NodeSettings, PeerAddress, RuntimeSettings};
 pub use start_error::{SettingsError, StartError};
+pub use throttle::LogThrottle;
+pub use tls::{ByteStream, PeerTls, TLS_FIRST_BYTE, TlsHandshake, TlsMode, TlsSession};
 pub use upgrade::{HeldBack, UpgradeError};
 
 /// What runs beside the groups on every core: the Redis front door, the bench's clients. Called once on each core's executor.

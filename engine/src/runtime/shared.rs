@@ -61,6 +61,8 @@ pub(crate) struct Peer {
     pub(crate) place: Arc<Whereabouts>,
     refused: Mutex<Option<String>>,
     dial_error: Mutex<Option<String>>,
+    /// The reason in `refused` has not reached the log yet.
+    pub(crate) is_refusal_unlogged: AtomicBool,
 }
 
 impl Peer {
@@ -73,6 +75,7 @@ impl Peer {
             place: Arc::default(),
             refused: Mutex::new(None),
             dial_error: Mutex::new(None),
+            is_refusal_unlogged: AtomicBool::new(false),
         }
     }
 
@@ -123,6 +126,8 @@ pub(crate) struct Counters {
     pub(crate) handshakes_over_limit: AtomicU64,
     pub(crate) frames_refused: AtomicU64,
     pub(crate) dials_failed: AtomicU64,
+    /// Links without TLS that are up.
+    pub(crate) plain_links: AtomicU64,
     pub(crate) writes_blocked: AtomicU64,
     pub(crate) reads_paused: AtomicU64,
     pub(crate) executors_roused: AtomicU64,

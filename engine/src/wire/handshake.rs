@@ -250,6 +250,20 @@ pub enum Reject {
     /// The node is about to stop.
     #[error("the node is stopping: try again when it runs")]
     Stopping,
+    /// A plain connection to a node that requires TLS.
+    #[error(
+        "TLS is required, but the caller dialled without it: set tls to \"dial\" or \"require\" on the caller"
+    )]
+    TlsRequired,
+    /// A TLS connection to a node without TLS.
+    #[error("the caller dialled with TLS, which is off here: set tls to \"accept\" on all nodes first")]
+    TlsOff,
+    /// The certificate belongs to another node.
+    #[error("node {node} presented the certificate of another node: give it its own")]
+    WrongCertificate {
+        /// Who it claims to be.
+        node: NodeId,
+    },
     /// A reason that a later version knows.
     #[error("refused for reason {code}, which this version does not know: look at the other node's log")]
     Unknown {
@@ -533,6 +547,9 @@ fn put_reject(out: &mut Vec<u8>, reject: Reject) {
         Reject::Stopping => (11, 0, 0, 0, 0),
         Reject::OtherBoot { node, remembered, found, .. } => (12, node.0, 0, remembered.0, found.0),
         Reject::Removed { node } => (13, node.0, 0, 0, 0),
+        Reject::TlsRequired => (14, 0, 0, 0, 0),
+        Reject::TlsOff => (15, 0, 0, 0, 0),
+        Reject::WrongCertificate { node } => (16, node.0, 0, 0, 0),
         Reject::Unknown { code } => (code, 0, 0, 0, 0),
     };
     out.put_u16(code);
@@ -570,6 +587,9 @@ fn reject(body: &mut Reader<'_>) -> Option<Reject> {
             Reject::OtherBoot { node, boot: body.u64()?, remembered, found }
         }
         13 => Reject::Removed { node },
+        14 => Reject::TlsRequired,
+        15 => Reject::TlsOff,
+        16 => Reject::WrongCertificate { node },
         code => Reject::Unknown { code },
     })
 }

@@ -47,6 +47,7 @@ pub(super) fn check(
     check.timing(&file.timing, &mut core);
     check.limits(&file.limits, &mut core);
     check.snapshots(&file.snapshots, &mut core, cores);
+    let security = check.security(&file.security, base);
     let log_budget_bytes = check.log(&file.log, cores, &mut core);
 
     let (errors, warnings): (Vec<_>, Vec<_>) = check.problems.into_iter().partition(Problem::is_error);
@@ -73,7 +74,10 @@ pub(super) fn check(
     let has_segment_bytes = file.log.segment_bytes.is_some();
     let places = file.nodes.get_ref().iter().map(|node| (NodeId(*node.id.get_ref()), node.id.span()));
     let listed = Listed { source: source.clone(), nodes: places.collect() };
-    Ok((NodeConfig { engine, front_door, replicas, log_budget_bytes, has_segment_bytes, listed }, warnings))
+    Ok((
+        NodeConfig { engine, front_door, replicas, log_budget_bytes, has_segment_bytes, listed, security },
+        warnings,
+    ))
 }
 
 /// The checks of a file, as far as they are done.
@@ -290,8 +294,7 @@ impl Check<'_> {
                 file.node.get_ref()
             );
             self.refuse(file.node.span(), reason).set_help(format!(
-                "there is no authentication and no encryption, so a node listens on loopback unless told otherwise; \
-                 in a network you trust set [listen] {key} = \"0.0.0.0:{port}\""
+                "a node listens on loopback unless told otherwise: set [listen] {key} = \"0.0.0.0:{port}\""
             ));
             return None;
         }

@@ -31,6 +31,9 @@ pub(crate) struct File {
     pub(crate) listen: Listen,
     /// All nodes, this one included.
     pub(crate) nodes: Spanned<Vec<Node>>,
+    /// TLS and accounts.
+    #[serde(default)]
+    pub(crate) security: super::security::SecurityTable,
     /// Raft timing.
     #[serde(default)]
     pub(crate) timing: Timing,

@@ -6,6 +6,7 @@
 mod check;
 mod file;
 mod problem;
+mod security;
 mod settings;
 mod snapshots;
 mod units;
@@ -19,6 +20,7 @@ use logdrive_tools::redis::{FrontDoorConfig, ReplicaDoor};
 
 pub(crate) use check::GROUPS_MAX;
 pub(crate) use problem::{Invalid, Problem, Source};
+pub(crate) use security::{SecuritySettings, TlsFiles};
 pub(crate) use units::{Bytes, split_address};
 
 /// A node as configured.
@@ -36,6 +38,8 @@ pub(crate) struct NodeConfig {
     pub(crate) has_segment_bytes: bool,
     /// Where the file lists which node.
     pub(crate) listed: Listed,
+    /// TLS and accounts.
+    pub(crate) security: SecuritySettings,
 }
 
 /// The nodes of a file, with their places.

@@ -91,7 +91,7 @@ impl Cluster {
     pub(crate) fn find(address: &str, timeout: Duration) -> Result<Cluster, Failure> {
         let found = Connection::open(address, timeout).and_then(|mut node| node.nodes());
         let nodes = found.map_err(|error| {
-            let help = "name the client address of a running node with --addr";
+            let help = error.help();
             Failure::said(Exit::Unwell, format!("{address}: {error}"), help)
         })?;
         Ok(Cluster { timeout, nodes, connections: BTreeMap::new(), hint: address.to_owned() })

@@ -12,6 +12,7 @@ use std::sync::{Mutex, PoisonError, mpsc};
 
 use redis::{Client, RedisError};
 
+use crate::client::AskError;
 use crate::failure::{Exit, Failure};
 use crate::output;
 
@@ -88,21 +89,27 @@ impl Tally {
     }
 }
 
-fn unreachable(what: &str, address: &str, error: &RedisError) -> Failure {
+/// A URL without its user and password.
+fn redacted(url: &str) -> &str {
+    url.rsplit('@').next().unwrap_or(url)
+}
+
+fn unreachable(what: &str, address: &str, error: &dyn std::error::Error) -> Failure {
     let help = "check the address, the password and that it runs; with --resume FILE the import goes on where it was";
-    Failure::said(Exit::Failed, format!("{what} {address}: {error}"), help)
+    Failure::said(Exit::Failed, format!("{what} {}: {error}", redacted(address)), help)
 }
 
 /// Copies everything; the exit code says whether all keys were.
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let client = Client::open(args.from.as_str()).map_err(|error| {
         let help = "it has the form redis://[[user]:password@]host[:port][/db]";
-        Failure::said(Exit::Refused, format!("{}: {error}", args.from), help)
+        Failure::said(Exit::Refused, format!("{}: {error}", redacted(&args.from)), help)
     })?;
     let sources =
         source::masters(client).map_err(|error| unreachable("cannot copy from", &args.from, &error))?;
     // Before anything is read: an address that nobody serves should be told at once.
-    Target::open(&args.addr).map_err(|error| unreachable("cannot copy to", &args.addr, &error))?;
+    Target::open(&args.addr)
+        .map_err(|error| unreachable("cannot copy to", &args.addr, &AskError::from(error)))?;
     let mut progress = Progress::open(args.resume.as_deref())?;
     let mut tally = Tally::default();
     for source in &sources {

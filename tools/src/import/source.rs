@@ -42,7 +42,13 @@ pub(super) fn masters(client: Client) -> RedisResult<Vec<Client>> {
     }
     let info = client.get_connection_info();
     let with = |(host, port): (String, u16)| {
-        let info = info.clone().set_addr(ConnectionAddr::Tcp(host, port));
+        let address = match info.addr().clone() {
+            ConnectionAddr::TcpTls { insecure, tls_params, .. } => {
+                ConnectionAddr::TcpTls { host, port, insecure, tls_params }
+            }
+            _ => ConnectionAddr::Tcp(host, port),
+        };
+        let info = info.clone().set_addr(address);
         Client::open(info.into_connection_info()?)
     };
     masters.into_iter().map(with).collect()

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use redis::cluster::{ClusterClient, ClusterConnection};
+use redis::cluster::ClusterConnection;
 use redis::{Cmd, RedisError, RedisResult};
 
 use super::CopyError;
@@ -33,7 +33,7 @@ pub(super) struct Target {
 }
 
 /// Errors that are about the cluster and not about one key: with them the import ends.
-const OF_THE_CLUSTER: &[&str] = &["OOM", "OUTOFSPACE", "CLUSTERDOWN", "LOADING"];
+const OF_THE_CLUSTER: &[&str] = &["OOM", "OUTOFSPACE", "CLUSTERDOWN", "LOADING", "NOAUTH", "NOPERM"];
 
 /// Errors after which a command is sent again: it has the same effect twice.
 const PASSING: &[&str] = &["BUSY", "INDETERMINATE", "TRYAGAIN"];
@@ -52,8 +52,7 @@ fn sort(error: RedisError) -> CopyError {
 
 impl Target {
     pub(super) fn open(address: &str) -> RedisResult<Target> {
-        let client = ClusterClient::new([format!("redis://{address}")])?;
-        Ok(Target { inner: client.get_connection()? })
+        Ok(Target { inner: crate::client::login::connect_cluster(address)? })
     }
 
     /// Sends a command that may be sent twice.

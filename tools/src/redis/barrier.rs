@@ -33,6 +33,8 @@ pub(crate) enum BarrierKind {
     Scan,
     /// FLUSHALL.
     Flush,
+    /// AUTH, and HELLO with a password.
+    Login,
 }
 
 /// A request that has its connection to itself.
@@ -87,6 +89,7 @@ impl Session {
                 self.barrier = None;
                 self.answer(hub, seq, true, |writer| writer.integer(others));
             }
+            BarrierKind::Login => self.start_login(hub, seq),
             BarrierKind::Status => self.want_status(hub, seq),
             BarrierKind::Admin => {
                 let request = self.asked.take().expect("the barrier was made with its request");

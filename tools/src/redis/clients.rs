@@ -13,6 +13,7 @@ use super::hub::Hub;
 use super::request::{Arguments, decimal};
 use super::session::{Closing, Session};
 use super::table;
+use crate::security::DEFAULT_USER;
 
 /// A connected client. Its core writes here without a lock.
 #[derive(Debug)]
@@ -22,6 +23,7 @@ pub(crate) struct Client {
     /// Where it is, and where it came to.
     addresses: Mutex<(String, String)>,
     name: Mutex<String>,
+    user: Mutex<String>,
     /// When it last sent something, in nanoseconds.
     seen_at: AtomicU64,
     /// The number of its last command, plus one.
@@ -49,6 +51,7 @@ impl Clients {
             connected_at: now,
             addresses: Mutex::default(),
             name: Mutex::default(),
+            user: Mutex::new(DEFAULT_USER.to_owned()),
             seen_at: AtomicU64::new(now.0),
             command: AtomicU32::new(0),
             is_killed: AtomicBool::new(false),
@@ -88,6 +91,10 @@ impl Client {
         *lock(&self.name) = String::from_utf8_lossy(name).into_owned();
     }
 
+    pub(crate) fn set_user(&self, user: &str) {
+        user.clone_into(&mut lock(&self.user));
+    }
+
     pub(crate) fn on_input(&self, now: Moment) {
         self.seen_at.store(now.0, Ordering::Relaxed);
     }
@@ -112,10 +119,11 @@ impl Client {
         // Writing to a string does not fail.
         let _ = writeln!(
             out,
-            "id={} addr={from} laddr={to} name={name} age={} idle={} flags=N db=0 cmd={command} user=default",
+            "id={} addr={from} laddr={to} name={name} age={} idle={} flags=N db=0 cmd={command} user={}",
             self.id,
             age.as_secs(),
-            idle.as_secs()
+            idle.as_secs(),
+            lock(&self.user)
         );
     }
 }
@@ -126,6 +134,7 @@ struct Filter {
     id: Option<u64>,
     from: Option<String>,
     to: Option<String>,
+    user: Option<String>,
     /// Whoever asks stays.
     skips_me: bool,
 }
@@ -143,6 +152,7 @@ impl Filter {
                     filter.id = Some(id.ok_or("ERR client-id should be greater than 0")?);
                 }
                 b"addr" => filter.from = text(value),
+                b"user" => filter.user = text(value),
                 b"laddr" => filter.to = text(value),
                 b"skipme" if is(value, "yes") || is(value, "no") => filter.skips_me = is(value, "yes"),
                 b"type" if is(value, "normal") => {}
@@ -157,6 +167,7 @@ impl Filter {
         self.id.is_none_or(|id| id == client.id)
             && self.from.as_ref().is_none_or(|wanted| *wanted == from)
             && self.to.as_ref().is_none_or(|wanted| *wanted == to)
+            && self.user.as_ref().is_none_or(|wanted| *wanted == *lock(&client.user))
             && !(self.skips_me && client.id == me)
     }
 }

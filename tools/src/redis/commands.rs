@@ -10,14 +10,15 @@ use super::backend::Backend;
 use super::barrier::BarrierKind;
 use super::describe;
 use super::hub::{Hub, Owner};
-use super::info::{self, REDIS_VERSION, Sections};
+use super::info::{self, Sections};
 use super::lanes::Ask;
-use super::reply::{Protocol, Writer};
+use super::reply::Writer;
 use super::request::{Arguments, decimal};
 use super::session::{Closing, Session};
 use super::shape::Shape;
 use super::slots::slot_of;
 use super::table::{self, Id};
+use crate::security::Rights;
 
 /// Keys of a request that need no allocation.
 const KEYS_INLINE: usize = 16;
@@ -28,7 +29,7 @@ pub(super) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of r
 pub(super) const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 const NO_TRACKING: &str = "ERR client-side caching is not supported: connect without it";
 pub(super) const SYNTAX: &str = "ERR syntax error";
-const BAD_NAME: &str = "ERR Client names cannot contain spaces, newlines or special characters.";
+pub(super) const BAD_NAME: &str = "ERR Client names cannot contain spaces, newlines or special characters.";
 
 impl Session {
     /// Executes one request. `arguments` has at least the command's name.
@@ -40,6 +41,9 @@ impl Session {
         self.known.on_command(table::number_of(command));
         if !table::fits(command.arity, arguments.len()) {
             return self.wrong_arity(hub, command.name);
+        }
+        if self.access.rights != Some(Rights::ALL) && !self.authorize(hub, command, arguments) {
+            return;
         }
         let is_elsewhere =
             |key| matches!(hub.owner_of(hub.topology.slots().group_of(slot_of(key))), Owner::There(_));
@@ -128,6 +132,8 @@ impl Session {
                 self.ok(hub);
                 self.closing = Closing::AfterReplies;
             }
+            Id::Auth => self.auth(hub, arguments),
+            Id::Acl => self.acl_command(hub, arguments),
             Id::Hello => self.hello(hub, arguments),
             Id::Select => self.select(hub, arguments.get(1)),
             Id::Client => self.client_command(hub, now, arguments),
@@ -183,8 +189,7 @@ impl Session {
 
     /// Any web page can have a browser post lines to a port of this machine, which would be requests. No client of Redis sends these words.
     fn refuse_http<B: Backend>(&mut self, hub: &mut Hub<B>) {
-        let client = self.client;
-        tracing::warn!(client, "HTTP came instead of requests, perhaps from a web page: disconnected");
+        self.note_refusal(hub, self.seen_at, "HTTP came instead of requests, perhaps from a web page");
         hub.counters().protocol_errors.add(1);
         self.closing = Closing::AfterReplies;
     }
@@ -335,47 +340,6 @@ impl Session {
         }
     }
 
-    /// `HELLO [protocol [AUTH user password] [SETNAME name]]`. There are no passwords: as in Redis without one, the default user has any.
-    fn hello<B: Backend>(&mut self, hub: &mut Hub<B>, arguments: Arguments<'_>) {
-        let mut protocol = self.protocol;
-        if arguments.len() > 1 {
-            protocol = match decimal(arguments.get(1)) {
-                Some(2) => Protocol::Resp2,
-                Some(3) => Protocol::Resp3,
-                Some(_) => return self.error(hub, "NOPROTO unsupported protocol version"),
-                None => return self.error(hub, "ERR Protocol version is not an integer or out of range"),
-            };
-        }
-        let mut name = None;
-        let mut at = 2;
-        while at < arguments.len() {
-            let left = arguments.len() - at - 1;
-            if is(arguments.get(at), "auth") && left >= 2 {
-                if arguments.get(at + 1) != b"default" {
-                    let text = "WRONGPASS invalid username-password pair or user is disabled.";
-                    return self.error(hub, text);
-                }
-                at += 3;
-            } else if is(arguments.get(at), "setname") && left >= 1 {
-                name = Some(arguments.get(at + 1));
-                if !arguments.get(at + 1).iter().all(u8::is_ascii_graphic) {
-                    return self.error(hub, BAD_NAME);
-                }
-                at += 2;
-            } else {
-                let text = [b"ERR Syntax error in HELLO option '", arguments.get(at), b"'"].concat();
-                return self.error(hub, text);
-            }
-        }
-        if let Some(name) = name {
-            self.name = name.to_vec();
-            self.known.set_name(name);
-        }
-        self.protocol = protocol;
-        let (client, role) = (self.client as i64, if self.to_replica { "replica" } else { "master" });
-        self.reply(hub, |writer| write_hello(writer, protocol, client, role));
-    }
-
     fn logdrive_command<B: Backend>(&mut self, hub: &mut Hub<B>, arguments: Arguments<'_>) {
         match admin::parse(arguments) {
             Some(Ok(request)) => return self.submit_admin(hub, request),
@@ -450,7 +414,7 @@ impl Session {
         }
     }
 
-    fn wrong_sub_arity<B: Backend>(&mut self, hub: &mut Hub<B>, command: &str, sub: &[u8]) {
+    pub(super) fn wrong_sub_arity<B: Backend>(&mut self, hub: &mut Hub<B>, command: &str, sub: &[u8]) {
         self.wrong_arity(hub, &format!("{command}|{}", String::from_utf8_lossy(sub)));
     }
 
@@ -551,24 +515,6 @@ pub(super) fn is(argument: &[u8], text: &str) -> bool {
 pub(super) fn common_slot<'k>(mut keys: impl Iterator<Item = &'k [u8]>) -> Option<u16> {
     let slot = slot_of(keys.next()?);
     keys.all(|key| slot_of(key) == slot).then_some(slot)
-}
-
-fn write_hello(writer: &mut Writer<'_>, protocol: Protocol, client: i64, role: &str) {
-    writer.map(7);
-    for (field, value) in [("server", "redis"), ("version", REDIS_VERSION)] {
-        writer.bulk(field);
-        writer.bulk(value);
-    }
-    writer.bulk("proto");
-    writer.integer(if protocol == Protocol::Resp3 { 3 } else { 2 });
-    writer.bulk("id");
-    writer.integer(client);
-    for (field, value) in [("mode", "cluster"), ("role", role)] {
-        writer.bulk(field);
-        writer.bulk(value);
-    }
-    writer.bulk("modules");
-    writer.array(0);
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! The front door of one core, without sockets and clocks: bytes of clients and answers of the engine in, requests to the engine and
 //! bytes to clients out.
 
+mod admission;
+
 use logdrive::api::{Completions, Error};
 use logdrive_shard::{LogIndex, Moment};
 
@@ -73,13 +75,16 @@ impl<B: Backend> Desk<B> {
             self.refuse_client();
             return None;
         }
+        self.follow_policy(now);
         let key = self.free.pop().unwrap_or_else(|| {
             self.connections.push(None);
             self.connections.len() as u32 - 1
         });
         let known = self.hub.shared.clients.connect(self.hub.shared.client_id(), now);
+        let mut session = Session::new(key, known, &self.hub.limits);
+        session.review_access(&mut self.hub, now);
         self.connections[key as usize] = Some(Box::new(Connection {
-            session: Session::new(key, known, &self.hub.limits),
+            session,
             parser: Parser::new(self.hub.request_limits),
             kept: Vec::new(),
             consumed: 0,
@@ -88,6 +93,7 @@ impl<B: Backend> Desk<B> {
         self.open += 1;
         self.hub.counters().connections.add(1);
         self.hub.counters().connections_accepted.add(1);
+        self.expire_pending(now);
         Some(key)
     }
 
@@ -190,6 +196,8 @@ impl<B: Backend> Desk<B> {
     /// has hung up, however much of its input is still unread.
     pub(crate) fn on_tick(&mut self, now: Moment, presence: impl Fn(u32) -> Presence) {
         self.kill_clients();
+        self.follow_policy(now);
+        self.expire_pending(now);
         for BlockedLane { key, client, lane } in std::mem::take(&mut self.hub.blocked) {
             let Some(connection) = self.connections[key as usize].as_deref_mut() else { continue };
             let (session, lane) = (&mut connection.session, usize::from(lane));
@@ -267,7 +275,11 @@ impl<B: Backend> Desk<B> {
     /// Whether anything waits for the next tick.
     pub(crate) fn needs_ticks(&self) -> bool {
         let has_kills = self.kills != self.hub.shared.clients.kills();
-        self.is_waiting() || !self.watched.is_empty() || !self.doubted.is_empty() || has_kills
+        self.is_waiting()
+            || !self.watched.is_empty()
+            || !self.doubted.is_empty()
+            || has_kills
+            || self.admission_needs_ticks()
     }
 
     /// Disconnects the clients that somebody wants gone.
@@ -340,6 +352,7 @@ impl<B: Backend> Desk<B> {
 
     /// The connection is gone.
     pub(crate) fn close(&mut self, key: u32) {
+        self.forget_access(key);
         let Some(connection) = self.connections[key as usize].as_deref_mut() else { return };
         if connection.session.closing != Closing::Gone || connection.session.outstanding == 0 {
             self.open -= 1;
@@ -425,7 +438,19 @@ impl Connection {
                 break;
             }
             let rest = &input[taken..];
-            match self.parser.parse(rest) {
+            let parsed = self.parser.parse(rest);
+            if self.session.access.rights.is_none() {
+                let (bytes, is_complete) = match parsed {
+                    Ok(Parsed::Request(bytes) | Parsed::Skipped(bytes) | Parsed::Refused(bytes, _)) => {
+                        (bytes, true)
+                    }
+                    Ok(Parsed::Incomplete) | Err(_) => (rest.len(), false),
+                };
+                if !self.session.charge_pending(hub, now, bytes, is_complete) {
+                    return input.len();
+                }
+            }
+            match parsed {
                 Ok(Parsed::Incomplete) => break,
                 Ok(Parsed::Request(bytes)) => {
                     let arguments = self.parser.arguments(rest);

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use logdrive::core::LEVEL_WITH_TIME;
 use logdrive_shard::GroupId;
 
+use super::access::Admission;
 use super::admin::Request;
 use super::backend::{Backend, Topology};
 use super::charge::Sum;
@@ -17,6 +18,7 @@ use super::config::Limits;
 use super::request::RequestLimits;
 use super::ring::Seq;
 use super::slowlog::SlowLog;
+use crate::security::Security;
 
 /// Buffers for replies that wait for earlier ones, kept for reuse.
 const BUFFERS_KEPT: usize = 1_024;
@@ -77,6 +79,7 @@ pub(crate) struct Counters {
 #[derive(Debug)]
 pub(crate) struct Shared {
     next_client: AtomicU64,
+    pub(crate) security: Arc<Security>,
     pub(crate) clients: Clients,
     pub(crate) slow: SlowLog,
     pub(crate) cores: Vec<Counters>,
@@ -86,6 +89,7 @@ impl Shared {
     pub(crate) fn new(cores: u16) -> Shared {
         Shared {
             next_client: AtomicU64::new(1),
+            security: Arc::default(),
             clients: Clients::default(),
             slow: SlowLog::default(),
             cores: (0..cores).map(|_| Counters::default()).collect(),
@@ -132,6 +136,7 @@ pub(crate) struct Hub<B> {
     pub(crate) shared: Arc<Shared>,
     pub(crate) core: usize,
     pub(crate) views: Views,
+    pub(crate) admission: Admission,
     pub(crate) held_bytes: u64,
     pub(crate) blocked: Vec<BlockedLane>,
     /// Memory that the process has in use, as far as there is a bound for it.
@@ -169,6 +174,7 @@ impl<B: Backend> Hub<B> {
         };
         Hub {
             backend,
+            admission: Admission::new(&shared.security),
             views: Views::new(&topology),
             topology,
             limits,

@@ -22,8 +22,18 @@ pub(crate) fn write_time(writer: &mut Writer<'_>, micros: u64) {
 
 pub(crate) const REDIS_VERSION: &str = "7.0.15";
 
-const NAMES: [&str; 9] =
-    ["server", "clients", "memory", "persistence", "stats", "replication", "cluster", "keyspace", "logdrive"];
+const NAMES: [&str; 10] = [
+    "server",
+    "clients",
+    "memory",
+    "persistence",
+    "stats",
+    "replication",
+    "cluster",
+    "keyspace",
+    "security",
+    "logdrive",
+];
 
 /// A set of INFO's sections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -189,6 +199,7 @@ fn fields<B: Backend>(
         ],
         "cluster" => vec![("cluster_enabled", "1".to_owned())],
         "keyspace" if keys > 0 => vec![("db0", format!("keys={keys},expires=0,avg_ttl=0"))],
+        "security" => shared.security.report().fields(),
         "logdrive" => logdrive_fields(hub, status, sums),
         _ => Vec::new(),
     }
@@ -272,6 +283,7 @@ struct StatusJson<'a> {
     level: u16,
     /// The highest that this program knows.
     level_max: u16,
+    security: crate::security::Report,
 }
 
 /// The node's counts as JSON.
@@ -288,6 +300,7 @@ pub(crate) fn status_json<B: Backend>(hub: &Hub<B>, status: &NodeStatus) -> Vec<
         connections: hub.shared.sum(|c| &c.connections),
         commands: hub.shared.sum(|c| &c.commands),
         cores: &status.cores,
+        security: hub.shared.security.report(),
         peers: &status.peers,
         runtime: status.runtime,
         level: status.level,

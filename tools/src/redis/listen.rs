@@ -10,7 +10,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::config::FrontDoorError;
 
 /// Connections waiting to be accepted, per core.
-const BACKLOG: i32 = 1_024;
+const BACKLOG: i32 = 4_096;
 
 /// A process that was killed keeps its sockets until the kernel has ended its operations on them, a moment after its end.
 const PATIENCE: Duration = Duration::from_secs(2);

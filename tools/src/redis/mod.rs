@@ -14,6 +14,7 @@
 //! - `session`, `ring`, `lanes`, `output`: one connection, its unanswered requests, their order and their waiting for leaders, and the
 //!   answers it has not taken.
 //! - `admin`: what operators ask: groups, their leaders, the draining of a node. `upgrade`: the level of the cluster.
+//! - `access`, `auth`: what a connection may do, and how it logs in.
 //! - `clients`, `slowlog`: who is connected, and what took long.
 //! - `cluster`, `slots`, `info`: what clients are told about nodes, slots and state.
 //!
@@ -29,7 +30,9 @@
 //!
 //! Deliberately absent: every command whose behaviour would differ from that of Redis. They get `-ERR unknown command`.
 
+mod access;
 mod admin;
+mod auth;
 mod backend;
 mod barrier;
 mod charge;
@@ -73,6 +76,7 @@ use logdrive::runtime::{CoreClient, Service};
 use logdrive_shard::NodeId;
 pub use scripts::Machine;
 
+use crate::security::Security;
 use backend::Topology;
 use desk::Desk;
 use hub::{Hub, Shared};
@@ -90,7 +94,7 @@ pub fn service(config: FrontDoorConfig) -> Result<Box<Service>, FrontDoorError> 
 /// the node starts.
 pub fn service_on(listener: TcpListener, config: FrontDoorConfig) -> Result<Box<Service>, FrontDoorError> {
     config.check()?;
-    serve(listen::share(listener, config.cores)?, Vec::new(), config, Vec::new())
+    serve(listen::share(listener, config.cores)?, Vec::new(), config, Vec::new(), Arc::default())
 }
 
 /// As [`service`], with a second address for reads from replicas.
@@ -98,10 +102,23 @@ pub fn service_with_replicas(
     config: FrontDoorConfig,
     replicas: ReplicaDoor,
 ) -> Result<Box<Service>, FrontDoorError> {
+    service_with_security(config, Some(replicas), Arc::default())
+}
+
+/// As [`service_with_replicas`], with TLS and accounts as `security` demands them.
+pub fn service_with_security(
+    config: FrontDoorConfig,
+    replicas: Option<ReplicaDoor>,
+    security: Arc<Security>,
+) -> Result<Box<Service>, FrontDoorError> {
     config.check()?;
     let open = |address| listen::share(listen::listen_patiently(address)?, config.cores);
-    let (first, second) = (open(config.listen)?, open(replicas.listen)?);
-    serve(first, second, config, replicas.nodes)
+    let first = open(config.listen)?;
+    let (second, nodes) = match replicas {
+        Some(replicas) => (open(replicas.listen)?, replicas.nodes),
+        None => (Vec::new(), Vec::new()),
+    };
+    serve(first, second, config, nodes, security)
 }
 
 /// `first` and `second` are by core; `second` is empty if replicas have no addresses of their own.
@@ -110,11 +127,14 @@ fn serve(
     second: Vec<TcpListener>,
     config: FrontDoorConfig,
     replicas: Vec<(NodeId, String)>,
+    security: Arc<Security>,
 ) -> Result<Box<Service>, FrontDoorError> {
     let mut second = second.into_iter();
     let listeners = first.into_iter().map(|first| Mutex::new(Some((first, second.next()))));
     let listeners: Vec<_> = listeners.collect();
-    let shared = Arc::new(Shared::new(config.cores));
+    let mut shared = Shared::new(config.cores);
+    shared.security = security;
+    let shared = Arc::new(shared);
     let replicas: Arc<[(NodeId, String)]> = replicas.into();
     Ok(Box::new(move |client: CoreClient| {
         let core = usize::from(client.core().0);

@@ -3,28 +3,34 @@
 //! One task per connection reads; what the engine answers is taken by one task per core, which writes to all connections it has
 //! answers for without waking their tasks. A connection's own task writes only when its socket was full.
 
+mod tls;
+
 use std::cell::RefCell;
 use std::future::poll_fn;
+use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_lite::{AsyncRead, AsyncWrite};
 use glommio::net::{TcpListener, TcpStream};
 use logdrive::api::{Completions, ReadPolicy};
-use logdrive::runtime::{CoreClient, Port};
+use logdrive::runtime::{CoreClient, Port, TLS_FIRST_BYTE};
 use logdrive_shard::{GroupId, Moment, NodeId};
-use rustix::io::Errno;
 
+use self::tls::Encryption;
+use super::access::Transport;
 use super::admin;
 use super::backend::{Backend, Topology};
 use super::barrier::NodeStatus;
 use super::desk::{Desk, Presence};
 use super::socket;
 use crate::memory;
+use crate::security::Security;
 
 /// Bytes read at once.
 const READ_BYTES: usize = 64 * 1024;
@@ -38,6 +44,8 @@ const TICK_PARKED: Duration = Duration::from_millis(2);
 const QUIET: Duration = Duration::from_millis(100);
 /// At the end, connections are given so long to become quiet, and then as long again to have nothing under way.
 const DRAIN: Duration = Duration::from_secs(1);
+/// Connections accepted before the other tasks of the core get their turn.
+const ACCEPTS_PER_POLL: u64 = 16;
 /// Pause after an accept that failed (no file descriptors left, most likely).
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 
@@ -82,6 +90,9 @@ impl Backend for PortBackend {
 
 struct Socket {
     stream: TcpStream,
+    tls: Option<Box<Encryption>>,
+    /// Nothing was read yet, so it may turn out to be TLS.
+    is_new: bool,
     /// The connection's task.
     waker: Option<Waker>,
     /// The socket's buffer was full: the task writes the rest.
@@ -90,6 +101,34 @@ struct Socket {
     is_reading: bool,
     /// When the last input came.
     heard_at: Moment,
+}
+
+impl Socket {
+    /// Sends the start of `output`, and returns how many of its bytes that was.
+    fn poll_send(
+        &mut self,
+        output: &[u8],
+        mut send: impl FnMut(&mut TcpStream, &[u8]) -> Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        match &mut self.tls {
+            None => send(&mut self.stream, output),
+            Some(tls) => tls.poll_send(output, |records| send(&mut self.stream, records)),
+        }
+    }
+
+    fn poll_receive(&mut self, context: &mut Context<'_>, input: &mut [u8]) -> Poll<io::Result<usize>> {
+        match &self.tls {
+            Some(tls) if tls.is_closed() => Poll::Ready(Ok(0)),
+            _ => Pin::new(&mut self.stream).poll_read(context, input),
+        }
+    }
+}
+
+/// What a connection's task does after polling it.
+enum Next {
+    Close,
+    /// A TLS handshake, which began with these bytes.
+    Handshake(Vec<u8>),
 }
 
 /// How connections end when the node stops.
@@ -110,6 +149,8 @@ struct Door {
     touched: Vec<u32>,
     /// Input of whatever connection is being read.
     input: Box<[u8]>,
+    /// Its plaintext, if that connection has TLS.
+    decrypted: Vec<u8>,
     stopping: Stopping,
     finished: bool,
     /// Of the nodes that clients are told of.
@@ -125,6 +166,7 @@ pub(crate) struct Front {
     cluster: u64,
     replicas: Arc<[(NodeId, String)]>,
     started: Moment,
+    security: Arc<Security>,
     door: RefCell<Door>,
 }
 
@@ -141,11 +183,13 @@ impl Front {
             client,
             cluster,
             replicas,
+            security: desk.hub.shared.security.clone(),
             door: RefCell::new(Door {
                 desk,
                 sockets: Vec::new(),
                 touched: Vec::new(),
                 input: vec![0; READ_BYTES].into_boxed_slice(),
+                decrypted: Vec::new(),
                 stopping: Stopping::No,
                 finished: false,
                 // Whatever was added before the first tick is found by it.
@@ -190,6 +234,7 @@ impl Front {
         if door.desk.hub.limits.memory_bytes_max > 0 {
             door.desk.hub.memory_bytes = memory::used_bytes();
         }
+        self.security.counters.plain_peer_links.store(self.client.plain_links(), Ordering::Relaxed);
         if door.desk.needs_ticks() {
             let now = self.now();
             let Door { desk, sockets, .. } = &mut *door;
@@ -253,13 +298,18 @@ impl Front {
                 if door.stopping == Stopping::No { Poll::Pending } else { Poll::Ready(None) }
             })
         };
-        loop {
+        for round in 1_u64.. {
+            if round.is_multiple_of(ACCEPTS_PER_POLL) {
+                futures_lite::future::yield_now().await;
+            }
             let accepted = async { Some(listener.accept().await) };
             match futures_lite::future::or(stopped(), accepted).await {
                 None => return,
                 Some(Ok(stream)) => self.open(stream, to_replica),
                 Some(Err(error)) => {
-                    tracing::warn!(%error, "a client connection could not be accepted");
+                    if self.security.log.admit(self.now()).is_some() {
+                        tracing::warn!(%error, "a client connection could not be accepted");
+                    }
                     self.client.sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -295,27 +345,64 @@ impl Front {
         let address =
             |address: Option<SocketAddr>| address.map_or_else(String::new, |address| address.to_string());
         door.desk.introduce(key, address(stream.peer_addr().ok()), address(stream.local_addr().ok()));
-        door.sockets[place] =
-            Some(Socket { stream, waker: None, is_full: false, is_reading: false, heard_at });
+        door.sockets[place] = Some(Socket {
+            stream,
+            tls: None,
+            is_new: true,
+            waker: None,
+            is_full: false,
+            is_reading: false,
+            heard_at,
+        });
         self.client.spawn(self.clone().converse(key));
+        // An older pending connection may have had to make room.
+        door.flush(heard_at);
     }
 
     /// The task of one connection.
     async fn converse(self: Rc<Self>, key: u32) {
-        poll_fn(|context| {
-            let mut door = self.door.borrow_mut();
-            let result = door.poll_connection(context, key, || self.now());
-            self.ask_status(&mut door);
-            result
-        })
-        .await;
+        let serve = || {
+            poll_fn(|context| {
+                let mut door = self.door.borrow_mut();
+                let result = door.poll_connection(context, key, || self.now());
+                self.ask_status(&mut door);
+                result
+            })
+        };
+        // Boxed, so that the task of a plain connection stays small.
+        if let Next::Handshake(received) = serve().await
+            && Box::pin(self.shake_hands(key, received)).await
+        {
+            serve().await;
+        }
         let mut door = self.door.borrow_mut();
         door.desk.close(key);
-        door.sockets[key as usize] = None;
+        if let Some(Socket { stream, tls: Some(mut tls), .. }) = door.sockets[key as usize].take() {
+            tls.close(&stream);
+        }
+    }
+
+    /// Checks the passwords that clients have sent.
+    fn check_logins(self: &Rc<Self>, door: &mut Door) {
+        for (key, seq, attempt) in door.desk.take_logins_wanted() {
+            let front = self.clone();
+            self.client.spawn(async move {
+                let (verdict, not_before) = front.security.log_in(front.now(), attempt).await;
+                let delay = not_before.since(front.now());
+                if !delay.is_zero() {
+                    front.client.sleep(delay).await;
+                }
+                let (now, mut door) = (front.now(), front.door.borrow_mut());
+                door.desk.on_login(now, key, seq, verdict);
+                door.flush(now);
+                front.ask_status(&mut door);
+            });
+        }
     }
 
     /// Does what operators ask, and gets the node's status for the connections that need it.
     fn ask_status(self: &Rc<Self>, door: &mut Door) {
+        self.check_logins(door);
         for (key, seq, request) in door.desk.take_admin_wanted() {
             let front = self.clone();
             self.client.spawn(async move {
@@ -353,34 +440,41 @@ impl Front {
 }
 
 impl Door {
-    /// Reads from and, if its socket was full, writes to a connection. Ready when it has ended.
-    fn poll_connection(&mut self, context: &mut Context<'_>, key: u32, now: impl Fn() -> Moment) -> Poll<()> {
+    /// Reads from and, if its socket was full, writes to a connection. Ready when it has ended or starts TLS.
+    fn poll_connection(
+        &mut self,
+        context: &mut Context<'_>,
+        key: u32,
+        now: impl Fn() -> Moment,
+    ) -> Poll<Next> {
         for _ in 0..READS_PER_POLL {
             if self.finished || self.desk.is_finished(key) || self.may_end(key, &now) {
-                return Poll::Ready(());
+                return Poll::Ready(Next::Close);
             }
-            let Some(socket) = self.sockets[key as usize].as_mut() else { return Poll::Ready(()) };
+            let Some(socket) = self.sockets[key as usize].as_mut() else { return Poll::Ready(Next::Close) };
             if socket.is_full {
-                match Pin::new(&mut socket.stream).poll_write(context, self.desk.output(key)) {
+                match socket.poll_send(self.desk.output(key), |stream, bytes| {
+                    Pin::new(stream).poll_write(context, bytes)
+                }) {
                     Poll::Ready(Ok(sent)) => {
                         self.desk.on_sent(now(), key, sent);
                         socket.is_full = !self.desk.output(key).is_empty();
                         continue;
                     }
-                    Poll::Ready(Err(_)) => return Poll::Ready(()),
+                    Poll::Ready(Err(_)) => return Poll::Ready(Next::Close),
                     Poll::Pending => {}
                 }
             }
             socket.is_reading = self.desk.wants_input(key);
             if socket.is_reading {
-                match Pin::new(&mut socket.stream).poll_read(context, &mut self.input) {
+                match socket.poll_receive(context, &mut self.input) {
                     Poll::Ready(Ok(0)) => self.desk.on_end_of_input(key),
                     Poll::Ready(Ok(bytes)) => {
-                        let now = now();
-                        socket.heard_at = now;
-                        self.desk.on_input(now, key, &self.input[..bytes]);
+                        if let Some(next) = self.on_read(now(), key, bytes) {
+                            return Poll::Ready(next);
+                        }
                     }
-                    Poll::Ready(Err(_)) => return Poll::Ready(()),
+                    Poll::Ready(Err(_)) => return Poll::Ready(Next::Close),
                     Poll::Pending => {
                         set_waker(&mut socket.waker, context);
                         return Poll::Pending;
@@ -394,6 +488,26 @@ impl Door {
         }
         context.waker().wake_by_ref();
         Poll::Pending
+    }
+
+    /// Handles the first `count` bytes of the input buffer. `None` if the connection goes on as it is.
+    fn on_read(&mut self, now: Moment, key: u32, count: usize) -> Option<Next> {
+        let (socket, input) = (self.sockets[key as usize].as_mut()?, &self.input[..count]);
+        socket.heard_at = now;
+        if socket.tls.is_some() {
+            return (!self.on_records(now, key, count)).then_some(Next::Close);
+        }
+        if std::mem::take(&mut socket.is_new) {
+            if input[0] == TLS_FIRST_BYTE {
+                return self
+                    .desk
+                    .on_transport(now, key, Transport::Handshaking)
+                    .then(|| Next::Handshake(input.to_vec()));
+            }
+            self.desk.on_transport(now, key, Transport::Plain);
+        }
+        self.desk.on_input(now, key, input);
+        None
     }
 
     /// Writes to all connections that something happened to.
@@ -411,11 +525,10 @@ impl Door {
         self.desk.resume(now, key, || socket::presence(&socket.stream));
         let mut is_broken = false;
         while !socket.is_full && !self.desk.output(key).is_empty() {
-            match socket::send_now(&socket.stream, self.desk.output(key)) {
-                Ok(sent) => self.desk.on_sent(now, key, sent),
-                Err(Errno::AGAIN) => socket.is_full = true,
-                Err(Errno::INTR) => {}
-                Err(_) => {
+            match socket.poll_send(self.desk.output(key), |stream, bytes| socket::send_now(stream, bytes)) {
+                Poll::Ready(Ok(sent)) => self.desk.on_sent(now, key, sent),
+                Poll::Pending => socket.is_full = true,
+                Poll::Ready(Err(_)) => {
                     is_broken = true;
                     break;
                 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use logdrive_shard::Moment;
 
+use super::access::Access;
 use super::admin::Request;
 use super::backend::Backend;
 use super::barrier::Barrier;
@@ -53,6 +54,7 @@ pub(crate) struct Session {
     pub(super) known: Arc<Client>,
     /// The name of the command that is being looked at.
     pub(super) command: &'static str,
+    pub(super) access: Access,
     pub(crate) protocol: Protocol,
     pub(crate) readonly: bool,
     /// It came to the address where this node is a replica.
@@ -93,6 +95,7 @@ impl Session {
             client: known.id,
             known,
             command: "",
+            access: Access::unrestricted(),
             protocol: Protocol::Resp2,
             readonly: false,
             to_replica: false,

@@ -1,11 +1,13 @@
 //! What is asked of a client's socket beside reading.
 
+use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
+use std::task::Poll;
 use std::time::Duration;
 
 use glommio::net::TcpStream;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::Errno;
+use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{SendFlags, sockopt};
 use rustix::process::{Resource, getrlimit};
 
@@ -45,9 +47,13 @@ pub(super) fn takes_reserved_file(stream: &TcpStream, others: u64, reserved: u32
     others + u64::from(reserved) >= limit || stream.as_raw_fd() as u64 + FILES_LEFT_MIN >= limit
 }
 
-/// Sends what fits into the socket's buffer.
-pub(super) fn send_now(stream: &TcpStream, bytes: &[u8]) -> Result<usize, Errno> {
-    with(stream, |fd| rustix::net::send(fd, bytes, SendFlags::DONTWAIT | SendFlags::NOSIGNAL))
+/// Sends what fits into the socket's buffer. `Pending` if that is full; no waker is registered.
+pub(super) fn send_now(stream: &TcpStream, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+    match with(stream, |fd| retry_on_intr(|| rustix::net::send(fd, bytes, flags))) {
+        Err(Errno::AGAIN) => Poll::Pending,
+        result => Poll::Ready(result.map_err(io::Error::from)),
+    }
 }
 
 /// Whether the client is there. That it has closed more than its input is known only after something was sent to it.

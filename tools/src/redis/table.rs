@@ -73,6 +73,8 @@ pub(crate) enum Id {
     Ping,
     Echo,
     Hello,
+    Auth,
+    Acl,
     Quit,
     Select,
     Client,
@@ -472,6 +474,9 @@ const COMMANDS: &[Command] = &[
         .flags(ANY_STATE, FAST_CONNECTION),
     Command::new(Id::Hello, "hello", -1, "connection", "Choose the protocol and get to know the server")
         .flags(FIRST_CONTACT, FAST_CONNECTION)
+        .since("6.0.0"),
+    Command::new(Id::Auth, "auth", -2, "connection", "Log in").flags(FIRST_CONTACT, FAST_CONNECTION),
+    Command::new(Id::Acl, "acl", -2, "server", "WHOAMI, CAT, USERS, LIST and GETUSER: the accounts")
         .since("6.0.0"),
     Command::new(Id::Quit, "quit", -1, "connection", "Close the connection")
         .flags(FIRST_CONTACT, FAST_CONNECTION),

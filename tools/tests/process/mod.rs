@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "the helpers of tests fail the test")]
 
+mod accounts;
 mod admin;
 mod catchup;
 mod cluster;
@@ -20,9 +21,11 @@ mod mounted;
 mod refusals;
 mod removals;
 mod replicas;
+mod secured;
 mod sleepers;
 mod snapshot;
 mod snapshots;
 mod stop;
+mod tls;
 mod transfers;
 mod upgrade;

@@ -36,6 +36,7 @@ use super::request::{Arguments, decimal};
 use super::ring::{Kind, Seq};
 use super::session::Session;
 use super::shape::Shape;
+use crate::security::Right;
 
 /// A script that is under way. Its connection's next request waits.
 #[derive(Debug, Default)]
@@ -90,8 +91,15 @@ impl Session {
         let protocol = self.protocol;
         let range = hub.topology.slots().slots_of(hub.topology.slots().group_of(slot));
         let slots = (range.start as u16, (range.end - 1) as u16);
-        let request =
-            Request { digest, is_read_only, is_out_of_memory, protocol, slots, keys: texts, arguments };
+        let request = Request {
+            digest,
+            is_read_only: is_read_only || !self.access.has(Right::Write),
+            is_out_of_memory,
+            protocol,
+            slots,
+            keys: texts,
+            arguments,
+        };
         let mut encoded = Vec::new();
         request.encode(&mut encoded);
         self.script = Some(Box::new(Script { request: encoded.clone(), ..Script::default() }));

@@ -1,0 +1,198 @@
+use std::collections::BTreeMap;
+
+use super::*;
+use crate::redis::config::Limits;
+use crate::redis::fake::Bench;
+use crate::redis::table;
+use crate::security::{Account, Accounts, Verdict};
+
+/// Sets a policy with one account for each right, named after it, changed by `change`.
+fn set_policy(bench: &mut Bench, change: impl FnOnce(&mut Policy, &mut BTreeMap<String, Account>)) {
+    let account =
+        |right: Right| Account { rights: vec![right].into(), passwords: Vec::new(), no_password: false };
+    let mut by_name = Rights::ALL.iter().map(|right| (right.name().to_owned(), account(right))).collect();
+    let mut policy = Policy::default();
+    change(&mut policy, &mut by_name);
+    policy.set_accounts(Accounts { by_name });
+    bench.desk.hub.shared.security.set_policy(policy);
+    bench.pass(0);
+}
+
+fn secured() -> Bench {
+    let mut bench = Bench::new(Limits::default());
+    set_policy(&mut bench, |_, _| {});
+    bench
+}
+
+/// Sends a line and returns all replies. The password of every account is "right".
+fn ask(bench: &mut Bench, key: u32, line: &str) -> String {
+    let mut replies = bench.ask(key, line);
+    for (key, seq, attempt) in bench.desk.take_logins_wanted() {
+        let verdict = if attempt.password == b"right" { Verdict::Accepted } else { Verdict::Wrong };
+        bench.desk.on_login(bench.now, key, seq, verdict);
+        replies += &bench.ask(key, "");
+    }
+    replies
+}
+
+fn log_in(bench: &mut Bench, user: &str) -> u32 {
+    let key = bench.connect();
+    bench.desk.on_transport(bench.now, key, Transport::Plain);
+    assert_eq!(ask(bench, key, &format!("AUTH {user} right")), "+OK\r\n");
+    key
+}
+
+fn check(bench: &mut Bench, key: u32, cases: &[(&str, &str)]) {
+    for (line, expected) in cases {
+        let reply = ask(bench, key, line);
+        assert!(reply.contains(expected), "{line}: {reply}");
+    }
+}
+
+fn example(command: &Command) -> String {
+    command.name.to_owned() + &" 1".repeat(command.arity.unsigned_abs() as usize - 1)
+}
+
+#[test]
+fn no_command_runs_before_the_login() {
+    let mut bench = secured();
+    for command in table::ALL.iter().filter(|command| !matches!(command.id, Id::Auth | Id::Quit)) {
+        let key = bench.connect();
+        check(&mut bench, key, &[(&example(command), "-NOAUTH")]);
+    }
+}
+
+#[test]
+fn no_command_lets_a_reader_propose_or_an_admin_touch_keys() {
+    for command in table::ALL.iter() {
+        let mut bench = secured();
+        let (reader, admin) = (log_in(&mut bench, "read"), log_in(&mut bench, "admin"));
+        bench.send(admin, example(command) + "\r\n");
+        assert!(bench.asked().is_empty() || command.id == Id::Info, "{}", command.name);
+        bench.send(reader, example(command) + "\r\n");
+        assert!(bench.asked().iter().all(|asked| asked.policy.is_some()), "{}", command.name);
+    }
+}
+
+#[test]
+fn admin_commands_need_the_admin_right() {
+    let mut bench = secured();
+    let (writer, admin) = (log_in(&mut bench, "write"), log_in(&mut bench, "admin"));
+    let lines = "FLUSHALL,LOGDRIVE GROUP REMOVE 1 2,logdrive node drain,CLIENT KILL ID 2,client LiSt,SLOWLOG GET,SCRIPT FLUSH,ACL LIST";
+    for line in lines.split(',') {
+        check(&mut bench, writer, &[(line, "it needs the admin right")]);
+    }
+    check(
+        &mut bench,
+        admin,
+        &[
+            ("ACL LIST", "user read on ~* -@all +@read\r\n"),
+            ("CLIENT LIST", "user=write"),
+            ("CLIENT KILL USER write", ":1"),
+        ],
+    );
+    assert_eq!(bench.desk.hub.shared.security.report().commands_denied, 8);
+}
+
+#[test]
+fn rights_hold_in_transactions_and_scripts() {
+    let mut bench = secured();
+    let (reader, writer) = (log_in(&mut bench, "read"), log_in(&mut bench, "write"));
+    let set = |value| format!("EVAL \"return redis.pcall('set', KEYS[1], '{value}')\" 1 k");
+    check(
+        &mut bench,
+        writer,
+        &[(&set("old"), "+OK"), ("EVAL \"return redis.call('flushall')\" 0", "not allowed")],
+    );
+    check(
+        &mut bench,
+        reader,
+        &[
+            ("MULTI", "+OK"),
+            ("SET k new", "-NOPERM"),
+            ("AUTH write right", "not allowed"),
+            ("EXEC", "-EXECABORT"),
+        ],
+    );
+    check(&mut bench, reader, &[(&set("new"), "Write commands are not allowed")]);
+    check(&mut bench, writer, &[("MULTI", "+OK"), ("SET k new", "+QUEUED")]);
+    set_policy(&mut bench, |_, accounts| {
+        accounts.get_mut("write").unwrap().rights = vec![Right::Read].into()
+    });
+    check(
+        &mut bench,
+        writer,
+        &[("EXEC", "-EXECABORT"), ("EVAL \"return redis.call('get', KEYS[1])\" 1 k", "old")],
+    );
+}
+
+#[test]
+fn pipelined_requests_wait_for_the_login_and_a_failed_hello_changes_nothing() {
+    let mut bench = secured();
+    let key = bench.connect();
+    check(
+        &mut bench,
+        key,
+        &[
+            ("AUTH write wrong\r\nSET k v", "disabled.\r\n-NOAUTH"),
+            (&("AUTH write right".to_owned() + &"\r\nPING".repeat(500)), &"+PONG\r\n".repeat(500)),
+            (
+                "HELLO 3 AUTH admin wrong SETNAME me\r\nCLIENT GETNAME\r\nACL WHOAMI",
+                "disabled.\r\n$-1\r\n$5\r\nwrite",
+            ),
+            ("HELLO 3 AUTH read right SETNAME me", "%7"),
+            ("CLIENT GETNAME\r\nACL WHOAMI", "me\r\n$4\r\nread"),
+        ],
+    );
+}
+
+#[test]
+fn pending_connections_are_bounded_in_number_time_and_bytes() {
+    let mut bench = secured();
+    set_policy(&mut bench, |policy, _| policy.pending_connections_max = 2);
+    let keys = [log_in(&mut bench, "read"), bench.connect(), bench.connect(), bench.connect()];
+    bench.pass(9_999);
+    assert_eq!(keys.map(|key| bench.desk.is_finished(key)), [false, true, false, false]);
+    bench.pass(1);
+    assert_eq!(keys.map(|key| bench.desk.is_finished(key)), [false, true, true, true]);
+    for flood in
+        ["x".repeat(20_000), "PING\r\n".repeat(200), "*1\r\n$9999999\r\n".to_owned() + &"x".repeat(20_000)]
+    {
+        let key = bench.connect();
+        bench.send(key, flood);
+        assert!(bench.received(key).starts_with("-NOAUTH") && bench.desk.is_finished(key));
+    }
+    assert_eq!(bench.desk.hub.shared.security.report().connections_refused, 6);
+}
+
+#[test]
+fn a_new_policy_applies_to_connected_clients() {
+    let mut bench = Bench::new(Limits::default());
+    let anonymous = log_in(&mut bench, "default");
+    set_policy(&mut bench, |_, accounts| {
+        accounts.insert("default".into(), Account { no_password: true, ..accounts["read"].clone() });
+    });
+    check(&mut bench, anonymous, &[("GET k", "$-1"), ("SET k v", "-NOPERM")]);
+    let keys = [anonymous, log_in(&mut bench, "read"), log_in(&mut bench, "write")];
+    set_policy(&mut bench, |_, accounts| {
+        let with_password = accounts.remove("read").unwrap();
+        accounts.insert("default".into(), with_password);
+    });
+    assert_eq!(keys.map(|key| bench.desk.is_finished(key)), [true, true, false]);
+    set_policy(&mut bench, |policy, _| policy.tls = TlsMode::Require);
+    assert!(bench.desk.is_finished(keys[2]));
+    let plain = bench.connect();
+    check(&mut bench, plain, &[("AUTH write right", "-NOTLS")]);
+}
+
+#[test]
+fn a_client_may_leave_while_its_password_is_checked() {
+    let mut bench = secured();
+    let key = bench.connect();
+    bench.send(key, "AUTH write right\r\nSET k v\r\n");
+    let (_, seq, _) = bench.desk.take_logins_wanted().remove(0);
+    bench.desk.close(key);
+    bench.desk.on_login(bench.now, key, seq, Verdict::Accepted);
+    assert!(bench.asked().is_empty() && !bench.desk.needs_ticks());
+    assert_eq!(bench.connect(), key);
+}

@@ -1,0 +1,227 @@
+//! AUTH, HELLO and ACL.
+
+use std::net::SocketAddr;
+
+use logdrive_shard::Moment;
+
+use super::backend::Backend;
+use super::barrier::BarrierKind;
+use super::commands::{BAD_NAME, SYNTAX, is};
+use super::hub::Hub;
+use super::info::REDIS_VERSION;
+use super::reply::{Protocol, Writer};
+use super::request::{Arguments, decimal};
+use super::ring::Seq;
+use super::session::Session;
+use crate::security::{Account, Attempt, DEFAULT_USER, Right, Rights, Verdict};
+
+// Client libraries recognise the next three by their text.
+const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
+const NO_PASSWORD_SET: &str = "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?";
+const HELLO_NEEDS_LOGIN: &str = "NOAUTH HELLO must be called with the client already authenticated, otherwise use HELLO <proto> AUTH <user> <pass>";
+const THROTTLED: &str = "ERR too many login attempts for this account from your address, try again later";
+const READ_ONLY_ACL: &str =
+    "ERR accounts are kept in a file: change it with `logdrive account` and copy it to all nodes";
+
+/// A login in progress. It is a barrier: requests behind it run with the rights that it yields.
+pub(crate) struct Login {
+    user: String,
+    password: Vec<u8>,
+    hello: Option<Hello>,
+}
+
+/// What HELLO changes if it succeeds.
+struct Hello {
+    protocol: Protocol,
+    name: Option<Vec<u8>>,
+}
+
+impl Session {
+    /// `AUTH [user] password`
+    pub(super) fn auth<B: Backend>(&mut self, hub: &mut Hub<B>, arguments: Arguments<'_>) {
+        match arguments.len() {
+            2 if hub.admission.policy.accounts().is_none() => self.error(hub, NO_PASSWORD_SET),
+            2 => self.log_in(hub, DEFAULT_USER.as_bytes(), arguments.get(1), None),
+            3 => self.log_in(hub, arguments.get(1), arguments.get(2), None),
+            _ => self.error(hub, SYNTAX),
+        }
+    }
+
+    /// `HELLO [protocol [AUTH user password] [SETNAME name]]`
+    pub(super) fn hello<B: Backend>(&mut self, hub: &mut Hub<B>, arguments: Arguments<'_>) {
+        let protocol = match arguments.from(1).next().map(decimal) {
+            None => self.protocol,
+            Some(Some(2)) => Protocol::Resp2,
+            Some(Some(3)) => Protocol::Resp3,
+            Some(Some(_)) => return self.error(hub, "NOPROTO unsupported protocol version"),
+            Some(None) => return self.error(hub, "ERR Protocol version is not an integer or out of range"),
+        };
+        let (mut name, mut login, mut options) = (None, None, arguments.from(2));
+        while let Some(option) = options.next() {
+            if is(option, "auth") && options.len() >= 2 {
+                login = options.next().zip(options.next());
+            } else if is(option, "setname")
+                && let Some(wanted) = options.next()
+            {
+                if !wanted.iter().all(u8::is_ascii_graphic) {
+                    return self.error(hub, BAD_NAME);
+                }
+                name = Some(wanted.to_vec());
+            } else {
+                return self.error(hub, [b"ERR Syntax error in HELLO option '", option, b"'"].concat());
+            }
+        }
+        let hello = Some(Hello { protocol, name });
+        match login {
+            Some((user, password)) => self.log_in(hub, user, password, hello),
+            None if self.access.rights.is_none() => self.error(hub, HELLO_NEEDS_LOGIN),
+            None => {
+                let reply = self.welcome(hello);
+                self.reply(hub, |writer| writer.encoded(&reply));
+            }
+        }
+    }
+
+    fn log_in<B: Backend>(&mut self, hub: &mut Hub<B>, user: &[u8], password: &[u8], hello: Option<Hello>) {
+        let policy = &hub.admission.policy;
+        if user == DEFAULT_USER.as_bytes() && !policy.requires_login() {
+            // As in Redis, any password will do. It proves nothing, so the client counts as not logged in.
+            self.set_user(hub, self.seen_at, None);
+            let reply = self.welcome(hello);
+            return self.reply(hub, |writer| writer.encoded(&reply));
+        }
+        if policy.accounts().is_none() {
+            return self.error(hub, WRONG_PASSWORD);
+        }
+        let user = String::from_utf8_lossy(user).into_owned();
+        self.access.login = Some(Box::new(Login { user, password: password.to_vec(), hello }));
+        self.submit_barrier(hub, BarrierKind::Login);
+    }
+
+    /// The login has become the oldest request.
+    pub(super) fn start_login<B: Backend>(&mut self, hub: &mut Hub<B>, seq: Seq) {
+        let login = self.access.login.as_mut().expect("the barrier was made with its login");
+        let from = self.known.address().parse().ok().map(|address: SocketAddr| address.ip());
+        let attempt =
+            Attempt { from, user: login.user.clone(), password: std::mem::take(&mut login.password) };
+        self.outstanding += 1;
+        hub.admission.logins_wanted.push((self.key, seq, attempt));
+    }
+
+    /// The password was checked. A failure leaves the connection as it was.
+    pub(super) fn on_login<B: Backend>(&mut self, hub: &mut Hub<B>, now: Moment, seq: Seq, verdict: Verdict) {
+        self.outstanding -= 1;
+        let (Some(_), Some(login)) = (self.barrier.take(), self.access.login.take()) else { return };
+        // The account may have been removed meanwhile.
+        if verdict == Verdict::Accepted && hub.admission.policy.rights_of(Some(&login.user)).is_some() {
+            self.set_user(hub, now, Some(login.user));
+            let reply = self.welcome(login.hello);
+            self.answer(hub, seq, true, |writer| writer.encoded(&reply));
+        } else {
+            let text = if verdict == Verdict::Throttled { THROTTLED } else { WRONG_PASSWORD };
+            self.answer(hub, seq, false, |writer| writer.error(text));
+        }
+        self.advance(hub);
+    }
+
+    fn set_user<B>(&mut self, hub: &mut Hub<B>, now: Moment, user: Option<String>) {
+        self.access.user = user;
+        self.known.set_user(self.access.user());
+        self.review_access(hub, now);
+    }
+
+    /// Applies a HELLO and returns its encoded reply, or that of AUTH.
+    fn welcome(&mut self, hello: Option<Hello>) -> Vec<u8> {
+        let Some(Hello { protocol, name }) = hello else { return b"+OK\r\n".to_vec() };
+        if let Some(name) = name {
+            self.known.set_name(&name);
+            self.name = name;
+        }
+        self.protocol = protocol;
+        let (mut reply, role) = (Vec::new(), if self.to_replica { "replica" } else { "master" });
+        write_hello(&mut Writer::new(&mut reply, protocol), protocol, self.client as i64, role);
+        reply
+    }
+
+    /// `ACL WHOAMI | CAT | USERS | LIST | GETUSER name`. Hashes are never shown.
+    pub(super) fn acl_command<B: Backend>(&mut self, hub: &mut Hub<B>, arguments: Arguments<'_>) {
+        let policy = hub.admission.policy.clone();
+        let open = Account { rights: Rights::ALL, passwords: Vec::new(), no_password: true };
+        let open = [(DEFAULT_USER.to_owned(), open)].into();
+        let accounts = policy.accounts().map_or(&open, |accounts| &accounts.by_name);
+        let sub = arguments.get(1).to_ascii_lowercase();
+        match (sub.as_slice(), arguments.len()) {
+            (b"whoami", 2) => {
+                let user = self.access.user().to_owned();
+                self.reply(hub, |writer| writer.bulk(user));
+            }
+            (b"cat", 2) => self.reply(hub, |writer| write_list(writer, Rights::ALL.iter().map(Right::name))),
+            (b"users", 2) => self.reply(hub, |writer| write_list(writer, accounts.keys())),
+            (b"list", 2) => {
+                let line = |(name, account)| {
+                    format!("user {name} {} ~* {}", flags(account).join(" "), rules(account))
+                };
+                self.reply(hub, |writer| write_list(writer, accounts.iter().map(line)));
+            }
+            (b"getuser", 3) => {
+                self.reply(hub, |writer| match accounts.get(&*String::from_utf8_lossy(arguments.get(2))) {
+                    Some(account) => write_user(writer, account),
+                    None => writer.null(),
+                })
+            }
+            (b"whoami" | b"cat" | b"users" | b"list" | b"getuser", _) => {
+                self.wrong_sub_arity(hub, "acl", &sub)
+            }
+            (b"setuser" | b"deluser" | b"save" | b"load", _) => self.error(hub, READ_ONLY_ACL),
+            _ => self.unknown_subcommand(hub, arguments),
+        }
+    }
+}
+
+fn flags(account: &Account) -> &'static [&'static str] {
+    if account.no_password { &["on", "nopass"] } else { &["on"] }
+}
+
+/// The rights of an account in the notation of Redis.
+fn rules(account: &Account) -> String {
+    match account.rights {
+        Rights::ALL => "+@all".to_owned(),
+        rights => rights.iter().fold("-@all".to_owned(), |rules, right| rules + " +@" + right.name()),
+    }
+}
+
+fn write_list(writer: &mut Writer<'_>, items: impl Iterator<Item = impl AsRef<[u8]>>) {
+    let items: Vec<_> = items.collect();
+    writer.array(items.len());
+    items.iter().for_each(|item| writer.bulk(item));
+}
+
+fn write_user(writer: &mut Writer<'_>, account: &Account) {
+    writer.map(6);
+    for (field, items) in [("flags", flags(account)), ("passwords", &[]), ("selectors", &[])] {
+        writer.bulk(field);
+        write_list(writer, items.iter());
+    }
+    for (field, value) in [("commands", rules(account).as_str()), ("keys", "~*"), ("channels", "")] {
+        writer.bulk(field);
+        writer.bulk(value);
+    }
+}
+
+fn write_hello(writer: &mut Writer<'_>, protocol: Protocol, client: i64, role: &str) {
+    writer.map(7);
+    for (field, value) in [("server", "redis"), ("version", REDIS_VERSION)] {
+        writer.bulk(field);
+        writer.bulk(value);
+    }
+    writer.bulk("proto");
+    writer.integer(if protocol == Protocol::Resp3 { 3 } else { 2 });
+    writer.bulk("id");
+    writer.integer(client);
+    for (field, value) in [("mode", "cluster"), ("role", role)] {
+        writer.bulk(field);
+        writer.bulk(value);
+    }
+    writer.bulk("modules");
+    writer.array(0);
+}

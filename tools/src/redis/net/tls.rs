@@ -1,0 +1,153 @@
+//! TLS between a client's socket and the desk.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use futures_lite::{AsyncRead, AsyncWrite};
+use glommio::net::TcpStream;
+use logdrive::runtime::TlsSession;
+use logdrive_shard::Moment;
+use logdrive_tls::Session;
+
+use super::{Door, Front, Stopping, set_waker};
+use crate::redis::access::Transport;
+use crate::redis::socket;
+
+/// Reply bytes encrypted at once.
+const CHUNK_BYTES: usize = 64 << 10;
+/// Capacity for records that an idle connection keeps.
+const KEPT_BYTES: usize = 16 << 10;
+
+/// The TLS state of one client.
+pub(super) struct Encryption {
+    session: Session,
+    /// Encrypted replies, of which `sent` bytes are on the wire.
+    records: Vec<u8>,
+    sent: usize,
+    /// The plaintext bytes that `records` carries.
+    carried: usize,
+}
+
+impl Encryption {
+    /// Sends the start of `output` through `send`. Bytes count as sent only once their records are, so the desk's
+    /// backpressure works as it does without TLS. After `Pending`, call again with the same start.
+    pub(super) fn poll_send(
+        &mut self,
+        output: &[u8],
+        mut send: impl FnMut(&[u8]) -> Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        if self.records.is_empty() {
+            self.carried = output.len().min(CHUNK_BYTES);
+            self.session.encrypt(&output[..self.carried], &mut self.records)?;
+        }
+        while self.sent < self.records.len() {
+            self.sent += ready!(send(&self.records[self.sent..]))?;
+        }
+        self.sent = 0;
+        self.records.clear();
+        if self.carried >= output.len() {
+            self.records.shrink_to(KEPT_BYTES);
+        }
+        // The output is shorter only if the desk dropped it to cut the client off.
+        Poll::Ready(Ok(self.carried.min(output.len())))
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.session.is_closed()
+    }
+
+    /// Announces the end if the socket has room. OpenSSL reports an error for a connection that just stops.
+    pub(super) fn close(&mut self, stream: &TcpStream) {
+        self.session.close(&mut self.records);
+        let _ = socket::send_now(stream, &self.records[self.sent..]);
+    }
+}
+
+impl Door {
+    /// Decrypts the first `count` bytes of the input buffer for the desk. Returns false if the connection is broken.
+    pub(super) fn on_records(&mut self, now: Moment, key: u32, count: usize) -> bool {
+        let Some(tls) = self.sockets[key as usize].as_mut().and_then(|socket| socket.tls.as_mut()) else {
+            return false;
+        };
+        self.decrypted.clear();
+        let is_valid = tls.session.decrypt(&self.input[..count], &mut self.decrypted).is_ok();
+        if is_valid {
+            self.desk.on_input(now, key, &self.decrypted);
+        }
+        is_valid
+    }
+}
+
+impl Front {
+    /// Runs the handshake that began with `received`. Returns whether the connection goes on.
+    pub(super) async fn shake_hands(&self, key: u32, received: Vec<u8>) -> bool {
+        let given_up = poll_fn(|context| {
+            let Door { sockets, desk, stopping, .. } = &mut *self.door.borrow_mut();
+            match &mut sockets[key as usize] {
+                Some(socket) if *stopping == Stopping::No && !desk.is_finished(key) => {
+                    set_waker(&mut socket.waker, context);
+                    Poll::Pending
+                }
+                _ => Poll::Ready(None),
+            }
+        });
+        let handshake =
+            async { Some(self.security.accept(&mut SharedSocket { front: self, key }, received).await) };
+        let Some(result) = futures_lite::future::or(given_up, handshake).await else { return false };
+        let (now, mut door) = (self.now(), self.door.borrow_mut());
+        let session = match result {
+            Ok(session) => session,
+            Err(error) => {
+                door.desk.turn_away(now, key, &error.to_string());
+                return false;
+            }
+        };
+        let Some(socket) = &mut door.sockets[key as usize] else { return false };
+        socket.tls = Some(Box::new(Encryption { session, records: Vec::new(), sent: 0, carried: 0 }));
+        // The first requests often arrive with the end of the handshake.
+        let goes_on = door.desk.on_transport(now, key, Transport::Tls) && door.on_records(now, key, 0);
+        door.flush(now);
+        goes_on
+    }
+}
+
+/// A socket that stays in the door's table and is borrowed for each call.
+struct SharedSocket<'a> {
+    front: &'a Front,
+    key: u32,
+}
+
+impl SharedSocket<'_> {
+    fn with<T>(&self, call: impl FnOnce(Pin<&mut TcpStream>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        match &mut self.front.door.borrow_mut().sockets[self.key as usize] {
+            Some(socket) => call(Pin::new(&mut socket.stream)),
+            None => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
+        }
+    }
+}
+
+impl AsyncRead for SharedSocket<'_> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        self.with(|stream| stream.poll_read(context, buffer))
+    }
+}
+
+impl AsyncWrite for SharedSocket<'_> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.with(|stream| stream.poll_write(context, bytes))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.with(|stream| stream.poll_flush(context))
+    }
+
+    fn poll_close(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.with(|stream| stream.poll_close(context))
+    }
+}

@@ -1,0 +1,257 @@
+//! TLS on both ports of real nodes.
+
+use std::io::{Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+
+use logdrive_tls::Authority;
+use redis::Commands;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use super::cluster::{edit, now, text, wait_for};
+use super::secured::{PASSWORD, Secured, ask, report, send_login, start_tls, tcp, wait_closed};
+
+/// Writes numbered keys while `change` runs, and checks that every acknowledged one is there.
+fn under_load(secured: &Secured, scheme: &'static str, change: impl FnOnce()) {
+    let written = Arc::new(AtomicU64::new(0));
+    let (mut client, count) = (secured.client(scheme), Arc::downgrade(&written));
+    let writer = std::thread::spawn(move || {
+        while let Some(count) = count.upgrade() {
+            let n = count.load(SeqCst);
+            wait_for("a write", || client.set::<_, _, ()>(format!("{scheme}{n}"), n).ok());
+            count.store(n + 1, SeqCst);
+        }
+    });
+    let progress = |from: u64| wait_for("writes", || Some(written.load(SeqCst)).filter(|n| *n > from + 10));
+    progress(0);
+    change();
+    let acknowledged = progress(written.load(SeqCst));
+    drop(written);
+    writer.join().unwrap();
+    let mut reader = secured.client("rediss");
+    (0..acknowledged).for_each(|n| assert_eq!(reader.get(format!("{scheme}{n}")), Ok(n)));
+}
+
+#[test]
+fn a_cluster_moves_from_plain_to_tls_under_load_without_a_restart() {
+    let secured = Secured::prepare(3, 2, "off").start();
+    let step = |from: &str, to: &str, plain_links: u64| {
+        secured
+            .cluster
+            .nodes
+            .iter()
+            .for_each(|node| edit(&node.config, &format!("'{from}'"), &format!("'{to}'")));
+        (0..3).for_each(|node| {
+            secured.wait_for_report(node, to, |it| it.tls == to && it.plain_peer_links == plain_links)
+        });
+    };
+    let status =
+        format!("status --timeout-ms 60000 --addr {} --ca certs/ca.pem", secured.cluster.nodes[0].clients);
+    secured.expect(5, &status, "does not speak TLS");
+    under_load(&secured, "redis", || {
+        step("off", "accept", 8);
+        step("accept", "dial", 0);
+    });
+    let mut plain = secured.cluster.nodes[0].connect().unwrap();
+    redis::cmd("AUTH").arg("root").arg(PASSWORD).exec(&mut plain).unwrap();
+    assert!(report(&mut plain).plain_clients > 0);
+    under_load(&secured, "rediss", || step("dial", "require", 0));
+    secured.wait_for_report(0, "the end of plain clients", |it| it.plain_clients == 0);
+    assert!(redis::cmd("PING").exec(&mut plain).is_err());
+}
+
+#[test]
+fn an_expired_certificate_is_named_and_renewed_without_a_restart() {
+    let mut secured = Secured::prepare(2, 1, "require").start();
+    let mut connected = secured.root(1);
+    let first = report(&mut connected).certificate_expires_at;
+    // A node refuses a certificate that expired before it was read.
+    for seconds in 2.. {
+        secured.run(0, &format!("cert --config node-1.toml --node 2 --valid-for {seconds}s"));
+        let expired = || secured.cluster.nodes[1].stderr().matches("certificate expired on").count();
+        wait_for("the expiry", || (expired() + 1 >= seconds).then_some(()));
+        if report(&mut connected).certificate_expires_at < first {
+            break;
+        }
+    }
+    secured.wait_for_log(1, "new TLS connections fail");
+    let status =
+        format!("status --timeout-ms 60000 --addr {} --ca certs/ca.pem", secured.cluster.nodes[1].clients);
+    secured.expect(5, &status, "has expired");
+    secured.expect(2, "serve --check --config node-2.toml", "node-2.pem: the certificate expired on");
+    secured.cluster.nodes[0].kill();
+    secured.cluster.nodes[0].spawn(false);
+    secured.wait_for_log(0, "the other side's certificate expired on");
+
+    secured.run(0, "cert --config node-1.toml --node 2");
+    secured.wait_for_leaders(&[0, 1]);
+    assert!(report(&mut connected).certificate_expires_at > first);
+    secured.write("certs/node-2.key", secured.read("certs/node-1.key"));
+    secured.wait_for_log(1, "node-2.key: the key does not belong to the certificate");
+    assert!(report(&mut secured.root(1)).reload_error.is_some(), "the previous certificate serves");
+}
+
+#[test]
+fn only_the_certificate_of_the_calling_node_opens_the_peer_port() {
+    // Node 1 dials plain, and the test takes its greeting in the place of node 2.
+    let mut secured = Secured::prepare(2, 1, "accept");
+    let peers = secured.cluster.nodes[1].peers.clone();
+    let listener = std::net::TcpListener::bind(&peers).unwrap();
+    secured.cluster.nodes[0].spawn(true);
+    let mut greeting = vec![0; 4_096];
+    let len = listener.accept().unwrap().0.read(&mut greeting).unwrap();
+    drop(listener);
+    edit(&secured.cluster.nodes[1].config, "'accept'", "'require'");
+    secured.cluster.nodes[1].spawn(true);
+    secured.wait_for_log(0, "TLS is required, but the caller dialled without it");
+
+    let is_greeted = |config| {
+        let (mut stream, mut answer) = (start_tls(&Arc::new(config), &peers), [0; 10]);
+        // Bytes 8 and 9 are the kind of the message.
+        stream.write_all(&greeting[..len]).and_then(|()| stream.read_exact(&mut answer)).is_ok()
+            && answer[8..] == greeting[8..10]
+    };
+    let presenting = |authority: &Authority, name: &str| {
+        let issued = authority.issue(name, &[], Duration::from_secs(3_600)).unwrap();
+        let chain = vec![CertificateDer::from_pem_slice(issued.certificate.as_bytes()).unwrap()];
+        secured
+            .trusting()
+            .with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(issued.key.as_bytes()).unwrap())
+            .unwrap()
+    };
+    let ours = Authority::open(7, &text(&secured.read("certs/ca.key"))).unwrap();
+    let foreign = Authority::open(7, &Authority::generate(7).unwrap().key).unwrap();
+    assert!(!is_greeted(secured.trusting().with_no_client_auth()));
+    assert!(!is_greeted(presenting(&foreign, "node-1.7.logdrive")));
+    for name in ["client.example", "*.7.logdrive", "node-1.8.logdrive", "node-3.7.logdrive"] {
+        assert!(!is_greeted(presenting(&ours, name)), "{name}");
+    }
+    assert!(is_greeted(presenting(&ours, "node-1.7.logdrive")));
+}
+
+#[test]
+fn the_dialler_checks_the_name_too() {
+    let mut secured = Secured::prepare(3, 1, "require");
+    let [one, two, three] = &mut secured.cluster.nodes[..] else { unreachable!() };
+    for (from, to) in [(&*two.peers, "swap"), (&three.peers, &two.peers), ("swap", &three.peers)] {
+        edit(&one.config, from, to);
+    }
+    three.spawn(true);
+    one.spawn(true);
+    secured.wait_for_log(0, "lacks the name node-2.7.logdrive");
+}
+
+#[test]
+fn replies_larger_than_the_socket_arrive_whole_before_a_clean_end() {
+    let secured = Secured::prepare(1, 1, "require").start();
+    let value: String = (0..40_000).map(|n| format!("{n},")).collect();
+    wait_for("a write", || secured.root(0).set::<_, _, ()>("k", &value).ok());
+    let mut stream =
+        start_tls(&Arc::new(secured.trusting().with_no_client_auth()), &secured.cluster.nodes[0].clients);
+    send_login(&mut stream);
+    stream.write_all("GET k\r\n".repeat(100).as_bytes()).unwrap();
+    stream.conn.send_close_notify();
+    stream.flush().unwrap();
+    let mut root = secured.root(0);
+    wait_for("replies that pile up", || {
+        (ask(&mut root, "STATUS")["cores"][0]["reads"].as_u64() >= Some(100)).then_some(())
+    });
+    let mut replies = String::new();
+    stream.read_to_string(&mut replies).unwrap();
+    assert!(replies == "+OK\r\n".to_owned() + &format!("${}\r\n{value}\r\n", value.len()).repeat(100));
+}
+
+#[test]
+fn unfinished_handshakes_are_closed_and_make_one_log_line_a_second() {
+    let secured = Secured::prepare(1, 1, "require");
+    edit(
+        &secured.cluster.nodes[0].config,
+        "[security]",
+        "[security]\nlogin_timeout_ms = 700\npending_connections_max = 8",
+    );
+    let secured = secured.start();
+    let (node, started) = (&secured.cluster.nodes[0], now());
+    let mut streams = Vec::new();
+    for bytes in [&b""[..], b"\x16\x03\x01\x02", b"\x16 no handshake", b"PING\r\n"].repeat(20) {
+        for (address, bytes) in [(&node.clients, bytes), (&node.peers, &[0x16; 20])] {
+            let mut stream = tcp(address);
+            stream.write_all(bytes).unwrap();
+            streams.push(stream);
+        }
+    }
+    streams.iter_mut().for_each(wait_closed);
+    for line in ["a client was refused", "a connection to the peer address was closed"] {
+        secured.wait_for_log(0, line);
+        let lines = node.stderr().matches(line).count() as u64;
+        assert!(lines <= started.elapsed().as_secs() + 1, "{}", node.stderr());
+    }
+    assert!(report(&mut secured.root(0)).connections_refused >= 80);
+}
+
+/// 5,000 clients with `LOGDRIVE_SWEEPS=full`, and a tenth otherwise.
+#[test]
+fn clients_that_connect_at_once_cause_no_election() {
+    let clients = if std::env::var("LOGDRIVE_SWEEPS").is_ok_and(|it| it == "full") { 5_000 } else { 500 };
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+    // Node 3 is down, as after a failover: every group needs both others.
+    let mut secured = Secured::prepare(3, 1, "require");
+    for node in &mut secured.cluster.nodes[..2] {
+        edit(&node.config, "[security]", "[security]\nlogin_timeout_ms = 600000");
+        edit(&node.config, "id = 1\n", "id = 1\npriority = 1\n");
+        node.spawn(true);
+    }
+    secured.wait_for_leaders(&[0]);
+    let mut root = secured.root(0);
+    let mut terms = || -> Vec<u64> {
+        ask(&mut root, "GROUP LIST")["groups"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|group| group["term"].as_u64().unwrap())
+            .collect()
+    };
+    let before = terms();
+    let config = Arc::new(secured.trusting().with_no_client_auth());
+    let mut streams: Vec<_> =
+        (0..clients).map(|_| start_tls(&config, &secured.cluster.nodes[0].clients)).collect();
+    streams.iter_mut().for_each(send_login);
+    for stream in &mut streams {
+        let mut reply = [0; 5];
+        stream.read_exact(&mut reply).unwrap();
+        assert_eq!(&reply, b"+OK\r\n");
+    }
+    secured.wait_for_leaders(&[0]);
+    assert_eq!(terms(), before);
+}
+
+#[test]
+fn mistakes_with_certificates_name_the_file_and_the_cause() {
+    let secured = Secured::prepare(3, 1, "require");
+    secured.run(0, "cert --config node-1.toml --dir other --valid-for 20000d");
+    let config = text(&secured.read("node-1.toml"));
+    for (from, to, expected) in [
+        ("'require'", "true", "`tls` must be \"off\", \"accept\""),
+        ("tls = 'require'", "", "`tls` is not set"),
+        ("ca = 'certs/ca.pem'", "", "needs all of"),
+        ("certs/ca.pem", "~/ca.pem", "not expanded"),
+        ("certs/ca.pem", "nowhere.pem", "nowhere.pem: No such file"),
+        ("certs/ca.pem", "certs/ca.key", "ca.key: expected X.509"),
+        ("node-1.key", "node-1.pem", "node-1.pem: expected an unencrypted"),
+        ("certs/node-1", "certs/node-2", "lacks the DNS name node-1.7.logdrive"),
+        ("certs/node-1", "other/node-1", "not signed by a trusted authority"),
+    ] {
+        secured.write("wrong.toml", config.replace(from, to));
+        secured.expect(2, "serve --check --config wrong.toml", expected);
+    }
+    let both = text(&secured.read("other/ca.pem")) + &text(&secured.read("certs/ca.pem"));
+    secured.write("certs/ca.pem", format!("\u{feff}{}", both.replace('\n', "\r\n")));
+    secured.run(0, "serve --check --config wrong.toml");
+    secured.expect(2, "cert --config node-1.toml --node 9", "there is no node 9");
+    secured.expect(2, "cert --config node-1.toml --host a:7001", "neither a DNS name nor an IP address");
+    secured.write("other/ca.key", secured.read("certs/ca.key"));
+    secured.expect(2, "cert --config node-1.toml --dir other", "not the authority of cluster 7");
+}
