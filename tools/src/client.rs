@@ -25,6 +25,9 @@ pub(crate) struct NodeReport {
     /// The highest level that its program knows.
     #[serde(default)]
     pub(crate) level_max: u16,
+    /// What the node has found wrong by itself, each with the remedy.
+    #[serde(default)]
+    pub(crate) warnings: Vec<String>,
 }
 
 /// How a node's connections to another one are.
@@ -187,6 +190,23 @@ impl Connection {
             refusal.map_or_else(|| error.into(), |refusal| AskError::Refused(Box::new(refusal)))
         })?;
         serde_json::from_str(&json).map_err(|error| AskError::Strange(format!("{error} in {json:.200}")))
+    }
+
+    /// Asks `LOGDRIVE GROUP verb group` for several groups in one round trip.
+    pub(crate) fn ask_groups<T: DeserializeOwned>(
+        &mut self,
+        verb: &str,
+        groups: &[u64],
+    ) -> Result<Vec<T>, AskError> {
+        let mut pipeline = redis::pipe();
+        for group in groups {
+            pipeline.cmd("LOGDRIVE").arg("GROUP").arg(verb).arg(group);
+        }
+        let answers: Vec<String> =
+            if groups.is_empty() { Vec::new() } else { pipeline.query(&mut self.inner)? };
+        let parse =
+            |json: &String| serde_json::from_str(json).map_err(|error| AskError::Strange(error.to_string()));
+        answers.iter().map(parse).collect()
     }
 
     /// All nodes of the cluster, in the order of the answer.

@@ -6,10 +6,13 @@ mod cert;
 mod client;
 mod config;
 mod dev;
+mod diagnosis;
+mod doctor;
 mod failure;
 mod group;
 mod import;
 mod logging;
+mod monitor;
 mod node;
 mod os;
 mod output;
@@ -44,6 +47,10 @@ enum Command {
     Dev(dev::Args),
     /// Show the nodes of a running cluster, their groups and their logs.
     Status(status::Args),
+    /// Say what is wrong with a running cluster, with the evidence and what to do next.
+    Doctor(doctor::Args),
+    /// Go through a production checklist for a running cluster. (`serve --check` checks a configuration file.)
+    Check(doctor::Target),
     /// Show and change groups: leaders and members.
     #[command(subcommand)]
     Group(group::Command),
@@ -92,6 +99,8 @@ fn run(command: &Command) -> Result<Exit, Failure> {
         Command::Serve(args) => serve::run(args),
         Command::Dev(args) => dev::run(args),
         Command::Status(args) => status::run(args),
+        Command::Doctor(args) => doctor::doctor(args),
+        Command::Check(args) => doctor::check(args),
         Command::Group(command) => group::run(command),
         Command::Node(command) => node::run(command),
         Command::Cluster(command) => upgrade::run(command),

@@ -16,6 +16,7 @@ use miette::Report;
 use self::security::Reloader;
 use crate::config::{self, Bytes, LoadError, NodeConfig, Problem};
 use crate::failure::{Exit, Failure};
+use crate::monitor::{self, Monitor};
 use crate::os;
 use crate::output::{note, say};
 
@@ -72,7 +73,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     config.engine.bootstrap = args.bootstrap;
     config.engine.join = args.join;
     set_budget(&mut config);
-    reserve_open_files(&mut config);
+    let open_files_wanted = reserve_open_files(&mut config);
     set_memory(&mut config);
     config.engine.hooks = hooks();
     let stop = os::stop_signals().map_err(|error| Failure::io("signal handlers", &error))?;
@@ -81,14 +82,17 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     reloader.check_exposure(&config)?;
     let (tls, security) = (reloader.tls.clone(), reloader.security.clone());
     reloader.spawn(args.config.clone(), config.security.clone())?;
+    let monitor = Monitor::start(&config, open_files_wanted)?;
 
     let (node, groups, cores) = (config.engine.node, config.engine.groups, config.engine.cores);
     let clients = config.front_door.listen;
-    let front_door = redis::service_with_security(config.front_door, config.replicas, security);
+    let front_door =
+        redis::service_with_security(config.front_door, config.replicas, security, Some(monitor.clone()));
     let front_door = front_door.map_err(|error| front_door_failure(&error))?;
     let engine =
         Engine::start_with_tls(config.engine, Some(tls), |_: CoreId| redis::Machine::new(), vec![front_door])
             .map_err(|error| start_failure(&error))?;
+    monitor.watch(engine.meter()).map_err(|error| Failure::io("the monitoring thread", &error))?;
     warn(config.listed.warnings(&engine.removed_nodes()));
     let peers = engine.peer_address();
     let pid = std::process::id();
@@ -97,6 +101,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     ));
     // The sender lives as long as the thread of the signals, which is for ever.
     let signal = stop.recv().unwrap_or("the end of the signal thread");
+    monitor.stopping();
     tracing::info!("{signal}: handing leaders over and stopping");
     engine.shutdown().map_err(|fatal| Failure::said(Exit::Failed, fatal.to_string(), ""))?;
     say(format_args!("stopped node={node}"));
@@ -187,14 +192,15 @@ fn set_memory(config: &mut NodeConfig) {
 }
 
 /// Each segment of the log is an open file, and so is each client. A log that cannot open its next segment stops all writes, so that clients
-/// are turned away before that.
-fn reserve_open_files(config: &mut NodeConfig) {
+/// are turned away before that. Returns the limit that the log and all clients need.
+fn reserve_open_files(config: &mut NodeConfig) -> u64 {
     let limit = os::raise_open_files();
     let (engine, clients) = (&config.engine, &mut config.front_door.limits);
     let (cores, wal) = (u64::from(engine.cores), &engine.core.wal);
     let segments = wal.budget_bytes.div_ceil(wal.segment_bytes) + u64::from(wal.segments_ahead);
     let links = engine.nodes.len() as u64 * cores;
-    let needed = OPEN_FILES_BASE + cores * (segments + links + OPEN_FILES_OF_CORE);
+    let http = config.monitoring.listen.map_or(0, |_| (monitor::CONNECTIONS_MAX + engine.nodes.len()) as u64);
+    let needed = OPEN_FILES_BASE + http + cores * (segments + links + OPEN_FILES_OF_CORE);
     // With too few for both, each gets half: the log is not always as long as it may be.
     let reserved = needed.max(clients.files_reserved.into()).min(limit / 2);
     clients.files_reserved = u32::try_from(reserved).unwrap_or(u32::MAX);
@@ -208,6 +214,7 @@ fn reserve_open_files(config: &mut NodeConfig) {
             "the limit on open files is low: so many clients can connect; raise it with `ulimit -n`"
         );
     }
+    wanted
 }
 
 /// What to do about a front door that does not open.

@@ -230,6 +230,18 @@ impl Cluster {
             ),
             false => writeln!(text, "the cluster is at level {}", self.level),
         };
+        text + &self.problems()
+    }
+
+    /// One line for each thing that is wrong.
+    fn problems(&self) -> String {
+        let mut text = String::new();
+        for report in self.nodes.iter().filter_map(|node| node.report.as_ref()) {
+            // Those about further peers say the same.
+            if let Some(warning) = report.warnings.first() {
+                let _ = writeln!(text, "node {} warns: {}", report.node, output::printable(warning));
+            }
+        }
         for (node, damaged) in self.damages() {
             let _ = writeln!(
                 text,
@@ -268,6 +280,9 @@ impl Cluster {
         }
         for (node, peer, reason) in self.refusals() {
             let _ = writeln!(text, "node {node} has no connection to node {peer}: {reason}");
+        }
+        if !self.is_well() {
+            text.push_str("`logdrive doctor` says why, and what to do\n");
         }
         text
     }

@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 
 use logdrive_shard::{HistoryEvent, Moment, NodeId, StepDown, VoteRefusal};
 
+use super::links::Link;
+
 /// Why a member campaigned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ElectionCause {
     /// It has known no leader since the node started.
     Startup,
-    /// It lost the leader that it followed: a failover.
+    /// It lost the leader that it followed.
     LeaderLost,
     /// It led the group itself, and lost contact with the majority.
     QuorumLost,
@@ -43,7 +45,7 @@ pub struct ElectionCounts {
     pub pre_votes: u64,
     /// Elections won.
     pub won: u64,
-    /// Elections won after the leader was lost.
+    /// Elections won while the previous leader was out of contact.
     pub failovers: u64,
 }
 
@@ -76,12 +78,19 @@ pub(super) struct Elections {
     pub(super) refused: BTreeMap<(NodeId, &'static str), Refused>,
     /// By slot.
     next: Vec<Next>,
+    /// By slot: the leader that the group followed, unless it has led since.
+    followed: Vec<NodeId>,
 }
 
 impl Elections {
     pub(super) fn new(slots: usize) -> Elections {
         let next = vec![Next { cause: ElectionCause::Startup, has_campaigned: false }; slots];
-        Elections { counts: ElectionCounts::default(), refused: BTreeMap::new(), next }
+        Elections {
+            counts: ElectionCounts::default(),
+            refused: BTreeMap::new(),
+            next,
+            followed: vec![NodeId::NONE; slots],
+        }
     }
 
     /// The next campaign of a group has this cause.
@@ -89,8 +98,14 @@ impl Elections {
         self.next[slot as usize] = Next { cause, has_campaigned: false };
     }
 
+    /// A group knows its leader, which may be this node.
+    pub(super) fn on_leader(&mut self, slot: u32, leader: NodeId, me: NodeId) {
+        self.set_cause(slot, ElectionCause::LeaderLost);
+        self.followed[slot as usize] = if leader == me { NodeId::NONE } else { leader };
+    }
+
     #[cold]
-    pub(super) fn on_event(&mut self, now: Moment, slot: u32, event: HistoryEvent) {
+    pub(super) fn on_event(&mut self, now: Moment, slot: u32, event: HistoryEvent, links: &[Link]) {
         let next = &mut self.next[slot as usize];
         match event {
             HistoryEvent::Rehearsed => self.counts.pre_votes += 1,
@@ -104,7 +119,10 @@ impl Elections {
             }
             HistoryEvent::Elected => {
                 self.counts.won += 1;
-                self.counts.failovers += u64::from(next.cause == ElectionCause::LeaderLost);
+                let former = self.followed[slot as usize];
+                let is_gone =
+                    former.is_some() && !links.iter().any(|link| link.node == former && link.contact);
+                self.counts.failovers += u64::from(is_gone && next.cause == ElectionCause::LeaderLost);
             }
             HistoryEvent::SteppedDown { why: StepDown::NoQuorum } => {
                 self.set_cause(slot, ElectionCause::QuorumLost)

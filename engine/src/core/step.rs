@@ -10,7 +10,7 @@ use logdrive_shard::{
 use logdrive_wal::{AppendError, Disk, EntryHeader, Point, StreamSlot, Ticket, Wal};
 
 use super::cache::Cache;
-use super::elections::{ElectionCause, Elections};
+use super::elections::Elections;
 use super::heal::Heal;
 use super::lane::{Flags, Lane, unpack};
 use super::links::Link;
@@ -564,13 +564,13 @@ impl<D: Disk> Sink for StepSink<'_, D> {
     }
 
     fn history_event(&mut self, event: HistoryEvent) {
-        self.io.elections.on_event(self.io.now, self.slot, event);
+        self.io.elections.on_event(self.io.now, self.slot, event, &self.io.links);
     }
 
     fn role_changed(&mut self, role: Role, leader: NodeId, _term: Term) {
         let io = &mut *self.io;
         if leader.is_some() {
-            io.elections.set_cause(self.slot, ElectionCause::LeaderLost);
+            io.elections.on_leader(self.slot, leader, io.me);
         }
         let away = io.gives_away() || io.heal.is_wounded(self.slot);
         io.note_leader(self.slot);

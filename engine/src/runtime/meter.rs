@@ -114,7 +114,9 @@ async fn measure<M: StateMachine>(cell: &CoreCell<M>, scope: Scope) -> Option<Co
     for metrics in &mut reading.metrics.links {
         if let Some(info) = cell.links.get(metrics.link).and_then(|link| tcp_info(link.connection.fd())) {
             metrics.segments_sent = info.tcpi_data_segs_out.into();
-            metrics.segments_retransmitted = info.tcpi_total_retrans.into();
+            // A segment that the receiver reports as a duplicate was not lost, only acknowledged late.
+            metrics.segments_retransmitted =
+                info.tcpi_total_retrans.saturating_sub(info.tcpi_dsack_dups).into();
         }
     }
     if scope == Scope::Cores {

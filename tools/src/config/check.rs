@@ -13,7 +13,7 @@ use logdrive_tools::redis::{FrontDoorConfig, ReplicaDoor};
 use toml::Spanned;
 
 use super::file::File;
-use super::units::{Bytes, is_loopback, split_address};
+use super::units::{Bytes, is_loopback, split_address, unreachable_host, url_reason};
 use super::{Invalid, Listed, NodeConfig, Problem, Source};
 
 /// The Redis protocol has this many hash slots, and a group owns at least one.
@@ -29,7 +29,8 @@ pub(super) fn check(
     file: &File,
     base: &Path,
 ) -> Result<(NodeConfig, Vec<Problem>), Invalid> {
-    let mut check = Check { source, problems: Vec::new() };
+    let has_data = base.join(file.directory.get_ref()).join("identity").exists();
+    let mut check = Check { source, problems: Vec::new(), has_data };
     let mut core = CoreSettings::default();
     let (mut cluster, mut node, mut groups, mut cores, mut spin_us) = (0_u64, 0_u32, 1024_u64, 1_u16, 0_u64);
     check.number("cluster", &Some(file.cluster.clone()), 1, i64::MAX as u64, &mut cluster);
@@ -44,6 +45,7 @@ pub(super) fn check(
     let own = nodes.iter().find(|peer| peer.node.0 == node);
     let (peers, clients) = check.listen(file, own);
     let replicas = check.replicas(file);
+    let monitoring = check.monitoring(file, &[peers, clients, replicas.as_ref().map(|door| door.listen)]);
     check.timing(&file.timing, &mut core);
     check.limits(&file.limits, &mut core);
     check.snapshots(&file.snapshots, &mut core, cores);
@@ -75,7 +77,16 @@ pub(super) fn check(
     let places = file.nodes.get_ref().iter().map(|node| (NodeId(*node.id.get_ref()), node.id.span()));
     let listed = Listed { source: source.clone(), nodes: places.collect() };
     Ok((
-        NodeConfig { engine, front_door, replicas, log_budget_bytes, has_segment_bytes, listed, security },
+        NodeConfig {
+            engine,
+            front_door,
+            replicas,
+            monitoring,
+            log_budget_bytes,
+            has_segment_bytes,
+            listed,
+            security,
+        },
         warnings,
     ))
 }
@@ -84,6 +95,8 @@ pub(super) fn check(
 pub(super) struct Check<'a> {
     source: &'a Source,
     problems: Vec<Problem>,
+    /// A node has run in the data directory.
+    has_data: bool,
 }
 
 impl Check<'_> {
@@ -97,6 +110,11 @@ impl Check<'_> {
     pub(super) fn warn(&mut self, span: Range<usize>, reason: impl Into<String>) -> &mut Problem {
         self.problems.push(Problem::warning(self.source, span, reason));
         self.problems.last_mut().expect("one was pushed")
+    }
+
+    /// A mistake that earlier releases accepted. A node that has run with it must start again, so it only gets a warning.
+    fn refuse_new_node(&mut self, span: Range<usize>, reason: impl Into<String>) -> &mut Problem {
+        if self.has_data { self.warn(span, reason) } else { self.refuse(span, reason) }
     }
 
     /// A number: what is written replaces `field`, unless it is outside `min ..= max`.
@@ -147,9 +165,30 @@ impl Check<'_> {
         if directory.get_ref().as_os_str().is_empty() {
             self.refuse(directory.span(), "`directory` is empty: name the data directory");
         }
+        if let Some(first @ ('~' | '$')) = directory.get_ref().to_string_lossy().chars().next() {
+            let reason = format!(
+                "`directory` starts with `{first}`, which only a shell expands: here it is part of a directory's name"
+            );
+            let help = match self.has_data {
+                true => {
+                    "the node's data is in that directory, beside this file: stop the node, move the data, and write the full path"
+                }
+                false => "write the full path, as in \"/var/lib/logdrive/node-1\"",
+            };
+            self.refuse_new_node(directory.span(), reason).set_help(help);
+        }
     }
 
     fn pinning(&mut self, file: &File, cores: u16) {
+        if let Some(spin) =
+            file.spin_us.as_ref().filter(|spin| *spin.get_ref() > 0 && file.pin_from.is_none())
+        {
+            self.refuse_new_node(
+                spin.span(),
+                "`spin_us` has no effect without `pin_from`: only pinned cores spin",
+            )
+            .set_help("set `pin_from`, or delete `spin_us`");
+        }
         let cpus = available_parallelism().map_or(1, |cpus| cpus.get());
         if let Some(pin_from) = &file.pin_from {
             let end = usize::from(*pin_from.get_ref()) + usize::from(cores);
@@ -192,13 +231,14 @@ impl Check<'_> {
                 self.refuse(node.id.span(), format!("node {id} is listed twice"));
             }
             let replicas = node.replicas.iter().map(|address| ("replicas", address));
-            for (key, address) in
-                [("peers", &node.peers), ("clients", &node.clients)].into_iter().chain(replicas)
+            let metrics = node.metrics.iter().map(|address| ("metrics", address));
+            for (key, address) in [("peers", &node.peers), ("clients", &node.clients)]
+                .into_iter()
+                .chain(replicas)
+                .chain(metrics)
             {
-                if let Err(reason) = split_address(address.get_ref()) {
-                    self.refuse(address.span(), reason);
-                } else if let Some((other, other_key)) =
-                    addresses.insert(address.get_ref().clone(), (id, key))
+                if self.advertised(address)
+                    && let Some((other, other_key)) = addresses.insert(address.get_ref().clone(), (id, key))
                 {
                     let reason = format!("{} is `{other_key}` of node {other} already", address.get_ref());
                     self.refuse(address.span(), reason);
@@ -217,6 +257,22 @@ impl Check<'_> {
             client: node.clients.get_ref().clone(),
         };
         list.iter().map(to_address).collect()
+    }
+
+    /// Checks an address under `[[nodes]]`. Returns whether it has the form of one.
+    fn advertised(&mut self, address: &Spanned<String>) -> bool {
+        match split_address(address.get_ref()) {
+            Ok((host, _)) => {
+                if let Some((reason, help)) = unreachable_host(host) {
+                    self.refuse_new_node(address.span(), reason).set_help(help);
+                }
+                true
+            }
+            Err(reason) => {
+                self.refuse(address.span(), reason);
+                false
+            }
+        }
     }
 
     /// How much each node is wanted as a leader, 0 unless written.
@@ -267,7 +323,7 @@ impl Check<'_> {
         (peers, clients)
     }
 
-    fn listen_at(
+    pub(super) fn listen_at(
         &mut self,
         file: &File,
         key: &str,
@@ -279,8 +335,9 @@ impl Check<'_> {
             return match address {
                 Ok(address) if address.port() != 0 => Some(address),
                 _ => {
-                    let reason =
-                        format!("`{}` is not an IP address and port to listen on", written.get_ref());
+                    let reason = url_reason(written.get_ref()).unwrap_or_else(|| {
+                        format!("`{}` is not an IP address and port to listen on", written.get_ref())
+                    });
                     self.refuse(written.span(), reason)
                         .set_help("for example \"0.0.0.0:7001\" or \"127.0.0.1:7001\"");
                     None

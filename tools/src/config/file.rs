@@ -61,6 +61,8 @@ pub(crate) struct Listen {
     pub(crate) clients: Option<Spanned<String>>,
     /// For clients that read from replicas.
     pub(crate) replicas: Option<Spanned<String>>,
+    /// For HTTP: metrics, probes and the status page.
+    pub(crate) metrics: Option<Spanned<String>>,
 }
 
 /// `[[nodes]]`
@@ -75,6 +77,10 @@ pub(crate) struct Node {
     pub(crate) clients: Spanned<String>,
     /// Where clients read from it as a replica.
     pub(crate) replicas: Option<Spanned<String>>,
+    /// Where its HTTP port is reached.
+    pub(crate) metrics: Option<Spanned<String>>,
+    /// What fails together with it: a rack or an availability zone.
+    pub(crate) zone: Option<Spanned<String>>,
     /// How much it is wanted as a leader.
     pub(crate) priority: Option<Spanned<u64>>,
 }

@@ -5,12 +5,16 @@
 
 mod check;
 mod file;
+mod monitoring;
+mod numbers;
 mod problem;
 mod security;
 mod settings;
 mod snapshots;
+mod text;
 mod units;
 
+use std::io::Read;
 use std::ops::Range;
 use std::path::Path;
 
@@ -19,9 +23,13 @@ use logdrive_shard::NodeId;
 use logdrive_tools::redis::{FrontDoorConfig, ReplicaDoor};
 
 pub(crate) use check::GROUPS_MAX;
+pub(crate) use monitoring::Monitoring;
 pub(crate) use problem::{Invalid, Problem, Source};
 pub(crate) use security::{SecuritySettings, TlsFiles};
 pub(crate) use units::{Bytes, split_address};
+
+/// Anything larger is some other file.
+const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// A node as configured.
 #[derive(Clone, Debug)]
@@ -32,6 +40,8 @@ pub(crate) struct NodeConfig {
     pub(crate) front_door: FrontDoorConfig,
     /// Where this node is a replica, if it has an address for that.
     pub(crate) replicas: Option<ReplicaDoor>,
+    /// The HTTP port and the zones.
+    pub(crate) monitoring: Monitoring,
     /// The log's budget as written, for the whole node; 0: the default, which depends on the file system.
     pub(crate) log_budget_bytes: u64,
     /// The size of segments stands in the file: otherwise a small file system has smaller ones.
@@ -83,20 +93,26 @@ pub(crate) enum LoadError {
 /// Reads and checks a file. The warnings come with it; they are for whoever starts the node.
 pub(crate) fn load(path: &Path) -> Result<(NodeConfig, Vec<Problem>), LoadError> {
     let name = path.display().to_string();
-    let text =
-        std::fs::read_to_string(path).map_err(|error| LoadError::Unreadable { name: name.clone(), error })?;
+    let bytes = read(path).map_err(|error| LoadError::Unreadable { name: name.clone(), error })?;
+    let text = text::decode(&name, &bytes).map_err(|problem| LoadError::Invalid(problem.into()))?;
     let base = path.parent().unwrap_or(Path::new(""));
     parse(&name, text, base).map_err(LoadError::Invalid)
+}
+
+fn read(path: &Path) -> std::io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+        return Err(std::io::Error::other(format!(
+            "over {}, too large for a configuration",
+            Bytes(FILE_BYTES_MAX)
+        )));
+    }
+    Ok(bytes)
 }
 
 /// Checks the text of a file. `base` is what a relative data directory is relative to.
 pub(crate) fn parse(name: &str, text: String, base: &Path) -> Result<(NodeConfig, Vec<Problem>), Invalid> {
     let source = Source::new(name, text);
-    let file: file::File = toml::from_str(source.text()).map_err(|error| {
-        let span = error.span().unwrap_or(0..0);
-        // The message may continue on further lines; one reason is one line.
-        let reason = error.message().trim().replace('\n', ", ");
-        Invalid { name: name.to_owned(), problems: vec![Problem::error(&source, span, reason)] }
-    })?;
+    let file: file::File = numbers::deserialize(&source)?;
     check::check(&source, &file, base)
 }

@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use miette::{Diagnostic, LabeledSpan, NamedSource, Severity, SourceCode};
 
+use crate::output::printable;
+
 /// The text of a configuration file, shared by all problems found in it.
 #[derive(Clone, Debug)]
 pub(crate) struct Source {
@@ -69,6 +71,16 @@ impl Problem {
         Problem { severity: Severity::Warning, ..Problem::error(source, span, reason) }
     }
 
+    /// An error in the words of the TOML library, on one line.
+    pub(super) fn from_toml(source: &Source, error: &toml::de::Error) -> Problem {
+        Problem::error(source, error.span().unwrap_or(0..0), error.message().trim().replace('\n', ", "))
+    }
+
+    /// The same problem, with what to do about it.
+    pub(super) fn with_help(self, help: impl Into<String>) -> Problem {
+        Problem { help: help.into(), ..self }
+    }
+
     /// What to do about it.
     pub(crate) fn set_help(&mut self, help: impl Into<String>) {
         self.help = help.into();
@@ -83,7 +95,7 @@ impl Problem {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (line, column) = self.source.place(self.span.start);
-        write!(f, "{}:{line}:{column}: {}", self.source.name, self.reason)
+        write!(f, "{}:{line}:{column}: {}", self.source.name, printable(&self.reason))
     }
 }
 
@@ -99,7 +111,7 @@ impl Diagnostic for Problem {
     }
 
     fn source_code(&self) -> Option<&dyn SourceCode> {
-        Some(&*self.source.text)
+        (!self.source.text().is_empty()).then_some(&*self.source.text)
     }
 
     fn labels(&self) -> Option<Box<dyn Iterator<Item = LabeledSpan> + '_>> {
@@ -115,6 +127,12 @@ pub(crate) struct Invalid {
     pub(crate) name: String,
     /// At least one.
     pub(crate) problems: Vec<Problem>,
+}
+
+impl From<Problem> for Invalid {
+    fn from(problem: Problem) -> Invalid {
+        Invalid { name: problem.source.name.clone(), problems: vec![problem] }
+    }
 }
 
 impl fmt::Display for Invalid {

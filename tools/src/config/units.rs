@@ -10,23 +10,78 @@ pub(crate) struct Bytes(pub(crate) u64);
 
 const UNITS: [(&str, u32); 5] = [("B", 0), ("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
 
-impl Bytes {
-    fn parse(text: &str) -> Result<Bytes, String> {
+/// Units of time, in microseconds.
+const TIME_UNITS: [(&[&str], u64); 6] = [
+    (&["us", "µs", "μs"], 1),
+    (&["ms", "msec"], 1_000),
+    (&["s", "sec", "second", "seconds"], 1_000_000),
+    (&["m", "min", "minute", "minutes"], 60_000_000),
+    (&["h", "hour", "hours"], 3_600_000_000),
+    (&["d", "day", "days"], 86_400_000_000),
+];
+
+/// A decimal number, `digits / scale`, and the unit behind it.
+struct Quantity<'a> {
+    digits: u128,
+    scale: u128,
+    unit: &'a str,
+}
+
+impl<'a> Quantity<'a> {
+    /// `expected` says what the text should have been.
+    fn parse(text: &'a str, expected: &str) -> Result<Quantity<'a>, String> {
+        if text.contains(',') {
+            return Err(format!(
+                "the comma in `{text}` is ambiguous: write decimals with a point, and thousands without a separator"
+            ));
+        }
         let text = text.trim();
-        let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-        let (number, unit) = (&text[..digits], text[digits..].trim());
-        let number: u64 = number.parse().map_err(|_| {
-            format!(
-                "`{text}` is not a size: write a whole number and B, KiB, MiB, GiB or TiB, as in \"64 MiB\""
-            )
-        })?;
+        let (number, unit) =
+            text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let digits = format!("{whole}{fraction}").parse::<u64>().ok();
+        match digits.zip(10_u64.checked_pow(fraction.len() as u32)) {
+            // Without a unit, "1.000" is more likely a thousand than one.
+            Some((digits, scale)) if scale == 1 || !unit.is_empty() => {
+                Ok(Quantity { digits: digits.into(), scale: scale.into(), unit: unit.trim() })
+            }
+            _ => Err(format!("`{text}` is not {expected}")),
+        }
+    }
+}
+
+impl Bytes {
+    /// Fractions of a byte are dropped.
+    pub(super) fn parse(text: &str) -> Result<Bytes, String> {
+        let expected = "a size: write a number and B, KiB, MiB, GiB or TiB, as in \"1.5 GiB\"";
+        let Quantity { digits, scale, unit } = Quantity::parse(text, expected)?;
         let unit = if unit.is_empty() { "B" } else { unit };
-        let Some(&(_, shift)) = UNITS.iter().find(|(name, _)| *name == unit) else {
+        let Some(&(_, shift)) = UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit)) else {
             return Err(format!("`{unit}` is not a unit: use B, KiB, MiB, GiB or TiB (powers of 1024)"));
         };
-        let bytes = number.checked_mul(1 << shift).ok_or_else(|| format!("`{text}` is too large"))?;
-        Ok(Bytes(bytes))
+        if shift == 0 && scale > 1 {
+            return Err(format!("`{text}` is not a whole number of bytes"));
+        }
+        u64::try_from((digits << shift) / scale).map(Bytes).map_err(|_| format!("`{text}` is too large"))
     }
+}
+
+/// A time such as `1.5 s`, as a whole number of the `wanted` unit.
+pub(super) fn duration_in(wanted: &str, text: &str) -> Result<u64, String> {
+    let micros = |unit: &str| match TIME_UNITS
+        .iter()
+        .find(|(names, _)| names.contains(&unit.to_ascii_lowercase().as_str()))
+    {
+        Some((_, micros)) => Ok(u128::from(*micros)),
+        None => Err(format!("`{unit}` is not a unit of time: use us, ms, s, min, h or d")),
+    };
+    let Quantity { digits, scale, unit } =
+        Quantity::parse(text, "a time: write a number and a unit, as in \"30ms\"")?;
+    let (dividend, divisor) = (digits * micros(unit)?, scale * micros(wanted)?);
+    if !dividend.is_multiple_of(divisor) {
+        return Err(format!("`{text}` is not a whole number of {wanted}"));
+    }
+    u64::try_from(dividend / divisor).map_err(|_| format!("`{text}` is too large"))
 }
 
 impl fmt::Display for Bytes {
@@ -74,6 +129,9 @@ impl<'de> Deserialize<'de> for Bytes {
 /// Splits `host:port`; the host may be a name, an IPv4 address or an IPv6 address in brackets.
 pub(crate) fn split_address(address: &str) -> Result<(&str, u16), String> {
     let wrong = |why: &str| format!("`{address}` is not an address: {why}");
+    if let Some(reason) = url_reason(address) {
+        return Err(reason);
+    }
     let (host, port) = address
         .rsplit_once(':')
         .ok_or_else(|| wrong("a port is missing; write host:port, as in \"127.0.0.1:7001\""))?;
@@ -94,6 +152,41 @@ pub(crate) fn split_address(address: &str) -> Result<(&str, u16), String> {
     Ok((host, port))
 }
 
+/// What to say if an address is written as a URL.
+pub(super) fn url_reason(address: &str) -> Option<String> {
+    let (scheme, rest) = address.split_once("://")?;
+    let bare = rest.rsplit('@').next()?.split('/').next()?;
+    Some(format!(
+        "this is a URL, not an address: leave out `{scheme}://` and write host:port only, as in \"{bare}\""
+    ))
+}
+
+/// Why other machines cannot reach a host, and the remedy.
+pub(super) fn unreachable_host(host: &str) -> Option<(String, &'static str)> {
+    let bare = host.trim_start_matches('[').trim_end_matches(']');
+    let ip = bare.split('%').next()?.parse::<std::net::IpAddr>();
+    if host == "*" || ip.as_ref().is_ok_and(|ip| ip.to_canonical().is_unspecified()) {
+        let help = "[[nodes]] says where others reach a node: write its real address or name. 0.0.0.0 belongs under [listen]";
+        Some((format!("{host} means every interface, and other machines cannot connect to it"), help))
+    } else if ip.is_ok() {
+        None
+    } else if host.starts_with('[') {
+        Some((format!("{host} is not an IPv6 address"), "write it as in \"[2001:db8::1]:7001\""))
+    } else if host.chars().all(|c| c.is_ascii_digit() || c == '.') {
+        Some((
+            format!("{host} is not an IP address"),
+            "an IPv4 address is four numbers from 0 to 255, without leading zeros",
+        ))
+    } else if !host.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_')) {
+        Some((
+            format!("{host:?} is not a host name"),
+            "a name has letters, digits, dots and hyphens; variables are not expanded",
+        ))
+    } else {
+        None
+    }
+}
+
 /// Whether an advertised host is this machine only.
 pub(crate) fn is_loopback(host: &str) -> bool {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
@@ -111,13 +204,14 @@ mod tests {
             ("4096", 4096, "4 KiB"),
             ("64 MiB", 64 << 20, "64 MiB"),
             ("1TiB", 1 << 40, "1 TiB"),
+            ("1.5 GiB", 3 << 29, "1.5 GiB"),
             (" 1500 B ", 1500, "1.5 KiB"),
         ] {
             let read = Bytes::parse(text).expect(text);
             assert_eq!(read, Bytes(bytes), "{text}");
             assert_eq!(read.to_string(), shown);
         }
-        for bad in ["", "MiB", "-1", "1.5 GiB", "64 MB", "99999999 TiB"] {
+        for bad in ["", "MiB", "-1", "1,5 GiB", "1.5", "1.000 B", "1.2.3 GiB", "64 MB", "99999999 TiB"] {
             assert!(Bytes::parse(bad).is_err(), "{bad}");
         }
     }

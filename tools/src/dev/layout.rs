@@ -15,6 +15,8 @@ use crate::failure::{Exit, Failure};
 const PEER_PORT_OFFSET: u16 = 10_000;
 /// The same for the ports where nodes are replicas.
 const REPLICA_PORT_OFFSET: u16 = 100;
+/// The same for metrics and the status page.
+const METRICS_PORT_OFFSET: u16 = 200;
 /// The note in a cluster's directory.
 const NOTE: &str = "cluster.toml";
 
@@ -36,6 +38,7 @@ pub(super) struct NodePlace {
     pub(super) clients: u16,
     peers: u16,
     replicas: u16,
+    pub(super) metrics: u16,
     pub(super) config: PathBuf,
 }
 
@@ -106,6 +109,7 @@ impl Layout {
             peers: format!("127.0.0.1:{}", node.peers),
             clients: node.address(),
             replicas: format!("127.0.0.1:{}", node.replicas),
+            metrics: format!("127.0.0.1:{}", node.metrics),
         };
         let entries: Vec<Entry> = self.nodes.iter().map(entry).collect();
         // What a node alone would take, shared; 0 leaves it to the node.
@@ -149,6 +153,7 @@ struct Entry {
     peers: String,
     clients: String,
     replicas: String,
+    metrics: String,
 }
 
 #[derive(Serialize)]
@@ -258,7 +263,8 @@ fn choose_ports(args: &Args) -> Result<Vec<NodePlace>, Failure> {
         };
         let peers = near(PEER_PORT_OFFSET, "a port for peers")?;
         let replicas = near(REPLICA_PORT_OFFSET, "a port for reads from replicas")?;
-        nodes.push(NodePlace { id: index + 1, clients, peers, replicas, config: PathBuf::new() });
+        let metrics = near(METRICS_PORT_OFFSET, "a port for metrics")?;
+        nodes.push(NodePlace { id: index + 1, clients, peers, replicas, metrics, config: PathBuf::new() });
     }
     Ok(nodes)
 }

@@ -238,6 +238,7 @@ impl<'a> Supervisor<'a> {
         say(format_args!("  redis-cli -c -p {port}"));
         say(format_args!("  redis-benchmark --cluster -p {port} -t set,get -P 16 -c 50 -n 500000 -d 128"));
         say(format_args!("  logdrive status --addr {}", addresses[0]));
+        say(format_args!("  status page: http://127.0.0.1:{}/", self.layout.nodes[0].metrics));
         say("");
         say(format_args!("ready: {} (Ctrl-C stops all nodes)", addresses.join(" ")));
     }

@@ -15,7 +15,7 @@ use crate::failure::{Exit, Failure};
 use crate::output;
 use change::{Goal, Way};
 pub(crate) use cluster::{Cluster, Deadline, Failed};
-use select::Groups;
+pub(crate) use select::Groups;
 use show::Configuration;
 
 /// Seconds that a change may take without `--wait`: a leader that is new, or a learner that is behind, is asked again.

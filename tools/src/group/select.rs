@@ -11,6 +11,14 @@ pub(crate) enum Groups {
 }
 
 impl Groups {
+    /// Whether a group is among them.
+    pub(crate) fn contains(&self, group: u64) -> bool {
+        match self {
+            Groups::All => true,
+            Groups::Some(ranges) => ranges.iter().any(|&(first, last)| (first..=last).contains(&group)),
+        }
+    }
+
     /// The groups of a cluster that has `1 ..= groups`, ascending and each once; an error names the first that does not exist.
     pub(crate) fn of(&self, groups: u64) -> Result<Vec<u64>, u64> {
         let ranges = match self {

@@ -6,7 +6,7 @@
 
 use logdrive::api::Error;
 use logdrive::core::{GroupStatus, GroupSummary, TransferStatus};
-use logdrive::runtime::{CoreClient, PeerAddress};
+use logdrive::runtime::{CoreClient, PeerAddress, Scope};
 use logdrive_shard::{
     GroupId, HistoryEntry, HistoryEvent, LogIndex, MemberKind, MemberStep, MembershipChange, NodeId,
     PeerReport, Report, Role,
@@ -14,12 +14,15 @@ use logdrive_shard::{
 use serde::Serialize;
 
 use super::nodes::{self, NodeRequest};
+use super::observer::Observer;
 use super::request::{Arguments, decimal};
 use super::upgrade;
 
 /// What an operator asks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Request {
+    /// `REPORT`: what `logdrive doctor` and `logdrive check` read.
+    Report,
     /// `GROUP LIST`
     List,
     /// `GROUP SHOW group`
@@ -60,6 +63,7 @@ pub(crate) fn parse(arguments: Arguments<'_>) -> Option<Result<Request, String>>
     };
     let (area, sub) = (word(1), word(2));
     let request = match (area.as_slice(), sub.as_slice(), arguments.len()) {
+        (b"report", _, 2) => Ok(Request::Report),
         (b"group", b"list", 3) => Ok(Request::List),
         (b"group", b"show", 4) => group().map(Request::Show),
         (b"group", b"transfer", 4) => group().map(|group| Request::Transfer(group, NodeId::NONE)),
@@ -127,8 +131,16 @@ fn change(
 }
 
 /// Does what is asked, and says how it went.
-pub(crate) async fn perform(client: &CoreClient, request: Request) -> Answer {
+pub(crate) async fn perform(
+    client: &CoreClient,
+    observer: Option<&dyn Observer>,
+    request: Request,
+) -> Answer {
     match request {
+        Request::Report => {
+            let observer = observer.ok_or("ERR this node runs without monitoring")?;
+            Ok(observer.report_json(&client.measure(Scope::Groups).await))
+        }
         Request::List => {
             let groups = client.group_list().await;
             let groups = groups.iter().map(GroupRow::from).collect();

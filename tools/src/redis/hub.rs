@@ -15,6 +15,7 @@ use super::charge::Sum;
 use super::clients::Clients;
 use super::cluster::Views;
 use super::config::Limits;
+use super::observer::{Latencies, Observer};
 use super::request::RequestLimits;
 use super::ring::Seq;
 use super::slowlog::SlowLog;
@@ -67,12 +68,17 @@ pub(crate) struct Counters {
     pub(crate) busy: Counter,
     /// Answered `-OOM`.
     pub(crate) out_of_memory: Counter,
+    /// Answered `-OUTOFSPACE`.
+    pub(crate) out_of_space: Counter,
     /// Answered `-INDETERMINATE`.
     pub(crate) indeterminate: Counter,
     /// How often reading from a connection was paused by its bounds.
     pub(crate) paused: Counter,
     /// Clients disconnected because they did not take their answers.
     pub(crate) unread: Counter,
+    /// Of completed requests.
+    pub(crate) write_latencies: Latencies,
+    pub(crate) read_latencies: Latencies,
 }
 
 /// What the cores of a node share.
@@ -82,6 +88,7 @@ pub(crate) struct Shared {
     pub(crate) security: Arc<Security>,
     pub(crate) clients: Clients,
     pub(crate) slow: SlowLog,
+    pub(crate) observer: Option<Arc<dyn Observer>>,
     pub(crate) cores: Vec<Counters>,
 }
 
@@ -92,6 +99,7 @@ impl Shared {
             security: Arc::default(),
             clients: Clients::default(),
             slow: SlowLog::default(),
+            observer: None,
             cores: (0..cores).map(|_| Counters::default()).collect(),
         }
     }

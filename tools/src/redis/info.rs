@@ -12,7 +12,6 @@ use super::barrier::NodeStatus;
 use super::hub::Hub;
 use super::reply::Writer;
 
-/// The version of Redis whose behaviour the commands have; clients choose what they send by it.
 /// TIME: seconds, and microseconds within the second.
 pub(crate) fn write_time(writer: &mut Writer<'_>, micros: u64) {
     writer.array(2);
@@ -20,6 +19,7 @@ pub(crate) fn write_time(writer: &mut Writer<'_>, micros: u64) {
     writer.bulk((micros % 1_000_000).to_string());
 }
 
+/// The version of Redis whose behaviour the commands have; clients choose what they send by it.
 pub(crate) const REDIS_VERSION: &str = "7.0.15";
 
 const NAMES: [&str; 10] = [
@@ -283,6 +283,7 @@ struct StatusJson<'a> {
     level: u16,
     /// The highest that this program knows.
     level_max: u16,
+    warnings: Vec<String>,
     security: crate::security::Report,
 }
 
@@ -305,6 +306,7 @@ pub(crate) fn status_json<B: Backend>(hub: &Hub<B>, status: &NodeStatus) -> Vec<
         runtime: status.runtime,
         level: status.level,
         level_max: LEVEL_MAX,
+        warnings: hub.shared.observer.as_ref().map(|observer| observer.warnings()).unwrap_or_default(),
     };
     serde_json::to_vec(&json).expect("numbers and strings always serialize")
 }

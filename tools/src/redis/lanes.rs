@@ -461,7 +461,7 @@ impl Session {
     ) {
         match result {
             Ok(_) => {
-                self.note_if_slow(hub, now, seq);
+                self.note_latency(hub, now, seq);
                 let pending = self.ring.expect(seq);
                 let (values, shape) = (pending.values, pending.shape);
                 if matches!(shape, Shape::Script | Shape::ScriptWrites) {
@@ -487,9 +487,10 @@ impl Session {
         }
     }
 
-    fn note_if_slow<B: Backend>(&mut self, hub: &Hub<B>, now: Moment, seq: Seq) {
+    fn note_latency<B: Backend>(&mut self, hub: &Hub<B>, now: Moment, seq: Seq) {
         let Some(pending) = self.ring.get(seq) else { return };
         let took = now.since(pending.since);
+        hub.counters().latencies(pending.kind).record(took);
         if took > SLOW {
             hub.shared.slow.add(&self.known, took, pending.command, self.ring.body(pending));
         }
@@ -581,7 +582,10 @@ fn error_text<B: Backend>(hub: &Hub<B>, error: &Error) -> String {
             hub.counters().indeterminate.add(1);
             format!("INDETERMINATE {error}")
         }
-        Error::OutOfSpace { .. } => format!("OUTOFSPACE {error}"),
+        Error::OutOfSpace { .. } => {
+            hub.counters().out_of_space.add(1);
+            format!("OUTOFSPACE {error}")
+        }
         Error::Stopped => format!("CLUSTERDOWN {error}"),
         Error::NotLeader { .. } | Error::GroupCorrupt => refusal(hub, Reason::NoLeader).to_owned(),
         Error::Busy { .. } => refusal(hub, Reason::Busy).to_owned(),

@@ -15,7 +15,7 @@
 //!   answers it has not taken.
 //! - `admin`: what operators ask: groups, their leaders, the draining of a node. `upgrade`: the level of the cluster.
 //! - `access`, `auth`: what a connection may do, and how it logs in.
-//! - `clients`, `slowlog`: who is connected, and what took long.
+//! - `clients`, `slowlog`: who is connected, and what took long. `observer`: what the node's monitoring reads.
 //! - `cluster`, `slots`, `info`: what clients are told about nodes, slots and state.
 //!
 //! Semantics worth knowing:
@@ -51,6 +51,7 @@ mod lanes;
 mod listen;
 mod net;
 mod nodes;
+mod observer;
 mod output;
 mod reply;
 mod request;
@@ -74,6 +75,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 pub use config::{FrontDoorConfig, FrontDoorError, Limits, ReplicaDoor};
 use logdrive::runtime::{CoreClient, Service};
 use logdrive_shard::NodeId;
+pub use observer::{ClientMeter, ClientStats, Observer};
 pub use scripts::Machine;
 
 use crate::security::Security;
@@ -94,7 +96,7 @@ pub fn service(config: FrontDoorConfig) -> Result<Box<Service>, FrontDoorError> 
 /// the node starts.
 pub fn service_on(listener: TcpListener, config: FrontDoorConfig) -> Result<Box<Service>, FrontDoorError> {
     config.check()?;
-    serve(listen::share(listener, config.cores)?, Vec::new(), config, Vec::new(), Arc::default())
+    serve(listen::share(listener, config.cores)?, Vec::new(), config, Vec::new(), Arc::default(), None)
 }
 
 /// As [`service`], with a second address for reads from replicas.
@@ -102,14 +104,15 @@ pub fn service_with_replicas(
     config: FrontDoorConfig,
     replicas: ReplicaDoor,
 ) -> Result<Box<Service>, FrontDoorError> {
-    service_with_security(config, Some(replicas), Arc::default())
+    service_with_security(config, Some(replicas), Arc::default(), None)
 }
 
-/// As [`service_with_replicas`], with TLS and accounts as `security` demands them.
+/// As [`service_with_replicas`], with TLS and accounts as `security` demands them, and with the node's monitoring if it has any.
 pub fn service_with_security(
     config: FrontDoorConfig,
     replicas: Option<ReplicaDoor>,
     security: Arc<Security>,
+    observer: Option<Arc<dyn Observer>>,
 ) -> Result<Box<Service>, FrontDoorError> {
     config.check()?;
     let open = |address| listen::share(listen::listen_patiently(address)?, config.cores);
@@ -118,7 +121,7 @@ pub fn service_with_security(
         Some(replicas) => (open(replicas.listen)?, replicas.nodes),
         None => (Vec::new(), Vec::new()),
     };
-    serve(first, second, config, nodes, security)
+    serve(first, second, config, nodes, security, observer)
 }
 
 /// `first` and `second` are by core; `second` is empty if replicas have no addresses of their own.
@@ -128,13 +131,18 @@ fn serve(
     config: FrontDoorConfig,
     replicas: Vec<(NodeId, String)>,
     security: Arc<Security>,
+    observer: Option<Arc<dyn Observer>>,
 ) -> Result<Box<Service>, FrontDoorError> {
     let mut second = second.into_iter();
     let listeners = first.into_iter().map(|first| Mutex::new(Some((first, second.next()))));
     let listeners: Vec<_> = listeners.collect();
     let mut shared = Shared::new(config.cores);
     shared.security = security;
+    shared.observer = observer;
     let shared = Arc::new(shared);
+    if let Some(observer) = &shared.observer {
+        observer.attach(ClientMeter(Arc::downgrade(&shared)));
+    }
     let replicas: Arc<[(NodeId, String)]> = replicas.into();
     Ok(Box::new(move |client: CoreClient| {
         let core = usize::from(client.core().0);

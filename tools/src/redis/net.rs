@@ -404,9 +404,9 @@ impl Front {
     fn ask_status(self: &Rc<Self>, door: &mut Door) {
         self.check_logins(door);
         for (key, seq, request) in door.desk.take_admin_wanted() {
-            let front = self.clone();
+            let (front, observer) = (self.clone(), door.desk.hub.shared.observer.clone());
             self.client.spawn(async move {
-                let answer = admin::perform(&front.client, request).await;
+                let answer = admin::perform(&front.client, observer.as_deref(), request).await;
                 let mut door = front.door.borrow_mut();
                 door.desk.on_admin(key, seq, &answer);
                 door.flush(front.now());

@@ -118,8 +118,8 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ),
     (
         "[[nodes]]\nid = 1",
-        "[log]\nreclaim_patience_ms = \"1 s\"\n[[nodes]]\nid = 1",
-        "node.toml:7:23: invalid type: string \"1 s\"",
+        "[log]\nreclaim_patience_ms = \"1 MiB\"\n[[nodes]]\nid = 1",
+        "node.toml:7:23: `MiB` is not a unit of time",
     ),
     (
         "[[nodes]]\nid = 1",

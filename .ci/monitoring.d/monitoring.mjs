@@ -1,0 +1,130 @@
+// Run by .ci/monitoring: three nodes under load, scraped by Prometheus and watched in Chromium.
+import assert from "node:assert/strict";
+import { execFileSync, spawn } from "node:child_process";
+import { once } from "node:events";
+import fs from "node:fs";
+import net from "node:net";
+import { setTimeout as sleep } from "node:timers/promises";
+import { chromium } from "playwright-core";
+
+const [logdrive, executablePath, assets] = process.argv.slice(2);
+const PATIENCE_MS = 60_000;
+const ZONES = ["eu-west-1a", "eu-west-1b", '<img src=x> "c" \\'];
+const dir = fs.mkdtempSync("cluster-");
+const children = [];
+
+function start(program, ...args) {
+  const log = fs.openSync(`${dir}/output`, "a");
+  children.push(spawn(program, args, { stdio: ["ignore", "ignore", log] }));
+  return children.at(-1);
+}
+
+async function kill(child) {
+  if (child.kill("SIGKILL")) await once(child, "exit");
+}
+
+async function freeAddresses(count) {
+  const servers = Array.from({ length: count }, () => net.createServer().listen(0, "127.0.0.1"));
+  await Promise.all(servers.map(server => once(server, "listening")));
+  const addresses = servers.map(server => `127.0.0.1:${server.address().port}`);
+  await Promise.all(servers.map(server => once(server.close(), "close")));
+  return addresses;
+}
+
+async function eventually(check) {
+  for (const deadline = Date.now() + PATIENCE_MS; ; await sleep(100)) {
+    try {
+      return await check();
+    } catch (error) {
+      if (Date.now() > deadline) throw error;
+    }
+  }
+}
+
+function startNodes(free) {
+  const nodes = ZONES.map((zone, at) => ({ id: at + 1, zone, peers: free.pop(), clients: free.pop(), metrics: free.pop() }));
+  const list = nodes.flatMap(node => ["[[nodes]]", ...Object.entries(node).map(([key, value]) => `${key} = ${JSON.stringify(value)}`)]);
+  return nodes.map(node => {
+    const file = `${dir}/${node.id}.toml`;
+    const top = ["cluster = 7", `node = ${node.id}`, `directory = "${node.id}"`, "groups = 48"];
+    fs.writeFileSync(file, [...top, 'log = { segment_bytes = "4 MiB", budget_bytes = "256 MiB" }', ...list].join("\n"));
+    return { ...node, process: start(logdrive, "serve", "--bootstrap", "--config", file) };
+  });
+}
+
+function startPrometheus(address, nodes) {
+  fs.writeFileSync(`${dir}/prometheus.yml`, JSON.stringify({
+    global: { scrape_interval: "1s", evaluation_interval: "1s" },
+    rule_files: [`${assets}/alerts.yml`],
+    scrape_configs: [{ job_name: "logdrive", static_configs: [{ targets: nodes.map(node => node.metrics) }] }],
+  }));
+  start("prometheus", `--config.file=${dir}/prometheus.yml`, `--storage.tsdb.path=${dir}/series`, `--web.listen-address=${address}`);
+  return query => eventually(async () => {
+    const answer = await (await fetch(`http://${address}/api/v1/query?${new URLSearchParams({ query })}`)).json();
+    assert(answer.data?.result.length, `no data for ${query}: ${JSON.stringify(answer)}`);
+  });
+}
+
+async function checkMetrics(node, expectData) {
+  const input = await (await fetch(`http://${node.metrics}/metrics?groups=all`)).text();
+  execFileSync("promtool", ["check", "metrics"], { input });
+  await expectData("rate(logdrive_writes_total[1m]) > 0");
+  await expectData(`logdrive_node_info{zone=${JSON.stringify(ZONES[2])}}`);
+  const targets = JSON.parse(fs.readFileSync(`${assets}/dashboard.json`)).panels.flatMap(panel => panel.targets ?? []);
+  const variables = { $job: "logdrive", $instance: ".*", $__rate_interval: "1m" };
+  for (const { expr } of targets) await expectData(expr.replace(/\$\w+/g, name => variables[name]));
+  console.log(`all ${targets.length} queries of the dashboard have data`);
+}
+
+async function checkLayout(page, state) {
+  for (const [name, width, colorScheme] of [["desktop", 1280, "light"], ["phone", 320, "dark"]]) {
+    await page.setViewportSize({ width, height: 720 });
+    await page.emulateMedia({ colorScheme });
+    const overflowing = await page.locator("html, .card").evaluateAll(all => all.filter(it => it.scrollWidth > it.clientWidth).length);
+    assert.equal(overflowing, 0, `the ${state} page does not fit a ${name}`);
+    await page.screenshot({ path: `${state}-${name}.png`, fullPage: true });
+  }
+}
+
+async function run(page) {
+  const free = await freeAddresses(10);
+  const nodes = startNodes(free);
+  const expectData = startPrometheus(free.pop(), nodes);
+  const url = `http://${nodes[0].metrics}/`;
+  const [requested, errors] = [new Set(), []];
+  page.on("request", request => requested.add(request.url())).on("pageerror", error => errors.push(error));
+  page.setDefaultTimeout(PATIENCE_MS);
+
+  await eventually(async () => assert((await fetch(`${url}ready`)).ok));
+  await page.goto(url);
+  await page.locator("#totals", { hasText: /3 of 3.*48 of 48/ }).waitFor();
+  const load = start("redis-benchmark", "--cluster", "-p", nodes[0].clients.split(":")[1], "-t", "set,get", "-n", "1000", "-c", "6", "-l");
+  await checkMetrics(nodes[0], expectData);
+  await kill(load);
+  assert((await page.locator(".node").last().innerText()).includes(ZONES[2]));
+  assert.equal(await page.locator("img, form, button").count(), 0);
+  await checkLayout(page, "healthy");
+
+  await Promise.all(nodes.slice(1).map(node => kill(node.process)));
+  await page.locator(".finding", { hasText: /Nobody reaches nodes 2, 3.*What to do.*logdrive serve/ }).waitFor();
+  await page.getByRole("heading", { name: "No leader in 48 of 48 groups" }).waitFor();
+  await checkLayout(page, "broken");
+  for (const alert of ["NodeDown", "GroupsWithoutLeader"]) await expectData(`ALERTS{alertname="Logdrive${alert}"}`);
+
+  await kill(nodes[0].process);
+  await page.getByRole("heading", { name: "This node does not answer" }).waitFor();
+  assert.deepEqual([...requested], [url, `${url}status.json`]);
+  assert.deepEqual(errors, []);
+  console.log("the status page follows the cluster, on a desktop and on a phone");
+}
+
+const browser = await chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"] });
+try {
+  await run(await browser.newPage());
+} catch (error) {
+  console.error(fs.readFileSync(`${dir}/output`, "utf8"));
+  throw error;
+} finally {
+  await Promise.all([browser.close(), ...children.map(kill)]);
+  fs.rmSync(dir, { recursive: true });
+}

@@ -1,0 +1,147 @@
+//! Rules about leaders, elections and the progress of groups.
+
+use super::Severity::{Critical, Note, Warning};
+use super::{Cluster, Finding, Rule, count, named, timing};
+use crate::monitor::report::{RefusedVotes, Report};
+
+pub(super) const RULES: &[Rule] = &[no_leader, stopped, elections, lag, drained];
+
+/// More entries than a busy node has under way.
+const LAG_ENTRIES_MAX: u64 = 100_000;
+
+fn no_leader(cluster: &Cluster) -> Option<Finding> {
+    let leaderless = Some(cluster.groups_without_leader()).filter(|groups| *groups > 0)?;
+    let mut evidence = cluster.by_node(|report| {
+        let groups = Some(report.groups.leaderless).filter(|groups| *groups > 0)?;
+        let why = missing_majority(report).unwrap_or_else(|| {
+            format!("it reaches a majority and campaigns in {}", report.groups.campaigning)
+        });
+        Some(format!("knows no leader for {}; {why}", count(groups, "group")))
+    });
+    evidence.extend(refusals(cluster));
+    let group =
+        cluster.reports().filter_map(|report| Some((report.groups.first_leaderless?, report.node))).max();
+    let (group, node) = group.unwrap_or((1, 1));
+    let advice = if timing::impossible(cluster).is_some() {
+        "Correct the timing first."
+    } else if cluster.reports().all(|report| missing_majority(report).is_some()) {
+        "Bring a majority of the voters back into contact, and they elect leaders by themselves."
+    } else {
+        "An election takes a few seconds: look again."
+    };
+    let next = format!(
+        "{advice} {} shows the history of one group.",
+        cluster.command(format_args!("group show {group} --node {node}"))
+    );
+    Critical.finding(
+        "no_leader",
+        format!("No leader in {leaderless} of {}", count(cluster.groups(), "group")),
+        evidence,
+        next,
+    )
+}
+
+/// Why a node cannot win an election, if that is for want of voters.
+fn missing_majority(report: &Report) -> Option<String> {
+    let in_contact = |voter: u32| {
+        voter == report.node || report.peers.iter().any(|peer| peer.node == voter && peer.in_contact)
+    };
+    report.groups.voter_sets.iter().find_map(|set| {
+        let missing: Vec<u32> = set.voters.iter().copied().filter(|voter| !in_contact(*voter)).collect();
+        let voters = set.voters.len();
+        (missing.len() * 2 >= voters).then(|| {
+            format!(
+                "a leader needs {} of {voters} voters, and it has no contact with {}",
+                voters / 2 + 1,
+                named(&missing)
+            )
+        })
+    })
+}
+
+/// Who refused whom, the latest first.
+fn refusals(cluster: &Cluster) -> Vec<String> {
+    let mut all: Vec<_> = cluster
+        .reports()
+        .flat_map(|report| report.elections.refused_votes.iter().map(|it| (report.node, it)))
+        .collect();
+    all.sort_by_key(|(_, refused)| refused.age_s);
+    let line = |(voter, refused): (u32, &RefusedVotes)| {
+        let RefusedVotes { candidate, group, age_s, .. } = refused;
+        let why = match refused.reason.as_str() {
+            "has_leader" => "it still hears a leader",
+            "lease" => "a leader's lease may still be running",
+            "old_term" => "the candidate's term is old",
+            "already_voted" => "it has voted for another node",
+            "log_behind" => "the candidate's log lacks entries",
+            "state_in_doubt" => "its disk may have lost its last vote",
+            other => other,
+        };
+        format!(
+            "node {voter} refused node {candidate} its vote because {why} ({}, last {age_s} s ago in group {group})",
+            count(refused.count, "time")
+        )
+    };
+    all.into_iter().map(line).collect()
+}
+
+fn stopped(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|Report { groups, .. }| {
+        (groups.stopped > 0)
+            .then(|| format!("{}: {}", count(groups.stopped, "group"), groups.stopped_at.join("; ")))
+    });
+    let next = format!(
+        "Install a version that can apply the entry, one node at a time. {} has the details.",
+        cluster.command("group show GROUP")
+    );
+    Critical.finding(
+        "group_stopped",
+        "Groups have stopped at an entry that they cannot apply",
+        evidence,
+        next,
+    )
+}
+
+fn elections(cluster: &Cluster) -> Option<Finding> {
+    let campaigns =
+        cluster.reports().map(|report| report.elections.recent_unplanned).fold(0, u64::saturating_add);
+    // One failover costs a campaign or two for each group that the lost node led.
+    if campaigns / 2 <= cluster.groups().max(2) {
+        return None;
+    }
+    let mut evidence = cluster.by_node(|report| {
+        Some(format!("{} in the last minute", count(report.elections.recent_unplanned, "unplanned campaign")))
+    });
+    evidence.extend(refusals(cluster));
+    let next = format!(
+        "Look for restarts, stalled disks and overloaded machines. {} compares the timing with the network.",
+        cluster.command("check")
+    );
+    Warning.finding("elections", "Leaders keep changing", evidence, next)
+}
+
+fn lag(cluster: &Cluster) -> Option<Finding> {
+    let mut evidence = cluster.by_link(|_, peer| {
+        (peer.connected && peer.lag > LAG_ENTRIES_MAX)
+            .then(|| format!("{} committed entries are not confirmed", peer.lag))
+    });
+    evidence.extend(cluster.by_node(|Report { groups, .. }| {
+        (groups.apply_lag > LAG_ENTRIES_MAX)
+            .then(|| format!("{} committed entries are not applied", groups.apply_lag))
+    }));
+    let next = "This is normal after a restart. If the number does not fall, check the node's disk (`iostat -x 1`) and CPU (`top -H`).";
+    Warning.finding("lag", "A node is far behind", evidence, next)
+}
+
+fn drained(cluster: &Cluster) -> Option<Finding> {
+    let first = cluster.reports().find(|report| report.draining)?.node;
+    let evidence = cluster.by_node(|report| {
+        report.draining.then(|| format!("leads {}", count(report.groups.leading, "group")))
+    });
+    Note.finding(
+        "drained",
+        "A node is drained",
+        evidence,
+        format!("After the maintenance, run {}.", cluster.command(format_args!("node drain {first} --undo"))),
+    )
+}

@@ -1,0 +1,170 @@
+//! Rules about nodes that are missing, links and clocks.
+
+use super::Severity::{Critical, Note, Warning};
+use super::timing::{Fit, judge};
+use super::{Answer, Cluster, Finding, Node, Rule, count, named, time};
+use crate::monitor::report::{Peer, Report};
+
+pub(super) const RULES: &[Rule] =
+    &[down, refused, disconnected, no_contact, unreachable, lossy, clocks, unasked];
+
+/// A link is lossy from this share of retransmissions on, if there are enough of them to tell.
+const LOSSY_PERCENT: f64 = 2.0;
+const RETRANSMISSIONS_MIN: u64 = 10;
+/// A restart of the peer costs one or two.
+const CONTACT_LOSSES_MIN: u64 = 4;
+/// NTP keeps clocks far closer than this.
+pub(super) const CLOCK_OFFSET_MAX_MS: u64 = 500;
+
+/// Whether neither we nor any node has a sign of life from it.
+fn is_down(cluster: &Cluster, node: &Node) -> bool {
+    let is_heard = |peer: &Peer| peer.node == node.node && (peer.connected || peer.refused.is_some());
+    node.report().is_none() && !cluster.links().any(|(_, peer)| is_heard(peer))
+}
+
+fn error_of(node: &Node) -> Option<String> {
+    let Answer::Error(error) = &node.answer else { return None };
+    Some(format!("node {} did not answer: {error}", node.node))
+}
+
+fn no_connection(peer: &Peer) -> String {
+    format!(
+        "no connection to {}{}",
+        peer.address,
+        peer.dial_error.as_ref().map_or(String::new(), |error| format!(": {error}"))
+    )
+}
+
+fn down(cluster: &Cluster) -> Option<Finding> {
+    let down = || cluster.nodes.iter().filter(|node| is_down(cluster, node));
+    let nodes: Vec<u32> = down().map(|node| node.node).collect();
+    let mut evidence: Vec<String> = down().filter_map(error_of).collect();
+    evidence.extend(cluster.by_link(|_, peer| nodes.contains(&peer.node).then(|| no_connection(peer))));
+    let first = *nodes.first()?;
+    let votes =
+        cluster.reports().flat_map(|report| &report.groups.voter_sets).any(|set| set.voters.contains(&first));
+    let for_good = match votes {
+        true => format!(
+            "add a new node while a majority runs, then {}",
+            cluster.command(format_args!("group replace all {first} NEW --wait 3600"))
+        ),
+        false => format!("run {}", cluster.command(format_args!("node remove {first}"))),
+    };
+    let next = format!(
+        "Check the machine and its network, and start the node with `logdrive serve --config FILE`. If it is gone for good, {for_good}."
+    );
+    Critical.finding("node_down", format!("Nobody reaches {}", named(&nodes)), evidence, next)
+}
+
+fn unreachable(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.nodes.iter().filter(|node| !is_down(cluster, node)).filter_map(error_of).collect();
+    let next =
+        "Check its addresses under [listen] and [[nodes]], the firewall, and that it has the same accounts.";
+    Warning.finding(
+        "node_unreachable",
+        "A node has talked to its peers, but gives no report from here",
+        evidence,
+        next,
+    )
+}
+
+fn unasked(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.nodes.iter().filter_map(|node| match &node.answer {
+        Answer::Unasked(why) => Some(format!("node {}: {why}", node.node)),
+        _ => None,
+    });
+    let next = format!("{} shows their groups and logs.", cluster.command("status"));
+    Note.finding("no_report", "Some nodes are seen only through their peers", evidence.collect(), next)
+}
+
+fn refused(cluster: &Cluster) -> Option<Finding> {
+    let next = format!(
+        "Correct what the refusal names, and the nodes reconnect by themselves. A node that lost its data needs a new id: `logdrive node add`, then {}.",
+        cluster.command("group replace all OLD NEW --wait 3600")
+    );
+    Critical.finding(
+        "node_refused",
+        "A node is refused by its peers",
+        cluster.by_link(|_, peer| peer.refused.clone()),
+        next,
+    )
+}
+
+fn disconnected(cluster: &Cluster) -> Option<Finding> {
+    let is_explained = |report: &Report, peer: &Peer| {
+        let is_refusal = |(from, to): (&Report, &Peer)| {
+            (from.node, to.node) == (peer.node, report.node) && to.refused.is_some()
+        };
+        peer.refused.is_some()
+            || cluster.links().any(is_refusal)
+            || cluster.nodes.iter().any(|node| node.node == peer.node && is_down(cluster, node))
+    };
+    let evidence = cluster.by_link(|report, peer| {
+        (!peer.connected && !is_explained(report, peer)).then(|| no_connection(peer))
+    });
+    let next = "Try the address from the first node's machine with `nc -vz HOST PORT`. Check the firewall, and `peers` under [listen] and [[nodes]].";
+    Critical.finding("link_down", "Running nodes cannot connect to each other", evidence, next)
+}
+
+fn is_too_far(report: &Report, peer: &Peer) -> bool {
+    judge(report, peer).is_some_and(|(fit, _)| fit == Fit::Impossible)
+}
+
+fn no_contact(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_link(|report, peer| {
+        let round_trip = peer.round_trip_ms.map_or("not measured yet".to_owned(), time);
+        (peer.connected && !peer.in_contact && !is_too_far(report, peer))
+            .then(|| format!("no contact; the round trip is {round_trip}"))
+    });
+    let next = "Look for a stalled disk (`iostat -x 1`), or a starved or stopping process (`top -H`), on both machines.";
+    Warning.finding(
+        "no_contact",
+        "Nodes are connected, but do not confirm heartbeats in time",
+        evidence,
+        next,
+    )
+}
+
+fn lossy(cluster: &Cluster) -> Option<Finding> {
+    let mut evidence = cluster.by_link(|_, peer| {
+        let (again, sent) = (peer.recent_retransmissions, peer.recent_segments);
+        let percent = 100.0 * again as f64 / sent.max(1) as f64;
+        (again >= RETRANSMISSIONS_MIN && percent >= LOSSY_PERCENT).then(|| {
+            format!("{again} of {sent} TCP segments ({percent:.0} %) were retransmitted in the last minute")
+        })
+    });
+    evidence.extend(cluster.by_link(|report, peer| {
+        let losses = peer.recent_contact_losses;
+        (losses >= CONTACT_LOSSES_MIN && !is_too_far(report, peer))
+            .then(|| format!("contact was lost {} in the last minute", count(losses, "time")))
+    }));
+    let next = "Find the loss with `mtr HOST` and `ip -s link`. If there is none, the machines are overloaded: use a slower preset under [timing].";
+    Warning.finding("lossy_link", "Links lose packets or keep breaking", evidence, next)
+}
+
+pub(super) const CLOCK_REMEDY: &str =
+    "Check `timedatectl` on the machines, and turn synchronisation on with `timedatectl set-ntp true`.";
+
+fn clocks(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.links().filter_map(|(report, peer)| {
+        let offset = peer.clock_offset_ms.filter(|offset| offset.unsigned_abs() > CLOCK_OFFSET_MAX_MS)?;
+        // Delayed heartbeats make a clock look behind, never ahead: where both ends report, the one that sees "ahead" counts.
+        let side = if offset > 0 {
+            "ahead of"
+        } else {
+            cluster.report_of(peer.node).is_none().then_some("behind")?
+        };
+        Some(format!(
+            "the clock of node {} is {} {side} that of node {}",
+            peer.node,
+            time(offset.unsigned_abs() as f64),
+            report.node
+        ))
+    });
+    Warning.finding(
+        "clock",
+        "Clocks disagree: keys expire at the wrong time once a majority is off",
+        evidence.collect(),
+        CLOCK_REMEDY,
+    )
+}

@@ -1,0 +1,145 @@
+//! Rules about disks, memory, open files and cores.
+
+use super::Severity::{Critical, Warning};
+use super::{Cluster, Finding, Rule, count, time};
+use crate::config::Bytes;
+use crate::monitor::report::Report;
+
+pub(super) const RULES: &[Rule] =
+    &[silent_cores, full, stalled, damaged, filling, slow, snapshots, memory, open_files];
+
+/// A disk is slow if its 99th percentile is above this, over enough writes to tell.
+pub(super) const SLOW_WRITE_MS: f64 = 100.0;
+const WRITES_MIN: u64 = 10;
+/// The engine gives its leaders up when a write takes this long.
+const STALLED_WRITE_MS: f64 = 1_000.0;
+
+const SPACE_REMEDY: &str = "If the file system is full (`df -h`), free some space: no restart is needed. If the log is at its budget, raise `budget_bytes` under [log] and restart the node.";
+
+fn silent_cores(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|report| {
+        (report.cores_silent > 0)
+            .then(|| format!("no answer from {}", count(report.cores_silent.into(), "core")))
+    });
+    Critical.finding(
+        "core_silent",
+        "A core does not answer",
+        evidence,
+        "Look at the node's log and at `top -H`. Restart the node if it lasts.",
+    )
+}
+
+pub(super) fn space(Report { storage, host, .. }: &Report) -> String {
+    format!(
+        "the log uses {} of {}, and {} of {} are free on the disk{}",
+        Bytes(storage.log_used_bytes),
+        Bytes(storage.log_budget_bytes),
+        Bytes(host.disk_free_bytes),
+        Bytes(host.disk_bytes),
+        storage.log_held_by.as_ref().map_or(String::new(), |why| format!("; {why}"))
+    )
+}
+
+/// Whether the file system would be full before the log reaches its budget.
+pub(super) fn lacks_room_for_log(Report { storage, host, .. }: &Report) -> bool {
+    host.disk_bytes > 0
+        && host.disk_free_bytes < storage.log_budget_bytes.saturating_sub(storage.log_used_bytes)
+}
+
+fn full(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|report| report.storage.out_of_space.then(|| space(report)));
+    Critical.finding("disk_full", "A node is out of space and takes no writes", evidence, SPACE_REMEDY)
+}
+
+fn filling(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|report @ Report { storage, host, .. }| {
+        let is_short = storage.log_held_by.is_some() || host.disk_free_bytes < host.disk_bytes / 20;
+        (is_short && !storage.out_of_space).then(|| space(report))
+    });
+    Warning.finding("disk_filling", "A node is running out of space", evidence, SPACE_REMEDY)
+}
+
+fn stalled(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|Report { storage, .. }| {
+        (storage.oldest_write_ms >= STALLED_WRITE_MS && !storage.out_of_space)
+            .then(|| format!("a write has been waiting for {}", time(storage.oldest_write_ms)))
+    });
+    Critical.finding("disk_stalled", "A disk has stopped writing", evidence, "Look at `dmesg` and `iostat -x 1` on the machine. The node leads nothing until its disk writes again.")
+}
+
+fn slow(cluster: &Cluster) -> Option<Finding> {
+    let p99 = |Report { storage, .. }: &Report| {
+        storage.recent_write_p99_ms.filter(|p99| *p99 > SLOW_WRITE_MS && storage.recent_writes >= WRITES_MIN)
+    };
+    let first = cluster.reports().find(|report| p99(report).is_some())?.node;
+    let evidence = cluster.by_node(|report| {
+        Some(format!(
+            "the p99 of the last minute's {} durable writes is {}",
+            report.storage.recent_writes,
+            time(p99(report)?)
+        ))
+    });
+    let next = format!(
+        "See what else uses the disk with `iostat -x 1`. {} moves the leaders away meanwhile.",
+        cluster.command(format_args!("node drain {first}"))
+    );
+    Warning.finding("disk_slow", "A disk is slow", evidence, next)
+}
+
+fn damaged(cluster: &Cluster) -> Option<Finding> {
+    let damage = |report: &Report| match report.groups.damaged {
+        _ if report.storage.disk_failing => Some("its log was damaged again after a repair".to_owned()),
+        0 => None,
+        groups => Some(format!("lost entries of {} are not repaired yet", count(groups, "group"))),
+    };
+    let first = cluster.reports().find(|report| damage(report).is_some())?.node;
+    let next = format!(
+        "Add a node with a sound disk (`logdrive node add`), then run {}.",
+        cluster.command(format_args!("group replace all {first} NEW --wait 3600"))
+    );
+    Critical.finding("disk_damaged", "A disk has lost data", cluster.by_node(damage), next)
+}
+
+fn snapshots(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|report| {
+        Some(format!("could not take the snapshot {}", report.storage.snapshots_failing.as_ref()?))
+    });
+    let next = format!("Remove the cause, then try again with {}.", cluster.command("group snapshot GROUP"));
+    Warning.finding("snapshots_failing", "Snapshots fail, so the log cannot shrink", evidence, next)
+}
+
+fn is_near(used: u64, limit: u64) -> bool {
+    limit > 0 && used >= limit - limit / 10
+}
+
+fn memory(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|Report { host, .. }| {
+        is_near(host.memory_bytes, host.memory_limit_bytes)
+            .then(|| format!("{} of {} in use", Bytes(host.memory_bytes), Bytes(host.memory_limit_bytes)))
+    });
+    let is_over = cluster
+        .reports()
+        .any(|Report { host, .. }| (1..host.memory_bytes).contains(&host.memory_limit_bytes));
+    let (severity, summary) = if is_over {
+        (Critical, "A node is out of memory and refuses writes")
+    } else {
+        (Warning, "A node is running out of memory")
+    };
+    severity.finding(
+        "memory",
+        summary,
+        evidence,
+        "Delete keys, or raise `memory_bytes_max` under [clients] and restart the node.",
+    )
+}
+
+pub(super) const OPEN_FILES_REMEDY: &str =
+    "Raise the hard limit (`ulimit -n`, or `LimitNOFILE=` in the systemd unit) and restart the node.";
+
+fn open_files(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|Report { host, .. }| {
+        is_near(host.open_files, host.open_files_limit)
+            .then(|| format!("{} of {} are open", host.open_files, host.open_files_limit))
+    });
+    Warning.finding("open_files", "A node is running out of file descriptors", evidence, OPEN_FILES_REMEDY)
+}

@@ -1,0 +1,170 @@
+//! Each rule fires for its own fault and no other. `tests/process/doctor.rs` causes faults in real clusters.
+
+use logdrive::api::TimingPreset;
+
+use super::checklist::{Outcome, points};
+use super::*;
+use crate::monitor::report::{Elections, Groups, Host, RefusedVotes, Storage, VoterSet};
+
+type Fault = fn(&mut Report);
+
+/// A node of a cluster that is ready for production.
+fn report(node: u32) -> Report {
+    let peer = |node| Peer {
+        node,
+        connected: true,
+        in_contact: true,
+        round_trip_min_ms: Some(0.3),
+        clock_offset_ms: Some(1),
+        recent_segments: 1_000,
+        ..Peer::default()
+    };
+    let mut report = Report {
+        node,
+        zone: Some(format!("zone-{node}")),
+        serves_metrics: true,
+        settings: [("groups".to_owned(), "9".to_owned())].into(),
+        timing: Timing::of_preset(TimingPreset::Lan),
+        groups: Groups {
+            total: 9,
+            leading: 3,
+            voter_sets: vec![VoterSet { voters: vec![1, 2, 3], groups: 9 }],
+            ..Groups::default()
+        },
+        peers: (1..=3).filter(|other| *other != node).map(peer).collect(),
+        elections: Elections { failovers: u64::from(node == 1), recent_unplanned: 2, ..Elections::default() },
+        storage: Storage {
+            log_budget_bytes: 10 << 30,
+            write_p99_ms: Some(2.0),
+            recent_writes: 500,
+            snapshots_automatic: true,
+            snapshots: 9,
+            ..Storage::default()
+        },
+        host: Host {
+            machine: node.to_string(),
+            file_system: "xfs".to_owned(),
+            disk_bytes: 100 << 30,
+            disk_free_bytes: 80 << 30,
+            open_files_limit: 65_536,
+            open_files_wanted: 11_000,
+            memory_limit_bytes: 1 << 30,
+            ..Host::default()
+        },
+        ..Report::default()
+    };
+    (report.security.tls, report.security.login_required) = ("require".to_owned(), true);
+    report
+}
+
+/// Three nodes, the first of which has a fault.
+fn cluster(fault: Fault) -> Cluster {
+    let mut reports = [1, 2, 3].map(report);
+    fault(&mut reports[0]);
+    let nodes = reports.map(|report| Node {
+        node: report.node,
+        address: "db:7001".to_owned(),
+        answer: Answer::Report(Box::new(report)),
+    });
+    Cluster { nodes: nodes.into(), unix_time: 1_000 }
+}
+
+const FINDINGS: &[(&str, Fault, &str)] = &[
+    ("timing", |it| it.peers[0].round_trip_min_ms = Some(200.0), "preset = \"default\""),
+    ("timing", |it| it.peers[0].round_trip_min_ms = Some(1_200.0), "election_base_ms = 4000"),
+    ("timing_tight", |it| it.peers[0].round_trip_min_ms = Some(60.0), "preset = \"cross-zone\""),
+    ("link_down", |it| it.peers[1].connected = false, "node 1 to node 3: no connection"),
+    ("no_contact", |it| it.peers[1].in_contact = false, "node 1 to node 3"),
+    ("node_refused", |it| it.peers[0].refused = Some("wiped".to_owned()), "wiped"),
+    ("lossy_link", |it| it.peers[0].recent_retransmissions = 50, "50 of 1000 TCP segments (5 %)"),
+    ("lossy_link", |it| it.peers[0].recent_contact_losses = 7, "7 times"),
+    ("clock", |it| it.peers[0].clock_offset_ms = Some(30_000), "node 2 is 30 s ahead of that of node 1"),
+    ("core_silent", |it| it.cores_silent = 1, "1 core"),
+    ("disk_full", |it| it.storage.out_of_space = true, "80 GiB of 100 GiB are free"),
+    ("disk_filling", |it| it.host.disk_free_bytes = 1 << 30, "1 GiB of 100 GiB"),
+    ("disk_slow", |it| it.storage.recent_write_p99_ms = Some(250.0), "node drain 1 --addr db:7001"),
+    ("disk_stalled", |it| it.storage.oldest_write_ms = 12_000.0, "12 s"),
+    ("disk_damaged", |it| it.groups.damaged = 2, "2 groups"),
+    ("snapshots_failing", |it| it.storage.snapshots_failing = Some("of group 3".to_owned()), "group 3"),
+    ("memory", |it| it.host.memory_bytes = 2 << 30, "2 GiB of 1 GiB"),
+    ("open_files", |it| it.host.open_files = 65_000, "65000 of 65536"),
+    (
+        "configuration_differs",
+        |it| it.security.tls = "dial".to_owned(),
+        "dial on node 1; require on nodes 2, 3",
+    ),
+    ("accounts_differ", |it| it.security.accounts_digest = Some("ab".to_owned()), "digest ab on node 1"),
+    ("certificate", |it| it.security.certificate_expires_at = Some(999), "has expired"),
+    ("certificate", |it| it.security.certificate_expires_at = Some(300_000), "in 3 days"),
+    ("reload_failed", |it| it.security.reload_error = Some("no key".to_owned()), "no key"),
+    ("group_stopped", |it| it.groups.stopped = 1, "1 group"),
+    ("elections", |it| it.elections.recent_unplanned = 90, "90 unplanned campaigns"),
+    ("lag", |it| it.peers[0].lag = 5_000_000, "5000000 committed entries"),
+    ("drained", |it| it.draining = true, "node drain 1 --undo"),
+];
+
+#[test]
+fn each_fault_gives_its_finding_and_no_other() {
+    assert!(diagnose(&cluster(|_| {})).is_empty());
+    for (code, fault, words) in FINDINGS {
+        let findings = diagnose(&cluster(*fault));
+        assert_eq!(findings.iter().map(|finding| finding.code).collect::<Vec<_>>(), [*code]);
+        assert!((findings[0].evidence.concat() + &findings[0].next).contains(words), "{words}: {findings:?}");
+    }
+}
+
+#[test]
+fn a_group_without_a_leader_shows_who_refused_whom() {
+    let findings = diagnose(&cluster(|report| {
+        (report.groups.leading, report.groups.leaderless, report.groups.first_leaderless) = (2, 1, Some(7));
+        report.elections.refused_votes = vec![RefusedVotes {
+            candidate: 3,
+            reason: "log_behind".to_owned(),
+            count: 4,
+            group: 7,
+            age_s: 1,
+        }];
+    }));
+    assert_eq!(findings[0].summary, "No leader in 1 of 9 groups");
+    assert!(
+        findings[0].evidence[1]
+            .starts_with("node 1 refused node 3 its vote because the candidate's log lacks entries")
+    );
+    assert!(findings[0].next.contains("group show 7 --node 1"));
+}
+
+#[test]
+fn a_node_that_misses_leaders_which_exist_does_not_make_groups_leaderless() {
+    assert_eq!(cluster(|report| report.groups.leaderless = 6).groups_without_leader(), 0);
+}
+
+const POINTS: &[(&str, Fault, Outcome)] = &[
+    ("members", |it| it.groups.voter_sets[0].voters.push(4), Outcome::Fail),
+    ("zones", |it| it.zone = Some("zone-2".to_owned()), Outcome::Fail),
+    ("zones", |it| it.host.machine = "2".to_owned(), Outcome::Fail),
+    ("zones", |it| it.zone = None, Outcome::Warn),
+    ("timing", |it| it.peers[0].round_trip_min_ms = Some(200.0), Outcome::Fail),
+    ("timing", |it| it.peers[0].round_trip_min_ms = None, Outcome::Warn),
+    ("clocks", |it| it.peers[0].clock_offset_ms = Some(-900), Outcome::Fail),
+    ("snapshots", |it| it.storage.snapshots_automatic = false, Outcome::Fail),
+    ("disks", |it| it.host.file_system = "tmpfs".to_owned(), Outcome::Fail),
+    ("disks", |it| it.storage.write_p99_ms = Some(400.0), Outcome::Fail),
+    ("space", |it| it.host.disk_free_bytes = 9 << 30, Outcome::Fail),
+    ("open_files", |it| it.host.open_files_limit = 1_024, Outcome::Fail),
+    ("failover", |it| it.elections.failovers = 0, Outcome::Warn),
+    ("security", |it| it.security.exposed = true, Outcome::Fail),
+    ("monitoring", |it| it.serves_metrics = false, Outcome::Warn),
+];
+
+#[test]
+fn each_shortcoming_shows_in_its_point_and_no_other() {
+    for point in points(&cluster(|_| {})) {
+        assert!(point.outcome == Outcome::Pass && !point.evidence.is_empty(), "{point:?}");
+    }
+    for (code, fault, outcome) in POINTS {
+        let open = points(&cluster(*fault))
+            .into_iter()
+            .filter(|point| point.next.is_some() && point.code != "health");
+        assert_eq!(open.map(|point| (point.code, point.outcome)).collect::<Vec<_>>(), [(*code, *outcome)]);
+    }
+}

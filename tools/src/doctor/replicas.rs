@@ -1,0 +1,241 @@
+//! Compares the replicas of each group: their terms, and the digests of their states.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::SECOND_LOOK;
+use crate::client::{AskError, Connection};
+use crate::config::Bytes;
+use crate::diagnosis::Severity::{Critical, Note, Warning};
+use crate::diagnosis::{Cluster, Finding, count, in_parallel};
+use crate::group::Deadline;
+
+/// A digest keeps a core from all other work while it reads the whole group. Larger groups are left to the operator, so that a diagnosis
+/// causes no election.
+const DIGEST_BYTES_MAX: u64 = 4 << 20;
+/// Digests compare only at the same applied index, which takes luck in a group that is being written.
+const DIGEST_ROUNDS: usize = 5;
+/// Groups asked about in one round trip.
+const DIGEST_BATCH: usize = 16;
+/// Groups with differing terms that are looked at again.
+const DRIFTING_MAX: usize = 12;
+
+/// How the comparison of digests went, in groups.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Digests {
+    pub(super) equal: u64,
+    different: u64,
+    too_large: u64,
+    /// Not seen at one applied index in the time given.
+    unsettled: u64,
+}
+
+#[derive(Deserialize)]
+struct List {
+    groups: Vec<Row>,
+}
+
+#[derive(Deserialize)]
+struct Row {
+    group: u64,
+    term: u64,
+    last: u64,
+}
+
+#[derive(Deserialize)]
+struct Shown {
+    term: u64,
+    snapshot: Sizes,
+}
+
+#[derive(Deserialize)]
+struct Sizes {
+    bytes: u64,
+    log_bytes: u64,
+}
+
+#[derive(Deserialize)]
+struct Digest {
+    applied: u64,
+    digest: String,
+}
+
+/// By node.
+type Terms = BTreeMap<u32, u64>;
+/// A group, with the terms of the nodes that have a replica of it.
+type Replicas<'a> = (&'a u64, &'a Terms);
+
+/// Connections by node. One that fails is replaced by its error and not used again.
+struct Nodes(BTreeMap<u32, Result<Connection, String>>);
+
+impl Nodes {
+    /// Asks all nodes at the same time.
+    fn ask<T: Send>(&mut self, ask: impl Fn(&mut Connection) -> Result<T, AskError> + Sync) -> Vec<(u32, T)> {
+        let answers = in_parallel(&mut self.0, |(node, connection)| {
+            let answer = ask(connection.as_mut().ok()?);
+            Some((*node, answer.map_err(|error| *connection = Err(error.to_string())).ok()?))
+        });
+        answers.into_iter().flatten().collect()
+    }
+
+    /// For each group, the answers of its replicas by node.
+    fn ask_groups<T: DeserializeOwned + Send>(
+        &mut self,
+        verb: &str,
+        groups: &[Replicas<'_>],
+    ) -> Vec<BTreeMap<u32, T>> {
+        let ids: Vec<u64> = groups.iter().map(|(group, _)| **group).collect();
+        let mut by_group: Vec<_> = groups.iter().map(|_| BTreeMap::new()).collect();
+        for (node, answers) in self.ask(|connection| connection.ask_groups(verb, &ids)) {
+            for ((answer, by_node), (_, replicas)) in answers.into_iter().zip(&mut by_group).zip(groups) {
+                if replicas.contains_key(&node) {
+                    by_node.insert(node, answer);
+                }
+            }
+        }
+        by_group
+    }
+}
+
+pub(super) fn compare(
+    cluster: &Cluster,
+    timeout: Duration,
+    digest_time: Duration,
+) -> (Vec<Finding>, Digests) {
+    let answering = cluster.nodes.iter().filter(|node| node.report().is_some());
+    let connections = in_parallel(answering, |node| {
+        (node.node, Connection::open(&node.address, timeout).map_err(|error| error.to_string()))
+    });
+    let mut nodes = Nodes(connections.into_iter().collect());
+    let mut groups: BTreeMap<u64, Terms> = BTreeMap::new();
+    for (node, list) in nodes.ask(|connection| connection.ask::<List>(&["GROUP", "LIST"].map(str::to_owned)))
+    {
+        // Every node lists every group. One without a replica has no log.
+        for row in list.groups.iter().filter(|row| row.last > 0) {
+            groups.entry(row.group).or_default().insert(node, row.term);
+        }
+    }
+    groups.retain(|_, terms| terms.len() > 1);
+    let drift = term_drift(cluster, &mut nodes, &groups);
+    let (digests, differences) = compare_digests(&mut nodes, &groups, Deadline::after(digest_time));
+    let divergence = differences.first_key_value().and_then(|(group, _)| {
+        let next = format!(
+            "Confirm it with {}. Stop the node that disagrees with the majority, keep its directory for a bug report, and replace it: {}.",
+            cluster.command(format_args!("group digest {group}")),
+            cluster.command("group replace all OLD NEW --wait 3600")
+        );
+        Critical.finding("divergence", "Replicas hold different data for the same committed entries", differences.values().cloned().collect(), next)
+    });
+    ([divergence, drift, not_compared(cluster, &nodes, &digests)].into_iter().flatten().collect(), digests)
+}
+
+/// A member that is still below the term that another one had a moment ago is not just in the middle of an election.
+fn term_drift(cluster: &Cluster, nodes: &mut Nodes, groups: &BTreeMap<u64, Terms>) -> Option<Finding> {
+    let spread =
+        |terms: &Terms| terms.values().max().zip(terms.values().min()).map_or(0, |(max, min)| max - min);
+    let mut suspects: Vec<_> = groups.iter().filter(|(_, terms)| spread(terms) > 0).collect();
+    suspects.sort_by_key(|(_, terms)| std::cmp::Reverse(spread(terms)));
+    let next = format!(
+        "A member with an old term does not hear the leader: restore its connections. {} shows its view.",
+        cluster.command(format_args!("group show {} --node NODE", suspects.first()?.0))
+    );
+    std::thread::sleep(SECOND_LOOK);
+    let shown = nodes.ask_groups::<Shown>("SHOW", &suspects[..suspects.len().min(DRIFTING_MAX)]);
+    let evidence = suspects.iter().zip(shown).filter_map(|((group, before), now)| {
+        let terms: Vec<String> =
+            now.iter().map(|(node, shown)| format!("term {} on node {node}", shown.term)).collect();
+        now.values()
+            .any(|shown| Some(&shown.term) < before.values().max())
+            .then(|| format!("group {group}: {}", terms.join(", ")))
+    });
+    Warning.finding(
+        "term_drift",
+        format!("Terms have drifted apart in {}", count(suspects.len() as u64, "group")),
+        evidence.collect(),
+        next,
+    )
+}
+
+enum Verdict {
+    Equal,
+    Different(String),
+    Unsettled,
+}
+
+/// The counts, and the evidence by group.
+fn compare_digests(
+    nodes: &mut Nodes,
+    groups: &BTreeMap<u64, Terms>,
+    deadline: Deadline,
+) -> (Digests, BTreeMap<u64, String>) {
+    let (mut digests, mut differences) = (Digests::default(), BTreeMap::new());
+    let mut left: Vec<_> = groups.iter().collect();
+    for _ in 0..DIGEST_ROUNDS {
+        for batch in std::mem::take(&mut left).chunks(DIGEST_BATCH) {
+            if deadline.is_over() {
+                left.extend(batch);
+                continue;
+            }
+            let is_small = |Shown { snapshot, .. }: &Shown| {
+                snapshot.bytes.saturating_add(snapshot.log_bytes) <= DIGEST_BYTES_MAX
+            };
+            let sized = batch.iter().zip(nodes.ask_groups("SHOW", batch));
+            let small: Vec<_> =
+                sized.filter(|(_, shown)| shown.values().all(is_small)).map(|(group, _)| *group).collect();
+            digests.too_large += (batch.len() - small.len()) as u64;
+            for (&group, states) in small.iter().zip(nodes.ask_groups("DIGEST", &small)) {
+                match verdict(group, &states) {
+                    Verdict::Equal => digests.equal += 1,
+                    Verdict::Different(evidence) => _ = differences.insert(*group.0, evidence),
+                    Verdict::Unsettled => left.push(group),
+                }
+            }
+        }
+    }
+    (Digests { different: differences.len() as u64, unsettled: left.len() as u64, ..digests }, differences)
+}
+
+fn verdict((group, replicas): Replicas<'_>, states: &BTreeMap<u32, Digest>) -> Verdict {
+    for applied in states.values().map(|state| state.applied) {
+        let level = || states.iter().filter(|(_, state)| state.applied == applied);
+        if level().map(|(_, state)| &state.digest).collect::<BTreeSet<_>>().len() > 1 {
+            let digests: Vec<String> =
+                level().map(|(node, state)| format!("{} on node {node}", state.digest)).collect();
+            return Verdict::Different(format!("group {group} at index {applied}: {}", digests.join(", ")));
+        }
+        if level().count() == replicas.len() {
+            return Verdict::Equal;
+        }
+    }
+    Verdict::Unsettled
+}
+
+fn not_compared(cluster: &Cluster, nodes: &Nodes, digests: &Digests) -> Option<Finding> {
+    let errors = nodes
+        .0
+        .iter()
+        .filter_map(|(node, connection)| Some(format!("node {node}: {}", connection.as_ref().err()?)));
+    let mut evidence: Vec<String> = errors.collect();
+    if digests.too_large > 0 {
+        evidence.push(format!(
+            "{} over {}: a digest pauses the core while it reads the group",
+            count(digests.too_large, "group"),
+            Bytes(DIGEST_BYTES_MAX)
+        ));
+    }
+    if digests.unsettled > 0 {
+        evidence.push(format!(
+            "{} not seen at one applied index within --digest-seconds",
+            count(digests.unsettled, "group")
+        ));
+    }
+    Note.finding(
+        "not_compared",
+        "Not all replicas were compared",
+        evidence,
+        format!("At a quiet time, run {}.", cluster.command("group digest all")),
+    )
+}

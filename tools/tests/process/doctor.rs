@@ -1,0 +1,169 @@
+//! `logdrive doctor` and `logdrive check` against clusters with real faults.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::cluster::{Cluster, Node, Shape, edit, logdrive, text, wait_for};
+use super::relay::Relay;
+
+/// A few groups with a small log, which start quickly.
+pub(crate) fn small(timing: &'static str) -> Shape {
+    Shape {
+        groups: 6,
+        timing,
+        more: "[log]\nsegment_bytes = \"2 MiB\"\nbudget_bytes = \"64 MiB\"\ndurable_writes = \"dsync\"\n",
+        ..Shape::default()
+    }
+}
+
+pub(crate) fn bootstrap(cluster: &mut Cluster) {
+    cluster.nodes.iter_mut().for_each(|node| node.spawn(true));
+    cluster.nodes.iter_mut().for_each(Node::wait_ready);
+}
+
+fn json(command: &str, node: &Node) -> Value {
+    let output = logdrive(&[command, "--json", "--addr", &node.clients]);
+    let json: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    let is_well = json["healthy"] == true || json["passed"] == true;
+    assert_eq!(output.status.code(), Some(if is_well { 0 } else { 5 }));
+    json
+}
+
+fn with_code<'a>(list: &'a Value, code: &str) -> Option<&'a Value> {
+    list.as_array().unwrap().iter().find(|item| item["code"] == code)
+}
+
+/// Waits until one run of `doctor` has all these findings, each with its words.
+pub(crate) fn wait_for_findings(node: &Node, expected: &[(&str, &str)]) {
+    wait_for(&format!("the findings {expected:?}"), || {
+        let findings = &json("doctor", node)["findings"];
+        println!("{findings}");
+        let has = |(code, words): &(&str, &str)| {
+            with_code(findings, code).is_some_and(|it| it.to_string().contains(words))
+        };
+        expected.iter().all(has).then_some(())
+    });
+}
+
+/// Lets the nodes reach each other through relays: one for each `(from, to)`.
+fn relay_peers(cluster: &Cluster, delay: Duration) -> Vec<((u32, u32), Relay)> {
+    let pairs = cluster.nodes.iter().flat_map(|from| cluster.nodes.iter().map(move |to| (from, to)));
+    let relays = pairs.filter(|(from, to)| from.id != to.id).map(|(from, to)| {
+        let relay = Relay::start(&to.peers, delay, |_| {});
+        edit(&from.config, &to.peers, &relay.address);
+        ((from.id, to.id), relay)
+    });
+    relays.collect()
+}
+
+#[test]
+fn on_a_200_ms_network_the_lan_preset_is_named_in_the_log_in_status_and_by_doctor() {
+    let mut cluster = Cluster::prepare(small("lan"));
+    let _relays = relay_peers(&cluster, Duration::from_millis(100));
+    bootstrap(&mut cluster);
+    let words = "preset \"lan\" allows 90 ms";
+    wait_for("the warning in every log", || {
+        cluster.nodes.iter().all(|node| node.stderr().contains(words)).then_some(())
+    });
+    let node = &cluster.nodes[0];
+    wait_for("the warning in status", || {
+        text(&logdrive(&["status", "--addr", &node.clients]).stdout).contains(words).then_some(())
+    });
+    wait_for_findings(
+        node,
+        &[("timing", r#"preset = \"default\""#), ("no_leader", "no contact with nodes 2, 3")],
+    );
+}
+
+#[test]
+fn on_a_200_ms_network_the_other_presets_work() {
+    for (preset, outcome) in [("cross-zone", "warn"), ("default", "pass"), ("wan", "pass")] {
+        let mut cluster = Cluster::prepare(small(preset));
+        let _relays = relay_peers(&cluster, Duration::from_millis(100));
+        bootstrap(&mut cluster);
+        cluster.wait_for_leaders();
+        wait_for("a write", || {
+            redis::cmd("SET").arg("far").arg(1).exec(&mut cluster.addresses().client()).ok()
+        });
+        wait_for(&format!("the verdict on {preset}"), || {
+            let check = json("check", &cluster.nodes[0]);
+            let round_trip = check["nodes"][0]["report"]["peers"][0]["round_trip_min_ms"].as_f64()?;
+            ((199.0..240.0).contains(&round_trip)
+                && with_code(&check["points"], "timing")?["outcome"] == outcome)
+                .then_some(())
+        });
+    }
+}
+
+#[test]
+fn a_partition_a_dead_node_and_a_wiped_one_are_told_apart() {
+    let mut cluster = Cluster::prepare(small("lan"));
+    let mut relays = relay_peers(&cluster, Duration::ZERO);
+    bootstrap(&mut cluster);
+    wait_for("leaders on node 3", || cluster.nodes[2].count("leaders").filter(|leaders| *leaders > 0));
+    wait_for("equal digests", || (json("doctor", &cluster.nodes[0])["digests"]["equal"] == 6).then_some(()));
+
+    relays.retain(|((from, to), _)| *from != 3 && *to != 3);
+    wait_for_findings(
+        &cluster.nodes[0],
+        &[("link_down", "node 1 to node 3: no connection"), ("term_drift", "on node 3")],
+    );
+    let points = &json("check", &cluster.nodes[0])["points"];
+    for (code, outcome) in [("health", "fail"), ("members", "pass"), ("zones", "fail"), ("failover", "pass")]
+    {
+        assert_eq!(with_code(points, code).unwrap()["outcome"], outcome, "{code}: {points}");
+    }
+
+    cluster.nodes[1].kill();
+    wait_for_findings(
+        &cluster.nodes[0],
+        &[("node_down", "Nobody reaches node 2"), ("no_leader", "needs 2 of 3 voters")],
+    );
+
+    std::fs::remove_dir_all(&cluster.nodes[1].dir).unwrap();
+    cluster.nodes[1].spawn(true);
+    cluster.nodes[1].wait_ready();
+    wait_for_findings(&cluster.nodes[0], &[("node_refused", "wiped or swapped")]);
+}
+
+/// Replicas cannot be made to diverge, so a relay falsifies the digests that node 3 reports.
+#[test]
+fn differing_settings_accounts_and_digests_are_named_with_their_nodes() {
+    let mut cluster = Cluster::prepare(small("lan"));
+    let relay = Relay::start(&cluster.nodes[2].clients, Duration::ZERO, |bytes| {
+        let key = br#""digest":""#;
+        if let Some(at) = bytes.windows(key.len() + 4).position(|window| window.starts_with(key)) {
+            bytes[at + key.len()..][..4].copy_from_slice(b"0bad");
+        }
+    });
+    edit(&cluster.nodes[0].config, &cluster.nodes[2].clients, &relay.address);
+    edit(&cluster.nodes[1].config, "[timing]\n", "[timing]\nheartbeat_ms = \"25ms\"\n");
+    let accounts = cluster.nodes[1].config.with_file_name("accounts.toml");
+    let added = logdrive(&[
+        "account",
+        "add",
+        "default",
+        "--no-password",
+        "--rights",
+        "read,admin",
+        "--file",
+        accounts.to_str().unwrap(),
+    ]);
+    assert!(added.status.success(), "{added:?}");
+    edit(&cluster.nodes[1].config, "[timing]", "[security]\naccounts = \"accounts.toml\"\n[timing]");
+    bootstrap(&mut cluster);
+    cluster.wait_for_leaders();
+    let expected = [
+        ("configuration_differs", "timing.heartbeat_ms: 25 on node 2; 30 on nodes 1, 3"),
+        ("accounts_differ", "on node 2; none on nodes 1, 3"),
+        ("divergence", "0bad"),
+    ];
+    wait_for_findings(&cluster.nodes[0], &expected);
+    let said = text(&logdrive(&["doctor", "--addr", &cluster.nodes[0].clients]).stdout);
+    assert!(
+        said.contains("CRITICAL  Replicas hold different data")
+            && said.contains("Next: Confirm it with `logdrive group digest"),
+        "{said}"
+    );
+}
