@@ -119,13 +119,12 @@ impl Target {
     fn cluster(&self) -> Result<Cluster, Failure> {
         crate::config::split_address(&self.addr)
             .map_err(|reason| Failure::said(Exit::Refused, printable(&reason), "correct --addr"))?;
-        let unanswered = |error: &str| {
-            let help = "name the client address of a running node with --addr";
-            Failure::said(Exit::Unwell, printable(&format!("{}: {error}", self.addr)), help)
+        let unanswered = |error: AskError| {
+            Failure::said(Exit::Unwell, printable(&format!("{}: {error}", self.addr)), error.help())
         };
         let known = Connection::open(&self.addr, self.timeout()).and_then(|mut first| first.nodes());
-        let mut known = known.map_err(|error| unanswered(&error.to_string()))?;
-        let first = self.report_at(&self.addr).map_err(|error| unanswered(&error.to_string()))?;
+        let mut known = known.map_err(unanswered)?;
+        let first = self.report_at(&self.addr).map_err(unanswered)?;
         // The given address works from here, through a tunnel for example. The advertised one may not.
         if let Some(node) = first.and_then(|first| known.iter_mut().find(|known| known.node == first.node)) {
             node.address.clone_from(&self.addr);

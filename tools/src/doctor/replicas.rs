@@ -236,6 +236,6 @@ fn not_compared(cluster: &Cluster, nodes: &Nodes, digests: &Digests) -> Option<F
         "not_compared",
         "Not all replicas were compared",
         evidence,
-        format!("At a quiet time, run {}.", cluster.command("group digest all")),
+        format!("At a quiet time, run {} with the admin right.", cluster.command("group digest all")),
     )
 }

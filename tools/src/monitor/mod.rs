@@ -199,6 +199,16 @@ impl Monitor {
         Some(self.survey.get(|| meter.measure(Scope::Groups)))
     }
 
+    /// The report for the HTTP port, which has no login: without messages that may quote a file or an entry.
+    fn public_report(&self, reading: &Reading) -> Report {
+        let mut report = self.report(reading, &self.client_stats());
+        report.groups.stopped_at.truncate(1);
+        for message in report.groups.stopped_at.iter_mut().chain(&mut report.security.reload_error) {
+            "its log has the reason".clone_into(message);
+        }
+        report
+    }
+
     fn report(&self, reading: &Reading, clients: &ClientStats) -> Report {
         let (now, total) = (os::now(), Counts::new(reading, clients));
         let state = lock(&self.state);
@@ -218,8 +228,7 @@ impl Observer for Monitor {
     }
 
     fn report_json(&self, reading: &Reading) -> Vec<u8> {
-        serde_json::to_vec(&self.report(reading, &self.client_stats()))
-            .expect("numbers and strings always serialize")
+        json(&self.report(reading, &self.client_stats()))
     }
 
     fn warnings(&self) -> Vec<String> {
@@ -251,6 +260,10 @@ impl<T> Coalesced<T> {
         let (began, value) = (os::now(), Arc::new(make()));
         last.insert(Made { began, ended: os::now(), value }).value.clone()
     }
+}
+
+fn json(value: &impl serde::Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect("numbers and strings always serialize")
 }
 
 /// A panic ends the process, so no lock is ever found poisoned.

@@ -7,7 +7,7 @@ use logdrive::runtime::{PeerAddress, Reading};
 use serde::Serialize;
 
 use super::report::Report;
-use super::{Monitor, http};
+use super::{Monitor, http, json};
 use crate::diagnosis::{self, Answer, Cluster, Finding, Node};
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,7 +28,7 @@ pub(super) fn status_json(monitor: &Monitor) -> Option<Arc<Vec<u8>>> {
 }
 
 fn gather(monitor: &Monitor, reading: &Reading) -> Vec<u8> {
-    let own = monitor.report(reading, &monitor.client_stats());
+    let own = monitor.public_report(reading);
     let ask = |known: &PeerAddress| {
         let node = known.node.0;
         let answer = match monitor.addresses.get(&node) {
@@ -48,7 +48,7 @@ fn gather(monitor: &Monitor, reading: &Reading) -> Vec<u8> {
         findings: diagnosis::diagnose(&cluster),
         nodes: &cluster.nodes,
     };
-    serde_json::to_vec(&status).expect("numbers and strings always serialize")
+    json(&status)
 }
 
 fn fetch(address: &str) -> std::io::Result<Report> {

@@ -1,9 +1,7 @@
 //! What the HTTP port serves.
 
-use logdrive_tools::redis::Observer;
-
 use super::http::Response;
-use super::{Monitor, metrics, page};
+use super::{Monitor, json, metrics, page};
 use crate::group::Groups;
 use crate::os;
 
@@ -27,7 +25,7 @@ pub(super) fn respond(monitor: &Monitor, target: &str) -> Response {
         },
         "/report.json" => monitor
             .survey()
-            .map_or_else(starting, |reading| Response::ok(JSON, monitor.report_json(&reading))),
+            .map_or_else(starting, |reading| Response::ok(JSON, json(&monitor.public_report(&reading)))),
         "/status.json" => {
             page::status_json(monitor).map_or_else(starting, |json| Response::ok(JSON, &json[..]))
         }

@@ -5,7 +5,9 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::cluster::{Cluster, Node, Shape, edit, logdrive, text, wait_for};
+use super::mounted::Mounted;
 use super::relay::Relay;
+use super::secured::{AS_ROOT, Secured};
 
 /// A few groups with a small log, which start quickly.
 pub(crate) fn small(timing: &'static str) -> Shape {
@@ -35,7 +37,7 @@ fn with_code<'a>(list: &'a Value, code: &str) -> Option<&'a Value> {
 }
 
 /// Waits until one run of `doctor` has all these findings, each with its words.
-pub(crate) fn wait_for_findings(node: &Node, expected: &[(&str, &str)]) {
+fn wait_for_findings(node: &Node, expected: &[(&str, &str)]) {
     wait_for(&format!("the findings {expected:?}"), || {
         let findings = &json("doctor", node)["findings"];
         println!("{findings}");
@@ -166,4 +168,35 @@ fn differing_settings_accounts_and_digests_are_named_with_their_nodes() {
             && said.contains("Next: Confirm it with `logdrive group digest"),
         "{said}"
     );
+}
+
+#[test]
+fn doctor_logs_in_over_tls_and_says_what_its_account_may_not_compare() {
+    let secured = Secured::prepare(1, 1, "require");
+    secured.run(0, "cert --config node-1.toml --valid-for 50h");
+    secured.run(0, "account add viewer --rights read --password-file password");
+    let secured = secured.start();
+    let doctor = format!("doctor --addr {}", secured.cluster.nodes[0].clients);
+    secured.expect(5, &doctor, "add --ca FILE");
+    let said = secured.run(5, &format!("{doctor} {}", AS_ROOT.replace("root", "viewer")));
+    assert!(
+        said.contains("its certificate expires in 2 days") && said.contains("with the admin right"),
+        "{said}"
+    );
+}
+
+#[test]
+fn a_full_disk_is_named() {
+    let mut cluster = Cluster::prepare(Shape { nodes: 1, ..small("lan") });
+    let Some(disk) = Mounted::new(&cluster.nodes[0].dir, 32 << 20) else { return };
+    bootstrap(&mut cluster);
+    disk.fill();
+    let node = &mut cluster.nodes[0];
+    wait_for("a refused write", || {
+        let refusal =
+            redis::cmd("SET").arg("key").arg(vec![0_u8; 500_000]).exec(&mut node.connect()?).err()?;
+        (refusal.code() == Some("OUTOFSPACE")).then_some(())
+    });
+    wait_for_findings(node, &[("disk_full", "its file system is full")]);
+    node.kill();
 }

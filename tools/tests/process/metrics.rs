@@ -155,3 +155,16 @@ fn alerts_dashboard_and_manual_name_the_metrics_that_a_node_serves() {
         body.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
     assert_eq!(names(manual).iter().map(String::as_str).collect::<BTreeSet<_>>(), families);
 }
+
+#[test]
+fn an_error_that_may_quote_a_secret_is_not_served() {
+    let (mut cluster, addresses) = prepare(Shape { nodes: 1, ..small("lan") });
+    bootstrap(&mut cluster);
+    edit(&cluster.nodes[0].config, "[timing]", "[security]\ntls = \"hunter2\"\n[timing]");
+    wait_for("the failed reload", || {
+        (scrape(&addresses[0], "")["security_reload_failing"] == 1.0).then_some(())
+    });
+    for (_, body) in ["/report.json", "/status.json"].map(|path| get(&addresses[0], path)) {
+        assert!(body.contains("its log has the reason") && !body.contains("hunter2"), "{body}");
+    }
+}
