@@ -7,6 +7,7 @@ mod container;
 mod entry;
 mod files;
 mod lock;
+mod memo;
 mod probe;
 mod setup;
 mod turn;

@@ -6,13 +6,13 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::setup::{DurableChoice, DurableWrites, open_probe};
-use super::{OpenFile, RingDisk};
+use super::{OpenFile, RingDisk, memo};
 use crate::disk::{ALIGNMENT, Completion, Disk, DiskError, Done, FileId, Op, Token};
 
 /// Writes of each kind that are timed at most.
-const ROUNDS: u64 = 8;
+const ROUNDS: u64 = 32;
 /// After this time the probe ends with what it has.
-const TIME_MAX: Duration = Duration::from_millis(40);
+const TIME_MAX: Duration = Duration::from_millis(200);
 /// An fdatasync is another operation of the kernel's, which a worker thread waits for: it must be faster by an eighth.
 const MARGIN: u32 = 8;
 /// What was found out about each device, for the life of the process: one probe is quick and does not disturb another one, and all
@@ -37,18 +37,21 @@ impl RingDisk {
             return *choice;
         }
         let flags = if self.facts.direct { libc::O_DIRECT } else { 0 };
-        let probed = match open_probe(&self.root, flags) {
-            Ok(scratch) => self.probe(scratch),
-            Err(_) => None,
-        };
-        let choice = probed.unwrap_or(DurableChoice::Unprobed);
+        let file_system = rustix::fs::fstatvfs(&self.directory).map_or(0, |stat| stat.f_fsid);
+        let probe = || self.probe(open_probe(&self.root, flags).ok()?);
+        let times = memo::remembered(&std::env::temp_dir(), device, file_system, probe);
+        let choice = times.map_or(DurableChoice::Unprobed, |(dsync_us, fsync_us)| {
+            let faster = fsync_us < dsync_us - dsync_us / MARGIN;
+            let chosen = if faster { DurableWrites::Fsync } else { DurableWrites::Dsync };
+            DurableChoice::Probed { chosen, dsync_us, fsync_us }
+        });
         if choice != DurableChoice::Unprobed {
             known.insert(device, choice);
         }
         choice
     }
 
-    fn probe(&mut self, scratch: File) -> Option<DurableChoice> {
+    fn probe(&mut self, scratch: File) -> Option<(u32, u32)> {
         let Ok(Done::Opened { file, .. }) = self.opened(scratch, "probe".to_owned()) else { return None };
         let measured = self.measure(file);
         // The file has no name: it is gone with its descriptor.
@@ -58,10 +61,7 @@ impl RingDisk {
             // As in `close`: if this fails the kernel keeps a reference to a file that is not used again.
             let _ = self.ring.submitter().register_files_update(file.0, &[-1]);
         }
-        let (dsync_us, fsync_us) = measured.ok()?;
-        let faster = fsync_us < dsync_us - dsync_us / MARGIN;
-        let chosen = if faster { DurableWrites::Fsync } else { DurableWrites::Dsync };
-        Some(DurableChoice::Probed { chosen, dsync_us, fsync_us })
+        measured.ok()
     }
 
     /// Median times in microseconds of one block's write, with RWF_DSYNC and with fdatasync. They take turns, so that a
