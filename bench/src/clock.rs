@@ -23,10 +23,20 @@ pub(crate) fn own_nanos() -> u64 {
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// Seconds of wall-clock time since the Unix epoch, to date a report.
+/// Nanoseconds on the engine's clock, which all processes of this machine share.
+pub(crate) fn shared_nanos() -> u64 {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
+}
+
+/// Wall-clock time since the Unix epoch, to date a run.
 #[allow(clippy::disallowed_methods)] // As above.
+pub(crate) fn unix_millis() -> u64 {
+    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64)
+}
+
 pub(crate) fn unix_seconds() -> u64 {
-    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |d| d.as_secs())
+    unix_millis() / 1000
 }
 
 #[cfg(test)]

@@ -26,8 +26,8 @@ use crate::machine::Counted;
 use crate::payload::Payloads;
 use crate::progress;
 use crate::report::{self, CheckReport, FORMAT, LogReport, Report};
-use crate::space;
 use crate::usage::{CpuUse, Usage};
+use crate::{signals, space};
 
 /// Until every group has the leader it prefers.
 const ELECTIONS_MAX: Duration = Duration::from_secs(60);
@@ -418,8 +418,9 @@ impl Bench {
         let (usage, log) = (Usage::now(), self.log_counts());
         let begin = clock::now_nanos();
         let end = begin + (arguments.seconds * 1e9) as u64;
-        let mut latencies = Latencies::new()?;
-        while clock::now_nanos() < end {
+        let mut latencies = Latencies::default();
+        signals::keep_results();
+        while clock::now_nanos() < end && !signals::interrupted() {
             self.round(true, |_, nanos| latencies.record(nanos))?;
         }
         let seconds = clock::since(begin).as_secs_f64();

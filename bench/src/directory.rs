@@ -12,7 +12,7 @@ use std::sync::Mutex;
 use anyhow::{Context, Result, bail};
 use rustix::fs::{FlockOperation, flock};
 
-use crate::environment;
+use crate::{environment, terminal};
 
 /// Marks a directory as one that benchmarks may empty. Locked while one works in it.
 const MARKER: &str = ".logdrive-bench";
@@ -60,10 +60,18 @@ impl DataDir {
         }
         // The lock first: another benchmark may be at work in it.
         let marker = mark(&path)?;
-        for name in names.iter().filter(|n| *n != MARKER && *n != NOT_COUNTED) {
-            remove(&path.join(name))?;
-        }
-        Ok(DataDir { path, temporary: false, _marker: marker })
+        let directory = DataDir { path, temporary: false, _marker: marker };
+        directory.clear()?;
+        Ok(directory)
+    }
+
+    /// Removes the data of earlier runs.
+    pub(crate) fn clear(&self) -> Result<()> {
+        let names = list(&self.path)?;
+        names
+            .iter()
+            .filter(|n| *n != MARKER && *n != NOT_COUNTED)
+            .try_for_each(|name| remove(&self.path.join(name)))
     }
 
     fn temporary(parents: &[PathBuf]) -> Result<DataDir> {
@@ -120,7 +128,10 @@ pub(crate) fn remove_temporary() {
             Err(_) => std::thread::yield_now(),
         }
     }
-    eprintln!("could not remove the temporary directory {}: remove it by hand", path.display());
+    terminal::note(&format!(
+        "could not remove the temporary directory {}: remove it by hand",
+        path.display()
+    ));
 }
 
 fn lock_temporary() -> std::sync::MutexGuard<'static, Option<PathBuf>> {
@@ -187,7 +198,10 @@ fn remove_left_behind(parent: &Path) {
         let path = parent.join(&name);
         let Ok(marker) = File::open(path.join(MARKER)) else { continue };
         if flock(&marker, FlockOperation::NonBlockingLockExclusive).is_ok() && remove(&path).is_ok() {
-            eprintln!("removed {}, left behind by a benchmark that was killed", path.display());
+            terminal::note(&format!(
+                "removed {}, left behind by a benchmark that was killed",
+                path.display()
+            ));
         }
     }
 }

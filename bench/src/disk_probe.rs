@@ -15,9 +15,9 @@ use crate::directory::DataDir;
 use crate::environment::{self, Environment, LogDisk};
 use crate::format::bytes;
 use crate::latency::Latencies;
-use crate::progress;
 use crate::report::{self, FORMAT, ProbeReport, Report};
 use crate::usage::{CpuUse, Usage};
+use crate::{progress, signals};
 
 /// Sizes of writes, bytes.
 const SIZES: [u32; 3] = [4 << 10, 16 << 10, 256 << 10];
@@ -153,9 +153,13 @@ fn probe<D: Disk>(
     bar.set_message(format!("writing {} of zeros", bytes(file_bytes as f64)));
     probe.fill()?;
     let mut reports = Vec::with_capacity(combinations.len());
-    for &(size, depth) in combinations {
+    for &(size, depth) in combinations.iter().take_while(|_| !signals::interrupted()) {
         bar.set_message(format!("{} x {depth}", bytes(f64::from(size))));
         reports.push(probe.measure(size, depth, seconds, bar)?);
+        // The brief probe is not the result that an interrupt should wait for.
+        if combinations != BRIEF {
+            signals::keep_results();
+        }
     }
     probe.call(Op::Close { file })?;
     probe.call(Op::Unlink { name: FILE.to_owned() })?;
@@ -223,7 +227,7 @@ impl<D: Disk> Probe<'_, D> {
     /// Keeps `depth` writes of `size` bytes in flight for `seconds`, then waits for the last ones, which do not count.
     fn measure(&mut self, size: u32, depth: u32, seconds: f64, bar: &ProgressBar) -> Result<ProbeReport> {
         let places = self.file_bytes / u64::from(size);
-        let mut latencies = Latencies::new()?;
+        let mut latencies = Latencies::default();
         let mut submitted = vec![0u64; depth as usize];
         let mut idle: Vec<(usize, Buffer)> =
             (0..depth as usize).map(|slot| (slot, self.random_buffer(size))).collect();

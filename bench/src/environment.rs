@@ -3,7 +3,9 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+
+use crate::load::endpoint::redact;
 
 /// File systems that keep nothing over a power loss (statfs(2)).
 const MEMORY_FILE_SYSTEMS: [(u64, &str); 2] = [(0x0102_1994, "tmpfs"), (0x8584_58F6, "ramfs")];
@@ -11,7 +13,7 @@ const MEMORY_FILE_SYSTEMS: [(u64, &str); 2] = [(0x0102_1994, "tmpfs"), (0x8584_5
 const CAP_IPC_LOCK: u32 = 14;
 
 /// What a reader must know of the machine and the build.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Environment {
     pub(crate) kernel: String,
     /// CPUs this process may run on.
@@ -43,9 +45,9 @@ pub(crate) struct Environment {
     pub(crate) log_disk: String,
     /// Revision of the source.
     pub(crate) commit: String,
-    pub(crate) version: &'static str,
+    pub(crate) version: String,
     /// `release` or `debug`.
-    pub(crate) build: &'static str,
+    pub(crate) build: String,
     pub(crate) command_line: Vec<String>,
     /// Start, seconds since the Unix epoch.
     pub(crate) started_unix_seconds: u64,
@@ -86,11 +88,27 @@ impl Environment {
             durable: log_disk.durable,
             log_disk: log_disk.description.clone(),
             commit: env!("LOGDRIVE_BUILT_COMMIT").to_owned(),
-            version: env!("CARGO_PKG_VERSION"),
-            build: if cfg!(debug_assertions) { "debug" } else { "release" },
-            command_line: std::env::args().collect(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            build: if cfg!(debug_assertions) { "debug" } else { "release" }.to_owned(),
+            command_line: std::env::args_os().map(|word| redact(&word.to_string_lossy())).collect(),
             started_unix_seconds: crate::clock::unix_seconds(),
         }
+    }
+
+    /// Of a machine that only generates load.
+    pub(crate) fn without_disk() -> Environment {
+        Environment::collect(
+            Path::new(""),
+            &LogDisk { o_direct: false, durable: false, description: String::new() },
+        )
+    }
+
+    pub(crate) fn has_disk(&self) -> bool {
+        !self.directory.is_empty()
+    }
+
+    pub(crate) fn describe_build(&self) -> String {
+        format!("{} {}, commit {}", self.build, self.version, self.commit)
     }
 
     /// What makes the figures worth less, and what to do about it.
@@ -102,13 +120,13 @@ impl Environment {
                  directory on a disk with --dir",
                 self.directory, self.file_system
             ));
-        } else if !self.durable {
+        } else if self.has_disk() && !self.durable {
             warnings.push(format!(
                 "the log in {} is not durable ({}): an acknowledged write may be lost with the power",
                 self.directory, self.log_disk
             ));
         }
-        if !self.o_direct {
+        if self.has_disk() && !self.o_direct {
             warnings.push(format!(
                 "{} has no direct I/O here ({}): writes go through the page cache",
                 self.file_system, self.directory

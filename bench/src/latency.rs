@@ -1,9 +1,13 @@
 //! Latencies: recorded in nanoseconds, one histogram per core, added at the end, reported in microseconds.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use hdrhistogram::Histogram;
-use serde::Serialize;
+use hdrhistogram::serialization::{Deserializer, Serializer, V2DeflateSerializer};
+use serde::{Deserialize, Serialize};
 
+/// More requests than any run can have; keeps sums of counts from overflowing.
+const COUNT_MAX: u64 = 1 << 50;
 /// Longest latency told apart, nanoseconds. Longer ones count as this.
 const LATENCY_NANOS_MAX: u64 = 100_000_000_000;
 /// Significant digits: a recorded value is at most 0.1 % off.
@@ -17,13 +21,15 @@ pub(crate) struct Latencies {
     max_nanos: u64,
 }
 
-impl Latencies {
-    pub(crate) fn new() -> Result<Latencies> {
+impl Default for Latencies {
+    fn default() -> Latencies {
         let histogram =
-            Histogram::new_with_bounds(1, LATENCY_NANOS_MAX, DIGITS).context("cannot set up a histogram")?;
-        Ok(Latencies { histogram, max_nanos: 0 })
+            Histogram::new_with_bounds(1, LATENCY_NANOS_MAX, DIGITS).expect("the bounds are valid");
+        Latencies { histogram, max_nanos: 0 }
     }
+}
 
+impl Latencies {
     pub(crate) fn record(&mut self, nanos: u64) {
         self.record_n(nanos, 1);
     }
@@ -40,10 +46,14 @@ impl Latencies {
         self.max_nanos = self.max_nanos.max(other.max_nanos);
     }
 
-    /// Forgets all, keeps the memory.
-    pub(crate) fn clear(&mut self) {
-        self.histogram.reset();
-        self.max_nanos = 0;
+    pub(crate) fn histogram(&self) -> &Histogram<u64> {
+        &self.histogram
+    }
+
+    pub(crate) fn encode(&self) -> Distribution {
+        let mut bytes = Vec::new();
+        V2DeflateSerializer::new().serialize(&self.histogram, &mut bytes).expect("counts are far below 2^63");
+        Distribution { us: self.summary(), histogram: BASE64_STANDARD.encode(bytes) }
     }
 
     pub(crate) fn count(&self) -> u64 {
@@ -67,7 +77,7 @@ impl Latencies {
 }
 
 /// Quantiles, microseconds. All zero if nothing was recorded.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct LatencySummary {
     pub(crate) p50: f64,
     pub(crate) p90: f64,
@@ -77,13 +87,85 @@ pub(crate) struct LatencySummary {
     pub(crate) mean: f64,
 }
 
+/// Latencies as they are stored.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Distribution {
+    pub(crate) us: LatencySummary,
+    /// Nanoseconds, in HdrHistogram's compressed encoding and Base64.
+    pub(crate) histogram: String,
+}
+
+impl Distribution {
+    pub(crate) fn decode(&self) -> Result<Latencies> {
+        let damaged = "a histogram is missing or damaged";
+        let bytes = BASE64_STANDARD.decode(&self.histogram).context(damaged)?;
+        let histogram: Histogram<u64> = Deserializer::new().deserialize(&mut &bytes[..]).context(damaged)?;
+        ensure!(histogram.len() < COUNT_MAX, damaged);
+        let mut latencies =
+            Latencies { max_nanos: (self.us.max * 1e3).round() as u64, ..Latencies::default() };
+        latencies.histogram.add(histogram).context(damaged)?;
+        Ok(latencies)
+    }
+}
+
+impl Serialize for Latencies {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.encode().serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Latencies {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Latencies, D::Error> {
+        Distribution::deserialize(deserializer)?.decode().map_err(serde::de::Error::custom)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Percentile {
+    P50,
+    P90,
+    P99,
+    P999,
+    Max,
+}
+
+impl Percentile {
+    pub(crate) fn named(name: &str) -> Option<Percentile> {
+        let name = if name == "p999" { "p99.9" } else { name };
+        [Self::P50, Self::P90, Self::P99, Self::P999, Self::Max]
+            .into_iter()
+            .find(|known| known.name() == name)
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        ["p50", "p90", "p99", "p99.9", "max"][self as usize]
+    }
+
+    pub(crate) fn of(self, latency: &LatencySummary) -> f64 {
+        [latency.p50, latency.p90, latency.p99, latency.p999, latency.max][self as usize]
+    }
+}
+
+/// The highest acceptable value of a percentile.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Limit {
+    pub(crate) percentile: Percentile,
+    pub(crate) micros: f64,
+}
+
+impl std::fmt::Display for Limit {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} <= {}", self.percentile.name(), crate::format::micros(self.micros))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn quantiles_of_a_known_distribution() {
-        let mut latencies = Latencies::new().unwrap();
+        let mut latencies = Latencies::default();
         for micros in 1..=1_000u64 {
             latencies.record(micros * 1_000);
         }
@@ -99,9 +181,9 @@ mod tests {
 
     #[test]
     fn cores_add_up() {
-        let mut all = Latencies::new().unwrap();
+        let mut all = Latencies::default();
         for core in 1..=3u64 {
-            let mut one = Latencies::new().unwrap();
+            let mut one = Latencies::default();
             one.record(core * 1_000_000);
             all.add(&one);
         }
@@ -111,7 +193,7 @@ mod tests {
 
     #[test]
     fn nothing_recorded_is_all_zero_and_too_long_is_kept() {
-        let mut latencies = Latencies::new().unwrap();
+        let mut latencies = Latencies::default();
         assert_eq!(latencies.summary(), LatencySummary::default());
         latencies.record(3 * LATENCY_NANOS_MAX);
         assert_eq!(latencies.count(), 1);
@@ -120,7 +202,7 @@ mod tests {
 
     #[test]
     fn quantiles_never_exceed_the_maximum() {
-        let mut latencies = Latencies::new().unwrap();
+        let mut latencies = Latencies::default();
         latencies.record(123_456_789);
         let summary = latencies.summary();
         assert!(summary.p999 <= summary.max, "{summary:?}");

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use logdrive::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
-use logdrive::kv::{Command, Condition, DigestMachine, KvMachine};
+use logdrive::kv::{Command, Condition, DigestMachine, KvMachine, Query};
+use logdrive::runtime::{Engine, NodeSettings, Service, StartError};
 use logdrive_shard::GroupId;
 
 use crate::cli::MachineKind;
@@ -38,11 +39,51 @@ impl Counted {
 /// Keys of a group that the key-value machine's clients set: few, so that the machine's memory does not grow with the run.
 pub(crate) const KEYS_PER_GROUP: u64 = 64;
 
-/// Encodes setting a key, which `random` chooses, to `value`.
-pub(crate) fn kv_command(value: &[u8], random: u64, out: &mut Vec<u8>) {
-    let key = (random % KEYS_PER_GROUP).to_be_bytes();
-    out.clear();
-    Command::Set { key: &key, value, condition: Condition::Always, get: false }.encode(out);
+/// What a command takes beside its value, at most.
+pub(crate) const COMMAND_BYTES: u32 = 64;
+
+/// Starts a node. All benchmarks do so here, because the engine is compiled anew for every type of state machine.
+pub(crate) fn start(
+    settings: NodeSettings,
+    kind: MachineKind,
+    applied: Arc<AtomicU64>,
+    services: Vec<Box<Service>>,
+) -> Result<Engine, StartError> {
+    Engine::start(settings, move |_| Counted::new(kind, Arc::clone(&applied)), services)
+}
+
+/// The group of a workload's key, and the key's number within that group.
+pub(crate) fn place(key: u64, groups: u64) -> (GroupId, u64) {
+    (GroupId(key % groups + 1), key / groups)
+}
+
+/// Encodes writes and reads for either machine.
+pub(crate) struct Requests {
+    kind: MachineKind,
+    buffer: Vec<u8>,
+}
+
+impl Requests {
+    pub(crate) fn new(kind: MachineKind) -> Requests {
+        Requests { kind, buffer: Vec::new() }
+    }
+
+    pub(crate) fn write<'a>(&'a mut self, key: u64, value: &'a [u8]) -> &'a [u8] {
+        if self.kind == MachineKind::Digest {
+            return value;
+        }
+        self.buffer.clear();
+        Command::Set { key: &key.to_be_bytes(), value, condition: Condition::Always, get: false }
+            .encode(&mut self.buffer);
+        &self.buffer
+    }
+
+    /// The digest machine answers any query with its digest.
+    pub(crate) fn read(&mut self, key: u64) -> &[u8] {
+        self.buffer.clear();
+        Query::Get { key: &key.to_be_bytes() }.encode(&mut self.buffer);
+        &self.buffer
+    }
 }
 
 /// A view of either machine.
@@ -162,8 +203,7 @@ mod tests {
             let mut machine = Counted::new(kind, Arc::clone(&applied));
             machine.open(&[GroupId(1), GroupId(2)]);
             let empty = machine.digest(1);
-            let mut command = Vec::new();
-            kv_command(b"value", 7, &mut command);
+            let command = Requests::new(kind).write(7, b"value").to_vec();
             let entry = ApplyEntry { slot: 1, group: GroupId(2), index: LogIndex(1), payload: &command };
             let mut replies = Replies::default();
             machine.apply(&[entry], &mut replies);

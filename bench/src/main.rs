@@ -7,63 +7,91 @@
 #[path = "../../tools/src/allocator.rs"]
 #[allow(dead_code, reason = "only a node asks how much memory is in use")]
 mod allocator;
+mod child;
 mod cli;
 mod clock;
+mod compare;
 mod core_bench;
 mod directory;
 mod disk_probe;
 mod environment;
+mod failover;
 mod format;
 mod latency;
+mod load;
 mod machine;
 mod payload;
 mod progress;
 mod report;
+mod results;
 mod run;
 mod signals;
 mod snapshot;
 mod space;
+mod stats;
+mod terminal;
+mod tune;
 mod usage;
 mod wal;
 
 use std::process::ExitCode;
 
+use anyhow::Result;
 use clap::Parser;
+use tracing_subscriber::EnvFilter;
 
 use cli::{Cli, Command};
 
 /// Exit code of a benchmark that ran, and whose data was wrong at the end.
 const CHECK_FAILED: u8 = 2;
+/// Exit code of `compare --fail-if-worse`.
+const WORSE: u8 = 3;
 
 fn main() -> ExitCode {
     allocator::tune();
-    let cli = Cli::parse();
     logdrive::runtime::abort_on_panics();
     tracing_subscriber::fmt()
-        .with_env_filter(
-            tracing_subscriber::EnvFilter::try_from_default_env()
-                .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("warn")),
-        )
-        .with_writer(std::io::stderr)
+        .with_env_filter(EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn")))
+        .with_ansi(false)
+        .with_writer(|| terminal::Log)
         .init();
-    let result = signals::install().and_then(|()| match &cli.command {
-        Command::Run(arguments) => run::run(arguments),
-        Command::Core(arguments) => core_bench::run(arguments),
-        Command::Wal(arguments) => wal::run_compare(arguments),
-        Command::WalAlone(arguments) => wal::run_alone(arguments),
+    let code = execute().unwrap_or_else(|error| {
+        terminal::error(&format!("logdrive-bench: {error:#}"));
+        if error.is::<report::CheckFailed>() { CHECK_FAILED } else { 1 }
+    });
+    directory::remove_temporary();
+    ExitCode::from(signals::exit_code().filter(|_| code != CHECK_FAILED).unwrap_or(code))
+}
+
+/// Returns the exit code.
+fn execute() -> Result<u8> {
+    let variants = cli::sweep::expand(std::env::args_os().collect())?;
+    signals::install()?;
+    let is_sound = match &Cli::parse_from(&variants[0].arguments).command {
+        Command::Run(_) => run::run(&variants.into_iter().filter_map(plan).collect::<Vec<_>>()),
+        Command::Compare(arguments) => {
+            let is_worse = compare::run(arguments)? == stats::Verdict::Worse;
+            return Ok(if is_worse && arguments.fail_if_worse { WORSE } else { 0 });
+        }
+        Command::Tune(arguments) => tune::run(arguments).map(|()| true),
+        Command::Report(arguments) => results::report(arguments).map(|()| true),
+        Command::Failover(arguments) => failover::run(arguments).map(|()| true),
+        Command::Core(arguments) => arguments.log.check().and_then(|()| core_bench::run(arguments)),
+        Command::Wal(arguments) => arguments.log.check().and_then(|()| wal::run_compare(arguments)),
+        Command::WalAlone(arguments) => arguments.log.check().and_then(|()| wal::run_alone(arguments)),
         Command::WalSweep(arguments) => wal::run_sweep(arguments),
         Command::WalSoak(arguments) => wal::run_soak(arguments),
         Command::WalRecovery(arguments) => wal::run_recovery(arguments),
         Command::Snapshot(arguments) => snapshot::run(arguments),
         Command::Disk(arguments) => disk_probe::run(arguments).map(|()| true),
-    });
-    directory::remove_temporary();
-    match result {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::from(CHECK_FAILED),
-        Err(error) => {
-            eprintln!("logdrive-bench: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+        Command::Generator => load::generator::run().map(|()| true),
+        Command::Worker(arguments) => run::worker::run(arguments).map(|()| true),
+        Command::Node(arguments) => failover::node::run(arguments).map(|()| true),
+    }?;
+    Ok(if is_sound { 0 } else { CHECK_FAILED })
+}
+
+fn plan(variant: cli::sweep::Variant) -> Option<run::Plan> {
+    let Command::Run(arguments) = Cli::parse_from(&variant.arguments).command else { return None };
+    Some(run::Plan { arguments: *arguments, choices: variant.choices })
 }

@@ -40,6 +40,14 @@ impl Payloads {
         payload[..SEQUENCE_BYTES].copy_from_slice(&number.to_le_bytes());
         payload
     }
+
+    /// The next one, beginning with `mark` instead of its number.
+    pub(crate) fn next_marked(&mut self, mark: [u8; SEQUENCE_BYTES]) -> &[u8] {
+        self.next();
+        let payload = &mut self.pool[self.at..self.at + self.len];
+        payload[..SEQUENCE_BYTES].copy_from_slice(&mark);
+        payload
+    }
 }
 
 #[cfg(test)]

@@ -1,18 +1,24 @@
 //! Results: JSON for programs, a table for people.
 
 use std::io::Write;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use serde::Serialize;
 
 use crate::environment::Environment;
-use crate::format::{bytes, count, micros};
+use crate::format::{bytes, count, micros, plural};
 use crate::latency::LatencySummary;
+use crate::signals;
+use crate::terminal::{self, wrap};
 use crate::usage::{CpuUse, MachineUse};
 
 /// Counts up when a field of the JSON changes its meaning or goes away.
 pub(crate) const FORMAT: u32 = 1;
+/// The label of a row that needs the full width.
+pub(crate) const WIDE: &str = " ";
+pub(crate) const INTERRUPTED: &str = "interrupted: the figures cover only what was measured until then";
 
 /// What a log wrote in the measured time.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -71,6 +77,18 @@ pub(crate) struct CheckReport {
     pub(crate) found: Vec<u64>,
 }
 
+/// The error of a command that cannot go on because its data was wrong.
+#[derive(Debug)]
+pub(crate) struct CheckFailed(pub(crate) String);
+
+impl std::fmt::Display for CheckFailed {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "the check of the data FAILED: {}", self.0)
+    }
+}
+
+impl std::error::Error for CheckFailed {}
+
 /// A report that can be printed and written.
 pub(crate) trait Report: Serialize {
     /// What was run, in a line.
@@ -83,24 +101,29 @@ pub(crate) trait Report: Serialize {
     fn notes(&self) -> Vec<String>;
 }
 
-/// Prints the table, with the environment and everything a reader should know.
-pub(crate) fn print(report: &impl Report, out: &mut impl Write) -> std::io::Result<()> {
-    writeln!(out, "{}\n", report.title())?;
-    for (label, text) in report.rows() {
-        writeln!(out, "  {label:<14}{text}")?;
+pub(crate) fn labelled(rows: &[(&str, String)]) -> String {
+    let indent = |label: &str| if label == WIDE { "  ".to_owned() } else { format!("  {label:<13} ") };
+    rows.iter().map(|(label, text)| wrap(&indent(label), text)).collect()
+}
+
+/// A table as rows of a report, with an empty one after it.
+pub(crate) fn table_rows(cells: &[Vec<String>]) -> Vec<(&'static str, String)> {
+    terminal::table(cells)
+        .split('\n')
+        .map(|line| (WIDE, line.strip_prefix("  ").unwrap_or(line).to_owned()))
+        .collect()
+}
+
+/// What follows the figures in every report.
+pub(crate) fn footer(environment: &Environment, notes: &[String], warnings: &[String]) -> String {
+    let mut text = format!("environment\n{}\nhow to read this\n", labelled(&environment_rows(environment)));
+    text.extend(notes.iter().map(|note| wrap("  - ", note)));
+    for (index, warning) in warnings.iter().enumerate() {
+        if !warnings[..index].contains(warning) {
+            text += &format!("\n{}", wrap("warning: ", warning));
+        }
     }
-    writeln!(out, "\nenvironment")?;
-    for (label, text) in environment_rows(report.environment()) {
-        writeln!(out, "  {label:<14}{text}")?;
-    }
-    writeln!(out, "\nhow to read this")?;
-    for note in report.notes() {
-        writeln!(out, "  - {note}")?;
-    }
-    for warning in report.warnings() {
-        writeln!(out, "\nwarning: {warning}")?;
-    }
-    out.flush()
+    text
 }
 
 pub(crate) fn latency_row(latency: &LatencySummary) -> String {
@@ -116,7 +139,7 @@ pub(crate) fn latency_row(latency: &LatencySummary) -> String {
 
 pub(crate) fn log_rows(log: &LogReport, logs: u64) -> Vec<(&'static str, String)> {
     let of = if logs > 1 { format!(" ({logs} logs together)") } else { String::new() };
-    let outgrown = if log.outgrown { ", NOT enough: see the warning" } else { ", and needed no more" };
+    let outgrown = if log.outgrown { ", NOT enough: see the warning" } else { "" };
     vec![
         (
             "log",
@@ -132,8 +155,8 @@ pub(crate) fn log_rows(log: &LogReport, logs: u64) -> Vec<(&'static str, String)
         (
             "prepared",
             format!(
-                "{} segments of {} per log in {:.1} s, used {}{outgrown}",
-                log.prepared_segments,
+                "{} of {} per log in {:.1} s; {} in use at the end{outgrown}",
+                plural(log.prepared_segments, "segment"),
                 bytes(log.segment_bytes as f64),
                 log.prepare_seconds,
                 bytes(log.used_bytes_max as f64)
@@ -167,7 +190,7 @@ pub(crate) fn machine_rows(cpu: &CpuUse) -> Vec<(&'static str, String)> {
 pub(crate) fn probe_rows(probes: &[ProbeReport]) -> Vec<(&'static str, String)> {
     let text = |p: &ProbeReport| {
         format!(
-            "{:>8} x {:<2} {:>8} durable writes/s {:>12}/s   p50 {:>8}  p99 {:>8}  max {:>8}",
+            "{:>9} x {} {:>7} writes/s {:>10}/s p50 {:>8} p99 {:>8} max {:>8}",
             bytes(p.write_bytes as f64),
             p.in_flight,
             count(p.durable_writes_per_s),
@@ -186,7 +209,7 @@ pub(crate) fn check_row(check: &CheckReport) -> (&'static str, String) {
     ("check", format!("{verdict}: {}", check.message))
 }
 
-fn environment_rows(environment: &Environment) -> Vec<(&'static str, String)> {
+pub(crate) fn environment_rows(environment: &Environment) -> Vec<(&'static str, String)> {
     let e = environment;
     let virtual_machine = if e.virtual_machine { ", virtual" } else { "" };
     let governor = e.governor.as_ref().map(|g| format!(", governor {g}")).unwrap_or_default();
@@ -195,60 +218,89 @@ fn environment_rows(environment: &Environment) -> Vec<(&'static str, String)> {
     let rotational = if e.disk_rotational == Some(true) { ", rotational" } else { "" };
     let cache = e.disk_write_cache.as_ref().map(|c| format!(", cache {c}")).unwrap_or_default();
     let yes = |yes: bool| if yes { "yes" } else { "NO" };
-    vec![
+    let mut rows = vec![
         ("kernel", e.kernel.clone()),
         ("cpu", format!("{} x {}{virtual_machine}{governor}", e.cores, e.cpu_model)),
         ("load before", format!("{:.2}", e.load_average_before)),
         ("memory", format!("{}, locked memory: {memlock}", bytes(e.memory_bytes as f64))),
-        ("disk", format!("{}{model}{rotational}{cache}", e.disk)),
-        ("file system", format!("{} ({}), {}", e.file_system, e.mount_options, e.directory)),
-        ("log on disk", e.log_disk.clone()),
-        ("O_DIRECT", yes(e.o_direct).to_owned()),
-        ("durable", yes(e.durable).to_owned()),
-        ("build", format!("{} {}, commit {}", e.build, e.version, e.commit)),
-        ("command", e.command_line.join(" ")),
-    ]
+    ];
+    if e.has_disk() {
+        rows.extend([
+            ("disk", format!("{}{model}{rotational}{cache}", e.disk)),
+            ("file system", format!("{} ({}), {}", e.file_system, e.mount_options, e.directory)),
+            ("log on disk", e.log_disk.clone()),
+            ("O_DIRECT", yes(e.o_direct).to_owned()),
+            ("durable", yes(e.durable).to_owned()),
+        ]);
+    }
+    rows.extend([("build", e.describe_build()), ("command", e.command_line.join(" "))]);
+    rows
 }
 
 /// Prints the report and writes it where the user wants it.
 pub(crate) fn deliver(report: &impl Report, json: Option<&Path>) -> Result<()> {
-    // The file first: whoever reads standard output may be gone.
-    if let Some(path) = json {
-        write_json(report, path)?;
+    let (mut warnings, mut value) = (report.warnings().to_vec(), serde_json::to_value(report)?);
+    if signals::interrupted() {
+        warnings.push(INTERRUPTED.to_owned());
+        value["interrupted"] = true.into();
     }
-    print(report, &mut std::io::stdout().lock()).context("cannot print the report")
+    let written = json.map_or(Ok(()), |path| write_json(&value, path));
+    let footer = footer(report.environment(), &report.notes(), &warnings);
+    terminal::print(&[wrap("", &report.title()), labelled(&report.rows()), footer].join("\n")).and(written)
+}
+
+pub(crate) fn check_json_path(path: Option<&Path>) -> Result<()> {
+    check_path("--json", path)
 }
 
 /// Says before a long run that its result could not be written.
-pub(crate) fn check_json_path(path: Option<&Path>) -> Result<()> {
+pub(crate) fn check_path(option: &str, path: Option<&Path>) -> Result<()> {
     let Some(path) = path else { return Ok(()) };
-    let parent = match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
-    };
     if path.is_dir() || path.file_name().is_none() {
-        bail!("--json {}: is a directory; name a file", path.display());
+        bail!("{option} {}: is a directory; name a file", path.display());
     }
-    if !parent.is_dir() {
-        bail!("--json {}: there is no directory {}", path.display(), parent.display());
+    if !parent(path).is_dir() {
+        bail!("{option} {}: there is no directory {}", path.display(), parent(path).display());
+    }
+    if !path.exists() {
+        tempfile::tempfile_in(parent(path))
+            .with_context(|| format!("{option} {}: cannot write there", path.display()))?;
     }
     Ok(())
 }
 
-/// Writes the report; an earlier file is replaced at once or not at all.
-pub(crate) fn write_json(report: &impl Report, path: &Path) -> Result<()> {
-    let mut text = serde_json::to_string_pretty(report).context("cannot turn the report into JSON")?;
-    text.push('\n');
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+pub(crate) fn write_json(report: &impl Serialize, path: &Path) -> Result<()> {
+    let text = serde_json::to_string_pretty(report).context("cannot turn the report into JSON")? + "\n";
+    write_file(path, text.as_bytes())
+}
+
+/// An earlier file is replaced atomically and keeps its owner and permissions.
+pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<()> {
     // A pipe or a device is written to; it must not be replaced by a file.
-    if path.exists() && !path.is_file() {
-        return std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()));
+    let is_stream = path.exists() && !path.is_file();
+    match if is_stream { std::fs::write(path, bytes) } else { replace(path, bytes) } {
+        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
+        written => written.with_context(|| format!("cannot write {}", path.display())),
     }
-    let mut name = path.file_name().unwrap_or_default().to_owned();
-    name.push(".new");
-    let new = path.with_file_name(name);
-    std::fs::write(&new, text)
-        .and_then(|()| std::fs::rename(&new, path))
-        .with_context(|| format!("cannot write {}", path.display()))
+}
+
+fn replace(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    let (old, path) = (path.metadata().ok(), path.canonicalize().unwrap_or_else(|_| path.to_owned()));
+    let permissions = old.as_ref().map_or(PermissionsExt::from_mode(0o666), std::fs::Metadata::permissions);
+    let mut new = tempfile::Builder::new().permissions(permissions).tempfile_in(parent(&path))?;
+    if let Some(old) = old {
+        // Only root may give a file away.
+        let _ = fchown(&new, Some(old.uid()), Some(old.gid()));
+        new.as_file().set_permissions(old.permissions())?;
+    }
+    new.write_all(bytes)?;
+    new.as_file().sync_all()?;
+    new.persist(path)?;
+    Ok(())
 }
 
 /// What the use of the machine says about the figures.

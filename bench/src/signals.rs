@@ -1,35 +1,62 @@
-//! Ctrl-C: removes the temporary data and ends the process.
+//! Ctrl-C: the first ends the measurement and keeps its results, the second ends the process. Both remove the temporary data.
 
 use std::mem::MaybeUninit;
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
-use crate::directory;
+use crate::{clock, directory, terminal};
 
 /// Signals that ask a program to end.
 const ENDING: [libc::c_int; 3] = [libc::SIGINT, libc::SIGTERM, libc::SIGHUP];
+/// A repetition within this time is the same request: `timeout` signals both the process and its group.
+const REPEAT_MILLIS: u128 = 200;
+
+static KEEPS_RESULTS: AtomicBool = AtomicBool::new(false);
+/// The first signal, or 0.
+static RECEIVED: AtomicI32 = AtomicI32::new(0);
+
+/// From now on the caller watches [`interrupted`], so the first signal does not end the process.
+pub(crate) fn keep_results() {
+    KEEPS_RESULTS.store(true, Ordering::Relaxed);
+}
+
+pub(crate) fn interrupted() -> bool {
+    exit_code().is_some()
+}
+
+/// For waits that have nothing to report yet.
+pub(crate) fn check() -> Result<()> {
+    ensure!(!interrupted(), "interrupted before anything was measured");
+    Ok(())
+}
+
+/// The exit code of an interrupted process.
+pub(crate) fn exit_code() -> Option<u8> {
+    Some(RECEIVED.load(Ordering::Relaxed)).filter(|signal| *signal != 0).map(|signal| 128 + signal as u8)
+}
 
 /// Blocks the signals on this thread and on all it starts later (so that no executor is interrupted in a system call), and
 /// waits for them on a thread of their own. To be called first.
 pub(crate) fn install() -> Result<()> {
-    let mut set = MaybeUninit::<libc::sigset_t>::uninit();
-    // SAFETY: sigemptyset initialises the set it is given, sigaddset changes it, and pthread_sigmask reads it; the old
-    // mask is not asked for.
-    let (set, result) = unsafe {
-        libc::sigemptyset(set.as_mut_ptr());
-        for signal in ENDING {
-            libc::sigaddset(set.as_mut_ptr(), signal);
-        }
-        let set = set.assume_init();
-        (set, libc::pthread_sigmask(libc::SIG_BLOCK, &set, std::ptr::null_mut()))
-    };
-    if result != 0 {
-        return Err(std::io::Error::from_raw_os_error(result)).context("cannot block signals");
-    }
-    let wait = move || {
+    let set = mask(libc::SIG_BLOCK).context("cannot block signals")?;
+    let next = move || {
         let mut signal: libc::c_int = 0;
         // SAFETY: both point to live values of the right type.
         while unsafe { libc::sigwait(&set, &mut signal) } != 0 {}
+        signal
+    };
+    let wait = move || {
+        let signal = next();
+        if KEEPS_RESULTS.load(Ordering::Relaxed) {
+            RECEIVED.store(signal, Ordering::Relaxed);
+            terminal::note("stopping to report the results so far; press Ctrl-C again to quit at once");
+            let first = clock::now_nanos();
+            next();
+            while clock::since(first).as_millis() < REPEAT_MILLIS {
+                next();
+            }
+        }
         directory::remove_temporary();
         std::process::exit(128 + signal);
     };
@@ -45,4 +72,24 @@ pub(crate) fn install() -> Result<()> {
         directory::remove_temporary();
     }));
     Ok(())
+}
+
+/// For a child process, which would inherit the mask.
+pub(crate) fn unblock() -> std::io::Result<()> {
+    mask(libc::SIG_UNBLOCK).map(drop)
+}
+
+fn mask(how: libc::c_int) -> std::io::Result<libc::sigset_t> {
+    let mut set = MaybeUninit::<libc::sigset_t>::uninit();
+    // SAFETY: sigemptyset initialises the set it is given, sigaddset changes it, and pthread_sigmask reads it; the old
+    // mask is not asked for.
+    let (set, result) = unsafe {
+        libc::sigemptyset(set.as_mut_ptr());
+        for signal in ENDING {
+            libc::sigaddset(set.as_mut_ptr(), signal);
+        }
+        let set = set.assume_init();
+        (set, libc::pthread_sigmask(how, &set, std::ptr::null_mut()))
+    };
+    if result == 0 { Ok(set) } else { Err(std::io::Error::from_raw_os_error(result)) }
 }

@@ -2,10 +2,10 @@
 #![allow(clippy::unwrap_used)] // A test fails by panicking.
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::common::{BINARY, LATENCIES, LOG, assert_environment, assert_positive, bench, report};
+use crate::common::{BINARY, LATENCIES, LOG, Running, assert_environment, assert_positive, bench, report};
 
 #[test]
 fn wal_reports_the_log_alone() {
@@ -97,16 +97,6 @@ fn a_log_that_does_not_fit_on_the_disk_is_refused() {
     assert_eq!(output.status.code(), Some(1));
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(errors.contains("free") && errors.contains("--segments"), "{errors}");
-}
-
-/// Ends a benchmark that a failed test leaves running.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 #[test]

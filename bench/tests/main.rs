@@ -3,4 +3,6 @@
 
 mod benchmarks;
 mod common;
+mod load;
 mod run;
+mod studies;

@@ -1,7 +1,6 @@
 //! After a run: did every node apply the same entries, and everything that was acknowledged?
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -10,64 +9,70 @@ use logdrive::core::GroupStatus;
 use logdrive::runtime::Engine;
 use logdrive_shard::GroupId;
 
+use super::node::Node;
+use super::nodes::in_parallel;
 use crate::clock;
 use crate::format::{count, plural};
+use crate::load::recorder::Totals;
 use crate::report::CheckReport;
 
 /// Followers learn of the last commits after the load has ended; how long that may take.
-const CATCH_UP_MAX: Duration = Duration::from_secs(30);
+pub(crate) const CATCH_UP_MAX: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(5);
 /// Groups named in the message if they differ.
 const NAMED_MAX: usize = 5;
 
 /// What the clients were told in the whole run.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Told {
-    pub(super) acknowledged: u64,
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Told {
+    pub(crate) acknowledged: u64,
     /// May have been applied or not.
-    pub(super) unknown: u64,
+    pub(crate) unknown: u64,
+}
+
+impl Told {
+    pub(crate) fn add(&mut self, totals: &Totals) {
+        self.acknowledged += totals.acknowledged;
+        self.unknown += totals.refused.unknown;
+    }
 }
 
 /// The end of a group on one node: how far it applied, and the digest of its state.
 type GroupEnd = (u64, u64);
 
 /// Waits for the followers, then compares nodes with each other and with what the clients were told.
-pub(super) fn check(
-    engines: &[Engine],
-    applied: &[Arc<AtomicU64>],
-    groups: u64,
-    told: Told,
-) -> Result<CheckReport> {
+pub(super) fn check(nodes: &[Node], groups: u64, told: Told) -> Result<CheckReport> {
     let start = clock::now_nanos();
-    let found = wait_for_followers(applied, told.acknowledged);
+    let found = wait_for_followers(nodes, told.acknowledged);
     let mut pending: Vec<GroupId> = (1..=groups).map(GroupId).collect();
     let differences = loop {
         // A new leader's first entry, which no client sent, may be on its way while nodes are asked one after the other: what
         // was not equal is asked for again. The digest covers clients' entries only.
-        let differences = differences(&pending, &all_ends(engines, &pending)?);
+        let differences =
+            differences(&pending, &in_parallel(nodes.iter(), |node| group_ends(&node.engine, &pending))?);
         if differences.is_empty() || clock::since(start) > CATCH_UP_MAX {
             break differences;
         }
         pending = differences.iter().map(|d| d.group).collect();
         std::thread::sleep(POLL);
     };
-    let mut report = judge(&found, groups, &differences, told);
+    let mut report = judge(&found, 1, groups, &differences, told);
     if let Some(first) = differences.first() {
-        report.message.push_str(&describe(engines, first.group));
+        report.message.push_str(&describe(nodes, first.group));
     }
     Ok(report)
 }
 
 /// A group that was not the same on all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Difference {
+pub(crate) struct Difference {
     group: GroupId,
     in_index: bool,
     in_digest: bool,
 }
 
 /// `ends[node][n]` is how `groups[n]` is on a node.
-fn differences(groups: &[GroupId], ends: &[Vec<GroupEnd>]) -> Vec<Difference> {
+pub(crate) fn differences(groups: &[GroupId], ends: &[Vec<GroupEnd>]) -> Vec<Difference> {
     let differs =
         |n: usize, of: fn(&GroupEnd) -> u64| ends.iter().any(|node| of(&node[n]) != of(&ends[0][n]));
     groups
@@ -83,9 +88,9 @@ fn differences(groups: &[GroupId], ends: &[Vec<GroupEnd>]) -> Vec<Difference> {
 }
 
 /// How a group is on every node, for whoever has to find out what went wrong.
-fn describe(engines: &[Engine], group: GroupId) -> String {
+fn describe(nodes: &[Node], group: GroupId) -> String {
     let mut text = format!("; group {group}:");
-    for (node, engine) in engines.iter().enumerate() {
+    for (node, Node { engine, .. }) in nodes.iter().enumerate() {
         let status = engine.group(group).and_then(|group| block_on(group.status()));
         let one = match status {
             Ok(GroupStatus { raft, applied, .. }) => format!(
@@ -99,24 +104,17 @@ fn describe(engines: &[Engine], group: GroupId) -> String {
     text
 }
 
-fn all_ends(engines: &[Engine], groups: &[GroupId]) -> Result<Vec<Vec<GroupEnd>>> {
-    std::thread::scope(|scope| {
-        let threads: Vec<_> =
-            engines.iter().map(|engine| scope.spawn(move || group_ends(engine, groups))).collect();
-        let join = |thread: std::thread::ScopedJoinHandle<'_, Result<Vec<GroupEnd>>>| {
-            thread.join().map_err(|_| anyhow::anyhow!("the check of a node panicked"))?
-        };
-        threads.into_iter().map(join).collect()
-    })
-}
-
 /// Entries applied by each node once all agree, or when the patience ends.
-fn wait_for_followers(applied: &[Arc<AtomicU64>], acknowledged: u64) -> Vec<u64> {
+fn wait_for_followers(nodes: &[Node], acknowledged: u64) -> Vec<Option<u64>> {
     let start = clock::now_nanos();
-    let mut quiet_since: Option<Vec<u64>> = None;
+    let mut quiet_since = None;
     loop {
-        let found: Vec<u64> = applied.iter().map(|a| a.load(Ordering::Acquire)).collect();
-        let same = found.iter().all(|&f| f == found[0] && f >= acknowledged);
+        let count = |node: &Node| {
+            (node.sum(|core| core.snapshots_installed) == 0).then(|| node.applied.load(Ordering::Acquire))
+        };
+        let found: Vec<Option<u64>> = nodes.iter().map(count).collect();
+        let most = found.iter().flatten().fold(acknowledged, |most, &entries| most.max(entries));
+        let same = found.iter().flatten().all(|&entries| entries == most);
         // The same twice: an entry whose outcome is unknown may be on its way still.
         if same && quiet_since.as_ref() == Some(&found) || clock::since(start) > CATCH_UP_MAX {
             return found;
@@ -126,7 +124,7 @@ fn wait_for_followers(applied: &[Arc<AtomicU64>], acknowledged: u64) -> Vec<u64>
     }
 }
 
-fn group_ends(engine: &Engine, groups: &[GroupId]) -> Result<Vec<GroupEnd>> {
+pub(crate) fn group_ends(engine: &Engine, groups: &[GroupId]) -> Result<Vec<GroupEnd>> {
     let end = |&id: &GroupId| {
         let group = engine.group(id).with_context(|| format!("cannot ask for group {id}"))?;
         let digest =
@@ -136,10 +134,19 @@ fn group_ends(engine: &Engine, groups: &[GroupId]) -> Result<Vec<GroupEnd>> {
     groups.iter().map(end).collect()
 }
 
-fn judge(found: &[u64], groups: u64, differences: &[Difference], told: Told) -> CheckReport {
+/// `counts` are the entries that the nodes from `first_node` on applied. A node that caught up by snapshot has no count; equal digests
+/// vouch for it.
+pub(crate) fn judge(
+    counts: &[Option<u64>],
+    first_node: usize,
+    groups: u64,
+    differences: &[Difference],
+    told: Told,
+) -> CheckReport {
     let mut faults = Vec::new();
-    for (node, &entries) in found.iter().enumerate() {
-        let node = node + 1;
+    let most = counts.iter().copied().max().flatten();
+    let found: Vec<u64> = counts.iter().filter_map(|count| count.or(most)).collect();
+    for (node, &entries) in (first_node..).zip(&found) {
         if entries < told.acknowledged {
             let lost = count((told.acknowledged - entries) as f64);
             faults.push(format!("node {node} lacks {lost} of the acknowledged entries"));
@@ -168,7 +175,10 @@ fn judge(found: &[u64], groups: u64, differences: &[Difference], told: Told) -> 
     name("the index applied", |d| d.in_index);
     name("the digest of their state", |d| d.in_digest);
     let ok = faults.is_empty();
-    let message = if ok {
+    let message = if ok && found.is_empty() {
+        "all nodes have equal indexes and digests; each caught up by snapshot, so entries were not counted"
+            .to_owned()
+    } else if ok {
         let unknown = match told.unknown {
             0 => String::new(),
             unknown => format!(", {} of unknown outcome", count(unknown as f64)),
@@ -183,7 +193,7 @@ fn judge(found: &[u64], groups: u64, differences: &[Difference], told: Told) -> 
     } else {
         faults.join("; ")
     };
-    CheckReport { ok, message, acknowledged: told.acknowledged, found: found.to_vec() }
+    CheckReport { ok, message, acknowledged: told.acknowledged, found }
 }
 
 #[cfg(test)]
@@ -195,7 +205,7 @@ mod tests {
     #[test]
     fn equal_nodes_with_everything_acknowledged_are_well() {
         for found in [10, 11, 12] {
-            let report = judge(&[found; 3], 2, &[], TOLD);
+            let report = judge(&[found; 3].map(Some), 1, 2, &[], TOLD);
             assert!(report.ok, "{}", report.message);
             assert!(
                 report.message.contains("3 nodes") && report.message.contains("unknown"),
@@ -207,10 +217,16 @@ mod tests {
 
     #[test]
     fn lost_and_invented_entries_are_faults() {
-        let lost = judge(&[10, 9, 10], 2, &[], TOLD);
+        let lost = judge(&[10, 9, 10].map(Some), 1, 2, &[], TOLD);
         assert!(!lost.ok && lost.message.contains("node 2 lacks 1 "), "{}", lost.message);
-        let invented = judge(&[13, 13, 13], 2, &[], TOLD);
+        let invented = judge(&[13, 13, 13].map(Some), 1, 2, &[], TOLD);
         assert!(!invented.ok && invented.message.contains("more than the 12"), "{}", invented.message);
+    }
+
+    #[test]
+    fn a_node_that_caught_up_by_snapshot_is_judged_by_the_others() {
+        assert!(judge(&[Some(10), None], 1, 2, &[], TOLD).ok);
+        assert!(!judge(&[Some(9), None], 1, 2, &[], TOLD).ok);
     }
 
     #[test]
@@ -220,7 +236,7 @@ mod tests {
         assert!(differences(&groups, &ends[..2]).is_empty());
         let found = differences(&groups, &ends);
         assert_eq!(found, [Difference { group: GroupId(2), in_index: false, in_digest: true }]);
-        let report = judge(&[10; 3], 2, &found, TOLD);
+        let report = judge(&[10; 3].map(Some), 1, 2, &found, TOLD);
         assert!(!report.ok, "{}", report.message);
         assert!(
             report.message.contains("1 of 2 groups differ between nodes in the digest"),

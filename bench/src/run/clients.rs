@@ -1,327 +1,223 @@
-//! The clients of one core: each has one proposal in flight, to a random group among those that its node leads.
+//! The closed-loop clients of one core: each has one request in flight, to a group that its node leads.
 //!
 //! They run on the node's own executor, through the same batched API as the Redis front door: their cost is inside every figure.
 
-use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
-use std::rc::Rc;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Poll, Waker};
+use std::task::Context;
 use std::time::Duration;
 
-use anyhow::Result;
 use logdrive::api::{Completions, Error, Retry};
 use logdrive::runtime::{CoreClient, Port};
-use logdrive_shard::{GroupId, Random};
+use logdrive_shard::GroupId;
 
-use super::control::{Control, CoreResult, Phase, Refusals};
-use super::soak::MINUTE_NANOS;
+use super::control::{Control, Order};
 use crate::cli::MachineKind;
 use crate::clock;
-use crate::latency::Latencies;
-use crate::machine::kv_command;
+use crate::load::recorder::{Event, Recorder, Totals};
+use crate::load::{Keys, Sampler, Workload};
+use crate::machine::Requests;
 use crate::payload::Payloads;
 
-/// Between two looks at the phase and at proposals that wait to be sent again.
+/// Between two looks at the order and at requests that wait to be sent again.
 const TICK: Duration = Duration::from_millis(5);
-/// The table of led groups is made anew at most so often, nanoseconds: with many groups that takes a while.
+/// The table of led groups is rebuilt at most this often: with many groups that takes a while.
 const REFRESH_NANOS: u64 = 5_000_000;
-/// A proposal that was refused because its node does not lead the group is sent again after this pause, nanoseconds.
+/// The pause after a request found its node not leading.
 const REPICK_NANOS: u64 = 1_000_000;
-const SECOND_NANOS: u64 = 1_000_000_000;
+/// Batches of answers taken in a row. Reads that are answered at once must not starve the node.
+const BATCHES_MAX: usize = 2;
+/// Keys drawn in search of one whose group this node leads.
+const DRAWS_MAX: usize = 256;
 
-/// What the clients of one core are made from.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ClientSettings {
-    /// Clients on this core.
-    pub(super) clients: u32,
-    pub(super) payload: u32,
-    pub(super) seed: u64,
-    /// Counted over all cores of all nodes.
-    pub(super) core: u16,
-    /// Payloads set keys of the key-value machine.
-    pub(super) machine: MachineKind,
-    /// Latencies are wanted minute by minute as well.
-    pub(super) soak: bool,
-}
-
-/// Runs the clients of one core until their last proposal is answered after the load ended.
-pub(super) async fn run(client: CoreClient, settings: ClientSettings, control: Arc<Control>) {
-    let driver = match Driver::new(client, settings, Arc::clone(&control)) {
-        Ok(driver) => Rc::new(driver),
-        Err(error) => return control.fail(format!("{error:#}")),
-    };
-    while control.phase() == Phase::Waiting {
-        if driver.client.is_stopping() {
-            return;
-        }
-        driver.client.sleep(TICK).await;
-    }
-    driver.start();
-    let answers = Rc::clone(&driver);
-    driver.client.spawn(async move { answers.take_answers().await });
-    loop {
-        driver.client.sleep(TICK).await;
-        if control.phase() == Phase::Drain && driver.is_drained() || driver.client.is_stopping() {
-            break;
-        }
-        driver.send_again();
-    }
-    driver.finish();
-}
-
-struct Driver {
-    client: CoreClient,
-    port: Port,
-    settings: ClientSettings,
-    control: Arc<Control>,
-    state: RefCell<State>,
-    finished: Cell<bool>,
-    waker: RefCell<Option<Waker>>,
-}
-
-struct State {
-    /// When each client's proposal was first sent.
-    started: Vec<u64>,
-    /// Clients whose proposal waits to be sent again, and when that is.
-    paused: Vec<(u32, u64)>,
-    outstanding: u64,
-    /// Groups that this node leads.
-    led: Vec<GroupId>,
-    led_epoch: u64,
-    led_refreshed: u64,
-    random: Random,
-    payloads: Payloads,
-    /// A command of the key-value machine on its way.
-    command: Vec<u8>,
-    latencies: Latencies,
-    /// Of a soak: those of this minute.
-    minute: Option<(usize, Latencies)>,
-    per_second: Vec<u64>,
-    acknowledged: u64,
-    refusals: Refusals,
-}
-
-impl Driver {
-    fn new(client: CoreClient, settings: ClientSettings, control: Arc<Control>) -> Result<Driver> {
-        let port = client.open_port();
-        let seed = settings.seed.wrapping_add(u64::from(settings.core));
-        let state = State {
-            started: vec![0; settings.clients as usize],
+/// Carries out this core's share of every order until the node stops.
+pub(super) async fn serve(core: CoreClient, nodes: u32, machine: MachineKind, control: Arc<Control>) {
+    let cores = u32::from(core.cores());
+    let number = (core.node().0 - 1) * cores + u32::from(core.core().0);
+    let mut taken = 0;
+    while !core.is_stopping() {
+        let Some(order) = control.next(&mut taken) else {
+            core.sleep(TICK).await;
+            continue;
+        };
+        let (workload, events) = (order.workload.share(number, nodes * cores), order.events.clone());
+        let driver = Driver {
+            core: &core,
+            port: core.open_port(),
+            order: &order,
+            workload,
+            clients: vec![Client::default(); workload.clients as usize],
             paused: Vec::new(),
             outstanding: 0,
             led: Vec::new(),
             led_epoch: u64::MAX,
             led_refreshed: 0,
-            random: Random::new(seed),
-            payloads: Payloads::new(seed, settings.core, settings.payload as usize),
-            command: Vec::new(),
-            latencies: Latencies::new()?,
-            minute: if settings.soak { Some((0, Latencies::new()?)) } else { None },
-            per_second: Vec::new(),
-            acknowledged: 0,
-            refusals: Refusals::default(),
+            keys_per_group: (workload.keys == Keys::Uniform
+                && workload.key_count.is_multiple_of(core.groups()))
+            .then(|| workload.key_count / core.groups()),
+            sampler: Sampler::new(&workload),
+            payloads: Payloads::new(workload.seed, number as u16, workload.value.max as usize),
+            requests: Requests::new(machine),
+            recorder: Recorder::new(order.window, move |event| _ = events.send(event)),
+            totals: Totals::default(),
         };
-        let (state, finished, waker) = (RefCell::new(state), Cell::new(false), RefCell::new(None));
-        Ok(Driver { client, port, settings, control, state, finished, waker })
+        driver.run().await;
     }
+}
 
-    fn start(&self) {
-        let now = clock::now_nanos();
-        let state = &mut *self.state.borrow_mut();
-        for client in 0..self.settings.clients {
-            self.propose_new(state, client, now);
-        }
-        self.publish(state);
-    }
+#[derive(Clone, Copy, Default)]
+struct Client {
+    /// When its request was first sent.
+    started: u64,
+    is_reading: bool,
+}
 
-    /// Takes answers until the run is over.
-    async fn take_answers(&self) {
+struct Driver<'a> {
+    core: &'a CoreClient,
+    port: Port,
+    order: &'a Order,
+    workload: Workload,
+    clients: Vec<Client>,
+    /// Clients whose request waits to be sent again, and when that is.
+    paused: Vec<(usize, u64)>,
+    outstanding: usize,
+    /// Groups that this node leads.
+    led: Vec<GroupId>,
+    led_epoch: u64,
+    led_refreshed: u64,
+    /// Set if all groups are equally likely, so that one can be drawn from `led` directly.
+    keys_per_group: Option<u64>,
+    sampler: Sampler,
+    payloads: Payloads,
+    requests: Requests,
+    recorder: Recorder,
+    totals: Totals,
+}
+
+impl Driver<'_> {
+    async fn run(mut self) {
+        let core = self.core;
+        core.sleep(Duration::from_nanos(self.order.window.start.saturating_sub(clock::shared_nanos()))).await;
+        let mut now = clock::shared_nanos();
+        (0..self.clients.len()).for_each(|client| self.start(client, now));
         let mut answers = Completions::default();
-        loop {
-            let more = poll_fn(|context| {
-                if self.finished.get() {
-                    return Poll::Ready(false);
-                }
-                if self.port.poll_answers(context, &mut answers).is_ready() {
-                    return Poll::Ready(true);
-                }
-                let mut waker = self.waker.borrow_mut();
-                if !waker.as_ref().is_some_and(|w| w.will_wake(context.waker())) {
-                    *waker = Some(context.waker().clone());
-                }
-                Poll::Pending
-            });
-            if !more.await {
-                return;
-            }
-            self.on_answers(&answers);
+        while (now < self.recorder.window.end || self.outstanding > 0) && !core.is_stopping() {
+            let mut tick = pin!(core.sleep(TICK));
+            poll_fn(|context| {
+                self.take_answers(context, &mut answers);
+                tick.as_mut().poll(context)
+            })
+            .await;
+            now = clock::shared_nanos();
+            self.on_tick(now);
         }
+        self.recorder.finish(self.totals);
     }
 
-    fn on_answers(&self, answers: &Completions) {
-        // Read once for all answers of a turn, and before the next proposals are sent: both ends are counted in the
-        // latency's disfavour.
-        let now = clock::now_nanos();
-        let window = self.control.window();
-        let measured = window.contains(&now);
-        let load = self.control.phase() == Phase::Load;
-        let state = &mut *self.state.borrow_mut();
-        state.outstanding -= answers.len() as u64;
-        if measured {
-            self.begin_minute(state, ((now - window.start) / MINUTE_NANOS) as usize);
+    fn take_answers(&mut self, context: &mut Context<'_>, answers: &mut Completions) {
+        for _ in 0..BATCHES_MAX {
+            if self.port.poll_answers(context, answers).is_pending() {
+                return;
+            }
+            self.on_answers(answers);
         }
-        let mut acknowledged = 0;
+        context.waker().wake_by_ref();
+    }
+
+    /// Sends requests again whose pause is over; their latency counts from the first attempt.
+    fn on_tick(&mut self, now: u64) {
+        if self.order.stop.load(Ordering::Relaxed) {
+            self.recorder.stop(now);
+        }
+        self.recorder.at(now);
+        let due: Vec<_> = self.paused.extract_if(.., |(_, at)| *at <= now).collect();
+        due.into_iter().for_each(|(client, _)| self.send(client, now));
+    }
+
+    fn on_answers(&mut self, answers: &Completions) {
+        // Read once for all answers of a turn, and before the next requests are sent: both count against the latency.
+        let now = clock::shared_nanos();
+        self.outstanding -= answers.len();
+        let mut slice = (now < self.recorder.window.end).then(|| self.recorder.at(now));
+        for (answer, _) in answers.iter().filter(|(answer, _)| answer.result.is_ok()) {
+            let Client { started, is_reading } = self.clients[answer.token as usize];
+            self.totals.acknowledged += u64::from(!is_reading);
+            if let Some(slice) = &mut slice {
+                slice.completed += 1;
+                slice.record(now.saturating_sub(started), is_reading);
+            }
+        }
         for (answer, _) in answers.iter() {
-            let client = answer.token as u32;
             match answer.result {
-                Ok(_) => {
-                    acknowledged += 1;
-                    if measured {
-                        let nanos = now.saturating_sub(state.started[client as usize]);
-                        state.latencies.record(nanos);
-                        if let Some((_, latencies)) = &mut state.minute {
-                            latencies.record(nanos);
-                        }
-                    }
-                    if load {
-                        self.propose_new(state, client, now);
-                    }
-                }
-                Err(error) => self.on_refusal(state, client, error, now, load),
+                Ok(_) => self.start(answer.token as usize, now),
+                Err(error) => self.on_refusal(answer.token as usize, error, now),
             }
-        }
-        state.acknowledged += acknowledged;
-        if measured {
-            let second = ((now - window.start) / SECOND_NANOS) as usize;
-            if state.per_second.len() <= second {
-                state.per_second.resize(second + 1, 0);
-            }
-            state.per_second[second] += acknowledged;
-        }
-        self.publish(state);
-    }
-
-    /// Of a soak: hands in the minute that is over.
-    fn begin_minute(&self, state: &mut State, minute: usize) {
-        if let Some((current, latencies)) = &mut state.minute
-            && *current != minute
-        {
-            self.control.add_minute(*current, latencies);
-            *current = minute;
-            latencies.clear();
         }
     }
 
     #[cold]
-    fn on_refusal(&self, state: &mut State, client: u32, error: Error, now: u64, load: bool) {
+    fn on_refusal(&mut self, client: usize, error: Error, now: u64) {
+        let refused = &mut self.totals.refused;
         match error {
-            Error::Busy { .. } => state.refusals.busy += 1,
-            Error::NotLeader { .. } => state.refusals.not_leader += 1,
-            Error::Indeterminate | Error::Timeout => {
-                state.refusals.unknown += 1;
-                // It had its answer, such as it is; what follows is a new proposal.
-                if load {
-                    self.propose_new(state, client, now);
-                }
+            Error::Busy { .. } | Error::CommitLagging { .. } => refused.busy += 1,
+            Error::NotLeader { .. } => refused.not_leader += 1,
+            Error::Indeterminate | Error::Timeout => refused.unknown += 1,
+            Error::OutOfSpace { .. } => refused.out_of_space += 1,
+            Error::Stopped => return,
+            other => {
+                let _ =
+                    self.order.events.send(Event::Failed(format!("a request was answered with: {other}")));
                 return;
             }
-            Error::OutOfSpace { .. } => {
-                state.refusals.out_of_space += 1;
-                self.control.set_outgrown(now);
-            }
-            // The main thread stops the nodes only after the drain, or when the run failed.
-            Error::Stopped => return,
-            other => self.control.fail(format!("a proposal was answered with: {other}")),
         }
-        if load {
-            let pause = match error.retry() {
-                Retry::After(pause) => pause.as_nanos() as u64,
-                _ => REPICK_NANOS,
-            };
-            state.paused.push((client, now + pause));
-        }
+        let pause =
+            if let Retry::After(pause) = error.retry() { pause.as_nanos() as u64 } else { REPICK_NANOS };
+        self.paused.push((client, now + pause));
     }
 
-    /// Sends proposals again whose pause is over; their latency counts from the first time.
-    fn send_again(&self) {
-        let state = &mut *self.state.borrow_mut();
-        if state.paused.is_empty() {
+    fn start(&mut self, client: usize, now: u64) {
+        self.clients[client] = Client { started: now, is_reading: self.sampler.is_read() };
+        self.send(client, now);
+    }
+
+    fn send(&mut self, client: usize, now: u64) {
+        if now >= self.recorder.window.end {
             return;
         }
-        let now = clock::now_nanos();
-        let load = self.control.phase() == Phase::Load;
-        let mut paused = std::mem::take(&mut state.paused);
-        paused.retain(|&(client, due)| {
-            let send = load && due <= now;
-            if send {
-                self.propose(state, client, now);
+        let (is_read, policy) = (self.clients[client].is_reading, self.workload.read_policy);
+        let place = if is_read && !policy.needs_leader() { Some(self.any_key()) } else { self.led_key(now) };
+        let Some((group, key)) = place else { return self.paused.push((client, now + REPICK_NANOS)) };
+        self.outstanding += 1;
+        if is_read {
+            self.port.read(client as u64, group, policy.for_engine(), self.requests.read(key));
+        } else {
+            let value = &self.payloads.next()[..self.sampler.value_bytes() as usize];
+            self.port.propose(client as u64, group, self.requests.write(key, value));
+        }
+    }
+
+    fn any_key(&mut self) -> (GroupId, u64) {
+        crate::machine::place(self.sampler.key(), self.core.groups())
+    }
+
+    fn led_key(&mut self, now: u64) -> Option<(GroupId, u64)> {
+        let (core, epoch) = (self.core, self.core.leadership_epoch());
+        let is_led = |group: GroupId| core.leader_of(group) == core.node();
+        if epoch != self.led_epoch && (self.led.is_empty() || now >= self.led_refreshed + REFRESH_NANOS) {
+            self.led = (1..=core.groups().min(self.workload.key_count))
+                .map(GroupId)
+                .filter(|&g| is_led(g))
+                .collect();
+            (self.led_epoch, self.led_refreshed) = (epoch, now);
+        }
+        match self.keys_per_group {
+            _ if self.led.is_empty() => None,
+            Some(keys) => {
+                Some((self.led[self.sampler.below(self.led.len() as u64) as usize], self.sampler.below(keys)))
             }
-            load && !send
-        });
-        // Without a led group, sending has put clients back into the list.
-        state.paused.append(&mut paused);
-        self.publish(state);
-    }
-
-    fn propose_new(&self, state: &mut State, client: u32, now: u64) {
-        state.started[client as usize] = now;
-        self.propose(state, client, now);
-    }
-
-    fn propose(&self, state: &mut State, client: u32, now: u64) {
-        let epoch = self.client.leadership_epoch();
-        if epoch != state.led_epoch && (state.led.is_empty() || now >= state.led_refreshed + REFRESH_NANOS) {
-            self.refresh_led(state, epoch, now);
-        }
-        if state.led.is_empty() {
-            state.paused.push((client, now + REPICK_NANOS));
-            return;
-        }
-        let group = state.led[state.random.below(state.led.len() as u64) as usize];
-        state.outstanding += 1;
-        match self.settings.machine {
-            MachineKind::Digest => self.port.propose(client.into(), group, state.payloads.next()),
-            MachineKind::Kv => {
-                kv_command(state.payloads.next(), state.random.next_u64(), &mut state.command);
-                self.port.propose(client.into(), group, &state.command);
-            }
-        }
-    }
-
-    #[cold]
-    fn refresh_led(&self, state: &mut State, epoch: u64, now: u64) {
-        let me = self.client.node();
-        state.led.clear();
-        state.led.extend((1..=self.client.groups()).map(GroupId).filter(|&g| self.client.leader_of(g) == me));
-        state.led_epoch = epoch;
-        state.led_refreshed = now;
-    }
-
-    fn publish(&self, state: &State) {
-        let counters = &self.control.cores[usize::from(self.settings.core)];
-        counters.acknowledged.store(state.acknowledged, Ordering::Relaxed);
-        counters.outstanding.store(state.outstanding, Ordering::Relaxed);
-    }
-
-    fn is_drained(&self) -> bool {
-        self.state.borrow().outstanding == 0
-    }
-
-    /// Hands over what was seen, and ends the task that takes answers.
-    fn finish(&self) {
-        let state = &mut *self.state.borrow_mut();
-        self.begin_minute(state, usize::MAX);
-        self.control.push_result(CoreResult {
-            latencies: state.latencies.clone(),
-            per_second: std::mem::take(&mut state.per_second),
-            acknowledged: state.acknowledged,
-            refusals: state.refusals,
-        });
-        self.finished.set(true);
-        if let Some(waker) = self.waker.borrow_mut().take() {
-            waker.wake();
+            None => (0..DRAWS_MAX).map(|_| self.any_key()).find(|(group, _)| is_led(*group)),
         }
     }
 }

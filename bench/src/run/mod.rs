@@ -1,356 +1,282 @@
-//! A cluster under load: all nodes in this process, with real sockets and real logs, and clients on their executors.
+//! `run`: a load on a target, for every point of a sweep and every repetition.
+//!
+//! A [`target`] is a [`cluster`] in this process or a [`server`]. [`sources`] of load are the [`clients`] on the executors or
+//! generator processes, and [`measure`] turns what they report into a run.
 
-mod check;
+pub(crate) mod check;
 mod clients;
+mod cluster;
 mod control;
-mod nodes;
+mod extras;
+mod gateway;
+pub(crate) mod measure;
+pub(crate) mod network;
+pub(crate) mod node;
+pub(crate) mod nodes;
 mod result;
+mod search;
+mod server;
 mod soak;
+pub(crate) mod sources;
+pub(crate) mod target;
+pub(crate) mod worker;
 
-use std::sync::Arc;
-use std::time::Duration;
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
 
-use anyhow::{Result, bail};
-use indicatif::ProgressBar;
-
-use self::check::Told;
-use self::control::{Control, CoreResult, Phase, Refusals};
-use self::nodes::{LogCounts, Nodes, Prepared};
-use self::result::{Outcome, RunReport};
-use self::soak::{MinuteReport, Soak};
+use self::search::RateSearch;
+use self::target::{Details, Target};
 use crate::cli::RunArgs;
-use crate::clock;
 use crate::directory::DataDir;
-use crate::disk_probe;
-use crate::environment::{self, Environment};
-use crate::format::{bytes, count, plural};
-use crate::latency::Latencies;
-use crate::progress;
-use crate::report;
-use crate::space;
-use crate::usage::Usage;
+use crate::environment::Environment;
+use crate::latency::Limit;
+use crate::load::{CLOSED_LOOP_CLIENTS, Workload};
+use crate::progress::Progress;
+use crate::report::{self, CheckReport};
+use crate::results::{Figure, Point, Results, Run, Search};
+use crate::{clock, disk_probe, signals};
 
-/// Between two looks at the clock and at the clients.
-const POLL: Duration = Duration::from_millis(20);
-/// Between two looks at the space that is left in the logs.
-const SPACE_POLL: Duration = Duration::from_millis(60);
-/// The load ends when so much is left of a log: what a fast disk writes until that is noticed.
-const SPACE_LEFT_BYTES: u64 = 96 << 20;
-/// After the load ends, every proposal is answered within this time.
-const DRAIN_MAX: Duration = Duration::from_secs(30);
-/// What an entry takes in the log beside its payload; generous.
-const ENTRY_BYTES: u64 = 64;
-/// Memory that an executor registers with io_uring: the log's buffers and the executor's own.
-const LOCKED_BYTES_PER_CORE: u64 = 4 << 20;
-
-/// `logdrive-bench run`. False if nodes disagree or lack what was acknowledged.
-pub(crate) fn run(arguments: &RunArgs) -> Result<bool> {
-    report::check_json_path(arguments.output.json.as_deref())?;
-    let cores = arguments.nodes * u32::from(arguments.cores_per_node);
-    if cores > u32::from(u16::MAX) {
-        bail!("{} nodes of {} cores are too many for one process", arguments.nodes, arguments.cores_per_node);
-    }
-    let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
-    let prepared = plan_log(arguments);
-    let needed = u64::from(prepared.segments) * prepared.segment_bytes * u64::from(cores);
-    space::check(directory.path(), needed, "--seconds, --segments or --clients")?;
-    let (disk_probe, log_disk) = disk_probe::brief(directory.path(), !arguments.no_probe)?;
-    let environment = Environment::collect(directory.path(), &log_disk);
-    let mut warnings = environment.warnings();
-    warnings.extend(resource_warnings(cores, environment::cores(), environment.memlock_bytes));
-    // Before the run: whoever sees them may want to stop it.
-    for warning in &warnings {
-        eprintln!("warning: {warning}");
-    }
-
-    let bar = progress::spinner("run");
-    bar.set_message(format!(
-        "preparing {} segments of {} for each of {} logs",
-        prepared.segments,
-        bytes(prepared.segment_bytes as f64),
-        count(f64::from(cores))
-    ));
-    bar.tick();
-    let control = Arc::new(Control::new(cores as usize));
-    let start = clock::now_nanos();
-    let nodes = Nodes::start(arguments, directory.path(), prepared, &control)?;
-    let prepare_seconds = clock::since(start).as_secs_f64();
-    let start = clock::now_nanos();
-    warnings.extend(nodes.wait_for_leaders(arguments.groups, &bar)?);
-    let election_seconds = clock::since(start).as_secs_f64();
-
-    let path = directory.path();
-    let mut outcome =
-        Load { arguments, nodes: &nodes, control: &control, bar: &bar, prepared, path }.run()?;
-    outcome.prepare_seconds = prepare_seconds;
-    outcome.election_seconds = election_seconds;
-    bar.set_message("comparing the nodes");
-    bar.tick();
-    let told = Told { acknowledged: outcome.acknowledged, unknown: outcome.refusals.unknown };
-    let check = check::check(&nodes.engines, &nodes.applied, arguments.groups, told)?;
-    bar.set_message("stopping");
-    let stopped = nodes.stop();
-    bar.finish_and_clear();
-
-    let ok = check.ok;
-    let report = RunReport::new(arguments, prepared, outcome, check, disk_probe, environment, warnings);
-    report::deliver(&report, arguments.output.json.as_deref())?;
-    stopped?;
-    Ok(ok)
+/// The options of one point.
+pub(crate) struct Plan {
+    pub(crate) arguments: RunArgs,
+    /// What sets it apart from the others, such as `rate=50k`.
+    pub(crate) choices: Vec<String>,
 }
 
-impl Prepared {
-    /// Bytes in use, in whole segments, beyond which the load ends: before votes and followers lack the space to finish.
-    fn used_bytes_max(self) -> u64 {
-        let usable = self.segments.saturating_sub(space::SEGMENTS_RESERVED);
-        let left = u32::try_from(SPACE_LEFT_BYTES.div_ceil(self.segment_bytes)).unwrap_or(u32::MAX);
-        u64::from(usable - left.min(usable / 2)) * self.segment_bytes - self.segment_bytes
-    }
+/// Describes the machine. Opening the disk here also makes the one probe of durable writes, before any node runs.
+pub(crate) fn environment(directory: &DataDir) -> Result<Environment> {
+    Ok(Environment::collect(directory.path(), &disk_probe::brief(directory.path(), false)?.1))
 }
 
-/// How many segments each log gets.
-fn plan_log(arguments: &RunArgs) -> Prepared {
-    let segment_bytes = arguments.log.segment_mib << 20;
-    let estimate = || {
-        let log_bytes = space::log_bytes(
-            arguments.clients,
-            arguments.cores_per_node,
-            arguments.payload,
-            arguments.seconds() + arguments.warmup,
-        );
-        space::segments(log_bytes.min(live_bytes(arguments)), segment_bytes)
+/// `logdrive-bench run`. False if a check of the data failed.
+pub(crate) fn run(plans: &[Plan]) -> Result<bool> {
+    let first = &plans[0].arguments;
+    first.output.check()?;
+    let now = clock::unix_seconds();
+    ensure!(
+        first.start_at.is_none_or(|at| (now..now + 86_400).contains(&at)),
+        "--start-at must be within a day from now ({now})"
+    );
+    let warnings = plans.iter().map(|plan| target::validate(&plan.arguments)).collect::<Result<Vec<_>>>()?;
+    // A generator's machine needs neither a disk nor io_uring.
+    let is_local = plans.iter().any(|plan| matches!(plan.arguments.load.on.as_str(), "process" | "dev"));
+    let directory = is_local.then(|| DataDir::prepare(first.output.data.dir.as_deref())).transpose()?;
+    let mut results =
+        Results::new("run", directory.as_ref().map_or(Ok(Environment::without_disk()), environment)?);
+    warnings.into_iter().flatten().for_each(|warning| results.warn(warning));
+    let has_extras = plans.len() == 1 && extras::are_wanted(first)?;
+    let steps_of = |a: &RunArgs| a.repeat as usize * a.load.limit.map_or(1, |_| a.load.steps as usize);
+    let steps: usize = plans.iter().map(|plan| steps_of(&plan.arguments)).sum();
+    let mut session = Session {
+        directory: directory.as_ref(),
+        results,
+        progress: Progress::new(steps + 2 * usize::from(has_extras)),
+        is_single: steps == 1,
+        has_extras,
+        details: Vec::new(),
+        checks: Vec::new(),
     };
-    let segments = arguments.log.segments.unwrap_or_else(estimate).max(space::SEGMENTS_MIN);
-    Prepared { segments, segment_bytes }
-}
-
-/// What of a soak's log is needed at any time: entries that no snapshot stands for, those that stay for slow followers, and as much
-/// again for what dies in segments where other entries live. No bound for runs of seconds, which never give anything up.
-fn live_bytes(arguments: &RunArgs) -> u64 {
-    if !arguments.soak || arguments.snapshot_every == 0 {
-        return u64::MAX;
+    signals::keep_results();
+    let outcome = session.measure_all(plans);
+    if session.results.points.is_empty() {
+        return outcome.and(signals::check()).map(|()| true);
     }
-    let trailing = logdrive::api::SnapshotSettings::default().keep_trailing_entries;
-    let entries = arguments.snapshot_every.saturating_mul(5) / 4 + trailing;
-    let groups = arguments.groups.div_ceil(arguments.cores_per_node.into());
-    let bytes = groups.saturating_mul(entries).saturating_mul(u64::from(arguments.payload) + ENTRY_BYTES);
-    bytes.saturating_mul(2)
+    let (mut results, is_sound) = session.conclude(plans);
+    let wants_probe = !first.no_probe && outcome.is_ok() && !signals::interrupted();
+    let probed =
+        directory.as_ref().filter(|_| wants_probe).map(|directory| disk_probe::brief(directory.path(), true));
+    let probes = probed.iter().flatten().flat_map(|(probes, _)| probes.clone()).collect::<Vec<_>>();
+    report::probe_rows(&probes).into_iter().for_each(|(label, text)| results.fact(label, text));
+    results.fields.insert("disk_probe".to_owned(), json!(probes));
+    results.deliver_after(outcome, &first.output)?;
+    probed.transpose().map(|_| is_sound)
 }
 
-fn resource_warnings(cores: u32, cpus: usize, memlock_bytes: Option<u64>) -> Vec<String> {
-    let mut warnings = Vec::new();
-    if cores as usize > cpus {
-        warnings.push(format!(
-            "{} of nodes share {}: executors are not pinned, and nodes slow each other down as they would not on \
-             machines of their own",
-            plural(cores.into(), "core"),
-            plural(cpus as u64, "CPU")
-        ));
-    }
-    let wanted = u64::from(cores) * LOCKED_BYTES_PER_CORE;
-    if let Some(limit) = memlock_bytes
-        && limit < wanted
-    {
-        warnings.push(format!(
-            "this process may lock {} of memory, {} executors want up to {}: buffers are not registered with io_uring \
-             and writes cost more CPU; raise it with `ulimit -l {}`",
-            bytes(limit as f64),
-            cores,
-            bytes(wanted as f64),
-            wanted >> 10
-        ));
-    }
-    warnings
+struct Session<'a> {
+    directory: Option<&'a DataDir>,
+    results: Results,
+    progress: Progress,
+    is_single: bool,
+    has_extras: bool,
+    /// Of each run of the first point.
+    details: Vec<Details>,
+    checks: Vec<CheckReport>,
 }
 
-/// Warm-up, measured time and drain.
-struct Load<'a> {
-    arguments: &'a RunArgs,
-    nodes: &'a Nodes,
-    control: &'a Control,
-    bar: &'a ProgressBar,
-    prepared: Prepared,
-    path: &'a std::path::Path,
-}
-
-impl Load<'_> {
-    fn run(&self) -> Result<Outcome> {
-        self.control.set_phase(Phase::Load);
-        let nanos = |seconds: f64| (seconds * 1e9) as u64;
-        self.wait_until(clock::now_nanos() + nanos(self.arguments.warmup), "warming up", None)?;
-        if self.control.is_outgrown() {
-            bail!(
-                "the logs were used up before the measurement began: prepare more with --segments, or shorten --warmup"
-            );
-        }
-        let before = Sample::take(self.nodes);
-        let begin = clock::now_nanos();
-        let end = begin + nanos(self.arguments.seconds());
-        self.control.set_window(begin, end);
-        let mut soak = self.arguments.soak.then(|| Soak::new(self.path, begin));
-        if soak.is_some() {
-            self.say(&MinuteReport::heads());
-        }
-        self.wait_until(end, "measuring", soak.as_mut())?;
-        let window = self.control.window();
-        let after = Sample::take(self.nodes);
-        self.control.set_phase(Phase::Drain);
-        self.bar.set_message("waiting for the last answers");
-        self.bar.tick();
-        drain(self.control)?;
-        let mut minutes = Vec::new();
-        if let Some(mut soak) = soak {
-            if let Some(line) = soak.finish(self.control, self.nodes) {
-                self.say(&line);
+impl Session<'_> {
+    /// Repetitions go round all points, so that a drift of the machine affects them alike.
+    fn measure_all(&mut self, plans: &[Plan]) -> Result<()> {
+        for repetition in 1..=plans.iter().map(|plan| plan.arguments.repeat).max().unwrap_or(1) {
+            for plan in plans.iter().filter(|plan| repetition <= plan.arguments.repeat) {
+                signals::check()?;
+                self.measure_plan(plan, repetition == plan.arguments.repeat)?;
             }
-            minutes = soak.minutes;
         }
-        let outcome = Outcome::new(window, &before, &after, self.control, self.nodes)?;
-        Ok(Outcome { minutes, ..outcome })
+        Ok(())
     }
 
-    /// A line for whoever watches; the report repeats it.
-    fn say(&self, line: &str) {
-        self.bar.suspend(|| eprintln!("{line}"));
-    }
-
-    /// Waits until then, or until a log is nearly used up; shows the rate.
-    fn wait_until(&self, until: u64, what: &str, mut soak: Option<&mut Soak<'_>>) -> Result<()> {
-        let start = clock::now_nanos();
-        let first = self.control.acknowledged();
-        let mut looked = start;
-        loop {
-            let now = clock::now_nanos();
-            if let Some(failure) = self.control.failure() {
-                bail!("{failure}");
+    fn measure_plan(&mut self, plan: &Plan, is_last: bool) -> Result<()> {
+        let arguments = &plan.arguments;
+        self.directory.map_or(Ok(()), DataDir::clear)?;
+        let path = self.directory.map_or("".as_ref(), DataDir::path);
+        let mut target = Target::start(arguments, path, &self.progress)?;
+        if let Some(limit) = arguments.load.limit {
+            self.search(&mut target, plan, limit)?;
+        } else {
+            if let Target::Process(cluster) = &mut target {
+                cluster.ends_when_full = arguments.cluster.log.segments.is_some() && !arguments.soak;
             }
-            if now.saturating_sub(looked) > SPACE_POLL.as_nanos() as u64 {
-                looked = now;
-                // A soak's log gives up what is old when it is nearly full, and not before.
-                if !self.arguments.soak && self.nodes.log_used_max() > self.prepared.used_bytes_max() {
-                    self.control.set_outgrown(now);
-                }
-            }
-            if let Some(line) = soak.as_mut().and_then(|soak| soak.look(self.control, self.nodes)) {
-                self.say(&line);
-            }
-            if now >= until || self.control.is_outgrown() {
-                return Ok(());
-            }
-            let seconds = now.saturating_sub(start) as f64 / 1e9;
-            if seconds > 0.2 {
-                let rate = (self.control.acknowledged() - first) as f64 / seconds;
-                let all = until.saturating_sub(start) as f64 / 1e9;
-                let rate = count(rate);
-                self.bar.set_message(format!("{what}, {seconds:.1} of {all:.1} s, {rate} committed/s"));
-                self.bar.tick();
-            }
-            std::thread::sleep(POLL.min(Duration::from_nanos(until - now)));
+            self.measure(&mut target, &plan.choices, Workload::new(arguments))?;
         }
-    }
-}
-
-/// Waits until the clients of all cores have their last answers.
-fn drain(control: &Control) -> Result<()> {
-    let start = clock::now_nanos();
-    while control.result_count() < control.cores.len() {
-        if let Some(failure) = control.failure() {
-            bail!("{failure}");
-        }
-        if clock::since(start) > DRAIN_MAX {
-            bail!(
-                "{} were not answered within {} s after the load ended",
-                plural(control.outstanding(), "proposal"),
-                DRAIN_MAX.as_secs()
-            );
-        }
-        std::thread::sleep(POLL);
-    }
-    Ok(())
-}
-
-/// Counters at one moment.
-struct Sample {
-    at: u64,
-    usage: Usage,
-    log: LogCounts,
-}
-
-impl Sample {
-    fn take(nodes: &Nodes) -> Sample {
-        // The nodes are asked first, which takes a little while under load; the rest is read at one moment.
-        let log = nodes.log_counts();
-        Sample { at: clock::now_nanos(), usage: Usage::now(), log }
-    }
-}
-
-impl Outcome {
-    fn new(
-        window: std::ops::Range<u64>,
-        before: &Sample,
-        after: &Sample,
-        control: &Control,
-        nodes: &Nodes,
-    ) -> Result<Outcome> {
-        let mut latencies = Latencies::new()?;
-        let (mut acknowledged, mut refusals) = (0, Refusals::default());
-        let mut per_second: Vec<u64> = Vec::new();
-        for CoreResult { latencies: one, per_second: seconds, acknowledged: count, refusals: refused } in
-            control.take_results()
+        let mut extra_check = None;
+        if let Target::Process(cluster) = &mut target
+            && self.has_extras
+            && is_last
+            && !signals::interrupted()
         {
-            latencies.add(&one);
-            acknowledged += count;
-            refusals.add(&refused);
-            per_second.resize(per_second.len().max(seconds.len()), 0);
-            for (sum, count) in per_second.iter_mut().zip(seconds) {
-                *sum += count;
+            match extras::measure(cluster, path, &mut self.results, &mut self.progress) {
+                Ok(check) => extra_check = check.filter(|check| !check.ok),
+                Err(error) => self.results.warn(format!("an extra round is missing: {error:#}")),
             }
         }
-        let seconds = window.end.saturating_sub(window.start) as f64 / 1e9;
-        // The last second is there only in part if the time is no whole number.
-        per_second.truncate(seconds as usize);
-        Ok(Outcome {
-            seconds,
-            sampled_seconds: (after.at - before.at) as f64 / 1e9,
-            latencies,
-            per_second,
-            acknowledged,
-            refusals,
-            cpu: after.usage.since(&before.usage),
-            log_writes: after.log.writes - before.log.writes,
-            log_bytes: after.log.bytes - before.log.bytes,
-            log_records: after.log.records - before.log.records,
-            log_used_max: nodes.log_used_max(),
-            outgrown: control.is_outgrown(),
-            snapshots: nodes.snapshot_counts(),
-            minutes: Vec::new(),
-            prepare_seconds: 0.0,
-            election_seconds: 0.0,
-        })
+        self.progress.status("checking the data");
+        self.checks.push(target.finish()?);
+        self.checks.extend(extra_check);
+        Ok(())
+    }
+
+    fn measure(&mut self, target: &mut Target<'_>, choices: &[String], workload: Workload) -> Result<Run> {
+        let (run, details) = target.measure(workload, &mut self.progress)?;
+        self.progress.finish_step();
+        let is_load =
+            |choice: &&str| choice.starts_with(if workload.rate.is_some() { "rate=" } else { "clients=" });
+        let point = Point {
+            label: choices.join(" "),
+            series: choices
+                .iter()
+                .map(String::as_str)
+                .filter(|choice| !is_load(choice))
+                .collect::<Vec<_>>()
+                .join(" "),
+            target: target.describe(),
+            extra: false,
+            workload: Some(workload),
+            runs: vec![run.clone()],
+        };
+        // A fragment of a run is better than nothing, but must not pass for a whole one among others.
+        let is_fragment = signals::interrupted() && run.totals.seconds < workload.seconds / 2.0;
+        if run.totals.seconds == 0.0 || is_fragment && !self.results.points.is_empty() {
+            return Ok(run);
+        }
+        if !self.is_single {
+            self.progress.say(&format!("{}: {}", point.name(), run.line()));
+        }
+        details.notes.iter().for_each(|note| self.results.note(note));
+        details.warnings.iter().for_each(|warning| self.results.warn(warning.clone()));
+        if self.results.points.first().is_none_or(|first| first.label == point.label) {
+            self.details.push(details);
+        }
+        self.results.add(point);
+        Ok(run)
+    }
+
+    fn search(&mut self, target: &mut Target<'_>, plan: &Plan, limit: Limit) -> Result<()> {
+        let workload = Workload::new(&plan.arguments);
+        let clients = workload.clients.min(CLOSED_LOOP_CLIENTS);
+        let closed = Workload { clients, seconds: workload.seconds.min(1.0), ..workload };
+        let mut search = RateSearch::new(match workload.rate {
+            Some(rate) => rate,
+            None => target.measure(closed, &mut self.progress)?.0.per_s / 2.0,
+        });
+        for _ in 0..plan.arguments.load.steps {
+            let Some(rate) = search.rate().filter(|_| !signals::interrupted()) else { break };
+            let choices = [&plan.choices[..], &[format!("rate={rate}")]].concat();
+            let run = self.measure(target, &choices, Workload { rate: Some(rate), ..workload })?;
+            if !signals::interrupted() {
+                let holds = !run.overloaded && Figure::Latency(limit.percentile).of(&run) <= limit.micros;
+                search.record(holds, run.void, run.overloaded);
+            }
+        }
+        if search.rate().is_some() && !signals::interrupted() {
+            self.results
+                .warn("the search ran out of --steps before it had narrowed the rate to 5 %".to_owned());
+        }
+        let label = plan.choices.join(" ");
+        match self.results.searches.iter_mut().find(|known| known.label == label) {
+            Some(_) if signals::interrupted() => {}
+            Some(known) => known.rates.push(search.best),
+            None => self.results.searches.push(Search {
+                label,
+                limit: limit.to_string(),
+                rates: vec![search.best],
+            }),
+        }
+        Ok(())
+    }
+
+    /// Returns the results, whose top-level fields are of the first point's median run, and whether all checks passed.
+    fn conclude(self, plans: &[Plan]) -> (Results, bool) {
+        let Session { mut results, mut details, checks, .. } = self;
+        let typical = results.points[0].typical();
+        let (run, details) = (&results.points[0].runs[typical], details.swap_remove(typical));
+        let failed = checks.iter().find(|check| !check.ok);
+        let check = failed.or(checks.get(typical * plans.len())).or(checks.last());
+        let summary = json!({
+            "committed_per_s": run.per_s,
+            "committed": run.completed,
+            "measured_seconds": run.totals.seconds,
+            "latency_us": run.latency.us,
+            "refused": run.totals.refused,
+            "check": check,
+        });
+        for fields in [summary, details.fields] {
+            if let Value::Object(fields) = fields {
+                results.fields.extend(fields);
+            }
+        }
+        if results.main_points().len() == 1 {
+            details.facts.into_iter().for_each(|(label, text)| results.fact(label, text));
+        }
+        describe(&mut results, plans);
+        match check.map(report::check_row) {
+            Some(_) if failed.is_none() && checks.len() > 1 => {
+                results.fact("check", format!("ok, all {} times", checks.len()))
+            }
+            Some((label, text)) => results.fact(label, text),
+            None => results.fact("check", "not done".to_owned()),
+        }
+        if !results.searches.is_empty() {
+            results.points.sort_by_key(|point| {
+                (point.series.clone(), point.runs[0].offered_per_s.map(|rate| rate as u64))
+            });
+        }
+        results.conclude();
+        failed.iter().for_each(|check| results.fail_check(&check.message));
+        (results, failed.is_none())
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_load_ends_before_a_log_is_full() {
-        let used = |segments, mib: u64| {
-            let prepared = Prepared { segments, segment_bytes: mib << 20 };
-            prepared.used_bytes_max() / prepared.segment_bytes
-        };
-        assert_eq!(used(48, 64), 42, "three of the reserve, two to be left, and the one that is written");
-        assert_eq!(used(space::SEGMENTS_MIN, 64), 1);
-        assert_eq!(used(space::SEGMENTS_MIN, 2), 1);
-        assert_eq!(used(200, 2), 148);
-    }
-
-    #[test]
-    fn scarce_cpus_and_locked_memory_are_said_aloud() {
-        assert!(resource_warnings(3, 8, None).is_empty());
-        assert!(resource_warnings(3, 8, Some(64 << 20)).is_empty());
-        let all = resource_warnings(3, 2, Some(8 << 20)).join("\n");
-        assert!(all.contains("3 cores") && all.contains("2 CPUs") && all.contains("ulimit -l"), "{all}");
+/// Puts what all points share into the title, and lists their targets if those differ.
+fn describe(results: &mut Results, plans: &[Plan]) {
+    let points = results.main_points();
+    let shared = |describe: &dyn Fn(&Point, Workload) -> String| {
+        let mut texts = points.iter().filter_map(|point| Some(describe(point, point.workload?)));
+        texts.next().filter(|first| texts.all(|text| text == *first))
+    };
+    let target = shared(&|point, _| point.target.clone());
+    let targets: std::collections::BTreeSet<String> =
+        points.iter().map(|point| point.target.clone()).collect();
+    let swept: Vec<&str> = plans[0].choices.iter().filter_map(|choice| choice.split('=').next()).collect();
+    let parts = [
+        (!swept.is_empty()).then(|| format!("a sweep of --{}", swept.join(" and --"))),
+        target,
+        shared(&|_, load| load.describe()).or(shared(&|_, load| load.describe_requests())),
+        shared(&|point, load| {
+            format!("{:.1} s after {:.1} s of warm-up", point.runs[0].totals.seconds, load.warmup)
+        }),
+    ];
+    results.title = parts.into_iter().flatten().collect::<Vec<_>>().join("; ");
+    if targets.len() > 1 {
+        targets.into_iter().for_each(|target| results.fact("target", target));
     }
 }

@@ -1,45 +1,30 @@
-//! The nodes of a run: started, waited for, asked, stopped.
+//! All nodes in this process: started, waited for, asked, stopped.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::path::Path;
+use std::net::TcpListener;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
-use indicatif::ProgressBar;
+use anyhow::{Context, Result, ensure};
 use logdrive::core::CoreStatus;
-use logdrive::runtime::{CoreClient, Engine, Hooks, NodeSettings, PeerAddress, Service};
-use logdrive_shard::NodeId;
+use logdrive::runtime::Service;
 
-use super::clients::{self, ClientSettings};
+use super::clients;
 use super::control::Control;
-use crate::cli::RunArgs;
-use crate::clock;
-use crate::directory;
-use crate::environment;
+use super::network::Network;
+use super::node::{self, Blueprint, Node};
 use crate::format::{count, plural};
-use crate::machine::Counted;
+use crate::progress::Progress;
+use crate::{clock, signals};
 
-/// Until every group has a leader, and until leaders are spread over the nodes, beside a time for each group.
+/// The time for electing and spreading the leaders, plus a time for each group.
 const ELECTIONS_MAX: Duration = Duration::from_secs(60);
 const ELECTION_PER_GROUP_MAX: Duration = Duration::from_millis(2);
 const POLL: Duration = Duration::from_millis(20);
-/// At the end nobody needs the leaders any more.
-const HAND_OVER_MAX: Duration = Duration::from_millis(1);
 
-/// The nodes, running.
 pub(super) struct Nodes {
-    pub(super) engines: Vec<Engine>,
-    /// Entries applied by each node.
-    pub(super) applied: Vec<Arc<AtomicU64>>,
-}
-
-/// How many segments every log gets before the run.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Prepared {
-    pub(super) segments: u32,
-    pub(super) segment_bytes: u64,
+    pub(super) members: Vec<Node>,
+    pub(super) control: Arc<Control>,
+    _network: Network,
 }
 
 /// Counters of all logs together.
@@ -61,93 +46,80 @@ pub(super) struct SnapshotCounts {
     pub(super) bytes: u64,
 }
 
+/// Does the same to all items at once.
+pub(super) fn in_parallel<T: Send, R: Send>(
+    items: impl Iterator<Item = T>,
+    work: impl Fn(T) -> Result<R> + Sync,
+) -> Result<Vec<R>> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = items.map(|item| scope.spawn(|| work(item))).collect();
+        threads.into_iter().map(|thread| thread.join().ok().context("a thread panicked")?).collect()
+    })
+}
+
+/// Waits until every group has a leader and leaders are spread evenly; `led` counts each node's. Returns a warning if they stay uneven.
+pub(crate) fn wait_for_leaders(
+    groups: u64,
+    progress: &Progress,
+    led: &mut dyn FnMut() -> Result<Vec<u64>>,
+) -> Result<Option<String>> {
+    let start = clock::now_nanos();
+    let patience = ELECTIONS_MAX + ELECTION_PER_GROUP_MAX * u32::try_from(groups).unwrap_or(u32::MAX);
+    loop {
+        let led = led()?;
+        let all: u64 = led.iter().sum();
+        if all == groups && led.iter().all(|&leaders| leaders >= groups / led.len() as u64) {
+            return Ok(None);
+        }
+        let text = led.iter().map(|&leaders| count(leaders as f64)).collect::<Vec<_>>().join(" + ");
+        progress.status(&format!("electing leaders: {text} of {}", count(groups as f64)));
+        if clock::since(start) > patience {
+            ensure!(
+                all >= groups,
+                "after {} s only {} have a leader ({text})",
+                patience.as_secs(),
+                plural(all, "group")
+            );
+            return Ok(Some(format!("leaders are not spread evenly ({text}), so the load is uneven too")));
+        }
+        signals::check()?;
+        std::thread::sleep(POLL);
+    }
+}
+
 impl Nodes {
-    /// Starts all nodes at once: each prepares its logs.
-    pub(super) fn start(
-        arguments: &RunArgs,
-        directory: &Path,
-        prepared: Prepared,
-        control: &Arc<Control>,
-    ) -> Result<Nodes> {
-        let mut listeners = Vec::new();
-        let mut addresses = Vec::new();
-        for node in 1..=arguments.nodes {
-            let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-            let listener = TcpListener::bind(any).context("cannot listen on loopback")?;
-            let peer = listener.local_addr().context("cannot ask for a port")?.to_string();
-            addresses.push(PeerAddress { node: NodeId(node), client: peer.clone(), peer });
-            listeners.push(listener);
-        }
-        let applied: Vec<_> = (0..arguments.nodes).map(|_| Arc::new(AtomicU64::new(0))).collect();
-        let mut engines = Vec::new();
-        std::thread::scope(|scope| {
-            let mut threads = Vec::new();
-            for (number, listener) in listeners.into_iter().enumerate() {
-                let settings = node_settings(arguments, directory, prepared, number, listener, &addresses);
-                let service = client_service(arguments, number, Arc::clone(control));
-                let (applied, kind) = (Arc::clone(&applied[number]), arguments.machine);
-                threads.push(scope.spawn(move || {
-                    Engine::start(settings, move |_| Counted::new(kind, Arc::clone(&applied)), vec![service])
-                }));
-            }
-            for (number, thread) in threads.into_iter().enumerate() {
-                let engine = thread.join().map_err(|_| anyhow::anyhow!("starting a node panicked"))?;
-                engines.push(engine.with_context(|| format!("node {} did not start", number + 1))?);
-            }
-            anyhow::Ok(())
+    pub(super) fn start(blueprint: &Blueprint<'_>) -> Result<Nodes> {
+        let (cluster, machine) = (&blueprint.arguments.cluster, blueprint.arguments.machine());
+        let listeners = (0..cluster.nodes).map(|_| node::listen()).collect::<Result<Vec<_>>>()?;
+        let addresses = listeners.iter().map(TcpListener::local_addr).collect::<Result<Vec<_>, _>>()?;
+        let network = Network::new(&addresses, cluster.rtt, false)?;
+        let control = Arc::default();
+        let members = in_parallel(listeners.into_iter().enumerate(), |(index, listener)| {
+            let (control, nodes) = (Arc::clone(&control), cluster.nodes);
+            let clients: Box<Service> =
+                Box::new(move |core| Box::pin(clients::serve(core, nodes, machine, Arc::clone(&control))));
+            blueprint.start(index, listener, &network.routes[index], clients)
         })?;
-        Ok(Nodes { engines, applied })
+        blueprint.gateways.get_or_init(|| members.iter().map(|node| node.gateways.clone()).collect());
+        Ok(Nodes { members, control, _network: network })
     }
 
-    /// Waits until every group has a leader and leaders are spread evenly. Tells in words if they are not.
-    pub(super) fn wait_for_leaders(&self, groups: u64, bar: &ProgressBar) -> Result<Option<String>> {
-        let start = clock::now_nanos();
-        let patience = ELECTIONS_MAX + ELECTION_PER_GROUP_MAX * u32::try_from(groups).unwrap_or(u32::MAX);
-        loop {
-            let led: Vec<u64> = self.engines.iter().map(leaders).collect();
-            let all: u64 = led.iter().sum();
-            let fair = groups / self.engines.len() as u64;
-            if all == groups && led.iter().all(|&l| l >= fair) {
-                return Ok(None);
-            }
-            let text: Vec<String> = led.iter().map(|&l| count(l as f64)).collect();
-            bar.set_message(format!(
-                "groups led by each node: {} of {}",
-                text.join(" + "),
-                count(groups as f64)
-            ));
-            bar.tick();
-            if clock::since(start) > patience {
-                if all < groups {
-                    bail!(
-                        "after {:.0} s only {} have a leader ({}){}",
-                        clock::since(start).as_secs_f64(),
-                        plural(all, "group"),
-                        text.join(" + "),
-                        self.refusals()
-                    );
-                }
-                let warning = format!(
-                    "leaders are not spread evenly ({}): each client sends to groups led by its own node, so the load \
-                     is uneven too",
-                    text.join(" + ")
-                );
-                return Ok(Some(warning));
-            }
-            std::thread::sleep(POLL);
-        }
+    pub(super) fn wait_for_leaders(&self, groups: u64, progress: &Progress) -> Result<Option<String>> {
+        let mut led = || Ok(self.members.iter().map(|node| node.sum(|core| core.leaders.into())).collect());
+        wait_for_leaders(groups, progress, &mut led).map_err(|error| {
+            let refusals =
+                self.members.iter().flat_map(|node| node.engine.peers()).filter_map(|peer| peer.refused);
+            refusals.fold(error, anyhow::Error::context)
+        })
     }
 
-    /// Why connections between nodes were refused, if some were.
-    fn refusals(&self) -> String {
-        let reasons: Vec<String> =
-            self.engines.iter().flat_map(Engine::peers).filter_map(|p| p.refused).collect();
-        if reasons.is_empty() { String::new() } else { format!("; refused: {}", reasons.join("; ")) }
+    fn cores(&self) -> impl Iterator<Item = CoreStatus> {
+        self.members.iter().flat_map(|node| node.engine.status())
     }
 
     pub(super) fn log_counts(&self) -> LogCounts {
         let mut counts = LogCounts::default();
-        for core in self.engines.iter().flat_map(Engine::status) {
+        for core in self.cores() {
             counts.writes += core.log_writes;
             counts.bytes += core.log_write_bytes;
             counts.records += core.log_records;
@@ -157,12 +129,12 @@ impl Nodes {
 
     /// Bytes in the fullest log.
     pub(super) fn log_used_max(&self) -> u64 {
-        self.engines.iter().flat_map(Engine::status).map(|core| core.log_used_bytes).max().unwrap_or(0)
+        self.cores().map(|core| core.log_used_bytes).max().unwrap_or(0)
     }
 
     pub(super) fn snapshot_counts(&self) -> SnapshotCounts {
         let mut counts = SnapshotCounts::default();
-        for core in self.engines.iter().flat_map(Engine::status) {
+        for core in self.cores() {
             counts.written += core.snapshots_written;
             counts.failed += core.snapshots_failed;
             counts.files += core.snapshots;
@@ -171,110 +143,10 @@ impl Nodes {
         counts
     }
 
-    /// Stops all nodes at once.
     pub(super) fn stop(self) -> Result<()> {
-        std::thread::scope(|scope| {
-            let threads: Vec<_> =
-                self.engines.into_iter().map(|engine| scope.spawn(move || engine.shutdown())).collect();
-            for thread in threads {
-                thread
-                    .join()
-                    .map_err(|_| anyhow::anyhow!("stopping a node panicked"))?
-                    .context("a node did not stop cleanly")?;
-            }
-            Ok(())
+        in_parallel(self.members.into_iter(), |node| {
+            node.engine.shutdown().context("a node did not stop cleanly")
         })
-    }
-}
-
-fn leaders(engine: &Engine) -> u64 {
-    engine.status().iter().map(|core: &CoreStatus| u64::from(core.leaders)).sum()
-}
-
-fn node_settings(
-    arguments: &RunArgs,
-    directory: &Path,
-    prepared: Prepared,
-    number: usize,
-    listener: TcpListener,
-    addresses: &[PeerAddress],
-) -> NodeSettings {
-    let address = &addresses[number];
-    let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let path = directory.join(format!("node-{}", address.node));
-    let cluster = arguments.seed | 1;
-    let mut settings =
-        NodeSettings::new(cluster, address.node, path, listen, addresses.to_vec(), arguments.groups);
-    settings.listener = Some(Arc::new(listener));
-    settings.cores = arguments.cores_per_node;
-    settings.bootstrap = true;
-    settings.pin_from = pin_from(arguments, number);
-    settings.spin_us = arguments.spin_us;
-    settings.core.wal.writes_in_flight = arguments.log.writes_in_flight;
-    settings.core.wal.batch_bytes_max = arguments.log.batch_bytes;
-    settings.core.wal.batch_bytes_min = arguments.log.batch_bytes_min;
-    settings.core.wal.segment_bytes = prepared.segment_bytes;
-    // The budget is what was prepared: a run never measures the writing of zeros, it ends instead, and says so.
-    settings.core.wal.segments_ahead = prepared.segments;
-    settings.core.wal.budget_bytes = u64::from(prepared.segments) * prepared.segment_bytes;
-    settings.core.snapshots.every_entries = arguments.snapshot_every;
-    if arguments.snapshot_every == 0 {
-        settings.core.snapshots.every_bytes = 0;
-    }
-    settings.runtime.hand_over_max = HAND_OVER_MAX;
-    settings.hooks = Hooks {
-        on_fatal: Arc::new(|fatal| {
-            eprintln!("logdrive-bench: {fatal}");
-            directory::remove_temporary();
-            std::process::exit(logdrive::runtime::EXIT_FATAL);
-        }),
-        ..Hooks::default()
-    };
-    settings
-}
-
-/// The first CPU of a node, if every executor can have one of its own.
-pub(super) fn pin_from(arguments: &RunArgs, number: usize) -> Option<usize> {
-    let per_node = usize::from(arguments.cores_per_node);
-    let wanted = arguments.nodes as usize * per_node;
-    (wanted <= environment::cores()).then_some(number * per_node)
-}
-
-/// The clients of one node.
-fn client_service(arguments: &RunArgs, number: usize, control: Arc<Control>) -> Box<Service> {
-    let cores = u32::from(arguments.cores_per_node);
-    let all = arguments.nodes * cores;
-    let (clients, payload) = (arguments.clients, arguments.payload);
-    let (seed, machine, soak) = (arguments.seed, arguments.machine, arguments.soak);
-    Box::new(move |client: CoreClient| {
-        let core = number as u32 * cores + u32::from(client.core().0);
-        let settings = ClientSettings {
-            clients: share(clients, core, all),
-            payload,
-            seed,
-            core: core as u16,
-            machine,
-            soak,
-        };
-        Box::pin(clients::run(client, settings, Arc::clone(&control)))
-    })
-}
-
-/// The clients of core `core` of `all`: as even as can be.
-fn share(clients: u32, core: u32, all: u32) -> u32 {
-    clients / all + u32::from(core < clients % all)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn clients_are_shared_out_evenly_and_completely() {
-        for (clients, all) in [(1, 3), (3, 3), (1_024, 3), (1_024, 6), (7, 12)] {
-            let shares: Vec<u32> = (0..all).map(|core| share(clients, core, all)).collect();
-            assert_eq!(shares.iter().sum::<u32>(), clients);
-            assert!(shares.iter().max().unwrap() - shares.iter().min().unwrap() <= 1, "{shares:?}");
-        }
+        .map(drop)
     }
 }

@@ -4,16 +4,12 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use super::control::Control;
 use super::nodes::Nodes;
-use crate::clock;
 use crate::environment;
 use crate::format::{bytes, count, micros};
 use crate::latency::LatencySummary;
-
-pub(super) const MINUTE_NANOS: u64 = 60_000_000_000;
-/// Clients hand in a minute's latencies with their first answers after it.
-const LATE_NANOS: u64 = 500_000_000;
+use crate::load::recorder::Slice;
+use crate::progress::Progress;
 
 /// One minute of the measured time.
 #[derive(Clone, Debug, Serialize)]
@@ -37,35 +33,32 @@ pub(super) struct MinuteReport {
 /// The minutes so far.
 pub(super) struct Soak<'a> {
     directory: &'a Path,
-    begin: u64,
+    current: Slice,
     pub(super) minutes: Vec<MinuteReport>,
 }
 
 impl<'a> Soak<'a> {
-    pub(super) fn new(directory: &'a Path, begin: u64) -> Soak<'a> {
-        Soak { directory, begin, minutes: Vec::new() }
+    pub(super) fn new(directory: &'a Path) -> Soak<'a> {
+        Soak { directory, current: Slice::default(), minutes: Vec::new() }
     }
 
-    /// Takes down a minute that is over; its line.
-    pub(super) fn look(&mut self, control: &Control, nodes: &Nodes) -> Option<String> {
-        let over = self.begin + (self.minutes.len() as u64 + 1) * MINUTE_NANOS + LATE_NANOS;
-        (clock::now_nanos() >= over).then(|| self.take(control, nodes))
+    /// Prints a line at the end of each minute; the report repeats them.
+    pub(super) fn on_second(&mut self, slice: &Slice, nodes: &Nodes, progress: &Progress) {
+        self.current.add(slice);
+        if slice.second == 0 {
+            progress.say(&MinuteReport::heads());
+        } else if slice.second % 60 == 59 {
+            progress.say(&self.take(nodes));
+        }
     }
 
-    /// Takes down the last minute, if it is a whole one: all clients have their answers.
-    pub(super) fn finish(&mut self, control: &Control, nodes: &Nodes) -> Option<String> {
-        let next = self.begin + (self.minutes.len() as u64 + 1) * MINUTE_NANOS;
-        (control.window().end >= next).then(|| self.take(control, nodes))
-    }
-
-    fn take(&mut self, control: &Control, nodes: &Nodes) -> String {
-        let minute = self.minutes.len();
-        let latencies = control.take_minute(minute);
+    fn take(&mut self, nodes: &Nodes) -> String {
+        let minute = std::mem::take(&mut self.current);
         let snapshots = nodes.snapshot_counts();
         let report = MinuteReport {
-            minute: minute + 1,
-            committed_per_s: latencies.as_ref().map_or(0.0, |all| all.count() as f64 / 60.0),
-            latency_us: latencies.map_or_else(LatencySummary::default, |all| all.summary()),
+            minute: self.minutes.len() + 1,
+            committed_per_s: minute.completed as f64 / 60.0,
+            latency_us: minute.latency.summary(),
             log_used_bytes_max: nodes.log_used_max(),
             snapshots_written: snapshots.written,
             snapshot_bytes: snapshots.bytes,
@@ -90,7 +83,6 @@ impl MinuteReport {
             "p99.9",
             "log used",
             "snapshots",
-            "their bytes",
             "on disk",
             "memory",
             "files",
@@ -107,7 +99,6 @@ impl MinuteReport {
             micros(latency.p999),
             bytes(self.log_used_bytes_max as f64),
             count(self.snapshots_written as f64),
-            bytes(self.snapshot_bytes as f64),
             bytes(self.disk_bytes as f64),
             bytes(self.resident_bytes as f64),
             self.file_descriptors.to_string(),
@@ -116,8 +107,8 @@ impl MinuteReport {
     }
 }
 
-fn line(texts: [&str; 11]) -> String {
-    const WIDTHS: [usize; 11] = [6, 12, 10, 10, 10, 10, 11, 12, 10, 10, 6];
+fn line(texts: [&str; 10]) -> String {
+    const WIDTHS: [usize; 10] = [6, 12, 10, 10, 10, 10, 11, 11, 11, 6];
     texts.iter().zip(WIDTHS).map(|(text, width)| format!("{text:>width$}")).collect()
 }
 

@@ -10,15 +10,16 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use futures_lite::future::block_on;
 use logdrive::api::Error;
-use logdrive::kv::{Command, Condition, KvMachine};
+use logdrive::kv::{Command, Condition};
 use logdrive::runtime::{Engine, Group, NodeSettings, PeerAddress};
 use logdrive_shard::{GroupId, MemberStep, MembershipChange, NodeId, Random};
 use serde::Serialize;
 
 use super::subject::{KEY_BYTES, key};
-use crate::cli::SnapshotArgs;
+use crate::cli::{MachineKind, SnapshotArgs};
 use crate::clock;
 use crate::latency::{Latencies, LatencySummary};
+use crate::machine;
 use crate::payload::Payloads;
 
 const GROUP: GroupId = GroupId(1);
@@ -97,6 +98,7 @@ impl Pair {
                 (settings.bootstrap, settings.join) = (own.node == NodeId(1), own.node != NodeId(1));
                 // All of the keys go through the log before the first snapshot is taken, which is on order.
                 settings.core.wal.budget_bytes = (bytes * 2).max(1 << 30);
+                settings.core.payload_bytes_max += machine::COMMAND_BYTES;
                 let snapshots = &mut settings.core.snapshots;
                 (snapshots.every_entries, snapshots.every_bytes) = (0, 0);
                 snapshots.group_log_bytes_max = u64::MAX;
@@ -107,15 +109,15 @@ impl Pair {
             });
         let (first, second) = (settings.next().context("two nodes")?, settings.next());
         drop(settings);
-        let engine =
-            Engine::start(first, |_| KvMachine::new(), Vec::new()).context("node 1 did not start")?;
+        let engine = machine::start(first, MachineKind::Kv, Arc::default(), Vec::new())
+            .context("node 1 did not start")?;
         Ok(Pair { engines: vec![engine], second, address })
     }
 
     fn bring_up(&mut self, found: &mut CatchUp) -> Result<()> {
         self.engines[0].add_node(self.address.clone()).context("node 2 is not taken")?;
         let settings = self.second.take().context("node 2 is brought up once")?;
-        let engine = Engine::start(settings, |_| KvMachine::new(), Vec::new());
+        let engine = machine::start(settings, MachineKind::Kv, Arc::default(), Vec::new());
         self.engines.push(engine.context("node 2 did not start")?);
         let [first, second] = [self.engines[0].group(GROUP)?, self.engines[1].group(GROUP)?];
         let way = |engine: &Engine| engine.status().iter().all(|core| core.links_alive > 0);
@@ -185,7 +187,7 @@ impl Client<'_> {
     /// Writes without and with snapshots, turn about: what the machine and its disk do meanwhile meets both.
     fn beside_snapshots(&self) -> Result<CatchUp> {
         let seconds = Duration::from_secs_f64(self.arguments.seconds);
-        let (mut quiet, mut busy) = (Latencies::new()?, Latencies::new()?);
+        let (mut quiet, mut busy) = (Latencies::default(), Latencies::default());
         let (mut rounds, mut snapshots, mut took) = (Vec::new(), 0, Duration::ZERO);
         for _ in 0..self.arguments.rounds {
             let (without, ()) = self.while_busy(|| {
@@ -229,7 +231,7 @@ impl Client<'_> {
     }
 
     fn write(&self, stop: &AtomicBool) -> Result<Latencies> {
-        let mut latencies = Latencies::new()?;
+        let mut latencies = Latencies::default();
         let mut payloads = Payloads::new(self.arguments.seed, 2, self.arguments.value as usize);
         let mut random = Random::new(self.arguments.seed);
         while !stop.load(Ordering::Relaxed) {

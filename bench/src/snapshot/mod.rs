@@ -20,8 +20,8 @@ use crate::format::{bytes, count, micros, nanos, plural};
 use crate::latency::LatencySummary;
 use crate::progress;
 use crate::report::{self, FORMAT, ProbeReport, Report};
-use crate::space;
 use crate::usage::{CpuUse, Usage};
+use crate::{signals, space};
 
 /// What a key has beside its value in memory and in a file, bytes; generous.
 const KEY_OVERHEAD_BYTES: u64 = 64;
@@ -91,14 +91,10 @@ pub(crate) fn run(arguments: &SnapshotArgs) -> Result<bool> {
     let environment = Environment::collect(directory.path(), &log_disk);
     let mut warnings = environment.warnings();
     warnings.extend(memory_warning(file_bytes, environment.memory_bytes));
-    // Before the run: whoever sees them may want to stop it.
-    for warning in &warnings {
-        eprintln!("warning: {warning}");
-    }
     let bar = progress::spinner("snapshot");
     let usage = Usage::now();
     let mut keys = Vec::new();
-    for &number in &arguments.keys {
+    for &number in arguments.keys.iter().take_while(|_| !signals::interrupted()) {
         let path = directory.path().join(format!("snapshots-{number}"));
         std::fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
         let mut found = measure(Subject::new(&path, number, arguments)?, arguments, &bar)?;
@@ -106,6 +102,7 @@ pub(crate) fn run(arguments: &SnapshotArgs) -> Result<bool> {
         bar.tick();
         found.catch_up = catch_up::measure(&path, number, arguments)?;
         keys.push(found);
+        signals::keep_results();
         std::fs::remove_dir_all(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     }
     let cpu = Usage::now().since(&usage);

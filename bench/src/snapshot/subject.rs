@@ -57,7 +57,7 @@ pub(super) struct Foreground {
 
 impl Foreground {
     pub(super) fn none() -> Result<Foreground> {
-        let (latencies, slices) = (Latencies::new()?, Latencies::new()?);
+        let (latencies, slices) = (Latencies::default(), Latencies::default());
         Ok(Foreground { latencies, seconds: 0.0, snapshots: 0, slices, state_bytes_max: 0 })
     }
 
@@ -160,7 +160,7 @@ impl Subject {
     }
 
     pub(super) fn freeze(&mut self) -> Result<LatencySummary> {
-        let mut latencies = Latencies::new()?;
+        let mut latencies = Latencies::default();
         for _ in 0..FREEZES {
             // Something in between, so that not all is in the caches.
             self.set_any();
@@ -223,7 +223,7 @@ impl Subject {
 
     /// Writes at a fixed rate, in turns as a core takes them, with snapshots in between or without.
     pub(super) fn foreground(&mut self, rate: u64, seconds: f64, snapshots: bool) -> Result<Foreground> {
-        let (mut latencies, mut slices) = (Latencies::new()?, Latencies::new()?);
+        let (mut latencies, mut slices) = (Latencies::default(), Latencies::default());
         let (mut sent, mut taken, mut state_bytes_max, mut next_look) = (0, 0, 0, 0);
         let due_nanos = |n: u64| (u128::from(n) * 1_000_000_000 / u128::from(rate)) as u64;
         let length = (seconds * 1e9) as u64;

@@ -17,8 +17,8 @@ use crate::format::{bytes, count, plural};
 use crate::latency::LatencySummary;
 use crate::progress;
 use crate::report::{self, CheckReport, FORMAT, LogReport, ProbeReport, Report};
-use crate::space;
 use crate::usage::CpuUse;
+use crate::{signals, space};
 
 /// Segments unless the user says otherwise. They are recycled, so that a few are enough however long the run is.
 const SEGMENTS: u32 = 16;
@@ -109,6 +109,7 @@ pub(crate) fn run(arguments: &WalAloneArgs) -> Result<bool> {
     let load = Load { streams: arguments.groups, payload: arguments.payload, in_flight: arguments.in_flight };
     driver.set_load(load, arguments.seed)?;
     let measured = driver.closed_loop(arguments.warmup, arguments.seconds, &mut |seconds, appends| {
+        signals::keep_results();
         let rate = count(appends as f64 / seconds.max(1e-3));
         bar.set_message(format!("{seconds:.1} of {} s, {rate} appends/s", arguments.seconds));
         bar.tick();

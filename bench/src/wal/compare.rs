@@ -16,8 +16,9 @@ use crate::environment::Environment;
 use crate::format::{bytes, count, micros};
 use crate::progress;
 use crate::report::{self, FORMAT, Report};
-use crate::space;
+use crate::stats::median;
 use crate::usage::{CpuUse, Usage};
+use crate::{signals, space};
 
 /// Segments unless the user says otherwise: of the log, as many of the limit, and as many bytes of raft-engine. With ten
 /// thousand streams, one of them is chosen again only after 1.5 GiB of entries of 16 KiB: with less than that all three would have to
@@ -95,32 +96,26 @@ impl Report for CompareReport {
         )
     }
     fn rows(&self) -> Vec<(&'static str, String)> {
-        let mut rows = vec![(
-            "",
-            format!(
-                "{:>6} {:>7} {:>7} | {:>10} {:>12} {:>8} {:>8} {:>7} | {:>10} {:>12} {:>6} | {:>8} {:>8} {:>5} {:>8} {:>8} | {:>10} {:>8} {:>6}",
-                "in fl.",
-                "bytes",
-                "streams",
-                "appends/s",
-                "payload/s",
-                "p50",
-                "p99",
-                "cpu us",
-                "mean write",
-                "limit/s",
-                "of it",
-                "half p50",
-                "p99",
-                "ratio",
-                "lim. p50",
-                "p99",
-                "raft-eng/s",
-                "p50",
-                "ours x"
-            ),
-        )];
-        rows.extend(self.shapes.iter().map(|shape| ("", shape_row(shape))));
+        let mut rows = Vec::new();
+        let mut table = |heads: &str, cells: fn(&ShapeReport) -> Vec<String>| {
+            let mut lines =
+                vec![format!("in flight|bytes|streams|{heads}").split('|').map(str::to_owned).collect()];
+            for shape in &self.shapes {
+                let load = vec![
+                    shape.in_flight.to_string(),
+                    shape.payload_bytes.to_string(),
+                    shape.streams.to_string(),
+                ];
+                lines.push([load, cells(shape)].concat());
+            }
+            rows.extend(report::table_rows(&lines));
+        };
+        table("appends/s|payload/s|p50|p99|cpu us", log_cells);
+        table("writes|limit/s|of it", limit_cells);
+        table("half p50|p99|ratio|lim. p50|p99", half_load_cells);
+        if self.shapes.iter().any(|shape| shape.raft_engine.is_some()) {
+            table("raft-eng/s|p50|ours x|batched/s|p50|ours x", peer_cells);
+        }
         rows.push(("durable", format!("{} of the log and of the limit", self.durable_writes)));
         rows.extend(report::machine_rows(&self.cpu));
         rows
@@ -163,40 +158,39 @@ impl Report for CompareReport {
     }
 }
 
-fn shape_row(shape: &ShapeReport) -> String {
-    let ratio =
-        if shape.half_load_p50_us > 0.0 { shape.half_load_p99_us / shape.half_load_p50_us } else { f64::NAN };
-    let mut row = format!(
-        "{:>6} {:>6} {:>7} | {:>10} {:>12} {:>8} {:>8} {:>7.2} | {:>14} {:>12} {:>4.0} % | {:>8} {:>8} {:>5.1} {:>8} {:>8} | ",
-        shape.in_flight,
-        shape.payload_bytes,
-        shape.streams,
+fn log_cells(shape: &ShapeReport) -> Vec<String> {
+    vec![
         count(shape.appends_per_s),
         bytes(shape.payload_bytes_per_s),
         micros(shape.p50_us),
         micros(shape.p99_us),
-        shape.cpu_us_per_append,
+        format!("{:.2}", shape.cpu_us_per_append),
+    ]
+}
+
+fn limit_cells(shape: &ShapeReport) -> Vec<String> {
+    vec![
         format!("{:.1} x {}", shape.mean_writes_in_flight, bytes(shape.mean_write_bytes)),
         bytes(shape.limit_bytes_per_s),
-        100.0 * shape.share_of_limit,
+        format!("{:.0} %", 100.0 * shape.share_of_limit),
+    ]
+}
+
+fn half_load_cells(shape: &ShapeReport) -> Vec<String> {
+    vec![
         micros(shape.half_load_p50_us),
         micros(shape.half_load_p99_us),
-        ratio,
+        format!("{:.1}", shape.half_load_p99_us / shape.half_load_p50_us),
         micros(shape.limit_half_load_p50_us),
         micros(shape.limit_half_load_p99_us),
-    );
-    match (&shape.raft_engine, &shape.raft_engine_batched) {
-        (Some(peer), Some(batched)) => row.push_str(&format!(
-            "{:>10} {:>6} {:>6.1} | {:>10} {:>6.1}",
-            count(peer.appends_per_s),
-            micros(peer.p50_us),
-            peer.ours_times,
-            count(batched.appends_per_s),
-            batched.ours_times
-        )),
-        _ => row.push_str("not measured"),
-    }
-    row
+    ]
+}
+
+fn peer_cells(shape: &ShapeReport) -> Vec<String> {
+    let cells = |peer: &PeerReport| {
+        [count(peer.appends_per_s), micros(peer.p50_us), format!("{:.1}", peer.ours_times)]
+    };
+    shape.raft_engine.iter().chain(&shape.raft_engine_batched).flat_map(cells).collect()
 }
 
 /// All that takes part.
@@ -230,7 +224,7 @@ pub(crate) fn run(arguments: &WalArgs) -> Result<bool> {
     let mut threads = vec![0; shapes.len()];
     let usage = Usage::now();
     for round in 0..arguments.rounds {
-        for (number, &shape) in shapes.iter().enumerate() {
+        for (number, &shape) in shapes.iter().enumerate().take_while(|_| !signals::interrupted()) {
             bar.set_message(format!(
                 "round {} of {}, shape {} of {}",
                 round + 1,
@@ -239,7 +233,11 @@ pub(crate) fn run(arguments: &WalArgs) -> Result<bool> {
                 shapes.len()
             ));
             bar.tick();
-            rounds[number].push(field.measure(shape, &mut threads[number])?);
+            let measured = field.measure(shape, &mut threads[number]);
+            if !signals::interrupted() {
+                rounds[number].push(measured?);
+            }
+            signals::keep_results();
         }
     }
     let cpu = Usage::now().since(&usage);
@@ -259,7 +257,7 @@ pub(crate) fn run(arguments: &WalArgs) -> Result<bool> {
         durable_writes,
         segment_bytes,
         segments,
-        shapes: rounds.iter().map(|rounds| median_of(rounds)).collect(),
+        shapes: rounds.iter().filter(|rounds| !rounds.is_empty()).map(|rounds| median_of(rounds)).collect(),
         cpu,
         environment,
         warnings,
@@ -401,18 +399,6 @@ fn median_of_peer<'a>(rounds: impl Iterator<Item = &'a PeerReport>) -> Option<Pe
         p99_us: of(|r| r.p99_us),
         ours_times: of(|r| r.ours_times),
     })
-}
-
-/// The middle one, or the mean of the two in the middle. What could not be measured (`NaN`) is left out; of nothing the median is that.
-pub(super) fn median(mut values: Vec<f64>) -> f64 {
-    values.retain(|value| !value.is_nan());
-    values.sort_by(f64::total_cmp);
-    let middle = values.len() / 2;
-    match values.len() {
-        0 => f64::NAN,
-        odd if odd % 2 == 1 => values[middle],
-        _ => (values[middle - 1] + values[middle]) / 2.0,
-    }
 }
 
 #[cfg(test)]

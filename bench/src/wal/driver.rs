@@ -8,11 +8,11 @@ use logdrive_wal::{
     AppendError, EntryHeader, Health, Recovery, RingDisk, Stats, StreamId, StreamSlot, Ticket, Wal,
 };
 
-use crate::clock;
 use crate::format::{bytes, count};
 use crate::latency::Latencies;
 use crate::payload::Payloads;
 use crate::usage::{CpuUse, Usage};
+use crate::{clock, signals};
 
 /// Streams are compacted so often that what they keep stays below this share of the budget.
 const KEPT_SHARE: f64 = 1.0 / 8.0;
@@ -163,7 +163,7 @@ impl Driver {
         seconds: f64,
         shown: &mut dyn FnMut(f64, u64),
     ) -> Result<Measured> {
-        let mut latencies = Latencies::new()?;
+        let mut latencies = Latencies::default();
         let mut now = clock::now_nanos();
         let start = now + (warmup * 1e9) as u64;
         while now < start {
@@ -179,6 +179,9 @@ impl Driver {
             if now >= next_shown {
                 next_shown = now + 200_000_000;
                 shown((now - begin) as f64 / 1e9, latencies.count());
+                if signals::interrupted() {
+                    break;
+                }
             }
         }
         let seconds = (now - begin) as f64 / 1e9;
@@ -192,7 +195,7 @@ impl Driver {
     /// that a stall counts for every append that came meanwhile. As a core whose peers send all the time, the loop goes on
     /// while writes are under way: it never sleeps.
     pub(super) fn open_loop(&mut self, rate: f64, warmup: f64, seconds: f64) -> Result<Latencies> {
-        let mut latencies = Latencies::new()?;
+        let mut latencies = Latencies::default();
         let begin = clock::now_nanos();
         let (measured, end) = (begin + (warmup * 1e9) as u64, begin + ((warmup + seconds) * 1e9) as u64);
         let due_at = |number: u64| begin + (number as f64 / rate * 1e9) as u64;

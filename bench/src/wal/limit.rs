@@ -147,7 +147,7 @@ impl Limit {
         seconds: f64,
     ) -> Result<Latencies> {
         let largest = self.idle.iter().map(Buffer::capacity).min().unwrap_or(0) as u64;
-        let mut latencies = Latencies::new()?;
+        let mut latencies = Latencies::default();
         let begin = clock::now_nanos();
         let (measured, end) = (begin + (warmup * 1e9) as u64, begin + ((warmup + seconds) * 1e9) as u64);
         let due_at = |number: u64| begin + (number as f64 / rate * 1e9) as u64;

@@ -4,7 +4,6 @@ use anyhow::{Context, Result};
 use logdrive_wal::{EntryHeader, Recovery, StreamId};
 use serde::Serialize;
 
-use super::compare::median;
 use super::driver::{Driver, Load, Nothing};
 use super::{open, options};
 use crate::cli::{LogArgs, WalRecoveryArgs};
@@ -16,6 +15,7 @@ use crate::format::{bytes, count, plural};
 use crate::progress;
 use crate::report::{self, CheckReport, FORMAT, Report};
 use crate::space;
+use crate::stats::median;
 use crate::usage::{CpuUse, Usage};
 
 const SEGMENT_MIB: u64 = 64;

@@ -236,7 +236,7 @@ fn measure(
     let mut soak = Soak::new(open(path, options, &mut Nothing)?, path, arguments);
     soak.write_cold()?;
     soak.load(arguments.budget_mib << 20, &mut |_| (), &mut |_| ())?;
-    let mut latencies = Latencies::new()?;
+    let mut latencies = Latencies::default();
     let (before, begin) = (soak.wal.stats(), clock::now_nanos());
     (soak.refused, soak.asked) = (0, 0);
     soak.load(total, &mut |nanos| latencies.record(nanos), shown)?;

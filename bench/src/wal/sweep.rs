@@ -1,9 +1,11 @@
 //! Writes in flight and bytes of a batch: which are best on a disk, and what the others cost.
 
 use anyhow::{Context, Result};
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use rand::seq::SliceRandom;
 use serde::Serialize;
 
-use super::compare::median;
 use super::driver::{Driver, Load, Nothing};
 use super::{open, options};
 use crate::cli::{LogArgs, WalSweepArgs};
@@ -13,8 +15,9 @@ use crate::environment::Environment;
 use crate::format::{bytes, count, micros};
 use crate::progress;
 use crate::report::{self, FORMAT, Report};
-use crate::space;
+use crate::stats::{median, spread};
 use crate::usage::{CpuUse, Usage};
+use crate::{signals, space};
 
 /// Durable writes in flight.
 const WRITES: [u32; 4] = [1, 2, 4, 8];
@@ -26,8 +29,10 @@ const SEGMENT_MIB: u64 = 64;
 const FULL_PAYLOAD: u32 = 1024;
 /// The load that lets batches be as large as they become.
 const USUAL: Load = Load { streams: 1024, payload: 128, in_flight: 256 };
+/// Rounds that are further apart than this share of their median get a warning.
+const SPREAD_MAX: f64 = 0.5;
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 struct Cell {
     writes_in_flight: u32,
     batch_bytes_max: u32,
@@ -39,6 +44,9 @@ struct Cell {
     usual_appends_per_s: f64,
     usual_p50_us: f64,
     usual_p99_us: f64,
+    /// The range of the rounds' rates over their median; absent after a single round.
+    full_spread: Option<f64>,
+    usual_spread: Option<f64>,
 }
 
 #[derive(Debug, Serialize)]
@@ -62,19 +70,23 @@ impl Report for SweepReport {
         )
     }
     fn rows(&self) -> Vec<(&'static str, String)> {
-        let mut rows = Vec::new();
-        let full = |c: &Cell| format!("{}/s {}", bytes(c.full_bytes_per_s), micros(c.full_p99_us));
-        let usual = |c: &Cell| format!("{}/s {}", count(c.usual_appends_per_s), micros(c.usual_p99_us));
-        for (label, text) in [("full batches", &full as &dyn Fn(&Cell) -> String), ("256 x 128 B", &usual)] {
-            let head: String =
-                WRITES.iter().map(|w| format!("{:>24}", format!("{w} in flight, p99"))).collect();
-            rows.push((label, format!("{:>10}{head}", "batch")));
-            for batch in BATCHES {
-                let cells = self.cells.iter().filter(|c| c.batch_bytes_max == batch);
-                let line: String = cells.map(|cell| format!("{:>24}", text(cell))).collect();
-                rows.push(("", format!("{:>10}{line}", bytes(batch.into()))));
-            }
-        }
+        let heads = ["batch", "in flight", "full batches", "spread", "p99", "256 x 128 B", "spread", "p99"];
+        let percent =
+            |spread: Option<f64>| spread.map_or("?".to_owned(), |spread| format!("{:.0} %", 100.0 * spread));
+        let mut lines = vec![heads.map(str::to_owned).to_vec()];
+        lines.extend(self.cells.iter().map(|cell| {
+            vec![
+                bytes(cell.batch_bytes_max.into()),
+                cell.writes_in_flight.to_string(),
+                format!("{}/s", bytes(cell.full_bytes_per_s)),
+                percent(cell.full_spread),
+                micros(cell.full_p99_us),
+                format!("{}/s", count(cell.usual_appends_per_s)),
+                percent(cell.usual_spread),
+                micros(cell.usual_p99_us),
+            ]
+        }));
+        let mut rows = report::table_rows(&lines);
         rows.extend(report::machine_rows(&self.cpu));
         rows
     }
@@ -93,6 +105,7 @@ impl Report for SweepReport {
             "256 x 128 B: so many appends outstanding, in 1,024 streams; a batch is what came while the writes before it \
              were under way, and the setting only bounds it"
                 .to_owned(),
+"spread: the range of a setting's rounds over their median; smaller differences are noise".to_owned(),
             format!("{SEGMENTS} segments of {SEGMENT_MIB} MiB, prepared before and recycled"),
         ]
     }
@@ -107,19 +120,35 @@ pub(crate) fn run(arguments: &WalSweepArgs) -> Result<bool> {
     let environment = Environment::collect(directory.path(), &log_disk);
     let bar = progress::spinner("wal-sweep");
     let usage = Usage::now();
-    let (mut rounds, mut warnings) = (Vec::new(), environment.warnings());
-    for round in 0..arguments.rounds {
-        let mut cells = Vec::new();
-        for batch in BATCHES {
-            for writes in WRITES {
-                bar.set_message(format!("round {}: {} x {writes}", round + 1, bytes(batch.into())));
-                bar.tick();
-                let (cell, refusals) = measure(arguments, &directory, writes, batch)?;
-                cells.push(cell);
-                warnings.extend(refusals);
-            }
+    let settings: Vec<(u32, u32)> =
+        BATCHES.iter().flat_map(|&batch| WRITES.map(|writes| (batch, writes))).collect();
+    let (mut rounds, mut warnings) = (vec![Vec::new(); settings.len()], environment.warnings());
+    let (mut order, mut random) =
+        (Vec::from_iter(0..settings.len()), SmallRng::seed_from_u64(arguments.seed));
+    for round in 1..=arguments.rounds {
+        // A disturbance must not hit the same setting in every round.
+        order.shuffle(&mut random);
+        for &index in order.iter().take_while(|_| !signals::interrupted()) {
+            let (batch, writes) = settings[index];
+            bar.set_message(format!(
+                "round {round} of {}: {} x {writes}",
+                arguments.rounds,
+                bytes(batch.into())
+            ));
+            bar.tick();
+            let (cell, refusals) = measure(arguments, &directory, writes, batch)?;
+            rounds[index].extend((!signals::interrupted()).then_some(cell));
+            warnings.extend(refusals);
+            signals::keep_results();
         }
-        rounds.push(cells);
+    }
+    let cells: Vec<Cell> = rounds.iter().filter_map(|rounds| summarise(rounds)).collect();
+    let is_doubtful =
+        |cell: &&Cell| [cell.full_spread, cell.usual_spread].iter().any(|s| s.is_none_or(|s| s > SPREAD_MAX));
+    if let doubtful @ 1.. = cells.iter().filter(is_doubtful).count() {
+        warnings.push(format!(
+            "{doubtful} settings have a spread that is unknown or above 50 %: raise --rounds and --seconds"
+        ));
     }
     let cpu = Usage::now().since(&usage);
     bar.finish_and_clear();
@@ -130,7 +159,7 @@ pub(crate) fn run(arguments: &WalSweepArgs) -> Result<bool> {
         seconds_each: arguments.seconds,
         rounds: arguments.rounds,
         seed: arguments.seed,
-        cells: medians(&rounds),
+        cells,
         cpu,
         environment,
         warnings,
@@ -176,23 +205,38 @@ fn measure(
         usual_appends_per_s: usual.latencies.count() as f64 / usual.seconds,
         usual_p50_us: of_usual.p50,
         usual_p99_us: of_usual.p99,
+        ..Cell::default()
     };
     Ok((cell, refusals))
 }
 
-fn medians(rounds: &[Vec<Cell>]) -> Vec<Cell> {
-    let Some(first) = rounds.first() else { return Vec::new() };
-    let of = |number: usize, figure: fn(&Cell) -> f64| {
-        median(rounds.iter().filter_map(|round| round.get(number)).map(figure).collect())
-    };
-    let cell = |(number, cell): (usize, &Cell)| Cell {
-        full_bytes_per_s: of(number, |c| c.full_bytes_per_s),
-        full_p50_us: of(number, |c| c.full_p50_us),
-        full_p99_us: of(number, |c| c.full_p99_us),
-        usual_appends_per_s: of(number, |c| c.usual_appends_per_s),
-        usual_p50_us: of(number, |c| c.usual_p50_us),
-        usual_p99_us: of(number, |c| c.usual_p99_us),
-        ..cell.clone()
-    };
-    first.iter().enumerate().map(cell).collect()
+/// The medians and spreads of one setting's rounds.
+fn summarise(rounds: &[Cell]) -> Option<Cell> {
+    let all = |figure: fn(&Cell) -> f64| rounds.iter().map(figure).collect::<Vec<_>>();
+    Some(Cell {
+        full_bytes_per_s: median(all(|c| c.full_bytes_per_s)),
+        full_p50_us: median(all(|c| c.full_p50_us)),
+        full_p99_us: median(all(|c| c.full_p99_us)),
+        usual_appends_per_s: median(all(|c| c.usual_appends_per_s)),
+        usual_p50_us: median(all(|c| c.usual_p50_us)),
+        usual_p99_us: median(all(|c| c.usual_p99_us)),
+
+        full_spread: (rounds.len() > 1).then(|| spread(&all(|c| c.full_bytes_per_s))),
+        usual_spread: (rounds.len() > 1).then(|| spread(&all(|c| c.usual_appends_per_s))),
+        ..*rounds.first()?
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disturbed_round_shows_in_the_spread_and_not_in_the_figure() {
+        let rounds =
+            [12e3, 600e3, 612e3].map(|usual_appends_per_s| Cell { usual_appends_per_s, ..Cell::default() });
+        let cell = summarise(&rounds).unwrap();
+        assert_eq!((cell.usual_appends_per_s, cell.usual_spread), (600e3, Some(1.0)));
+        assert_eq!(summarise(&rounds[..1]).unwrap().usual_spread, None);
+    }
 }

@@ -27,7 +27,8 @@ pub(crate) fn report(arguments: &[&str]) -> (Value, String) {
     assert!(output.status.success(), "{table}\n{errors}");
     assert!(data.is_dir(), "a directory that was given is kept");
     let json = std::fs::read_to_string(json).unwrap();
-    (serde_json::from_str(&json).unwrap(), table)
+    assert_plain(&table);
+    (serde_json::from_str(&json).unwrap(), unwrapped(&table))
 }
 
 pub(crate) fn assert_positive(json: &Value, fields: &[&str]) {
@@ -52,4 +53,69 @@ pub(crate) fn assert_environment(json: &Value) {
     }
     assert!(environment["cores"].as_u64().unwrap() > 0);
     assert!(environment["command_line"].as_array().unwrap().len() > 1);
+}
+
+/// Options of a cluster that starts quickly.
+pub(crate) const SMALL: &str = "--groups 6 --segment-mib 4 --no-probe";
+
+/// A working directory for several commands, on a real disk.
+pub(crate) struct Workspace(pub(crate) tempfile::TempDir);
+
+impl Workspace {
+    pub(crate) fn new() -> Workspace {
+        Workspace(tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap())
+    }
+
+    /// `BINARY` in the line stands for the program.
+    pub(crate) fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(BINARY);
+        command.args(line.split_whitespace().map(|word| word.replace("BINARY", BINARY)));
+        command.current_dir(&self.0).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    }
+
+    /// Runs a command, checks its exit code and that its output is plain and narrow, and returns that on one line.
+    pub(crate) fn run(&self, line: &str, code: i32) -> String {
+        let output = self.command(line).output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.code(), Some(code), "{line}\n{text}");
+        if code != 1 {
+            assert_plain(&text);
+        }
+        unwrapped(&text)
+    }
+
+    pub(crate) fn read(&self, name: &str) -> String {
+        std::fs::read_to_string(self.0.path().join(name)).unwrap()
+    }
+
+    pub(crate) fn write(&self, name: &str, text: &str) {
+        std::fs::write(self.0.path().join(name), text).unwrap();
+    }
+
+    pub(crate) fn json(&self, name: &str) -> Value {
+        serde_json::from_str(&self.read(name)).unwrap()
+    }
+}
+
+fn assert_plain(text: &str) {
+    assert!(text.lines().all(|line| line.chars().count() <= 100) && !text.contains('\x1b'), "{text}");
+}
+
+fn unwrapped(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+pub(crate) fn number(json: &Value, pointer: &str) -> f64 {
+    json.pointer(pointer).and_then(Value::as_f64).unwrap_or_else(|| panic!("no {pointer} in {json}"))
+}
+
+/// Ends a benchmark that a failed test leaves running.
+pub(crate) struct Running(pub(crate) std::process::Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
 }

@@ -1,15 +1,29 @@
 //! The command line.
 
+mod run;
+mod studies;
+pub(crate) mod sweep;
+mod units;
+
 use std::path::PathBuf;
 
+use anyhow::ensure;
 use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
+
+pub(crate) use self::run::{ClusterArgs, RunArgs, Switch};
+pub(crate) use self::studies::{ChildArgs, CompareArgs, FailoverArgs, Fault, Goal, ReportArgs, TuneArgs};
+use self::units::{count, positive_seconds, seconds, size};
+use crate::format::bytes;
+use crate::report::check_path;
 
 /// Benchmarks of logdrive: a whole cluster, the log alone, snapshots alone, the disk alone.
 ///
 /// Data goes to a temporary directory on a real disk, which is removed at the end, unless --dir names one. A directory
 /// given with --dir is emptied at the start if an earlier benchmark made it, refused if it holds anything else, and kept.
+///
+/// Exit codes: 1 an error, 2 a bad command line or a failed check of the data, 3 `compare --fail-if-worse`, 130 Ctrl-C.
 #[derive(Debug, Parser)]
-#[command(name = "logdrive-bench", version, max_term_width = 110)]
+#[command(name = "logdrive-bench", version, max_term_width = 100)]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
@@ -17,13 +31,24 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// A cluster in this process under load: real TCP on loopback, real logs with durable writes.
+    /// Put a cluster under load: in this process, a running one, or Redis.
     ///
-    /// Every client has one proposal in flight (a closed loop). It is attached to a core of one node and sends each
-    /// proposal to a random group that this node leads. Latency is measured from handing the proposal to the node until
-    /// the client has the answer, which comes when the entry is durable on a majority and applied. At the end all nodes
-    /// must have applied the same entries, else the exit code is 2.
-    Run(RunArgs),
+    /// By default three nodes run in this process, with real TCP on loopback and durable logs, and each client waits for its
+    /// answer (a closed loop). --rate sends on a schedule instead, and --limit searches for the highest rate under a latency
+    /// limit. Every option except the paths takes a list, as in --rate 10k,20k,50k; all combinations are measured. The data
+    /// is checked at the end.
+    Run(Box<RunArgs>),
+    /// Say whether NEW is better than OLD, worse, equal within 5 %, or that one cannot tell.
+    ///
+    /// Two binaries stay up and take turns in random order until the verdict is 99 % certain. Two results need at least five
+    /// runs each (`run --repeat 5`).
+    Compare(CompareArgs),
+    /// Find settings that beat the defaults on this machine and disk, or say to keep the defaults.
+    Tune(TuneArgs),
+    /// Turn results into one offline HTML file, CSV or an HdrHistogram log.
+    Report(ReportArgs),
+    /// Kill, pause, partition or drain a node under load, and time the recovery of each group that it led.
+    Failover(FailoverArgs),
     /// The loops of all nodes' cores in one thread: real logs, no executors, no sockets. For profiles, beside `run`.
     Core(CoreArgs),
     /// The log beside the limit of its disk (the same writes without a log) and raft-engine, in one run, in many shapes.
@@ -43,6 +68,15 @@ pub(crate) enum Command {
     Snapshot(SnapshotArgs),
     /// The disk alone: durable writes of several sizes, one or more in flight.
     Disk(DiskArgs),
+    /// A load generator, started by `run`.
+    #[command(hide = true)]
+    Generator,
+    /// One side of a comparison, started by `compare` and `tune`.
+    #[command(hide = true)]
+    Worker(ChildArgs),
+    /// A node, started by `failover`.
+    #[command(hide = true)]
+    Node(ChildArgs),
 }
 
 /// Where data and results go.
@@ -56,25 +90,54 @@ pub(crate) struct Output {
     pub(crate) json: Option<PathBuf>,
 }
 
-/// Settings of the log.
+/// Of the commands that have an HTML report.
 #[derive(Args, Clone, Debug)]
+pub(crate) struct Outputs {
+    #[command(flatten)]
+    pub(crate) data: Output,
+    /// Also write the report to this file, as HTML.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) html: Option<PathBuf>,
+}
+
+impl Outputs {
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
+        check_path("--json", self.data.json.as_deref())?;
+        check_path("--html", self.html.as_deref())
+    }
+}
+
+/// Settings of the log.
+#[derive(Args, Clone, Debug, PartialEq)]
 pub(crate) struct LogArgs {
     /// Durable writes of one log under way at once.
     #[arg(long, default_value_t = 4, value_parser = value_parser!(u32).range(1..=64))]
     pub(crate) writes_in_flight: u32,
     /// A batch of the log is closed at this size, bytes.
-    #[arg(long, default_value_t = 256 << 10, value_parser = value_parser!(u32).range(4096..=16 << 20))]
+    #[arg(long, default_value_t = 256 << 10, value_parser = size(4096..=16 << 20))]
     pub(crate) batch_bytes: u32,
     /// While a write is under way, a batch smaller than this waits a little for more, bytes. 0: it never waits.
-    #[arg(long, default_value_t = 0, value_parser = value_parser!(u32).range(0..=16 << 20))]
+    #[arg(long, default_value_t = 0, value_parser = size(0..=16 << 20))]
     pub(crate) batch_bytes_min: u32,
     /// Size of a segment file, MiB.
     #[arg(long, default_value_t = 64, value_parser = value_parser!(u64).range(2..=1024))]
     pub(crate) segment_mib: u64,
-    /// Segments written with zeros before the measurement, per log (default: `wal` 32, `wal-alone` 16, others enough for
-    /// the run at an assumed rate).
+    /// Segments written with zeros before the measurement, per log (default: `wal` 32, `wal-alone` 16, `core` enough for
+    /// the run; `run` starts with few and recycles them).
     #[arg(long, value_parser = value_parser!(u32).range(1..=65_536))]
     pub(crate) segments: Option<u32>,
+}
+
+impl LogArgs {
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
+        ensure!(
+            self.batch_bytes_min <= self.batch_bytes,
+            "--batch-bytes-min ({}) is above --batch-bytes ({}): lower the first or raise the second",
+            bytes(self.batch_bytes_min.into()),
+            bytes(self.batch_bytes.into())
+        );
+        Ok(())
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
@@ -87,77 +150,18 @@ pub(crate) enum MachineKind {
 }
 
 #[derive(Args, Clone, Debug)]
-pub(crate) struct RunArgs {
-    /// Nodes, all in this process.
-    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=7))]
-    pub(crate) nodes: u32,
-    /// Executors of each node.
-    #[arg(long, default_value_t = 1, value_parser = value_parser!(u16).range(1..=256))]
-    pub(crate) cores_per_node: u16,
-    /// Raft groups, each replicated on every node.
-    #[arg(long, default_value_t = 1024, value_parser = value_parser!(u64).range(1..=1_000_000))]
-    pub(crate) groups: u64,
-    /// Bytes of a proposal.
-    #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(8..=1_000_000))]
-    pub(crate) payload: u32,
-    /// Clients, each with one proposal in flight.
-    #[arg(long, default_value_t = 1024, value_parser = value_parser!(u32).range(1..=1_000_000))]
-    pub(crate) clients: u32,
-    /// Seconds measured.
-    #[arg(long, default_value_t = 10.0, value_parser = positive_seconds)]
-    pub(crate) seconds: f64,
-    /// Seconds under load before that.
-    #[arg(long, default_value_t = 3.0, value_parser = seconds)]
-    pub(crate) warmup: f64,
-    /// Seed of all random choices of the clients.
-    #[arg(long, default_value_t = 1)]
-    pub(crate) seed: u64,
-    /// State machine of the groups.
-    #[arg(long, value_enum, default_value_t = MachineKind::Digest)]
-    pub(crate) machine: MachineKind,
-    /// Entries of a group from one snapshot to the next; 0: none are taken because of entries or bytes.
-    #[arg(long, default_value_t = 10_000, value_name = "ENTRIES", value_parser = value_parser!(u64).range(0..=1 << 40))]
-    pub(crate) snapshot_every: u64,
-    /// A long run: prints a line per minute with throughput, latency, disk use, memory and file descriptors.
-    ///
-    /// The log must get by with what is prepared (--segments): old entries are given up once snapshots stand for them.
-    #[arg(long)]
-    pub(crate) soak: bool,
-    /// Minutes measured, instead of --seconds.
-    #[arg(long, value_parser = value_parser!(u32).range(1..=10_080), conflicts_with = "seconds")]
-    pub(crate) minutes: Option<u32>,
-    /// Spin so long before an executor parks, microseconds.
-    #[arg(long, default_value_t = 0, value_parser = value_parser!(u64).range(0..=1_000_000))]
-    pub(crate) spin_us: u64,
-    /// Do not measure the disk before the run.
-    #[arg(long)]
-    pub(crate) no_probe: bool,
-    #[command(flatten)]
-    pub(crate) log: LogArgs,
-    #[command(flatten)]
-    pub(crate) output: Output,
-}
-
-impl RunArgs {
-    /// Seconds measured.
-    pub(crate) fn seconds(&self) -> f64 {
-        self.minutes.map_or(self.seconds, |minutes| f64::from(minutes) * 60.0)
-    }
-}
-
-#[derive(Args, Clone, Debug)]
 pub(crate) struct CoreArgs {
     /// Nodes.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=7))]
     pub(crate) nodes: u32,
     /// Raft groups, each replicated on every node.
-    #[arg(long, default_value_t = 1024, value_parser = value_parser!(u64).range(1..=1_000_000))]
+    #[arg(long, default_value_t = 1024, value_parser = count::<u64>(1..=1_000_000))]
     pub(crate) groups: u64,
     /// Bytes of a proposal.
-    #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(8..=1_000_000))]
+    #[arg(long, default_value_t = 128, value_parser = size(8..=1 << 20))]
     pub(crate) payload: u32,
     /// Clients, each with one proposal in flight.
-    #[arg(long, default_value_t = 1024, value_parser = value_parser!(u32).range(1..=65_536))]
+    #[arg(long, default_value_t = 1024, value_parser = count::<u32>(1..=65_536))]
     pub(crate) clients: u32,
     /// Seconds measured.
     #[arg(long, default_value_t = 5.0, value_parser = positive_seconds)]
@@ -191,13 +195,13 @@ pub(crate) struct WalArgs {
     #[arg(long, value_enum, default_value_t = ShapeSet::Default)]
     pub(crate) shapes: ShapeSet,
     /// Of the one shape: streams that share the log.
-    #[arg(long, default_value_t = 1024, value_parser = value_parser!(u64).range(1..=1_000_000))]
+    #[arg(long, default_value_t = 1024, value_parser = count::<u64>(1..=1_000_000))]
     pub(crate) groups: u64,
     /// Of the one shape: bytes of an entry.
-    #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(8..=1_000_000))]
+    #[arg(long, default_value_t = 128, value_parser = size(8..=1 << 20))]
     pub(crate) payload: u32,
     /// Of the one shape: appends outstanding at once, each of one entry to a random stream.
-    #[arg(long, default_value_t = 256, value_parser = value_parser!(u32).range(1..=1_000_000))]
+    #[arg(long, default_value_t = 256, value_parser = count::<u32>(1..=1_000_000))]
     pub(crate) in_flight: u32,
     /// Seconds of each single measurement; each has a quarter of it as warm-up.
     #[arg(long, default_value_t = 0.5, value_parser = positive_seconds)]
@@ -220,10 +224,10 @@ pub(crate) struct WalArgs {
 #[derive(Args, Clone, Debug)]
 pub(crate) struct WalSweepArgs {
     /// Seconds of each single measurement.
-    #[arg(long, default_value_t = 0.5, value_parser = positive_seconds)]
+    #[arg(long, default_value_t = 1.0, value_parser = positive_seconds)]
     pub(crate) seconds: f64,
-    /// Times that everything is measured; medians are reported.
-    #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=99))]
+    /// Times that everything is measured, in random order; medians and spread are reported.
+    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=99))]
     pub(crate) rounds: u32,
     /// Seed of all random choices.
     #[arg(long, default_value_t = 1)]
@@ -244,19 +248,19 @@ pub(crate) struct WalSoakArgs {
     #[arg(long, default_value_t = 64, value_parser = value_parser!(u64).range(1..=1024))]
     pub(crate) segment_mib: u64,
     /// Streams that are written, and compacted.
-    #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..=100_000))]
+    #[arg(long, default_value_t = 10, value_parser = count::<u64>(1..=100_000))]
     pub(crate) hot: u64,
     /// Streams that are written once, in the beginning, and never compacted.
-    #[arg(long, default_value_t = 1000, value_parser = value_parser!(u64).range(0..=1_000_000))]
+    #[arg(long, default_value_t = 1000, value_parser = count::<u64>(0..=1_000_000))]
     pub(crate) cold: u64,
     /// Entries of each cold stream.
-    #[arg(long, default_value_t = 16, value_parser = value_parser!(u64).range(1..=100_000))]
+    #[arg(long, default_value_t = 16, value_parser = count::<u64>(1..=100_000))]
     pub(crate) cold_entries: u64,
     /// Bytes of an entry.
-    #[arg(long, default_value_t = 1024, value_parser = value_parser!(u32).range(8..=1_000_000))]
+    #[arg(long, default_value_t = 1024, value_parser = size(8..=1 << 20))]
     pub(crate) payload: u32,
     /// Appends outstanding at once.
-    #[arg(long, default_value_t = 64, value_parser = value_parser!(u32).range(1..=1_000_000))]
+    #[arg(long, default_value_t = 64, value_parser = count::<u32>(1..=1_000_000))]
     pub(crate) in_flight: u32,
     #[command(flatten)]
     pub(crate) output: Output,
@@ -268,10 +272,10 @@ pub(crate) struct WalRecoveryArgs {
     #[arg(long, default_value_t = 4.0, value_parser = gibibytes)]
     pub(crate) gib: f64,
     /// Streams in it.
-    #[arg(long, default_value_t = 1024, value_parser = value_parser!(u64).range(1..=1_000_000))]
+    #[arg(long, default_value_t = 1024, value_parser = count::<u64>(1..=1_000_000))]
     pub(crate) groups: u64,
     /// Bytes of an entry.
-    #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(8..=1_000_000))]
+    #[arg(long, default_value_t = 128, value_parser = size(8..=1 << 20))]
     pub(crate) payload: u32,
     /// Times that the log is opened; the median is reported.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=99))]
@@ -286,13 +290,13 @@ pub(crate) struct WalRecoveryArgs {
 #[derive(Args, Clone, Debug)]
 pub(crate) struct WalAloneArgs {
     /// Streams that share the log.
-    #[arg(long, default_value_t = 1024, value_parser = value_parser!(u64).range(1..=1_000_000))]
+    #[arg(long, default_value_t = 1024, value_parser = count::<u64>(1..=1_000_000))]
     pub(crate) groups: u64,
     /// Bytes of an entry.
-    #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(8..=1_000_000))]
+    #[arg(long, default_value_t = 128, value_parser = size(8..=1 << 20))]
     pub(crate) payload: u32,
     /// Appends outstanding at once, each of one entry to a random stream.
-    #[arg(long, default_value_t = 256, value_parser = value_parser!(u32).range(1..=1_000_000))]
+    #[arg(long, default_value_t = 256, value_parser = count::<u32>(1..=1_000_000))]
     pub(crate) in_flight: u32,
     /// Seconds measured.
     #[arg(long, default_value_t = 5.0, value_parser = positive_seconds)]
@@ -315,19 +319,19 @@ pub(crate) struct WalAloneArgs {
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SnapshotArgs {
     /// Keys of the group; several numbers with commas, up to 10 million and more as memory allows.
-    #[arg(long, value_delimiter = ',', default_value = "10000,100000,1000000", value_parser = value_parser!(u64).range(1..=1_000_000_000))]
+    #[arg(long, value_delimiter = ',', default_value = "10000,100000,1000000", value_parser = count::<u64>(1..=1_000_000_000))]
     pub(crate) keys: Vec<u64>,
     /// Bytes of a value.
-    #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(8..=1_000_000))]
+    #[arg(long, default_value_t = 128, value_parser = size(8..=1 << 20))]
     pub(crate) value: u32,
     /// Foreground writes that are due each second.
-    #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u64).range(1..=100_000_000))]
+    #[arg(long, default_value_t = 100_000, value_parser = count::<u64>(1..=100_000_000))]
     pub(crate) rate: u64,
     /// Seconds of foreground writes without snapshots, and as many with, in each round.
     #[arg(long, default_value_t = 2.0, value_parser = positive_seconds)]
     pub(crate) seconds: f64,
     /// Rounds of that.
-    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=1_000))]
+    #[arg(long, default_value_t = 3, value_parser = count::<u32>(1..=1_000))]
     pub(crate) rounds: u32,
     /// Time these writes and the slices between them by the processor time of their thread, so that what others take of the machine
     /// does not count: on a machine that is shared, and only there, the better measure.
@@ -355,16 +359,17 @@ pub(crate) struct DiskArgs {
     pub(crate) output: Output,
 }
 
-/// Longest run, seconds: a week.
-const SECONDS_MAX: f64 = 604_800.0;
+/// How a value is spelled on the command line.
+pub(crate) fn name(value: &impl ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+}
 
-fn seconds(text: &str) -> Result<f64, String> {
-    let value: f64 = text.parse().map_err(|_| format!("`{text}` is not a number of seconds"))?;
-    if (0.0..=SECONDS_MAX).contains(&value) {
-        Ok(value)
-    } else {
-        Err(format!("must be within 0..={SECONDS_MAX}"))
-    }
+pub(crate) fn timing_name(timing: logdrive::api::TimingPreset) -> String {
+    serde_json::json!(timing).as_str().unwrap_or_default().to_owned()
+}
+
+pub(crate) fn words(options: &str) -> Vec<String> {
+    options.split_whitespace().map(str::to_owned).collect()
 }
 
 fn gibibytes(text: &str) -> Result<f64, String> {
@@ -375,11 +380,6 @@ fn gibibytes(text: &str) -> Result<f64, String> {
 fn multiple(text: &str) -> Result<f64, String> {
     let value: f64 = text.parse().map_err(|_| format!("`{text}` is not a number"))?;
     if (0.5..=10_000.0).contains(&value) { Ok(value) } else { Err("must be within 0.5..=10000".to_owned()) }
-}
-
-fn positive_seconds(text: &str) -> Result<f64, String> {
-    let value = seconds(text)?;
-    if value >= 0.1 { Ok(value) } else { Err("must be at least 0.1".to_owned()) }
 }
 
 #[cfg(test)]
@@ -395,13 +395,16 @@ mod tests {
     #[test]
     fn defaults_are_the_documented_ones() {
         let Command::Run(run) = Cli::parse_from(["logdrive-bench", "run"]).command else { panic!("not run") };
-        assert_eq!((run.nodes, run.cores_per_node, run.groups), (3, 1, 1024));
-        assert_eq!((run.payload, run.clients), (128, 1024));
-        assert_eq!((run.seconds, run.warmup), (10.0, 3.0));
-        assert_eq!((run.machine, run.snapshot_every, run.soak), (MachineKind::Digest, 10_000, false));
+        assert_eq!((run.cluster.nodes, run.cluster.cores_per_node, run.cluster.groups), (3, 1, 1024));
+        assert_eq!((run.load.payload, crate::load::Workload::new(&run).clients), (128, 1024));
+        assert_eq!((run.seconds(), run.warmup()), (10.0, 3.0));
+        assert_eq!(
+            (run.machine(), run.cluster.snapshot_every, run.soak),
+            (MachineKind::Digest, 10_000, false)
+        );
         let line = ["logdrive-bench", "run", "--soak", "--minutes", "20", "--snapshot-every", "500"];
         let Command::Run(run) = Cli::parse_from(line).command else { panic!("not run") };
-        assert_eq!((run.seconds(), run.snapshot_every, run.soak), (1200.0, 500, true));
+        assert_eq!((run.seconds(), run.cluster.snapshot_every, run.soak), (1200.0, 500, true));
         let Command::WalAlone(wal) = Cli::parse_from(["logdrive-bench", "wal-alone"]).command else {
             panic!("not wal-alone")
         };

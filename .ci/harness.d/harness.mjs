@@ -1,0 +1,92 @@
+// Run by .ci/harness.
+import assert from "node:assert/strict";
+import { execFile, spawn } from "node:child_process";
+import { once } from "node:events";
+import fs from "node:fs";
+import net from "node:net";
+import { setTimeout as sleep } from "node:timers/promises";
+import { pathToFileURL } from "node:url";
+import { promisify } from "node:util";
+import { chromium } from "playwright-core";
+
+const [program, logdrive, executablePath] = process.argv.slice(2);
+const bench = (line, ...more) => promisify(execFile)(program, [...line.split(" "), ...more], { timeout: 300_000 });
+const result = name => JSON.parse(fs.readFileSync(name));
+
+function printed(stream, text) {
+  return new Promise((resolve, reject) => {
+    stream.on("data", data => data.includes(text) && resolve());
+    stream.on("end", () => reject(new Error(`ended without printing "${text}"`)));
+  });
+}
+
+async function redisWithLoginAndStall() {
+  const free = net.createServer().listen(0, "127.0.0.1");
+  await once(free, "listening");
+  const { port } = free.address();
+  await once(free.close(), "close");
+  const redis = spawn("redis-server", ["-"]);
+  redis.stdin.end(`bind 127.0.0.1\nport ${port}\nsave ""\nuser default off\nuser app on >open,sesame ~* +@all\n`);
+  try {
+    await printed(redis.stdout, "Ready to accept");
+    await assert.rejects(bench(`run --on 127.0.0.1:${port}`), /NOAUTH/);
+    await assert.rejects(bench(`run --on redis://app:wrong@127.0.0.1:${port}`), /WRONGPASS/);
+    const run = `run --on redis://app:open%2Csesame@127.0.0.1:${port} --seconds 3 --warmup 0 --reads 50% --key-count 100`;
+    const runs = [bench(`${run} --rate 1k --json open.json`), bench(`${run} --clients 1 --json closed.json`)];
+    await Promise.all(runs.map(({ child }) => printed(child.stderr, "first second")));
+    redis.kill("SIGSTOP");
+    await sleep(1000);
+    redis.kill("SIGCONT");
+    assert.doesNotMatch(JSON.stringify([await Promise.all(runs), result("open.json")]), /sesame/);
+    const [open, closed] = ["open.json", "closed.json"].map(name => result(name).latency_us.p999 / 1000);
+    console.log(`p99.9 with a stall of 1 s: open loop ${open} ms, closed loop ${closed} ms`);
+    assert(open > 900 && (closed < 500 || result("closed.json").committed < 1000));
+    assert.match(result("open.json").title, /redis .* \(NOT durable/);
+  } finally {
+    redis.kill("SIGKILL");
+  }
+}
+
+async function frontDoor() {
+  const load = "--rate 300 --reads 50% --read-policy local --seconds 1 --warmup 0";
+  await bench(`run --on dev --groups 6 ${load} --no-probe --json dev.json --logdrive`, logdrive);
+  const { totals } = result("dev.json").points[0].runs[0];
+  assert(totals.verified > 100 && totals.wrong === 0 && totals.unanswered === 0);
+}
+
+async function reportInBrowser() {
+  const name = "<img src=x>&{{title}}";
+  fs.copyFileSync("open.json", `${name}.json`);
+  await bench("report --html report.html --json all.json failover.json dev.json", `${name}.json`);
+  const browser = await chromium.launch({ executablePath });
+  try {
+    const page = await browser.newPage({ offline: true });
+    const unexpected = [];
+    page.on("console", message => unexpected.push(message.text()));
+    page.on("request", request => request.isNavigationRequest() || unexpected.push(request.url()));
+    await page.goto(pathToFileURL("report.html").href);
+    assert.equal(await page.innerText("h1"), result("all.json").verdict);
+    assert((await page.innerText("table")).includes(name));
+    assert((await page.innerText("#machine")).includes(result("all.json").environment.kernel));
+    const counts = { img: 0, "#load circle.p99": 3, "#time svg": 3, "#runs circle.run": 6, "#runs rect.noise": 6 };
+    for (const [selector, count] of Object.entries(counts)) assert.equal(await page.locator(selector).count(), count, selector);
+    for (const mark of ["snapshot", "election"]) assert(await page.locator(`#time rect.${mark}`).first().isVisible(), mark);
+    const clipped = await page.$$eval("svg circle, svg text", shapes =>
+      shapes.filter(shape => {
+        const [inner, outer] = [shape, shape.ownerSVGElement].map(element => element.getBoundingClientRect());
+        return inner.left < outer.left || inner.right > outer.right || inner.top < outer.top || inner.bottom > outer.bottom;
+      }).map(shape => shape.outerHTML));
+    assert.deepEqual([...clipped, ...unexpected], []);
+    await page.screenshot({ path: "report.png", fullPage: true });
+    await page.setViewportSize({ width: 390, height: 800 });
+    assert(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), "wider than a phone");
+  } finally {
+    await browser.close();
+  }
+}
+
+await redisWithLoginAndStall();
+const failover = "failover --fault kill --groups 6 --rate 300 --seconds 1 --json failover.json -- --snapshot-every 50 --segment-mib 4";
+await Promise.all([frontDoor(), bench(failover)]);
+await reportInBrowser();
+console.log("the harness and its report work");

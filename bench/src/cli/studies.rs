@@ -1,0 +1,151 @@
+//! The options of the commands that build on `run`: `compare`, `tune`, `failover` and `report`.
+
+use std::path::PathBuf;
+
+use clap::{Args, ValueEnum, value_parser};
+use logdrive::api::TimingPreset;
+
+use super::Outputs;
+use super::units::{self, count, positive_seconds};
+use crate::latency::Limit;
+use crate::results::Figure;
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct CompareArgs {
+    /// A result of `run --json`, or a `logdrive-bench` or `logdrive` binary.
+    pub(crate) old: PathBuf,
+    /// Another of the same kind.
+    pub(crate) new: PathBuf,
+    /// The figure that decides: throughput, p50, p90, p99, p99.9 or max (default: throughput; at a fixed --rate, p99).
+    #[arg(long)]
+    pub(crate) figure: Option<Figure>,
+    /// Length of a round.
+    #[arg(long, default_value = "3s", value_parser = positive_seconds)]
+    pub(crate) round: f64,
+    /// Give up after this many pairs of rounds: 10, 20 or 40.
+    #[arg(long, default_value_t = 40, value_parser = pairs)]
+    pub(crate) pairs: usize,
+    /// Options of `run` for OLD only, in one string.
+    #[arg(long, value_name = "OPTIONS", allow_hyphen_values = true)]
+    pub(crate) old_options: Option<String>,
+    /// Options of `run` for NEW only.
+    #[arg(long, value_name = "OPTIONS", allow_hyphen_values = true)]
+    pub(crate) new_options: Option<String>,
+    /// Exit with 3 if NEW is worse.
+    #[arg(long)]
+    pub(crate) fail_if_worse: bool,
+    #[command(flatten)]
+    pub(crate) output: Outputs,
+    /// Options of `run` for both binaries.
+    #[arg(last = true, value_name = "RUN OPTIONS")]
+    pub(crate) options: Vec<String>,
+}
+
+fn pairs(text: &str) -> Result<usize, &'static str> {
+    text.parse().ok().filter(|pairs| crate::stats::LOOKS.contains(pairs)).ok_or("expected 10, 20 or 40")
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Goal {
+    /// The lowest p99, with 16 clients unless the load is given.
+    Latency,
+    /// The most requests per second.
+    Throughput,
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct TuneArgs {
+    /// What to improve.
+    #[arg(long = "for", value_enum)]
+    pub(crate) goal: Goal,
+    /// A latency limit that the settings must hold, such as p99=5ms.
+    #[arg(long, value_parser = units::limit)]
+    pub(crate) limit: Option<Limit>,
+    /// Put the result into this node.toml, with the evidence as comments; the rest of the file is kept.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) write: Option<PathBuf>,
+    /// The time that tuning may take.
+    #[arg(long, default_value = "15m", value_parser = positive_seconds)]
+    pub(crate) budget: f64,
+    /// Length of a round (default: what fits the budget, at most 3s).
+    #[arg(long, value_parser = positive_seconds)]
+    pub(crate) round: Option<f64>,
+    /// Candidates to try at most.
+    #[arg(long, default_value_t = 8, value_parser = value_parser!(u8).range(1..=8))]
+    pub(crate) candidates: u8,
+    #[command(flatten)]
+    pub(crate) output: Outputs,
+    /// Options of `run` that describe your load and cluster.
+    #[arg(last = true, value_name = "RUN OPTIONS")]
+    pub(crate) options: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Fault {
+    /// SIGKILL: the node's connections close.
+    Kill,
+    /// SIGSTOP: its connections stay open and silent.
+    Pause,
+    /// It keeps running, but nothing passes between it and the other nodes.
+    Partition,
+    /// It hands its groups over, as with `logdrive node drain`.
+    Drain,
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct FailoverArgs {
+    /// What happens to the node; each fault gets a new cluster.
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "kill,pause,partition,drain")]
+    pub(crate) fault: Vec<Fault>,
+    /// Raft timing: default, lan, cross-zone or wan.
+    #[arg(long, default_value = "default", value_parser = super::run::timing)]
+    pub(crate) timing: TimingPreset,
+    /// Raft groups.
+    #[arg(long, default_value_t = 1024, value_parser = count::<u64>(1..=100_000))]
+    pub(crate) groups: u64,
+    /// Requests per second, open loop.
+    #[arg(long, default_value = "2k", value_parser = count::<u64>(1..=100_000_000))]
+    pub(crate) rate: u64,
+    /// Seconds under load before the fault, and again after the recovery.
+    #[arg(long, default_value_t = 2.0, value_parser = positive_seconds)]
+    pub(crate) seconds: f64,
+    /// Times that each fault is injected.
+    #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=100))]
+    pub(crate) repeat: u32,
+    #[command(flatten)]
+    pub(crate) output: Outputs,
+    /// Further options of `run`, such as --nodes 5 or --rtt 200ms.
+    #[arg(last = true, value_name = "RUN OPTIONS")]
+    pub(crate) options: Vec<String>,
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ReportArgs {
+    /// Results that `run`, `compare`, `tune` or `failover` wrote with --json. Several are shown side by side.
+    #[arg(required = true, value_name = "RESULT")]
+    pub(crate) results: Vec<PathBuf>,
+    /// The results come from generators that loaded one system at the same time: add them up.
+    #[arg(long)]
+    pub(crate) merge: bool,
+    /// The HTML file (default, if no other output is named: the first result's name with .html).
+    #[arg(long, value_name = "FILE")]
+    pub(crate) html: Option<PathBuf>,
+    /// Write a line per run as CSV.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) csv: Option<PathBuf>,
+    /// Write the latencies as an HdrHistogram interval log.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) hlog: Option<PathBuf>,
+    /// Write the combined result as JSON.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) json: Option<PathBuf>,
+}
+
+/// The options of `run` that a child process was started with.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ChildArgs {
+    #[arg(long)]
+    pub(crate) dir: PathBuf,
+    #[arg(last = true)]
+    pub(crate) options: Vec<String>,
+}

@@ -1,0 +1,127 @@
+//! `compare`: is NEW better than OLD, by one figure that is chosen beforehand?
+
+mod files;
+pub(crate) mod pairs;
+pub(crate) mod subject;
+
+use anyhow::{Result, bail, ensure};
+use serde_json::json;
+
+use self::pairs::Pairs;
+use self::subject::{Mode, Subject, parse_options};
+use crate::cli::{self, CompareArgs};
+use crate::directory::DataDir;
+use crate::format::plural;
+use crate::load::Workload;
+use crate::load::endpoint::redact;
+use crate::progress::Progress;
+use crate::results::{Figure, Results};
+use crate::run::target;
+use crate::stats::{Interval, Verdict};
+use crate::{clock, signals};
+
+const SIDES: [&str; 2] = ["old", "new"];
+
+/// `logdrive-bench compare`.
+pub(crate) fn run(arguments: &CompareArgs) -> Result<Verdict> {
+    arguments.output.check()?;
+    match (Mode::detect(&arguments.old)?, Mode::detect(&arguments.new)?) {
+        (None, None) => files::compare(arguments),
+        (Some(old), Some(new)) if old == new => compare_binaries(arguments, old),
+        // Both sides must be measured in the same way.
+        (Some(old), Some(new)) if old != Mode::Dev && new != Mode::Dev => {
+            compare_binaries(arguments, Mode::Restart)
+        }
+        _ => bail!("OLD and NEW must be two results, two logdrive-bench binaries or two logdrive binaries"),
+    }
+}
+
+fn compare_binaries(arguments: &CompareArgs, mode: Mode) -> Result<Verdict> {
+    let (binaries, own) =
+        ([&arguments.old, &arguments.new], [&arguments.old_options, &arguments.new_options]);
+    let own = own.map(|options| options.as_deref().unwrap_or_default());
+    let options = own.map(|own| [arguments.options.clone(), cli::words(own)].concat());
+    let parsed = [parse_options(&options[0])?, parse_options(&options[1])?];
+    let warnings = [target::validate(&parsed[0])?, target::validate(&parsed[1])?].concat();
+    let workload = Workload::new(&parsed[0]);
+    let figure =
+        arguments.figure.unwrap_or(if workload.rate.is_some() { Figure::P99 } else { Figure::Throughput });
+    let directory = DataDir::prepare(arguments.output.data.dir.as_deref())?;
+    let mut results = Results::new("compare", crate::run::environment(&directory)?);
+    warnings.into_iter().for_each(|warning| results.warn(warning));
+    results.title = format!("{}; rounds of {} s", workload.describe(), arguments.round);
+    let mut progress = Progress::new(2 * arguments.pairs);
+    progress.say(&format!("{figure} decides, after at most {} pairs of rounds", arguments.pairs));
+    signals::keep_results();
+    let start = |side: usize| {
+        Subject::start(SIDES[side], binaries[side], mode, &options[side], directory.path().join(SIDES[side]))
+    };
+    let mut subjects = [start(0)?, start(1)?];
+    if mode == Mode::Restart {
+        results.warn("a binary cannot stay up between rounds, so both were started anew for each".to_owned());
+    } else {
+        progress.status("warming up");
+        subjects.iter_mut().try_for_each(|subject| subject.measure(arguments.round, None).map(drop))?;
+    }
+    let mut pairs = Pairs::new(clock::shared_nanos());
+    let mut measure = |side: usize| {
+        let run = subjects[side].measure(arguments.round, None)?;
+        let (value, runs) = ((!run.void).then(|| figure.of(&run)), &mut subjects[side].point.runs);
+        progress.round(&format!("pair {}, {}: {}", runs.len() + 1, SIDES[side], run.line()));
+        runs.push(run);
+        Ok(value)
+    };
+    let outcome =
+        pairs.decide(arguments.pairs, &mut measure, &|change| change.verdict() != Verdict::CannotTell);
+    let outcome = outcome.and_then(|()| subjects.iter_mut().try_for_each(Subject::finish));
+    drop(progress);
+    if pairs.ratios.len() + pairs.void == 0 {
+        return outcome.map(|()| Verdict::CannotTell);
+    }
+    for (side, subject) in subjects.into_iter().enumerate() {
+        let parts = [
+            binaries[side].display().to_string(),
+            redact(own[side]),
+            subject.build,
+            subject.point.target.clone(),
+        ];
+        results.fact(
+            SIDES[side],
+            parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; "),
+        );
+        results.add(subject.point);
+    }
+    results.fact("check", if outcome.is_ok() { "ok on both sides" } else { "not passed" }.to_owned());
+    results.fields.insert("pairs".to_owned(), json!(pairs.judged()));
+    results.note(
+        "the two rounds of a pair ran in random order; the interval is Wilcoxon's signed-rank interval of the pairs' log \
+         ratios, at 99 % over the looks after 10, 20 and 40 pairs",
+    );
+    let basis = format!("after {}", plural(pairs.judged() as u64, "pair"));
+    let verdict = conclude(&mut results, figure, pairs.interval(), &basis);
+    if verdict == Verdict::CannotTell && outcome.is_ok() {
+        results.verdict += " A longer --round or a quieter machine would narrow the interval.";
+    }
+    results.deliver_after(outcome, &arguments.output)?;
+    ensure!(!pairs.ratios.is_empty(), "every pair had a void round");
+    Ok(verdict)
+}
+
+/// Records the verdict on a change of the figure from old to new.
+fn conclude(results: &mut Results, figure: Figure, change: Interval, basis: &str) -> Verdict {
+    let verdict = figure.gain(change).verdict();
+    let opening = match verdict {
+        Verdict::CannotTell => "Cannot tell".to_owned(),
+        Verdict::Equal => format!("Old and new are {verdict}"),
+        _ => format!("New is {verdict}"),
+    };
+    results.verdict = format!("{opening}: {figure} {change} {basis}.");
+    let fields = [
+        ("outcome", json!(verdict.to_string())),
+        ("figure", json!(figure.to_string())),
+        ("ratio", change.to_json()),
+    ];
+    results.fields.extend(fields.map(|(name, value)| (name.to_owned(), value)));
+    results.explain_runs();
+    verdict
+}

@@ -1,0 +1,180 @@
+//! `failover`: takes a node's leaders away under load and times each group's recovery.
+
+pub(crate) mod node;
+mod trial;
+
+use anyhow::{Result, bail, ensure};
+use logdrive_shard::Config;
+use serde::Serialize;
+use serde_json::json;
+
+use self::trial::{Recovery, Trial};
+use crate::cli::{self, FailoverArgs, Fault};
+use crate::compare::subject::parse_options;
+use crate::directory::DataDir;
+use crate::format::{micros, plural};
+use crate::load::Workload;
+use crate::progress::Progress;
+use crate::report::CheckFailed;
+use crate::results::{Point, Results};
+use crate::run::target;
+use crate::{signals, stats};
+
+/// All repetitions of one fault.
+#[derive(Debug, Serialize)]
+struct FaultReport {
+    fault: String,
+    predicted: Prediction,
+    groups: Vec<Recovery>,
+}
+
+/// The worst case by the timing settings, in milliseconds after the fault.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+struct Prediction {
+    detection_ms: f64,
+    election_ms: f64,
+    first_commit_ms: f64,
+    /// What a split vote adds at most.
+    split_vote_ms: f64,
+}
+
+impl Prediction {
+    fn new(fault: Fault, timing: &Config, rtt_ms: f64) -> Prediction {
+        let [base, spread, heartbeat] =
+            [timing.election_base, timing.election_spread, timing.heartbeat_interval]
+                .map(|time| time.as_millis() as f64);
+        let (detection_ms, election_ms) = match fault {
+            // A transfer is given up after one election base.
+            Fault::Drain => (base, base + rtt_ms),
+            // Silence is checked once per heartbeat. A closed connection is noticed sooner, but followers have promised not to
+            // vote for an election base. Pre-vote and vote take a round trip each.
+            _ => (base + heartbeat + rtt_ms / 2.0, base + heartbeat + spread + 2.5 * rtt_ms),
+        };
+        // The new leader probes its followers, then replicates.
+        let first_commit_ms = election_ms + 2.0 * rtt_ms;
+        Prediction { detection_ms, election_ms, first_commit_ms, split_vote_ms: base + spread + 2.0 * rtt_ms }
+    }
+}
+
+/// `logdrive-bench failover`.
+pub(crate) fn run(arguments: &FailoverArgs) -> Result<()> {
+    arguments.output.check()?;
+    let own = format!(
+        "--groups={} --rate={} --timing={}",
+        arguments.groups,
+        arguments.rate,
+        cli::timing_name(arguments.timing)
+    );
+    let options = [cli::words(&own), arguments.options.clone()].concat();
+    let parsed = parse_options(&options)?;
+    let (cluster, workload) = (&parsed.cluster, Workload::new(&parsed));
+    ensure!(parsed.load.on == "process", "failover starts its own nodes: leave out --on");
+    ensure!(cluster.nodes >= 3, "a cluster needs at least 3 --nodes to survive the loss of one");
+    ensure!(
+        cluster.groups >= cluster.nodes.into(),
+        "every node must lead a group: use --groups {} or more",
+        cluster.nodes
+    );
+    let warnings = target::validate(&parsed)?;
+    let mut timing = Config::default();
+    cluster.timing.apply_to(&mut timing);
+    let directory = DataDir::prepare(arguments.output.data.dir.as_deref())?;
+    let mut results = Results::new("failover", crate::run::environment(&directory)?);
+    warnings.into_iter().for_each(|warning| results.warn(warning));
+    let nodes = target::describe_cluster(cluster);
+    results.title = format!("{nodes}, {} timing; {}", cli::timing_name(cluster.timing), workload.describe());
+    let (mut reports, mut progress) =
+        (Vec::new(), Progress::new(arguments.fault.len() * arguments.repeat as usize));
+    signals::keep_results();
+    let outcome = arguments.fault.iter().try_for_each(|&fault| {
+        let (name, index) = (cli::name(&fault), reports.len());
+        let predicted = Prediction::new(fault, &timing, cluster.rtt * 1e3);
+        reports.push(FaultReport { fault: name.clone(), predicted, groups: Vec::new() });
+        for _ in 0..arguments.repeat {
+            directory.clear()?;
+            let mut trial = Trial::start(&parsed, &options, directory.path(), fault, arguments.seconds)?;
+            let run = trial.run(&timing, &mut progress)?;
+            signals::check()?;
+            progress.finish_step();
+            progress.say(&format!(
+                "{name}: {} of {} groups recovered",
+                trial.recoveries.len(),
+                trial.affected
+            ));
+            let (label, series, target) = (name.clone(), name.clone(), nodes.clone());
+            let workload = Some(Workload { seconds: run.totals.seconds, ..workload });
+            results.add(Point { label, series, target, extra: false, workload, runs: vec![run] });
+            reports[index].groups.extend(trial.recoveries.values());
+            let lost = trial.affected - trial.recoveries.len();
+            ensure!(
+                lost == 0,
+                "{name}: {} did not commit again within a minute",
+                plural(lost as u64, "group")
+            );
+            let check = trial.check()?;
+            if !check.ok {
+                bail!(CheckFailed(format!("{name}: {}", check.message)));
+            }
+        }
+        Ok(())
+    });
+    drop(progress);
+    reports.retain(|report| !report.groups.is_empty());
+    if reports.is_empty() {
+        return outcome;
+    }
+    if outcome.is_ok() {
+        results.fact(
+            "check",
+            "ok: the surviving nodes agree and applied at least as many writes as were acknowledged"
+                .to_owned(),
+        );
+    }
+    conclude(&mut results, &reports, &timing);
+    results.deliver_after(outcome, &arguments.output)
+}
+
+fn conclude(results: &mut Results, reports: &[FaultReport], timing: &Config) {
+    let show = |millis: f64| micros(millis * 1e3);
+    let heads =
+        ["time after the fault", "groups", "first", "median", "p99", "last", "predicted", "later"];
+    results.table.push(heads.map(str::to_owned).to_vec());
+    let mut slowest = Vec::new();
+    for FaultReport { fault, predicted, groups } in reports {
+        let mut row = |step: &str, bound: f64, time: fn(&Recovery) -> f64| {
+            let mut times: Vec<f64> = groups.iter().map(time).collect();
+            times.sort_by(f64::total_cmp);
+            let ((first, last), p99) = (stats::range(&times), times[(times.len() * 99).div_ceil(100) - 1]);
+            let later = times.iter().filter(|time| **time > bound).count();
+            let mut row = vec![format!("{fault}: {step}"), times.len().to_string()];
+            row.extend([first, stats::median(times), p99, last, bound].map(show));
+            row.push(later.to_string());
+            results.table.push(row);
+            last
+        };
+        row("detection", predicted.detection_ms, |group| group.detection_ms);
+        row("election", predicted.election_ms, |group| group.election_ms);
+        let last = row("first commit", predicted.first_commit_ms, |group| group.first_commit_ms);
+        slowest.push(format!(
+            "{} after a {fault} (predicted: {})",
+            show(last),
+            show(predicted.first_commit_ms)
+        ));
+    }
+    results.verdict = format!("The last group committed again {}.", slowest.join(", "));
+    results.fields.insert("faults".to_owned(), json!(reports));
+    results.note(
+        "node 1 fails; detection: a group's next leader stops hearing it, or is told to take over; election: it leads; \
+         first commit: a write that it makes at once is acknowledged",
+    );
+    results.note(&format!(
+        "predicted from an election base of {:?}, a spread of {:?} and a heartbeat of {:?}, for a first campaign that \
+         succeeds and without the disk's time; a split vote adds up to {}; `later` counts the groups beyond the prediction",
+        timing.election_base,
+        timing.election_spread,
+        timing.heartbeat_interval,
+        show(reports[0].predicted.split_vote_ms)
+    ));
+    results.note("the second table is the clients' view; they leave a silent node after one election base");
+    results.explain_runs();
+}

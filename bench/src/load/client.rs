@@ -1,0 +1,266 @@
+//! A generator's cluster client: routes requests, follows redirects and retries refusals without ever blocking.
+
+use std::collections::VecDeque;
+use std::io::Write;
+
+use anyhow::{Context, Result};
+use rustix::event::{PollFd, Timespec};
+
+use super::KEY_PREFIX;
+use super::connection::Connection;
+use super::endpoint::refusal;
+use super::generator::Job;
+use super::recorder::Totals;
+use super::resp::{self, Value};
+use super::routes::Routes;
+use crate::clock;
+use crate::payload::{Payloads, SEQUENCE_BYTES};
+
+/// The pause before a refused request is sent again.
+const RETRY_NANOS: u64 = 25_000_000;
+/// Redirects of one request that are followed without a pause.
+const REDIRECTS_MAX: u8 = 2;
+/// Consecutive requests that share connections, and so system calls.
+const BATCH_REQUESTS: usize = 128;
+const WAIT_NANOS_MAX: u64 = 10_000_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Write {
+        bytes: u32,
+    },
+    Read,
+    /// A read from the leader of a key whose write was acknowledged.
+    Verify,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Request {
+    pub(super) kind: Kind,
+    pub(super) key: u64,
+    /// The intended start.
+    pub(super) due: u64,
+    /// The actual start of the first attempt.
+    pub(super) sent: u64,
+    slot: usize,
+    redirects: u8,
+}
+
+pub(super) struct Client<'a> {
+    job: &'a Job,
+    routes: Routes,
+    setup: Vec<Vec<String>>,
+    /// `job.connections` places for each node; opened on demand.
+    connections: Vec<Option<Connection>>,
+    /// Refused requests, by the time of their next attempt. They count as outstanding, which bounds the queue.
+    retries: VecDeque<(u64, Request)>,
+    /// Rotates requests over connections and replicas.
+    turn: usize,
+    reads: usize,
+    payloads: Payloads,
+    name: Vec<u8>,
+    scratch: Vec<u8>,
+    pub(super) outstanding: usize,
+    pub(super) totals: Totals,
+}
+
+impl<'a> Client<'a> {
+    pub(super) fn connect(job: &'a Job) -> Result<Client<'a>> {
+        let routes = Routes::discover(&job.endpoint, job.groups)?;
+        let mut setup = job.endpoint.setup.clone();
+        if job.groups.is_some() {
+            setup.push(vec!["READPOLICY".to_owned(), crate::cli::name(&job.workload.read_policy)]);
+        } else if routes.is_cluster && !job.workload.read_policy.needs_leader() {
+            setup.push(vec!["READONLY".to_owned()]);
+        }
+        let mut client = Client {
+            job,
+            routes,
+            setup,
+            connections: Vec::new(),
+            retries: VecDeque::new(),
+            turn: 0,
+            reads: 0,
+            payloads: Payloads::new(job.workload.seed, 0, job.workload.value.max as usize),
+            name: Vec::new(),
+            scratch: vec![0; 256 << 10],
+            outstanding: 0,
+            totals: Totals::default(),
+        };
+        for node in client.routes.leaders() {
+            for place in node * job.connections..(node + 1) * job.connections {
+                client.open(place, clock::shared_nanos())?;
+            }
+        }
+        Ok(client)
+    }
+
+    fn open(&mut self, place: usize, now: u64) -> Result<()> {
+        self.connections.resize_with(self.routes.nodes.len() * self.job.connections, || None);
+        if self.connections[place].is_none() {
+            let opened = Connection::open(self.routes.nodes[place / self.job.connections], &self.setup, now);
+            self.connections[place] = Some(opened.context("cannot open a socket (lower --connections?)")?);
+        }
+        Ok(())
+    }
+
+    /// Queues a new request; [`Client::poll`] sends it.
+    pub(super) fn start(&mut self, kind: Kind, key: u64, due: u64, now: u64) -> Result<()> {
+        self.outstanding += 1;
+        self.send(Request { kind, key, due, sent: now, slot: 0, redirects: 0 }, None, now)
+    }
+
+    /// `importer` is the node that an ASK redirect named.
+    fn send(&mut self, mut request: Request, importer: Option<usize>, now: u64) -> Result<()> {
+        self.name.clear();
+        write!(self.name, "{KEY_PREFIX}{}", request.key)?;
+        request.slot = self.routes.slot(request.key, &self.name);
+        let members = self.routes.members(request.slot);
+        let mut node = members[0];
+        if request.kind == Kind::Read
+            && request.redirects == 0
+            && !self.job.workload.read_policy.needs_leader()
+        {
+            self.reads += 1;
+            node = members[self.reads % members.len()];
+        }
+        self.turn += 1;
+        let width = self.job.connections;
+        let place = importer.unwrap_or(node) * width + self.turn / BATCH_REQUESTS % width;
+        self.open(place, now)?;
+        let connection = self.connections[place].as_mut().expect("it was just opened");
+        if importer.is_some() {
+            connection.push(&["ASKING"], None, now);
+        }
+        if let Kind::Write { bytes } = request.kind {
+            let value = &self.payloads.next_marked(mark(request.key))[..bytes as usize];
+            connection.push(&[b"SET", &self.name[..], value], Some(request), now);
+        } else {
+            connection.push(&[b"GET", &self.name[..]], Some(request), now);
+        }
+        Ok(())
+    }
+
+    /// Sends what is queued, waits for replies until `until` at most, and appends the requests that succeeded to `done`.
+    pub(super) fn poll(&mut self, until: u64, done: &mut Vec<Request>) -> Result<()> {
+        let now = clock::shared_nanos();
+        while let Some((_, request)) = self.retries.pop_front_if(|(at, _)| *at <= now) {
+            self.send(request, None, now)?;
+        }
+        self.turn = self.turn.next_multiple_of(BATCH_REQUESTS);
+        for place in 0..self.connections.len() {
+            let Some(connection) = &mut self.connections[place] else { continue };
+            let is_silent =
+                !connection.waiting.is_empty() && now > connection.silent_since + self.job.timeout_nanos;
+            if is_silent || connection.flush().is_err() {
+                self.close(place, now);
+            }
+        }
+        let open = self
+            .connections
+            .iter()
+            .enumerate()
+            .filter_map(|(place, c)| Some((place, c.as_ref()?.interest())));
+        let (places, mut interests): (Vec<usize>, Vec<PollFd<'_>>) = open.unzip();
+        let wait = until.saturating_sub(clock::shared_nanos()).min(WAIT_NANOS_MAX);
+        match rustix::event::poll(&mut interests, Some(&Timespec { tv_sec: 0, tv_nsec: wait as _ })) {
+            Ok(_) | Err(rustix::io::Errno::INTR) => {}
+            Err(error) => return Err(error).context("cannot wait for replies"),
+        }
+        let ready = places.into_iter().zip(interests).filter(|(_, interest)| !interest.revents().is_empty());
+        let ready: Vec<usize> = ready.map(|(place, _)| place).collect();
+        ready.into_iter().try_for_each(|place| self.read(place, done))
+    }
+
+    fn read(&mut self, place: usize, done: &mut Vec<Request>) -> Result<()> {
+        let (now, node) = (clock::shared_nanos(), place / self.job.connections);
+        let Some(connection) = &mut self.connections[place] else { return Ok(()) };
+        if connection.fill(&mut self.scratch, now).is_err() {
+            self.close(place, now);
+            return Ok(());
+        }
+        let (mut rest, mut refused) = (&connection.input[..], Vec::new());
+        while let Some(reply) = resp::take(&mut rest)? {
+            match (connection.waiting.pop_front().flatten(), reply) {
+                (None, Value::Error(error)) => return Err(refusal(&self.routes.nodes[node], error)),
+                (None, _) => {}
+                (Some(request), Value::Error(error)) => {
+                    refused.push((request, String::from_utf8_lossy(error).into_owned()));
+                }
+                (Some(request), reply) => {
+                    count_reply(&mut self.totals, self.job, &request, &reply);
+                    self.outstanding -= 1;
+                    done.push(request);
+                }
+            }
+        }
+        connection.input.drain(..connection.input.len() - rest.len());
+        refused.into_iter().try_for_each(|(request, error)| self.on_refusal(request, node, &error, now))
+    }
+
+    fn on_refusal(&mut self, mut request: Request, node: usize, error: &str, now: u64) -> Result<()> {
+        let refused = &mut self.totals.refused;
+        match error.split(' ').next().unwrap_or_default() {
+            code @ ("MOVED" | "ASK") => {
+                refused.not_leader += 1;
+                let to = self.routes.redirect(error)?;
+                if code == "MOVED" {
+                    self.routes.set_leader(request.slot, to);
+                }
+                if request.redirects < REDIRECTS_MAX {
+                    request.redirects += 1;
+                    return self.send(request, (code == "ASK").then_some(to), now);
+                }
+                request.redirects = 1;
+            }
+            "CLUSTERDOWN" | "MASTERDOWN" => {
+                refused.not_leader += 1;
+                self.routes.avoid(request.slot, node);
+            }
+            "BUSY" | "TRYAGAIN" | "LOADING" => refused.busy += 1,
+            "OUTOFSPACE" => refused.out_of_space += 1,
+            // SET is idempotent, so it may be repeated.
+            "INDETERMINATE" => refused.unknown += 1,
+            _ => return Err(refusal(&self.routes.nodes[node], error.as_bytes())),
+        }
+        self.retries.push_back((now + RETRY_NANOS, request));
+        Ok(())
+    }
+
+    /// Drops a connection and queues its requests for another attempt.
+    fn close(&mut self, place: usize, now: u64) {
+        let Some(connection) = self.connections[place].take() else { return };
+        for request in connection.waiting.into_iter().flatten() {
+            self.totals.refused.unknown += u64::from(matches!(request.kind, Kind::Write { .. }));
+            self.routes.avoid(request.slot, place / self.job.connections);
+            self.retries.push_back((now + RETRY_NANOS, request));
+        }
+    }
+
+    /// Gives up all outstanding requests and returns them.
+    pub(super) fn abandon(&mut self) -> Vec<Request> {
+        if std::mem::take(&mut self.outstanding) > 0 {
+            (0..self.connections.len()).for_each(|place| self.close(place, 0));
+        }
+        self.retries.drain(..).map(|(_, request)| request).collect()
+    }
+}
+
+/// What every value of a key begins with.
+fn mark(key: u64) -> [u8; SEQUENCE_BYTES] {
+    logdrive_shard::Random::new(key).next_u64().to_le_bytes()
+}
+
+fn count_reply(totals: &mut Totals, job: &Job, request: &Request, reply: &Value<'_>) {
+    match (request.kind, reply) {
+        (Kind::Write { .. }, _) => totals.acknowledged += 1,
+        // A replica may not have the key yet.
+        (Kind::Read, Value::Nil) if !job.workload.read_policy.needs_leader() => {}
+        _ if job.verifies() => {
+            totals.verified += 1;
+            totals.wrong +=
+                u64::from(!matches!(reply, Value::Text(value) if value.starts_with(&mark(request.key))));
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,170 @@
+//! The address and login of a server, and blocking requests to it outside the measurement.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use percent_encoding::percent_decode_str;
+use serde::{Deserialize, Serialize};
+
+use super::resp::{self, Value};
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+const REPLY_BYTES_MAX: usize = 256 << 20;
+const REDIS_PORT: u16 = 6379;
+/// Holds the password if the address has none, as for redis-cli.
+const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Endpoint {
+    /// `host:port`.
+    pub(crate) address: String,
+    /// The commands that every connection begins with. They may hold a password.
+    pub(crate) setup: Vec<Vec<String>>,
+}
+
+/// Removes the logins from an address or a list of them.
+pub(crate) fn redact(text: &str) -> String {
+    let mut parts = text.split("://");
+    let first = parts.next().unwrap_or_default();
+    let hosts =
+        parts.map(|part| part.rsplit_once('@').map_or(part.to_owned(), |(_, host)| format!("***@{host}")));
+    hosts.fold(first.to_owned(), |text, host| text + "://" + &host)
+}
+
+impl Endpoint {
+    /// Parses `host:port` or `redis://[user:password@]host[:port][/database]`.
+    pub(crate) fn parse(text: &str) -> Result<Endpoint> {
+        let expected = "--on takes process, dev, HOST:PORT or redis://[USER:PASSWORD@]HOST[:PORT][/DB]";
+        let rest = match text.split_once("://") {
+            Some(("redis", rest)) => rest,
+            Some(("rediss", _)) => {
+                bail!("--on: the load generator does not speak TLS; name a port without it")
+            }
+            None if text.contains(':') && !text.contains('@') => text,
+            _ => bail!(expected),
+        };
+        let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let (host, database) = rest.split_once('/').unwrap_or((rest, ""));
+        let (host, port) = match host.rsplit_once(':').filter(|_| !host.ends_with(']')) {
+            Some((host, port)) => (host, port.parse().ok().context(expected)?),
+            None => (host, REDIS_PORT),
+        };
+        ensure!(!host.is_empty() && database.bytes().all(|byte| byte.is_ascii_digit()), expected);
+        let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+        let (user, password) = match (login.split_once(':'), std::env::var(PASSWORD_VARIABLE).ok()) {
+            (Some((user, password)), _) => (user, Some(decode(password))),
+            (None, None) if !login.is_empty() => ("", Some(decode(login))),
+            (None, password) => (login, password),
+        };
+        let mut setup = Vec::new();
+        if let Some(password) = password {
+            let user = (!user.is_empty()).then(|| decode(user));
+            setup.push(["AUTH".to_owned()].into_iter().chain(user).chain([password]).collect());
+        }
+        if !matches!(database, "" | "0") {
+            setup.push(vec!["SELECT".to_owned(), database.to_owned()]);
+        }
+        Ok(Endpoint { address: format!("{host}:{port}"), setup })
+    }
+
+    /// The same login at another node.
+    pub(crate) fn at(&self, address: SocketAddr) -> Endpoint {
+        Endpoint { address: address.to_string(), setup: self.setup.clone() }
+    }
+
+    /// Connects and logs in.
+    pub(crate) fn connect(&self) -> Result<Session> {
+        let name = &self.address;
+        let mut connected = Err(std::io::ErrorKind::NotFound.into());
+        for address in name.to_socket_addrs().with_context(|| format!("cannot resolve {name}"))? {
+            connected = connected.or_else(|_| TcpStream::connect_timeout(&address, TIMEOUT));
+        }
+        let stream =
+            connected.with_context(|| format!("cannot connect to {name} (is a server running there?)"))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        let mut session = Session { address: stream.peer_addr()?, stream, input: Vec::new() };
+        for command in &self.setup {
+            let words: Vec<&str> = command.iter().map(String::as_str).collect();
+            match session.call(&words)? {
+                // This reply quotes the arguments, and with them the password.
+                Value::Error(error) if error.starts_with(b"ERR unknown") => {
+                    bail!("{name} does not know {}", words[0])
+                }
+                Value::Error(error) => return Err(refusal(name, error)),
+                _ => {}
+            }
+        }
+        Ok(session)
+    }
+}
+
+/// An error reply that ends the run.
+pub(crate) fn refusal(address: &dyn std::fmt::Display, error: &[u8]) -> anyhow::Error {
+    let is_login = [&b"NOAUTH"[..], b"WRONGPASS", b"NOPERM"].iter().any(|code| error.starts_with(code));
+    let remedy = if is_login { " (log in with --on redis://USER:PASSWORD@HOST:PORT)" } else { "" };
+    anyhow!("{address} answered: {}{remedy}", String::from_utf8_lossy(error))
+}
+
+/// A blocking connection.
+pub(crate) struct Session {
+    pub(crate) address: SocketAddr,
+    stream: TcpStream,
+    input: Vec<u8>,
+}
+
+impl Session {
+    pub(crate) fn call(&mut self, words: &[&str]) -> Result<Value<'_>> {
+        let address = self.address;
+        self.exchange(words).with_context(|| format!("no answer to {} from {address}", words[0]))
+    }
+
+    fn exchange(&mut self, words: &[&str]) -> Result<Value<'_>> {
+        let mut buffer = Vec::new();
+        resp::put_command(&mut buffer, words);
+        self.stream.write_all(&buffer)?;
+        self.input.clear();
+        while resp::take(&mut &self.input[..])?.is_none() {
+            // Growing reads keep a long reply from being parsed over and over.
+            buffer.resize(self.input.len().max(16 << 10), 0);
+            let read = self.stream.read(&mut buffer)?;
+            ensure!(read > 0, "the connection was closed: name a client port without TLS");
+            ensure!(self.input.len() < REPLY_BYTES_MAX, "the reply does not end");
+            self.input.extend_from_slice(&buffer[..read]);
+        }
+        resp::take(&mut &self.input[..])?.context("the reply is incomplete")
+    }
+
+    /// The reply as text; empty if the server refuses the command.
+    pub(crate) fn text(&mut self, words: &[&str]) -> Result<String> {
+        Ok(match self.call(words)? {
+            Value::Text(text) => String::from_utf8_lossy(text).into_owned(),
+            _ => String::new(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_and_logins_are_parsed() {
+        let endpoint = Endpoint::parse("redis://me:p%2Cw@x@[::1]/3").unwrap();
+        assert_eq!(endpoint.address, "[::1]:6379");
+        assert_eq!(endpoint.setup, [vec!["AUTH", "me", "p,w@x"], vec!["SELECT", "3"]]);
+        assert_eq!(Endpoint::parse("redis://:pw@localhost:1").unwrap().setup, [["AUTH", "pw"]]);
+        for bad in ["localhost", "http://localhost", "redis://", "localhost:port", "me:pw@localhost:1"] {
+            assert!(Endpoint::parse(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn logins_are_redacted() {
+        assert_eq!(
+            redact("--on=redis://me:p@w@a:1,b:2,redis://:x@c"),
+            "--on=redis://***@a:1,b:2,redis://***@c"
+        );
+    }
+}

@@ -1,0 +1,249 @@
+//! The load generator, a process of its own so that a stall of the nodes cannot stop it from sending.
+//!
+//! The parent sends a [`Job`], gets [`Event::Ready`], sends a [`Window`] and then reads events. Closing the pipe stops the load early.
+
+use std::collections::VecDeque;
+use std::num::NonZeroU64;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::sync_channel;
+
+use anyhow::{Context, Result, ensure};
+use rustix::thread::CpuSet;
+use serde::{Deserialize, Serialize};
+
+use super::client::{Client, Kind, Request};
+use super::endpoint::Endpoint;
+use super::recorder::{Event, Recorder, Window};
+use super::{DATA_BYTES_MAX, Sampler, Workload};
+use crate::{child, clock};
+
+/// Requests started before the generator looks for replies again.
+const BURST_MAX: usize = 256;
+/// After the window, overdue requests are still sent for this long.
+const CATCH_UP_NANOS: u64 = 1_000_000_000;
+/// After the window, replies are awaited for this long.
+const DRAIN_NANOS: u64 = 10_000_000_000;
+/// The last writes that are read back.
+const VERIFIED_KEYS: usize = 1000;
+/// Steps in which the latencies of requests that were never sent are recorded.
+const UNSENT_STEPS: u64 = 1000;
+const NICE: i32 = -19;
+
+static STOP: AtomicBool = AtomicBool::new(false);
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Job {
+    pub(crate) endpoint: Endpoint,
+    /// Set if the endpoint is a gateway of this program: the number of its groups.
+    pub(crate) groups: Option<u64>,
+    pub(crate) workload: Workload,
+    /// Delays the first request by this part of a gap, so that several generators interleave.
+    pub(crate) phase: f64,
+    /// To each node.
+    pub(crate) connections: usize,
+    /// A connection that stays silent for this long is replaced.
+    pub(crate) timeout_nanos: u64,
+    /// Write every key first, so that reads find values.
+    pub(crate) preload: bool,
+    pub(crate) cpu: Option<usize>,
+}
+
+impl Job {
+    /// Behind a gateway the nodes are compared with each other instead.
+    pub(super) fn verifies(&self) -> bool {
+        self.groups.is_none()
+    }
+}
+
+/// `logdrive-bench generator`.
+pub(crate) fn run() -> Result<()> {
+    let job: Job = child::from_parent()?.context("no job was sent")?;
+    // Encoding histograms takes time that the schedule does not have.
+    let (events, queue) = sync_channel::<Event>(64);
+    let writer = std::thread::spawn(move || queue.iter().try_for_each(|event| child::to_parent(&event)));
+    let emit = move |event| _ = events.send(event);
+    if let Err(error) = generate(&job, emit.clone()) {
+        emit(Event::Failed(format!("{error:#}")));
+    }
+    drop(emit);
+    writer.join().ok().context("the writer of results panicked")?
+}
+
+fn generate(job: &Job, emit: impl Fn(Event) + 'static) -> Result<()> {
+    claim_cpu(job)?;
+    let (mut client, mut sampler) = (Client::connect(job)?, Sampler::new(&job.workload));
+    if job.preload {
+        let mut writes =
+            (0..job.workload.key_count).map(|key| (Kind::Write { bytes: sampler.value_bytes() }, key));
+        let is_loaded = complete_all(&mut client, job, &mut writes)?;
+        ensure!(is_loaded, "{} stopped taking writes while the keys were being loaded", job.endpoint.address);
+    }
+    emit(Event::Ready(client.totals));
+    let Some(window) = child::from_parent::<Window>()? else { return Ok(()) };
+    std::thread::spawn(|| {
+        let _ = child::from_parent::<Window>();
+        STOP.store(true, Ordering::Relaxed);
+    });
+    let mut generator = Generator {
+        workload: job.workload,
+        client,
+        sampler,
+        recorder: Recorder::new(window, emit),
+        next_nanos: job.workload.rate.map_or(0.0, |rate| job.phase * 1e9 / rate),
+        unblocked_at: 0,
+        written: VecDeque::new(),
+    };
+    generator.run()?;
+    let Generator { mut client, mut recorder, written, .. } = generator;
+    if job.verifies() {
+        complete_all(&mut client, job, &mut written.into_iter().map(|key| (Kind::Verify, key)))?;
+    }
+    recorder.finish(client.totals);
+    Ok(())
+}
+
+/// Does what this process may do to be woken on time.
+fn claim_cpu(job: &Job) -> Result<()> {
+    if let Some(cpu) = job.cpu {
+        let mut set = CpuSet::new();
+        set.set(cpu);
+        rustix::thread::sched_setaffinity(None, &set)
+            .with_context(|| format!("cannot pin a generator to CPU {cpu}: change --generator-cpu"))?;
+    }
+    if job.workload.rate.is_some() {
+        // Both are best effort; the reported lateness shows whether they were needed.
+        let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1000));
+        let _ = rustix::process::setpriority_process(None, NICE);
+    }
+    Ok(())
+}
+
+/// Runs requests without measuring them. False if the server stopped answering.
+fn complete_all(
+    client: &mut Client<'_>,
+    job: &Job,
+    requests: &mut dyn Iterator<Item = (Kind, u64)>,
+) -> Result<bool> {
+    let depth = (DATA_BYTES_MAX / 16 / u64::from(job.workload.value.max)).min(2048) as usize;
+    let (mut done, mut progress_at) = (Vec::new(), clock::shared_nanos());
+    loop {
+        let now = clock::shared_nanos();
+        for (kind, key) in (&mut *requests).take(depth - client.outstanding) {
+            client.start(kind, key, now, now)?;
+        }
+        if client.outstanding == 0 || now > progress_at + DRAIN_NANOS {
+            return Ok(client.abandon().is_empty());
+        }
+        client.poll(u64::MAX, &mut done)?;
+        if done.drain(..).count() > 0 {
+            progress_at = now;
+        }
+    }
+}
+
+struct Generator<'a> {
+    workload: Workload,
+    client: Client<'a>,
+    sampler: Sampler,
+    recorder: Recorder,
+    /// When the next request is due, counted from the window's start.
+    next_nanos: f64,
+    /// When all clients were last busy. Waiting for a free one is the server's doing, not lateness.
+    unblocked_at: u64,
+    written: VecDeque<u64>,
+}
+
+impl Generator<'_> {
+    fn run(&mut self) -> Result<()> {
+        let mut done = Vec::new();
+        loop {
+            let now = clock::shared_nanos();
+            if STOP.load(Ordering::Relaxed) {
+                self.recorder.stop(now);
+            }
+            self.record(&mut done, now);
+            let next = self.start_due()?;
+            if next.is_none() && self.client.outstanding == 0 && now >= self.recorder.window.end
+                || now > self.recorder.window.end + DRAIN_NANOS
+            {
+                self.give_up(now);
+                return Ok(());
+            }
+            let is_blocked = self.is_blocked();
+            self.client.poll(next.filter(|_| !is_blocked).unwrap_or(u64::MAX), &mut done)?;
+            if is_blocked {
+                self.unblocked_at = clock::shared_nanos();
+            }
+        }
+    }
+
+    fn is_blocked(&self) -> bool {
+        self.client.outstanding >= self.workload.clients as usize
+    }
+
+    fn scheduled(&self) -> u64 {
+        self.recorder.window.start + self.next_nanos as u64
+    }
+
+    /// Starts the requests that are due. Returns when the next one is, or `None` if there are no more.
+    fn start_due(&mut self) -> Result<Option<u64>> {
+        let window = self.recorder.window;
+        for _ in 0..BURST_MAX {
+            let now = clock::shared_nanos();
+            let due = if self.workload.rate.is_some() { self.scheduled() } else { now.max(window.start) };
+            if due >= window.end || now > window.end + CATCH_UP_NANOS {
+                return Ok(None);
+            }
+            if due > now || self.is_blocked() {
+                return Ok(Some(due));
+            }
+            let sampler = &mut self.sampler;
+            let kind =
+                if sampler.is_read() { Kind::Read } else { Kind::Write { bytes: sampler.value_bytes() } };
+            self.client.start(kind, sampler.key(), due, now)?;
+            if let Some(rate) = self.workload.rate {
+                self.next_nanos += sampler.gap_nanos(rate);
+                self.recorder
+                    .at(now)
+                    .lateness
+                    .get_or_insert_default()
+                    .record(now - due.max(self.unblocked_at));
+            }
+        }
+        Ok(Some(0))
+    }
+
+    fn record(&mut self, done: &mut Vec<Request>, now: u64) {
+        let (is_open, is_inside) = (self.workload.rate.is_some(), now < self.recorder.window.end);
+        let slice = self.recorder.at(now);
+        for request in done.drain(..) {
+            slice.completed += u64::from(is_inside);
+            if is_open || is_inside {
+                slice.record(now - request.due, request.kind == Kind::Read);
+            }
+            if is_open {
+                slice.service.get_or_insert_default().record(now - request.sent);
+            }
+            if request.kind != Kind::Read {
+                self.written.truncate(VERIFIED_KEYS - 1);
+                self.written.push_front(request.key);
+            }
+        }
+    }
+
+    /// Requests without an answer count with the time they have waited so far; leaving them out would flatter the server.
+    fn give_up(&mut self, now: u64) {
+        let (first, end) = (self.scheduled(), self.recorder.window.end);
+        let latency = &mut self.recorder.at(now).latency;
+        let abandoned = self.client.abandon();
+        abandoned.iter().for_each(|request| latency.record(now - request.due));
+        let span = end.saturating_sub(first);
+        let unsent = (self.workload.rate.unwrap_or(0.0) * span as f64 / 1e9) as u64;
+        let steps = unsent.min(UNSENT_STEPS);
+        for step in 0..steps {
+            let requests = unsent * (step + 1) / steps - unsent * step / steps;
+            latency.record_n(now - (first + span / steps * step), requests);
+        }
+        self.client.totals.unanswered += abandoned.len() as u64 + unsent;
+    }
+}

@@ -1,0 +1,232 @@
+//! Load: what is requested and when, and the generator process that sends it over the Redis protocol.
+//!
+//! Every source of load, a generator or the clients on an executor, reports [`recorder::Event`]s.
+
+mod client;
+mod connection;
+pub(crate) mod endpoint;
+pub(crate) mod generator;
+pub(crate) mod recorder;
+pub(crate) mod resp;
+pub(crate) mod routes;
+
+use std::time::Duration;
+
+use clap::ValueEnum;
+use logdrive::api::ReadPolicy;
+use logdrive_shard::LogIndex;
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+use rand_distr::{Exp1, Zipf};
+use serde::{Deserialize, Serialize};
+
+use crate::cli::{self, RunArgs};
+use crate::format::{bytes, count, plural};
+use crate::machine::KEYS_PER_GROUP;
+
+/// Every key is this followed by a number.
+pub(crate) const KEY_PREFIX: &str = "logdrive-bench:";
+pub(crate) const CLOSED_LOOP_CLIENTS: u32 = 1024;
+const OPEN_LOOP_CLIENTS: u32 = 65_536;
+/// Bounds the default number of keys, and the values that a generator has in flight.
+const DATA_BYTES_MAX: u64 = 256 << 20;
+/// As in YCSB.
+const ZIPF_EXPONENT: f64 = 0.99;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Arrivals {
+    Fixed,
+    Poisson,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Keys {
+    Uniform,
+    Zipf,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Policy {
+    /// By the leader, after a majority has confirmed it. On Redis: by the master.
+    Linearizable,
+    /// By the leader under its lease (`--on process` only).
+    Lease,
+    /// By any node, after it has asked the leader (`--on process` only).
+    Follower,
+    /// By any node, possibly stale (READONLY).
+    Local,
+}
+
+impl Policy {
+    pub(crate) fn needs_leader(self) -> bool {
+        matches!(self, Policy::Linearizable | Policy::Lease)
+    }
+
+    pub(crate) fn for_engine(self) -> ReadPolicy {
+        match self {
+            Policy::Linearizable => ReadPolicy::Linearizable,
+            Policy::Lease => ReadPolicy::LeaderLease,
+            Policy::Follower => ReadPolicy::Follower,
+            Policy::Local => ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO },
+        }
+    }
+}
+
+/// An inclusive range of sizes in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Sizes {
+    pub(crate) min: u32,
+    pub(crate) max: u32,
+}
+
+/// The load of one run.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Workload {
+    /// Requests per second of an open loop; `None` is a closed loop.
+    pub(crate) rate: Option<f64>,
+    pub(crate) arrivals: Arrivals,
+    /// Requests in flight: always in a closed loop, at most in an open one.
+    pub(crate) clients: u32,
+    pub(crate) reads: f64,
+    pub(crate) read_policy: Policy,
+    pub(crate) keys: Keys,
+    pub(crate) key_count: u64,
+    pub(crate) value: Sizes,
+    pub(crate) seed: u64,
+    pub(crate) warmup: f64,
+    pub(crate) seconds: f64,
+}
+
+impl Workload {
+    pub(crate) fn new(arguments: &RunArgs) -> Workload {
+        let (load, value, groups) = (&arguments.load, arguments.value(), arguments.cluster.groups);
+        let fitting = DATA_BYTES_MAX / u64::from(value.max);
+        let is_open = load.rate.is_some() || load.limit.is_some();
+        let clients = if is_open { OPEN_LOOP_CLIENTS.min(fitting as u32) } else { CLOSED_LOOP_CLIENTS };
+        // In this process every group gets a key, whatever that takes.
+        let least = if load.on == "process" { groups } else { 1 };
+        Workload {
+            rate: load.rate.map(|rate| rate as f64),
+            arrivals: load.arrivals,
+            clients: load.clients.unwrap_or(clients),
+            reads: load.reads,
+            read_policy: load.read_policy,
+            keys: load.keys,
+            key_count: load.key_count.unwrap_or((groups * KEYS_PER_GROUP).min(fitting).max(least)),
+            value,
+            seed: arguments.seed,
+            warmup: arguments.warmup(),
+            seconds: arguments.seconds(),
+        }
+    }
+
+    /// The part of the load that falls to source `number` of `sources`.
+    pub(crate) fn share(&self, number: u32, sources: u32) -> Workload {
+        Workload {
+            rate: self.rate.map(|rate| rate / f64::from(sources)),
+            clients: self.clients / sources + u32::from(number < self.clients % sources),
+            seed: self.seed.wrapping_add(number.into()),
+            ..*self
+        }
+    }
+
+    pub(crate) fn describe(&self) -> String {
+        let pace = match self.rate {
+            Some(rate) => format!("open loop at {}/s ({} arrivals)", count(rate), cli::name(&self.arrivals)),
+            None => format!("closed loop of {}", plural(self.clients.into(), "client")),
+        };
+        format!("{pace}, {}", self.describe_requests())
+    }
+
+    pub(crate) fn describe_requests(&self) -> String {
+        let mut text = format!("values of {}", bytes(self.value.min.into()));
+        if self.value.max > self.value.min {
+            text += &format!(" to {}", bytes(self.value.max.into()));
+        }
+        if self.reads > 0.0 {
+            text += &format!(", {:.0} % {} reads", self.reads * 100.0, cli::name(&self.read_policy));
+        }
+        text + &format!(", {} {} keys", count(self.key_count as f64), cli::name(&self.keys))
+    }
+}
+
+/// Draws the random parts of a workload's requests.
+pub(crate) struct Sampler {
+    workload: Workload,
+    random: SmallRng,
+    zipf: Option<Zipf<f64>>,
+}
+
+impl Sampler {
+    pub(crate) fn new(workload: &Workload) -> Sampler {
+        let zipf =
+            Zipf::new(workload.key_count as f64, ZIPF_EXPONENT).ok().filter(|_| workload.keys == Keys::Zipf);
+        Sampler { workload: *workload, random: SmallRng::seed_from_u64(workload.seed), zipf }
+    }
+
+    pub(crate) fn is_read(&mut self) -> bool {
+        self.workload.reads > 0.0 && self.random.random::<f64>() < self.workload.reads
+    }
+
+    pub(crate) fn key(&mut self) -> u64 {
+        match self.zipf {
+            Some(zipf) => self.random.sample(zipf) as u64 - 1,
+            None => self.below(self.workload.key_count),
+        }
+    }
+
+    pub(crate) fn below(&mut self, bound: u64) -> u64 {
+        self.random.random_range(0..bound)
+    }
+
+    pub(crate) fn value_bytes(&mut self) -> u32 {
+        let Sizes { min, max } = self.workload.value;
+        if min == max { min } else { self.random.random_range(min..=max) }
+    }
+
+    /// Nanoseconds from one arrival to the next.
+    fn gap_nanos(&mut self, rate: f64) -> f64 {
+        match self.workload.arrivals {
+            Arrivals::Fixed => 1e9 / rate,
+            Arrivals::Poisson => 1e9 / rate * self.random.sample::<f64, _>(Exp1),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn workload(options: &str) -> Workload {
+        Workload::new(&RunArgs::from_options(&cli::words(options)).unwrap())
+    }
+
+    fn share_of(mut event: impl FnMut() -> bool) -> f64 {
+        (0..20_000).filter(|_| event()).count() as f64 / 20_000.0
+    }
+
+    #[test]
+    fn requests_follow_their_distributions() {
+        let options = "--reads 90% --keys zipf --key-count 1k --value 100..299 --arrivals poisson";
+        let mut sampler = Sampler::new(&workload(options));
+        assert!((share_of(|| sampler.is_read()) - 0.9).abs() < 0.01);
+        // The sum of 1 / n^0.99 up to 1,000 is 7.73.
+        assert!((share_of(|| sampler.key() == 0) - 1.0 / 7.73).abs() < 0.01);
+        assert!((share_of(|| sampler.value_bytes() < 150) - 0.25).abs() < 0.01);
+        assert!((share_of(|| sampler.gap_nanos(1000.0) > 1e6) - (-1.0_f64).exp()).abs() < 0.01);
+        let mut sampler = Sampler::new(&workload("--key-count 10"));
+        assert!((share_of(|| sampler.key() == 9) - 0.1).abs() < 0.01);
+        assert_eq!(sampler.gap_nanos(1000.0), 1e6);
+    }
+
+    #[test]
+    fn shares_add_up_to_the_whole_load() {
+        let whole = workload("--clients 1024 --rate 9k");
+        let shares = [0, 1, 2].map(|number| whole.share(number, 3));
+        assert_eq!(shares.map(|share| share.clients), [342, 341, 341]);
+        assert_eq!(shares.map(|share| share.rate), [Some(3000.0); 3]);
+    }
+}

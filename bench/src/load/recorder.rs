@@ -1,0 +1,192 @@
+//! What a source of load reports: a slice for each second, then its totals.
+
+use serde::{Deserialize, Serialize};
+
+use super::Workload;
+use crate::latency::Latencies;
+
+const SECOND_NANOS: i64 = 1_000_000_000;
+
+/// The times of a run on [`crate::clock::shared_nanos`].
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Window {
+    /// The warm-up starts.
+    pub(crate) start: u64,
+    /// The measurement begins.
+    pub(crate) begin: u64,
+    pub(crate) end: u64,
+}
+
+impl Window {
+    /// Starts shortly from now, so that all sources hear of it in time.
+    pub(crate) fn soon(workload: &Workload) -> Window {
+        let start = crate::clock::shared_nanos() + 10_000_000;
+        let begin = start + (workload.warmup * 1e9) as u64;
+        Window { start, begin, end: begin + (workload.seconds * 1e9) as u64 }
+    }
+
+    /// The second of the measurement that a moment falls in; negative during the warm-up.
+    pub(crate) fn second(&self, at: u64) -> i64 {
+        (at.min(self.end - 1) as i64 - self.begin as i64).div_euclid(SECOND_NANOS)
+    }
+
+    /// The part of a second that lies within the run.
+    pub(crate) fn covered(&self, second: i64) -> f64 {
+        let from = self.begin as i64 + second * SECOND_NANOS;
+        ((from + SECOND_NANOS).min(self.end as i64) - from.max(self.start as i64)) as f64 / 1e9
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Event {
+    /// A generator is connected and waits for its window. The totals are those of loading the keys.
+    Ready(Totals),
+    Slice(Box<Slice>),
+    Done(Totals),
+    Failed(String),
+}
+
+/// The requests that completed in one second. An open loop's last slice also holds the latencies of those that outlasted the run.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Slice {
+    pub(crate) second: i64,
+    pub(crate) completed: u64,
+    /// From the intended start.
+    pub(crate) latency: Latencies,
+    /// The reads among them.
+    pub(crate) reads: Option<Latencies>,
+    /// Open loop: from the actual start.
+    pub(crate) service: Option<Latencies>,
+    /// Open loop: the delay that the generator itself caused.
+    pub(crate) lateness: Option<Latencies>,
+}
+
+impl Slice {
+    pub(crate) fn record(&mut self, nanos: u64, is_read: bool) {
+        self.latency.record(nanos);
+        if is_read {
+            self.reads.get_or_insert_default().record(nanos);
+        }
+    }
+
+    pub(crate) fn add(&mut self, other: &Slice) {
+        self.completed += other.completed;
+        self.latency.add(&other.latency);
+        let sums = [&mut self.reads, &mut self.service, &mut self.lateness];
+        for (sum, part) in sums.into_iter().zip([&other.reads, &other.service, &other.lateness]) {
+            if let Some(part) = part {
+                sum.get_or_insert_default().add(part);
+            }
+        }
+    }
+}
+
+/// Attempts that were not acknowledged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Refusals {
+    /// Over a limit; nothing was appended.
+    pub(crate) busy: u64,
+    /// The node did not lead the group; nothing was appended.
+    pub(crate) not_leader: u64,
+    /// Leadership or the connection was lost: the write may or may not be applied.
+    pub(crate) unknown: u64,
+    /// The log was full.
+    pub(crate) out_of_space: u64,
+}
+
+/// Counts of a whole run, warm-up included.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Totals {
+    /// The measured time; less than planned if the run was stopped.
+    pub(crate) seconds: f64,
+    /// Writes.
+    pub(crate) acknowledged: u64,
+    pub(crate) refused: Refusals,
+    /// Requests that were due and never succeeded.
+    pub(crate) unanswered: u64,
+    /// Values that were read back and checked.
+    pub(crate) verified: u64,
+    /// Those that were missing or belonged to another key.
+    pub(crate) wrong: u64,
+}
+
+impl Totals {
+    pub(crate) fn add(&mut self, other: &Totals) {
+        self.seconds = self.seconds.max(other.seconds);
+        for (sum, part) in [
+            (&mut self.acknowledged, other.acknowledged),
+            (&mut self.refused.busy, other.refused.busy),
+            (&mut self.refused.not_leader, other.refused.not_leader),
+            (&mut self.refused.unknown, other.refused.unknown),
+            (&mut self.refused.out_of_space, other.refused.out_of_space),
+            (&mut self.unanswered, other.unanswered),
+            (&mut self.verified, other.verified),
+            (&mut self.wrong, other.wrong),
+        ] {
+            *sum = sum.saturating_add(part);
+        }
+    }
+}
+
+/// Cuts a source's requests into slices. Every second gets one, even an empty one.
+pub(crate) struct Recorder {
+    pub(crate) window: Window,
+    slice: Box<Slice>,
+    emit: Box<dyn Fn(Event)>,
+}
+
+impl Recorder {
+    pub(crate) fn new(window: Window, emit: impl Fn(Event) + 'static) -> Recorder {
+        let slice = Box::new(Slice { second: window.second(window.start), ..Slice::default() });
+        Recorder { window, slice, emit: Box::new(emit) }
+    }
+
+    /// The slice for `now`, after handing in the earlier ones.
+    pub(crate) fn at(&mut self, now: u64) -> &mut Slice {
+        while self.slice.second < self.window.second(now) {
+            self.hand_in();
+        }
+        &mut self.slice
+    }
+
+    /// Ends the window early.
+    pub(crate) fn stop(&mut self, now: u64) {
+        self.window.end = self.window.end.min(now);
+    }
+
+    pub(crate) fn finish(&mut self, totals: Totals) {
+        self.at(self.window.end);
+        self.hand_in();
+        let seconds = self.window.end.saturating_sub(self.window.begin) as f64 / 1e9;
+        (self.emit)(Event::Done(Totals { seconds, ..totals }));
+    }
+
+    fn hand_in(&mut self) {
+        let next = Box::new(Slice { second: self.slice.second + 1, ..Slice::default() });
+        (self.emit)(Event::Slice(std::mem::replace(&mut self.slice, next)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silent_seconds_are_reported_and_stragglers_fall_into_the_last_one() {
+        let at = |seconds: f64| (seconds * 1e9) as u64;
+        let window = Window { start: at(9.5), begin: at(10.0), end: at(13.0) };
+        let (sender, events) = std::sync::mpsc::channel();
+        let mut recorder = Recorder::new(window, move |event| sender.send(event).unwrap());
+        for moment in [9.6, 10.0, 12.5, 20.0] {
+            recorder.at(at(moment)).record(1, false);
+        }
+        recorder.finish(Totals::default());
+        let slices = events.try_iter().filter_map(|event| match event {
+            Event::Slice(slice) => Some((slice.second, slice.latency.count())),
+            _ => None,
+        });
+        assert_eq!(slices.collect::<Vec<_>>(), [(-1, 1), (0, 1), (1, 0), (2, 2)]);
+        assert_eq!((window.covered(-1), window.covered(2)), (0.5, 1.0));
+    }
+}

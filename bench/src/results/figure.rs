@@ -1,0 +1,56 @@
+//! The one number by which runs are compared.
+
+use std::fmt;
+use std::str::FromStr;
+
+use super::Run;
+use crate::format::{count, micros};
+use crate::latency::Percentile;
+use crate::stats::Interval;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Figure {
+    Throughput,
+    Latency(Percentile),
+}
+
+impl Figure {
+    pub(crate) const P50: Figure = Figure::Latency(Percentile::P50);
+    pub(crate) const P99: Figure = Figure::Latency(Percentile::P99);
+
+    pub(crate) fn of(self, run: &Run) -> f64 {
+        match self {
+            Figure::Throughput => run.per_s,
+            // A run in which nothing completed waited for all of its length.
+            Figure::Latency(_) if run.latency.us.max == 0.0 && run.completed == 0 => run.totals.seconds * 1e6,
+            Figure::Latency(percentile) => percentile.of(&run.latency.us),
+        }
+    }
+
+    pub(crate) fn show(self, value: f64) -> String {
+        if self == Figure::Throughput { format!("{}/s", count(value)) } else { micros(value) }
+    }
+
+    /// Turns a change of this figure into an interval in which higher is better.
+    pub(crate) fn gain(self, change: Interval) -> Interval {
+        if self == Figure::Throughput { change } else { change.inverse() }
+    }
+}
+
+impl FromStr for Figure {
+    type Err = &'static str;
+
+    fn from_str(name: &str) -> Result<Figure, Self::Err> {
+        match Percentile::named(name) {
+            Some(percentile) => Ok(Figure::Latency(percentile)),
+            None if name == "throughput" => Ok(Figure::Throughput),
+            None => Err("expected throughput, p50, p90, p99, p99.9 or max"),
+        }
+    }
+}
+
+impl fmt::Display for Figure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if let Figure::Latency(percentile) = self { percentile.name() } else { "throughput" })
+    }
+}

@@ -1,0 +1,80 @@
+//! Result files: reading them, and the `report` command.
+
+use std::fs::File;
+use std::io::BufReader;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use super::{Point, Results, Run, export, html, merge};
+use crate::cli::ReportArgs;
+use crate::latency::Distribution;
+use crate::load::recorder::Totals;
+use crate::report::{FORMAT, check_path, write_file, write_json};
+use crate::terminal;
+
+pub(crate) fn load(path: &Path) -> Result<Results> {
+    let name = path.display();
+    let file = File::open(path).with_context(|| format!("cannot read {name}"))?;
+    let mut results: Results = serde_json::from_reader(BufReader::new(file))
+        .with_context(|| format!("{name} is not a result of logdrive-bench (write one with --json)"))?;
+    ensure!(results.format == FORMAT, "{name} has format {}: use the program that wrote it", results.format);
+    results.points.retain(|point| !point.runs.is_empty());
+    if results.points.is_empty() {
+        let run = summary_run(&results).with_context(|| {
+            format!(
+                "{name} (from `{}`) has no runs: use a result of run, compare, tune or failover",
+                results.benchmark
+            )
+        })?;
+        results.add(Point { runs: vec![run], ..Point::default() });
+        results.title = results.environment.command_line.join(" ");
+        results.conclude();
+    }
+    Ok(results)
+}
+
+/// The one run of a file that has only top-level figures, as `core` and the first release write them.
+fn summary_run(results: &Results) -> Option<Run> {
+    let number = |name: &str| results.fields.get(name).and_then(Value::as_f64);
+    let (per_s, seconds) = (number("committed_per_s")?, number("measured_seconds").or(number("seconds"))?);
+    let us = serde_json::from_value(results.fields.get("latency_us")?.clone()).ok()?;
+    Some(Run {
+        started_unix_ms: results.environment.started_unix_seconds.saturating_mul(1000),
+        completed: (per_s * seconds).round() as u64,
+        per_s,
+        latency: Distribution { us, histogram: String::new() },
+        totals: Totals { seconds, ..Totals::default() },
+        ..Run::default()
+    })
+}
+
+/// `logdrive-bench report`.
+pub(crate) fn report(arguments: &ReportArgs) -> Result<()> {
+    let ReportArgs { results: paths, csv, hlog, json, .. } = arguments;
+    let is_default = csv.is_none() && hlog.is_none() && json.is_none();
+    let page = arguments.html.clone().or_else(|| is_default.then(|| paths[0].with_extension("html")));
+    let files = paths.iter().map(|path| Ok((path.with_extension("").display().to_string(), load(path)?)));
+    let mut files = files.collect::<Result<Vec<_>>>()?;
+    for (option, path) in [("--html", &page), ("--csv", csv), ("--hlog", hlog), ("--json", json)] {
+        check_path(option, path.as_deref())?;
+        let real = path.as_ref().and_then(|path| path.canonicalize().ok());
+        let is_input = real.is_some() && paths.iter().any(|input| input.canonicalize().ok() == real);
+        ensure!(!is_input, "{option} would overwrite a result: name another file");
+    }
+    let results = match files.len() {
+        1 => files.remove(0).1,
+        _ if arguments.merge => merge::add_up(files)?,
+        _ => merge::side_by_side(files),
+    };
+    page.iter().try_for_each(|path| write_file(path, html::page(&results).as_bytes()))?;
+    csv.iter().try_for_each(|path| write_file(path, export::csv(&results).as_bytes()))?;
+    json.iter().try_for_each(|path| write_json(&results, path))?;
+    hlog.iter().try_for_each(|path| write_file(path, &export::hlog(&results)?))?;
+    terminal::note(&results.verdict);
+    for path in [&page, csv, hlog, json].into_iter().flatten() {
+        terminal::note(&format!("wrote {}", path.display()));
+    }
+    Ok(())
+}

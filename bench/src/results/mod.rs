@@ -1,0 +1,286 @@
+//! The results of `run`, `compare`, `tune` and `failover`: one model, shown as text, JSON, HTML, CSV and hlog.
+//!
+//! A [`Point`] is one load on one system, a [`Run`] is one measurement of it, and a [`Period`] is one second of a run.
+
+mod chart;
+mod export;
+mod figure;
+mod file;
+mod html;
+mod merge;
+mod text;
+
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+pub(crate) use self::figure::Figure;
+pub(crate) use self::file::{load, report};
+use crate::cli::Outputs;
+use crate::environment::Environment;
+use crate::format::{count, micros};
+use crate::latency::Distribution;
+use crate::load::Workload;
+use crate::load::recorder::Totals;
+use crate::report::{FORMAT, write_file, write_json};
+use crate::{signals, stats, terminal};
+
+/// A run is void if the generator's p99 lateness exceeds this share of the p99 latency.
+const LATENESS_SHARE_MAX: f64 = 0.1;
+/// An open loop that completes less than this share of its rate is overloaded.
+const SUSTAINED_SHARE_MIN: f64 = 0.95;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Results {
+    pub(crate) benchmark: String,
+    pub(crate) format: u32,
+    #[serde(default)]
+    pub(crate) title: String,
+    /// The outcome in a sentence.
+    #[serde(default)]
+    pub(crate) verdict: String,
+    #[serde(default)]
+    pub(crate) interrupted: bool,
+    /// Top-level fields that only one command has.
+    #[serde(flatten)]
+    pub(crate) fields: Map<String, Value>,
+    /// Labelled lines for people.
+    #[serde(default)]
+    pub(crate) facts: Vec<(String, String)>,
+    /// Rows for people; the first has the column names.
+    #[serde(default)]
+    pub(crate) table: Vec<Vec<String>>,
+    #[serde(default)]
+    pub(crate) searches: Vec<Search>,
+    #[serde(default)]
+    pub(crate) points: Vec<Point>,
+    pub(crate) environment: Environment,
+    #[serde(default)]
+    pub(crate) notes: Vec<String>,
+    pub(crate) warnings: Vec<String>,
+}
+
+/// The searches for the highest rate under one latency limit.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Search {
+    pub(crate) label: String,
+    pub(crate) limit: String,
+    /// One for each repetition; 0 if no valid run held the limit.
+    pub(crate) rates: Vec<f64>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Point {
+    pub(crate) label: String,
+    /// Points of one series differ only in rate or clients.
+    pub(crate) series: String,
+    /// The system under load, in words.
+    pub(crate) target: String,
+    /// A short round beside the main measurement.
+    pub(crate) extra: bool,
+    pub(crate) workload: Option<Workload>,
+    pub(crate) runs: Vec<Run>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Run {
+    pub(crate) started_unix_ms: u64,
+    pub(crate) completed: u64,
+    pub(crate) per_s: f64,
+    /// The rate of an open loop.
+    pub(crate) offered_per_s: Option<f64>,
+    pub(crate) void: bool,
+    pub(crate) overloaded: bool,
+    /// From the intended start.
+    pub(crate) latency: Distribution,
+    pub(crate) reads: Option<Distribution>,
+    /// From the actual start.
+    pub(crate) service: Option<Distribution>,
+    pub(crate) lateness: Option<Distribution>,
+    pub(crate) totals: Totals,
+    /// The length of the timeline's periods: 1, except in very long runs.
+    pub(crate) period_seconds: u32,
+    pub(crate) timeline: Vec<Period>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Period {
+    pub(crate) completed: u64,
+    pub(crate) latency: Distribution,
+    pub(crate) snapshots: u64,
+    /// Changes of leadership that the nodes saw.
+    pub(crate) elections: u64,
+}
+
+impl Run {
+    /// Derives the rate and the flags from the counts.
+    pub(crate) fn judged(mut self) -> Run {
+        let seconds = self.totals.seconds;
+        self.per_s = if seconds > 0.0 { self.completed as f64 / seconds } else { 0.0 };
+        self.void =
+            self.lateness.as_ref().is_some_and(|late| late.us.p99 > LATENESS_SHARE_MAX * self.latency.us.p99);
+        // Poisson arrivals fall short by a few standard deviations without any overload.
+        let due = self.offered_per_s.unwrap_or(0.0) * seconds;
+        let is_behind = (self.completed as f64) < SUSTAINED_SHARE_MIN * due - 3.0 * due.sqrt();
+        self.overloaded = is_behind || self.totals.unanswered > 0;
+        self
+    }
+
+    pub(crate) fn line(&self) -> String {
+        let flag =
+            [(self.void, " (void)"), (self.overloaded, " (overloaded)")].into_iter().find(|flag| flag.0);
+        let (p50, p99) = (micros(self.latency.us.p50), micros(self.latency.us.p99));
+        format!("{}/s, p50 {p50}, p99 {p99}{}", count(self.per_s), flag.map_or("", |flag| flag.1))
+    }
+}
+
+impl Point {
+    pub(crate) fn name(&self) -> &str {
+        if self.label.is_empty() { "run" } else { &self.label }
+    }
+
+    pub(crate) fn is_void(&self) -> bool {
+        self.runs.iter().all(|run| run.void)
+    }
+
+    /// The runs that count: the valid ones, or all if the point is void.
+    fn counted(&self) -> impl Iterator<Item = &Run> {
+        let is_void = self.is_void();
+        self.runs.iter().filter(move |run| is_void || !run.void)
+    }
+
+    pub(crate) fn values(&self, figure: Figure) -> Vec<f64> {
+        self.counted().map(|run| figure.of(run)).collect()
+    }
+
+    pub(crate) fn median(&self, figure: Figure) -> f64 {
+        stats::median(self.values(figure))
+    }
+
+    /// The figure that a load leaves free: at a fixed rate the latency, otherwise the throughput.
+    pub(crate) fn figure(&self) -> Figure {
+        if self.runs.iter().any(|run| run.offered_per_s.is_some()) { Figure::P99 } else { Figure::Throughput }
+    }
+
+    /// The index of the run that is closest to the median.
+    pub(crate) fn typical(&self) -> usize {
+        let (figure, median) = (self.figure(), self.median(self.figure()));
+        let distance = |run: &Run| (run.void, (figure.of(run) - median).abs() as u64);
+        (0..self.runs.len()).min_by_key(|&index| distance(&self.runs[index])).unwrap_or(0)
+    }
+}
+
+impl Results {
+    pub(crate) fn new(benchmark: &str, environment: Environment) -> Results {
+        Results {
+            benchmark: benchmark.to_owned(),
+            format: FORMAT,
+            title: String::new(),
+            verdict: String::new(),
+            interrupted: false,
+            fields: Map::new(),
+            facts: Vec::new(),
+            table: Vec::new(),
+            searches: Vec::new(),
+            points: Vec::new(),
+            warnings: environment.warnings(),
+            environment,
+            notes: Vec::new(),
+        }
+    }
+
+    /// Adds runs to the point with this label, or a new point.
+    pub(crate) fn add(&mut self, point: Point) {
+        match self.points.iter_mut().find(|known| known.label == point.label) {
+            Some(known) => known.runs.extend(point.runs),
+            None if point.runs.is_empty() => {}
+            None => self.points.push(point),
+        }
+    }
+
+    pub(crate) fn main_points(&self) -> Vec<&Point> {
+        self.points.iter().filter(|point| !point.extra).collect()
+    }
+
+    pub(crate) fn fact(&mut self, label: &str, text: String) {
+        self.facts.push((label.to_owned(), text));
+    }
+
+    /// Adds a warning, unless one that differs only in its numbers is there.
+    pub(crate) fn warn(&mut self, warning: String) {
+        let words = |text: &str| text.replace(|c: char| !c.is_alphabetic(), "");
+        if !self.warnings.iter().any(|known| words(known) == words(&warning)) {
+            self.warnings.push(warning);
+        }
+    }
+
+    pub(crate) fn note(&mut self, note: &str) {
+        if !self.notes.iter().any(|known| known == note) {
+            self.notes.push(note.to_owned());
+        }
+    }
+
+    /// Puts a failed check of the data before all figures.
+    pub(crate) fn fail_check(&mut self, message: &str) {
+        self.verdict = format!("The check of the data FAILED: {message}. {}", self.verdict);
+    }
+
+    /// Why the check of the data failed, if it did.
+    pub(crate) fn failed_check(&self) -> Option<&str> {
+        self.fields
+            .get("check")
+            .filter(|check| check["ok"] == false)
+            .and_then(|check| check["message"].as_str())
+    }
+
+    /// Delivers what was measured before `outcome`, then passes its error on unless that is an interrupt.
+    pub(crate) fn deliver_after(&mut self, outcome: Result<()>, outputs: &Outputs) -> Result<()> {
+        let outcome = if signals::interrupted() { Ok(()) } else { outcome };
+        if let Err(error) = &outcome {
+            self.verdict = format!("Incomplete ({error:#}). {}", self.verdict);
+        }
+        outcome.and(self.deliver(outputs))
+    }
+
+    /// Writes the files that were asked for and prints the report, even if they fail.
+    pub(crate) fn deliver(&mut self, outputs: &Outputs) -> Result<()> {
+        if signals::interrupted() {
+            self.interrupted = true;
+            self.warn(crate::report::INTERRUPTED.to_owned());
+        }
+        let json = outputs.data.json.as_ref().map_or(Ok(()), |path| write_json(self, path));
+        let html = outputs.html.as_ref().map_or(Ok(()), |path| write_file(path, html::page(self).as_bytes()));
+        terminal::print(&text::page(self)).and(json).and(html)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run(p99: f64, lateness: f64, completed: u64) -> Run {
+        let at = |p99| Distribution {
+            us: crate::latency::LatencySummary { p99, ..Default::default() },
+            ..Default::default()
+        };
+        let totals = Totals { seconds: 10.0, ..Totals::default() };
+        let (latency, lateness) = (at(p99), Some(at(lateness)));
+        Run { completed, offered_per_s: Some(1000.0), latency, lateness, totals, ..Run::default() }.judged()
+    }
+
+    #[test]
+    fn a_late_generator_voids_a_run_and_void_runs_stay_out_of_the_median() {
+        let runs = vec![run(1000.0, 101.0, 10_000), run(3000.0, 299.0, 10_000)];
+        assert!(runs[0].void && !runs[1].void);
+        let point = Point { runs, ..Point::default() };
+        assert_eq!((point.is_void(), point.median(Figure::P99), point.typical()), (false, 3000.0, 1));
+    }
+
+    #[test]
+    fn falling_behind_the_rate_is_overload() {
+        assert!(run(1.0, 0.0, 9000).overloaded && !run(1.0, 0.0, 9800).overloaded);
+    }
+}

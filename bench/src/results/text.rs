@@ -1,0 +1,208 @@
+//! Results in words: the verdict, the table of points and the page for the terminal.
+
+use super::{Figure, Point, Results, Run, Search};
+use crate::format::{count, micros, plural};
+use crate::latency::{Distribution, Percentile};
+use crate::report::{self, latency_row};
+use crate::stats;
+use crate::terminal::{self, sparkline, wrap};
+
+const SPARKLINE_COLUMNS: usize = 56;
+
+impl Results {
+    /// Sets the verdict of a `run`, and adds what its reader must know.
+    pub(crate) fn conclude(&mut self) {
+        self.verdict = match &self.main_points()[..] {
+            _ if !self.searches.is_empty() => {
+                self.searches.iter().map(search_verdict).collect::<Vec<_>>().join(" ")
+            }
+            [point] => point_verdict(point),
+            points => sweep_verdict(points),
+        };
+        let repeated = self.points.iter().map(|point| point.runs.len());
+        if repeated.chain(self.searches.iter().map(|search| search.rates.len())).all(|runs| runs < 2) {
+            self.verdict += " A single run proves little: --repeat 5 shows the spread.";
+        }
+        self.explain_runs();
+    }
+
+    /// Adds the notes and warnings that follow from the runs themselves.
+    pub(crate) fn explain_runs(&mut self) {
+        let runs = || self.points.iter().flat_map(|point| &point.runs);
+        let (all, void) = (runs().count(), runs().filter(|run| run.void).count());
+        let open = runs().filter(|run| run.offered_per_s.is_some()).count();
+        let unanswered: f64 = runs().map(|run| run.totals.unanswered as f64).sum();
+        if open < all {
+            self.note(
+                "closed loop: a client waits for its answer before it sends again, so a stall shows once per client, not \
+                 once per request that would have come meanwhile (coordinated omission); --rate avoids that",
+            );
+        }
+        if open > 0 {
+            self.note(
+                "open loop: latency counts from when a request was due and service time from when it was sent; lateness \
+                 is the delay that the generator itself caused",
+            );
+        }
+        if self.points.iter().any(|point| point.runs.len() > 1) {
+            self.note("figures are medians; spread is the range of the throughput (open loop: of the p99) over its median");
+        }
+        if void > 0 {
+            self.warn(format!(
+                "{void} of {} void: the generator's p99 lateness exceeded a tenth of the p99 latency; give it a CPU or a \
+                 machine of its own, or add --generators",
+                plural(all as u64, "run")
+            ));
+        }
+        if unanswered > 0.0 {
+            self.warn(format!(
+                "{} requests were due and never answered; they count with the time they had waited when their run ended",
+                count(unanswered)
+            ));
+        }
+    }
+}
+
+fn search_verdict(search: &Search) -> String {
+    let prefix = if search.label.is_empty() { String::new() } else { format!("{}: ", search.label) };
+    let (rate, (low, high)) = (stats::median(search.rates.clone()), stats::range(&search.rates));
+    let range = match search.rates.len() {
+        1 => String::new(),
+        searches => format!(" (median of {searches} searches, {} to {})", count(low), count(high)),
+    };
+    if high > 0.0 {
+        format!("{prefix}The highest rate found to hold {} is {}/s{range}.", search.limit, count(rate))
+    } else {
+        format!("{prefix}No valid run held {}.", search.limit)
+    }
+}
+
+fn figures(point: &Point) -> String {
+    format!(
+        "{} requests/s at a p99 of {}",
+        count(point.median(Figure::Throughput)),
+        micros(point.median(Figure::P99))
+    )
+}
+
+fn point_verdict(point: &Point) -> String {
+    let (figure, mut text) = (point.figure(), figures(point));
+    let values = point.values(figure);
+    if values.len() > 1 {
+        let (low, high) = stats::range(&values);
+        text += &format!(
+            " (medians of {} runs; {figure} {} to {})",
+            values.len(),
+            figure.show(low),
+            figure.show(high)
+        );
+    }
+    if point.is_void() {
+        format!("Void: the generator sent too late to vouch for {text}.")
+    } else if is_overloaded(point) {
+        format!("Overloaded: the system fell behind the load and reached {text}.")
+    } else {
+        text + "."
+    }
+}
+
+fn sweep_verdict(points: &[&Point]) -> String {
+    let valid = || points.iter().filter(|point| !point.is_void() && !is_overloaded(point));
+    let fastest = valid().max_by_key(|point| point.median(Figure::Throughput) as u64);
+    let quickest = valid().min_by_key(|point| point.median(Figure::P99) as u64);
+    let Some((fastest, quickest)) = fastest.zip(quickest) else {
+        return "Every point is void or overloaded.".to_owned();
+    };
+    let offered = |point: &Point| point.runs.first().and_then(|run| run.offered_per_s);
+    if offered(quickest).is_some() && offered(quickest) == offered(fastest) && quickest.label != fastest.label
+    {
+        return format!("{} had the lowest latency: {}.", quickest.name(), figures(quickest));
+    }
+    let most = format!("{} sustained the most: {}", fastest.name(), figures(fastest));
+    if quickest.label == fastest.label {
+        return most + ".";
+    }
+    format!("{most}; {} had the lowest p99, {}.", quickest.name(), micros(quickest.median(Figure::P99)))
+}
+
+fn is_overloaded(point: &Point) -> bool {
+    point.runs.iter().filter(|run| run.overloaded).count() * 2 > point.runs.len()
+}
+
+/// A row for each point under a row of column names. Columns without any value are left out.
+pub(super) fn points_table(points: &[Point]) -> Vec<Vec<String>> {
+    let heads = ["", "requests/s", "p50", "p99", "p99.9", "service p99", "late p99", "runs", "spread", ""];
+    let mut rows = vec![heads.map(str::to_owned).to_vec()];
+    for point in points {
+        let p99 = |of: fn(&Run) -> &Option<Distribution>| {
+            let values: Vec<f64> = point.counted().filter_map(|run| Some(of(run).as_ref()?.us.p99)).collect();
+            if values.is_empty() { String::new() } else { micros(stats::median(values)) }
+        };
+        let values = point.values(point.figure());
+        let flag =
+            [(point.is_void(), "void"), (is_overloaded(point), "overloaded")].into_iter().find(|flag| flag.0);
+        rows.push(vec![
+            point.name().to_owned(),
+            count(point.median(Figure::Throughput)),
+            micros(point.median(Figure::P50)),
+            micros(point.median(Figure::P99)),
+            micros(point.median(Figure::Latency(Percentile::P999))),
+            p99(|run| &run.service),
+            p99(|run| &run.lateness),
+            if point.runs.len() > 1 { values.len().to_string() } else { String::new() },
+            if values.len() > 1 { format!("{:.0} %", 100.0 * stats::spread(&values)) } else { String::new() },
+            flag.map_or("", |flag| flag.1).to_owned(),
+        ]);
+    }
+    for column in (1..heads.len()).rev() {
+        if rows[1..].iter().all(|row| row[column].is_empty()) {
+            rows.iter_mut().for_each(|row| _ = row.remove(column));
+        }
+    }
+    rows
+}
+
+/// The details of a single point's typical run, then the results' own facts.
+pub(super) fn facts(results: &Results) -> Vec<(&str, String)> {
+    let mut rows = Vec::new();
+    if let [point] = results.main_points()[..]
+        && let Some(run) = point.runs.get(point.typical())
+    {
+        if point.runs.len() > 1 {
+            rows.push(("median run", format!("number {} of {}", point.typical() + 1, point.runs.len())));
+        }
+        rows.push(("latency", latency_row(&run.latency.us)));
+        for (label, times) in
+            [("reads", &run.reads), ("service time", &run.service), ("lateness", &run.lateness)]
+        {
+            rows.extend(times.as_ref().map(|times| (label, latency_row(&times.us))));
+        }
+        let p99s: Vec<f64> = run.timeline.iter().map(|period| period.latency.us.p99).collect();
+        if p99s.len() > 1 {
+            let (line, top) = (sparkline(&p99s, SPARKLINE_COLUMNS), stats::range(&p99s).1);
+            rows.push(("p99 by second", format!("{line}  up to {}", micros(top))));
+        }
+        let refused = run.totals.refused;
+        let [busy, moved, unknown, full] =
+            [refused.busy, refused.not_leader, refused.unknown, refused.out_of_space]
+                .map(|n| count(n as f64));
+        let text = format!(
+            "{busy} busy, {moved} not leader, {unknown} unknown outcome, {full} out of space (whole run)"
+        );
+        rows.push(("refused", text));
+    }
+    rows.extend(results.facts.iter().map(|(label, text)| (label.as_str(), text.clone())));
+    rows
+}
+
+pub(super) fn page(results: &Results) -> String {
+    let blocks = [
+        wrap("", &format!("logdrive-bench {}: {}", results.benchmark, results.title)),
+        wrap("", &results.verdict),
+        terminal::table(&results.table),
+        terminal::table(&points_table(&results.points)),
+        report::labelled(&facts(results)),
+        report::footer(&results.environment, &results.notes, &results.warnings),
+    ];
+    blocks.into_iter().filter(|block| !block.trim().is_empty()).collect::<Vec<_>>().join("\n")
+}

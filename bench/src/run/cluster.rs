@@ -1,0 +1,257 @@
+//! A cluster in this process under load.
+
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use futures_lite::future::{block_on, poll_once};
+use logdrive::runtime::Engine;
+use logdrive_shard::GroupId;
+
+use super::check::{self, Told};
+use super::measure::{Counters, Observer, measure};
+use super::node::{Blueprint, LogPlan};
+use super::nodes::{LogCounts, Nodes};
+use super::result::Outcome;
+use super::soak::Soak;
+use super::sources::{self, Sources};
+use super::target::Details;
+use crate::cli::RunArgs;
+use crate::clock;
+use crate::load::Workload;
+use crate::load::generator::Job;
+use crate::load::recorder::Slice;
+use crate::progress::Progress;
+use crate::report::{CheckReport, LogReport};
+use crate::results::Run;
+use crate::usage::Usage;
+
+/// Between two looks at the space that is left in the logs.
+const SPACE_POLL_SECONDS: f64 = 0.06;
+const SNAPSHOT_POLL: Duration = Duration::from_millis(2);
+
+pub(super) struct Cluster<'a> {
+    pub(super) arguments: &'a RunArgs,
+    directory: &'a Path,
+    nodes: Nodes,
+    log: LogPlan,
+    job: Job,
+    told: Told,
+    /// A single run on logs of a given size ends before they are full, instead of measuring their reclaim.
+    pub(super) ends_when_full: bool,
+    prepare_seconds: f64,
+    election_seconds: f64,
+    uneven_leaders: Option<String>,
+}
+
+impl<'a> Cluster<'a> {
+    pub(super) fn start(
+        arguments: &'a RunArgs,
+        directory: &'a Path,
+        progress: &Progress,
+    ) -> Result<Cluster<'a>> {
+        let log = LogPlan::new(&arguments.cluster, directory)?;
+        let start = clock::now_nanos();
+        let nodes = Nodes::start(&Blueprint { arguments, directory, log, gateways: Default::default() })?;
+        let prepare_seconds = clock::since(start).as_secs_f64();
+        let uneven_leaders = nodes.wait_for_leaders(arguments.cluster.groups, progress)?;
+        let election_seconds = clock::since(start).as_secs_f64() - prepare_seconds;
+        let job = sources::gateway_job(arguments, nodes.members[0].gateways[0]);
+        let mut told = Told::default();
+        told.add(&sources::preload(&job, progress)?);
+        let ends_when_full = false;
+        Ok(Cluster {
+            arguments,
+            directory,
+            nodes,
+            log,
+            job,
+            told,
+            ends_when_full,
+            prepare_seconds,
+            election_seconds,
+            uneven_leaders,
+        })
+    }
+
+    pub(super) fn measure(&mut self, workload: Workload, progress: &mut Progress) -> Result<(Run, Details)> {
+        let load = &self.arguments.load;
+        if workload.rate.is_some() || load.limit.is_some() || load.generators > 1 {
+            return self.measure_through_gateway(workload, progress);
+        }
+        let (run, mut details) =
+            self.observe(Sources::clients(&self.nodes.control, workload, self.arguments)?, progress)?;
+        self.told.add(&run.totals);
+        details.notes.push(
+            "clients run on the nodes' executors and cost CPU there; each sends to groups led by the node it is attached to",
+        );
+        Ok((run, details))
+    }
+
+    pub(super) fn measure_through_gateway(
+        &mut self,
+        workload: Workload,
+        progress: &mut Progress,
+    ) -> Result<(Run, Details)> {
+        let (run, mut details) =
+            self.observe(Sources::generators(&self.job, workload, self.arguments)?, progress)?;
+        self.told.add(&run.totals);
+        details.facts.push(("generators", sources::placement(&self.job, self.arguments)));
+        details.notes.push("generators reach the nodes through a minimal Redis-protocol gateway; --on dev has the real front door");
+        Ok((run, details))
+    }
+
+    /// Measures a closed loop while every node takes one snapshot after another.
+    pub(super) fn measure_during_snapshots(
+        &mut self,
+        workload: Workload,
+        progress: &mut Progress,
+    ) -> Result<Run> {
+        let sources = Sources::clients(&self.nodes.control, workload, self.arguments)?;
+        let (done, groups) = (&AtomicBool::new(false), self.arguments.cluster.groups);
+        let (run, _) = std::thread::scope(|scope| {
+            for node in &self.nodes.members {
+                scope.spawn(move || take_snapshots(&node.engine, groups, done));
+            }
+            let measured = self.observe(sources, progress);
+            done.store(true, Ordering::Relaxed);
+            measured
+        })?;
+        self.told.add(&run.totals);
+        Ok(run)
+    }
+
+    fn observe(&self, sources: Sources, progress: &mut Progress) -> Result<(Run, Details)> {
+        let workload = sources.workload;
+        let mut watch = Watch {
+            cluster: self,
+            before: None,
+            after: None,
+            space_seen_at: f64::MIN,
+            outgrown: false,
+            per_second: Vec::new(),
+            soak: self.arguments.soak.then(|| Soak::new(self.directory)),
+        };
+        let run = measure(sources, &mut watch, progress)?;
+        let Some((before, after)) = watch.before.zip(watch.after) else {
+            return Ok((run, Details::default()));
+        };
+        let sampled_seconds = (after.at - before.at) as f64 / 1e9;
+        let grown = |count: fn(&LogCounts) -> u64| count(&after.log).saturating_sub(count(&before.log));
+        let log = LogReport {
+            writes_in_flight: self.arguments.cluster.log.writes_in_flight,
+            segment_bytes: self.log.segment_bytes,
+            prepared_segments: self.log.prepared.into(),
+            prepare_seconds: self.prepare_seconds,
+            used_bytes_max: self.nodes.log_used_max(),
+            outgrown: watch.outgrown,
+            ..LogReport::from_counts(
+                grown(|log| log.writes),
+                grown(|log| log.bytes),
+                grown(|log| log.records),
+                sampled_seconds,
+            )
+        };
+        // The last second is there only in part if the time is not a whole number.
+        watch.per_second.truncate(run.totals.seconds as usize);
+        let outcome = Outcome {
+            arguments: self.arguments,
+            workload,
+            run: &run,
+            sampled_seconds,
+            per_second: watch.per_second,
+            cpu: after.usage.since(&before.usage),
+            log,
+            snapshots: self.nodes.snapshot_counts(),
+            minutes: watch.soak.map(|soak| soak.minutes).unwrap_or_default(),
+            election_seconds: self.election_seconds,
+        };
+        let mut details = outcome.details();
+        details.warnings.extend(self.uneven_leaders.clone());
+        Ok((run, details))
+    }
+
+    pub(super) fn finish(self) -> Result<CheckReport> {
+        let check = check::check(&self.nodes.members, self.arguments.cluster.groups, self.told)?;
+        self.nodes.stop()?;
+        Ok(check)
+    }
+}
+
+fn take_snapshots(engine: &Engine, groups: u64, done: &AtomicBool) {
+    for group in (1..=groups).cycle().map_while(|id| engine.group(GroupId(id)).ok()) {
+        let mut snapshot = std::pin::pin!(group.snapshot());
+        loop {
+            if done.load(Ordering::Relaxed) {
+                return;
+            }
+            std::thread::sleep(SNAPSHOT_POLL);
+            if block_on(poll_once(&mut snapshot)).is_some() {
+                break;
+            }
+        }
+    }
+}
+
+/// Counters at one moment.
+#[derive(Clone, Copy)]
+struct Sample {
+    at: u64,
+    usage: Usage,
+    log: LogCounts,
+}
+
+impl Sample {
+    fn take(nodes: &Nodes) -> Sample {
+        // The nodes are asked first, which takes a little while under load; the rest is read at one moment.
+        let log = nodes.log_counts();
+        Sample { at: clock::now_nanos(), usage: Usage::now(), log }
+    }
+}
+
+struct Watch<'a> {
+    cluster: &'a Cluster<'a>,
+    before: Option<Sample>,
+    after: Option<Sample>,
+    space_seen_at: f64,
+    outgrown: bool,
+    per_second: Vec<u64>,
+    soak: Option<Soak<'a>>,
+}
+
+impl Observer for Watch<'_> {
+    fn counters(&mut self) -> Result<Counters> {
+        let nodes = &self.cluster.nodes;
+        let elections = nodes.members.iter().map(|node| node.engine.leadership_epoch()).sum();
+        Ok(Counters { snapshots: nodes.snapshot_counts().written, elections })
+    }
+
+    fn on_tick(&mut self, seconds: f64) -> Result<ControlFlow<()>> {
+        let Cluster { nodes, log, ends_when_full, .. } = self.cluster;
+        if seconds >= 0.0 {
+            self.before.get_or_insert_with(|| Sample::take(nodes));
+        }
+        if *ends_when_full && seconds > self.space_seen_at + SPACE_POLL_SECONDS {
+            self.space_seen_at = seconds;
+            self.outgrown = nodes.log_used_max() > log.used_bytes_max();
+            ensure!(
+                !self.outgrown || seconds > 0.0,
+                "the logs were used up before the measurement began: raise --segments, or leave it out"
+            );
+        }
+        Ok(if self.outgrown { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    }
+
+    fn on_end(&mut self) {
+        self.after = Some(Sample::take(&self.cluster.nodes));
+    }
+
+    fn on_second(&mut self, slice: &Slice, progress: &Progress) {
+        self.per_second.push(slice.completed);
+        if let Some(soak) = &mut self.soak {
+            soak.on_second(slice, &self.cluster.nodes, progress);
+        }
+    }
+}

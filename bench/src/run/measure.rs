@@ -1,0 +1,159 @@
+//! One run: merges what the sources of load report, second by second, with what the system did meanwhile.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use anyhow::{Result, bail, ensure};
+
+use super::sources::Sources;
+use crate::latency::Latencies;
+use crate::load::recorder::{Event, Slice, Totals, Window};
+use crate::progress::Progress;
+use crate::results::{Period, Run};
+use crate::{clock, signals};
+
+/// Longer runs get longer periods.
+const PERIODS_MAX: f64 = 1800.0;
+/// After the load has ended, all sources finish within this time.
+const DRAIN_SECONDS_MAX: u64 = 60;
+
+/// Running counts of the system under load.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Counters {
+    pub(crate) snapshots: u64,
+    pub(crate) elections: u64,
+}
+
+/// Watches the system during a run.
+pub(crate) trait Observer {
+    fn counters(&mut self) -> Result<Counters>;
+
+    /// Called every few milliseconds with the seconds measured so far, negative in the warm-up. `Break` ends the run.
+    fn on_tick(&mut self, _seconds: f64) -> Result<ControlFlow<()>> {
+        Ok(ControlFlow::Continue(()))
+    }
+
+    /// The measured time is over.
+    fn on_end(&mut self) {}
+
+    /// All sources have reported a second of the measured time.
+    fn on_second(&mut self, _slice: &Slice, _progress: &Progress) {}
+}
+
+pub(crate) fn measure(
+    mut sources: Sources,
+    observer: &mut dyn Observer,
+    progress: &mut Progress,
+) -> Result<Run> {
+    let window = sources.window;
+    let started_unix_ms = clock::unix_millis() + window.begin / 1_000_000 - clock::shared_nanos() / 1_000_000;
+    let period_seconds = (sources.workload.seconds / PERIODS_MAX).ceil().max(1.0) as u32;
+    let mut collector = Collector {
+        window,
+        observer,
+        progress,
+        pending: BTreeMap::new(),
+        whole: Slice::default(),
+        period: Slice::default(),
+        samples: Vec::new(),
+        run: Run { started_unix_ms, period_seconds, offered_per_s: sources.workload.rate, ..Run::default() },
+    };
+    let (mut running, mut ended_at, mut totals) = (sources.count, None, Totals::default());
+    while running > 0 || ended_at.is_none() {
+        let now = clock::shared_nanos();
+        if let Some(ended_at) = ended_at {
+            let waited = (now - ended_at) / 1_000_000_000;
+            ensure!(
+                waited < DRAIN_SECONDS_MAX,
+                "requests were still unanswered {waited} s after the load ended"
+            );
+        } else if collector.watch(now)?.is_break() || now >= window.end || signals::interrupted() {
+            sources.stop();
+            ended_at = Some(now);
+            collector.observer.on_end();
+            collector.samples.push(collector.observer.counters()?);
+        }
+        for event in sources.poll()? {
+            match event {
+                Event::Slice(slice) => collector.on_slice(&slice, sources.count),
+                Event::Done(part) => {
+                    totals.add(&part);
+                    running -= 1;
+                }
+                Event::Failed(reason) => bail!(reason),
+                Event::Ready(_) => {}
+            }
+        }
+    }
+    Ok(collector.finish(totals))
+}
+
+struct Collector<'a> {
+    window: Window,
+    observer: &'a mut dyn Observer,
+    progress: &'a mut Progress,
+    /// Seconds that not all sources have reported, with the number of those that have.
+    pending: BTreeMap<i64, (usize, Slice)>,
+    whole: Slice,
+    period: Slice,
+    /// Taken at the start of each period, and at the end.
+    samples: Vec<Counters>,
+    run: Run,
+}
+
+impl Collector<'_> {
+    fn watch(&mut self, now: u64) -> Result<ControlFlow<()>> {
+        let Window { start, begin, end } = self.window;
+        self.progress.advance(now.saturating_sub(start) as f64 / (end - start) as f64);
+        while self.samples.len() as i64 * i64::from(self.run.period_seconds) <= self.window.second(now) {
+            self.samples.push(self.observer.counters()?);
+        }
+        self.observer.on_tick((now as i64 - begin as i64) as f64 / 1e9)
+    }
+
+    fn on_slice(&mut self, slice: &Slice, sources: usize) {
+        let (reported, sum) = self.pending.entry(slice.second).or_default();
+        sum.second = slice.second;
+        sum.add(slice);
+        *reported += 1;
+        // Each source reports in order, so seconds complete in order.
+        if *reported == sources
+            && let Some((_, sum)) = self.pending.remove(&slice.second)
+        {
+            self.on_second(&sum);
+        }
+    }
+
+    fn on_second(&mut self, slice: &Slice) {
+        let rate = slice.completed as f64 / self.window.covered(slice.second).max(1e-3);
+        self.progress.second(slice.second < 0, rate, slice.latency.summary().p99);
+        if slice.second < 0 {
+            return;
+        }
+        if slice.second > 0 && slice.second % i64::from(self.run.period_seconds) == 0 {
+            self.close_period();
+        }
+        self.observer.on_second(slice, self.progress);
+        self.whole.add(slice);
+        self.period.add(slice);
+    }
+
+    fn close_period(&mut self) {
+        let Slice { completed, latency, .. } = std::mem::take(&mut self.period);
+        self.run.timeline.push(Period { completed, latency: latency.encode(), ..Period::default() });
+    }
+
+    fn finish(mut self, totals: Totals) -> Run {
+        // Sources that were stopped may have ended in different seconds.
+        std::mem::take(&mut self.pending).values().for_each(|(_, slice)| self.on_second(slice));
+        self.close_period();
+        for (period, samples) in self.run.timeline.iter_mut().zip(self.samples.windows(2)) {
+            period.snapshots = samples[1].snapshots.saturating_sub(samples[0].snapshots);
+            period.elections = samples[1].elections.saturating_sub(samples[0].elections);
+        }
+        let Slice { completed, latency, reads, service, lateness, .. } = self.whole;
+        let [reads, service, lateness] =
+            [reads, service, lateness].map(|times| times.as_ref().map(Latencies::encode));
+        Run { completed, latency: latency.encode(), reads, service, lateness, totals, ..self.run }.judged()
+    }
+}

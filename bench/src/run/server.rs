@@ -1,0 +1,201 @@
+//! A system that is reached over the Redis protocol: a logdrive cluster, Redis, or a `logdrive dev` started for the run.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use rustix::process::Signal;
+
+use super::measure::{Counters, Observer, measure};
+use super::sources::{self, Sources};
+use super::target::{Details, describe_cluster};
+use crate::child::{self, Child};
+use crate::cli::RunArgs;
+use crate::format::{count, plural};
+use crate::load::Workload;
+use crate::load::endpoint::{Endpoint, Session};
+use crate::load::generator::Job;
+use crate::load::recorder::Totals;
+use crate::load::resp::Value;
+use crate::load::routes::Routes;
+use crate::progress::Progress;
+use crate::report::CheckReport;
+use crate::results::Run;
+use crate::{clock, signals};
+
+const START_MAX: Duration = Duration::from_secs(180);
+/// Between two looks at a node's counters.
+const POLL: Duration = Duration::from_millis(250);
+
+pub(super) struct Server<'a> {
+    arguments: &'a RunArgs,
+    pub(super) description: String,
+    job: Job,
+    events: Arc<Events>,
+    totals: Totals,
+    dev: Option<Child>,
+}
+
+/// What the nodes reported since the watching began.
+#[derive(Default)]
+struct Events {
+    snapshots: AtomicU64,
+    elections: AtomicU64,
+}
+
+pub(super) fn find_logdrive(arguments: &RunArgs) -> Result<PathBuf> {
+    let path = arguments.logdrive.clone().unwrap_or_else(|| child::this_program().with_file_name("logdrive"));
+    path.canonicalize().with_context(|| {
+        format!(
+            "--on dev needs {} (run `cargo build --release`, or name the program with --logdrive)",
+            path.display()
+        )
+    })
+}
+
+impl<'a> Server<'a> {
+    pub(super) fn connect(
+        arguments: &'a RunArgs,
+        endpoint: Endpoint,
+        progress: &Progress,
+    ) -> Result<Server<'a>> {
+        let routes = Routes::discover(&endpoint, None)?;
+        let (software, leaders) = (identify(&mut endpoint.connect()?)?, routes.leaders());
+        let events = Arc::default();
+        for &node in &leaders {
+            let (endpoint, events) = (endpoint.at(routes.nodes[node]), Arc::downgrade(&events));
+            let section = if software.starts_with("logdrive") { "logdrive" } else { "persistence" };
+            std::thread::spawn(move || {
+                while watch(&endpoint, section, &events).is_err() && events.strong_count() > 0 {
+                    std::thread::sleep(POLL);
+                }
+            });
+        }
+        let description =
+            format!("{software} at {}, {}", endpoint.address, plural(leaders.len() as u64, "leading node"));
+        let job = sources::job(arguments, endpoint);
+        let totals = sources::preload(&job, progress)?;
+        Ok(Server { arguments, description, job, events, totals, dev: None })
+    }
+
+    pub(super) fn start_dev(
+        arguments: &'a RunArgs,
+        directory: &Path,
+        progress: &Progress,
+    ) -> Result<Server<'a>> {
+        let (cluster, program) = (&arguments.cluster, find_logdrive(arguments)?);
+        let mut command = Command::new(&program);
+        command.args(["dev", "--port", "0", "--dir"]).arg(directory.join("dev")).args([
+            format!("--nodes={}", cluster.nodes),
+            format!("--groups={}", cluster.groups),
+            format!("--cores={}", cluster.cores_per_node),
+            format!("--timing={}", crate::cli::timing_name(cluster.timing)),
+        ]);
+        let mut dev = Child::spawn("`logdrive dev`", &mut command, Signal::TERM)?;
+        let start = clock::now_nanos();
+        let address = loop {
+            signals::check()?;
+            ensure!(
+                clock::since(start) < START_MAX,
+                "`logdrive dev` was not ready after {} s",
+                START_MAX.as_secs()
+            );
+            let line = dev.poll_line(POLL)?.unwrap_or_default();
+            if let Some(address) = line.strip_prefix("ready: ").and_then(|rest| rest.split(' ').next()) {
+                break address.to_owned();
+            }
+        };
+        dev.ignore_output();
+        let server = Server::connect(arguments, Endpoint { address, setup: Vec::new() }, progress)?;
+        let description = format!("{} dev, {}", program.display(), describe_cluster(cluster));
+        Ok(Server { description, dev: Some(dev), ..server })
+    }
+
+    pub(super) fn measure(&mut self, workload: Workload, progress: &mut Progress) -> Result<(Run, Details)> {
+        let run = measure(Sources::generators(&self.job, workload, self.arguments)?, self, progress)?;
+        self.totals.add(&run.totals);
+        let mut details = Details::default();
+        details.facts.push(("generators", sources::placement(&self.job, self.arguments)));
+        details
+            .notes
+            .push("requests are SET and GET, pipelined; redirects and retries count towards their latency");
+        if self.dev.is_none() {
+            details
+                .notes
+                .push("the keys logdrive-bench:* stay on the server; the environment is the generator's");
+        }
+        Ok((run, details))
+    }
+
+    pub(super) fn check(&self) -> CheckReport {
+        let Totals { acknowledged, verified, wrong, .. } = self.totals;
+        let read = plural(verified, "value");
+        let message = match (verified, wrong) {
+            (0, _) => "no value could be read back: the server did not answer".to_owned(),
+            (_, 0) => format!("{read} read back, each belonging to its key"),
+            _ => format!(
+                "{} of {read} read back were missing or wrong (does the server evict keys?)",
+                count(wrong as f64)
+            ),
+        };
+        CheckReport { ok: wrong == 0 && verified > 0, message, acknowledged, found: Vec::new() }
+    }
+}
+
+impl Observer for Server<'_> {
+    fn counters(&mut self) -> Result<Counters> {
+        let Events { snapshots, elections } = &*self.events;
+        Ok(Counters {
+            snapshots: snapshots.load(Ordering::Relaxed),
+            elections: elections.load(Ordering::Relaxed),
+        })
+    }
+}
+
+fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+}
+
+/// The server's name and version, and for Redis what an acknowledgement is worth.
+fn identify(session: &mut Session) -> Result<String> {
+    let info = session.text(&["INFO", "server"])?;
+    let named = |name| Some(format!("{name} {}", field(&info, &format!("{name}_version"))?));
+    if let Some(logdrive) = named("logdrive") {
+        return Ok(logdrive);
+    }
+    let software = named("valkey").or(named("redis")).unwrap_or("a server".to_owned());
+    let mut setting = |name| match session.call(&["CONFIG", "GET", name])?.items() {
+        [_, Value::Text(value)] => anyhow::Ok(String::from_utf8_lossy(value).into_owned()),
+        _ => Ok(String::new()),
+    };
+    let durability = match (setting("appendonly")?.as_str(), setting("appendfsync")?.as_str()) {
+        ("", _) => "durability unknown",
+        ("yes", "always") => "durable on one node",
+        _ => "NOT durable when acknowledged",
+    };
+    Ok(format!("{software} ({durability})"))
+}
+
+/// Adds the growth of one node's counters to `events`, for as long as somebody holds them.
+fn watch(endpoint: &Endpoint, section: &str, events: &Weak<Events>) -> Result<()> {
+    let (mut session, mut last) = (endpoint.connect()?, None);
+    loop {
+        let info = session.text(&["INFO", section])? + "\n" + &session.text(&["CLUSTER", "INFO"])?;
+        let number =
+            |name| field(&info, name).and_then(|value| value.parse::<u32>().ok()).map_or(0, u64::from);
+        let snapshots = number("snapshots_written") + number("rdb_saves") + number("aof_rewrites");
+        let now = Counters { snapshots, elections: number("cluster_current_epoch") };
+        let before = last.replace(now).unwrap_or(now);
+        match events.upgrade() {
+            Some(events) => {
+                events.snapshots.fetch_add(now.snapshots.saturating_sub(before.snapshots), Ordering::Relaxed);
+                events.elections.fetch_add(now.elections.saturating_sub(before.elections), Ordering::Relaxed);
+            }
+            None => return Ok(()),
+        }
+        std::thread::sleep(POLL);
+    }
+}

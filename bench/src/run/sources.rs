@@ -1,0 +1,143 @@
+//! Load that is under way: from the clients on the executors, or from generator processes.
+
+use std::net::SocketAddr;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, channel};
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use rustix::process::Signal;
+
+use super::control::{Control, Order};
+use crate::child::{self, Child};
+use crate::cli::RunArgs;
+use crate::load::Workload;
+use crate::load::endpoint::Endpoint;
+use crate::load::generator::Job;
+use crate::load::recorder::{Event, Totals, Window};
+use crate::progress::Progress;
+use crate::{clock, environment, signals};
+
+const POLL: Duration = Duration::from_millis(10);
+const TIMEOUT_NANOS: u64 = 15_000_000_000;
+
+pub(crate) struct Sources {
+    pub(super) workload: Workload,
+    pub(super) window: Window,
+    pub(super) count: usize,
+    clients: Option<(Arc<Order>, Receiver<Event>)>,
+    /// Those that have not finished.
+    generators: Vec<Child>,
+}
+
+/// The job of generators that load a server.
+pub(super) fn job(arguments: &RunArgs, endpoint: Endpoint) -> Job {
+    Job {
+        endpoint,
+        groups: None,
+        workload: Workload::new(arguments),
+        phase: 0.0,
+        connections: arguments.load.connections as usize,
+        timeout_nanos: TIMEOUT_NANOS,
+        preload: false,
+        cpu: arguments.load.generator_cpu.map(usize::from),
+    }
+}
+
+/// The job of generators that load the benchmark's own nodes.
+pub(crate) fn gateway_job(arguments: &RunArgs, gateway: SocketAddr) -> Job {
+    let (cluster, job) =
+        (&arguments.cluster, job(arguments, Endpoint { address: gateway.to_string(), setup: Vec::new() }));
+    let has_room =
+        cluster.is_pinned() && (cluster.cores() + arguments.load.generators) as usize <= environment::cores();
+    Job { groups: Some(cluster.groups), cpu: job.cpu.or(has_room.then_some(cluster.cores() as usize)), ..job }
+}
+
+/// Where the generators run, in words.
+pub(super) fn placement(job: &Job, arguments: &RunArgs) -> String {
+    let pinned = job.cpu.map_or("not pinned".to_owned(), |cpu| format!("pinned from CPU {cpu} on"));
+    format!(
+        "{} in separate processes, {pinned}, each with {} connections per node",
+        arguments.load.generators, job.connections
+    )
+}
+
+/// Writes every key once if the workload reads, so that its reads find values.
+pub(crate) fn preload(job: &Job, progress: &Progress) -> Result<Totals> {
+    if job.workload.reads == 0.0 {
+        return Ok(Totals::default());
+    }
+    progress.status("loading the keys");
+    Ok(start_generator(&Job { preload: true, ..job.clone() })?.1)
+}
+
+fn start_generator(job: &Job) -> Result<(Child, Totals)> {
+    let mut generator =
+        Child::spawn("a load generator", Command::new(child::this_program()).arg("generator"), Signal::KILL)?;
+    generator.send(job)?;
+    // The generator bounds its own waits.
+    loop {
+        match generator.poll(POLL)? {
+            Some(Event::Failed(reason)) => bail!(reason),
+            Some(Event::Ready(totals)) => return Ok((generator, totals)),
+            _ => signals::check()?,
+        }
+    }
+}
+
+fn wait_for_start(arguments: &RunArgs) -> Result<()> {
+    while arguments.start_at.is_some_and(|at| clock::unix_seconds() < at) {
+        signals::check()?;
+        std::thread::sleep(POLL);
+    }
+    Ok(())
+}
+
+impl Sources {
+    pub(super) fn clients(control: &Control, workload: Workload, arguments: &RunArgs) -> Result<Sources> {
+        wait_for_start(arguments)?;
+        let ((events, receiver), window) = (channel(), Window::soon(&workload));
+        let order = Arc::new(Order { workload, window, stop: false.into(), events });
+        control.issue(Arc::clone(&order));
+        let count = arguments.cluster.cores() as usize;
+        Ok(Sources { workload, window, count, clients: Some((order, receiver)), generators: Vec::new() })
+    }
+
+    pub(crate) fn generators(job: &Job, workload: Workload, arguments: &RunArgs) -> Result<Sources> {
+        let count = arguments.load.generators.min(workload.clients);
+        let share = |number: u32| Job {
+            workload: workload.share(number, count),
+            phase: f64::from(number) / f64::from(count),
+            cpu: job.cpu.map(|first| first + number as usize),
+            ..job.clone()
+        };
+        let mut generators =
+            (0..count).map(|number| Ok(start_generator(&share(number))?.0)).collect::<Result<Vec<_>>>()?;
+        wait_for_start(arguments)?;
+        let window = Window::soon(&workload);
+        generators.iter_mut().try_for_each(|generator| generator.send(&window))?;
+        Ok(Sources { workload, window, count: generators.len(), clients: None, generators })
+    }
+
+    /// Waits briefly and returns the events that came.
+    pub(super) fn poll(&mut self) -> Result<Vec<Event>> {
+        std::thread::sleep(POLL);
+        let mut events: Vec<Event> = self.clients.iter().flat_map(|(_, events)| events.try_iter()).collect();
+        for generator in std::mem::take(&mut self.generators) {
+            let event = generator.poll(Duration::ZERO)?;
+            if !matches!(event, Some(Event::Done(_))) {
+                self.generators.push(generator);
+            }
+            events.extend(event);
+        }
+        Ok(events)
+    }
+
+    /// Ends the load early; the sources still report.
+    pub(super) fn stop(&mut self) {
+        self.clients.iter().for_each(|(order, _)| order.stop.store(true, Ordering::Relaxed));
+        self.generators.iter_mut().for_each(Child::close_input);
+    }
+}

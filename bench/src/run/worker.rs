@@ -1,0 +1,52 @@
+//! A target that stays up in a child process and measures rounds on request, for `compare` and `tune`.
+//!
+//! The two ends may be different builds, so the messages may only gain fields that have defaults.
+
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
+
+use super::target::{self, Target};
+use crate::child::{from_parent, to_parent};
+use crate::cli::{ChildArgs, RunArgs};
+use crate::directory::DataDir;
+use crate::load::Workload;
+use crate::progress::Progress;
+use crate::results::Run;
+
+/// Asks for a round. The end of the input asks for the check.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Round {
+    pub(crate) warmup: f64,
+    pub(crate) seconds: f64,
+    /// Replaces the workload's.
+    pub(crate) clients: Option<u32>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Answer {
+    Ready { target: String, build: String },
+    Measured(Box<Run>),
+    Checked { ok: bool, message: String },
+    Failed(String),
+}
+
+/// `logdrive-bench worker`.
+pub(crate) fn run(arguments: &ChildArgs) -> Result<()> {
+    to_parent(&serve(arguments).unwrap_or_else(|error| Answer::Failed(format!("{error:#}"))))
+}
+
+fn serve(child: &ChildArgs) -> Result<Answer> {
+    let (arguments, mut progress) = (RunArgs::from_options(&child.options)?, Progress::silent());
+    target::validate(&arguments)?;
+    let directory = DataDir::prepare(Some(&child.dir))?;
+    let build = super::environment(&directory)?.describe_build();
+    let mut target = Target::start(&arguments, directory.path(), &progress)?;
+    to_parent(&Answer::Ready { target: target.describe(), build })?;
+    let workload = Workload::new(&arguments);
+    while let Some(Round { warmup, seconds, clients }) = from_parent()? {
+        let workload = Workload { warmup, seconds, clients: clients.unwrap_or(workload.clients), ..workload };
+        to_parent(&Answer::Measured(Box::new(target.measure(workload, &mut progress)?.0)))?;
+    }
+    let check = target.finish()?;
+    Ok(Answer::Checked { ok: check.ok, message: check.message })
+}

@@ -1,0 +1,104 @@
+//! The two real clusters on which `tune` measures a candidate against the defaults.
+
+use anyhow::Result;
+
+use super::candidates::Candidate;
+use super::selection::Arena;
+use crate::compare::subject::{Mode, Subject};
+use crate::directory::DataDir;
+use crate::latency::Limit;
+use crate::progress::Progress;
+use crate::results::{Figure, Point, Results, Run};
+use crate::{child, clock};
+
+/// Short rounds before those that count; under a limit they find the number of clients.
+const WARMUP_ROUNDS: u32 = 4;
+/// The clients are steered towards this share of the limit, so that most rounds hold it.
+const LIMIT_AIM: f64 = 0.8;
+const CLIENTS_MAX: f64 = 32_768.0;
+/// A round takes this much longer than its measured time, and a little more to drain.
+const ROUND_OVERHEAD: (f64, f64) = (1.15, 0.05);
+
+pub(super) struct Clusters<'a> {
+    pub(super) directory: &'a DataDir,
+    pub(super) options: &'a [String],
+    pub(super) figure: Figure,
+    pub(super) limit: Option<Limit>,
+    pub(super) round_seconds: f64,
+    pub(super) budget_seconds: f64,
+    pub(super) started: u64,
+    /// The clients of each side.
+    pub(super) clients: [u32; 2],
+    pub(super) sides: Vec<Subject>,
+    pub(super) results: &'a mut Results,
+    pub(super) progress: Progress,
+}
+
+impl Clusters<'_> {
+    /// A round and its figure. For throughput under a limit, each side gets as many clients as it can serve within the limit
+    /// (as with fio's `latency_target`), and a round that exceeds the limit is discounted in proportion.
+    fn round(&mut self, side: usize, seconds: f64) -> Result<(Run, f64)> {
+        let run = self.sides[side].measure(seconds, Some(self.clients[side]))?;
+        let mut value = self.figure.of(&run);
+        if let Some(limit) = self.limit.filter(|_| self.figure == Figure::Throughput) {
+            let headroom = limit.micros / Figure::Latency(limit.percentile).of(&run);
+            let clients = f64::from(self.clients[side]) * (headroom * LIMIT_AIM).clamp(0.5, 2.0);
+            self.clients[side] = clients.round().clamp(1.0, CLIENTS_MAX) as u32;
+            value *= headroom.min(1.0);
+        }
+        self.progress.advance(self.used_after(0));
+        self.progress.status(&format!("{}: {}", self.sides[side].point.label, run.line()));
+        Ok((run, value))
+    }
+}
+
+impl Arena for Clusters<'_> {
+    fn begin(&mut self, candidate: &Candidate) -> Result<()> {
+        self.progress.status(&format!("starting {}", candidate.name()));
+        self.directory.clear()?;
+        for (settings, place) in [(&Candidate::default(), "defaults"), (candidate, "candidate")] {
+            let (options, place) =
+                ([self.options, &settings.options()].concat(), self.directory.path().join(place));
+            self.sides.push(Subject::start(
+                &settings.name(),
+                &child::this_program(),
+                Mode::Worker,
+                &options,
+                place,
+            )?);
+        }
+        self.clients[1] = self.clients[0];
+        let seconds = self.round_seconds / f64::from(WARMUP_ROUNDS);
+        (0..2 * WARMUP_ROUNDS as usize).try_for_each(|round| self.round(round % 2, seconds).map(drop))
+    }
+
+    fn measure(&mut self, side: usize) -> Result<Option<f64>> {
+        let (run, value) = self.round(side, self.round_seconds)?;
+        let value = (!run.void).then_some(value);
+        self.sides[side].point.runs.push(run);
+        Ok(value)
+    }
+
+    fn end(&mut self, is_final: bool) -> Result<bool> {
+        self.sides.iter_mut().try_for_each(Subject::finish)?;
+        let (defaults, candidate) = (&self.sides[0].point, &self.sides[1].point);
+        let holds = self
+            .limit
+            .is_none_or(|limit| candidate.median(Figure::Latency(limit.percentile)) <= limit.micros);
+        if !is_final {
+            let [theirs, ours] =
+                [defaults, candidate].map(|point| self.figure.show(point.median(self.figure)));
+            self.progress.say(&format!("{}: {} {ours}, defaults {theirs}", candidate.label, self.figure));
+        }
+        for Subject { point, .. } in self.sides.drain(..) {
+            let label = if is_final { format!("fresh: {}", point.label) } else { point.label };
+            self.results.add(Point { series: label.clone(), label, ..point });
+        }
+        Ok(holds)
+    }
+
+    fn used_after(&self, pairs: usize) -> f64 {
+        let round = self.round_seconds * ROUND_OVERHEAD.0 + ROUND_OVERHEAD.1;
+        (clock::since(self.started).as_secs_f64() + 2.0 * pairs as f64 * round) / self.budget_seconds
+    }
+}

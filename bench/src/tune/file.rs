@@ -1,0 +1,121 @@
+//! The user's `node.toml`: gets the settings and the evidence, and keeps everything else.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use toml_edit::{DocumentMut, Item, Value};
+
+use super::candidates::{CORES, Candidate, KNOBS, Knob};
+use crate::report::{check_path, write_file};
+use crate::terminal;
+
+/// Begins the comment lines that the next `tune` replaces.
+const MARK: &str = "# tune: ";
+
+pub(super) struct NodeFile {
+    path: PathBuf,
+    document: DocumentMut,
+}
+
+impl NodeFile {
+    /// A file that does not exist counts as empty.
+    pub(super) fn read(path: &Path) -> Result<NodeFile> {
+        check_path("--write", Some(path))?;
+        let name = path.display();
+        let text = match std::fs::read_to_string(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+            read => read.with_context(|| format!("cannot read {name}"))?,
+        };
+        let document: DocumentMut = text.parse().with_context(|| format!("--write {name}"))?;
+        for table in KNOBS.iter().filter_map(|knob| knob.table) {
+            ensure!(
+                document.get(table).is_none_or(Item::is_table_like),
+                "--write {name}: `{table}` must be a table"
+            );
+        }
+        Ok(NodeFile { path: path.to_owned(), document })
+    }
+
+    pub(super) fn number(&self, key: &str) -> Option<i64> {
+        self.document.get(key)?.as_integer()
+    }
+
+    pub(super) fn data_directory(&self) -> Option<PathBuf> {
+        Some(std::path::absolute(&self.path).ok()?.parent()?.join(self.document.get("directory")?.as_str()?))
+    }
+
+    /// A node's cores cannot change once it has data.
+    pub(super) fn has_data(&self) -> bool {
+        self.data_directory()
+            .and_then(|path| path.read_dir().ok())
+            .is_some_and(|mut entries| entries.next().is_some())
+    }
+
+    /// The tunable keys that the file sets and the candidate does not.
+    pub(super) fn other_keys(&self, candidate: &Candidate) -> Vec<&'static str> {
+        let is_set = |knob: &Knob| {
+            let table = knob.table.map_or(Some(self.document.as_item()), |table| self.document.get(table));
+            table.is_some_and(|table| table.get(knob.key).is_some())
+        };
+        let is_other = |knob: &Knob| *knob != CORES && candidate.0.iter().all(|(set, _)| set != knob);
+        KNOBS.into_iter().filter(is_other).filter(is_set).map(|knob| knob.key).collect()
+    }
+
+    pub(super) fn write(mut self, candidate: &Candidate, evidence: &[String]) -> Result<()> {
+        for &(knob, number) in &candidate.0 {
+            let table = match knob.table {
+                Some(table) => self.document[table].or_insert(toml_edit::table()),
+                None => self.document.as_item_mut(),
+            };
+            let mut value = Value::from(number);
+            if let Some(old) = table.get(knob.key).and_then(Item::as_value) {
+                *value.decor_mut() = old.decor().clone();
+            }
+            table[knob.key] = Item::Value(value);
+        }
+        let wrapped: String = evidence.iter().map(|line| terminal::wrap(MARK, line)).collect();
+        let mut text: String =
+            wrapped.lines().map(|line| format!("{MARK}{}\n", &line[MARK.len().min(line.len())..])).collect();
+        text.extend(self.document.to_string().split_inclusive('\n').filter(|line| !line.starts_with(MARK)));
+        write_file(&self.path, text.as_bytes())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::super::candidates::WRITES;
+    use super::*;
+
+    #[test]
+    fn only_the_settings_and_the_evidence_change() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, link) = (directory.path().join("real.toml"), directory.path().join("node.toml"));
+        std::fs::write(&path, "# mine\nnode = 1\n\n[log]\nwrites_in_flight = 9 # why\nbatch_bytes = 4096\n")
+            .unwrap();
+        std::fs::set_permissions(&path, PermissionsExt::from_mode(0o600)).unwrap();
+        std::os::unix::fs::symlink(&path, &link).unwrap();
+        let candidate = Candidate(vec![(WRITES, 1), (CORES, 2)]);
+        for evidence in ["first", "second\nnode = 7"] {
+            let file = NodeFile::read(&link).unwrap();
+            assert_eq!(file.other_keys(&candidate), ["batch_bytes"]);
+            file.write(&candidate, &[evidence.to_owned()]).unwrap();
+        }
+        assert_eq!(
+            std::fs::read_to_string(&path).unwrap(),
+            "# tune: second node = 7\n# mine\nnode = 1\ncores = 2\n\n[log]\nwrites_in_flight = 1 # why\nbatch_bytes = 4096\n"
+        );
+        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    }
+
+    #[test]
+    fn a_broken_file_is_refused() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for text in ["log = 3", "[[snapshots]]", "node ="] {
+            std::fs::write(&file, text).unwrap();
+            assert!(NodeFile::read(file.path()).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! `tune`: finds settings that beat the defaults on this machine and disk, or says to keep the defaults.
+
+mod candidates;
+mod clusters;
+mod file;
+mod selection;
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use anyhow::{Result, bail, ensure};
+use serde_json::json;
+
+use self::candidates::{CORES, Candidate, KNOBS};
+use self::clusters::Clusters;
+use self::file::NodeFile;
+use self::selection::{Selection, Trial};
+use crate::cli::{self, Goal, TuneArgs};
+use crate::compare::subject::parse_options;
+use crate::directory::DataDir;
+use crate::format::plural;
+use crate::load::Workload;
+use crate::progress::Progress;
+use crate::results::{Figure, Results};
+use crate::run::target;
+use crate::{clock, environment, signals, stats};
+
+/// The budget is divided into this many rounds: those of eight screenings and a confirmation, and time for the starts.
+const BUDGET_ROUNDS: f64 = 300.0;
+const LATENCY_CLIENTS: u32 = 16;
+
+/// `logdrive-bench tune`.
+pub(crate) fn run(arguments: &TuneArgs) -> Result<()> {
+    arguments.output.check()?;
+    let file = arguments.write.as_deref().map(NodeFile::read).transpose()?;
+    let options = baseline_options(arguments, file.as_ref())?;
+    let baseline = parse_options(&options)?;
+    let (workload, cluster) = (Workload::new(&baseline), &baseline.cluster);
+    let directory = DataDir::prepare(arguments.output.data.dir.as_deref())?;
+    if let Some(data) =
+        file.as_ref().and_then(NodeFile::data_directory).filter(|_| arguments.output.data.dir.is_none())
+    {
+        let is_same_disk = device(&data) == device(directory.path());
+        ensure!(
+            is_same_disk,
+            "{} is on another file system: name an empty directory there with --dir",
+            data.display()
+        );
+    }
+    let mut results = Results::new("tune", crate::run::environment(&directory)?);
+    target::validate(&baseline)?.into_iter().for_each(|warning| results.warn(warning));
+    let figure = match arguments.goal {
+        Goal::Throughput => Figure::Throughput,
+        Goal::Latency => arguments.limit.map_or(Figure::P99, |limit| Figure::Latency(limit.percentile)),
+    };
+    let round_seconds = arguments.round.unwrap_or((arguments.budget / BUDGET_ROUNDS).clamp(0.1, 3.0));
+    let under = arguments.limit.map(|limit| format!(" under {limit}")).unwrap_or_default();
+    let is_adaptive = arguments.limit.is_some() && figure == Figure::Throughput;
+    let load = if is_adaptive { workload.describe_requests() } else { workload.describe() };
+    let (goal, nodes) = (cli::name(&arguments.goal), target::describe_cluster(cluster));
+    results.title = format!("for {goal}{under}; {nodes}; {load}; rounds of {round_seconds:.1} s");
+    let may_change_cores = cluster.cores_per_node == 1 && !file.as_ref().is_some_and(NodeFile::has_data);
+    let candidates =
+        Candidate::list(arguments.goal, environment::cores() / cluster.cores() as usize, may_change_cores);
+    let mut selection = Selection::new(figure, clock::shared_nanos());
+    signals::keep_results();
+    let mut clusters = Clusters {
+        directory: &directory,
+        options: &options,
+        figure,
+        limit: arguments.limit,
+        round_seconds,
+        budget_seconds: arguments.budget,
+        clients: [workload.clients; 2],
+        started: clock::now_nanos(),
+        sides: Vec::new(),
+        results: &mut results,
+        progress: Progress::new(1),
+    };
+    clusters.progress.say(&format!(
+        "tuning {figure} for at most {:.0} s in {}",
+        arguments.budget,
+        directory.path().display()
+    ));
+    let mut outcome = selection.run(&mut clusters, &candidates, arguments.candidates.into());
+    drop(clusters);
+    if selection.screened.is_empty() {
+        return outcome;
+    }
+    conclude(&mut results, &selection, outcome.is_ok());
+    if let (Some(path), Ok(())) = (&arguments.write, &outcome) {
+        outcome = write(path, &selection, &mut results);
+    }
+    results.deliver_after(outcome, &arguments.output)
+}
+
+/// The options of the defaults' side: a node's state machine, the file's groups and cores, then the user's.
+fn baseline_options(arguments: &TuneArgs, file: Option<&NodeFile>) -> Result<Vec<String>> {
+    let is_given = |name| arguments.options.iter().any(|option| option.split('=').next() == Some(name));
+    if let Some(knob) = KNOBS.iter().find(|knob| **knob != CORES && is_given(knob.option)) {
+        bail!("tune chooses {} itself; test a value of your own with `compare --new-options`", knob.option);
+    }
+    let load = parse_options(&arguments.options)?.load;
+    ensure!(
+        load.on == "process",
+        "tune starts its own nodes: leave out --on, and run it on a node's machine"
+    );
+    ensure!(
+        load.rate.is_none() || arguments.goal == Goal::Latency,
+        "a fixed --rate leaves no throughput to tune"
+    );
+    let mut options = vec!["--machine=kv".to_owned()];
+    for (key, option) in [("groups", "--groups"), (CORES.key, CORES.option)] {
+        options.extend(file.and_then(|file| file.number(key)).map(|number| format!("{option}={number}")));
+    }
+    if arguments.goal == Goal::Latency && load.rate.is_none() {
+        options.push(format!("--clients={LATENCY_CLIENTS}"));
+    }
+    Ok([options, arguments.options.clone()].concat())
+}
+
+fn device(path: &Path) -> Option<u64> {
+    path.ancestors().find_map(|path| path.metadata().ok()).map(|metadata| metadata.dev())
+}
+
+fn conclude(results: &mut Results, selection: &Selection, is_complete: bool) {
+    let (figure, screened) = (selection.figure, &selection.screened);
+    let evidence =
+        |trial: &Trial| format!("{figure} {} in {}", trial.change, plural(trial.pairs as u64, "fresh pair"));
+    let keep = |reason: String| format!("Recommendation: keep the defaults. {reason}.");
+    results.verdict = match &selection.confirmation {
+        Some(trial) if selection.recommended().is_some() => {
+            format!(
+                "Recommendation: set {}. Against the defaults: {}.",
+                trial.candidate.name(),
+                evidence(trial)
+            )
+        }
+        Some(trial) if trial.pairs == 0 => {
+            keep(format!("{} looked better but could not be confirmed", trial.candidate.name()))
+        }
+        Some(trial) => {
+            let flaw =
+                if trial.holds_limit { "is not clearly more than 5 % better" } else { "misses the limit" };
+            keep(format!("The best candidate, {}, {flaw}: {}", trial.candidate.name(), evidence(trial)))
+        }
+        None if !is_complete => keep("Tuning ended before a candidate was confirmed".to_owned()),
+        None if screened.iter().all(|trial| trial.pairs == 0) => {
+            keep("Every pair had a void round".to_owned())
+        }
+        None if screened.iter().all(|trial| !trial.holds_limit) => {
+            keep("No candidate holds the limit".to_owned())
+        }
+        None => {
+            keep(format!("None of {} was more than 5 % better", plural(screened.len() as u64, "candidate")))
+        }
+    };
+    results.table.push(vec![
+        "screening".to_owned(),
+        format!("{figure} against the defaults"),
+        "pairs".to_owned(),
+        String::new(),
+    ]);
+    for trial in screened {
+        let flag = if trial.holds_limit { "" } else { "misses the limit" }.to_owned();
+        results.table.push(vec![
+            trial.candidate.name(),
+            stats::percent(trial.change.estimate),
+            trial.pairs.to_string(),
+            flag,
+        ]);
+    }
+    let settings = selection.recommended().into_iter().flat_map(|candidate| &candidate.0);
+    results
+        .fields
+        .insert("recommended".to_owned(), settings.map(|(knob, value)| (knob.key, *value)).collect());
+    results.fields.insert("figure".to_owned(), json!(figure.to_string()));
+    results.fields.insert(
+        "ratio".to_owned(),
+        json!(selection.confirmation.as_ref().map(|trial| trial.change.to_json())),
+    );
+    if selection.is_out_of_time {
+        results.warn("the --budget was too short to try and confirm every candidate".to_owned());
+    }
+    results.note("the screening only picks a candidate; it is recommended if fresh runs put its whole 99 % interval beyond 5 %");
+    results.note("all nodes share this machine and disk; cores and pinning are tried only if each node can have its own CPUs");
+    results.explain_runs();
+}
+
+fn write(path: &Path, selection: &Selection, results: &mut Results) -> Result<()> {
+    // Read again: the file may have been edited while the clusters ran.
+    let (file, machine) = (NodeFile::read(path)?, &results.environment);
+    let settings = selection.recommended().cloned().unwrap_or_default();
+    let mut evidence = vec![
+        results.verdict.clone(),
+        format!("Tuned {}.", results.title),
+        format!(
+            "On {} x {}, disk {}; {}.",
+            machine.cores,
+            machine.cpu_model,
+            machine.disk,
+            machine.describe_build()
+        ),
+    ];
+    for trial in &selection.screened {
+        let change = stats::percent(trial.change.estimate);
+        evidence.push(format!("Screened {}: {} {change}", trial.candidate.name(), selection.figure));
+    }
+    let others = file.other_keys(&settings).join(", ");
+    if !others.is_empty() {
+        results.warn(format!(
+            "{} also sets {others}; delete that to get the settings that were measured",
+            path.display()
+        ));
+    }
+    file.write(&settings, &evidence)?;
+    let what = if settings.0.is_empty() {
+        "the evidence; no setting was changed"
+    } else {
+        "the settings; restart the node"
+    };
+    results.fact("written", format!("{} has {what}", path.display()));
+    Ok(())
+}

@@ -1,0 +1,164 @@
+//! How `tune` chooses: screen every candidate briefly, then test only the best one on fresh runs.
+//!
+//! The best of eight noisy figures is too good by chance, so the screening never counts as evidence.
+
+use anyhow::Result;
+
+use super::candidates::Candidate;
+use crate::compare::pairs::Pairs;
+use crate::results::Figure;
+use crate::stats::{self, Interval, LOOKS};
+
+const SCREENING_PAIRS: usize = 6;
+/// No further candidate is screened after this share of the time.
+const SCREENING_SHARE: f64 = 0.6;
+
+/// Runs a candidate (side 1) against the defaults (side 0).
+pub(super) trait Arena {
+    /// Starts new clusters for both sides.
+    fn begin(&mut self, candidate: &Candidate) -> Result<()>;
+    /// As [`crate::compare::pairs::Measure`].
+    fn measure(&mut self, side: usize) -> Result<Option<f64>>;
+    /// Stops both sides. Returns whether the candidate held the latency limit.
+    fn end(&mut self, is_final: bool) -> Result<bool>;
+    /// The share of the time budget that will be used after this many more pairs.
+    fn used_after(&self, pairs: usize) -> f64;
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Trial {
+    pub(super) candidate: Candidate,
+    /// Of the figure, from the defaults to the candidate.
+    pub(super) change: Interval,
+    pub(super) pairs: usize,
+    pub(super) holds_limit: bool,
+}
+
+pub(super) struct Selection {
+    pub(super) figure: Figure,
+    seed: u64,
+    /// The best first.
+    pub(super) screened: Vec<Trial>,
+    pub(super) confirmation: Option<Trial>,
+    pub(super) is_out_of_time: bool,
+}
+
+impl Selection {
+    pub(super) fn new(figure: Figure, seed: u64) -> Selection {
+        Selection { figure, seed, screened: Vec::new(), confirmation: None, is_out_of_time: false }
+    }
+
+    pub(super) fn run(&mut self, arena: &mut dyn Arena, candidates: &[Candidate], most: usize) -> Result<()> {
+        candidates.iter().take(most).try_for_each(|candidate| self.screen(arena, candidate))?;
+        let combined = Candidate::combine(self.promising());
+        if self.screened.len() < most && !combined.0.is_empty() && !candidates.contains(&combined) {
+            self.screen(arena, &combined)?;
+        }
+        let Some(candidate) = self.promising().next().cloned() else { return Ok(()) };
+        arena.begin(&candidate)?;
+        let (mut pairs, figure) = (Pairs::new(!self.seed), self.figure);
+        let most = LOOKS.into_iter().rfind(|look| arena.used_after(*look) <= 1.0).unwrap_or(0);
+        self.is_out_of_time |= most == 0;
+        // Void pairs take time too; once it is up, all further rounds count as void.
+        let mut measure = |side| if arena.used_after(0) < 1.0 { arena.measure(side) } else { Ok(None) };
+        pairs.decide(most, &mut measure, &|change| figure.gain(change).clears_margin().is_some())?;
+        let holds_limit = arena.end(true)?;
+        self.confirmation =
+            Some(Trial { candidate, change: pairs.interval(), pairs: pairs.judged(), holds_limit });
+        Ok(())
+    }
+
+    fn screen(&mut self, arena: &mut dyn Arena, candidate: &Candidate) -> Result<()> {
+        if !self.screened.is_empty() && arena.used_after(SCREENING_PAIRS) > SCREENING_SHARE {
+            self.is_out_of_time = true;
+            return Ok(());
+        }
+        arena.begin(candidate)?;
+        let mut pairs = Pairs::new(self.seed.wrapping_add(self.screened.len() as u64));
+        (0..SCREENING_PAIRS).try_for_each(|_| pairs.measure(&mut |side| arena.measure(side)))?;
+        let (candidate, holds_limit) = (candidate.clone(), arena.end(false)?);
+        self.screened.push(Trial { candidate, change: pairs.interval(), pairs: pairs.judged(), holds_limit });
+        let gain = |trial: &Trial| self.figure.gain(trial.change).estimate;
+        self.screened.sort_by(|a, b| gain(b).total_cmp(&gain(a)));
+        Ok(())
+    }
+
+    fn promising(&self) -> impl Iterator<Item = &Candidate> {
+        let is_promising = |trial: &&Trial| {
+            trial.holds_limit && stats::exceeds_margin(self.figure.gain(trial.change).estimate)
+        };
+        self.screened.iter().filter(is_promising).map(|trial| &trial.candidate)
+    }
+
+    pub(super) fn recommended(&self) -> Option<&Candidate> {
+        let trial = self.confirmation.as_ref()?;
+        (trial.holds_limit && self.figure.gain(trial.change).clears_margin() == Some(true))
+            .then_some(&trial.candidate)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logdrive_shard::Random;
+
+    use super::*;
+    use crate::cli::Goal;
+
+    /// Each named setting scales the figure; every round is off by up to 15 %.
+    struct Model<'a> {
+        effects: &'a [(&'a str, f64)],
+        factor: f64,
+        noise: Random,
+        rounds: usize,
+        budget: usize,
+    }
+
+    impl Arena for Model<'_> {
+        fn begin(&mut self, candidate: &Candidate) -> Result<()> {
+            let applies = |setting: &str| candidate.name().split(' ').any(|set| set == setting);
+            self.factor =
+                self.effects.iter().filter(|effect| applies(effect.0)).map(|effect| effect.1).product();
+            Ok(())
+        }
+        fn measure(&mut self, side: usize) -> Result<Option<f64>> {
+            self.rounds += 1;
+            Ok(Some([1.0, self.factor][side] * (850 + self.noise.below(300)) as f64))
+        }
+        fn end(&mut self, _: bool) -> Result<bool> {
+            Ok(true)
+        }
+        fn used_after(&self, pairs: usize) -> f64 {
+            (self.rounds + 2 * pairs) as f64 / self.budget as f64
+        }
+    }
+
+    fn choice(figure: Figure, effects: &[(&str, f64)], budget: usize, seed: u64) -> Option<String> {
+        let mut model = Model { effects, factor: 1.0, noise: Random::new(seed << 20), rounds: 0, budget };
+        let mut selection = Selection::new(figure, seed);
+        selection.run(&mut model, &Candidate::list(Goal::Throughput, 8, true), 8).unwrap();
+        assert!(model.rounds <= budget && selection.screened.len() <= 8);
+        selection.recommended().map(Candidate::name)
+    }
+
+    #[test]
+    fn noise_and_small_gains_keep_the_defaults() {
+        assert!((1..200).all(|seed| choice(Figure::Throughput, &[("cores=4", 1.02)], 250, seed).is_none()));
+    }
+
+    #[test]
+    fn gains_are_combined_and_lower_latency_is_better() {
+        let effects = [("writes_in_flight=1", 1.5), ("cores=4", 1.5), ("pin_from=0", 0.6)];
+        let best = choice(Figure::Throughput, &effects, 250, 1).unwrap();
+        assert!(
+            best.contains("writes_in_flight=1 ") && best.contains("cores=4") && !best.contains("pin"),
+            "{best}"
+        );
+        let best = choice(Figure::P99, &effects, 250, 1).unwrap();
+        assert!(best.contains("pin_from=0") && !best.contains("cores"), "{best}");
+    }
+
+    #[test]
+    fn nothing_is_recommended_without_the_time_to_confirm_it() {
+        assert_eq!(choice(Figure::Throughput, &[("writes_in_flight=1", 3.0)], 25, 1), None);
+    }
+}

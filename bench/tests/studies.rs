@@ -1,0 +1,121 @@
+//! `compare`, `tune` and `failover` with real processes. How often verdicts are right is tested beside their code.
+
+use std::os::unix::fs::symlink;
+
+use serde_json::{Value, json};
+
+use crate::common::{SMALL, Workspace, number};
+
+const RELEASED_RESULT: &str = include_str!("fixtures/run-251487c.json");
+
+#[test]
+fn compare_measures_two_binaries_in_pairs() {
+    let workspace = Workspace::new();
+    let sides = "--old-options=--clients=64 --new-options=--clients=1";
+    let text = workspace.run(
+        &format!("compare BINARY BINARY --round 0.1 --pairs 10 {sides} --json r.json -- {SMALL} --nodes 1"),
+        0,
+    );
+    let json = workspace.json("r.json");
+    assert!(number(&json, "/ratio/estimate") < 1.0 && json["outcome"] != "better", "{text}");
+    assert!(text.contains("after 10 pairs") && text.contains("ok on both sides"), "{text}");
+    assert_eq!(json["points"][1]["runs"].as_array().unwrap().len(), 10);
+}
+
+#[test]
+fn compare_restarts_binaries_that_cannot_stay_up() {
+    let workspace = Workspace::new();
+    symlink(
+        concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bench-251487c.sh"),
+        workspace.0.path().join("old"),
+    )
+    .unwrap();
+    let text = workspace.run("compare old old", 0);
+    assert!(text.contains("equal within 5 %") && text.contains("started anew"), "{text}");
+    assert!(workspace.run("compare old old -- --reads 5%", 1).contains("unexpected argument '--reads'"));
+}
+
+#[test]
+fn compare_judges_results_only_if_they_have_enough_runs() {
+    let workspace = Workspace::new();
+    workspace.write("released.json", RELEASED_RESULT);
+    let text = workspace.run("compare released.json released.json", 0);
+    assert!(text.contains("Cannot tell") && text.contains("--repeat 5"), "{text}");
+    for (name, rate) in [("fast.json", 1000), ("slow.json", 900)] {
+        let mut result = workspace.json("released.json");
+        result["points"] =
+            json!([{ "runs": (0..5).map(|n| json!({ "per_s": rate + n })).collect::<Vec<_>>() }]);
+        workspace.write(name, &result.to_string());
+    }
+    assert!(
+        workspace
+            .run("compare fast.json slow.json --fail-if-worse", 3)
+            .contains("New is worse: throughput -10.0 %")
+    );
+    assert!(workspace.run("compare slow.json fast.json --fail-if-worse", 0).contains("New is better"));
+}
+
+fn assert_has_fields(released: &Value, now: &Value) {
+    for (name, value) in released.as_object().into_iter().flatten() {
+        assert_has_fields(value, now.get(name).unwrap_or_else(|| panic!("{name} is missing")));
+    }
+}
+
+#[test]
+fn a_run_has_the_released_fields_and_shows_snapshots_and_the_front_door() {
+    let workspace = Workspace::new();
+    let options =
+        "--nodes 1 --clients 8 --seconds 0.3 --warmup 0 --extras on --logdrive missing --json r.json";
+    let text = workspace.run(&format!("run {SMALL} {options}"), 0);
+    assert!(
+        ["during snapshots", "front door (stand-in)", "proves little"].iter().all(|part| text.contains(part)),
+        "{text}"
+    );
+    assert_has_fields(&serde_json::from_str(RELEASED_RESULT).unwrap(), &workspace.json("r.json"));
+}
+
+#[test]
+fn tune_keeps_the_defaults_if_nothing_holds_the_limit() {
+    let workspace = Workspace::new();
+    let file = "# mine\nnode = 1\n";
+    workspace.write("node.toml", file);
+    let options = "--for throughput --limit p99=1us --round 0.1 --candidates 1 --write node.toml";
+    let text = workspace.run(&format!("tune {options} -- {SMALL} --nodes 1 --clients 8"), 0);
+    assert!(text.contains("keep the defaults. No candidate holds the limit"), "{text}");
+    let written = workspace.read("node.toml");
+    let evidence = written.strip_suffix(file).unwrap();
+    assert!(
+        evidence.lines().all(|line| line.starts_with('#')) && evidence.contains("writes_in_flight=1"),
+        "{written}"
+    );
+}
+
+#[test]
+fn failover_times_every_group_after_every_fault() {
+    let trial = |fault: &str| {
+        let workspace = Workspace::new();
+        let text = workspace
+            .run(&format!("failover --fault {fault} --rate 100 --seconds 0.1 --json r.json -- {SMALL}"), 0);
+        let json = workspace.json("r.json");
+        let groups = json["faults"][0]["groups"].as_array().unwrap();
+        assert!(!groups.is_empty() && text.contains("the surviving nodes agree"), "{text}");
+        for group in groups {
+            assert!(
+                ["/detection_ms", "/election_ms", "/first_commit_ms"]
+                    .map(|step| number(group, step))
+                    .is_sorted(),
+                "{group}"
+            );
+        }
+        assert_eq!(
+            number(&json, "/faults/0/predicted/election_ms"),
+            if fault == "drain" { 1000.0 } else { 2100.0 }
+        );
+        let run = &json["points"][0]["runs"][0];
+        assert_eq!(run["totals"]["unanswered"], 0, "{text}");
+        assert!(run["timeline"].as_array().unwrap().iter().any(|period| period["elections"] != 0));
+    };
+    std::thread::scope(|scope| {
+        drop(["kill", "pause", "partition", "drain"].map(|fault| scope.spawn(move || trial(fault))))
+    });
+}
