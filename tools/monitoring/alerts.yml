@@ -173,7 +173,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} cannot load its changed certificates or accounts"
+          summary: "{{ $labels.instance }} cannot reload its configuration, certificates or accounts"
           description: "`logdrive doctor` shows the reason."
 
       - alert: LogdriveFailedLogins

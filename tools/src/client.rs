@@ -114,6 +114,9 @@ impl From<redis::RedisError> for AskError {
         if let Some(reason) = login::explain(&error) {
             return AskError::Denied(reason);
         }
+        if error.kind() == redis::ErrorKind::Parse {
+            return AskError::Strange("this is no client port; is it the HTTP port for metrics?".to_owned());
+        }
         // The system says that the resource is temporarily unavailable.
         if error.is_timeout() { AskError::Silent } else { AskError::Redis(error) }
     }

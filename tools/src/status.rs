@@ -220,7 +220,11 @@ impl Cluster {
             self.groups_without_leader,
             self.nodes.len() - self.nodes_unreachable,
             self.nodes.len(),
-            if self.out_of_space { "; a log is out of space: writes are refused, reads go on" } else { "" },
+            if self.out_of_space {
+                "; a log is out of space: on its node writes are refused, reads go on"
+            } else {
+                ""
+            },
         );
         let _ = match self.level < self.level_max {
             true => writeln!(

@@ -136,8 +136,7 @@ pub(crate) fn run(arguments: &FailoverArgs) -> Result<()> {
 
 fn conclude(results: &mut Results, reports: &[FaultReport], timing: &Config) {
     let show = |millis: f64| micros(millis * 1e3);
-    let heads =
-        ["time after the fault", "groups", "first", "median", "p99", "last", "predicted", "later"];
+    let heads = ["time after the fault", "groups", "first", "median", "p99", "last", "predicted", "later"];
     results.table.push(heads.map(str::to_owned).to_vec());
     let mut slowest = Vec::new();
     for FaultReport { fault, predicted, groups } in reports {

@@ -74,6 +74,8 @@ pub struct Survey {
     pub status: CoreStatus,
     /// The groups that this node is a member of.
     pub groups: Vec<GroupSummary>,
+    /// The size of each one's state, in the same order.
+    pub state_bytes: Vec<u64>,
     /// How many of them have each set of voters.
     pub voter_sets: BTreeMap<Vec<NodeId>, u32>,
     /// By peer: committed entries of the groups led here that it has not confirmed.
@@ -130,6 +132,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let heard = self.heard_nodes();
         for at in slots.filter(|&at| self.groups[at].is_member()) {
             survey.groups.push(self.group_summary(at, &heard));
+            survey.state_bytes.push(self.machine.state_bytes(at as u32));
             for (peer, lag) in self.groups[at].peer_lags() {
                 *survey.peer_lags.entry(peer).or_default() += lag;
             }

@@ -168,7 +168,7 @@ impl CoreClient {
         self.ask_cores(Item::Status).await
     }
 
-    /// As [`super::Meter::measure`].
+    /// As [`super::Meter::measure`], with a timeout of [`ANSWER_MAX`].
     pub async fn measure(&self, scope: Scope) -> Reading {
         Reading::new(&self.base().node, self.ask_cores(|reply| Item::Measure(scope, reply)).await)
     }

@@ -44,7 +44,13 @@ pub(crate) fn dial<M: StateMachine>(cell: &Rc<CoreCell<M>>, connector: &Arc<Conn
     }
     dialled.push(peer.node);
     let is_lower = peer.node > cell.base.node.settings.node;
-    let dialler = Dialler { cell: cell.clone(), connector: connector.clone(), peer, attempt: Cell::new(0) };
+    let dialler = Dialler {
+        cell: cell.clone(),
+        connector: connector.clone(),
+        peer,
+        attempt: Cell::new(0),
+        connect_time: Cell::new(None),
+    };
     if is_lower {
         cell.base.tasks.spawn(dialler.dial_node());
     } else if cell.base.id == CoreId(0) {
@@ -59,6 +65,8 @@ struct Dialler<M: StateMachine> {
     peer: Arc<Peer>,
     /// Counts failed dials. Each failure moves on to the next address of the peer's name.
     attempt: Cell<usize>,
+    /// How long the last successful connect took: about one round trip.
+    connect_time: Cell<Option<Duration>>,
 }
 
 impl<M: StateMachine> Clone for Dialler<M> {
@@ -68,6 +76,7 @@ impl<M: StateMachine> Clone for Dialler<M> {
             connector: self.connector.clone(),
             peer: self.peer.clone(),
             attempt: self.attempt.clone(),
+            connect_time: self.connect_time.clone(),
         }
     }
 }
@@ -101,7 +110,8 @@ impl<M: StateMachine> Dialler<M> {
             let patience = self.patience() * if is_urgent { 1 } else { LATER };
             // The other node may come back with fewer cores.
             if core.0 == 0 || core.0 < self.peer().cores.load(Ordering::Relaxed) {
-                match self.dial(core, patience.min(runtime.connect_timeout)).await {
+                let timeout = connect_timeout(patience, self.connect_time.get(), runtime.connect_timeout);
+                match self.dial(core, timeout).await {
                     Ok((link, greeting)) => {
                         backoff.reset();
                         on_cores(greeting.hello.cores);
@@ -162,7 +172,8 @@ impl<M: StateMachine> Dialler<M> {
 
     fn failed(&self, core: CoreId, error: &HandshakeFailed, is_visit: bool) {
         count(&self.cell.base.node.counters.dials_failed);
-        self.peer().set_dial_error(Some(error.to_string()));
+        let is_refusal = matches!(error, HandshakeFailed::Refused(_) | HandshakeFailed::RefusedByPeer(_));
+        self.peer().set_dial_error((!is_refusal).then(|| error.to_string()));
         self.attempt.set(self.attempt.get().wrapping_add(1));
         let from = format!("node {} core {}", self.peer().node, core.0);
         note_failure(&self.connector, Some(self.peer()), &from, error, is_visit);
@@ -183,8 +194,10 @@ impl<M: StateMachine> Dialler<M> {
 
     async fn connect(&self, timeout: Duration) -> Result<Connection, HandshakeFailed> {
         let address = self.resolve().await?;
+        let began = clock::now();
         let stream = TcpStream::connect_timeout(address, timeout).await;
         let socket = fd::socket_of(&stream.map_err(io::Error::from)?)?;
+        self.connect_time.set(Some(clock::now().since(began)));
         Ok(Connection::new(socket, self.runtime())?)
     }
 
@@ -247,6 +260,11 @@ impl<M: StateMachine> Dialler<M> {
     }
 }
 
+/// A connect takes a round trip, however short the election timeout is. Until one has succeeded, the round trip is unknown.
+fn connect_timeout(patience: Duration, last: Option<Duration>, max: Duration) -> Duration {
+    last.map_or(max, |last| patience.max(last * 2).min(max))
+}
+
 /// So long after a connection ended the other node is dialled often: most interruptions are short, and the groups here may wait for it.
 const URGENT_FOR: Duration = Duration::from_secs(60);
 /// The shortest time that such a dial is given.
@@ -285,5 +303,18 @@ impl Backoff {
         self.draws += 1;
         let jitter = self.random.hash_one(self.draws) % 1024;
         pause / 2 + pause / 2 * jitter as u32 / 1024
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_far_peer_gets_time_to_accept_and_a_near_one_is_redialled_quickly() {
+        let ms = Duration::from_millis;
+        let timeouts = [None, Some(1), Some(200), Some(1_500)]
+            .map(|last| connect_timeout(ms(100), last.map(ms), ms(2_000)));
+        assert_eq!(timeouts, [2_000, 100, 400, 2_000].map(ms));
     }
 }

@@ -12,7 +12,7 @@ use super::cell::CoreCell;
 use super::inbox::Item;
 use super::reply::{Reply, reply};
 use super::shared::Node;
-use super::{ANSWER_MAX, PeerAddress, PeerStatus, RuntimeCounters, clock};
+use super::{PeerAddress, PeerStatus, RuntimeCounters, clock};
 use crate::api::StateMachine;
 use crate::core::{CoreMetrics, Survey};
 
@@ -45,13 +45,13 @@ pub struct CoreReading {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Reading {
-    /// The cores that answered within [`ANSWER_MAX`].
+    /// The cores that answered in time.
     pub cores: Vec<CoreReading>,
     /// All nodes, this one included.
     pub nodes: Vec<PeerAddress>,
     /// The connections to the others.
     pub peers: Vec<PeerStatus>,
-    /// Why the last dial failed, for nodes that have not been connected since.
+    /// Why the last dial failed, for nodes that have not been connected since. Refusals are in `peers`.
     pub dial_errors: Vec<(NodeId, String)>,
     /// Counts of connections.
     pub counters: RuntimeCounters,
@@ -89,14 +89,14 @@ impl std::fmt::Debug for Meter {
 }
 
 impl Meter {
-    /// Blocks until the cores answer. On an executor's thread use [`super::CoreClient::measure`].
-    pub fn measure(&self, scope: Scope) -> Reading {
+    /// Blocks until the cores answer, for at most `timeout`. On an executor's thread use [`super::CoreClient::measure`].
+    pub fn measure(&self, scope: Scope, timeout: Duration) -> Reading {
         let asked = self.node.inboxes.iter().filter_map(|inbox| {
             let (sender, waiting) = reply();
             inbox.put(Item::Measure(scope, sender)).is_ok().then_some(waiting)
         });
         let asked: Vec<_> = asked.collect();
-        let until = clock::now().after(ANSWER_MAX);
+        let until = clock::now().after(timeout);
         Reading::new(&self.node, asked.into_iter().filter_map(|waiting| waiting.wait_until(until)).collect())
     }
 }

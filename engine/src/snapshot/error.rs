@@ -193,7 +193,7 @@ pub enum BeginError {
     /// The file system is too full.
     #[error(
         "{root} has {free} bytes free, the snapshot needs {needed} and {reserve} are kept in reserve: make room, or lower \
-         snapshots_kept"
+         the number of snapshots kept"
     )]
     NoSpace {
         /// The directory.
@@ -269,7 +269,7 @@ pub enum WriteFailure {
     /// The file system ran full.
     #[error(
         "writing snapshot {file} stopped at {offset}: {free} bytes are free and {reserve} are kept in reserve; its file is \
-         removed. Make room, or lower snapshots_kept"
+         removed. Make room, or lower the number of snapshots kept"
     )]
     NoSpace {
         /// Which file.

@@ -389,8 +389,8 @@ impl FrameBuilder {
         self.frame.extend_from_slice(&self.parts);
         if version < VERSION_WITH_NEWS {
             self.news.clear();
-            self.pulse_is_behind(false);
-            self.pulse_time(0);
+            // Its pulses have three flags, and neither time nor echo delay.
+            self.body.pulses.iter_mut().for_each(|pulse| pulse.flags &= 7);
         }
         self.frame.extend_from_slice(&self.news);
         let archive_offset = self.frame.len();

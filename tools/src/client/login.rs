@@ -32,6 +32,8 @@ struct Login {
     tls: Option<TlsCertificates>,
     /// The user and the password.
     account: Option<(String, String)>,
+    /// See [`given_options`].
+    given: String,
 }
 
 /// Adds the options to the commands that need them.
@@ -56,6 +58,11 @@ pub(crate) fn configure(matches: &ArgMatches) -> Result<(), Failure> {
         matches.get_one::<PathBuf>(name).cloned().or(inherited)
     });
     let mut login = Login::default();
+    for [name, ..] in OPTIONS {
+        if let Some(value) = matches.get_one::<PathBuf>(name) {
+            login.given += &format!(" --{name} '{}'", value.display().to_string().replace('\'', r"'\''"));
+        }
+    }
     if let Some(path) = ca {
         let help = "--ca names the ca.pem of the cluster";
         let pem = secrets::read(&path).map_err(|error| refused(&path, error, help))?;
@@ -71,6 +78,11 @@ pub(crate) fn configure(matches: &ArgMatches) -> Result<(), Failure> {
     }
     LOGIN.get_or_init(|| login);
     Ok(())
+}
+
+/// The options of this command line, quoted for a shell, each with a space before it.
+pub(crate) fn given_options() -> &'static str {
+    LOGIN.get().map_or("", |login| &login.given)
 }
 
 /// Connects to one node and logs in. `timeout` bounds each later answer too.

@@ -333,13 +333,32 @@ impl Check<'_> {
         if let Some(written) = written {
             let address: Result<SocketAddr, _> = written.get_ref().parse();
             return match address {
-                Ok(address) if address.port() != 0 => Some(address),
+                Ok(address) if address.port() != 0 => {
+                    let advertised = advertised.and_then(|text| text.parse::<SocketAddr>().ok());
+                    if let Some(other) =
+                        advertised.filter(|other| other.ip() == address.ip() && *other != address)
+                    {
+                        self.warn(
+                            written.span(),
+                            format!("the node listens on {address}, but [[nodes]] sends others to {other}"),
+                        )
+                        .set_help("make the ports agree, unless something forwards one to the other");
+                    }
+                    Some(address)
+                }
                 _ => {
+                    let port = written
+                        .get_ref()
+                        .rsplit(':')
+                        .next()
+                        .and_then(|port| port.parse().ok())
+                        .filter(|port| *port > 0)
+                        .unwrap_or(7001_u16);
                     let reason = url_reason(written.get_ref()).unwrap_or_else(|| {
                         format!("`{}` is not an IP address and port to listen on", written.get_ref())
                     });
                     self.refuse(written.span(), reason)
-                        .set_help("for example \"0.0.0.0:7001\" or \"127.0.0.1:7001\"");
+                        .set_help(format!("for example \"0.0.0.0:{port}\" or \"127.0.0.1:{port}\""));
                     None
                 }
             };

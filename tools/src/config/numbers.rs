@@ -26,7 +26,7 @@ pub(super) fn deserialize<T: DeserializeOwned>(source: &Source) -> Result<T, Pro
             Ok(file) => return Ok(file),
             Err(error) => error,
         };
-        let unexplained = || Problem::from_toml(source, &error);
+        let unexplained = || text::shape_problem(source, &error);
         let wants_number = error
             .message()
             .rsplit_once(", expected ")

@@ -43,8 +43,27 @@ pub(super) fn syntax_problem(source: &Source, error: &toml::de::Error) -> Proble
         Some(Cause { span, reason, help }) => {
             Problem::error(source, start + span.start..start + span.end, reason).with_help(help)
         }
-        None => Problem::from_toml(source, error),
+        None => shape_problem(source, error),
     }
+}
+
+/// An error in the TOML library's words, with a hint if a key or table is in the wrong place or form.
+pub(super) fn shape_problem(source: &Source, error: &toml::de::Error) -> Problem {
+    let (text, message) = (source.text(), error.message());
+    let unknown = message.strip_prefix("unknown field `").and_then(|rest| rest.split('`').next());
+    let help = if text.lines().any(|line| without_comment(line).trim() == "[nodes]") {
+        "each node is an entry of a list: write [[nodes]] with double brackets"
+    } else if matches!(
+        unknown,
+        Some("cluster" | "node" | "directory" | "groups" | "cores" | "pin_from" | "spin_us")
+    ) {
+        "this key belongs at the top of the file, before the first [table]"
+    } else if message.ends_with("expected a string") {
+        "write it in quotes; an address needs host and port, as in \"127.0.0.1:7001\""
+    } else {
+        ""
+    };
+    Problem::from_toml(source, error).with_help(help)
 }
 
 /// What is wrong with a part of a line.

@@ -104,7 +104,7 @@ fn health(cluster: &Cluster) -> Point {
     );
     Point::new(
         "health",
-        "The cluster is healthy",
+        "Health",
         problems.chain([(Pass, counts)]).collect(),
         format!("Run {}.", cluster.command("doctor")),
     )
@@ -114,7 +114,7 @@ fn members(cluster: &Cluster) -> Point {
     let lines = voter_sets(cluster).into_iter().map(|(voters, groups)| {
         let size = voters.len() as u64;
         let text = format!(
-            "{} with {} ({}), of which {} may fail",
+            "{} with {} ({}), built to survive the loss of {}",
             count(groups, "group"),
             count(size, "voter"),
             named(voters),
@@ -126,7 +126,7 @@ fn members(cluster: &Cluster) -> Point {
         "Use 3, 5 or 7 voters: `logdrive node add`, then {}.",
         cluster.command("group add-voter all NODE --wait")
     );
-    Point::new("members", "Groups have an odd number of voters, at least three", lines.collect(), next)
+    Point::new("members", "Members (wanted: an odd number of voters, at least three)", lines.collect(), next)
 }
 
 fn zones(cluster: &Cluster) -> Point {
@@ -160,7 +160,7 @@ fn zones(cluster: &Cluster) -> Point {
     }
     Point::new(
         "zones",
-        "A majority survives the loss of any zone or machine",
+        "Zones (wanted: a majority survives the loss of any zone or machine)",
         lines,
         "Run the nodes on separate machines in at least three zones, and set each `zone` under [[nodes]].",
     )
@@ -172,6 +172,10 @@ fn round_trips(cluster: &Cluster) -> Point {
     for (report, peer) in cluster.links() {
         let (outcome, text) = match timing::judge(report, peer) {
             Some((Fit::Good, text)) => (Pass, text),
+            Some((Fit::SlowHeartbeat, text)) => {
+                next = timing::HEARTBEAT_REMEDY.to_owned();
+                (Warn, text)
+            }
             Some((fit, text)) => {
                 next = timing::remedy(cluster.links().map(|link| link.1));
                 (if fit == Fit::Tight { Warn } else { Fail }, text)
@@ -180,7 +184,7 @@ fn round_trips(cluster: &Cluster) -> Point {
         };
         lines.push((outcome, format!("node {} to node {}: {text}", report.node, peer.node)));
     }
-    Point::new("timing", "The timing allows twice the measured round trips", or_alone(cluster, lines), next)
+    Point::new("timing", "Timing (wanted: room for twice the round trip)", or_alone(cluster, lines), next)
 }
 
 /// A single node has no links to judge.
@@ -194,11 +198,11 @@ fn clocks(cluster: &Cluster) -> Point {
         .filter_map(|(report, peer)| Some((peer.clock_offset_ms?.unsigned_abs(), peer.node, report.node)));
     let line = offsets.max().map(|(offset, a, b)| {
         (
-            Fail.unless(offset <= network::CLOCK_OFFSET_MAX_MS),
+            Fail.unless(network::clocks(cluster).is_none()),
             format!("the largest difference is {offset} ms, between nodes {a} and {b}"),
         )
     });
-    Point::new("clocks", "The clocks agree", or_alone(cluster, Vec::from_iter(line)), network::CLOCK_REMEDY)
+    Point::new("clocks", "Clocks", or_alone(cluster, Vec::from_iter(line)), network::CLOCK_REMEDY)
 }
 
 fn snapshots(cluster: &Cluster) -> Point {
@@ -215,7 +219,7 @@ fn snapshots(cluster: &Cluster) -> Point {
         "Keep a trigger under [snapshots] above 0, and try one with {}.",
         cluster.command("group snapshot 1")
     );
-    Point::new("snapshots", "Snapshots are on and work", lines, next)
+    Point::new("snapshots", "Snapshots", lines, next)
 }
 
 fn disks(cluster: &Cluster) -> Point {
@@ -237,7 +241,7 @@ fn disks(cluster: &Cluster) -> Point {
     });
     Point::new(
         "disks",
-        "Disks are durable and fast",
+        "Disks (wanted: durable, with a p99 of at most 100 ms)",
         lines,
         "Put `directory` on an SSD of its own with ext4 or xfs. `logdrive-bench wal` measures a disk.",
     )
@@ -252,7 +256,7 @@ fn space(cluster: &Cluster) -> Point {
     });
     Point::new(
         "space",
-        "Disks have room for the log's whole budget",
+        "Space (wanted: room for the log's whole budget)",
         lines,
         "Free some space, or set `budget_bytes` under [log] to what fits beside the snapshots.",
     )
@@ -269,7 +273,7 @@ fn open_files(cluster: &Cluster) -> Point {
             ),
         )
     });
-    Point::new("open_files", "The limit on open files is high enough", lines, resources::OPEN_FILES_REMEDY)
+    Point::new("open_files", "Open files", lines, resources::OPEN_FILES_REMEDY)
 }
 
 fn failover(cluster: &Cluster) -> Point {
@@ -287,7 +291,7 @@ fn failover(cluster: &Cluster) -> Point {
     );
     Point::new(
         "failover",
-        "A failover has been tried",
+        "Failover (wanted: tried at least once)",
         lines.into_iter().map(|line| (outcome, line)).collect(),
         next,
     )
@@ -298,7 +302,7 @@ fn security(cluster: &Cluster) -> Point {
         text if security.exposed => (Fail, format!("{text}; it listens beyond loopback")),
         text => (Warn.unless(security.tls == "require" && security.login_required), text),
     });
-    Point::new("security", "TLS and a login are required", lines, settings::SECURITY_REMEDY)
+    Point::new("security", "Security (wanted: TLS and a login required)", lines, settings::SECURITY_REMEDY)
 }
 
 fn monitoring(cluster: &Cluster) -> Point {
@@ -308,7 +312,7 @@ fn monitoring(cluster: &Cluster) -> Point {
     });
     Point::new(
         "monitoring",
-        "Nodes can be monitored",
+        "Monitoring",
         lines,
         "Set `metrics` under [listen] and [[nodes]]: see docs/monitoring.md.",
     )

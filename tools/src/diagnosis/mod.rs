@@ -35,8 +35,11 @@ pub(crate) enum Answer {
 
 impl Answer {
     /// The report that came from the address of `node`.
-    pub(crate) fn of(node: u32, report: Report) -> Answer {
+    pub(crate) fn of(cluster: Option<&str>, node: u32, report: Report) -> Answer {
         match report.node {
+            _ if cluster.is_some_and(|ours| ours != report.cluster) => {
+                Answer::Error(format!("a node of cluster {} answers at its address", report.cluster))
+            }
             other if other != node => Answer::Error(format!("node {other} answers at its address")),
             _ => Answer::Report(Box::new(report)),
         }
@@ -53,6 +56,11 @@ pub(crate) struct Node {
 }
 
 impl Node {
+    /// The Redis client keeps only the text of TLS errors.
+    fn has_expired_certificate(&self) -> bool {
+        matches!(&self.answer, Answer::Error(error) if error.contains("certificate has expired"))
+    }
+
     pub(crate) fn report(&self) -> Option<&Report> {
         match &self.answer {
             Answer::Report(report) => Some(report),
@@ -83,10 +91,14 @@ impl Cluster {
         self.reports().map(|report| report.groups.total).max().unwrap_or(0)
     }
 
-    /// A node that did not answer may lead groups, and an isolated node knows no leader although there is one: a group counts only if nobody
+    /// A node without a report leads what its peers say. An isolated node knows no leader although there is one: a group counts only if nobody
     /// claims it and somebody misses its leader.
     pub(crate) fn groups_without_leader(&self) -> u64 {
-        let led = self.reports().map(|report| report.groups.leading).fold(0, u64::saturating_add);
+        let seen =
+            |node| self.links().filter(|(_, peer)| peer.node == node).map(|(_, peer)| peer.leading).max();
+        let leading =
+            |node: &Node| node.report().map(|report| report.groups.leading).or_else(|| seen(node.node));
+        let led = self.nodes.iter().filter_map(leading).fold(0, u64::saturating_add);
         let missed = self.reports().map(|report| report.groups.leaderless).max().unwrap_or(0);
         missed.min(self.groups().saturating_sub(led))
     }
@@ -95,7 +107,7 @@ impl Cluster {
     pub(crate) fn command(&self, words: impl Display) -> String {
         let address =
             self.nodes.iter().find(|node| node.report().is_some()).map_or("HOST:PORT", |node| &node.address);
-        format!("`logdrive {words} --addr {address}`")
+        format!("`logdrive {words} --addr {address}{}`", crate::client::login::given_options())
     }
 
     fn report_of(&self, node: u32) -> Option<&Report> {

@@ -14,17 +14,23 @@ const RETRANSMISSIONS_MIN: u64 = 10;
 /// A restart of the peer costs one or two.
 const CONTACT_LOSSES_MIN: u64 = 4;
 /// NTP keeps clocks far closer than this.
-pub(super) const CLOCK_OFFSET_MAX_MS: u64 = 500;
+const CLOCK_OFFSET_MAX_MS: u64 = 500;
 
-/// Whether neither we nor any node has a sign of life from it.
+/// Whether neither we nor any node has a sign of life from it. A refusal is one until a later dial gets no answer.
 fn is_down(cluster: &Cluster, node: &Node) -> bool {
-    let is_heard = |peer: &Peer| peer.node == node.node && (peer.connected || peer.refused.is_some());
-    node.report().is_none() && !cluster.links().any(|(_, peer)| is_heard(peer))
+    let is_heard = |peer: &Peer| {
+        peer.node == node.node && (peer.connected || (peer.refused.is_some() && peer.dial_error.is_none()))
+    };
+    matches!(node.answer, Answer::Error(_)) && !cluster.links().any(|(_, peer)| is_heard(peer))
 }
 
-fn error_of(node: &Node) -> Option<String> {
+pub(super) fn error_of(node: &Node) -> Option<String> {
     let Answer::Error(error) = &node.answer else { return None };
     Some(format!("node {} did not answer: {error}", node.node))
+}
+
+fn is_peer_down(cluster: &Cluster, peer: &Peer) -> bool {
+    cluster.nodes.iter().any(|node| node.node == peer.node && is_down(cluster, node))
 }
 
 fn no_connection(peer: &Peer) -> String {
@@ -57,12 +63,17 @@ fn down(cluster: &Cluster) -> Option<Finding> {
 }
 
 fn unreachable(cluster: &Cluster) -> Option<Finding> {
-    let evidence = cluster.nodes.iter().filter(|node| !is_down(cluster, node)).filter_map(error_of).collect();
+    let evidence = cluster
+        .nodes
+        .iter()
+        .filter(|node| !is_down(cluster, node) && !node.has_expired_certificate())
+        .filter_map(error_of)
+        .collect();
     let next =
         "Check its addresses under [listen] and [[nodes]], the firewall, and that it has the same accounts.";
     Warning.finding(
         "node_unreachable",
-        "A node has talked to its peers, but gives no report from here",
+        "A node talks to its peers but cannot be reached from here: clients may not reach its keys either",
         evidence,
         next,
     )
@@ -79,13 +90,13 @@ fn unasked(cluster: &Cluster) -> Option<Finding> {
 
 fn refused(cluster: &Cluster) -> Option<Finding> {
     let next = format!(
-        "Correct what the refusal names, and the nodes reconnect by themselves. A node that lost its data needs a new id: `logdrive node add`, then {}.",
+        "Correct what the refusal names, and the nodes reconnect by themselves. Only if the node has lost its data, give it a new id: `logdrive node add`, then {}.",
         cluster.command("group replace all OLD NEW --wait 3600")
     );
     Critical.finding(
         "node_refused",
         "A node is refused by its peers",
-        cluster.by_link(|_, peer| peer.refused.clone()),
+        cluster.by_link(|_, peer| peer.refused.clone().filter(|_| !is_peer_down(cluster, peer))),
         next,
     )
 }
@@ -95,15 +106,13 @@ fn disconnected(cluster: &Cluster) -> Option<Finding> {
         let is_refusal = |(from, to): (&Report, &Peer)| {
             (from.node, to.node) == (peer.node, report.node) && to.refused.is_some()
         };
-        peer.refused.is_some()
-            || cluster.links().any(is_refusal)
-            || cluster.nodes.iter().any(|node| node.node == peer.node && is_down(cluster, node))
+        peer.refused.is_some() || cluster.links().any(is_refusal) || is_peer_down(cluster, peer)
     };
     let evidence = cluster.by_link(|report, peer| {
         (!peer.connected && !is_explained(report, peer)).then(|| no_connection(peer))
     });
-    let next = "Try the address from the first node's machine with `nc -vz HOST PORT`. Check the firewall, and `peers` under [listen] and [[nodes]].";
-    Critical.finding("link_down", "Running nodes cannot connect to each other", evidence, next)
+    let next = "Try the address from the first node's machine with `nc -vz HOST PORT`. Check that the other node runs, the firewall, and `peers` under [listen] and [[nodes]].";
+    Critical.finding("link_down", "Nodes cannot connect to each other", evidence, next)
 }
 
 fn is_too_far(report: &Report, peer: &Peer) -> bool {
@@ -145,7 +154,7 @@ fn lossy(cluster: &Cluster) -> Option<Finding> {
 pub(super) const CLOCK_REMEDY: &str =
     "Check `timedatectl` on the machines, and turn synchronisation on with `timedatectl set-ntp true`.";
 
-fn clocks(cluster: &Cluster) -> Option<Finding> {
+pub(super) fn clocks(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster.links().filter_map(|(report, peer)| {
         let offset = peer.clock_offset_ms.filter(|offset| offset.unsigned_abs() > CLOCK_OFFSET_MAX_MS)?;
         // Delayed heartbeats make a clock look behind, never ahead: where both ends report, the one that sees "ahead" counts.

@@ -13,6 +13,8 @@ pub(super) const SLOW_WRITE_MS: f64 = 100.0;
 const WRITES_MIN: u64 = 10;
 /// The engine gives its leaders up when a write takes this long.
 const STALLED_WRITE_MS: f64 = 1_000.0;
+/// With less free space than this, or than the log's budget, the engine takes no snapshots.
+const SNAPSHOT_RESERVE_BYTES: u64 = 64 << 20;
 
 const SPACE_REMEDY: &str = "If the file system is full (`df -h`), free some space: no restart is needed. If the log is at its budget, raise `budget_bytes` under [log] and restart the node.";
 
@@ -53,7 +55,9 @@ fn full(cluster: &Cluster) -> Option<Finding> {
 
 fn filling(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster.by_node(|report @ Report { storage, host, .. }| {
-        let is_short = storage.log_held_by.is_some() || host.disk_free_bytes < host.disk_bytes / 20;
+        let is_short = storage.log_held_by.is_some()
+            || host.disk_free_bytes
+                < (host.disk_bytes / 20).max(SNAPSHOT_RESERVE_BYTES.min(storage.log_budget_bytes));
         (is_short && !storage.out_of_space).then(|| space(report))
     });
     Warning.finding("disk_filling", "A node is running out of space", evidence, SPACE_REMEDY)
@@ -94,7 +98,7 @@ fn damaged(cluster: &Cluster) -> Option<Finding> {
     };
     let first = cluster.reports().find(|report| damage(report).is_some())?.node;
     let next = format!(
-        "Add a node with a sound disk (`logdrive node add`), then run {}.",
+        "Lost entries are fetched from the other nodes: look again in a minute. If the damage stays or returns, add a node with a sound disk (`logdrive node add`), then run {}.",
         cluster.command(format_args!("group replace all {first} NEW --wait 3600"))
     );
     Critical.finding("disk_damaged", "A disk has lost data", cluster.by_node(damage), next)

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Severity::{Critical, Note, Warning};
-use super::{Cluster, Finding, Rule, count, named};
+use super::{Cluster, Finding, Rule, count, named, network};
 use crate::monitor::report::Report;
 
 pub(super) const RULES: &[Rule] =
-    &[configuration, accounts, certificates, reload, exposed, addresses, upgrade];
+    &[configuration, accounts, certificates, reload, exposed, addresses, ports, upgrade];
 
 const DAY_S: u64 = 86_400;
 const CERTIFICATE_NOTICE_S: u64 = 14 * DAY_S;
@@ -34,7 +34,7 @@ fn configuration(cluster: &Cluster) -> Option<Finding> {
     let mut evidence = differing_settings(cluster, false);
     evidence.extend(difference(cluster, "security.tls", |report| Some(report.security.tls.clone())));
     evidence.extend(difference(cluster, "version", |report| Some(report.version.clone())));
-    let next = "Make the files agree, try each with `logdrive serve --check --config FILE`, and restart the changed nodes one at a time.";
+    let next = "Make the files agree, try each with `logdrive serve --check --config FILE`, and restart the changed nodes one at a time. A change under [security] needs no restart.";
     Warning.finding("configuration_differs", "The nodes' configurations differ", evidence, next)
 }
 
@@ -44,6 +44,24 @@ fn addresses(cluster: &Cluster) -> Option<Finding> {
         "addresses_differ",
         "Nodes know a peer by different addresses",
         differing_settings(cluster, true),
+        next,
+    )
+}
+
+fn ports(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|report| {
+        let (listen, advertised) = (
+            report.clients_listen?,
+            report.settings.get(&format!("client address of node {}", report.node))?,
+        );
+        (!advertised.ends_with(&format!(":{}", listen.port())))
+            .then(|| format!("listens on {listen}, but clients are sent to {advertised}"))
+    });
+    let next = "Unless something forwards that port, its keys are out of reach: make `clients` agree under [listen] and [[nodes]].";
+    Note.finding(
+        "port_differs",
+        "Clients are sent to a port that the node does not listen on",
+        evidence,
         next,
     )
 }
@@ -66,7 +84,7 @@ fn accounts(cluster: &Cluster) -> Option<Finding> {
 fn certificates(cluster: &Cluster) -> Option<Finding> {
     let left =
         |report: &Report| Some(report.security.certificate_expires_at?.saturating_sub(cluster.unix_time));
-    let evidence = cluster.by_node(|report| match left(report)? {
+    let mut evidence = cluster.by_node(|report| match left(report)? {
         0 => Some("its certificate has expired".to_owned()),
         left @ 1..DAY_S => {
             Some(format!("its certificate expires within {}", count(left.div_ceil(3_600), "hour")))
@@ -74,7 +92,14 @@ fn certificates(cluster: &Cluster) -> Option<Finding> {
         left => (left < CERTIFICATE_NOTICE_S)
             .then(|| format!("its certificate expires in {}", count(left / DAY_S, "day"))),
     });
-    let severity = if cluster.reports().any(|report| left(report) == Some(0)) { Critical } else { Warning };
+    let locked_out = || cluster.nodes.iter().filter(|node| node.has_expired_certificate());
+    evidence.extend(locked_out().filter_map(network::error_of));
+    let severity = if locked_out().next().is_some() || cluster.reports().any(|report| left(report) == Some(0))
+    {
+        Critical
+    } else {
+        Warning
+    };
     severity.finding("certificate", "A certificate needs renewing", evidence, "Issue a new one (see `logdrive cert --help`) and replace the files. Nodes reload them without a restart.")
 }
 
@@ -84,7 +109,7 @@ fn reload(cluster: &Cluster) -> Option<Finding> {
         "Correct the file before the node's next restart. `logdrive serve --check --config FILE` tries it.";
     Warning.finding(
         "reload_failed",
-        "A node could not load changed certificates or accounts, and keeps the old ones",
+        "A node could not reload its configuration, certificates or accounts, and keeps the old ones",
         evidence,
         next,
     )

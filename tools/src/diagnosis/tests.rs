@@ -23,7 +23,7 @@ fn report(node: u32) -> Report {
         node,
         zone: Some(format!("zone-{node}")),
         serves_metrics: true,
-        settings: [("groups".to_owned(), "9".to_owned())].into(),
+        settings: [("client address of node 1".to_owned(), "db:7001".to_owned())].into(),
         timing: Timing::of_preset(TimingPreset::Lan),
         groups: Groups {
             total: 9,
@@ -73,6 +73,9 @@ const FINDINGS: &[(&str, Fault, &str)] = &[
     ("timing", |it| it.peers[0].round_trip_min_ms = Some(200.0), "preset = \"default\""),
     ("timing", |it| it.peers[0].round_trip_min_ms = Some(1_200.0), "election_base_ms = 4000"),
     ("timing_tight", |it| it.peers[0].round_trip_min_ms = Some(60.0), "preset = \"cross-zone\""),
+    ("heartbeat", |it| it.timing.heartbeat_ms = 90, "Delete `heartbeat_ms`"),
+    ("disk_filling", |it| (it.host.disk_bytes, it.host.disk_free_bytes) = (24 << 20, 15 << 20), "15 MiB"),
+    ("port_differs", |it| it.clients_listen = "0.0.0.0:7009".parse().ok(), "sent to db:7001"),
     ("link_down", |it| it.peers[1].connected = false, "node 1 to node 3: no connection"),
     ("no_contact", |it| it.peers[1].in_contact = false, "node 1 to node 3"),
     ("node_refused", |it| it.peers[0].refused = Some("wiped".to_owned()), "wiped"),
@@ -138,6 +141,36 @@ fn a_node_that_misses_leaders_which_exist_does_not_make_groups_leaderless() {
     assert_eq!(cluster(|report| report.groups.leaderless = 6).groups_without_leader(), 0);
 }
 
+/// The findings when node 2 gives no report, and its peers see it as `seen`.
+fn without_report(answer: Answer, seen: Peer) -> Vec<(&'static str, Severity)> {
+    let mut cluster = cluster(|report| report.groups.leaderless = 3);
+    cluster.nodes[1].answer = answer;
+    for node in &mut cluster.nodes {
+        if let Answer::Report(report) = &mut node.answer {
+            report.peers.retain(|peer| peer.node != 2);
+            report.peers.push(Peer { node: 2, leading: 3, ..seen.clone() });
+        }
+    }
+    diagnose(&cluster).iter().map(|finding| (finding.code, finding.severity)).collect()
+}
+
+#[test]
+fn a_missing_report_is_explained_by_its_cause() {
+    use Severity::{Critical, Note};
+    let (old, error) = (|| Answer::Unasked(String::new()), |text: &str| Answer::Error(text.to_owned()));
+    let well = || report(1).peers.remove(0);
+    assert_eq!(without_report(old(), well()), [("no_report", Note)]);
+    assert_eq!(without_report(old(), Peer::default()), [("link_down", Critical), ("no_report", Note)]);
+    assert_eq!(
+        without_report(error("the node's certificate has expired"), well()),
+        [("certificate", Critical)]
+    );
+    let once_refused =
+        Peer { refused: Some("wiped".into()), dial_error: Some("timed out".into()), ..Peer::default() };
+    assert_eq!(without_report(error("timed out"), once_refused), [("node_down", Critical)]);
+    assert!(matches!(Answer::of(Some("another"), 2, report(2)), Answer::Error(_)));
+}
+
 const POINTS: &[(&str, Fault, Outcome)] = &[
     ("members", |it| it.groups.voter_sets[0].voters.push(4), Outcome::Fail),
     ("zones", |it| it.zone = Some("zone-2".to_owned()), Outcome::Fail),
@@ -145,7 +178,7 @@ const POINTS: &[(&str, Fault, Outcome)] = &[
     ("zones", |it| it.zone = None, Outcome::Warn),
     ("timing", |it| it.peers[0].round_trip_min_ms = Some(200.0), Outcome::Fail),
     ("timing", |it| it.peers[0].round_trip_min_ms = None, Outcome::Warn),
-    ("clocks", |it| it.peers[0].clock_offset_ms = Some(-900), Outcome::Fail),
+    ("clocks", |it| it.peers[0].clock_offset_ms = Some(900), Outcome::Fail),
     ("snapshots", |it| it.storage.snapshots_automatic = false, Outcome::Fail),
     ("disks", |it| it.host.file_system = "tmpfs".to_owned(), Outcome::Fail),
     ("disks", |it| it.storage.write_p99_ms = Some(400.0), Outcome::Fail),

@@ -15,7 +15,7 @@ use super::Severity::{Critical, Warning};
 use super::{Cluster, Finding, Rule, time};
 use crate::monitor::report::{Peer, Report};
 
-pub(super) const RULES: &[Rule] = &[impossible, tight];
+pub(super) const RULES: &[Rule] = &[impossible, tight, heartbeat];
 
 /// Fastest first.
 const PRESETS: [(TimingPreset, &str); 4] = [
@@ -32,13 +32,14 @@ const HEADROOM: f64 = 2.0;
 #[serde(default)]
 pub(crate) struct Timing {
     election_base_ms: u64,
-    heartbeat_ms: u64,
+    pub(super) heartbeat_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fit {
     Good,
     Tight,
+    SlowHeartbeat,
     Impossible,
 }
 
@@ -61,8 +62,16 @@ impl Timing {
         self.election_base_ms as f64 - 2.0 * self.heartbeat_ms as f64
     }
 
+    /// Such a timing has no margin on any network. It works while heartbeats happen to interleave well.
+    fn has_slow_heartbeat(self) -> bool {
+        self.round_trip_max_ms() <= 0.0
+    }
+
     fn fit(self, round_trip_ms: f64) -> Fit {
         match self.round_trip_max_ms() {
+            max if self.has_slow_heartbeat() && round_trip_ms < max + self.heartbeat_ms as f64 => {
+                Fit::SlowHeartbeat
+            }
             max if round_trip_ms >= max => Fit::Impossible,
             max if round_trip_ms * HEADROOM > max => Fit::Tight,
             _ => Fit::Good,
@@ -147,5 +156,17 @@ fn tight(cluster: &Cluster) -> Option<Finding> {
         "The timing leaves little margin: one lost packet can cause elections",
         evidence,
         next,
+    )
+}
+
+pub(super) const HEARTBEAT_REMEDY: &str = "Delete `heartbeat_ms` under [timing], or set it to a fifth of `election_base_ms`, and restart the nodes one at a time.";
+
+fn heartbeat(cluster: &Cluster) -> Option<Finding> {
+    let evidence = cluster.by_node(|report| report.timing.has_slow_heartbeat().then_some(report.timing));
+    Warning.finding(
+        "heartbeat",
+        "Heartbeats are so rare that one late heartbeat causes elections",
+        evidence,
+        HEARTBEAT_REMEDY,
     )
 }

@@ -42,7 +42,8 @@ pub(crate) struct Args {
 
 /// Exits with 5 if anything is critical or warned about.
 pub(crate) fn doctor(args: &Args) -> Result<Exit, Failure> {
-    let cluster = args.target.cluster()?;
+    let cluster =
+        args.target.cluster().inspect_err(|failure| args.target.print_failure("healthy", failure))?;
     let (mut findings, digests) =
         replicas::compare(&cluster, args.target.timeout(), Duration::from_secs(args.digest_seconds.into()));
     findings.extend(diagnosis::diagnose(&cluster));
@@ -59,12 +60,12 @@ pub(crate) fn doctor(args: &Args) -> Result<Exit, Failure> {
         }
         let _ = writeln!(
             text,
-            "{} found. {} of {} nodes report, {} of {groups} groups have a leader, and {} have equal digests.",
+            "{} found. {} of {} nodes report, and {} of {groups} groups have a leader. {}",
             if problems == 0 { "No problems".to_owned() } else { count(problems, "problem") },
             cluster.reports().count(),
             cluster.nodes.len(),
             groups - leaderless,
-            digests.equal,
+            digests.summary(),
         );
     }
     output::print(&text)?;
@@ -73,7 +74,7 @@ pub(crate) fn doctor(args: &Args) -> Result<Exit, Failure> {
 
 /// Exits with 5 if a point fails.
 pub(crate) fn check(target: &Target) -> Result<Exit, Failure> {
-    let cluster = target.cluster()?;
+    let cluster = target.cluster().inspect_err(|failure| target.print_failure("passed", failure))?;
     let points = checklist::points(&cluster);
     let with = |outcome| points.iter().filter(|point| point.outcome == outcome).count() as u64;
     let (passed, warnings, failed) = (with(Outcome::Pass), with(Outcome::Warn), with(Outcome::Fail));
@@ -116,6 +117,13 @@ impl Target {
         Duration::from_millis(self.timeout_ms)
     }
 
+    /// Scripts get JSON also when no node answers.
+    fn print_failure(&self, verdict: &str, failure: &Failure) {
+        if self.json {
+            output::say(json!({ verdict: false, "error": failure.report.to_string() }));
+        }
+    }
+
     fn cluster(&self) -> Result<Cluster, Failure> {
         crate::config::split_address(&self.addr)
             .map_err(|reason| Failure::said(Exit::Refused, printable(&reason), "correct --addr"))?;
@@ -125,11 +133,12 @@ impl Target {
         let known = Connection::open(&self.addr, self.timeout()).and_then(|mut first| first.nodes());
         let mut known = known.map_err(unanswered)?;
         let first = self.report_at(&self.addr).map_err(unanswered)?;
+        let id = first.as_ref().map(|first| first.cluster.clone());
         // The given address works from here, through a tunnel for example. The advertised one may not.
         if let Some(node) = first.and_then(|first| known.iter_mut().find(|known| known.node == first.node)) {
             node.address.clone_from(&self.addr);
         }
-        let mut cluster = Cluster::new(diagnosis::in_parallel(known, |known| self.ask(known)));
+        let mut cluster = Cluster::new(diagnosis::in_parallel(known, |known| self.ask(id.as_deref(), known)));
         if cluster.reports().next().is_none() {
             let help = "the nodes run an older version, or cannot be reached; `logdrive status` works with every version";
             return Err(Failure::said(Exit::Unwell, "no node gave a report", help));
@@ -137,16 +146,18 @@ impl Target {
         if cluster.groups_without_leader() > 0 || cluster.reports().count() < cluster.nodes.len() {
             std::thread::sleep(SECOND_LOOK);
             cluster = Cluster::new(diagnosis::in_parallel(cluster.nodes, |node| match node.answer {
-                Answer::Report(_) => self.ask(KnownNode { node: node.node, address: node.address }),
+                Answer::Report(_) => {
+                    self.ask(id.as_deref(), KnownNode { node: node.node, address: node.address })
+                }
                 _ => node,
             }));
         }
         Ok(cluster)
     }
 
-    fn ask(&self, KnownNode { node, address }: KnownNode) -> Node {
+    fn ask(&self, cluster: Option<&str>, KnownNode { node, address }: KnownNode) -> Node {
         let answer = match self.report_at(&address) {
-            Ok(Some(report)) => Answer::of(node, report),
+            Ok(Some(report)) => Answer::of(cluster, node, report),
             Ok(None) => Answer::Unasked("it runs an older version".to_owned()),
             Err(error) => Answer::Error(format!("{address}: {error}")),
         };

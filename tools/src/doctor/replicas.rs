@@ -1,6 +1,7 @@
 //! Compares the replicas of each group: their terms, and the digests of their states.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
@@ -26,35 +27,35 @@ const DRIFTING_MAX: usize = 12;
 /// How the comparison of digests went, in groups.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Digests {
-    pub(super) equal: u64,
+    equal: u64,
     different: u64,
     too_large: u64,
     /// Not seen at one applied index in the time given.
     unsettled: u64,
 }
 
-#[derive(Deserialize)]
-struct List {
-    groups: Vec<Row>,
+impl Digests {
+    pub(super) fn summary(&self) -> String {
+        match (self.equal, self.different) {
+            (0, 0) => "No digests were compared.".to_owned(),
+            (equal, 0) => format!("The digests of {} were compared and are equal.", count(equal, "group")),
+            (equal, different) => {
+                format!("Digests differ in {different} of {} compared.", count(equal + different, "group"))
+            }
+        }
+    }
 }
 
 #[derive(Deserialize)]
 struct Row {
     group: u64,
     term: u64,
-    last: u64,
+    state_bytes: u64,
 }
 
 #[derive(Deserialize)]
 struct Shown {
     term: u64,
-    snapshot: Sizes,
-}
-
-#[derive(Deserialize)]
-struct Sizes {
-    bytes: u64,
-    log_bytes: u64,
 }
 
 #[derive(Deserialize)]
@@ -111,16 +112,23 @@ pub(super) fn compare(
     });
     let mut nodes = Nodes(connections.into_iter().collect());
     let mut groups: BTreeMap<u64, Terms> = BTreeMap::new();
-    for (node, list) in nodes.ask(|connection| connection.ask::<List>(&["GROUP", "LIST"].map(str::to_owned)))
+    let mut large = BTreeSet::new();
+    for (node, rows) in
+        nodes.ask(|connection| connection.ask::<Vec<Row>>(&["GROUP", "REPLICAS"].map(str::to_owned)))
     {
-        // Every node lists every group. One without a replica has no log.
-        for row in list.groups.iter().filter(|row| row.last > 0) {
+        for row in rows {
             groups.entry(row.group).or_default().insert(node, row.term);
+            large.extend((row.state_bytes > DIGEST_BYTES_MAX).then_some(row.group));
         }
     }
     groups.retain(|_, terms| terms.len() > 1);
     let drift = term_drift(cluster, &mut nodes, &groups);
-    let (digests, differences) = compare_digests(&mut nodes, &groups, Deadline::after(digest_time));
+    let (large, mut small): (Vec<_>, Vec<_>) = groups.iter().partition(|(group, _)| large.contains(*group));
+    // Runs that are out of time must not all leave out the same groups.
+    let first = RandomState::new().hash_one(0) as usize % small.len().max(1);
+    small.rotate_left(first);
+    let (mut digests, differences) = compare_digests(&mut nodes, small, Deadline::after(digest_time));
+    digests.too_large = large.len() as u64;
     let divergence = differences.first_key_value().and_then(|(group, _)| {
         let next = format!(
             "Confirm it with {}. Stop the node that disagrees with the majority, keep its directory for a bug report, and replace it: {}.",
@@ -168,25 +176,17 @@ enum Verdict {
 /// The counts, and the evidence by group.
 fn compare_digests(
     nodes: &mut Nodes,
-    groups: &BTreeMap<u64, Terms>,
+    mut left: Vec<Replicas<'_>>,
     deadline: Deadline,
 ) -> (Digests, BTreeMap<u64, String>) {
     let (mut digests, mut differences) = (Digests::default(), BTreeMap::new());
-    let mut left: Vec<_> = groups.iter().collect();
     for _ in 0..DIGEST_ROUNDS {
         for batch in std::mem::take(&mut left).chunks(DIGEST_BATCH) {
             if deadline.is_over() {
                 left.extend(batch);
                 continue;
             }
-            let is_small = |Shown { snapshot, .. }: &Shown| {
-                snapshot.bytes.saturating_add(snapshot.log_bytes) <= DIGEST_BYTES_MAX
-            };
-            let sized = batch.iter().zip(nodes.ask_groups("SHOW", batch));
-            let small: Vec<_> =
-                sized.filter(|(_, shown)| shown.values().all(is_small)).map(|(group, _)| *group).collect();
-            digests.too_large += (batch.len() - small.len()) as u64;
-            for (&group, states) in small.iter().zip(nodes.ask_groups("DIGEST", &small)) {
+            for (&group, states) in batch.iter().zip(nodes.ask_groups("DIGEST", batch)) {
                 match verdict(group, &states) {
                     Verdict::Equal => digests.equal += 1,
                     Verdict::Different(evidence) => _ = differences.insert(*group.0, evidence),
@@ -228,7 +228,7 @@ fn not_compared(cluster: &Cluster, nodes: &Nodes, digests: &Digests) -> Option<F
     }
     if digests.unsettled > 0 {
         evidence.push(format!(
-            "{} not seen at one applied index within --digest-seconds",
+            "{} not seen at one applied index: busy, lagging on a node, or beyond --digest-seconds",
             count(digests.unsettled, "group")
         ));
     }

@@ -25,6 +25,7 @@ pub(super) fn configured(config: &NodeConfig, open_files_wanted: u64) -> Report 
         version: env!("CARGO_PKG_VERSION").to_owned(),
         level_max: logdrive::node::LEVEL_MAX,
         serves_metrics: config.monitoring.listen.is_some(),
+        clients_listen: Some(config.front_door.listen),
         settings: shared_settings(config),
         timing: Timing::of(&engine.core.shard),
         groups: Groups { total: engine.groups, ..Groups::default() },
@@ -171,7 +172,7 @@ impl Measured<'_> {
                 .count() as u64,
             lag: cores.iter().filter_map(|core| core.survey.peer_lags.get(&node)).sum(),
             round_trip_ms,
-            round_trip_min_ms: round_trips().map(|trip| trip.min).min().map(millis),
+            round_trip_min_ms: recent.round_trip.filter(|_| connected).map(millis),
             timing_margin_ms: round_trip_ms.map(|trip| timing.round_trip_max_ms() - trip),
             // Pulses that were held up make a clock look slow.
             clock_offset_ms: links().filter_map(|link| link.clock_offset_ms).max(),

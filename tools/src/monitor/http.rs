@@ -81,8 +81,8 @@ fn make_room(open: &mut VecDeque<Weak<Connection>>) {
         if open.len() < CONNECTIONS_MAX {
             return;
         }
-        // Only the older half: the newest may not have been read yet.
-        let mut older = open.iter().take(CONNECTIONS_MAX / 2).filter_map(Weak::upgrade);
+        // The newest are spared: they may not have been read yet.
+        let mut older = open.iter().take(CONNECTIONS_MAX * 7 / 8).filter_map(Weak::upgrade);
         if let Some(idle) = older.find(|connection| !connection.is_working.load(Ordering::Relaxed)) {
             let _ = idle.stream.shutdown(Shutdown::Both);
         }

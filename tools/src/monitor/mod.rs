@@ -6,10 +6,12 @@
 //! - `report`: what a node says about itself; `collect`, `window` and `host` gather it.
 //! - `http`: the bounded server, and the client that asks other nodes; `routes`: what it serves.
 //! - `metrics`, `exposition`: the Prometheus series and their text format.
+//! - `alarms`: what is logged before anybody asks.
 //! - `page`: the data of the status page.
 //!
 //! What a report means is decided in [`crate::diagnosis`].
 
+mod alarms;
 mod collect;
 mod exposition;
 mod host;
@@ -33,16 +35,17 @@ use logdrive_tools::redis::{ClientMeter, ClientStats, Observer};
 use crate::config::NodeConfig;
 use crate::failure::{Exit, Failure};
 use crate::{diagnosis, os};
+use alarms::Alarms;
 use collect::Measured;
 pub(crate) use http::CONNECTIONS_MAX;
 use report::Report;
 use window::{Counts, Window};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Short enough that two surveys fit into the timeout of a scrape.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The least time between two surveys for HTTP clients, however many ask.
 const SURVEY_PAUSE: Duration = Duration::from_millis(100);
-/// A warning about one peer is logged at most this often.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// A node with a core that has been silent for this long is not ready.
 const NOT_READY_AFTER: Duration = Duration::from_secs(5);
 /// After this long it is not live either, and should be restarted.
@@ -124,8 +127,8 @@ impl Monitor {
         });
         monitor.refresh_host();
         if let Some(address) = config.monitoring.listen {
-            let served = monitor.clone();
-            let serve = |listener| http::serve(listener, move |target| routes::respond(&served, target));
+            let routes = Arc::new(routes::Routes::new(monitor.clone()));
+            let serve = |listener| http::serve(listener, move |target| routes.respond(target));
             TcpListener::bind(address).and_then(serve).map_err(|error| {
                 let help = "end the process that uses the address, or set `metrics` to another one";
                 Failure::said(Exit::Machine, format!("cannot listen for metrics on {address}: {error}"), help)
@@ -141,9 +144,9 @@ impl Monitor {
         self.refresh_host();
         lock(&self.state).phase = Phase::Running(os::now());
         let sample = move || {
-            let mut logged = BTreeMap::new();
+            let mut alarms = Alarms::default();
             while monitor.phase() != Phase::Stopping {
-                monitor.sample(&meter.measure(Scope::Cores), &mut logged);
+                monitor.sample(&meter.measure(Scope::Cores, NOT_READY_AFTER), &mut alarms);
                 std::thread::sleep(SAMPLE_INTERVAL);
                 monitor.refresh_host();
             }
@@ -166,21 +169,15 @@ impl Monitor {
         lock(&self.state).base.host = host;
     }
 
-    /// `logged` says when each peer was last warned about.
-    fn sample(&self, reading: &Reading, logged: &mut BTreeMap<u32, Instant>) {
+    fn sample(&self, reading: &Reading, alarms: &mut Alarms) {
         let (now, clients) = (os::now(), self.client_stats());
         let report = self.report(reading, &clients);
         if report.cores_silent > 0 {
             return;
         }
         let warnings = diagnosis::timing_warnings(&report);
-        logged.retain(|_, at| now - *at < WARNING_INTERVAL);
-        for (peer, warning) in &warnings {
-            logged.entry(*peer).or_insert_with(|| {
-                tracing::warn!("{warning}");
-                now
-            });
-        }
+        alarms.log_timing(now, &warnings);
+        alarms.log_majority(&report);
         let mut state = lock(&self.state);
         state.warnings = warnings;
         state.window.push(now, Counts::new(reading, &clients));
@@ -196,7 +193,7 @@ impl Monitor {
     /// A reading with all groups; `None` while the engine starts.
     fn survey(&self) -> Option<Arc<Reading>> {
         let meter = self.engine.get()?;
-        Some(self.survey.get(|| meter.measure(Scope::Groups)))
+        Some(self.survey.get(|| meter.measure(Scope::Groups, SURVEY_TIMEOUT)))
     }
 
     /// The report for the HTTP port, which has no login: without messages that may quote a file or an entry.

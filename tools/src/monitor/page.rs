@@ -10,7 +10,8 @@ use super::report::Report;
 use super::{Monitor, http, json};
 use crate::diagnosis::{self, Answer, Cluster, Finding, Node};
 
-const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longer than a node waits for a silent core.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Serialize)]
 struct Status<'a> {
@@ -34,7 +35,7 @@ fn gather(monitor: &Monitor, reading: &Reading) -> Vec<u8> {
         let answer = match monitor.addresses.get(&node) {
             _ if node == own.node => Answer::Report(Box::new(own.clone())),
             Some(address) => match fetch(address) {
-                Ok(report) => Answer::of(node, report),
+                Ok(report) => Answer::of(Some(&own.cluster), node, report),
                 Err(error) => Answer::Error(format!("{address}: {error}")),
             },
             None => Answer::Unasked("it has no `metrics` address under [[nodes]]".to_owned()),

@@ -24,6 +24,7 @@ pub(crate) struct Report {
     pub(crate) cores_silent: u16,
     pub(crate) draining: bool,
     pub(crate) serves_metrics: bool,
+    pub(crate) clients_listen: Option<std::net::SocketAddr>,
     /// The settings that should be the same on every node, by key.
     pub(crate) settings: BTreeMap<String, String>,
     pub(crate) timing: Timing,

@@ -1,5 +1,8 @@
 //! What the HTTP port serves.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use super::http::Response;
 use super::{Monitor, json, metrics, page};
 use crate::group::Groups;
@@ -8,10 +11,40 @@ use crate::os;
 const JSON: &str = "application/json";
 const UNAVAILABLE: &str = "503 Service Unavailable";
 
-pub(super) fn respond(monitor: &Monitor, target: &str) -> Response {
-    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+/// Requests of one kind that may wait for cores or other nodes. Two kinds together leave connections for the probes.
+const WAITING_MAX: usize = super::CONNECTIONS_MAX * 3 / 8;
+
+pub(super) struct Routes {
+    monitor: Arc<Monitor>,
+    pages: AtomicUsize,
+    surveys: AtomicUsize,
+}
+
+impl Routes {
+    pub(super) fn new(monitor: Arc<Monitor>) -> Routes {
+        Routes { monitor, pages: 0.into(), surveys: 0.into() }
+    }
+
+    pub(super) fn respond(&self, target: &str) -> Response {
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let path = path.trim_end_matches('/');
+        let waiting = match path {
+            "/status.json" => &self.pages,
+            "/metrics" | "/report.json" => &self.surveys,
+            _ => return respond(&self.monitor, path, query),
+        };
+        let response = match waiting.fetch_add(1, Ordering::Relaxed) {
+            ..WAITING_MAX => respond(&self.monitor, path, query),
+            _ => Response::text("429 Too Many Requests", "too many requests are waiting: try again"),
+        };
+        waiting.fetch_sub(1, Ordering::Relaxed);
+        response
+    }
+}
+
+fn respond(monitor: &Monitor, path: &str, query: &str) -> Response {
     let starting = || Response::text(UNAVAILABLE, "the node is starting");
-    match path.trim_end_matches('/') {
+    match path {
         "" => Response::ok("text/html; charset=utf-8", include_str!("page.html")),
         "/live" => probe("live", monitor.phase().liveness(os::now())),
         "/ready" => probe("ready", monitor.phase().readiness(os::now())),

@@ -9,6 +9,8 @@ use logdrive_tools::redis::ClientStats;
 use logdrive_wal::Histogram;
 
 const WINDOW: Duration = Duration::from_secs(60);
+/// A burst that fills a link for less than this does not make the network look slow.
+const ROUND_TRIP_WINDOW: Duration = Duration::from_secs(10);
 
 /// Counters at one moment, or their growth between two.
 #[derive(Clone, Debug, Default)]
@@ -25,6 +27,8 @@ pub(super) struct PeerCounts {
     pub(super) contact_losses: u64,
     pub(super) segments: u64,
     pub(super) retransmissions: u64,
+    /// Not a counter: the shortest at that moment, or in the last few seconds.
+    pub(super) round_trip: Option<Duration>,
 }
 
 impl Counts {
@@ -41,6 +45,8 @@ impl Counts {
                 peer.contact_losses = peer.contact_losses.max(link.contact_losses);
                 peer.segments += link.segments_sent;
                 peer.retransmissions += link.segments_retransmitted;
+                peer.round_trip =
+                    peer.round_trip.into_iter().chain(link.round_trip.map(|trip| trip.min)).min();
             }
         }
         counts
@@ -83,6 +89,12 @@ impl Window {
         for (before, after) in samples.clone().zip(samples.skip(1).chain([current])) {
             growth.add_growth(before, after);
         }
+        for (node, peer) in &mut growth.peers {
+            let latest =
+                self.0.iter().filter(|(at, _)| now - *at <= ROUND_TRIP_WINDOW).map(|(_, counts)| counts);
+            peer.round_trip =
+                latest.chain([current]).filter_map(|counts| counts.peers.get(node)?.round_trip).min();
+        }
         (growth, now - self.0[0].0)
     }
 }
@@ -90,6 +102,22 @@ impl Window {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_long_round_trip_counts_once_it_has_lasted() {
+        let counts = |ms| Counts {
+            peers: [(2, PeerCounts { round_trip: Some(Duration::from_millis(ms)), ..PeerCounts::default() })]
+                .into(),
+            ..Counts::default()
+        };
+        let start = crate::os::now();
+        let mut window = Window::new(start);
+        window.push(start, counts(1));
+        let after = |seconds| {
+            window.growth(start + Duration::from_secs(seconds), &counts(200)).0.peers[&2].round_trip
+        };
+        assert_eq!([5, 11].map(after), [1, 200].map(|ms| Some(Duration::from_millis(ms))));
+    }
 
     #[test]
     fn growth_survives_a_new_connection_and_is_forgotten_after_a_minute() {

@@ -16,7 +16,7 @@ use serde::Serialize;
 use super::nodes::{self, NodeRequest};
 use super::observer::Observer;
 use super::request::{Arguments, decimal};
-use super::upgrade;
+use super::{replicas, upgrade};
 
 /// What an operator asks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +25,8 @@ pub(crate) enum Request {
     Report,
     /// `GROUP LIST`
     List,
+    /// `GROUP REPLICAS`
+    Replicas,
     /// `GROUP SHOW group`
     Show(GroupId),
     /// `GROUP TRANSFER group [node]`: waits until it has ended; without a node to the best.
@@ -65,6 +67,7 @@ pub(crate) fn parse(arguments: Arguments<'_>) -> Option<Result<Request, String>>
     let request = match (area.as_slice(), sub.as_slice(), arguments.len()) {
         (b"report", _, 2) => Ok(Request::Report),
         (b"group", b"list", 3) => Ok(Request::List),
+        (b"group", b"replicas", 3) => Ok(Request::Replicas),
         (b"group", b"show", 4) => group().map(Request::Show),
         (b"group", b"transfer", 4) => group().map(|group| Request::Transfer(group, NodeId::NONE)),
         (b"group", b"transfer", 5) if word(4) == b"cancel" => group().map(Request::CancelTransfer),
@@ -146,6 +149,7 @@ pub(crate) async fn perform(
             let groups = groups.iter().map(GroupRow::from).collect();
             Ok(json(&GroupList { node: client.node().0, groups }))
         }
+        Request::Replicas => Ok(json(&replicas::list(client).await)),
         Request::Show(group) => {
             let status = client.group_status(group).await.map_err(|error| refusal(client, error))?;
             Ok(json(&Shown::new(client, &status)))

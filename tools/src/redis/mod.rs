@@ -53,6 +53,7 @@ mod net;
 mod nodes;
 mod observer;
 mod output;
+mod replicas;
 mod reply;
 mod request;
 mod ring;

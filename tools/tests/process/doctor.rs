@@ -100,20 +100,29 @@ fn on_a_200_ms_network_the_other_presets_work() {
 
 #[test]
 fn a_partition_a_dead_node_and_a_wiped_one_are_told_apart() {
-    let mut cluster = Cluster::prepare(small("lan"));
+    let mut cluster = Cluster::prepare(small("default"));
     let mut relays = relay_peers(&cluster, Duration::ZERO);
     bootstrap(&mut cluster);
-    wait_for("leaders on node 3", || cluster.nodes[2].count("leaders").filter(|leaders| *leaders > 0));
-    wait_for("equal digests", || (json("doctor", &cluster.nodes[0])["digests"]["equal"] == 6).then_some(()));
+    cluster.wait_for_leaders();
+    // A short entry that makes a state too large for a digest.
+    let grow = redis::cmd("SETRANGE").arg("large").arg(5 << 20).arg("x").clone();
+    wait_for("a write", || grow.exec(&mut cluster.addresses().client()).ok());
+    wait_for("equal digests", || {
+        let digests = &json("doctor", &cluster.nodes[0])["digests"];
+        (digests["equal"] == 5 && digests["too_large"] == 1).then_some(())
+    });
 
+    wait_for("leaders on node 3", || cluster.nodes[2].count("leaders").filter(|leaders| *leaders > 0));
     relays.retain(|((from, to), _)| *from != 3 && *to != 3);
     wait_for_findings(
         &cluster.nodes[0],
         &[("link_down", "node 1 to node 3: no connection"), ("term_drift", "on node 3")],
     );
-    let points = &json("check", &cluster.nodes[0])["points"];
-    for (code, outcome) in [("health", "fail"), ("members", "pass"), ("zones", "fail"), ("failover", "pass")]
-    {
+    let points = &wait_for("a failover", || {
+        Some(json("check", &cluster.nodes[0])["points"].take())
+            .filter(|points| with_code(points, "failover").unwrap()["outcome"] == "pass")
+    });
+    for (code, outcome) in [("health", "fail"), ("members", "pass"), ("zones", "fail")] {
         assert_eq!(with_code(points, code).unwrap()["outcome"], outcome, "{code}: {points}");
     }
 
@@ -122,6 +131,10 @@ fn a_partition_a_dead_node_and_a_wiped_one_are_told_apart() {
         &cluster.nodes[0],
         &[("node_down", "Nobody reaches node 2"), ("no_leader", "needs 2 of 3 voters")],
     );
+    assert!(json("doctor", &cluster.nodes[1])["error"].is_string());
+    wait_for("a line in the log", || {
+        cluster.nodes[2].stderr().contains("no contact with a majority").then_some(())
+    });
 
     std::fs::remove_dir_all(&cluster.nodes[1].dir).unwrap();
     cluster.nodes[1].spawn(true);
@@ -162,12 +175,12 @@ fn differing_settings_accounts_and_digests_are_named_with_their_nodes() {
         ("divergence", "0bad"),
     ];
     wait_for_findings(&cluster.nodes[0], &expected);
-    let said = text(&logdrive(&["doctor", "--addr", &cluster.nodes[0].clients]).stdout);
-    assert!(
-        said.contains("CRITICAL  Replicas hold different data")
-            && said.contains("Next: Confirm it with `logdrive group digest"),
-        "{said}"
-    );
+    wait_for("the same as text", || {
+        let said = text(&logdrive(&["doctor", "--addr", &cluster.nodes[0].clients]).stdout);
+        said.split_once("CRITICAL  Replicas hold different data")?
+            .1
+            .find("Next: Confirm it with `logdrive group digest")
+    });
 }
 
 #[test]
@@ -179,6 +192,7 @@ fn doctor_logs_in_over_tls_and_says_what_its_account_may_not_compare() {
     let doctor = format!("doctor --addr {}", secured.cluster.nodes[0].clients);
     secured.expect(5, &doctor, "add --ca FILE");
     let said = secured.run(5, &format!("{doctor} {}", AS_ROOT.replace("root", "viewer")));
+    assert!(said.contains("--user 'viewer'") && said.contains("No digests were compared"), "{said}");
     assert!(
         said.contains("its certificate expires in 2 days") && said.contains("with the admin right"),
         "{said}"

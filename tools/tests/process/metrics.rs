@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use super::cluster::{Cluster, Shape, edit, free_port, patience, wait_for};
+use super::cluster::{Cluster, Shape, edit, free_port, logdrive, patience, text, wait_for};
 use super::doctor::{bootstrap, small};
 
 /// A cluster that is not started yet, and its HTTP addresses.
@@ -60,7 +60,7 @@ fn scrapes_during_load_count_every_request_in_a_bounded_number_of_series() {
             for (series, value) in
                 before.iter().filter(|(series, _)| series.contains("_total") || series.contains("_bucket"))
             {
-                assert!(after[series] >= *value, "{series} fell");
+                assert!(after.get(series).is_none_or(|after| after >= value), "{series} fell");
             }
             before = after;
         }
@@ -127,6 +127,22 @@ fn probes_need_no_quorum_and_survive_bad_and_idle_clients() {
         [404, 400, 431]
     );
     assert!(get(address, "/status.json").1.contains("Nobody reaches nodes 2, 3"));
+    assert!(text(&logdrive(&["doctor", "--addr", address]).stderr).contains("is it the HTTP port"));
+
+    // Pages that wait for a node that hangs are limited, so they cannot take all connections.
+    let _hanging = std::net::TcpListener::bind(&addresses[1]).unwrap();
+    let viewer = |_| {
+        let mut stream = TcpStream::connect(address).unwrap();
+        stream.write_all(b"GET /status.json HTTP/1.0\r\n\r\n").unwrap();
+        stream.set_nonblocking(true).unwrap();
+        stream
+    };
+    let viewers: Vec<TcpStream> = (0..40).map(viewer).collect();
+    let mut head = [0; 12];
+    wait_for("a viewer that is turned away", || {
+        viewers.iter().find(|it| it.peek(&mut head).is_ok() && head.ends_with(b"429"))
+    });
+    assert_eq!(["/live", "/metrics"].map(|path| get(address, path).0), [200; 2]);
 }
 
 #[test]

@@ -566,7 +566,9 @@ impl<D: Disk> Wal<D> {
             }
             (_, Step::Removing) => {}
             (Err(error), step) if error.is_out_of_space() || error.is_postponed() => {
-                tracing::warn!(%error, "no segment can be prepared at the moment: tried again");
+                if self.segments.blocked_until.is_none() {
+                    tracing::warn!(%error, "no segment can be prepared at the moment: tried again");
+                }
                 self.put_off(step, now_nanos);
             }
             (Err(error), _) => self.poison(error),

@@ -226,7 +226,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             group = %self.ids[slot as usize],
             why,
             "a snapshot could not be written; it is tried again after a pause. The group goes on; its log grows meanwhile, up to \
-             group_log_bytes_max"
+             the limit for one group"
         );
         self.snapshots.counters.failed += 1;
         self.snapshots.failures.add(self.io.now);
