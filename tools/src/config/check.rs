@@ -50,6 +50,7 @@ pub(super) fn check(
     check.limits(&file.limits, &mut core);
     check.snapshots(&file.snapshots, &mut core, cores);
     let security = check.security(&file.security, base);
+    check.internal_keys(file);
     let log_budget_bytes = check.log(&file.log, cores, &mut core);
 
     let (errors, warnings): (Vec<_>, Vec<_>) = check.problems.into_iter().partition(Problem::is_error);

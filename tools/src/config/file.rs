@@ -110,6 +110,7 @@ pub(crate) struct Log {
     pub(crate) reclaim_patience_ms: Option<Spanned<u64>>,
     pub(crate) rewrite_bytes: Option<Spanned<Bytes>>,
     pub(crate) batch_bytes: Option<Spanned<Bytes>>,
+    pub(crate) batch_bytes_min: Option<Spanned<Bytes>>,
     pub(crate) durable_writes: Option<DurableWrites>,
 }
 

@@ -5,9 +5,12 @@
 
 mod check;
 mod file;
+mod internal;
 mod monitoring;
 mod numbers;
 mod problem;
+#[cfg(test)]
+mod reference_tests;
 mod security;
 mod settings;
 mod snapshots;

@@ -115,6 +115,8 @@ impl Check<'_> {
         let rewrite = &mut wal.rewrite_bytes_max;
         self.size("log.rewrite_bytes", &log.rewrite_bytes, 0, 65_536 * MIB, rewrite);
         self.size("log.batch_bytes", &log.batch_bytes, 4096, 16 * MIB, &mut wal.batch_bytes_max);
+        let batch = u64::from(wal.batch_bytes_max);
+        self.size("log.batch_bytes_min", &log.batch_bytes_min, 0, batch, &mut wal.batch_bytes_min);
         let segment = wal.segment_bytes;
         if let Some(written) = &log.segment_bytes {
             let largest = wal.payload_bytes_max.max(wal.batch_bytes_max);

@@ -168,7 +168,7 @@ fn all_problems_are_said_at_once() {
 #[test]
 fn a_good_file_is_accepted() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let log = "segments_ahead = 2\nreclaim_bytes_per_s = \"8 MiB\"\nreclaim_patience_ms = 500\nrewrite_bytes = \"1 MiB\"\n\
+    let log = "segments_ahead = 2\nreclaim_bytes_per_s = \"8 MiB\"\n\
                scrub_bytes_per_s = 0\nscrub_interval_s = 60\nbatch_bytes = \"64 KiB\"\nsegment_bytes = \"8 MiB\"\n";
     for good in [
         GOOD.to_owned(),
