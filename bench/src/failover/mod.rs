@@ -161,6 +161,12 @@ fn conclude(results: &mut Results, reports: &[FaultReport], timing: &Config) {
         ));
     }
     results.verdict = format!("The last group committed again {}.", slowest.join(", "));
+    let is_late = |report: &FaultReport| {
+        report.groups.iter().any(|group| group.election_ms > report.predicted.election_ms)
+    };
+    if reports.iter().any(is_late) {
+        results.verdict += " The prediction does not cover split votes or a slow disk.";
+    }
     results.fields.insert("faults".to_owned(), json!(reports));
     results.note(
         "node 1 fails; detection: a group's next leader stops hearing it, or is told to take over; election: it leads; \

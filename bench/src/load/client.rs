@@ -92,6 +92,10 @@ impl<'a> Client<'a> {
                 client.open(place, clock::shared_nanos())?;
             }
         }
+        // A login can take long, and is not part of the load. Silent connections time out.
+        while client.connections.iter().flatten().any(|connection| !connection.waiting.is_empty()) {
+            client.poll(u64::MAX, &mut Vec::new())?;
+        }
         Ok(client)
     }
 

@@ -28,6 +28,7 @@ const VERIFIED_KEYS: usize = 1000;
 /// Steps in which the latencies of requests that were never sent are recorded.
 const UNSENT_STEPS: u64 = 1000;
 const NICE: i32 = -19;
+const SLICE_NANOS: u64 = 100_000;
 
 static STOP: AtomicBool = AtomicBool::new(false);
 
@@ -111,11 +112,28 @@ fn claim_cpu(job: &Job) -> Result<()> {
             .with_context(|| format!("cannot pin a generator to CPU {cpu}: change --generator-cpu"))?;
     }
     if job.workload.rate.is_some() {
-        // Both are best effort; the reported lateness shows whether they were needed.
+        // All of this is best effort; the reported lateness shows whether it was enough.
         let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1000));
         let _ = rustix::process::setpriority_process(None, NICE);
+        shorten_time_slice();
     }
     Ok(())
+}
+
+/// Since Linux 6.12 a thread with a short slice preempts others when it wakes (sched_setattr(2)). It needs no privilege.
+fn shorten_time_slice() {
+    let attributes = libc::sched_attr {
+        size: size_of::<libc::sched_attr>() as u32,
+        sched_policy: libc::SCHED_OTHER as u32,
+        sched_flags: 0,
+        sched_nice: rustix::process::getpriority_process(None).unwrap_or(0),
+        sched_priority: 0,
+        sched_runtime: SLICE_NANOS,
+        sched_deadline: 0,
+        sched_period: 0,
+    };
+    // SAFETY: the kernel only reads the struct, which states its own size.
+    unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) };
 }
 
 /// Runs requests without measuring them. False if the server stopped answering.

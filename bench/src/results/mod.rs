@@ -209,12 +209,11 @@ impl Results {
         self.facts.push((label.to_owned(), text));
     }
 
-    /// Adds a warning, unless one that differs only in its numbers is there.
+    /// Adds a warning, in place of one that differs only in its numbers.
     pub(crate) fn warn(&mut self, warning: String) {
         let words = |text: &str| text.replace(|c: char| !c.is_alphabetic(), "");
-        if !self.warnings.iter().any(|known| words(known) == words(&warning)) {
-            self.warnings.push(warning);
-        }
+        self.warnings.retain(|known| words(known) != words(&warning));
+        self.warnings.push(warning);
     }
 
     pub(crate) fn note(&mut self, note: &str) {

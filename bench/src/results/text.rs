@@ -1,7 +1,7 @@
 //! Results in words: the verdict, the table of points and the page for the terminal.
 
 use super::{Figure, Point, Results, Run, Search};
-use crate::format::{count, micros, plural};
+use crate::format::{count, micros};
 use crate::latency::{Distribution, Percentile};
 use crate::report::{self, latency_row};
 use crate::stats;
@@ -49,9 +49,8 @@ impl Results {
         }
         if void > 0 {
             self.warn(format!(
-                "{void} of {} void: the generator's p99 lateness exceeded a tenth of the p99 latency; give it a CPU or a \
-                 machine of its own, or add --generators",
-                plural(all as u64, "run")
+                "void runs: {void} of {all}. The generator's p99 lateness exceeded a tenth of the p99 latency; give it a CPU or a \
+                 machine of its own, or add --generators"
             ));
         }
         if unanswered > 0.0 {

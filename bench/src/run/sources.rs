@@ -59,7 +59,7 @@ pub(crate) fn gateway_job(arguments: &RunArgs, gateway: SocketAddr) -> Job {
 pub(super) fn placement(job: &Job, arguments: &RunArgs) -> String {
     let pinned = job.cpu.map_or("not pinned".to_owned(), |cpu| format!("pinned from CPU {cpu} on"));
     format!(
-        "{} in separate processes, {pinned}, each with {} connections per node",
+        "{}, {pinned}; each is a process with {} connections per node",
         arguments.load.generators, job.connections
     )
 }
