@@ -1,6 +1,6 @@
 // Run by .ci/harness.
 import assert from "node:assert/strict";
-import { execFile, spawn } from "node:child_process";
+import { execFile, execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import fs from "node:fs";
 import net from "node:net";
@@ -33,8 +33,10 @@ async function redisWithLoginAndStall() {
     await assert.rejects(bench(`run --on redis://app:wrong@127.0.0.1:${port}`), /WRONGPASS/);
     const run = `run --on redis://app:open%2Csesame@127.0.0.1:${port} --seconds 3 --warmup 0 --reads 50% --key-count 100`;
     const runs = [bench(`${run} --rate 1k --json open.json`), bench(`${run} --clients 1 --json closed.json`)];
+    runs.push(bench(`${run} --clients 1 --seconds 1.9 --json cut.json`));
     await Promise.all(runs.map(({ child }) => printed(child.stderr, "first second")));
     redis.kill("SIGSTOP");
+    const stoppedAt = Date.now();
     await sleep(1000);
     redis.kill("SIGCONT");
     assert.doesNotMatch(JSON.stringify([await Promise.all(runs), result("open.json")]), /sesame/);
@@ -42,6 +44,17 @@ async function redisWithLoginAndStall() {
     console.log(`p99.9 with a stall of 1 s: open loop ${open} ms, closed loop ${closed} ms`);
     assert(open > 900 && (closed < 500 || result("closed.json").committed < 1000));
     assert.match(result("open.json").title, /redis .* \(NOT durable/);
+    const cut = result("cut.json").points[0].runs[0];
+    assert(cut.latency.us.max > 900e3 || stoppedAt > cut.started_unix_ms + 1800, "a stall across the end counts");
+    const cli = command => execFileSync("redis-cli", ["-p", port, "--user", "app", "-a", "open,sesame", "--no-auth-warning", command]);
+    assert.equal(Number(cli("DBSIZE")), 0, "the keys are deleted");
+    await assert.rejects(bench(`${run} --writes-in-flight 1,8`), /cannot be swept/);
+    const losing = bench(`${run} --rate 100 --reads 100% --seconds 60`);
+    await printed(losing.child.stderr, "first second");
+    cli("FLUSHALL");
+    await sleep(1000);
+    losing.child.kill("SIGINT");
+    await assert.rejects(losing, { code: 2 }, "lost keys fail the check");
   } finally {
     redis.kill("SIGKILL");
   }

@@ -68,7 +68,7 @@ fn execute() -> Result<u8> {
     let variants = cli::sweep::expand(std::env::args_os().collect())?;
     signals::install()?;
     let is_sound = match &Cli::parse_from(&variants[0].arguments).command {
-        Command::Run(_) => run::run(&variants.into_iter().filter_map(plan).collect::<Vec<_>>()),
+        Command::Run(_) => run::run(&mut variants.into_iter().filter_map(plan).collect::<Vec<_>>()),
         Command::Compare(arguments) => {
             let is_worse = compare::run(arguments)? == stats::Verdict::Worse;
             return Ok(if is_worse && arguments.fail_if_worse { WORSE } else { 0 });

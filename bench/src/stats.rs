@@ -101,6 +101,11 @@ impl Interval {
         Interval { low, estimate: median(values), high }
     }
 
+    /// The same estimate without any confidence, if it rests on a void point.
+    pub(crate) fn unless_void(self, is_void: bool) -> Interval {
+        if is_void { Interval { low: f64::NEG_INFINITY, high: f64::INFINITY, ..self } } else { self }
+    }
+
     pub(crate) fn inverse(self) -> Interval {
         Interval { low: -self.high, estimate: -self.estimate, high: -self.low }
     }
@@ -155,7 +160,7 @@ impl fmt::Display for Interval {
         if self.low.is_finite() {
             write!(f, "{estimate} (99 % interval {} to {})", percent(self.low), percent(self.high))
         } else {
-            write!(f, "{estimate} (too few runs for an interval)")
+            write!(f, "{estimate} (too few valid runs for an interval)")
         }
     }
 }

@@ -52,7 +52,7 @@ fn a_repeated_sweep_of_merged_generators_is_exported_without_loss() {
     let text = workspace
         .run(&format!("run {SMALL} {load} --nodes 1 --seconds 0.5 --warmup 0 --repeat 2 --json r.json"), 0);
     assert!(
-        ["rate=0.4k", "service p99", "late p99", "ok, all 4 times"].iter().all(|part| text.contains(part)),
+        ["rate=0.4k", "service p99", "late p99", "passed 4 times"].iter().all(|part| text.contains(part)),
         "{text}"
     );
     assert_eq!(text.matches("--spin-us has no effect").count(), 1, "{text}");
@@ -71,7 +71,17 @@ fn a_repeated_sweep_of_merged_generators_is_exported_without_loss() {
         [17; 5]
     );
     assert_eq!(workspace.read("r.html").matches("<circle class=\"run").count(), 8);
-    workspace.run("report --merge r.json r.json --json twice.json", 0);
+    assert!(workspace.run("report --merge r.json r.json", 1).contains("the same run"));
+    let mut other = workspace.json("r.json");
+    other["points"][0]["runs"][0]["started_unix_ms"] =
+        (number(&other, "/points/0/runs/0/started_unix_ms") as u64 + 1).into();
+    other["check"]["ok"] = false.into();
+    workspace.write("other.json", &other.to_string());
+    assert!(
+        workspace
+            .run("report --merge r.json other.json --json twice.json", 0)
+            .starts_with("The check of the data FAILED")
+    );
     assert_eq!(number(&workspace.json("twice.json"), "/points/1/runs/0/offered_per_s"), 800.0);
     assert!(workspace.run("report r.json --csv r.json", 1).contains("would overwrite"));
 }
@@ -82,25 +92,28 @@ fn reads_wait_for_the_network_only_where_their_policy_asks_for_it() {
     let load = "--rate 100 --reads 100% --read-policy linearizable,follower --rtt 20ms --key-count 12";
     workspace.run(&format!("run {SMALL} {load} --seconds 0.2 --warmup 0 --json r.json"), 0);
     let json = workspace.json("r.json");
-    assert!((0..2).all(|point| number(&json, &format!("/points/{point}/runs/0/reads/us/p50")) >= 20e3));
-    let load = "--clients 3 --reads 100% --read-policy local --rtt 20ms";
+    assert!((0..2).all(|point| number(&json, &format!("/points/{point}/runs/0/latency/us/p50")) >= 20e3));
+    let load = "--clients 3 --reads 100% --read-policy local --rtt 200ms";
     workspace.run(&format!("run {SMALL} {load} --seconds 0.5 --warmup 0 --json r.json"), 0);
-    assert!(number(&workspace.json("r.json"), "/latency_us/p50") < 20e3);
+    assert!(number(&workspace.json("r.json"), "/latency_us/p50") < 200e3);
 }
 
 #[test]
 fn a_limit_that_cannot_be_held_is_reported_as_such() {
     let line = format!("run {SMALL} --nodes 1 --limit p50=1us --rate 200 --seconds 0.1 --warmup 0");
     let text = Workspace::new().run(&line, 0);
-    assert!(text.contains("No valid run held p50 <= 1 us") && text.contains("rate=50"), "{text}");
+    assert!(text.contains("No run held p50 <= 1 us") && text.contains("rate=50"), "{text}");
 }
 
 #[test]
 fn large_values_and_sizes_with_units_are_accepted() {
     let workspace = Workspace::new();
     let load = "--nodes 1 --clients 1 --payload 1m --machine kv --batch-bytes 2m --batch-bytes-min 256k";
-    workspace.run(&format!("run {SMALL} {load} --rate 10 --seconds 0.1 --warmup 0 --json r.json"), 0);
-    assert_eq!(workspace.json("r.json")["check"]["acknowledged"], 1);
+    workspace.run(
+        &format!("run {SMALL} {load} --reads 10% --key-count 2 --seconds 0.1 --warmup 0 --json r.json"),
+        0,
+    );
+    assert!(number(&workspace.json("r.json"), "/check/acknowledged") >= 2.0);
 }
 
 #[test]
@@ -114,6 +127,7 @@ fn contradictions_are_refused_before_anything_starts() {
         ("run --on dev --read-policy lease", "need --on process"),
         ("run --rtt 200ms --timing lan", "slower --timing"),
         ("run --value 4m --segment-mib 4", "--segment-mib 9"),
+        ("run --json same --html same", "the same file"),
         ("report broken.json", "broken.json is not a result"),
         ("compare broken.json BINARY", "must be two results"),
         ("compare BINARY BINARY -- --seconds 3", "--seconds cannot follow"),

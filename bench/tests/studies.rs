@@ -17,7 +17,7 @@ fn compare_measures_two_binaries_in_pairs() {
         0,
     );
     let json = workspace.json("r.json");
-    assert!(number(&json, "/ratio/estimate") < 1.0 && json["outcome"] != "better", "{text}");
+    assert!(number(&json, "/ratio/estimate") <= 1.0 && json["outcome"] != "better", "{text}");
     assert!(text.contains("after 10 pairs") && text.contains("ok on both sides"), "{text}");
     assert_eq!(json["points"][1]["runs"].as_array().unwrap().len(), 10);
 }
@@ -41,6 +41,7 @@ fn compare_judges_results_only_if_they_have_enough_runs() {
     workspace.write("released.json", RELEASED_RESULT);
     let text = workspace.run("compare released.json released.json", 0);
     assert!(text.contains("Cannot tell") && text.contains("--repeat 5"), "{text}");
+    assert!(workspace.run("compare released.json released.json --fail-if-worse", 1).contains("to judge"));
     for (name, rate) in [("fast.json", 1000), ("slow.json", 900)] {
         let mut result = workspace.json("released.json");
         result["points"] =

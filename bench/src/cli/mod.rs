@@ -21,7 +21,7 @@ use crate::report::check_path;
 /// Data goes to a temporary directory on a real disk, which is removed at the end, unless --dir names one. A directory
 /// given with --dir is emptied at the start if an earlier benchmark made it, refused if it holds anything else, and kept.
 ///
-/// Exit codes: 1 an error, 2 a bad command line or a failed check of the data, 3 `compare --fail-if-worse`, 130 Ctrl-C.
+/// Exit codes: 1 an error, 2 a malformed option or a failed check of the data, 3 `compare --fail-if-worse`, 130 Ctrl-C.
 #[derive(Debug, Parser)]
 #[command(name = "logdrive-bench", version, max_term_width = 100)]
 pub(crate) struct Cli {
@@ -102,6 +102,7 @@ pub(crate) struct Outputs {
 
 impl Outputs {
     pub(crate) fn check(&self) -> anyhow::Result<()> {
+        ensure!(self.html.is_none() || self.html != self.data.json, "--json and --html name the same file");
         check_path("--json", self.data.json.as_deref())?;
         check_path("--html", self.html.as_deref())
     }

@@ -89,9 +89,9 @@ pub(crate) struct LoadArgs {
     /// The same as --value with one size.
     #[arg(long, default_value_t = 128, value_parser = size(VALUE_BYTES))]
     pub(crate) payload: u32,
-    /// Generator processes that share the load; their results are merged.
-    #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=64))]
-    pub(crate) generators: u32,
+    /// Generator processes that share the load; their results are merged (default: 1; a closed loop in this process needs none).
+    #[arg(long, value_parser = value_parser!(u32).range(1..=64))]
+    pub(crate) generators: Option<u32>,
     /// Pin the generators to CPUs from this one on (default: those after the pinned nodes', if there are enough).
     #[arg(long, value_name = "CPU", value_parser = value_parser!(u16).range(0..=959))]
     pub(crate) generator_cpu: Option<u16>,
@@ -167,6 +167,10 @@ impl RunArgs {
 
     pub(crate) fn warmup(&self) -> f64 {
         self.warmup.unwrap_or(if self.load.limit.is_some() { 1.0 } else { 3.0 })
+    }
+
+    pub(crate) fn generators(&self) -> u32 {
+        self.load.generators.unwrap_or(1)
     }
 
     pub(crate) fn value(&self) -> Sizes {

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::{SIDES, conclude};
+use super::{SIDES, conclude, require_interval};
 use crate::cli::CompareArgs;
 use crate::report::CheckFailed;
 use crate::results::{self, Figure, Point, Results};
@@ -31,7 +31,10 @@ pub(super) fn compare(arguments: &CompareArgs) -> Result<Verdict> {
     results.table.push(["", "old", "new", "change", "from", "to", ""].map(str::to_owned).to_vec());
     let (news, mut changes) = (samples(&new, figure), Vec::new());
     for (label, old) in samples(&old, figure) {
-        let Some((_, new)) = news.iter().find(|(other, _)| *other == label) else { continue };
+        let Some((_, new)) = news.iter().find(|(other, _)| *other == label) else {
+            results.warn("points that only one result has were left out".to_owned());
+            continue;
+        };
         let change = Interval::unpaired(&old, new);
         let mut row = vec![if label.is_empty() { figure.to_string() } else { label.to_owned() }];
         row.extend([&old, new].map(|runs| {
@@ -51,7 +54,7 @@ pub(super) fn compare(arguments: &CompareArgs) -> Result<Verdict> {
     let worst = changes.into_iter().min_by_key(|(change, _)| figure.gain(*change).verdict());
     let (change, basis) =
         worst.context("the results have no point in common: run both with the same lists")?;
-    warn_of_differences(&mut results, &old, &new);
+    let caveats = caveats(&old, &new);
     for (side, file) in SIDES.into_iter().zip([old, new]) {
         if let Some(reason) = file.failed_check() {
             bail!(CheckFailed(format!("{side}: {reason}")));
@@ -68,14 +71,17 @@ pub(super) fn compare(arguments: &CompareArgs) -> Result<Verdict> {
          from a change of the software, as comparing two binaries can",
     );
     let verdict = conclude(&mut results, figure, change, &basis);
-    if change.low.is_infinite() {
+    results.verdict.extend(caveats);
+    if results.points.iter().any(Point::is_void) && !is_search {
+        results.verdict += " Void points cannot be compared.";
+    } else if change.low.is_infinite() {
         results.verdict += " Measure both with --repeat 5 or more.";
     }
     results.deliver(&arguments.output)?;
-    Ok(verdict)
+    require_interval(arguments, change).map(|()| verdict)
 }
 
-/// The figures of the valid runs, by label.
+/// The figures of the runs by label; none for a void point.
 fn samples(results: &Results, figure: Figure) -> Vec<(&str, Vec<f64>)> {
     let valid = |point: &Point| if point.is_void() { Vec::new() } else { point.values(figure) };
     let mut samples: Vec<_> = match &results.searches[..] {
@@ -86,15 +92,16 @@ fn samples(results: &Results, figure: Figure) -> Vec<(&str, Vec<f64>)> {
     samples
 }
 
-fn warn_of_differences(results: &mut Results, old: &Results, new: &Results) {
+/// Other explanations for a difference, as sentences for the verdict.
+fn caveats(old: &Results, new: &Results) -> Vec<&'static str> {
     let (a, b) = (&old.environment, &new.environment);
-    if (&a.cpu_model, a.cores, &a.disk, &a.build) != (&b.cpu_model, b.cores, &b.disk, &b.build) {
-        results.warn("the results come from different machines, disks or kinds of build".to_owned());
-    }
-    if let Some((a, b)) = old.points[0].workload.zip(new.points[0].workload)
-        && old.searches.is_empty()
-        && a.describe() != b.describe()
-    {
-        results.warn("the results were measured under different loads".to_owned());
-    }
+    let is_elsewhere =
+        (&a.cpu_model, a.cores, &a.disk, &a.build) != (&b.cpu_model, b.cores, &b.disk, &b.build);
+    let loads = old.points[0].workload.zip(new.points[0].workload).filter(|_| old.searches.is_empty());
+    let caveats = [
+        (is_elsewhere, " The machines, disks or kinds of build differ."),
+        (loads.is_some_and(|(a, b)| a.describe() != b.describe()), " The loads differ."),
+        (old.interrupted || new.interrupted, " A result was interrupted."),
+    ];
+    caveats.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect()
 }

@@ -15,7 +15,7 @@ use crate::format::plural;
 use crate::load::Workload;
 use crate::load::endpoint::redact;
 use crate::progress::Progress;
-use crate::results::{Figure, Results};
+use crate::results::{Figure, Point, Results};
 use crate::run::target;
 use crate::stats::{Interval, Verdict};
 use crate::{clock, signals};
@@ -66,7 +66,7 @@ fn compare_binaries(arguments: &CompareArgs, mode: Mode) -> Result<Verdict> {
     let mut pairs = Pairs::new(clock::shared_nanos());
     let mut measure = |side: usize| {
         let run = subjects[side].measure(arguments.round, None)?;
-        let (value, runs) = ((!run.void).then(|| figure.of(&run)), &mut subjects[side].point.runs);
+        let (value, runs) = (figure.of(&run), &mut subjects[side].point.runs);
         progress.round(&format!("pair {}, {}: {}", runs.len() + 1, SIDES[side], run.line()));
         runs.push(run);
         Ok(value)
@@ -75,7 +75,7 @@ fn compare_binaries(arguments: &CompareArgs, mode: Mode) -> Result<Verdict> {
         pairs.decide(arguments.pairs, &mut measure, &|change| change.verdict() != Verdict::CannotTell);
     let outcome = outcome.and_then(|()| subjects.iter_mut().try_for_each(Subject::finish));
     drop(progress);
-    if pairs.ratios.len() + pairs.void == 0 {
+    if pairs.ratios.is_empty() {
         return outcome.map(|()| Verdict::CannotTell);
     }
     for (side, subject) in subjects.into_iter().enumerate() {
@@ -92,19 +92,34 @@ fn compare_binaries(arguments: &CompareArgs, mode: Mode) -> Result<Verdict> {
         results.add(subject.point);
     }
     results.fact("check", if outcome.is_ok() { "ok on both sides" } else { "not passed" }.to_owned());
-    results.fields.insert("pairs".to_owned(), json!(pairs.judged()));
+    let change = pairs.interval().unless_void(results.points.iter().any(Point::is_void));
+    let verdict = conclude_pairs(&mut results, figure, change, pairs.judged());
+    results.deliver_after(outcome, &arguments.output)?;
+    require_interval(arguments, change).map(|()| verdict)
+}
+
+fn conclude_pairs(results: &mut Results, figure: Figure, change: Interval, pairs: usize) -> Verdict {
+    results.fields.insert("pairs".to_owned(), json!(pairs));
+    results.warn_if_busy();
     results.note(
         "the two rounds of a pair ran in random order; the interval is Wilcoxon's signed-rank interval of the pairs' log \
          ratios, at 99 % over the looks after 10, 20 and 40 pairs",
     );
-    let basis = format!("after {}", plural(pairs.judged() as u64, "pair"));
-    let verdict = conclude(&mut results, figure, pairs.interval(), &basis);
-    if verdict == Verdict::CannotTell && outcome.is_ok() {
+    results.note("the interval covers noise between rounds, not between starts: repeat a comparison whose verdict is close");
+    let verdict = conclude(results, figure, change, &format!("after {}", plural(pairs as u64, "pair")));
+    if verdict == Verdict::CannotTell && change.low.is_finite() {
         results.verdict += " A longer --round or a quieter machine would narrow the interval.";
     }
-    results.deliver_after(outcome, &arguments.output)?;
-    ensure!(!pairs.ratios.is_empty(), "every pair had a void round");
-    Ok(verdict)
+    verdict
+}
+
+/// A gate must not pass what could not have failed it.
+fn require_interval(arguments: &CompareArgs, change: Interval) -> Result<()> {
+    ensure!(
+        change.low.is_finite() || !arguments.fail_if_worse,
+        "--fail-if-worse: too few valid runs to judge"
+    );
+    Ok(())
 }
 
 /// Records the verdict on a change of the figure from old to new.

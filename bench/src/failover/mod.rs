@@ -136,9 +136,10 @@ pub(crate) fn run(arguments: &FailoverArgs) -> Result<()> {
 
 fn conclude(results: &mut Results, reports: &[FaultReport], timing: &Config) {
     let show = |millis: f64| micros(millis * 1e3);
-    let heads = ["time after the fault", "groups", "first", "median", "p99", "last", "predicted", "later"];
+    let heads =
+        ["time after the fault", "groups", "first", "median", "p99", "last", "predicted", "beyond it"];
     results.table.push(heads.map(str::to_owned).to_vec());
-    let mut slowest = Vec::new();
+    let mut slowest = (0.0, "", 0.0);
     for FaultReport { fault, predicted, groups } in reports {
         let mut row = |step: &str, bound: f64, time: fn(&Recovery) -> f64| {
             let mut times: Vec<f64> = groups.iter().map(time).collect();
@@ -154,19 +155,18 @@ fn conclude(results: &mut Results, reports: &[FaultReport], timing: &Config) {
         row("detection", predicted.detection_ms, |group| group.detection_ms);
         row("election", predicted.election_ms, |group| group.election_ms);
         let last = row("first commit", predicted.first_commit_ms, |group| group.first_commit_ms);
-        slowest.push(format!(
-            "{} after a {fault} (predicted: {})",
-            show(last),
-            show(predicted.first_commit_ms)
-        ));
+        if last > slowest.0 {
+            slowest = (last, fault.as_str(), predicted.first_commit_ms);
+        }
     }
-    results.verdict = format!("The last group committed again {}.", slowest.join(", "));
-    let is_late = |report: &FaultReport| {
-        report.groups.iter().any(|group| group.election_ms > report.predicted.election_ms)
-    };
-    if reports.iter().any(is_late) {
-        results.verdict += " The prediction does not cover split votes or a slow disk.";
-    }
+    let (last, fault, predicted) = slowest;
+    let caveat = if last > predicted { ", without split votes and the disk's time" } else { "" };
+    results.verdict = format!(
+        "The slowest group committed again {} after a {fault}; the timing settings predict at most {}{caveat}.",
+        show(last),
+        show(predicted)
+    );
+    results.warn_if_busy();
     results.fields.insert("faults".to_owned(), json!(reports));
     results.note(
         "node 1 fails; detection: a group's next leader stops hearing it, or is told to take over; election: it leads; \
@@ -174,12 +174,12 @@ fn conclude(results: &mut Results, reports: &[FaultReport], timing: &Config) {
     );
     results.note(&format!(
         "predicted from an election base of {:?}, a spread of {:?} and a heartbeat of {:?}, for a first campaign that \
-         succeeds and without the disk's time; a split vote adds up to {}; `later` counts the groups beyond the prediction",
+         succeeds and without the disk's time; a split vote adds up to {}",
         timing.election_base,
         timing.election_spread,
         timing.heartbeat_interval,
         show(reports[0].predicted.split_vote_ms)
     ));
-    results.note("the second table is the clients' view; they leave a silent node after one election base");
+    results.note("the latencies are those of the clients, which leave a silent node after one election base");
     results.explain_runs();
 }

@@ -119,16 +119,17 @@ impl<'a> Trial<'a> {
         let workload = Workload { warmup: self.calm_seconds.min(1.0), seconds, ..job.workload };
         let run = measure(Sources::generators(&job, workload, self.arguments)?, self, progress)?;
         self.told.add(&run.totals);
+        ensure!(self.injected_at.is_some(), "the run ended before node 1 could fail as a leader");
         Ok(run)
     }
 
     fn inject(&mut self) -> Result<()> {
         let (victim, survivors) = self.nodes.split_at_mut(1);
         let groups = ask::<Vec<u64>>(victim, &Request::Led)?.remove(0);
-        ensure!(
-            !groups.is_empty(),
-            "node 1 lost its groups before the fault: lower --rate, or use a slower --timing"
-        );
+        if groups.is_empty() {
+            // A stall has moved its leaders. They come back, and a later tick tries again.
+            return Ok(());
+        }
         self.affected = groups.len();
         let statuses = ask(survivors, &Request::Watch(groups))?;
         self.injected_at = Some(clock::shared_nanos());

@@ -6,7 +6,6 @@ use std::io::Write;
 use anyhow::{Context, Result};
 use rustix::event::{PollFd, Timespec};
 
-use super::KEY_PREFIX;
 use super::connection::Connection;
 use super::endpoint::refusal;
 use super::generator::Job;
@@ -18,6 +17,8 @@ use crate::payload::{Payloads, SEQUENCE_BYTES};
 
 /// The pause before a refused request is sent again.
 const RETRY_NANOS: u64 = 25_000_000;
+/// Retries are limited to this rate, or to the open loop's if that is higher.
+const RETRIES_PER_S: f64 = 10_000.0;
 /// Redirects of one request that are followed without a pause.
 const REDIRECTS_MAX: u8 = 2;
 /// Consecutive requests that share connections, and so system calls.
@@ -32,6 +33,7 @@ pub(super) enum Kind {
     Read,
     /// A read from the leader of a key whose write was acknowledged.
     Verify,
+    Delete,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -117,7 +119,7 @@ impl<'a> Client<'a> {
     /// `importer` is the node that an ASK redirect named.
     fn send(&mut self, mut request: Request, importer: Option<usize>, now: u64) -> Result<()> {
         self.name.clear();
-        write!(self.name, "{KEY_PREFIX}{}", request.key)?;
+        write!(self.name, "{}{}", self.job.prefix, request.key)?;
         request.slot = self.routes.slot(request.key, &self.name);
         let members = self.routes.members(request.slot);
         let mut node = members[0];
@@ -140,7 +142,8 @@ impl<'a> Client<'a> {
             let value = &self.payloads.next_marked(mark(request.key))[..bytes as usize];
             connection.push(&[b"SET", &self.name[..], value], Some(request), now);
         } else {
-            connection.push(&[b"GET", &self.name[..]], Some(request), now);
+            let command = if request.kind == Kind::Delete { b"DEL" } else { b"GET" };
+            connection.push(&[command, &self.name[..]], Some(request), now);
         }
         Ok(())
     }
@@ -222,22 +225,33 @@ impl<'a> Client<'a> {
                 self.routes.avoid(request.slot, node);
             }
             "BUSY" | "TRYAGAIN" | "LOADING" => refused.busy += 1,
-            "OUTOFSPACE" => refused.out_of_space += 1,
+            // Somebody else's full disk ends the run instead.
+            "OUTOFSPACE" if self.job.groups.is_some() || request.kind == Kind::Delete => {
+                refused.out_of_space += 1
+            }
             // SET is idempotent, so it may be repeated.
             "INDETERMINATE" => refused.unknown += 1,
             _ => return Err(refusal(&self.routes.nodes[node], error.as_bytes())),
         }
-        self.retries.push_back((now + RETRY_NANOS, request));
+        self.retry(request, now);
         Ok(())
+    }
+
+    /// Retries are paced, so that a server that refuses everything does not get many times the load.
+    fn retry(&mut self, request: Request, now: u64) {
+        let gap = (1e9 / self.job.workload.rate.unwrap_or(0.0).max(RETRIES_PER_S)) as u64;
+        let paced = self.retries.back().map_or(0, |(at, _)| at + gap);
+        self.retries.push_back((paced.max(now + RETRY_NANOS), request));
     }
 
     /// Drops a connection and queues its requests for another attempt.
     fn close(&mut self, place: usize, now: u64) {
         let Some(connection) = self.connections[place].take() else { return };
         for request in connection.waiting.into_iter().flatten() {
-            self.totals.refused.unknown += u64::from(matches!(request.kind, Kind::Write { .. }));
+            self.totals.refused.unknown +=
+                u64::from(connection.has_sent && matches!(request.kind, Kind::Write { .. }));
             self.routes.avoid(request.slot, place / self.job.connections);
-            self.retries.push_back((now + RETRY_NANOS, request));
+            self.retry(request, now);
         }
     }
 
@@ -258,6 +272,7 @@ fn mark(key: u64) -> [u8; SEQUENCE_BYTES] {
 fn count_reply(totals: &mut Totals, job: &Job, request: &Request, reply: &Value<'_>) {
     match (request.kind, reply) {
         (Kind::Write { .. }, _) => totals.acknowledged += 1,
+        (Kind::Delete, _) => {}
         // A replica may not have the key yet.
         (Kind::Read, Value::Nil) if !job.workload.read_policy.needs_leader() => {}
         _ if job.verifies() => {

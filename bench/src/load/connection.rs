@@ -15,6 +15,8 @@ pub(super) struct Connection {
     output: Vec<u8>,
     /// Bytes of `output` that the socket has taken.
     written: usize,
+    /// Whether the socket ever took bytes, so that a request may have reached the server.
+    pub(super) has_sent: bool,
     pub(super) input: Vec<u8>,
     /// What the next replies answer; `None` stands for a setup command.
     pub(super) waiting: VecDeque<Option<Request>>,
@@ -33,6 +35,7 @@ impl Connection {
             stream: socket.into(),
             output: Vec::new(),
             written: 0,
+            has_sent: false,
             input: Vec::new(),
             waiting: VecDeque::new(),
             silent_since: now,
@@ -55,6 +58,7 @@ impl Connection {
             return Ok(());
         }
         self.written += unless_blocked(self.stream.write(&self.output[self.written..]))?.unwrap_or(0);
+        self.has_sent |= self.written > 0;
         if self.written >= self.output.len() / 2 {
             self.output.drain(..self.written);
             self.written = 0;

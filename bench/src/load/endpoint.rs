@@ -103,7 +103,13 @@ impl Endpoint {
 /// An error reply that ends the run.
 pub(crate) fn refusal(address: &dyn std::fmt::Display, error: &[u8]) -> anyhow::Error {
     let is_login = [&b"NOAUTH"[..], b"WRONGPASS", b"NOPERM"].iter().any(|code| error.starts_with(code));
-    let remedy = if is_login { " (log in with --on redis://USER:PASSWORD@HOST:PORT)" } else { "" };
+    let remedy = if is_login {
+        " (log in with --on redis://USER:PASSWORD@HOST:PORT)"
+    } else if error.windows(3).any(|word| word == b"TLS") {
+        " (the load generator does not speak TLS: it needs a port that accepts plain connections)"
+    } else {
+        ""
+    };
     anyhow!("{address} answered: {}{remedy}", String::from_utf8_lossy(error))
 }
 

@@ -37,6 +37,8 @@ pub(crate) struct Job {
     pub(crate) endpoint: Endpoint,
     /// Set if the endpoint is a gateway of this program: the number of its groups.
     pub(crate) groups: Option<u64>,
+    /// Of the keys.
+    pub(crate) prefix: String,
     pub(crate) workload: Workload,
     /// Delays the first request by this part of a gap, so that several generators interleave.
     pub(crate) phase: f64,
@@ -101,6 +103,15 @@ fn generate(job: &Job, emit: impl Fn(Event) + 'static) -> Result<()> {
     }
     recorder.finish(client.totals);
     Ok(())
+}
+
+/// Deletes all keys that a job may have written. False if the server stopped answering.
+pub(crate) fn delete_keys(job: &Job) -> Result<bool> {
+    complete_all(
+        &mut Client::connect(job)?,
+        job,
+        &mut (0..job.workload.key_count).map(|key| (Kind::Delete, key)),
+    )
 }
 
 /// Does what this process may do to be woken on time.
@@ -236,9 +247,7 @@ impl Generator<'_> {
         let slice = self.recorder.at(now);
         for request in done.drain(..) {
             slice.completed += u64::from(is_inside);
-            if is_open || is_inside {
-                slice.record(now - request.due, request.kind == Kind::Read);
-            }
+            slice.record(now - request.due, request.kind == Kind::Read);
             if is_open {
                 slice.service.get_or_insert_default().record(now - request.sent);
             }
@@ -256,7 +265,7 @@ impl Generator<'_> {
         let abandoned = self.client.abandon();
         abandoned.iter().for_each(|request| latency.record(now - request.due));
         let span = end.saturating_sub(first);
-        let unsent = (self.workload.rate.unwrap_or(0.0) * span as f64 / 1e9) as u64;
+        let unsent = (self.workload.rate.unwrap_or(0.0) * span as f64 / 1e9).ceil() as u64;
         let steps = unsent.min(UNSENT_STEPS);
         for step in 0..steps {
             let requests = unsent * (step + 1) / steps - unsent * step / steps;

@@ -24,7 +24,7 @@ use crate::cli::{self, RunArgs};
 use crate::format::{bytes, count, plural};
 use crate::machine::KEYS_PER_GROUP;
 
-/// Every key is this followed by a number.
+/// Every key begins with this and ends with its number.
 pub(crate) const KEY_PREFIX: &str = "logdrive-bench:";
 pub(crate) const CLOSED_LOOP_CLIENTS: u32 = 1024;
 const OPEN_LOOP_CLIENTS: u32 = 65_536;

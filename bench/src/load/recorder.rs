@@ -46,7 +46,7 @@ pub(crate) enum Event {
     Failed(String),
 }
 
-/// The requests that completed in one second. An open loop's last slice also holds the latencies of those that outlasted the run.
+/// The requests that completed in one second. The last slice also holds the latencies of those that outlasted the run.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Slice {
     pub(crate) second: i64,

@@ -16,6 +16,9 @@ fn combined(files: &[(String, Results)], joint: &str) -> Results {
         let machine = &results.environment;
         let origin = format!("{} x {}, commit {}", machine.cores, machine.cpu_model, machine.commit);
         all.fact("result", format!("{name}: {} ({origin}). {}", results.title, results.verdict));
+        if results.failed_check().is_some() {
+            all.fields.insert("check".to_owned(), results.fields["check"].clone());
+        }
         all.interrupted |= results.interrupted;
         results.notes.iter().for_each(|note| all.note(note));
         results.warnings.iter().for_each(|warning| all.warn(warning.clone()));
@@ -43,7 +46,15 @@ pub(super) fn add_up(files: Vec<(String, Results)>) -> Result<Results> {
     let mut all = combined(&files, " merged with ");
     let shape = |results: &Results| results.points.iter().map(|point| point.runs.len()).collect::<Vec<_>>();
     all.points = files[0].1.points.clone();
-    for (name, results) in &files[1..] {
+    for (index, (name, results)) in files.iter().enumerate().skip(1) {
+        let identity = |results: &Results| {
+            let run = &results.points[0].runs[0];
+            (run.started_unix_ms, run.latency.histogram.clone())
+        };
+        ensure!(
+            files[..index].iter().all(|(_, other)| identity(other) != identity(results)),
+            "{name} has the same run as an earlier file"
+        );
         ensure!(shape(results) == shape(&all), "{name} has other points or repetitions than {}", files[0].0);
         let mut overlap = 1.0_f64;
         for (sum, part) in all.points.iter_mut().zip(&results.points) {

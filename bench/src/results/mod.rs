@@ -22,7 +22,7 @@ use crate::format::{count, micros};
 use crate::latency::Distribution;
 use crate::load::Workload;
 use crate::load::recorder::Totals;
-use crate::report::{FORMAT, write_file, write_json};
+use crate::report::{CheckFailed, FORMAT, write_file, write_json};
 use crate::{signals, stats, terminal};
 
 /// A run is void if the generator's p99 lateness exceeds this share of the p99 latency.
@@ -65,8 +65,11 @@ pub(crate) struct Results {
 pub(crate) struct Search {
     pub(crate) label: String,
     pub(crate) limit: String,
-    /// One for each repetition; 0 if no valid run held the limit.
+    /// One for each repetition; 0 if no run held the limit.
     pub(crate) rates: Vec<f64>,
+    /// No valid run failed just above the rate, so the system may hold more.
+    #[serde(default)]
+    pub(crate) is_lower_bound: bool,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -142,18 +145,13 @@ impl Point {
         if self.label.is_empty() { "run" } else { &self.label }
     }
 
+    /// Whether most runs are void. Single void runs are not dropped: they tend to be the fast ones, so the rest would be biased.
     pub(crate) fn is_void(&self) -> bool {
-        self.runs.iter().all(|run| run.void)
-    }
-
-    /// The runs that count: the valid ones, or all if the point is void.
-    fn counted(&self) -> impl Iterator<Item = &Run> {
-        let is_void = self.is_void();
-        self.runs.iter().filter(move |run| is_void || !run.void)
+        self.runs.iter().filter(|run| run.void).count() * 2 > self.runs.len()
     }
 
     pub(crate) fn values(&self, figure: Figure) -> Vec<f64> {
-        self.counted().map(|run| figure.of(run)).collect()
+        self.runs.iter().map(|run| figure.of(run)).collect()
     }
 
     pub(crate) fn median(&self, figure: Figure) -> f64 {
@@ -168,7 +166,7 @@ impl Point {
     /// The index of the run that is closest to the median.
     pub(crate) fn typical(&self) -> usize {
         let (figure, median) = (self.figure(), self.median(self.figure()));
-        let distance = |run: &Run| (run.void, (figure.of(run) - median).abs() as u64);
+        let distance = |run: &Run| (figure.of(run) - median).abs() as u64;
         (0..self.runs.len()).min_by_key(|&index| distance(&self.runs[index])).unwrap_or(0)
     }
 }
@@ -216,6 +214,16 @@ impl Results {
         self.warnings.push(warning);
     }
 
+    /// For commands whose nodes run in child processes, where the share of other programs is not measured.
+    pub(crate) fn warn_if_busy(&mut self) {
+        let load = self.environment.load_average_before;
+        if load > self.environment.cores as f64 {
+            self.warn(format!(
+                "the machine was busy before the start (load average {load:.1}), which adds noise"
+            ));
+        }
+    }
+
     pub(crate) fn note(&mut self, note: &str) {
         if !self.notes.iter().any(|known| known == note) {
             self.notes.push(note.to_owned());
@@ -224,6 +232,7 @@ impl Results {
 
     /// Puts a failed check of the data before all figures.
     pub(crate) fn fail_check(&mut self, message: &str) {
+        self.fields.entry("check").or_insert(serde_json::json!({ "ok": false, "message": message }));
         self.verdict = format!("The check of the data FAILED: {message}. {}", self.verdict);
     }
 
@@ -239,7 +248,11 @@ impl Results {
     pub(crate) fn deliver_after(&mut self, outcome: Result<()>, outputs: &Outputs) -> Result<()> {
         let outcome = if signals::interrupted() { Ok(()) } else { outcome };
         if let Err(error) = &outcome {
-            self.verdict = format!("Incomplete ({error:#}). {}", self.verdict);
+            self.fields.remove("outcome");
+            match error.downcast_ref() {
+                Some(CheckFailed(message)) => self.fail_check(message),
+                None => self.verdict = format!("Incomplete ({error:#}). {}", self.verdict),
+            }
         }
         outcome.and(self.deliver(outputs))
     }
@@ -271,11 +284,11 @@ mod tests {
     }
 
     #[test]
-    fn a_late_generator_voids_a_run_and_void_runs_stay_out_of_the_median() {
-        let runs = vec![run(1000.0, 101.0, 10_000), run(3000.0, 299.0, 10_000)];
-        assert!(runs[0].void && !runs[1].void);
-        let point = Point { runs, ..Point::default() };
-        assert_eq!((point.is_void(), point.median(Figure::P99), point.typical()), (false, 3000.0, 1));
+    fn a_late_generator_voids_a_point_without_selecting_its_slow_runs() {
+        let (fast, slow) = (run(1000.0, 101.0, 10_000), run(3000.0, 299.0, 10_000));
+        assert!(fast.void && !slow.void);
+        let point = Point { runs: vec![slow, fast.clone(), fast], ..Point::default() };
+        assert_eq!((point.is_void(), point.median(Figure::P99), point.typical()), (true, 1000.0, 1));
     }
 
     #[test]

@@ -23,6 +23,9 @@ impl Results {
         if repeated.chain(self.searches.iter().map(|search| search.rates.len())).all(|runs| runs < 2) {
             self.verdict += " A single run proves little: --repeat 5 shows the spread.";
         }
+        if let Some(message) = self.failed_check().map(str::to_owned) {
+            self.fail_check(&message);
+        }
         self.explain_runs();
     }
 
@@ -32,6 +35,12 @@ impl Results {
         let (all, void) = (runs().count(), runs().filter(|run| run.void).count());
         let open = runs().filter(|run| run.offered_per_s.is_some()).count();
         let unanswered: f64 = runs().map(|run| run.totals.unanswered as f64).sum();
+        let is_silent = |run: &Run| {
+            run.timeline.iter().take(run.totals.seconds as usize).any(|period| period.completed == 0)
+        };
+        if runs().any(|run| run.offered_per_s.is_none() && is_silent(run)) {
+            self.warn("the system stalled: in at least one whole second no request completed".to_owned());
+        }
         if open < all {
             self.note(
                 "closed loop: a client waits for its answer before it sends again, so a stall shows once per client, not \
@@ -70,9 +79,11 @@ fn search_verdict(search: &Search) -> String {
         searches => format!(" (median of {searches} searches, {} to {})", count(low), count(high)),
     };
     if high > 0.0 {
-        format!("{prefix}The highest rate found to hold {} is {}/s{range}.", search.limit, count(rate))
+        let bound = if search.is_lower_bound { "at least " } else { "" };
+        format!("{prefix}The highest rate that holds {} is {bound}{}/s{range}.", search.limit, count(rate))
     } else {
-        format!("{prefix}No valid run held {}.", search.limit)
+        let doubt = if search.is_lower_bound { ", but the generator was too late to be sure" } else { "" };
+        format!("{prefix}No run held {}{doubt}.", search.limit)
     }
 }
 
@@ -134,7 +145,8 @@ pub(super) fn points_table(points: &[Point]) -> Vec<Vec<String>> {
     let mut rows = vec![heads.map(str::to_owned).to_vec()];
     for point in points {
         let p99 = |of: fn(&Run) -> &Option<Distribution>| {
-            let values: Vec<f64> = point.counted().filter_map(|run| Some(of(run).as_ref()?.us.p99)).collect();
+            let values: Vec<f64> =
+                point.runs.iter().filter_map(|run| Some(of(run).as_ref()?.us.p99)).collect();
             if values.is_empty() { String::new() } else { micros(stats::median(values)) }
         };
         let values = point.values(point.figure());

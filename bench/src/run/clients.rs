@@ -140,14 +140,12 @@ impl Driver<'_> {
         // Read once for all answers of a turn, and before the next requests are sent: both count against the latency.
         let now = clock::shared_nanos();
         self.outstanding -= answers.len();
-        let mut slice = (now < self.recorder.window.end).then(|| self.recorder.at(now));
+        let (is_inside, slice) = (now < self.recorder.window.end, self.recorder.at(now));
         for (answer, _) in answers.iter().filter(|(answer, _)| answer.result.is_ok()) {
             let Client { started, is_reading } = self.clients[answer.token as usize];
             self.totals.acknowledged += u64::from(!is_reading);
-            if let Some(slice) = &mut slice {
-                slice.completed += 1;
-                slice.record(now.saturating_sub(started), is_reading);
-            }
+            slice.completed += u64::from(is_inside);
+            slice.record(now.saturating_sub(started), is_reading);
         }
         for (answer, _) in answers.iter() {
             match answer.result {

@@ -78,7 +78,7 @@ impl<'a> Cluster<'a> {
 
     pub(super) fn measure(&mut self, workload: Workload, progress: &mut Progress) -> Result<(Run, Details)> {
         let load = &self.arguments.load;
-        if workload.rate.is_some() || load.limit.is_some() || load.generators > 1 {
+        if workload.rate.is_some() || load.limit.is_some() || load.generators.is_some() {
             return self.measure_through_gateway(workload, progress);
         }
         let (run, mut details) =

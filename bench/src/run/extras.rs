@@ -64,5 +64,5 @@ pub(super) fn measure(
     let mut server = Server::start_dev(arguments, directory, progress)?;
     let (run, _) = server.measure(workload, progress)?;
     add("front door", run, &format!("over the Redis protocol, on {}", server.description));
-    Ok(Some(server.check()).filter(|_| !signals::interrupted()))
+    server.check().map(Some)
 }

@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 
 use self::search::RateSearch;
 use self::target::{Details, Target};
-use crate::cli::RunArgs;
+use crate::cli::{MachineKind, RunArgs};
 use crate::directory::DataDir;
 use crate::environment::Environment;
 use crate::latency::Limit;
@@ -43,13 +43,20 @@ pub(crate) struct Plan {
     pub(crate) choices: Vec<String>,
 }
 
+impl Plan {
+    fn is_local(&self) -> bool {
+        matches!(self.arguments.load.on.as_str(), "process" | "dev")
+    }
+}
+
 /// Describes the machine. Opening the disk here also makes the one probe of durable writes, before any node runs.
 pub(crate) fn environment(directory: &DataDir) -> Result<Environment> {
     Ok(Environment::collect(directory.path(), &disk_probe::brief(directory.path(), false)?.1))
 }
 
 /// `logdrive-bench run`. False if a check of the data failed.
-pub(crate) fn run(plans: &[Plan]) -> Result<bool> {
+pub(crate) fn run(plans: &mut [Plan]) -> Result<bool> {
+    align(plans)?;
     let first = &plans[0].arguments;
     first.output.check()?;
     let now = clock::unix_seconds();
@@ -57,9 +64,13 @@ pub(crate) fn run(plans: &[Plan]) -> Result<bool> {
         first.start_at.is_none_or(|at| (now..now + 86_400).contains(&at)),
         "--start-at must be within a day from now ({now})"
     );
+    ensure!(
+        first.start_at.is_none() || plans.len() == 1 && first.repeat == 1 && first.load.limit.is_none(),
+        "--start-at aligns one run: leave out lists, --repeat and --limit"
+    );
     let warnings = plans.iter().map(|plan| target::validate(&plan.arguments)).collect::<Result<Vec<_>>>()?;
     // A generator's machine needs neither a disk nor io_uring.
-    let is_local = plans.iter().any(|plan| matches!(plan.arguments.load.on.as_str(), "process" | "dev"));
+    let is_local = plans.iter().any(Plan::is_local);
     let directory = is_local.then(|| DataDir::prepare(first.output.data.dir.as_deref())).transpose()?;
     let mut results =
         Results::new("run", directory.as_ref().map_or(Ok(Environment::without_disk()), environment)?);
@@ -90,6 +101,21 @@ pub(crate) fn run(plans: &[Plan]) -> Result<bool> {
     results.fields.insert("disk_probe".to_owned(), json!(probes));
     results.deliver_after(outcome, &first.output)?;
     probed.transpose().map(|_| is_sound)
+}
+
+/// Makes the points of a sweep differ only in what it names, and refuses a list that would change nothing.
+fn align(plans: &mut [Plan]) -> Result<()> {
+    let varies_cluster = plans.iter().any(|plan| plan.arguments.cluster != plans[0].arguments.cluster);
+    ensure!(
+        !varies_cluster || plans.iter().any(Plan::is_local),
+        "a running server keeps its own settings: they cannot be swept"
+    );
+    if plans.iter().any(|plan| plan.arguments.load.reads > 0.0) {
+        for plan in plans.iter_mut().filter(|plan| plan.arguments.load.on == "process") {
+            plan.arguments.cluster.machine.get_or_insert(MachineKind::Kv);
+        }
+    }
+    Ok(())
 }
 
 struct Session<'a> {
@@ -204,11 +230,15 @@ impl Session<'_> {
         let label = plan.choices.join(" ");
         match self.results.searches.iter_mut().find(|known| known.label == label) {
             Some(_) if signals::interrupted() => {}
-            Some(known) => known.rates.push(search.best),
+            Some(known) => {
+                known.rates.push(search.best);
+                known.is_lower_bound |= search.is_lower_bound;
+            }
             None => self.results.searches.push(Search {
                 label,
                 limit: limit.to_string(),
                 rates: vec![search.best],
+                is_lower_bound: search.is_lower_bound,
             }),
         }
         Ok(())
@@ -240,7 +270,7 @@ impl Session<'_> {
         describe(&mut results, plans);
         match check.map(report::check_row) {
             Some(_) if failed.is_none() && checks.len() > 1 => {
-                results.fact("check", format!("ok, all {} times", checks.len()))
+                results.fact("check", format!("passed {} times", checks.len()))
             }
             Some((label, text)) => results.fact(label, text),
             None => results.fact("check", "not done".to_owned()),
@@ -251,7 +281,6 @@ impl Session<'_> {
             });
         }
         results.conclude();
-        failed.iter().for_each(|check| results.fail_check(&check.message));
         (results, failed.is_none())
     }
 }

@@ -11,14 +11,16 @@ pub(super) struct RateSearch {
     held: Option<f64>,
     failed: Option<f64>,
     is_second_try: bool,
-    /// The highest rate that held in a valid run; 0 if there is none.
+    /// The highest rate that held; 0 if there is none.
     pub(super) best: f64,
+    /// The lowest rate that failed did so in a void run, or none has failed.
+    pub(super) is_lower_bound: bool,
 }
 
 impl RateSearch {
     pub(super) fn new(first: f64) -> RateSearch {
         let next = Some(rounded(first.max(RATE_MIN)));
-        RateSearch { next, held: None, failed: None, is_second_try: false, best: 0.0 }
+        RateSearch { next, held: None, failed: None, is_second_try: false, best: 0.0, is_lower_bound: true }
     }
 
     /// The rate to try; `None` when the search is over.
@@ -26,7 +28,8 @@ impl RateSearch {
         self.next
     }
 
-    /// Takes the outcome at [`RateSearch::rate`]. A void run steers the search but is never its answer.
+    /// Takes the outcome at [`RateSearch::rate`]. Latency includes the generator's lateness, so a void run that holds the
+    /// limit has held it, while one that fails proves nothing.
     pub(super) fn record(&mut self, holds: bool, is_void: bool, is_overloaded: bool) {
         let Some(rate) = self.next else { return };
         // One hiccup must not cut off all higher rates.
@@ -35,8 +38,10 @@ impl RateSearch {
             return;
         }
         *if holds { &mut self.held } else { &mut self.failed } = Some(rate);
-        if holds && !is_void {
+        if holds {
             self.best = rate;
+        } else {
+            self.is_lower_bound = is_void;
         }
         let next = match (self.held, self.failed) {
             (Some(held), Some(failed)) => (failed / held > PRECISION).then(|| (held * failed).sqrt()),
@@ -58,10 +63,10 @@ mod tests {
     use super::*;
 
     /// The first run is disturbed.
-    fn search(first: f64, knee: f64, void_above: f64) -> f64 {
+    fn search(first: f64, knee: f64, void_above: f64) -> (f64, bool) {
         let mut search = RateSearch::new(first);
         for step in 0..30 {
-            let Some(rate) = search.rate() else { return search.best };
+            let Some(rate) = search.rate() else { return (search.best, search.is_lower_bound) };
             search.record(rate <= knee && step > 0, rate > void_above, rate > 2.0 * knee);
         }
         panic!("the search does not end");
@@ -70,14 +75,14 @@ mod tests {
     #[test]
     fn the_knee_is_found_from_above_and_below() {
         for (first, knee) in [(1e3, 37e3), (1e6, 37e3), (36e3, 37e3), (0.0, 61.0)] {
-            let found = search(first, knee, f64::MAX);
-            assert!(found <= knee && found * PRECISION >= knee, "{found} for {knee}");
+            let (found, is_lower_bound) = search(first, knee, f64::MAX);
+            assert!(!is_lower_bound && found <= knee && found * PRECISION >= knee, "{found} for {knee}");
         }
-        assert_eq!(search(1e5, 10.0, f64::MAX), 0.0);
+        assert_eq!(search(1e5, 10.0, f64::MAX).0, 0.0);
     }
 
     #[test]
-    fn a_void_run_is_never_the_answer() {
-        assert_eq!(search(1e3, 37e3, 10e3), 8e3);
+    fn void_runs_make_the_answer_a_lower_bound() {
+        assert_eq!(search(1e3, 37e3, 10e3), (search(1e3, 37e3, f64::MAX).0, true));
     }
 }

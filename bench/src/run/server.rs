@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
+use logdrive_shard::Random;
 use rustix::process::Signal;
 
 use super::measure::{Counters, Observer, measure};
@@ -14,18 +15,21 @@ use super::sources::{self, Sources};
 use super::target::{Details, describe_cluster};
 use crate::child::{self, Child};
 use crate::cli::RunArgs;
-use crate::format::{count, plural};
-use crate::load::Workload;
+use crate::format::{bytes, count, plural};
 use crate::load::endpoint::{Endpoint, Session};
-use crate::load::generator::Job;
+use crate::load::generator::{self, Job};
 use crate::load::recorder::Totals;
 use crate::load::resp::Value;
 use crate::load::routes::Routes;
+use crate::load::{KEY_PREFIX, Workload};
 use crate::progress::Progress;
 use crate::report::CheckReport;
 use crate::results::Run;
-use crate::{clock, signals};
+use crate::{clock, signals, terminal};
 
+const NOT_DURABLE: &str = "NOT durable when acknowledged";
+/// Keys are deleted by number, which is not worth it for a larger range that was hardly used.
+const DELETED_KEYS_MAX: u64 = 10_000_000;
 const START_MAX: Duration = Duration::from_secs(180);
 /// Between two looks at a node's counters.
 const POLL: Duration = Duration::from_millis(250);
@@ -36,6 +40,8 @@ pub(super) struct Server<'a> {
     job: Job,
     events: Arc<Events>,
     totals: Totals,
+    /// Changes with every run, so that none replays the keys of the one before.
+    seed_offset: u64,
     dev: Option<Child>,
 }
 
@@ -60,6 +66,7 @@ impl<'a> Server<'a> {
     pub(super) fn connect(
         arguments: &'a RunArgs,
         endpoint: Endpoint,
+        dev: Option<Child>,
         progress: &Progress,
     ) -> Result<Server<'a>> {
         let routes = Routes::discover(&endpoint, None)?;
@@ -76,9 +83,23 @@ impl<'a> Server<'a> {
         }
         let description =
             format!("{software} at {}, {}", endpoint.address, plural(leaders.len() as u64, "leading node"));
-        let job = sources::job(arguments, endpoint);
-        let totals = sources::preload(&job, progress)?;
-        Ok(Server { arguments, description, job, events, totals, dev: None })
+        // Keys of its own: nothing from another run can pass for this one's writes, or be deleted by it.
+        let id = Random::new(clock::shared_nanos() ^ clock::unix_millis()).next_u64() as u32;
+        let job = Job { prefix: format!("{KEY_PREFIX}{id:08x}:"), ..sources::job(arguments, endpoint) };
+        if dev.is_none() {
+            let Workload { key_count, value, .. } = job.workload;
+            let (keys, size) = (
+                plural(key_count, "key"),
+                bytes(key_count as f64 * f64::from(value.min.midpoint(value.max))),
+            );
+            progress.say(&format!("writing up to {keys} {}* ({size}), deleted at the end", job.prefix));
+        }
+        // Generators on several machines must not send in lockstep.
+        let seed_offset = if arguments.start_at.is_some() { id.into() } else { 0 };
+        let mut server =
+            Server { arguments, description, job, events, totals: Totals::default(), seed_offset, dev };
+        server.totals = sources::preload(&server.job, progress)?;
+        Ok(server)
     }
 
     pub(super) fn start_dev(
@@ -109,12 +130,15 @@ impl<'a> Server<'a> {
             }
         };
         dev.ignore_output();
-        let server = Server::connect(arguments, Endpoint { address, setup: Vec::new() }, progress)?;
-        let description = format!("{} dev, {}", program.display(), describe_cluster(cluster));
-        Ok(Server { description, dev: Some(dev), ..server })
+        let mut server =
+            Server::connect(arguments, Endpoint { address, setup: Vec::new() }, Some(dev), progress)?;
+        server.description = format!("{} dev, {}", program.display(), describe_cluster(cluster));
+        Ok(server)
     }
 
     pub(super) fn measure(&mut self, workload: Workload, progress: &mut Progress) -> Result<(Run, Details)> {
+        let workload = Workload { seed: workload.seed.wrapping_add(self.seed_offset), ..workload };
+        self.seed_offset += 1 << 32;
         let run = measure(Sources::generators(&self.job, workload, self.arguments)?, self, progress)?;
         self.totals.add(&run.totals);
         let mut details = Details::default();
@@ -123,25 +147,38 @@ impl<'a> Server<'a> {
             .notes
             .push("requests are SET and GET, pipelined; redirects and retries count towards their latency");
         if self.dev.is_none() {
-            details
-                .notes
-                .push("the keys logdrive-bench:* stay on the server; the environment is the generator's");
+            details.notes.push("the environment is the generator's, not the server's");
+        }
+        if self.description.contains(NOT_DURABLE) {
+            details.warnings.push("this Redis answers before a write is on disk; logdrive answers once it is durable on a majority".to_owned());
         }
         Ok((run, details))
     }
 
-    pub(super) fn check(&self) -> CheckReport {
+    pub(super) fn check(&self) -> Result<CheckReport> {
         let Totals { acknowledged, verified, wrong, .. } = self.totals;
         let read = plural(verified, "value");
         let message = match (verified, wrong) {
-            (0, _) => "no value could be read back: the server did not answer".to_owned(),
+            (0, _) => bail!("the server stopped answering, so its data could not be checked"),
             (_, 0) => format!("{read} read back, each belonging to its key"),
             _ => format!(
                 "{} of {read} read back were missing or wrong (does the server evict keys?)",
                 count(wrong as f64)
             ),
         };
-        CheckReport { ok: wrong == 0 && verified > 0, message, acknowledged, found: Vec::new() }
+        Ok(CheckReport { ok: wrong == 0, message, acknowledged, found: Vec::new() })
+    }
+}
+
+impl Drop for Server<'_> {
+    fn drop(&mut self) {
+        let is_feasible = self.job.workload.key_count <= DELETED_KEYS_MAX.max(4 * self.totals.acknowledged);
+        if self.dev.is_none() && !(is_feasible && generator::delete_keys(&self.job).unwrap_or(false)) {
+            terminal::note(&format!(
+                "warning: keys {}* are left on the server; delete them yourself",
+                self.job.prefix
+            ));
+        }
     }
 }
 
@@ -174,7 +211,7 @@ fn identify(session: &mut Session) -> Result<String> {
     let durability = match (setting("appendonly")?.as_str(), setting("appendfsync")?.as_str()) {
         ("", _) => "durability unknown",
         ("yes", "always") => "durable on one node",
-        _ => "NOT durable when acknowledged",
+        _ => NOT_DURABLE,
     };
     Ok(format!("{software} ({durability})"))
 }

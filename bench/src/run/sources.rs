@@ -13,10 +13,10 @@ use rustix::process::Signal;
 use super::control::{Control, Order};
 use crate::child::{self, Child};
 use crate::cli::RunArgs;
-use crate::load::Workload;
 use crate::load::endpoint::Endpoint;
 use crate::load::generator::Job;
 use crate::load::recorder::{Event, Totals, Window};
+use crate::load::{KEY_PREFIX, Workload};
 use crate::progress::Progress;
 use crate::{clock, environment, signals};
 
@@ -37,6 +37,7 @@ pub(super) fn job(arguments: &RunArgs, endpoint: Endpoint) -> Job {
     Job {
         endpoint,
         groups: None,
+        prefix: KEY_PREFIX.to_owned(),
         workload: Workload::new(arguments),
         phase: 0.0,
         connections: arguments.load.connections as usize,
@@ -51,7 +52,7 @@ pub(crate) fn gateway_job(arguments: &RunArgs, gateway: SocketAddr) -> Job {
     let (cluster, job) =
         (&arguments.cluster, job(arguments, Endpoint { address: gateway.to_string(), setup: Vec::new() }));
     let has_room =
-        cluster.is_pinned() && (cluster.cores() + arguments.load.generators) as usize <= environment::cores();
+        cluster.is_pinned() && (cluster.cores() + arguments.generators()) as usize <= environment::cores();
     Job { groups: Some(cluster.groups), cpu: job.cpu.or(has_room.then_some(cluster.cores() as usize)), ..job }
 }
 
@@ -60,7 +61,8 @@ pub(super) fn placement(job: &Job, arguments: &RunArgs) -> String {
     let pinned = job.cpu.map_or("not pinned".to_owned(), |cpu| format!("pinned from CPU {cpu} on"));
     format!(
         "{}, {pinned}; each is a process with {} connections per node",
-        arguments.load.generators, job.connections
+        arguments.generators(),
+        job.connections
     )
 }
 
@@ -106,7 +108,7 @@ impl Sources {
     }
 
     pub(crate) fn generators(job: &Job, workload: Workload, arguments: &RunArgs) -> Result<Sources> {
-        let count = arguments.load.generators.min(workload.clients);
+        let count = arguments.generators().min(workload.clients);
         let share = |number: u32| Job {
             workload: workload.share(number, count),
             phase: f64::from(number) / f64::from(count),

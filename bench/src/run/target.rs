@@ -45,9 +45,12 @@ impl<'a> Target<'a> {
         Ok(match arguments.load.on.as_str() {
             "process" => Target::Process(Box::new(Cluster::start(arguments, directory, progress)?)),
             "dev" => Target::Server(Box::new(Server::start_dev(arguments, directory, progress)?)),
-            address => {
-                Target::Server(Box::new(Server::connect(arguments, Endpoint::parse(address)?, progress)?))
-            }
+            address => Target::Server(Box::new(Server::connect(
+                arguments,
+                Endpoint::parse(address)?,
+                None,
+                progress,
+            )?)),
         })
     }
 
@@ -69,7 +72,7 @@ impl<'a> Target<'a> {
     pub(super) fn finish(self) -> Result<CheckReport> {
         match self {
             Target::Process(cluster) => cluster.finish(),
-            Target::Server(server) => Ok(server.check()),
+            Target::Server(server) => server.check(),
         }
     }
 }

@@ -16,7 +16,7 @@ const BATCH: Knob = Knob { table: Some("log"), key: "batch_bytes", option: "--ba
 const LINGER: Knob = Knob { table: Some("log"), key: "batch_bytes_min", option: "--batch-bytes-min" };
 const SNAPSHOTS: Knob = Knob { table: Some("snapshots"), key: "every_entries", option: "--snapshot-every" };
 pub(super) const CORES: Knob = Knob { table: None, key: "cores", option: "--cores-per-node" };
-const PIN: Knob = Knob { table: None, key: "pin_from", option: "--pin" };
+pub(super) const PIN: Knob = Knob { table: None, key: "pin_from", option: "--pin" };
 const SPIN: Knob = Knob { table: None, key: "spin_us", option: "--spin-us" };
 pub(super) const KNOBS: [Knob; 7] = [WRITES, BATCH, LINGER, SNAPSHOTS, CORES, PIN, SPIN];
 

@@ -3,7 +3,7 @@
 use anyhow::Result;
 
 use super::candidates::Candidate;
-use super::selection::Arena;
+use super::selection::{Arena, Flaw};
 use crate::compare::subject::{Mode, Subject};
 use crate::directory::DataDir;
 use crate::latency::Limit;
@@ -72,19 +72,19 @@ impl Arena for Clusters<'_> {
         (0..2 * WARMUP_ROUNDS as usize).try_for_each(|round| self.round(round % 2, seconds).map(drop))
     }
 
-    fn measure(&mut self, side: usize) -> Result<Option<f64>> {
+    fn measure(&mut self, side: usize) -> Result<f64> {
         let (run, value) = self.round(side, self.round_seconds)?;
-        let value = (!run.void).then_some(value);
         self.sides[side].point.runs.push(run);
         Ok(value)
     }
 
-    fn end(&mut self, is_final: bool) -> Result<bool> {
+    fn end(&mut self, is_final: bool) -> Result<Option<Flaw>> {
         self.sides.iter_mut().try_for_each(Subject::finish)?;
         let (defaults, candidate) = (&self.sides[0].point, &self.sides[1].point);
         let holds = self
             .limit
             .is_none_or(|limit| candidate.median(Figure::Latency(limit.percentile)) <= limit.micros);
+        let is_void = defaults.is_void() || candidate.is_void();
         if !is_final {
             let [theirs, ours] =
                 [defaults, candidate].map(|point| self.figure.show(point.median(self.figure)));
@@ -94,7 +94,7 @@ impl Arena for Clusters<'_> {
             let label = if is_final { format!("fresh: {}", point.label) } else { point.label };
             self.results.add(Point { series: label.clone(), label, ..point });
         }
-        Ok(holds)
+        Ok(if is_void { Some(Flaw::Void) } else { (!holds).then_some(Flaw::MissesLimit) })
     }
 
     fn used_after(&self, pairs: usize) -> f64 {

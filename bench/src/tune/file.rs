@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use toml_edit::{DocumentMut, Item, Value};
 
-use super::candidates::{CORES, Candidate, KNOBS, Knob};
+use super::candidates::{CORES, Candidate, KNOBS, Knob, PIN};
 use crate::report::{check_path, write_file};
 use crate::terminal;
 
@@ -64,6 +64,10 @@ impl NodeFile {
 
     pub(super) fn write(mut self, candidate: &Candidate, evidence: &[String]) -> Result<()> {
         for &(knob, number) in &candidate.0 {
+            // Which CPUs a pinned node has is the operator's choice.
+            if knob == PIN && self.document.contains_key(PIN.key) {
+                continue;
+            }
             let table = match knob.table {
                 Some(table) => self.document[table].or_insert(toml_edit::table()),
                 None => self.document.as_item_mut(),
@@ -93,11 +97,14 @@ mod tests {
     fn only_the_settings_and_the_evidence_change() {
         let directory = tempfile::tempdir().unwrap();
         let (path, link) = (directory.path().join("real.toml"), directory.path().join("node.toml"));
-        std::fs::write(&path, "# mine\nnode = 1\n\n[log]\nwrites_in_flight = 9 # why\nbatch_bytes = 4096\n")
-            .unwrap();
+        std::fs::write(
+            &path,
+            "# mine\npin_from = 8\n\n[log]\nwrites_in_flight = 9 # why\nbatch_bytes = 4096\n",
+        )
+        .unwrap();
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o600)).unwrap();
         std::os::unix::fs::symlink(&path, &link).unwrap();
-        let candidate = Candidate(vec![(WRITES, 1), (CORES, 2)]);
+        let candidate = Candidate(vec![(WRITES, 1), (CORES, 2), (PIN, 0)]);
         for evidence in ["first", "second\nnode = 7"] {
             let file = NodeFile::read(&link).unwrap();
             assert_eq!(file.other_keys(&candidate), ["batch_bytes"]);
@@ -105,7 +112,7 @@ mod tests {
         }
         assert_eq!(
             std::fs::read_to_string(&path).unwrap(),
-            "# tune: second node = 7\n# mine\nnode = 1\ncores = 2\n\n[log]\nwrites_in_flight = 1 # why\nbatch_bytes = 4096\n"
+            "# tune: second node = 7\n# mine\npin_from = 8\ncores = 2\n\n[log]\nwrites_in_flight = 1 # why\nbatch_bytes = 4096\n"
         );
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     }

@@ -14,7 +14,7 @@ use serde_json::json;
 use self::candidates::{CORES, Candidate, KNOBS};
 use self::clusters::Clusters;
 use self::file::NodeFile;
-use self::selection::{Selection, Trial};
+use self::selection::{Flaw, Selection, Trial};
 use crate::cli::{self, Goal, TuneArgs};
 use crate::compare::subject::parse_options;
 use crate::directory::DataDir;
@@ -25,8 +25,11 @@ use crate::results::{Figure, Results};
 use crate::run::target;
 use crate::{clock, environment, signals, stats};
 
-/// The budget is divided into this many rounds: those of eight screenings and a confirmation, and time for the starts.
-const BUDGET_ROUNDS: f64 = 300.0;
+/// The budget is shared out in rounds: these many for each screening and for the confirmation, with time for the starts.
+const SCREENING_ROUNDS: f64 = 22.0;
+const CONFIRMATION_ROUNDS: f64 = 124.0;
+/// Rounds of the defaults that spread more than this can hide a gain.
+const SPREAD_MAX: f64 = 0.5;
 const LATENCY_CLIENTS: u32 = 16;
 
 /// `logdrive-bench tune`.
@@ -53,7 +56,8 @@ pub(crate) fn run(arguments: &TuneArgs) -> Result<()> {
         Goal::Throughput => Figure::Throughput,
         Goal::Latency => arguments.limit.map_or(Figure::P99, |limit| Figure::Latency(limit.percentile)),
     };
-    let round_seconds = arguments.round.unwrap_or((arguments.budget / BUDGET_ROUNDS).clamp(0.1, 3.0));
+    let rounds = SCREENING_ROUNDS * f64::from(arguments.candidates) + CONFIRMATION_ROUNDS;
+    let round_seconds = arguments.round.unwrap_or((arguments.budget / rounds).clamp(0.1, 3.0));
     let under = arguments.limit.map(|limit| format!(" under {limit}")).unwrap_or_default();
     let is_adaptive = arguments.limit.is_some() && figure == Figure::Throughput;
     let load = if is_adaptive { workload.describe_requests() } else { workload.describe() };
@@ -140,21 +144,32 @@ fn conclude(results: &mut Results, selection: &Selection, is_complete: bool) {
             keep(format!("{} looked better but could not be confirmed", trial.candidate.name()))
         }
         Some(trial) => {
-            let flaw =
-                if trial.holds_limit { "is not clearly more than 5 % better" } else { "misses the limit" };
+            let flaw = trial.flaw.map_or("is not clearly more than 5 % better", Flaw::describe);
             keep(format!("The best candidate, {}, {flaw}: {}", trial.candidate.name(), evidence(trial)))
         }
         None if !is_complete => keep("Tuning ended before a candidate was confirmed".to_owned()),
-        None if screened.iter().all(|trial| trial.pairs == 0) => {
-            keep("Every pair had a void round".to_owned())
+        None if screened.iter().all(|trial| trial.flaw == Some(Flaw::Void)) => {
+            keep("The generator sent too late to judge any candidate".to_owned())
         }
-        None if screened.iter().all(|trial| !trial.holds_limit) => {
+        None if screened.iter().all(|trial| trial.flaw.is_some()) => {
             keep("No candidate holds the limit".to_owned())
         }
-        None => {
-            keep(format!("None of {} was more than 5 % better", plural(screened.len() as u64, "candidate")))
-        }
+        None => keep(format!(
+            "None of {} looked more than 5 % better",
+            plural(screened.len() as u64, "candidate")
+        )),
     };
+    let noise = stats::spread(&results.points[0].values(figure));
+    if noise > SPREAD_MAX && selection.recommended().is_none() {
+        results.verdict +=
+            &format!(" The defaults' own rounds spread by {:.0} %, which may hide a gain.", 100.0 * noise);
+    }
+    tabulate(results, selection);
+}
+
+fn tabulate(results: &mut Results, selection: &Selection) {
+    let (figure, screened) = (selection.figure, &selection.screened);
+    results.warn_if_busy();
     results.table.push(vec![
         "screening".to_owned(),
         format!("{figure} against the defaults"),
@@ -162,7 +177,7 @@ fn conclude(results: &mut Results, selection: &Selection, is_complete: bool) {
         String::new(),
     ]);
     for trial in screened {
-        let flag = if trial.holds_limit { "" } else { "misses the limit" }.to_owned();
+        let flag = trial.flaw.map_or("", Flaw::describe).to_owned();
         results.table.push(vec![
             trial.candidate.name(),
             stats::percent(trial.change.estimate),
@@ -204,7 +219,11 @@ fn write(path: &Path, selection: &Selection, results: &mut Results) -> Result<()
     ];
     for trial in &selection.screened {
         let change = stats::percent(trial.change.estimate);
-        evidence.push(format!("Screened {}: {} {change}", trial.candidate.name(), selection.figure));
+        evidence.push(format!(
+            "Rough screening of {}: {} {change}",
+            trial.candidate.name(),
+            selection.figure
+        ));
     }
     let others = file.other_keys(&settings).join(", ");
     if !others.is_empty() {

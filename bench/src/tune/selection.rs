@@ -18,11 +18,26 @@ pub(super) trait Arena {
     /// Starts new clusters for both sides.
     fn begin(&mut self, candidate: &Candidate) -> Result<()>;
     /// As [`crate::compare::pairs::Measure`].
-    fn measure(&mut self, side: usize) -> Result<Option<f64>>;
-    /// Stops both sides. Returns whether the candidate held the latency limit.
-    fn end(&mut self, is_final: bool) -> Result<bool>;
+    fn measure(&mut self, side: usize) -> Result<f64>;
+    /// Stops both sides. Returns what disqualifies the candidate, if anything.
+    fn end(&mut self, is_final: bool) -> Result<Option<Flaw>>;
     /// The share of the time budget that will be used after this many more pairs.
     fn used_after(&self, pairs: usize) -> f64;
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Flaw {
+    MissesLimit,
+    Void,
+}
+
+impl Flaw {
+    pub(super) fn describe(self) -> &'static str {
+        match self {
+            Flaw::MissesLimit => "misses the limit",
+            Flaw::Void => "is void",
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -31,7 +46,7 @@ pub(super) struct Trial {
     /// Of the figure, from the defaults to the candidate.
     pub(super) change: Interval,
     pub(super) pairs: usize,
-    pub(super) holds_limit: bool,
+    pub(super) flaw: Option<Flaw>,
 }
 
 pub(super) struct Selection {
@@ -50,8 +65,7 @@ impl Selection {
 
     pub(super) fn run(&mut self, arena: &mut dyn Arena, candidates: &[Candidate], most: usize) -> Result<()> {
         candidates.iter().take(most).try_for_each(|candidate| self.screen(arena, candidate))?;
-        let combined = Candidate::combine(self.promising());
-        if self.screened.len() < most && !combined.0.is_empty() && !candidates.contains(&combined) {
+        if let Some(combined) = self.combination().filter(|_| self.screened.len() < most) {
             self.screen(arena, &combined)?;
         }
         let Some(candidate) = self.promising().next().cloned() else { return Ok(()) };
@@ -59,12 +73,11 @@ impl Selection {
         let (mut pairs, figure) = (Pairs::new(!self.seed), self.figure);
         let most = LOOKS.into_iter().rfind(|look| arena.used_after(*look) <= 1.0).unwrap_or(0);
         self.is_out_of_time |= most == 0;
-        // Void pairs take time too; once it is up, all further rounds count as void.
-        let mut measure = |side| if arena.used_after(0) < 1.0 { arena.measure(side) } else { Ok(None) };
-        pairs.decide(most, &mut measure, &|change| figure.gain(change).clears_margin().is_some())?;
-        let holds_limit = arena.end(true)?;
-        self.confirmation =
-            Some(Trial { candidate, change: pairs.interval(), pairs: pairs.judged(), holds_limit });
+        pairs.decide(most, &mut |side| arena.measure(side), &|change| {
+            figure.gain(change).clears_margin().is_some()
+        })?;
+        let flaw = arena.end(true)?;
+        self.confirmation = Some(Trial { candidate, change: pairs.interval(), pairs: pairs.judged(), flaw });
         Ok(())
     }
 
@@ -76,23 +89,33 @@ impl Selection {
         arena.begin(candidate)?;
         let mut pairs = Pairs::new(self.seed.wrapping_add(self.screened.len() as u64));
         (0..SCREENING_PAIRS).try_for_each(|_| pairs.measure(&mut |side| arena.measure(side)))?;
-        let (candidate, holds_limit) = (candidate.clone(), arena.end(false)?);
-        self.screened.push(Trial { candidate, change: pairs.interval(), pairs: pairs.judged(), holds_limit });
+        let (candidate, flaw) = (candidate.clone(), arena.end(false)?);
+        self.screened.push(Trial { candidate, change: pairs.interval(), pairs: pairs.judged(), flaw });
         let gain = |trial: &Trial| self.figure.gain(trial.change).estimate;
         self.screened.sort_by(|a, b| gain(b).total_cmp(&gain(a)));
         Ok(())
     }
 
+    /// The promising candidates together. A single one is paired with the next best, which may pay only beside it.
+    fn combination(&self) -> Option<Candidate> {
+        let (best, screened) =
+            (self.promising().next()?, || self.screened.iter().map(|trial| &trial.candidate));
+        let pairs = screened().map(|other| Candidate::combine([best, other].into_iter()));
+        std::iter::once(Candidate::combine(self.promising()))
+            .chain(pairs)
+            .find(|new| screened().all(|old| old != new))
+    }
+
     fn promising(&self) -> impl Iterator<Item = &Candidate> {
         let is_promising = |trial: &&Trial| {
-            trial.holds_limit && stats::exceeds_margin(self.figure.gain(trial.change).estimate)
+            trial.flaw.is_none() && stats::exceeds_margin(self.figure.gain(trial.change).estimate)
         };
         self.screened.iter().filter(is_promising).map(|trial| &trial.candidate)
     }
 
     pub(super) fn recommended(&self) -> Option<&Candidate> {
         let trial = self.confirmation.as_ref()?;
-        (trial.holds_limit && self.figure.gain(trial.change).clears_margin() == Some(true))
+        (trial.flaw.is_none() && self.figure.gain(trial.change).clears_margin() == Some(true))
             .then_some(&trial.candidate)
     }
 }
@@ -120,12 +143,12 @@ mod tests {
                 self.effects.iter().filter(|effect| applies(effect.0)).map(|effect| effect.1).product();
             Ok(())
         }
-        fn measure(&mut self, side: usize) -> Result<Option<f64>> {
+        fn measure(&mut self, side: usize) -> Result<f64> {
             self.rounds += 1;
-            Ok(Some([1.0, self.factor][side] * (850 + self.noise.below(300)) as f64))
+            Ok([1.0, self.factor][side] * (850 + self.noise.below(300)) as f64)
         }
-        fn end(&mut self, _: bool) -> Result<bool> {
-            Ok(true)
+        fn end(&mut self, _: bool) -> Result<Option<Flaw>> {
+            Ok(None)
         }
         fn used_after(&self, pairs: usize) -> f64 {
             (self.rounds + 2 * pairs) as f64 / self.budget as f64
