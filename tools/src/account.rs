@@ -118,9 +118,13 @@ pub(crate) fn run(Args { file, command }: &Args) -> Result<Exit, Failure> {
         }
     }
     accounts.check().map_err(|error| refused(file, error, "the file was not changed"))?;
-    secrets::write(file, &(HEADER.to_owned() + &accounts.to_toml()), PRIVATE)?;
+    // Printed first, so that no password is stored that nobody has seen.
     if let Some(password) = generated {
         output::print(&format!("{password}\n"))?;
+    }
+    secrets::write(file, &(HEADER.to_owned() + &accounts.to_toml()), PRIVATE)?;
+    if !accounts.by_name.values().any(|account| account.rights.has(Right::Admin)) {
+        output::note("warning: no account has the admin right, so nobody can manage the cluster");
     }
     output::note(format_args!(
         "{}: written, digest {}; copy it to all nodes",

@@ -1,5 +1,6 @@
 //! `logdrive cert`: a certificate authority and the certificates of the nodes.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,6 +13,10 @@ use crate::output::say;
 use crate::secrets::{self, PRIVATE, PUBLIC, refused};
 
 const DEFAULT_DIRECTORY: &str = "certs";
+/// Records a `--host` in front of the certificate, where PEM allows text.
+const HOST_NOTE: &str = "# --host ";
+/// Half the lifetime of the authority.
+const LIFETIME_MAX_S: u64 = 3_650 * 86_400;
 const OTHER_AUTHORITY: &str = "use the directory in which `logdrive cert` made this cluster's authority, or an empty one for a new authority";
 
 /// Arguments of `cert`.
@@ -26,7 +31,7 @@ pub(crate) struct Args {
     /// Issue a certificate only for this node. Can be repeated.
     #[arg(long, value_name = "ID")]
     node: Vec<u32>,
-    /// A further host name or IP address that clients connect to. Can be repeated.
+    /// A further host name or IP address that clients connect to. Can be repeated. Renewals keep it.
     #[arg(long, value_name = "NAME", value_parser = host)]
     host: Vec<String>,
     /// How long the certificates are valid: a number with d, h, m or s.
@@ -50,7 +55,9 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let _lock = secrets::lock_directory_of(&ca_path)?;
     let (authority, ca) = open_authority(cluster, &ca_path, &key_path)?;
     for node in nodes.iter().filter(|node| args.node.is_empty() || args.node.contains(&node.node.0)) {
-        let (name, hosts) = (node_name(cluster, node.node), hosts(&config, node, &args.host));
+        let path = dir.join(format!("node-{}.pem", node.node));
+        let further = further_hosts(&path, &args.host);
+        let (name, hosts) = (node_name(cluster, node.node), hosts(&config, node, &further));
         let issued = authority.issue(&name, &hosts, args.valid_for).map_err(not_issued)?;
         // Working certificates are never replaced by ones that the nodes would refuse.
         Credentials::new(cluster, node.node, &ca, issued.certificate.as_bytes(), issued.key.as_bytes())
@@ -61,9 +68,9 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
                     OTHER_AUTHORITY,
                 )
             })?;
-        let path = dir.join(format!("node-{}.pem", node.node));
         secrets::write(&path.with_extension("key"), &issued.key, PRIVATE)?;
-        secrets::write(&path, &issued.certificate, PUBLIC)?;
+        let notes: String = further.iter().map(|host| format!("{HOST_NOTE}{host}\n")).collect();
+        secrets::write(&path, &(notes + &issued.certificate), PUBLIC)?;
         say(format_args!(
             "{}: {name}, {}; valid until {}",
             path.display(),
@@ -103,8 +110,15 @@ fn not_issued(error: AuthorityError) -> Failure {
     Failure::said(Exit::Refused, format!("cannot issue a certificate: {error}"), "")
 }
 
+/// The names of `--host`, and those that the certificate at `path` was given.
+fn further_hosts(path: &Path, given: &[String]) -> BTreeSet<String> {
+    let former = std::fs::read_to_string(path).unwrap_or_default();
+    let kept = former.lines().filter_map(|line| host(line.strip_prefix(HOST_NOTE)?).ok());
+    kept.chain(given.iter().cloned()).collect()
+}
+
 /// The names that clients may reach a node by. Loopback is for operators on the node itself.
-fn hosts(config: &NodeConfig, node: &PeerAddress, further: &[String]) -> Vec<String> {
+fn hosts(config: &NodeConfig, node: &PeerAddress, further: &BTreeSet<String>) -> Vec<String> {
     let replicas = config.replicas.iter().flat_map(|door| &door.nodes).filter(|(id, _)| *id == node.node);
     let addresses = replicas.map(|(_, address)| address).chain([&node.client]);
     let advertised = addresses.filter_map(|address| Some(split_address(address).ok()?.0));
@@ -142,7 +156,7 @@ fn lifetime(text: &str) -> Result<Duration, &'static str> {
     };
     let seconds = [('d', 86_400), ('h', 3_600), ('m', 60), ('s', 1)].into_iter().find_map(in_unit);
     seconds
-        .filter(|seconds| *seconds > 0)
+        .filter(|seconds| (1..=LIFETIME_MAX_S).contains(seconds))
         .map(Duration::from_secs)
-        .ok_or("expected a time such as 90d or 12h")
+        .ok_or("expected a time such as 90d or 12h, at most 3650d")
 }

@@ -65,7 +65,11 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let mut config = load(&args.config)?;
     if args.check {
-        Reloader::new(&config)?;
+        if let Some(problem) = security::exposure(&Reloader::new(&config)?.security.policy())
+            && !config.security.insecure
+        {
+            note(format_args!("warning: {problem}; --bootstrap refuses that, see docs/security.md"));
+        }
         say(format_args!("{}: ok", args.config.display()));
         return Ok(Exit::Done);
     }

@@ -34,6 +34,7 @@ use super::news;
 use super::notify::yield_once;
 use super::settings::PeerAddress;
 use super::shared::{Peer, count};
+use super::strangers::{Stranger, Strangers};
 use super::throttle::LogThrottle;
 use super::tls::{PeerTls, TLS_FIRST_BYTE, TlsMode};
 
@@ -64,8 +65,11 @@ impl Connector {
     }
 
     /// Reads the greeting of an accepted connection, after a TLS handshake if the first byte announces one.
-    async fn receive_first(&self, connection: &mut Connection) -> Result<Greeting, HandshakeFailed> {
-        let header = read_header(connection).await?;
+    async fn receive_first(
+        &self,
+        connection: &mut Connection,
+        header: Vec<u8>,
+    ) -> Result<Greeting, HandshakeFailed> {
         if header[0] != TLS_FIRST_BYTE {
             return Greeting::decode(&read_body(connection, header, HELLO_BYTES_MAX).await?);
         }
@@ -166,6 +170,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 async fn accept<M: StateMachine>(cell: Rc<CoreCell<M>>, connector: Arc<Connector>, listener: TcpListener) {
     let counters = &cell.base.node.counters;
+    let mut strangers = Strangers::default();
     loop {
         let socket = match listener.accept().await {
             Ok(stream) => fd::socket_of(&stream),
@@ -182,9 +187,22 @@ async fn accept<M: StateMachine>(cell: Rc<CoreCell<M>>, connector: Arc<Connector
             }
         };
         count(&counters.accepted);
-        match Permit::take(&connector, cell.base.node.settings.runtime.handshakes_max) {
-            Some(permit) => cell.base.tasks.spawn(greet(cell.clone(), socket, permit)),
-            None => count(&counters.handshakes_over_limit),
+        let take = || Permit::take(&connector, cell.base.node.settings.runtime.handshakes_max);
+        let mut permit = take();
+        if permit.is_none() {
+            count(&counters.handshakes_over_limit);
+            if let Some(suppressed) = connector.refusals.admit(clock::now()) {
+                tracing::warn!(
+                    suppressed,
+                    "too many handshakes at the peer address: one connection is closed"
+                );
+            }
+            strangers.evict_one(clock::now());
+            yield_once().await;
+            permit = take();
+        }
+        if let Some(permit) = permit {
+            cell.base.tasks.spawn(greet(cell.clone(), socket, permit, strangers.add(clock::now())));
         }
         // A flood of connections must not keep the turn from running.
         yield_once().await;
@@ -192,12 +210,19 @@ async fn accept<M: StateMachine>(cell: Rc<CoreCell<M>>, connector: Arc<Connector
 }
 
 /// Reads who is meant and hands the connection to that core.
-async fn greet<M: StateMachine>(cell: Rc<CoreCell<M>>, socket: OwnedFd, permit: Permit) {
+async fn greet<M: StateMachine>(
+    cell: Rc<CoreCell<M>>,
+    socket: OwnedFd,
+    permit: Permit,
+    stranger: Rc<Stranger>,
+) {
     let node = &cell.base.node;
     let from = peer_name(&socket);
     let greeted = async {
         let mut connection = Connection::new(socket, &node.settings.runtime)?;
-        let greeting = permit.connector.receive_first(&mut connection).await?;
+        let header = read_header(&connection).await?;
+        stranger.has_spoken.set(true);
+        let greeting = permit.connector.receive_first(&mut connection, header).await?;
         // Here already, so that a stranger leaves no trace in the status of the node that it names.
         if let Err(reject) = permit.connector.authenticate(&connection, greeting.hello.node) {
             return Err(refuse(&connection, reject).await);
@@ -209,7 +234,11 @@ async fn greet<M: StateMachine>(cell: Rc<CoreCell<M>>, socket: OwnedFd, permit: 
         }
         Ok((connection.detach(), greeting))
     };
-    match within(node.settings.runtime.handshake_timeout, greeted).await {
+    let evicted = async {
+        stranger.evicted.notified().await;
+        Err(HandshakeFailed::TimedOut)
+    };
+    match within(node.settings.runtime.handshake_timeout, futures_lite::future::or(greeted, evicted)).await {
         Ok((socket, greeting)) => {
             let to_core = greeting.hello.to_core;
             let item = Item::Accepted { socket, greeting: Box::new(greeting), permit };

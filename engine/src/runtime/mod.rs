@@ -37,6 +37,7 @@ mod session;
 mod settings;
 mod shared;
 mod start_error;
+mod strangers;
 mod tasks;
 mod thread;
 mod throttle;

@@ -106,7 +106,7 @@ pub struct RuntimeSettings {
     pub dial_backoff_max: Duration,
     /// Buffers of the kernel for each connection and direction, bytes; 0 leaves them to the kernel, which adapts them.
     pub socket_buffer_bytes: usize,
-    /// Accepted connections whose handshake is under way, at most; further ones are closed at once.
+    /// Accepted connections whose handshake is under way, at most. A further one replaces an idle one, or is closed at once.
     pub handshakes_max: u32,
     /// Requests from one core of this node to another that are not answered, at most; further ones are `Busy`.
     pub mesh_requests_max: u32,

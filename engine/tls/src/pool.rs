@@ -1,8 +1,8 @@
 //! Helper threads for computations that would stall a core.
 
-use std::io;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::{fmt, io};
 
 use futures_channel::oneshot;
 use rustix::process::nice;
@@ -13,9 +13,24 @@ const NICENESS: i32 = 5;
 type Job = Box<dyn FnOnce() + Send>;
 
 /// A fixed number of low-priority threads behind a bounded queue. They end when the pool is dropped.
-#[derive(Debug)]
 pub struct Pool {
-    queue: SyncSender<Job>,
+    shared: Arc<Shared>,
+    jobs_max: usize,
+}
+
+#[derive(Default)]
+struct Shared {
+    queue: Mutex<Queue>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct Queue {
+    /// No lane is empty.
+    lanes: BTreeMap<u32, VecDeque<Job>>,
+    next_lane: u32,
+    len: usize,
+    is_closed: bool,
 }
 
 /// The queue of a [`Pool`] is full.
@@ -26,18 +41,26 @@ pub struct Overloaded;
 impl Pool {
     /// Starts the threads. They inherit the caller's CPU affinity, so do not call this on a pinned core.
     pub fn new(name: &str, threads: usize, jobs_max: usize) -> io::Result<Pool> {
-        let (queue, jobs) = sync_channel(jobs_max);
-        let jobs = Arc::new(Mutex::new(jobs));
+        let pool = Pool { shared: Arc::default(), jobs_max };
         for _ in 0..threads {
-            let jobs = jobs.clone();
-            std::thread::Builder::new().name(name.to_owned()).spawn(move || work(&jobs))?;
+            let shared = pool.shared.clone();
+            std::thread::Builder::new().name(name.to_owned()).spawn(move || shared.work())?;
         }
-        Ok(Pool { queue })
+        Ok(pool)
     }
 
     /// Runs `job` on a helper thread. It is skipped if the future is dropped before its turn.
     pub async fn run<T: Send + 'static>(
         &self,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Overloaded> {
+        self.run_in_lane(0, job).await
+    }
+
+    /// As [`Pool::run`]. Lanes take turns, so a long one does not hold up the others.
+    pub async fn run_in_lane<T: Send + 'static>(
+        &self,
+        lane: u32,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Overloaded> {
         let (sender, result) = oneshot::channel();
@@ -46,16 +69,62 @@ impl Pool {
                 let _ = sender.send(job());
             }
         };
-        self.queue.try_send(Box::new(job)).map_err(|_| Overloaded)?;
+        self.shared.lock().push(lane, Box::new(job), self.jobs_max)?;
+        self.shared.changed.notify_one();
         result.await.map_err(|_| Overloaded)
     }
 }
 
-fn work(jobs: &Mutex<Receiver<Job>>) {
-    // On Linux this affects only the calling thread. If it fails, the helper runs at normal priority.
-    let _ = nice(NICENESS);
-    while let Some(job) = jobs.lock().ok().and_then(|jobs| jobs.recv().ok()) {
-        job();
+impl Drop for Pool {
+    fn drop(&mut self) {
+        self.shared.lock().is_closed = true;
+        self.shared.changed.notify_all();
+    }
+}
+
+impl fmt::Debug for Pool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Pool").finish_non_exhaustive()
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn work(&self) {
+        // On Linux this affects only the calling thread. If it fails, the helper runs at normal priority.
+        let _ = nice(NICENESS);
+        while let Some(job) = self.next_job() {
+            job();
+        }
+    }
+
+    fn next_job(&self) -> Option<Job> {
+        self.changed.wait_while(self.lock(), |queue| queue.len == 0 && !queue.is_closed).ok()?.pop()
+    }
+}
+
+impl Queue {
+    fn push(&mut self, lane: u32, job: Job, len_max: usize) -> Result<(), Overloaded> {
+        if self.len >= len_max {
+            return Err(Overloaded);
+        }
+        self.len += 1;
+        self.lanes.entry(lane).or_default().push_back(job);
+        Ok(())
+    }
+
+    fn pop(&mut self) -> Option<Job> {
+        let lane = *self.lanes.range(self.next_lane..).next().or(self.lanes.first_key_value())?.0;
+        let jobs = self.lanes.get_mut(&lane)?;
+        let job = jobs.pop_front();
+        if jobs.is_empty() {
+            self.lanes.remove(&lane);
+        }
+        (self.next_lane, self.len) = (lane.wrapping_add(1), self.len - 1);
+        job
     }
 }
 
@@ -66,6 +135,17 @@ mod tests {
     use futures_lite::future::{block_on, poll_once};
 
     use super::*;
+
+    #[test]
+    fn lanes_take_turns() {
+        let (mut queue, (sender, order)) = (Queue::default(), channel());
+        for (lane, name) in [(1, 'a'), (1, 'b'), (1, 'c'), (5, 'x'), (5, 'y')] {
+            let sender = sender.clone();
+            queue.push(lane, Box::new(move || sender.send(name).unwrap()), 5).unwrap();
+        }
+        std::iter::from_fn(|| queue.pop()).for_each(|job| job());
+        assert_eq!(order.try_iter().collect::<String>(), "axbyc");
+    }
 
     #[test]
     fn the_queue_is_bounded_and_abandoned_jobs_are_skipped() {

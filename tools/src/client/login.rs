@@ -96,7 +96,11 @@ pub(crate) fn connect(address: &str, timeout: Duration) -> RedisResult<Connectio
     connection.set_write_timeout(Some(timeout))?;
     if let Some((user, password)) = &login.account {
         connection.set_read_timeout(Some(timeout.max(LOGIN_TIMEOUT_MIN)))?;
-        redis::cmd("AUTH").arg(user).arg(password).exec(&mut connection)?;
+        match redis::cmd("AUTH").arg(user).arg(password).exec(&mut connection) {
+            // Such a node admits everybody, and `doctor` must reach it to say so.
+            Err(error) if error.detail() == Some("this node has no accounts") => {}
+            result => result?,
+        }
     }
     connection.set_read_timeout(Some(timeout))?;
     Ok(connection)

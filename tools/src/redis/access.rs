@@ -17,7 +17,7 @@ use super::request::Arguments;
 use super::ring::Seq;
 use super::session::{Closing, Session};
 use super::table::{Command, Id};
-use crate::security::{Attempt, DEFAULT_USER, Policy, Right, Rights, Security};
+use crate::security::{Attempt, DEFAULT_USER, Policy, Right, Rights, Security, User};
 
 /// Request bytes that a pending connection may send in all.
 const PENDING_BYTES_MAX: usize = 16 << 10;
@@ -40,7 +40,7 @@ pub(crate) enum Transport {
 pub(crate) struct Access {
     pub(super) transport: Transport,
     /// The account whose password it gave.
-    pub(super) user: Option<String>,
+    pub(super) user: Option<User>,
     /// `None` while it is pending.
     pub(super) rights: Option<Rights>,
     pub(super) login: Option<Box<Login>>,
@@ -66,7 +66,7 @@ impl Access {
     }
 
     pub(super) fn user(&self) -> &str {
-        self.user.as_deref().unwrap_or(DEFAULT_USER)
+        self.user.as_ref().map_or(DEFAULT_USER, |user| &user.name)
     }
 
     pub(super) fn lacks_tls(&self, policy: &Policy) -> bool {
@@ -103,7 +103,7 @@ impl Session {
     /// Derives the connection's rights again, after its transport, its user or the policy changed.
     pub(super) fn review_access<B>(&mut self, hub: &mut Hub<B>, now: Moment) {
         let Admission { policy, pending, .. } = &mut hub.admission;
-        let rights = policy.rights_of(self.access.user.as_deref()).filter(|_| !self.access.lacks_tls(policy));
+        let rights = policy.rights_of(self.access.user.as_ref()).filter(|_| !self.access.lacks_tls(policy));
         if std::mem::replace(&mut self.access.rights, rights) != rights
             && let Some(transaction) = &mut self.transaction
         {
@@ -138,7 +138,13 @@ impl Session {
             return true;
         };
         hub.shared.security.counters.commands_denied.fetch_add(1, Ordering::Relaxed);
-        let (user, name, right) = (self.access.user(), command.name, missing.name());
+        let (user, mut name, right) = (self.access.user(), command.name.to_owned(), missing.name());
+        if matches!(command.id, Id::Logdrive | Id::Client | Id::Acl | Id::Script | Id::Config) {
+            name.push('|');
+            name.extend(
+                arguments.get(1).escape_ascii().take(32).map(|byte| char::from(byte.to_ascii_lowercase())),
+            );
+        }
         self.error(hub, format!("NOPERM User {user} has no permissions to run the '{name}' command: it needs the {right} right"));
         false
     }

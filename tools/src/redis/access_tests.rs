@@ -4,18 +4,22 @@ use super::*;
 use crate::redis::config::Limits;
 use crate::redis::fake::Bench;
 use crate::redis::table;
-use crate::security::{Account, Accounts, Verdict};
+use crate::security::{Account, Accounts, PasswordHash, Verdict};
 
 /// Sets a policy with one account for each right, named after it, changed by `change`.
 fn set_policy(bench: &mut Bench, change: impl FnOnce(&mut Policy, &mut BTreeMap<String, Account>)) {
     let account =
-        |right: Right| Account { rights: vec![right].into(), passwords: Vec::new(), no_password: false };
+        |right: Right| Account { rights: vec![right].into(), passwords: vec![hash("A")], no_password: false };
     let mut by_name = Rights::ALL.iter().map(|right| (right.name().to_owned(), account(right))).collect();
-    let mut policy = Policy::default();
+    let mut policy = Policy::clone(&bench.desk.hub.shared.security.policy());
     change(&mut policy, &mut by_name);
     policy.set_accounts(Accounts { by_name });
     bench.desk.hub.shared.security.set_policy(policy);
     bench.pass(0);
+}
+
+fn hash(salt: &str) -> PasswordHash {
+    format!("$pbkdf2-sha256$i=1000${}${}", salt.repeat(12), "A".repeat(43)).try_into().unwrap()
 }
 
 fn secured() -> Bench {
@@ -151,7 +155,7 @@ fn pending_connections_are_bounded_in_number_time_and_bytes() {
     let mut bench = secured();
     set_policy(&mut bench, |policy, _| policy.pending_connections_max = 2);
     let keys = [log_in(&mut bench, "read"), bench.connect(), bench.connect(), bench.connect()];
-    bench.pass(9_999);
+    bench.pass(59_999);
     assert_eq!(keys.map(|key| bench.desk.is_finished(key)), [false, true, false, false]);
     bench.pass(1);
     assert_eq!(keys.map(|key| bench.desk.is_finished(key)), [false, true, true, true]);
@@ -183,6 +187,29 @@ fn a_new_policy_applies_to_connected_clients() {
     assert!(bench.desk.is_finished(keys[2]));
     let plain = bench.connect();
     check(&mut bench, plain, &[("AUTH write right", "-NOTLS")]);
+}
+
+#[test]
+fn an_account_that_was_removed_and_added_again_loses_its_clients() {
+    let mut bench = secured();
+    let (keys, late) = ([log_in(&mut bench, "read"), log_in(&mut bench, "write")], bench.connect());
+    bench.send(late, "AUTH write right\r\n");
+    set_policy(&mut bench, |_, accounts| {
+        accounts.get_mut("read").unwrap().passwords.push(hash("B"));
+        accounts.get_mut("write").unwrap().passwords = vec![hash("B")];
+    });
+    assert_eq!(keys.map(|key| bench.desk.is_finished(key)), [false, true]);
+    check(&mut bench, late, &[("", "-WRONGPASS")]);
+}
+
+#[test]
+fn idle_sockets_cannot_fill_the_node() {
+    let mut bench = Bench::new(Limits { connections_max: 2, ..Limits::default() });
+    set_policy(&mut bench, |_, _| {});
+    let keys = [log_in(&mut bench, "read"), bench.connect(), log_in(&mut bench, "admin")];
+    assert_eq!(keys.map(|key| bench.desk.is_finished(key)), [false, true, false]);
+    bench.desk.close(keys[1]);
+    assert_eq!(bench.desk.open(bench.now), None);
 }
 
 #[test]

@@ -13,19 +13,20 @@ use super::reply::{Protocol, Writer};
 use super::request::{Arguments, decimal};
 use super::ring::Seq;
 use super::session::Session;
-use crate::security::{Account, Attempt, DEFAULT_USER, Right, Rights, Verdict};
+use crate::security::{Account, Attempt, DEFAULT_USER, Right, Rights, User, Verdict};
 
 // Client libraries recognise the next three by their text.
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 const NO_PASSWORD_SET: &str = "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?";
 const HELLO_NEEDS_LOGIN: &str = "NOAUTH HELLO must be called with the client already authenticated, otherwise use HELLO <proto> AUTH <user> <pass>";
+const NO_ACCOUNTS: &str = "WRONGPASS this node has no accounts";
 const THROTTLED: &str = "ERR too many login attempts for this account from your address, try again later";
 const READ_ONLY_ACL: &str =
     "ERR accounts are kept in a file: change it with `logdrive account` and copy it to all nodes";
 
 /// A login in progress. It is a barrier: requests behind it run with the rights that it yields.
 pub(crate) struct Login {
-    user: String,
+    user: User,
     password: Vec<u8>,
     hello: Option<Hello>,
 }
@@ -91,9 +92,9 @@ impl Session {
             return self.reply(hub, |writer| writer.encoded(&reply));
         }
         if policy.accounts().is_none() {
-            return self.error(hub, WRONG_PASSWORD);
+            return self.error(hub, if hello.is_some() { WRONG_PASSWORD } else { NO_ACCOUNTS });
         }
-        let user = String::from_utf8_lossy(user).into_owned();
+        let user = policy.user(String::from_utf8_lossy(user).into_owned());
         self.access.login = Some(Box::new(Login { user, password: password.to_vec(), hello }));
         self.submit_barrier(hub, BarrierKind::Login);
     }
@@ -103,7 +104,7 @@ impl Session {
         let login = self.access.login.as_mut().expect("the barrier was made with its login");
         let from = self.known.address().parse().ok().map(|address: SocketAddr| address.ip());
         let attempt =
-            Attempt { from, user: login.user.clone(), password: std::mem::take(&mut login.password) };
+            Attempt { from, user: login.user.name.clone(), password: std::mem::take(&mut login.password) };
         self.outstanding += 1;
         hub.admission.logins_wanted.push((self.key, seq, attempt));
     }
@@ -112,7 +113,7 @@ impl Session {
     pub(super) fn on_login<B: Backend>(&mut self, hub: &mut Hub<B>, now: Moment, seq: Seq, verdict: Verdict) {
         self.outstanding -= 1;
         let (Some(_), Some(login)) = (self.barrier.take(), self.access.login.take()) else { return };
-        // The account may have been removed meanwhile.
+        // The account may have been removed or replaced meanwhile.
         if verdict == Verdict::Accepted && hub.admission.policy.rights_of(Some(&login.user)).is_some() {
             self.set_user(hub, now, Some(login.user));
             let reply = self.welcome(login.hello);
@@ -124,7 +125,7 @@ impl Session {
         self.advance(hub);
     }
 
-    fn set_user<B>(&mut self, hub: &mut Hub<B>, now: Moment, user: Option<String>) {
+    fn set_user<B>(&mut self, hub: &mut Hub<B>, now: Moment, user: Option<User>) {
         self.access.user = user;
         self.known.set_user(self.access.user());
         self.review_access(hub, now);

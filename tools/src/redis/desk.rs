@@ -71,7 +71,7 @@ impl<B: Backend> Desk<B> {
 
     /// Takes a connection; `None` if there are too many.
     pub(crate) fn open(&mut self, now: Moment) -> Option<u32> {
-        if self.open >= self.hub.limits.connections_max {
+        if self.open >= self.hub.limits.connections_max && !self.make_room(now) {
             self.refuse_client();
             return None;
         }

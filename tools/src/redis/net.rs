@@ -30,10 +30,12 @@ use super::barrier::NodeStatus;
 use super::desk::{Desk, Presence};
 use super::socket;
 use crate::memory;
-use crate::security::Security;
+use crate::security::{Security, Verdict};
 
 /// Bytes read at once.
 const READ_BYTES: usize = 64 * 1024;
+/// The same for TLS before the login, where tiny records must not cost the core much.
+const PENDING_READ_BYTES: usize = 2 * 1024;
 /// Reads of one connection before another task gets its turn.
 const READS_PER_POLL: usize = 4;
 /// How often parked requests and the end of the engine are looked for.
@@ -46,6 +48,8 @@ const QUIET: Duration = Duration::from_millis(100);
 const DRAIN: Duration = Duration::from_secs(1);
 /// Connections accepted before the other tasks of the core get their turn.
 const ACCEPTS_PER_POLL: u64 = 16;
+/// How often a login that waits for its hash checks whether its connection was closed.
+const LOGIN_WATCH: Duration = Duration::from_secs(1);
 /// Pause after an accept that failed (no file descriptors left, most likely).
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 
@@ -321,7 +325,7 @@ impl Front {
         let mut door = self.door.borrow_mut();
         let reserved = door.desk.hub.limits.files_reserved;
         let others = door.desk.hub.shared.sum(|core| &core.connections);
-        if socket::takes_reserved_file(&stream, others, reserved) {
+        if socket::takes_reserved_file(&stream, others, reserved) && !door.desk.make_room(self.now()) {
             door.desk.refuse_client();
             let text = format!(
                 "-ERR max number of clients reached: the last {reserved} open files of the process are for its log; raise \
@@ -333,7 +337,7 @@ impl Front {
         let heard_at = self.now();
         let Some(key) = door.desk.open(heard_at) else {
             let _ = socket::send_now(&stream, b"-ERR max number of clients reached\r\n");
-            return;
+            return door.flush(heard_at);
         };
         if to_replica {
             door.desk.read_from_replica(key);
@@ -387,7 +391,14 @@ impl Front {
         for (key, seq, attempt) in door.desk.take_logins_wanted() {
             let front = self.clone();
             self.client.spawn(async move {
-                let (verdict, not_before) = front.security.log_in(front.now(), attempt).await;
+                let abandoned = async {
+                    while !front.door.borrow().desk.is_finished(key) {
+                        front.client.sleep(LOGIN_WATCH).await;
+                    }
+                    (Verdict::Throttled, front.now())
+                };
+                let (verdict, not_before) =
+                    futures_lite::future::or(front.security.log_in(front.now(), attempt), abandoned).await;
                 let delay = not_before.since(front.now());
                 if !delay.is_zero() {
                     front.client.sleep(delay).await;
@@ -467,7 +478,12 @@ impl Door {
             }
             socket.is_reading = self.desk.wants_input(key);
             if socket.is_reading {
-                match socket.poll_receive(context, &mut self.input) {
+                let room = if socket.tls.is_some() && self.desk.is_pending(key) {
+                    PENDING_READ_BYTES
+                } else {
+                    READ_BYTES
+                };
+                match socket.poll_receive(context, &mut self.input[..room]) {
                     Poll::Ready(Ok(0)) => self.desk.on_end_of_input(key),
                     Poll::Ready(Ok(bytes)) => {
                         if let Some(next) = self.on_read(now(), key, bytes) {

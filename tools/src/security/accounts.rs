@@ -44,7 +44,8 @@ pub struct Rights(u8);
 impl Rights {
     pub(crate) const ALL: Rights = Rights(0b111);
 
-    pub(crate) fn has(self, right: Right) -> bool {
+    /// Whether `right` is in the set.
+    pub fn has(self, right: Right) -> bool {
         self.0 & 1 << right as u8 != 0
     }
 

@@ -4,8 +4,8 @@
 //! after a failure all attempts from that address for that account wait their turn, and those beyond a short queue are
 //! refused unchecked. Repeating a wrong password is no new guess: a client with an outdated one locks nobody out.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, VecDeque};
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -24,6 +24,11 @@ const WAIT_MAX: Duration = Duration::from_secs(3);
 const MEMORY: Duration = Duration::from_secs(60);
 /// Addresses remembered per account. Further ones share one record.
 const ADDRESSES_MAX: usize = 1_024;
+/// Wrong passwords remembered per account.
+const WRONG_PASSWORDS_MAX: usize = 64;
+
+/// Where attempts come from: an IPv4 address or an IPv6 /64.
+type Source = Option<IpAddr>;
 
 /// A login request.
 pub(crate) struct Attempt {
@@ -48,30 +53,70 @@ pub(crate) type Outcome = (Verdict, Moment);
 pub(crate) struct Logins {
     pub(crate) accounts: Accounts,
     pub(crate) digest: String,
-    /// Each attempt that waits for the helper thread holds a further reference.
+    /// Counts the versions that this process has loaded.
+    version: u64,
     checkers: BTreeMap<String, Arc<Checker>>,
 }
 
 #[derive(Debug)]
 struct Checker {
     account: Account,
-    failures: Mutex<BTreeMap<Option<IpAddr>, Failures>>,
+    /// The version since which the account has always kept one of its passwords.
+    generation: u64,
+    /// Its lane on the helper thread.
+    lane: u32,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    failures: BTreeMap<Source, Failures>,
+    /// The most recent one first.
+    wrong: VecDeque<Fingerprint>,
+    /// The number of attempts that wait for the helper thread.
+    queued: BTreeMap<Source, u32>,
+}
+
+/// One attempt in [`State::queued`].
+struct Queued {
+    checker: Arc<Checker>,
+    from: Source,
+}
+
+impl Queued {
+    fn new(checker: Arc<Checker>, from: Source) -> Queued {
+        *checker.state().queued.entry(from).or_default() += 1;
+        Queued { checker, from }
+    }
+}
+
+impl Drop for Queued {
+    fn drop(&mut self) {
+        let queued = &mut self.checker.state().queued;
+        if let Some(count @ 2..) = queued.remove(&self.from) {
+            queued.insert(self.from, count - 1);
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Failures {
     next_turn: Moment,
     delay: Duration,
-    last: Fingerprint,
 }
 
 impl Logins {
-    pub(crate) fn new(accounts: Accounts) -> Logins {
-        let checker =
-            |account: &Account| Arc::new(Checker { account: account.clone(), failures: Mutex::default() });
-        let checkers =
-            accounts.by_name.iter().map(|(name, account)| (name.clone(), checker(account))).collect();
-        Logins { digest: accounts.digest(), accounts, checkers }
+    pub(crate) fn new(accounts: Accounts, former: Option<&Logins>) -> Logins {
+        let (version, mut checkers) = (former.map_or(0, |former| former.version + 1), BTreeMap::new());
+        for (lane, (name, account)) in (0..).zip(&accounts.by_name) {
+            let former = former.and_then(|former| former.checkers.get(name)).map(Arc::as_ref);
+            checkers.insert(name.clone(), Arc::new(Checker::new(account.clone(), lane, version, former)));
+        }
+        Logins { digest: accounts.digest(), accounts, version, checkers }
+    }
+
+    pub(crate) fn generation(&self, user: &str) -> Option<u64> {
+        self.checkers.get(user).map(|checker| checker.generation)
     }
 
     /// Decides an attempt, on `pool` if that needs a hash.
@@ -79,22 +124,48 @@ impl Logins {
         let Attempt { from, user, password } = attempt;
         let Some(checker) = self.checkers.get(&user) else { return (Verdict::Wrong, now.after(DELAY_MIN)) };
         let fingerprint = Fingerprint::of(&password);
+        let from = from.map(source);
         // Waiting attempts may turn out wrong. Overtaking them would skip the delay that they cause.
-        let is_first = Arc::strong_count(checker) == 1;
+        let is_first = !checker.state().queued.contains_key(&from);
         let recall = || checker.recall(fingerprint).filter(|_| is_first);
         if let Some(outcome) = checker.decide(now, from, fingerprint, recall) {
             return outcome;
         }
-        let checker = checker.clone();
+        let queued = Queued::new(checker.clone(), from);
         let job = move || {
+            let checker = &queued.checker;
             let verify = || Some(checker.account.passwords.iter().rev().any(|hash| hash.verify(&password)));
             checker.decide(now, from, fingerprint, || checker.recall(fingerprint).or_else(verify))
         };
-        pool.run(job).await.ok().flatten().unwrap_or((Verdict::Throttled, now.after(DELAY_MAX)))
+        pool.run_in_lane(checker.lane, job)
+            .await
+            .ok()
+            .flatten()
+            .unwrap_or((Verdict::Throttled, now.after(DELAY_MAX)))
+    }
+}
+
+fn source(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address => address,
     }
 }
 
 impl Checker {
+    /// Takes over what `former` knows about the passwords that stay.
+    fn new(mut account: Account, lane: u32, version: u64, former: Option<&Checker>) -> Checker {
+        let mut generation = version;
+        for hash in &mut account.passwords {
+            if let Some(former) = former
+                && let Some(same) = former.account.passwords.iter().find(|old| *old == hash)
+            {
+                (*hash, generation) = (same.clone(), former.generation);
+            }
+        }
+        Checker { account, generation, lane, state: Mutex::default() }
+    }
+
     /// Whether a password is right, if that is known without hashing.
     fn recall(&self, password: Fingerprint) -> Option<bool> {
         let mut known = self.account.passwords.iter().map(|hash| hash.recall(password));
@@ -108,13 +179,13 @@ impl Checker {
     fn decide(
         &self,
         now: Moment,
-        from: Option<IpAddr>,
+        from: Source,
         password: Fingerprint,
         is_right: impl FnOnce() -> Option<bool>,
     ) -> Option<Outcome> {
         let (from, before) = self.history(now, from);
         let turn = before.map_or(now, |before| before.next_turn.max(now));
-        if before.is_some_and(|before| before.last == password) {
+        if self.state().wrong.contains(&password) {
             return Some((Verdict::Wrong, now.after(DELAY_MIN)));
         }
         if turn.since(now) > WAIT_MAX {
@@ -125,14 +196,17 @@ impl Checker {
         }
         let delay = before.map_or(DELAY_MIN, |before| (before.delay * 2).min(DELAY_MAX));
         let next_turn = turn.after(delay);
-        self.failures().insert(from, Failures { next_turn, delay, last: password });
+        let mut state = self.state();
+        state.failures.insert(from, Failures { next_turn, delay });
+        state.wrong.push_front(password);
+        state.wrong.truncate(WRONG_PASSWORDS_MAX);
         Some((Verdict::Wrong, next_turn))
     }
 
     /// The key that an address is recorded under, and its recent failures.
-    fn history(&self, now: Moment, from: Option<IpAddr>) -> (Option<IpAddr>, Option<Failures>) {
+    fn history(&self, now: Moment, from: Source) -> (Source, Option<Failures>) {
         let is_recent = |failures: &Failures| now < failures.next_turn.after(MEMORY);
-        let mut all = self.failures();
+        let all = &mut self.state().failures;
         if all.len() >= ADDRESSES_MAX {
             all.retain(|_, failures| is_recent(failures));
         }
@@ -140,8 +214,8 @@ impl Checker {
         (from, all.get(&from).copied().filter(is_recent))
     }
 
-    fn failures(&self) -> MutexGuard<'_, BTreeMap<Option<IpAddr>, Failures>> {
-        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -156,7 +230,7 @@ mod tests {
         let account =
             Account { rights: Rights::ALL, passwords: [b"old", b"new"].map(hash).into(), no_password: false };
         (
-            Logins::new(Accounts { by_name: [("app".to_owned(), account)].into() }),
+            Logins::new(Accounts { by_name: [("app".to_owned(), account)].into() }, None),
             Pool::new("test", 1, 8).unwrap(),
         )
     }
@@ -183,18 +257,33 @@ mod tests {
     }
 
     #[test]
-    fn an_outdated_password_does_not_lock_its_neighbours_out() {
+    fn outdated_passwords_do_not_lock_their_neighbours_out() {
         let logins = logins();
-        (0..500).for_each(|ms| assert_eq!(attempt(&logins, ms, 1, "older"), (Wrong, ms + 250)));
-        assert_eq!(attempt(&logins, 500, 1, "new"), (Accepted, 500));
+        for ms in 0..800 {
+            assert_eq!(attempt(&logins, ms, 1, ["older", "oldest"][ms as usize % 2]).0, Wrong);
+        }
+        assert_eq!(attempt(&logins, 800, 1, "new"), (Accepted, 800));
+    }
+
+    #[test]
+    fn known_passwords_need_no_helper_even_after_a_reload() {
+        let first = logins();
+        attempt(&first, 0, 1, "new");
+        let mut logins = (Logins::new(first.0.accounts.clone(), Some(&first.0)), first.1);
+        attempt(&logins, 0, 1, "older");
+        logins.1 = Pool::new("full", 0, 0).unwrap();
+        let _queued = Queued::new(logins.0.checkers["app"].clone(), Some([0, 0, 0, 9].into()));
+        let verdicts = [(2, "new"), (2, "older"), (2, "old"), (9, "new")]
+            .map(|(from, it)| attempt(&logins, 0, from, it).0);
+        assert_eq!(verdicts, [Accepted, Wrong, Throttled, Throttled]);
     }
 
     #[test]
     fn remembered_addresses_are_bounded() {
         let logins = logins();
         for from in 0..1_100 {
-            attempt(&logins, 0, from, "guess");
+            attempt(&logins, 0, from, &from.to_string());
         }
-        assert_eq!(logins.0.checkers["app"].failures().len(), ADDRESSES_MAX + 1);
+        assert_eq!(logins.0.checkers["app"].state().failures.len(), ADDRESSES_MAX + 1);
     }
 }

@@ -29,6 +29,13 @@ const HANDSHAKE_THREADS_MAX: usize = 4;
 /// Handshake steps, and password checks, that may wait for a helper thread.
 const JOBS_MAX: usize = 16_384;
 
+/// An account as a client knew it when it logged in. One whose passwords were all replaced at once is another user.
+#[derive(Debug)]
+pub(crate) struct User {
+    pub(crate) name: String,
+    generation: Option<u64>,
+}
+
 /// The rules for clients. The default lets everybody do everything.
 #[derive(Clone, Debug)]
 pub struct Policy {
@@ -50,7 +57,7 @@ impl Default for Policy {
         Policy {
             tls: TlsMode::Off,
             pending_connections_max: 8_192,
-            login_timeout: Duration::from_secs(10),
+            login_timeout: Duration::from_secs(60),
             is_on_network: false,
             reload_error: None,
             logins: None,
@@ -61,7 +68,7 @@ impl Default for Policy {
 impl Policy {
     /// Replaces the accounts.
     pub fn set_accounts(&mut self, accounts: Accounts) {
-        self.logins = Some(Arc::new(Logins::new(accounts)));
+        self.logins = Some(Arc::new(Logins::new(accounts, self.logins.as_deref())));
     }
 
     /// The accounts, if there are any.
@@ -79,11 +86,16 @@ impl Policy {
         self.is_on_network && !(self.tls == TlsMode::Require && self.requires_login())
     }
 
+    pub(crate) fn user(&self, name: String) -> User {
+        User { generation: self.logins.as_ref().and_then(|logins| logins.generation(&name)), name }
+    }
+
     /// The rights of a client that logged in as `user`, or did not log in. `None` if it is not admitted at all.
-    pub(crate) fn rights_of(&self, user: Option<&str>) -> Option<Rights> {
-        let Some(accounts) = self.accounts() else { return Some(Rights::ALL) };
-        let account = accounts.by_name.get(user.unwrap_or(DEFAULT_USER))?;
-        (user.is_some() || account.no_password).then_some(account.rights)
+    pub(crate) fn rights_of(&self, user: Option<&User>) -> Option<Rights> {
+        let Some(logins) = &self.logins else { return Some(Rights::ALL) };
+        let account = logins.accounts.by_name.get(user.map_or(DEFAULT_USER, |user| &user.name))?;
+        user.map_or(account.no_password, |user| user.generation == logins.generation(&user.name))
+            .then_some(account.rights)
     }
 }
 
@@ -151,7 +163,9 @@ pub struct Security {
     epoch: AtomicU64,
     helpers: Option<Helpers>,
     pub(crate) counters: Counters,
-    /// For every log line that a client can cause without logging in.
+    /// Failed logins have their own, so that refused connections cannot hide them.
+    login_log: LogThrottle,
+    /// For every other log line that a client can cause without logging in.
     pub(crate) log: LogThrottle,
 }
 
@@ -243,7 +257,7 @@ impl Security {
         let (verdict, at) = logins.check(&helpers.passwords, now, attempt).await;
         if verdict != Verdict::Accepted {
             self.counters.logins_failed.fetch_add(1, Ordering::Relaxed);
-            if let Some(suppressed) = self.log.admit(now) {
+            if let Some(suppressed) = self.login_log.admit(now) {
                 tracing::warn!(from, user, suppressed, "a login failed");
             }
         }

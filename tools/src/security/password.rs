@@ -57,6 +57,12 @@ impl PasswordHash {
     }
 }
 
+impl PartialEq for PasswordHash {
+    fn eq(&self, other: &PasswordHash) -> bool {
+        (self.iterations, &self.salt, self.hash) == (other.iterations, &other.salt, other.hash)
+    }
+}
+
 impl TryFrom<String> for PasswordHash {
     type Error = &'static str;
 

@@ -102,15 +102,7 @@ impl Reloader {
     /// Refuses to found a cluster that is open to the network. Any other open node gets a warning.
     pub(super) fn check_exposure(&self, config: &NodeConfig) -> Result<(), Failure> {
         let policy = self.security.policy();
-        let missing = match (policy.tls == TlsMode::Require, policy.requires_login()) {
-            _ if !policy.is_exposed() => return Ok(()),
-            (true, _) => "a login",
-            (_, true) => "TLS",
-            _ => "TLS or a login",
-        };
-        let problem = format!(
-            "this node listens beyond loopback and does not require {missing}: whoever reaches its ports can get at the data"
-        );
+        let Some(problem) = exposure(&policy) else { return Ok(()) };
         let remedy = "set tls = \"require\" and accounts under [security], as docs/security.md shows";
         let is_founding = config.engine.bootstrap && !config.engine.dir.join("identity").exists();
         if is_founding && !config.security.insecure {
@@ -148,6 +140,9 @@ impl Reloader {
         }
         let mut policy = Policy::clone(&before);
         self.apply(inputs, &mut policy);
+        if let Some(problem) = exposure(&policy).filter(|_| !before.is_exposed()) {
+            tracing::warn!("{problem}");
+        }
         let is_other_error = policy.reload_error != before.reload_error;
         if let Some(error) = policy.reload_error.as_ref().filter(|_| is_other_error) {
             tracing::warn!(%error, "a security setting was not reloaded; the previous one stays in use");
@@ -240,4 +235,17 @@ impl Reloader {
             self.next_expiry_warning = tomorrow.min(Timestamp(expires_at.0 + 1));
         }
     }
+}
+
+/// Says how the node is open to the network, if it is.
+pub(super) fn exposure(policy: &Policy) -> Option<String> {
+    let missing = match (policy.tls == TlsMode::Require, policy.requires_login()) {
+        _ if !policy.is_exposed() => return None,
+        (true, _) => "a login",
+        (_, true) => "TLS",
+        _ => "TLS or a login",
+    };
+    Some(format!(
+        "this node listens beyond loopback and does not require {missing}: whoever reaches its ports can get at the data"
+    ))
 }

@@ -62,7 +62,12 @@ fn operators_log_in_and_are_told_what_they_lack() {
         (2, "status", "--user root", "add --password-file"),
         (2, "status", "--ca password", "expected X.509"),
         (5, "status", &AS_ROOT.replace("root", "nobody"), "wrong user or password"),
-        (1, "group snapshot 1", &AS_ROOT.replace("root", "app"), "needs the admin right"),
+        (
+            1,
+            "group snapshot 1",
+            &AS_ROOT.replace("root", "app"),
+            "'logdrive|group' command: it needs the admin right",
+        ),
         (0, "status", &AS_ROOT.replace("root", "app"), "leader"),
         (0, "group list", AS_ROOT, "leader"),
     ] {
@@ -78,6 +83,21 @@ fn operators_log_in_and_are_told_what_they_lack() {
 }
 
 #[test]
+fn a_node_without_accounts_is_not_taken_for_a_locked_one() {
+    let secured = Secured::prepare(1, 1, "require");
+    edit(&secured.cluster.nodes[0].config, "accounts = 'accounts.toml'", "");
+    let secured = secured.start();
+    secured.run(
+        0,
+        &format!(
+            "node drain 1 --undo --timeout-ms 60000 --addr {} {AS_ROOT}",
+            secured.cluster.nodes[0].clients
+        ),
+    );
+    secured.expect(0, "account set-rights root --rights read", "no account has the admin right");
+}
+
+#[test]
 fn only_bootstrap_refuses_to_be_open_to_the_network() {
     const OPEN: &str = "listens beyond loopback and does not require";
     let mut secured = Secured::prepare(1, 1, "dial");
@@ -86,6 +106,7 @@ fn only_bootstrap_refuses_to_be_open_to_the_network() {
     edit(&config, "[security]", &format!("[listen]\nclients = '{clients}'\n[security]"));
     let bootstrap = "serve --bootstrap --config node-1.toml";
     secured.expect(2, bootstrap, &format!("{OPEN} TLS:"));
+    secured.expect(0, "serve --check --config node-1.toml", OPEN);
     edit(&config, "'dial'", "'require'");
     secured.run(0, "account add default --rights read --no-password");
     secured.expect(2, bootstrap, &format!("{OPEN} a login:"));

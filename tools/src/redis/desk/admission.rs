@@ -62,6 +62,17 @@ impl<B: Backend> Desk<B> {
         self.flush_later(key);
     }
 
+    /// Closes the oldest pending connection, if there is one, so that a new one can take its place.
+    pub(crate) fn make_room(&mut self, now: Moment) -> bool {
+        let Some((_, (key, _))) = self.hub.admission.pending.pop_first() else { return false };
+        self.turn_away(now, key, "it had not logged in when the node ran out of connections");
+        true
+    }
+
+    pub(crate) fn is_pending(&self, key: u32) -> bool {
+        self.connections[key as usize].as_deref().is_some_and(|it| it.session.access.rights.is_none())
+    }
+
     pub(super) fn admission_needs_ticks(&self) -> bool {
         !self.hub.admission.pending.is_empty() || self.hub.admission.epoch != self.hub.shared.security.epoch()
     }

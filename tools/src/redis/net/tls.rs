@@ -19,6 +19,8 @@ use crate::redis::socket;
 const CHUNK_BYTES: usize = 64 << 10;
 /// Capacity for records that an idle connection keeps.
 const KEPT_BYTES: usize = 16 << 10;
+/// Bytes of records between the handshake and the login. The desk sees only plaintext, and key updates carry none.
+const PENDING_BYTES_MAX: usize = 32 << 10;
 
 /// The TLS state of one client.
 pub(super) struct Encryption {
@@ -28,6 +30,7 @@ pub(super) struct Encryption {
     sent: usize,
     /// The plaintext bytes that `records` carries.
     carried: usize,
+    pending_bytes: usize,
 }
 
 impl Encryption {
@@ -71,6 +74,13 @@ impl Door {
         let Some(tls) = self.sockets[key as usize].as_mut().and_then(|socket| socket.tls.as_mut()) else {
             return false;
         };
+        if self.desk.is_pending(key) {
+            tls.pending_bytes += count;
+            if tls.pending_bytes > PENDING_BYTES_MAX {
+                self.desk.turn_away(now, key, "it sent too much before logging in");
+                return false;
+            }
+        }
         self.decrypted.clear();
         let is_valid = tls.session.decrypt(&self.input[..count], &mut self.decrypted).is_ok();
         if is_valid {
@@ -105,7 +115,13 @@ impl Front {
             }
         };
         let Some(socket) = &mut door.sockets[key as usize] else { return false };
-        socket.tls = Some(Box::new(Encryption { session, records: Vec::new(), sent: 0, carried: 0 }));
+        socket.tls = Some(Box::new(Encryption {
+            session,
+            records: Vec::new(),
+            sent: 0,
+            carried: 0,
+            pending_bytes: 0,
+        }));
         // The first requests often arrive with the end of the handshake.
         let goes_on = door.desk.on_transport(now, key, Transport::Tls) && door.on_records(now, key, 0);
         door.flush(now);
