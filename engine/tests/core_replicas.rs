@@ -375,6 +375,75 @@ fn a_member_that_the_first_release_emptied_elects_nobody_who_may_lack_something(
     await_payloads(&mut cluster, &[gone], 55);
 }
 
+/// The term and vote of a founder that is down may be older than what it said last.
+fn put_in_doubt(cluster: &mut Cluster, node: u32) {
+    edit_state(cluster, node, |state| {
+        assert_eq!((state[0], state.len()), (1, 32));
+        state.resize(48, 0);
+        (state[0], state[1]) = (2, 1);
+    });
+}
+
+#[test]
+fn a_member_in_doubt_whose_witness_is_gone_for_good_recovers_when_it_is_removed_and_added_again() {
+    // With 18 nodes the new replica has no position for every voter.
+    for nodes in [4, 18] {
+        let mut cluster = cluster(nodes, LEVEL_WITH_REPLICAS);
+        write(&mut cluster, 0, 10);
+        let leader = cluster.leader(1);
+        let doubter = leader % 3 + 1;
+        let gone = third(leader, doubter);
+        cluster.kill(doubter);
+        replace(&mut cluster, gone, nodes);
+        cluster.kill(gone);
+        put_in_doubt(&mut cluster, doubter);
+        cluster.start(doubter);
+        cluster.run_for(ms(2_000));
+        assert!(cluster.core(doubter).group_status(Cluster::slot(1)).raft.lost.state);
+        cluster.must_change(1, &remove(doubter));
+        cluster.disconnect(doubter, nodes);
+        cluster.must_change(1, &add(doubter));
+        cluster.run_for(ms(1_000));
+        // It cannot know whether it has been this replica before, so it elects nobody until it has the log.
+        assert_eq!(cluster.core(doubter).replica(Cluster::slot(1)).0.0, 3);
+        let lost = cluster.core(doubter).group_status(Cluster::slot(1)).raft.lost;
+        assert!(lost.state && lost.log.is_some(), "{lost:?}");
+        // A voter that it has to ask is removed before it can answer.
+        if nodes == 4 {
+            cluster.must_change(1, &remove(nodes));
+            cluster.run_until(ms(20_000), |cluster| has_forgotten(cluster, nodes));
+        }
+        cluster.connect(doubter, nodes);
+        write(&mut cluster, 10, 5);
+        await_payloads(&mut cluster, &[doubter], 15);
+    }
+}
+
+#[test]
+fn a_learner_whose_addition_was_cut_off_can_be_added_under_a_lower_number() {
+    let mut cluster = cluster(5, LEVEL_WITH_REPLICAS);
+    write(&mut cluster, 0, 5);
+    let old = cluster.leader(1);
+    let rest: Vec<u32> = (1..=3).filter(|&node| node != old).collect();
+    for &node in &rest {
+        cluster.hold(old, node);
+        cluster.disconnect(4, node);
+        cluster.disconnect(5, node);
+    }
+    // Node 5 would be replica 3, and the next leader does not hear of it.
+    let both = [MemberStep::AddLearner(NodeId(4)), MemberStep::AddLearner(NodeId(5))];
+    cluster.change(old, 1, &MembershipChange::of(&both));
+    cluster.run_for(ms(50));
+    let named = cluster.core(old).group_status(Cluster::slot(1)).raft.membership;
+    assert_eq!(named.number_of(NodeId(5)).0, 3);
+    cluster.kill(old);
+    write(&mut cluster, 5, 5);
+    cluster.must_change(1, &add(5));
+    cluster.heal();
+    await_payloads(&mut cluster, &[5], 10);
+    cluster.must_change(1, &MembershipChange::replace(NodeId(old), NodeId(5)));
+}
+
 #[test]
 fn a_member_in_doubt_hears_the_term_of_one_that_was_removed_while_it_slept() {
     for level in LEVELS {
@@ -387,12 +456,7 @@ fn a_member_in_doubt_hears_the_term_of_one_that_was_removed_while_it_slept() {
         replace(&mut cluster, gone, 4);
         cluster.run_until(ms(20_000), |cluster| has_forgotten(cluster, gone));
         write(&mut cluster, 10, 10);
-        // Term and vote may be older than what it said last.
-        edit_state(&mut cluster, doubter, |state| {
-            assert_eq!((state[0], state.len()), (1, 32));
-            state.resize(48, 0);
-            (state[0], state[1]) = (2, 1);
-        });
+        put_in_doubt(&mut cluster, doubter);
         cluster.start(doubter);
         await_payloads(&mut cluster, &[doubter], 20);
         // Its vote is needed, and counts.

@@ -24,6 +24,7 @@ impl Group {
         let nothing = Accepted { skip: message.count, take: 0, epoch: self.epoch() };
         let Some(peer) = self.sender_placed(env, from, message.term) else { return nothing };
         if self.is_in_doubt() {
+            self.ask_for_voters(env, peer);
             return nothing;
         }
         if message.term < self.term {
@@ -138,7 +139,7 @@ impl Group {
     pub fn on_heartbeat<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId, message: &Heartbeat) {
         let Some(peer) = self.sender_placed(env, from, message.term) else { return };
         if self.is_in_doubt() {
-            return;
+            return self.ask_for_voters(env, peer);
         }
         let is_stale = message.term < self.term;
         if !is_stale && !self.follow(env, peer, message.term) {

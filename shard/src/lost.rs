@@ -45,6 +45,10 @@
 //! candidate's majority had to have as well, and did not vote. Therefore a member whose log is incomplete does not report before it is whole: its
 //! newer configurations may be what it lost.
 //!
+//! A member that knows no configuration at all (it lost all of them, or it is a new replica on a node that was in doubt) starts from that of
+//! the first leader that sends to it. This is as good as one from its own log: a candidate that lacks the configuration before it, which is
+//! committed, can have won only in an earlier term than the voters report.
+//!
 //! # The log is known and cannot be read everywhere
 //!
 //! A disk may lose entries while the member runs ([`Group::set_fit`]). Indexes and terms are in memory, so the member keeps both
@@ -82,6 +86,7 @@
 
 use std::fmt;
 
+use crate::group::NUMBER_MAX;
 use crate::mutant;
 use crate::quorum::PeerSet;
 use crate::role::{Flags, RoleState};
@@ -245,9 +250,23 @@ impl Group {
         if self.cold.recovering.lost.state {
             self.ask_terms(env);
             self.ask_the_gone(env);
-            // Who knows no configuration knows nobody to ask: it goes on with the first one that comes.
-            let waits = !self.membership().is_empty();
+            // Without voters there is nobody to ask until a leader sends something.
+            let waits = self.knows_voters();
             self.deadline = if waits { env.now.after(env.config.election_base) } else { Moment::NEVER };
+        }
+    }
+
+    /// Whether a member in doubt has a configuration to start from: its own, or one that was reported.
+    fn knows_voters(&self) -> bool {
+        !self.membership().is_empty() || !self.cold.recovering.named.is_empty()
+    }
+
+    /// A member in doubt takes no entries, so it cannot learn its first configuration from the log. It asks the leader that sends to it.
+    #[cold]
+    pub(crate) fn ask_for_voters<S: Sink>(&mut self, env: &mut Env<'_, S>, leader: usize) {
+        let route = self.route(leader);
+        if !self.knows_voters() && route != Route::NONE {
+            env.sink.term_query(route, TermQuery { term: self.term });
         }
     }
 
@@ -281,6 +300,15 @@ impl Group {
         for at in 0..self.known_nodes() {
             self.ask_term(env, at);
         }
+        // In a large cluster there are more nodes than positions.
+        for &node in &self.cold.recovering.named {
+            if self.peer(node).is_none() && self.must_report(node) {
+                let (route, _) = env.sink.way_to(node);
+                if route != Route::NONE {
+                    env.sink.term_query(route, TermQuery { term: self.term });
+                }
+            }
+        }
     }
 
     /// Asks a node for its term, if that is still needed.
@@ -293,7 +321,7 @@ impl Group {
 
     /// A peer whose hard state is in doubt asks for the term.
     pub fn on_term_query<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId, message: &TermQuery) {
-        let Some(peer) = self.sender(from, message.term) else { return };
+        let Some(peer) = self.sender_placed(env, from, message.term.max(self.term)) else { return };
         let route = self.route(peer);
         // Who was removed, and has forgotten its log with all configurations, still has its term.
         let is_over = self.membership().is_empty() && !self.is_in_doubt();
@@ -307,7 +335,8 @@ impl Group {
 
     /// Answer to [`TermQuery`].
     pub fn on_term_report<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId, message: &TermReport) {
-        if self.sender(from, message.term).is_none() || !self.is_in_doubt() {
+        let is_awaited = self.is_in_doubt() && self.must_report(from) && message.term.0 <= NUMBER_MAX;
+        if !is_awaited && (self.sender(from, message.term).is_none() || !self.is_in_doubt()) {
             return;
         }
         let recovering = &mut self.cold.recovering;
@@ -330,6 +359,7 @@ impl Group {
         }
         if has_more {
             self.ask_terms(env);
+            self.deadline = self.deadline.min(env.now.after(env.config.election_base));
         }
         self.settle_state(env);
     }
@@ -338,8 +368,8 @@ impl Group {
     fn settle_state<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let reported_term = self.cold.recovering.reported_term;
         let named = self.cold.recovering.named.iter().copied();
-        let is_known = !self.membership().is_empty();
-        if !is_known || self.membership().members().chain(named).any(|node| self.must_report(node)) {
+        if !self.knows_voters() || self.membership().members().chain(named).any(|node| self.must_report(node))
+        {
             return;
         }
         if reported_term > self.term {

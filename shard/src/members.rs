@@ -533,7 +533,7 @@ impl Group {
         let place = self.add_guest(from).or_else(|| {
             let is_free = |&guest: &usize| ![self.leader, self.cold.vote].contains(&self.id(guest));
             // The last one: those in front came with a message of their own, or are heard since long.
-            let guest = (first..first + guests).rfind(is_free)?;
+            let guest = (first..first + guests).rfind(is_free).filter(|_| !mutant::SENDER_UNPLACED.on())?;
             self.set_id(guest, from);
             Some(guest)
         });

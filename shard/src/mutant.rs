@@ -80,3 +80,5 @@ pub(crate) const SNAPSHOT_WRONG_TERM: Mutant = Mutant("snapshot_wrong_term");
 pub(crate) const SNAPSHOT_WITHOUT_MEMBERS: Mutant = Mutant("snapshot_without_members");
 /// A snapshot replaces the log although the log goes on behind it.
 pub(crate) const SNAPSHOT_DROPS_LOG: Mutant = Mutant("snapshot_drops_log");
+/// A member whose positions are all taken does not hear a leader that has none.
+pub(crate) const SENDER_UNPLACED: Mutant = Mutant("sender_unplaced");

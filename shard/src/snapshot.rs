@@ -251,6 +251,7 @@ impl Group {
             return SnapshotDecision::Refused;
         };
         if self.is_in_doubt() {
+            self.ask_for_voters(env, peer);
             return SnapshotDecision::Refused;
         }
         if leader_term < self.term {

@@ -107,3 +107,12 @@ fn nine_voters_elect_commit_and_are_the_most_there_can_be() {
     let nine: Vec<NodeId> = (1..=9).map(NodeId).collect();
     assert!(Membership::new(Members { voters: nine, ..Members::default() }).is_ok());
 }
+
+#[test]
+fn a_replica_is_no_member_of_a_configuration_that_names_its_successor() {
+    let change = |membership: Membership, step| membership.changed(&MembershipChange::of(&[step])).unwrap();
+    let removed = change(voters(&[1, 2, 3]).with_numbers(), MemberStep::Remove(NodeId(1)));
+    let added_again = change(removed, MemberStep::AddVoter(NodeId(1)));
+    assert!(added_again.is_voter(NodeId(1)));
+    assert!(!recovered(&[(LogIndex(3), added_again)], 5).is_member());
+}

@@ -202,6 +202,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         replies.clear();
         for (slot, index, bytes) in configs {
             self.note_membership(slot, index, &bytes);
+            self.invite_learners(slot);
         }
         for range in ranges.drain(..) {
             self.end_range(range);

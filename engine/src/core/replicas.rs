@@ -13,7 +13,8 @@
 //! replica is its node's first, on disk and in frames.
 
 use logdrive_shard::{
-    HardState, LogIndex, Lost, Membership, Moment, NodeId, ReplicaNumber, Role, Route, Term, TermReport,
+    HardState, LogEnd, LogIndex, Lost, Membership, Moment, NodeId, ReplicaNumber, Role, Route, Term,
+    TermReport,
 };
 use logdrive_wal::Disk;
 
@@ -271,6 +272,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let buried_by = self.io.replicas[slot as usize].buried_by.as_deref();
         let known = self.groups[slot as usize].committed_membership();
         let (index, membership) = buried_by.map_or(known, |(index, membership)| (*index, membership));
+        // A member in doubt must ask even if it knows no configuration. One without numbers and index buries nobody, and is older than any.
+        let asks = membership.is_empty()
+            && self.groups[slot as usize].lost().state
+            && self.io.replicas[slot as usize].number.is_some();
+        let stand_in = if asks { Membership::founding(&[self.io.me]).ok() } else { None };
+        let membership = stand_in.as_ref().unwrap_or(membership);
         if self.level < LEVEL_WITH_REPLICAS || membership.is_empty() {
             return;
         }
@@ -367,6 +374,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
+    /// A configuration is committed: its leader invites the learners that it adds.
+    pub(super) fn invite_learners(&mut self, slot: u32) {
+        let group = &self.groups[slot as usize];
+        if group.is_leader() && !group.membership().learners().is_empty() {
+            self.invite(slot);
+        }
+    }
+
     /// Asks connected nodes for the replicas that the configuration names, and tells those of replicas that are over. Whether it has to be looked at
     /// again.
     fn invite(&mut self, slot: u32) -> bool {
@@ -378,7 +393,19 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 continue;
             }
             let (lives, named) = (link.number(slot), group.membership().number_of(link.node));
-            let wanted = if lives < named { named } else { ReplicaNumber::NONE };
+            // A change that is cut off gives its numbers out again, and a node never goes back to a lower one. So a learner is created only
+            // once its addition is committed. A voter cannot wait for that: the commit may need it.
+            let is_due = group.committed_membership().1.number_of(link.node) == named
+                || group.membership().is_voter(link.node);
+            let wanted = if lives < named && is_due { named } else { ReplicaNumber::NONE };
+            if named.is_some() && lives > named && group.is_leader() {
+                tracing::warn!(
+                    group = %self.ids[slot as usize],
+                    node = %link.node,
+                    "the node has a newer replica than the configuration names, so it does not count; if this lasts, remove it from the \
+                     group and add it again"
+                );
+            }
             if wanted.is_some() || group.committed_membership().1.buries(link.node, lives) {
                 is_open = true;
                 self.inform(at, slot, wanted);
@@ -396,8 +423,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return self.announce(slot);
         }
         let state = self.groups[at].hard_state();
-        // If it is not known what this node was, it may have been this replica.
-        let lost = if state.lost.state { state.lost } else { Lost::NOTHING };
+        // If it is not known what this node was, it may have been this replica, and may have acknowledged any of its entries.
+        let unknown = Some(LogEnd { term: state.term, index: LogIndex(u64::MAX) });
+        let lost = match state.lost.state {
+            true => Lost { log: state.lost.log.max(unknown), state: true },
+            false => Lost::NOTHING,
+        };
         let state = HardState { commit: LogIndex(0), lost, ..state };
         let replica = Replica { number, lowest: number, buried_by: None };
         if self.begin_anew(slot, state, replica) {
