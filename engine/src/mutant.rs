@@ -53,7 +53,7 @@ pub(crate) const LANE_REORDERED: Mutant = Mutant("lane_reordered");
 pub(crate) const PORT_LIFE_IGNORED: Mutant = Mutant("port_life_ignored");
 /// A refusal that came over the mesh does not give back what the request took of the lane's bound.
 pub(crate) const REFUSAL_KEEPS_ROOM: Mutant = Mutant("refusal_keeps_room");
-/// One group may fill the log of a core, whatever becomes of the others, and snapshots are taken as if reserves were room for entries.
+/// One group may fill the log of a core, whatever becomes of the others.
 pub(crate) const GROUPS_UNBOUNDED: Mutant = Mutant("groups_unbounded");
 /// A core whose log is full keeps its leaders.
 pub(crate) const FULL_LEADS: Mutant = Mutant("full_leads");
@@ -63,3 +63,7 @@ pub(crate) const LEADS_BEHIND: Mutant = Mutant("leads_behind");
 pub(crate) const TRANSFER_OUTRUN: Mutant = Mutant("transfer_outrun");
 /// A group that cannot commit is bounded by itself alone, not with others.
 pub(crate) const SHARES_ADD_UP: Mutant = Mutant("shares_add_up");
+/// Snapshots are taken as if the log's reserves were room for entries. The log has the other half of this bug.
+pub(crate) const PRESSURE_SILENT: Mutant = Mutant("pressure_silent");
+/// Snapshots leave 64 MiB of the file system free, however small the log is.
+pub(crate) const RESERVE_FIXED: Mutant = Mutant("reserve_fixed");

@@ -41,3 +41,9 @@ pub(crate) const TOMBSTONES_LOST: Mutant = Mutant("tombstones_lost");
 pub(crate) const TRIM_UNSETTLED: Mutant = Mutant("trim_unsettled");
 /// A part of a segment that the budget leaves counts as room for entries, so that a full log does not know that it is full.
 pub(crate) const PART_IS_ROOM: Mutant = Mutant("part_is_room");
+/// Owners are asked for old entries only when a whole segment is dead. The engine has the other half of this bug.
+pub(crate) const PRESSURE_SILENT: Mutant = Mutant("pressure_silent");
+/// A stream that is too large to be rewritten as a whole is never moved.
+pub(crate) const LARGE_UNMOVED: Mutant = Mutant("large_unmoved");
+/// The record of a damaged stream stays where it is, and holds its segment.
+pub(crate) const VERDICT_PINS: Mutant = Mutant("verdict_pins");

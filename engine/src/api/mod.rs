@@ -14,5 +14,6 @@ pub(crate) use machine::COSTLY_PER_CALL_MAX;
 pub use machine::{ApplyEntry, Replies, StateMachine, VIEWS_PER_GROUP_MAX};
 pub use per_group::{GroupState, PerGroup};
 pub use session::{Session, SessionCall};
+pub(crate) use settings::EVERY_ENTRIES_DEFAULT;
 pub use settings::{CoreSettings, LimitError, PAYLOAD_BYTES_MAX, ReadPolicy, SnapshotSettings, TimingPreset};
 pub use snapshot::{BadSnapshot, BytesLoading, BytesView, exactly};

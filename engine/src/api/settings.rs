@@ -196,7 +196,7 @@ impl CoreSettings {
     /// Bounds each group's log by a part of what all entries of the core may use. A group that cannot commit, or whose snapshots fail, is
     /// refused there, and leaves the rest to the others.
     pub(crate) fn bound_groups(&mut self, entry_bytes_max: u64) {
-        if mutant::GROUPS_UNBOUNDED.on() {
+        if mutant::GROUPS_UNBOUNDED.on() || mutant::PRESSURE_SILENT.on() {
             return;
         }
         let uncommitted = u32::try_from(entry_bytes_max / UNCOMMITTED_PART).unwrap_or(u32::MAX);
@@ -248,7 +248,7 @@ impl Default for CoreSettings {
 #[derive(Clone, Debug)]
 pub struct SnapshotSettings {
     /// Entries applied since the last one after which a group takes another; 0: they do not count. Groups are spread over the last
-    /// quarter of this.
+    /// quarter of this. At the default of 10,000 a large group waits longer, until its log is twice the size of its last snapshot.
     pub every_entries: u64,
     /// The same in bytes of the log; 0: they do not count. A quarter of what entries may use of the log is enough whatever is set, unless both
     /// are 0: then snapshots are taken on order only.
@@ -292,10 +292,13 @@ impl SnapshotSettings {
     }
 }
 
+/// See [`SnapshotSettings::every_entries`].
+pub(crate) const EVERY_ENTRIES_DEFAULT: u64 = 10_000;
+
 impl Default for SnapshotSettings {
     fn default() -> SnapshotSettings {
         SnapshotSettings {
-            every_entries: 10_000,
+            every_entries: EVERY_ENTRIES_DEFAULT,
             every_bytes: 64 << 20,
             keep_trailing_entries: 1_000,
             keep_trailing_bytes: 8 << 20,

@@ -203,7 +203,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return;
         }
         self.balance.next = self.io.now.after(INTERVAL);
-        self.balance.brought_up = self.snapshots.brought_up().collect();
+        self.balance.brought_up = self.snapshots.brought_up().chain(self.resuming_nodes()).collect();
         for at in (0..self.balance.transfers.len()).rev() {
             let (slot, to) = self.balance.transfers[at];
             let group = &self.groups[slot as usize];

@@ -30,7 +30,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let own = u64::from(self.groups[slot.0 as usize].uncommitted_bytes());
         let most = self.io.wal.entry_bytes_max() / TOGETHER_PART;
         // Those who wait for an answer are the clients of what is not committed, and a few others.
-        match is_within(own, self.io.request_bytes, bytes, most) || mutant::SHARES_ADD_UP.on() {
+        let is_unbounded = mutant::SHARES_ADD_UP.on() || mutant::GROUPS_UNBOUNDED.on();
+        match is_within(own, self.io.request_bytes, bytes, most) || is_unbounded {
             true => Ok(()),
             false => Err(busy(Busy::GroupUncommitted)),
         }

@@ -321,7 +321,8 @@ impl<D: Disk> Wal<D> {
             return;
         }
         // Before writers are refused the owners are asked, whatever is dead.
-        let asks = self.is_worth_rewriting() || self.pressure() >= Pressure::Urgent;
+        let asks = self.is_worth_rewriting()
+            || (self.pressure() >= Pressure::Urgent && !mutant::PRESSURE_SILENT.on());
         if !asks && self.reclaim.pinned_by.is_some_and(|stream| self.pins(stream, limit)) {
             return;
         }
@@ -481,7 +482,7 @@ impl<D: Disk> Wal<D> {
             }
         }
         // Verdicts may be of streams that are over, so that no owner will ever deal with them.
-        let old = |verdict: &Verdict| verdict.at.is_some_and(|at| at < limit);
+        let old = |verdict: &Verdict| verdict.at.is_some_and(|at| at < limit && !mutant::VERDICT_PINS.on());
         let verdicts: Vec<_> = self.losses.verdicts().filter(|(_, verdict)| old(verdict)).collect();
         for (slot, verdict) in &verdicts {
             self.losses.accuse(*slot, Verdict { at: None, ..*verdict });

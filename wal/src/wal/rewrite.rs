@@ -11,6 +11,7 @@ use super::relocate::Relocation;
 use super::{EntryHeader, Kind, StreamSlot, Wal};
 use crate::disk::Disk;
 use crate::format::{BLOCK, Lsn, RECORD_OVERHEAD_MAX, RecordHeader};
+use crate::mutant;
 use crate::wal::moved::Moved;
 
 /// Payload bytes that are read and put at a time: small enough not to hold up the batches of writers.
@@ -231,7 +232,8 @@ impl<D: Disk> Wal<D> {
         }
         self.pay(debt_bytes);
         // A large stream is its owner's business as long as there is time.
-        let is_due = bytes <= self.options.rewrite_bytes_max || pressure >= Pressure::Urgent;
+        let is_due = bytes <= self.options.rewrite_bytes_max
+            || (pressure >= Pressure::Urgent && !mutant::LARGE_UNMOVED.on());
         if !is_due || !self.begin_relocation(stream, limit) {
             self.reclaim.request(stream, bytes, limit);
             self.stats.rewrites_refused += 1;

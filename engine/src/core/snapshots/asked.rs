@@ -48,6 +48,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             cause: Cause::Heals,
             relay_from: Moment(0),
             broken_at: None,
+            began_at: None,
             reported: self.io.now,
             file: None,
         });

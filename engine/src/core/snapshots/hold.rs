@@ -2,7 +2,7 @@
 //!
 //! It stays when the log of the core asks for old entries as well, or a transfer under load would begin anew for ever. That is bounded in
 //! three ways. The transfer gets on, or holds nothing. It is sent faster than `transfer_bytes_per_s` where the log behind it would grow to
-//! its part of what entries may use before it ends ([`is_hurried`]). And where proposals are about to be refused all the same, the entries go.
+//! its part of what entries may use before it ends ([`is_hurried`]), or where other groups write that much meanwhile. And where proposals are about to be refused all the same, the entries go.
 
 use logdrive_shard::{LogIndex, Moment, NodeId};
 use logdrive_wal::Disk;
@@ -92,6 +92,16 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         held.chain(sent).chain(relayed).min().unwrap_or(LogIndex(u64::MAX))
     }
 
+    /// Nodes that have just got a snapshot and nothing yet of the log behind it.
+    pub(in crate::core) fn resuming_nodes(&self) -> impl Iterator<Item = NodeId> {
+        let waits = |hold: &&Hold| {
+            let group = &self.groups[hold.slot as usize];
+            let is_open = hold.until > self.io.now && group.is_leader() && group.commit() > hold.index;
+            is_open && self.matched(hold.slot, hold.to) <= hold.index
+        };
+        self.snapshots.transfers.holds.iter().filter(waits).map(|hold| hold.to)
+    }
+
     /// What a member is known to have of the log that this node leads.
     fn matched(&self, slot: u32, member: NodeId) -> LogIndex {
         let report = self.groups[slot as usize].report();
@@ -101,25 +111,35 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Sees which files are to be sent faster than the settings say.
     pub(super) fn look_at_haste(&mut self) {
         for at in 0..self.snapshots.transfers.outgoing.len() {
+            let end = self.io.wal.durable_end();
+            let written = end - *self.snapshots.transfers.outgoing[at].began_at.get_or_insert(end);
             let outgoing = &self.snapshots.transfers.outgoing[at];
-            let is_hurried =
-                outgoing.file.as_deref().is_some_and(|file| self.is_pressed_for_time(outgoing.slot, file));
+            let is_hurried = outgoing
+                .file
+                .as_deref()
+                .is_some_and(|file| self.is_pressed_for_time(outgoing.slot, file, written));
             if let Some(file) = self.snapshots.transfers.outgoing[at].file.as_deref_mut() {
                 file.is_hurried = is_hurried;
             }
         }
     }
 
-    fn is_pressed_for_time(&self, slot: u32, file: &Sending) -> bool {
-        let (stream, index) = (self.io.lanes[slot as usize].stream, file.header.index.0);
-        let Some((first, last)) = self.io.wal.entries(stream) else { return false };
-        let behind = u128::from(last.saturating_sub(index.max(first - 1)));
-        let bytes = behind * u128::from(self.io.wal.entry_bytes(stream)) / u128::from(last - first + 1);
+    /// `written`: bytes that all groups have written since the transfer began. They push the entries behind the file into the oldest segment.
+    fn is_pressed_for_time(&self, slot: u32, file: &Sending, written: u64) -> bool {
         let files = self.snapshots.transfers.outgoing.len().max(1) as u64;
-        let room = self.io.wal.entry_bytes_max() / BEHIND_PART / files;
-        let arrived = file.arrived.bytes(&file.header);
+        let room = self.io.wal.entry_bytes_max() / BEHIND_PART;
+        let behind = self.bytes_behind(slot, file.header.index).saturating_mul(files).max(written);
         !mutant::TRANSFER_OUTRUN.on()
-            && is_hurried(u64::try_from(bytes).unwrap_or(u64::MAX), room, arrived, file.total())
+            && is_hurried(behind, room, file.arrived.bytes(&file.header), file.total())
+    }
+
+    /// About the bytes of a group's entries behind an index.
+    fn bytes_behind(&self, slot: u32, index: LogIndex) -> u64 {
+        let stream = self.io.lanes[slot as usize].stream;
+        let Some((first, last)) = self.io.wal.entries(stream) else { return 0 };
+        let behind = u128::from(last.saturating_sub(index.0.max(first - 1)));
+        let bytes = behind * u128::from(self.io.wal.entry_bytes(stream)) / u128::from(last - first + 1);
+        u64::try_from(bytes).unwrap_or(u64::MAX)
     }
 }
 

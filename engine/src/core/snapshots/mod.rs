@@ -12,6 +12,7 @@
 //! | `send` | a leader brings up a member that its log does not reach any more |
 //! | `hold` | the log behind a snapshot stays for who has just got it |
 //! | `asked` | members that ask by themselves, and those that do not take what they are offered |
+//! | `line` | the members that wait for their turn |
 //! | `relay` | a follower sends in the place of a leader that sends enough |
 //! | `receive` | the other end |
 //! | `status` | what is told about it |
@@ -22,6 +23,7 @@
 mod asked;
 mod hold;
 mod install;
+mod line;
 mod load;
 mod receive;
 mod relay;
@@ -143,6 +145,7 @@ pub(super) fn open_store<D: Disk>(
     let mut space_reserve_bytes = snapshots.files.space_reserve_bytes;
     if space_reserve_bytes == SnapshotFileSettings::default().space_reserve_bytes
         && settings.wal.budget_bytes > 0
+        && !crate::mutant::RESERVE_FIXED.on()
     {
         space_reserve_bytes = space_reserve_bytes.min(settings.wal.budget_bytes);
     }

@@ -179,6 +179,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             cause: Cause::OnBehalf(leader),
             relay_from: Moment(0),
             broken_at: None,
+            began_at: None,
             reported: self.io.now,
             file: Some(Box::new(file)),
         };

@@ -19,9 +19,9 @@ const CHUNKS_READY_MAX: u64 = 2;
 // Times, in heartbeat intervals.
 
 /// A receiver that does not get on is asked where it is.
-const ASK_AFTER: u32 = 10;
+pub(super) const ASK_AFTER: u32 = 10;
 /// The group is told that the transfer goes on, or waits.
-const REPORT_AFTER: u32 = 50;
+pub(super) const REPORT_AFTER: u32 = 50;
 /// A receiver of which nothing was heard for so long is given up.
 pub(super) const SILENCE_MAX: u32 = 100;
 /// A file is kept open for a receiver that there is no way to, and the log behind it for one that was just brought up.
@@ -55,6 +55,8 @@ pub(super) struct Outgoing {
     pub(super) relay_from: Moment,
     /// Since when there is no way to it, or no leadership.
     pub(super) broken_at: Option<Moment>,
+    /// Where the core's log ended when the first file was offered. A newer file that takes its place does not move this.
+    pub(super) began_at: Option<u64>,
     /// When the group heard of it last.
     pub(super) reported: Moment,
     pub(super) file: Option<Box<Sending>>,
@@ -177,6 +179,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 cause: Cause::Behind,
                 relay_from: Moment(0),
                 broken_at: None,
+                began_at: None,
                 reported: now,
                 file: None,
             };
@@ -307,7 +310,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.report_transfer(slot, to, status);
     }
 
-    fn report_transfer(&mut self, slot: u32, to: NodeId, status: SnapshotStatus) {
+    pub(super) fn report_transfer(&mut self, slot: u32, to: NodeId, status: SnapshotStatus) {
         if !self.groups[slot as usize].is_leader() {
             return self.report_on_behalf(slot, to);
         }
@@ -399,44 +402,6 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.report_transfer(slot, to, SnapshotStatus::Moving);
         }
         true
-    }
-
-    /// Looks after those who wait, which may be as many as there are groups: now and then, and when something has happened.
-    fn tend_line(&mut self) {
-        let now = self.io.now;
-        self.snapshots.transfers.next_look = now.after(self.beats(ASK_AFTER));
-        let report = self.beats(REPORT_AFTER);
-        let places = self.io.settings.snapshots.transfers_max.max(1) as usize;
-        let mut line = std::mem::take(&mut self.snapshots.transfers.line);
-        line.retain(|&(slot, to), waiting| {
-            let of = slot as usize;
-            let link = self.io.links.get(waiting.link);
-            let has_way = link.is_some_and(|link| link.up && link.generation == waiting.generation);
-            let leads = self.groups[of].is_leader() && self.groups[of].term() == waiting.wanted.term;
-            if !has_way || !leads || self.lives[of] != waiting.life {
-                // The group has ended the attempt, and asks again if it must.
-                return false;
-            }
-            let has_place = self.snapshots.transfers.outgoing.len() < places;
-            if !self.is_relayed(waiting, has_place)
-                && has_place
-                && let Some(file) = self.begin_file(slot, waiting.wanted)
-            {
-                let begun = Outgoing { file: Some(Box::new(file)), ..*waiting };
-                self.snapshots.transfers.outgoing.push(begun);
-                return false;
-            }
-            if now.since(waiting.reported) >= report {
-                waiting.reported = now;
-                self.report_transfer(slot, to, SnapshotStatus::Moving);
-            }
-            true
-        });
-        // Reporting asks for nothing new, so nobody came into the line meanwhile.
-        self.snapshots.transfers.counters.waited +=
-            u64::from(self.snapshots.transfers.outgoing.len() >= places);
-        self.snapshots.transfers.relays.retain(|of, _| line.contains_key(of));
-        self.snapshots.transfers.line = line;
     }
 
     /// Begins to send the newest file of a group, if there is one that helps; otherwise sees to it that there will be.

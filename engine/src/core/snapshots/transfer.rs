@@ -146,6 +146,8 @@ pub(super) struct Transfers {
     pub(super) outgoing: Vec<Outgoing>,
     /// Members that wait for a file or for their turn, by slot.
     pub(super) line: BTreeMap<(u32, NodeId), Outgoing>,
+    /// The line is served from here on, and then from its start: a member that keeps falling behind in one group must not starve the others.
+    pub(super) next_in_line: (u32, NodeId),
     /// When to look at the line again, whatever happens; and that something has happened before.
     pub(super) next_look: Moment,
     pub(super) is_stirred: bool,
@@ -196,6 +198,7 @@ impl Transfers {
         Transfers {
             outgoing: Vec::new(),
             line: BTreeMap::new(),
+            next_in_line: (0, NodeId::NONE),
             next_look: Moment(0),
             is_stirred: false,
             written: 0,

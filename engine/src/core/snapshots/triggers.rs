@@ -10,7 +10,7 @@ use logdrive_shard::{LogIndex, Moment, Random};
 use logdrive_wal::Disk;
 
 use super::{ASKED_MAX, Asked, GroupSnapshots, Snapshots};
-use crate::api::{Busy, Error, StateMachine};
+use crate::api::{Busy, EVERY_ENTRIES_DEFAULT, Error, StateMachine};
 use crate::core::lane::{Flags, Lane};
 use crate::core::requests::busy;
 use crate::core::{Core, PortId, Slot};
@@ -22,6 +22,9 @@ const LOOKS: u64 = 64;
 const LOOK_SHIFT_MAX: u32 = 10;
 /// Bytes that are counted beside the group's hot state before its growth is looked at.
 const LOOK_BYTES: u64 = 1 << 16;
+/// With the default `every_entries`, a snapshot waits until the log is this many times as large as the last one (dissertation, 5.1.2).
+/// Otherwise a large group under small writes would rewrite its state all the time.
+const EXPANSION: u64 = 2;
 /// The first pause after a failure; it doubles with each one.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The longest pause.
@@ -89,8 +92,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let spread = if state.index == LogIndex(0) { 768 } else { 256 };
         let threshold = |threshold| spread_out(threshold, self.snapshots.seed, self.ids[at].0, spread);
         let entries = self.io.lanes[at].applied.0 - state.index.0;
+        let is_worth_it = settings.every_entries != EVERY_ENTRIES_DEFAULT
+            || state.log_bytes >= state.file_bytes.saturating_mul(EXPANSION);
         let is_due = is_full
-            || (settings.every_entries > 0 && entries >= threshold(settings.every_entries))
+            || (settings.every_entries > 0 && is_worth_it && entries >= threshold(settings.every_entries))
             || (settings.every_bytes > 0 && state.log_bytes >= threshold(settings.every_bytes));
         if is_full && self.io.lanes[at].flags.raise(Flags::LOG_FULL) {
             self.snapshots.counters.logs_full += 1;
@@ -141,7 +146,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.snapshots.next_ease = self.io.now.after(EASE_INTERVAL);
         let space = self.io.wal.space();
         let room =
-            if mutant::GROUPS_UNBOUNDED.on() { space.budget_bytes } else { self.io.wal.entry_bytes_max() };
+            if mutant::PRESSURE_SILENT.on() { space.budget_bytes } else { self.io.wal.entry_bytes_max() };
         if space.used_bytes < room / 2 || !self.snapshots.due.is_empty() {
             return;
         }
