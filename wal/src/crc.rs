@@ -7,9 +7,9 @@
 /// From so many bytes on three sums at a time are worth their overhead.
 const LONG_BYTES: usize = 1536;
 
-/// Continues the checksum `crc`.
+/// Continues the CRC-32C `crc`, which is 0 at the beginning. Faster than a general implementation for short inputs.
 #[inline]
-pub(crate) fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
+pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
     #[cfg(target_arch = "x86_64")]
     if bytes.len() < LONG_BYTES && std::arch::is_x86_feature_detected!("sse4.2") {
         // SAFETY: the processor has the instructions that the function is compiled for, as was just asked.

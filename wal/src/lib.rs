@@ -100,6 +100,7 @@ mod wal;
 
 pub use buffer::Buffer;
 pub use buggify::{Buggify, CUT_BATCH, Point};
+pub use crc::crc32c_append;
 pub use disk::{ALIGNMENT, Completion, Disk, DiskError, Done, FileId, Op, OpenMode, Token};
 pub use histogram::Histogram;
 pub use ring::{DiskFacts, DurableChoice, DurableWrites, RingDisk, RingError, RingOptions};

@@ -178,6 +178,7 @@ impl Cache {
     }
 
     /// The entry at `index`, if it is cached.
+    #[inline(always)]
     pub(super) fn get(&self, window: &Window, index: u64) -> Option<(EntryKind, &[u8])> {
         let head = self.head(window, index)?;
         let start = head.offset as usize;
@@ -185,6 +186,7 @@ impl Cache {
     }
 
     /// Payload bytes of the entry at `index`, if it is cached.
+    #[inline(always)]
     pub(super) fn len_of(&self, window: &Window, index: u64) -> Option<u32> {
         self.head(window, index).map(|head| head.len)
     }
@@ -249,6 +251,7 @@ impl Cache {
         emptied.members = members;
     }
 
+    #[inline(always)]
     fn head(&self, window: &Window, index: u64) -> Option<&Head> {
         window.contains(index).then(|| {
             let head = &self.heads[self.reference(window, index) as usize];
@@ -257,6 +260,7 @@ impl Cache {
         })
     }
 
+    #[inline(always)]
     fn reference(&self, window: &Window, index: u64) -> u32 {
         if window.spill == NIL {
             window.inline[index as usize % INLINE]
@@ -268,13 +272,7 @@ impl Cache {
     /// Adds a reference at the end of a window.
     fn refer(&mut self, window: &mut Window, reference: u32) {
         if window.spill == NIL && window.count as usize == INLINE {
-            let spill = self.spills_free.pop().unwrap_or_else(|| {
-                self.spills.push(VecDeque::new());
-                (self.spills.len() - 1) as u32
-            });
-            let queue = &mut self.spills[spill as usize];
-            queue.extend((window.first..window.end()).map(|index| window.inline[index as usize % INLINE]));
-            window.spill = spill;
+            self.spill(window);
         }
         if window.spill == NIL {
             window.inline[window.end() as usize % INLINE] = reference;
@@ -284,6 +282,19 @@ impl Cache {
         window.count += 1;
     }
 
+    /// Moves the references of a window that is full into a queue.
+    #[inline(never)]
+    fn spill(&mut self, window: &mut Window) {
+        let spill = self.spills_free.pop().unwrap_or_else(|| {
+            self.spills.push(VecDeque::new());
+            (self.spills.len() - 1) as u32
+        });
+        let queue = &mut self.spills[spill as usize];
+        queue.extend((window.first..window.end()).map(|index| window.inline[index as usize % INLINE]));
+        window.spill = spill;
+    }
+
+    #[inline(always)]
     fn pop_first(&mut self, window: &mut Window) {
         let reference = self.reference(window, window.first);
         self.free(reference);
@@ -296,6 +307,7 @@ impl Cache {
     }
 
     /// An empty window gives its queue back.
+    #[inline(always)]
     fn maybe_unspill(&mut self, window: &mut Window) {
         if window.count == 0 && window.spill != NIL {
             self.spills_free.push(window.spill);
@@ -303,6 +315,7 @@ impl Cache {
         }
     }
 
+    #[inline(always)]
     fn free(&mut self, reference: u32) {
         let head = &mut self.heads[reference as usize];
         let chunk = head.chunk;
@@ -322,6 +335,7 @@ impl Cache {
     }
 
     /// A chunk with room for `len` more bytes.
+    #[inline(always)]
     fn chunk_for(&mut self, len: usize) -> u32 {
         if len > SHARED_PAYLOAD_BYTES_MAX {
             return self.open_chunk(len);
@@ -337,6 +351,7 @@ impl Cache {
     }
 
     /// Takes an empty chunk into use, as the newest.
+    #[cold]
     fn open_chunk(&mut self, capacity: usize) -> u32 {
         let reused = if capacity == CHUNK_BYTES { self.chunks_free.pop() } else { None };
         let chunk = reused.or_else(|| self.chunks_bare.pop()).unwrap_or_else(|| {
@@ -358,6 +373,7 @@ impl Cache {
     }
 
     /// Takes an empty chunk out of use.
+    #[cold]
     fn retire(&mut self, chunk: u32) {
         let Chunk { older, newer, .. } = self.chunks[chunk as usize];
         match older {

@@ -107,7 +107,7 @@ pub use held::Held;
 pub(crate) use links::APPEND_BYTES_MAX;
 pub use metrics::{CoreMetrics, LinkMetrics, RefusedVotes, Survey};
 pub use open::{Disks, OpenError};
-pub(crate) use prefetch::prefetch_bytes;
+pub(crate) use prefetch::{prefetch, prefetch_bytes};
 pub use replicas::LEVEL_WITH_REPLICAS;
 pub use round_trips::RoundTrip;
 pub use snapshots::{

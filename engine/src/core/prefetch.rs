@@ -9,7 +9,7 @@ pub(super) const AHEAD: usize = 4;
 
 /// Asks for all cache lines of `value`.
 #[inline(always)]
-pub(super) fn prefetch<T>(value: &T) {
+pub(crate) fn prefetch<T>(value: &T) {
     prefetch_lines(std::ptr::from_ref(value).cast(), size_of::<T>());
 }
 

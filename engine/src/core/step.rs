@@ -157,6 +157,7 @@ impl<D: Disk> Io<D> {
     }
 
     /// Writes an entry that [`Wal::admit`] let in to the log and to the cache.
+    #[inline(always)]
     pub(super) fn write_entry(
         &mut self,
         slot: u32,

@@ -13,7 +13,7 @@ use super::garbage::Garbage;
 use super::load::KvLoading;
 use super::look::Look;
 use super::reply::{Failure, Reply};
-use super::table::Table;
+use super::table::{PREFETCH_BATCH, Table, prefetch_keys};
 use super::view::KvView;
 use crate::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
 
@@ -110,9 +110,14 @@ impl StateMachine for KvMachine {
         if !self.garbage.is_empty() {
             self.garbage.sweep();
         }
-        for entry in entries {
-            replies.push_with(|reply| self.execute(entry.slot, entry.index, entry.payload, reply));
-            replies.charge(self.groups[entry.slot as usize].take_copied());
+        for batch in entries.chunks(PREFETCH_BATCH) {
+            if batch.len() > 1 {
+                prefetch_keys(&self.groups, batch);
+            }
+            for entry in batch {
+                replies.push_with(|reply| self.execute(entry.slot, entry.index, entry.payload, reply));
+                replies.charge(self.groups[entry.slot as usize].take_copied());
+            }
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use logdrive_wal::crc32c_append;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
 use super::digest::mix;
@@ -168,6 +169,13 @@ impl Record {
         }
     }
 
+    /// Asks the processor for the beginning of its key.
+    pub(super) fn prefetch_key(&self) {
+        if let Body::String(bytes) = &self.body {
+            prefetch_bytes(&bytes[..bytes.len().min(1)]);
+        }
+    }
+
     /// Gives the key a string and an end, in place if the length stays the same.
     pub(super) fn set(&mut self, value: &[u8], end: u64) {
         let (key_len, value_at, ends) = (self.key().len(), self.value_at(), self.ends());
@@ -237,8 +245,8 @@ impl Record {
         };
         // Two checksums from different starts make 64 bits; the lengths tell where the key ends.
         let lengths = u64::from(self.key_len) << 32 | u64::from(self.len);
-        let low = u64::from(crc32c::crc32c(&bytes[..self.len as usize]));
-        let high = u64::from(crc32c::crc32c_append(0x9E37_79B9, &bytes[self.value_at()..self.len as usize]));
+        let low = u64::from(crc32c_append(0, &bytes[..self.len as usize]));
+        let high = u64::from(crc32c_append(0x9E37_79B9, &bytes[self.value_at()..self.len as usize]));
         mix(mix(lengths) ^ (high << 32 | low))
     }
 

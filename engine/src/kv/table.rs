@@ -35,6 +35,9 @@ const STEPS_PER_LOOK: usize = 1 << 10;
 const EPOCHS_MAX: u32 = u32::MAX / 2;
 
 mod edit;
+mod prefetch;
+
+pub(super) use prefetch::{PREFETCH_BATCH, prefetch_keys};
 
 /// The value of a bucket of a chunk.
 pub(super) type Chunk = HashTable<Record>;
@@ -361,6 +364,10 @@ impl Table {
             self.ends.insert((record.end(), hash));
         }
         let chunk = chunk_mut(&mut self.first, &mut self.rest, place);
+        if chunk.len() == chunk.capacity() {
+            // It grows, and hashes every key again.
+            chunk.iter().for_each(Record::prefetch_key);
+        }
         chunk.insert_unique(hash, record, |record| hash_of(record.key()));
         if self.len > self.chunks() * CHUNK_KEYS {
             self.split();
@@ -375,6 +382,7 @@ impl Table {
         let from = added & (self.mask >> 1) as usize;
         let keys = std::mem::take(chunk_mut(&mut self.first, &mut self.rest, from));
         let mut halves = [Chunk::with_capacity(keys.len() / 2), Chunk::with_capacity(keys.len() / 2)];
+        keys.iter().for_each(Record::prefetch_key);
         for record in keys {
             let hash = hash_of(record.key());
             let half = usize::from(place(address(hash), self.mask, added + 1) == added);

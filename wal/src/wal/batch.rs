@@ -55,7 +55,7 @@ impl Batch {
     }
 
     /// Puts a record in, which fits, and returns its position.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn put(&mut self, header: &RecordHeader, payload: &[u8]) -> Lsn {
         let lsn = self.lsn.plus(self.len as u64);
         let out = &mut self.buffer.as_mut_slice()[self.len..];
