@@ -382,3 +382,18 @@ fn who_tried_in_vain_for_long_does_not_wait_when_there_is_a_quorum_again() {
         assert!(took < 1_200, "seed {seed}: {took} ms");
     }
 }
+
+#[test]
+fn the_last_of_a_thousand_groups_has_a_leader_within_2_2_election_timeouts_of_a_kill() {
+    for preset in [TimingPreset::Lan, TimingPreset::Default] {
+        let mut setup = Setup { groups: 3_000, ..Setup::default() };
+        preset.apply_to(&mut setup.settings.shard);
+        let timeout = setup.settings.shard.election_base;
+        let mut cluster = Cluster::new(setup);
+        cluster.run_for(5 * timeout);
+        assert_eq!(leaders(&mut cluster).iter().filter(|&&leader| leader == 2).count(), 1_000);
+        cluster.kill(2);
+        cluster.run_for(timeout * 22 / 10);
+        assert_eq!(leaders(&mut cluster).iter().filter(|&&leader| leader == 0).count(), 0, "{preset:?}");
+    }
+}

@@ -206,7 +206,9 @@ pub(crate) async fn run_link<M: StateMachine>(
     link: &Link,
 ) -> LinkEnd {
     let run = futures_lite::future::or(read_link(cell, connector, link), write_link(cell, link));
-    let silence = cell.base.node.settings.core.shard.election_base.max(SILENCE_MIN);
+    let election_base = cell.base.node.settings.core.shard.election_base;
+    super::retransmit::shorten_timeout(std::os::fd::AsFd::as_fd(&link.connection.socket), election_base);
+    let silence = election_base.max(SILENCE_MIN);
     futures_lite::future::or(run, watch_silence(link, silence)).await
 }
 

@@ -32,6 +32,7 @@ mod nodes;
 mod notify;
 mod port;
 mod reply;
+mod retransmit;
 mod roll;
 mod session;
 mod settings;
