@@ -154,14 +154,24 @@ pub(crate) fn load(path: &Path) -> Result<NodeConfig, Failure> {
 
 /// The default budget depends on the file system and is divided between the node's cores.
 fn set_budget(config: &mut NodeConfig) {
-    if config.log_budget_bytes != 0 {
-        return;
-    }
     let existing = config.engine.dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
     // If the file system does not answer, the log's own default stays; it will meet the same error and say so.
     let Ok(space) = rustix::fs::statvfs(existing) else { return };
     let total = space.f_blocks.saturating_mul(space.f_frsize);
-    let budget = (total / BUDGET_PART).min(BUDGET_BYTES_MAX);
+    let Some(budget) =
+        other_budget(config.log_budget_bytes, total, config.engine.cores, &config.engine.core.wal)
+    else {
+        return;
+    };
+    if config.log_budget_bytes != 0 {
+        tracing::warn!(
+            file_system_bytes = total,
+            budget_bytes = budget,
+            "log.budget_bytes leaves no room for snapshots on this file system; the log keeps to a smaller budget"
+        );
+        config.engine.core.wal.budget_bytes = budget / u64::from(config.engine.cores);
+        return;
+    }
     let wal = &mut config.engine.core.wal;
     wal.budget_bytes = budget / u64::from(config.engine.cores);
     if !config.has_segment_bytes {
@@ -169,6 +179,16 @@ fn set_budget(config: &mut NodeConfig) {
         let known = largest_segment(&config.engine.dir).min(wal.segment_bytes);
         wal.segment_bytes = fitting_segment(wal).max(known);
     }
+}
+
+/// The node's budget on a file system of `total` bytes, unless it is the one that is `written`. A log whose budget the file system cannot hold
+/// would fill it before it asks for snapshots, and leave no room for them.
+fn other_budget(written: u64, total: u64, cores: u16, wal: &logdrive_wal::Options) -> Option<u64> {
+    if written == 0 {
+        return Some((total / BUDGET_PART).min(BUDGET_BYTES_MAX));
+    }
+    let least = crate::config::SEGMENTS_MIN * wal.segment_bytes * u64::from(cores);
+    (total > 0 && written > total / 10 * 9).then(|| (total / 2).max(least))
 }
 
 /// The size of the largest segment in a data directory; 0 if there is none.
@@ -258,6 +278,16 @@ fn start_failure(error: &StartError) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_budget_that_the_file_system_cannot_hold_is_lowered() {
+        let budget = |written: u64, total: u64| {
+            other_budget(written << 20, total << 20, 1, &logdrive_wal::Options::default())
+        };
+        assert_eq!(budget(65_536, 20_000), Some(10_000 << 20));
+        assert_eq!(budget(65_536, 500), Some(320 << 20), "not below what a log needs");
+        assert_eq!([budget(15_000, 20_000), budget(15_000, 0)], [None, None]);
+    }
 
     #[test]
     fn a_small_file_system_and_many_cores_get_segments_that_fit() {

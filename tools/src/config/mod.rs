@@ -17,6 +17,8 @@ mod snapshots;
 mod text;
 mod units;
 
+pub(crate) use settings::SEGMENTS_MIN;
+
 use std::io::Read;
 use std::ops::Range;
 use std::path::Path;
