@@ -90,7 +90,8 @@ fn every_kind_of_damage_is_made_up_for_by_the_other_members() {
         Rot::Unreadable,
     ];
     for (seed, what) in kinds.into_iter().enumerate() {
-        play(20 + seed as u64, |world| {
+        // Not those of heavy runs, in which nothing may be damaged.
+        play([28, 21, 22, 23, 24, 25, 26][seed], |world| {
             damage(world, 2, what)?;
             world.run_for(SECOND)?;
             start_again(world, 2, [Stop::PowerLoss, Stop::Kill, Stop::Clean][seed % 3])

@@ -1,10 +1,10 @@
 //! Requests cross the mesh between the cores of a node in simulated runs: lanes fill, are served late and are lost with a node, clients
 //! leave before their answers come, and every request that is waited for is answered once.
 
+use crate::sim_coverage::cover;
 use logdrive::mesh::Limits;
 use logdrive_tools::sim::clock::{MILLISECOND, SECOND};
 use logdrive_tools::sim::faults::{Fault, FaultId, FaultKind, FaultSet, Stop};
-use logdrive_tools::sim::many::{Manner, run_many};
 use logdrive_tools::sim::oracle;
 use logdrive_tools::sim::plan::{MachineKind, Plan, Profile};
 use logdrive_tools::sim::run::guard;
@@ -28,14 +28,7 @@ fn requests_cross_the_mesh_whatever_strikes_and_every_path_of_it_is_reached() {
         ticks: 3_000,
         ..Plan::new([Profile::Membership, Profile::Disk, Profile::Network][seed as usize % 3], seed)
     };
-    let mut told = Vec::new();
-    let manner = Manner { jobs: 2, until_broken: false, json: false };
-    let (summary, first, _) = run_many(40..64, manner, &plan, &mut told);
-    assert!(first.is_none(), "{}", String::from_utf8_lossy(&told));
-    for path in PATHS {
-        let count = summary.reached.get(path).copied().unwrap_or(0);
-        assert!(count > 0, "{path} was never met:\n{}", summary.table());
-    }
+    cover(40..64, plan, &PATHS);
 }
 
 /// A world of three nodes with three cores each under load, in which nothing goes wrong by itself.
@@ -90,6 +83,9 @@ fn the_lanes_to_a_slow_core_fill_and_empty_again_and_a_crash_takes_what_is_in_th
         });
         assert_eq!(verdict, Ok(()), "seed {seed}");
         assert!(met(&world, "mesh: requests") > 1_000, "seed {seed}: {:?}", world.reached);
+        if full > 100 && lost > 0 && !crate::sweep::is_full() {
+            break;
+        }
     }
     assert!(full > 100 && lost > 0, "{full} requests found no room, {lost} lanes were lost");
 }

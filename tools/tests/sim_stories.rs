@@ -418,6 +418,58 @@ fn a_node_whose_log_has_no_room_for_a_snapshot_that_arrived_waits_without_turnin
         heal(&mut world);
         let (at, _) = world.home(full.0 as usize - 1, GROUP);
         installed += world.core(at).map_or(0, |core| core.snapshot_counters().installed);
+        if installed > 0 && !crate::sweep::is_full() {
+            break;
+        }
     }
     assert!(installed > 0, "no node fell behind the logs of the others");
+}
+
+/// Longer than the ten election timeouts within which the check `service` demands a leader that works.
+const SERVICE: Nanos = 4 * SECOND;
+
+#[test]
+fn service_returns_when_a_follower_still_hears_the_removed_leader_and_never_heard_its_successor() {
+    for_seeds(4, |seed| {
+        let (mut world, old) = calm(Plan { groups: 1, cores: 1, clients: 1, ..plan(seed, 4) });
+        let [deaf, successor, _] = all_but(&world, old)[..] else { panic!("four nodes") };
+        strike(&mut world, FaultKind::Apart { one: place(deaf), other: place(successor), breaks: false });
+        world.run_for(PATIENCE).expect("all is well");
+        strike(&mut world, FaultKind::Transfer { group: 0, to: place(successor) });
+        world.run_for(40 * MILLISECOND).expect("all is well");
+        // Of four voters the first four possible changes remove one each; the operator is patient.
+        strike(&mut world, FaultKind::Change { group: 0, choice: 6 << 24 | place(old) });
+        world.run_for(PATIENCE).expect("all is well");
+        world.stop_node(place(successor) as usize, Stop::Kill).expect("all is well");
+        world.run_for(SERVICE).expect("the other two serve");
+        assert!(world.leader_of(GROUP).is_some_and(|leader| leader != place(old) as usize));
+    });
+}
+
+#[test]
+fn service_returns_when_the_disk_of_the_leader_is_full() {
+    for_seeds(4, |seed| {
+        let plan = Plan { groups: 1, cores: 1, clients: 2, ..plan(seed, 3) };
+        let mut world = world(plan, |shape| shape.filler_bytes = 0);
+        world.run_for(2 * PATIENCE).expect("all is well");
+        let full = world.leader_of(GROUP).expect("a leader");
+        strike(&mut world, FaultKind::DiskFull { node: full as u32, left: 0 });
+        world.run_for(2 * SERVICE).expect("the other two serve");
+        assert_ne!(world.leader_of(GROUP), Some(full));
+    });
+}
+
+#[test]
+fn new_members_hear_their_leaders_among_eighteen_nodes() {
+    // This seed's cluster does not number its replicas, so that every node takes a position in every group.
+    let plan = Plan { groups: 24, cores: 1, clients: 0, ..plan(2, 18) };
+    let mut world = world(plan, |shape| (shape.everybody_votes, shape.filler_bytes) = (false, 0));
+    world.run_for(PATIENCE).expect("all is well");
+    for group in 0..24 {
+        // The first possible change adds a learner.
+        strike(&mut world, FaultKind::Change { group, choice: 0 });
+    }
+    world.run_for(100 * MILLISECOND).expect("all is well");
+    assert!(world.reached["changes answered"] >= 20, "{:?}", world.reached);
+    heal(&mut world);
 }

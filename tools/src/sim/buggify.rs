@@ -35,7 +35,7 @@ pub struct Whims {
     one_in: [u64; PLACES.len()],
     is_on: Cell<bool>,
     /// Cores whose caches give up what they hold in every turn, as bits.
-    forgetful: Cell<u64>,
+    forgetful: Cell<u128>,
     struck: RefCell<[u64; PLACES.len()]>,
 }
 

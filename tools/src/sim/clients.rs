@@ -174,7 +174,8 @@ impl World {
         }
         let Some((key, action)) = key else {
             if kind.is_write() {
-                let padding = self.random.clients.below(self.shape.padding) as usize;
+                let padding_max = self.padding_max();
+                let padding = self.random.clients.below(padding_max) as usize;
                 out.resize(8 + padding, token as u8);
             }
             return out;

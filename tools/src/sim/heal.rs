@@ -30,7 +30,7 @@ impl World {
         }
         self.replace_failing_disks()?;
         self.note(None, || format!("troubles stop; stays broken: {broken:?} (from 0)"));
-        Ok(())
+        if self.shape.is_heavy { self.flood_orphans() } else { Ok(()) }
     }
 
     /// Stops all troubles, and starts whoever is down.
@@ -100,8 +100,12 @@ impl World {
     }
 
     /// Whether a node takes part: it runs, has CPU, and lost nothing.
-    fn is_well(&self, node: usize) -> bool {
+    pub(super) fn is_well(&self, node: usize) -> bool {
         self.nodes[node].responds(self.now) && !self.nodes[node].is_spoiled
+    }
+
+    fn groups_with_quorum(&self) -> impl Iterator<Item = GroupId> {
+        self.groups().filter(|&group| !self.is_orphaned(group))
     }
 
     /// The members of a group that are well, as its leader sees the members.
@@ -138,7 +142,9 @@ impl World {
         if let Some(node) = down {
             return Some((None, format!("node {} is down", node.id)));
         }
-        let unrest = self.groups().find_map(|group| self.group_unrest(group).map(|why| (Some(group), why)));
+        let unrest = self
+            .groups_with_quorum()
+            .find_map(|group| self.group_unrest(group).map(|why| (Some(group), why)));
         let unrest = unrest.or_else(|| self.waiting_requests().map(|why| (None, why)));
         let mut well = (0..self.nodes.len()).filter(|&node| self.is_well(node));
         unrest.or_else(|| well.find_map(|node| self.mesh_unrest(node)))
@@ -210,7 +216,8 @@ impl World {
     /// Every group takes a write at the leader that it has.
     pub fn every_group_takes_a_write(&mut self, limit: Nanos) -> Verdict {
         let end = self.now + limit;
-        let mut open: Vec<(GroupId, Option<u64>)> = self.groups().map(|group| (group, None)).collect();
+        let mut open: Vec<(GroupId, Option<u64>)> =
+            self.groups_with_quorum().map(|group| (group, None)).collect();
         loop {
             let mut left = Vec::new();
             for (group, attempt) in open {
@@ -254,13 +261,16 @@ impl World {
             self.client_acts_later(client, pause);
         }
         self.run_for(2 * self.unit() + SECOND)?;
-        self.stop_clients();
         let limit = self.longest_heal();
+        if self.shape.is_heavy {
+            self.catch_up_under_load(limit)?;
+        }
+        self.stop_clients();
         self.settle(limit)?;
         self.every_group_takes_a_write(limit)?;
         self.settle(limit)?;
         ensure(
-            self.groups().all(|group| self.leader_of(group).is_some()),
+            self.groups_with_quorum().all(|group| self.leader_of(group).is_some()),
             "every group has a leader",
             String::new,
         )

@@ -57,7 +57,10 @@ impl World {
                     node,
                     id: CoreId(core as u16),
                     platter: SimDisk::new(options.clone()).platter(),
-                    snapshots: snapshot_platter(options),
+                    snapshots: snapshot_platter(SimOptions {
+                        capacity_bytes: self.shape.snapshot_disk_bytes,
+                        ..options
+                    }),
                     last_blocks: Vec::new(),
                     groups: Vec::new(),
                     names: BootNames::default(),
@@ -126,6 +129,10 @@ impl World {
     fn choose_level(&mut self) {
         let mut random = stream(self.plan.seed, Purpose::Level, 0);
         match random.below(6) {
+            // Streams are moved in parts from this level on.
+            _ if self.shape.is_heavy => {
+                self.nodes.iter_mut().for_each(|node| node.level = LEVEL_WITH_REPLICAS)
+            }
             0 => {}
             1 | 2 => {
                 let rises = within(&mut random, 0..self.plan.ticks * MILLISECOND);
@@ -150,14 +157,15 @@ impl World {
         }
     }
 
-    /// All nodes, or in a larger cluster now and then three or five of them.
+    /// All nodes, or in a larger cluster now and then three or five of them; in heavy runs two.
     fn choose_founders(&self, random: &mut logdrive_shard::Random) -> Vec<NodeId> {
         let mut founders: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
         let few = match random.below(3) {
             _ if self.shape.everybody_votes => founders.len(),
+            0 if self.shape.is_heavy => 2,
             0 => 3,
             1 => 5,
-            _ => founders.len(),
+            _ => founders.len().min(logdrive_shard::VOTERS_MAX),
         };
         while founders.len() > few {
             founders.remove(random.below(founders.len() as u64) as usize);

@@ -5,7 +5,9 @@
 //! group's counter after the command (8 bytes), then the reply of the key-value machine.
 
 use std::cell::{Cell, RefCell};
+use std::ops::Range;
 use std::rc::Rc;
+use std::sync::LazyLock;
 
 use logdrive::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
 use logdrive::kv::KvMachine;
@@ -149,9 +151,22 @@ impl Machine {
 /// Bytes of the counter in a snapshot, before what the key-value machine writes.
 const HEADER: usize = 16;
 
-/// Byte `at` of the filler of a state: a file that is put together from two states does not load.
-fn filler(digest: u64, at: u32) -> u8 {
-    (digest.rotate_left(at % 61) ^ u64::from(at)).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_be_bytes()[0]
+/// Fillers are cut from this many random bytes, from a place that the state chooses.
+const NOISE_BYTES: usize = 1 << 20;
+
+/// Appends a part of the filler of a state: a file that is put together from two states does not load.
+fn fill(digest: u64, places: Range<u32>, out: &mut Vec<u8>) {
+    static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| {
+        let mut random = logdrive_shard::Random::new(1);
+        (0..NOISE_BYTES / 8).flat_map(|_| random.next_u64().to_le_bytes()).collect()
+    });
+    let mut from = (digest.wrapping_add(places.start.into()) % NOISE_BYTES as u64) as usize;
+    let mut left = places.len();
+    while left > 0 {
+        let piece = &NOISE[from..NOISE_BYTES.min(from + left)];
+        out.extend_from_slice(piece);
+        (from, left) = (0, left - piece.len());
+    }
 }
 
 /// A frozen state: the counter, and the view of the key-value machine.
@@ -247,10 +262,8 @@ impl StateMachine for Machine {
         let own = HEADER as u32 + self.filler_bytes;
         if view.written < own {
             let end = own.min(view.written.saturating_add(bytes_max.max(HEADER) as u32));
-            out.extend((view.written..end).map(|at| match at.checked_sub(HEADER as u32) {
-                None => view.counter[at as usize],
-                Some(at) => filler(view.digest, at),
-            }));
+            out.extend_from_slice(view.counter.get(view.written as usize..).unwrap_or_default());
+            fill(view.digest, view.written.saturating_sub(HEADER as u32)..end - HEADER as u32, out);
             view.written = end;
             return end == own && view.kv.is_none();
         }
@@ -276,17 +289,18 @@ impl StateMachine for Machine {
         loading.counter.extend_from_slice(counter);
         let (own, rest) = rest.split_at(rest.len().min((self.filler_bytes - loading.filler) as usize));
         let digest = loading.counter.last_chunk().copied().map_or(0, u64::from_le_bytes);
-        for &byte in own {
-            if byte != filler(digest, loading.filler) {
-                let at = HEADER as u64 + u64::from(loading.filler);
-                return Err(BadSnapshot::Malformed {
-                    at,
-                    what: "a filler of another state",
-                    found: byte.into(),
-                });
-            }
-            loading.filler += 1;
+        let mut expected = Vec::new();
+        fill(digest, loading.filler..loading.filler + own.len() as u32, &mut expected);
+        if own != expected {
+            let same = own.iter().zip(&expected).take_while(|(found, wanted)| found == wanted).count();
+            let at = (HEADER + same) as u64 + u64::from(loading.filler);
+            return Err(BadSnapshot::Malformed {
+                at,
+                what: "a filler of another state",
+                found: own[same].into(),
+            });
         }
+        loading.filler += own.len() as u32;
         match (&mut self.kv, &mut loading.kv) {
             (Some(kv), Some(loading)) if !rest.is_empty() => kv.load_part(loading, rest),
             (None, None) if !rest.is_empty() => Err(BadSnapshot::Trailing { at: HEADER as u64 }),

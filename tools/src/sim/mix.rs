@@ -1,6 +1,7 @@
 //! Which faults a run is made of: the whole list follows from the plan, before anything runs.
 
 use logdrive_shard::Random;
+use logdrive_wal::OpKind;
 
 use super::clock::{MICROSECOND, MILLISECOND, Nanos, SECOND};
 use super::disk_faults::{draw_fault, draw_rot};
@@ -91,6 +92,10 @@ fn weights(plan: &Plan) -> [u64; CLASSES.len()] {
         //                     Cr CT SL Bl Pa SC Sp Pt Br Cu Li Cl Re CS CD Tr Ch DS DF Di DG Ro Sn SR SD CI Tp Bu Re Ap As St
         Profile::Default => {
             [3, 2, 2, 1, 2, 1, 1, 2, 1, 1, 1, 1, 1, 0, 1, 2, 1, 1, 1, 1, 1, 1, 3, 1, 1, 1, 3, 1, 1, 1, 1, 1]
+        }
+        // Groups of two voters survive no loss: nothing is wiped or damaged.
+        Profile::Disk if plan.is_heavy() => {
+            [3, 2, 0, 1, 2, 0, 0, 1, 0, 0, 0, 0, 1, 0, 0, 1, 0, 0, 2, 0, 0, 0, 2, 0, 2, 1, 0, 0, 0, 1, 0, 1]
         }
         Profile::Disk => {
             [3, 3, 2, 2, 1, 0, 1, 1, 0, 0, 0, 0, 1, 0, 0, 1, 1, 4, 3, 8, 1, 8, 6, 2, 4, 3, 4, 1, 0, 0, 1, 2]
@@ -256,6 +261,11 @@ fn make(class: Class, shape: &Shape, random: &mut Random) -> (Nanos, FaultKind) 
         Class::SnapshotRot => {
             let place = random.next_u64() as u32;
             (0, FaultKind::SnapshotRot { node, core, place, what: draw_rot(random) })
+        }
+        Class::SnapshotDisk if shape.is_heavy => {
+            let fails = logdrive_wal::Fault::next(OpKind::Write, logdrive_wal::FaultKind::Errno(libc::EIO));
+            let fault = logdrive_wal::Fault { times: 1 + random.below(16) as u32, ..fails };
+            (0, FaultKind::SnapshotDisk { node, core, fault })
         }
         Class::SnapshotDisk => (0, FaultKind::SnapshotDisk { node, core, fault: draw_fault(random) }),
         Class::CrashInStart => {

@@ -27,6 +27,7 @@
 //! | `observer`, `oracle` | the places at which a run is looked at; the checks |
 //! | `heal` | the end of a run: a quorum heals, then everybody |
 //! | `run`, `trace`, `report`, `story` | one run, what is kept of it, how it is told |
+//! | `heavy` | runs whose logs are small and overwritten all the time |
 //! | `many`, `summary` | many runs, and what they were made of |
 //! | `minimise`, `listing` | a smaller run that breaks the same; lists of faults as files |
 //! | `cli` | the command |
@@ -45,6 +46,7 @@ pub mod disk;
 pub mod disk_faults;
 pub mod faults;
 mod heal;
+mod heavy;
 pub mod listing;
 mod lives;
 mod log_traps;

@@ -9,7 +9,7 @@ use super::faults::{Fault, FaultSet};
 use super::listing::FaultList;
 
 /// Nodes, at most.
-pub const NODES_MAX: u32 = 9;
+pub const NODES_MAX: u32 = 18;
 /// Cores of a node, at most.
 pub const CORES_MAX: u32 = 4;
 /// Groups, at most.
@@ -138,12 +138,20 @@ pub struct Plan {
 /// The simulated time of a run's troubles if nobody says otherwise, in milliseconds.
 pub const TICKS_DEFAULT: u64 = 20_000;
 
+/// Every seventh seed takes its profile to the extreme: `disk` overwrites small logs all the time, and `membership` has more nodes than a
+/// group has positions for.
+fn is_extreme(seed: u64) -> bool {
+    seed % 7 == 6
+}
+
 impl Plan {
     /// The run of a profile and a seed.
     pub fn new(profile: Profile, seed: u64) -> Plan {
         let mut random = super::random::stream(seed, super::random::Purpose::Shape, 0);
         let mut pick = |choices: &[u32]| choices[random.below(choices.len() as u64) as usize];
         let (nodes, cores, groups) = match profile {
+            Profile::Disk if is_extreme(seed) => (3, 1, 8),
+            Profile::Membership if is_extreme(seed) => (NODES_MAX, 1, 3),
             Profile::Default | Profile::Disk | Profile::Network => (3, 2, 32),
             Profile::Membership => (pick(&[4, 5, 5, 6]), 2, 12),
             Profile::Scale => (pick(&[3, 5, 7, 9]), pick(&[2, 3, 4]), pick(&[200, 500, 1_000])),
@@ -151,6 +159,8 @@ impl Plan {
         };
         let machine = match pick(&[0, 1]) {
             0 => MachineKind::Register,
+            // Only its commands come in all sizes.
+            _ if profile == Profile::Disk && is_extreme(seed) => MachineKind::Register,
             _ => MachineKind::Kv,
         };
         let clients = match profile {
@@ -160,6 +170,11 @@ impl Plan {
         };
         let (list, only, overrides, ticks) = (None, None, Vec::new(), TICKS_DEFAULT);
         Plan { seed, profile, nodes, cores, groups, clients, ticks, machine, list, only, overrides }
+    }
+
+    /// Whether small logs are overwritten all the time; see `heavy.rs`.
+    pub(super) fn is_heavy(&self) -> bool {
+        self.profile == Profile::Disk && is_extreme(self.seed)
     }
 
     /// The end of the troubles, on the world's clock.

@@ -117,6 +117,7 @@ fn phases(world: &mut World) -> Verdict {
     world.come_to_rest()?;
     world.heal_the_rest()?;
     world.come_to_rest()?;
+    world.orphan_a_group()?;
     world.tell(|observer, world| observer.finished(world))
 }
 

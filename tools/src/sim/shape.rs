@@ -8,10 +8,10 @@ use logdrive::mesh::Limits;
 use logdrive_shard::Random;
 
 use super::clock::{MICROSECOND, MILLISECOND, Nanos};
-use super::mix;
 use super::plan::{Plan, Profile};
 use super::random::{Purpose, chance, stream};
 use super::snaps;
+use super::{heavy, mix};
 
 /// Size of a core's disk.
 pub(super) const DISK_BYTES: u64 = 4 << 30;
@@ -78,6 +78,12 @@ pub struct Shape {
     pub filler_bytes: u32,
     /// When snapshots are taken, and how they travel.
     pub snapshots: SnapshotSettings,
+    /// See `heavy.rs`.
+    pub(super) is_heavy: bool,
+    /// Streams with more bytes than this are moved in parts.
+    pub(super) rewrite_bytes: u64,
+    /// Size of the disk of a core's snapshots.
+    pub(super) snapshot_disk_bytes: u64,
 }
 
 impl Shape {
@@ -86,7 +92,7 @@ impl Shape {
         let mut random = stream(plan.seed, Purpose::Shape, 1);
         let preset = match plan.profile {
             Profile::Default | Profile::Scale => TimingPreset::Default,
-            _ if chance(&mut random, 2) => TimingPreset::Lan,
+            _ if chance(&mut random, 2) || plan.is_heavy() => TimingPreset::Lan,
             _ => TimingPreset::Default,
         };
         let think = match plan.profile {
@@ -116,7 +122,7 @@ impl Shape {
             requests_max: [2, 6, MESH.requests_max, MESH.requests_max][mesh.below(4) as usize],
             bytes_max: [128, 1 << 10, MESH.bytes_max, MESH.bytes_max][mesh.below(4) as usize],
         };
-        Shape {
+        let mut shape = Shape {
             preset,
             frame_takes: 30 * MICROSECOND..30 * MICROSECOND + MILLISECOND,
             frame_rarely_one_in: 200,
@@ -137,7 +143,14 @@ impl Shape {
             has_whims: true,
             filler_bytes,
             snapshots,
+            is_heavy: plan.is_heavy(),
+            rewrite_bytes: logdrive_wal::Options::default().rewrite_bytes_max,
+            snapshot_disk_bytes: DISK_BYTES,
+        };
+        if shape.is_heavy {
+            heavy::reshape(&mut shape, plan, &mut stream(plan.seed, Purpose::Shape, 7));
         }
+        shape
     }
 
     /// Short timing and short thinking, as the stories want it.
@@ -147,6 +160,7 @@ impl Shape {
         self.patience = 1_500 * MILLISECOND;
         (self.socket_bytes, self.segment_bytes, self.scrubs) = (256 << 10, 128 << 10, false);
         (self.has_whims, self.mesh, self.log_bytes) = (false, MESH, LOG_BYTES);
+        (self.is_heavy, self.snapshot_disk_bytes) = (false, DISK_BYTES);
         self
     }
 
@@ -163,6 +177,7 @@ impl Shape {
         settings.wal.scrub_interval_s = if self.scrubs { 1 } else { 3_600 };
         settings.wal.payload_bytes_max = 16 << 10;
         settings.wal.budget_bytes = self.log_bytes;
+        settings.wal.rewrite_bytes_max = self.rewrite_bytes;
         settings.wal.batch_bytes_max = rarely(64 << 10, 4096) as u32;
         settings.wal.writes_in_flight = rarely(4, 1) as u32;
         settings.payload_bytes_max = 8 << 10;

@@ -259,7 +259,7 @@ impl World {
                 self.slow_disks();
             }
             FaultKind::DiskFull { .. } => self.empty_disks(node),
-            FaultKind::Trap { .. } => self.release(active),
+            FaultKind::Trap { .. } => self.release(active)?,
             _ => {}
         }
         Ok(())
@@ -295,7 +295,7 @@ impl World {
     pub(super) fn work_out_ways(&mut self) {
         let nodes = self.nodes.len();
         let mut ways = vec![Way::default(); nodes * nodes];
-        let is_inside = |inside: u16, node: usize| inside >> node & 1 == 1;
+        let is_inside = |inside: u16, node: usize| inside >> (node % 16) & 1 == 1;
         for (what, node) in self.active_kinds() {
             for (at, way) in ways.iter_mut().enumerate() {
                 let (from, to) = (at / nodes, at % nodes);
@@ -399,7 +399,7 @@ impl World {
     pub(super) fn empty_disks(&mut self, node: usize) {
         for at in self.nodes[node].cores.clone() {
             self.cores[at].platter.set_capacity(DISK_BYTES);
-            self.cores[at].snapshots.set_capacity(DISK_BYTES);
+            self.cores[at].snapshots.set_capacity(self.shape.snapshot_disk_bytes);
         }
     }
 

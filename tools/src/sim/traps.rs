@@ -87,6 +87,8 @@ pub(super) struct Sprung {
     /// Parts of snapshots that each core has taken.
     parts: Vec<u64>,
     broken: u32,
+    /// This node runs with shorter timeouts until the trap is over.
+    retimed: Option<usize>,
 }
 
 impl Trap {
@@ -226,7 +228,7 @@ impl World {
     }
 
     /// The trap is over.
-    pub(super) fn release(&mut self, active: usize) {
+    pub(super) fn release(&mut self, active: usize) -> Verdict {
         let node = self.active[active].node;
         self.work_out_ways();
         self.slow_disks();
@@ -240,6 +242,7 @@ impl World {
             FaultKind::Trap { what: Trap::FullDisk, .. } => self.empty_disks(node),
             _ => {}
         }
+        self.active[active].sprung.retimed.map_or(Ok(()), |node| self.start_with_times(node, 1_000))
     }
 
     // -- the traps -----------------------------------------------------------------------------------------------------------
@@ -285,6 +288,11 @@ impl World {
             let stopped = self.stop_node(supporter, Stop::PowerLoss);
             self.slow_to_notice = None;
             stopped?;
+            if at.is_multiple_of(2) {
+                // What it promised under its former settings still binds it.
+                self.nodes[supporter].times_permille = 100;
+                self.active[active].sprung.retimed = Some(supporter);
+            }
             self.start_later(supporter, MILLISECOND);
         } else {
             self.cut_off(active, leader, &[supporter]);

@@ -161,7 +161,7 @@ impl File {
 }
 
 fn set(pages: &mut BTreeMap<u64, Page>, at: u64, page: &Page) {
-    if page.iter().all(|&b| b == 0) {
+    if page[..] == [0; ALIGNMENT][..] {
         pages.remove(&at);
     } else {
         pages.insert(at, page.clone());

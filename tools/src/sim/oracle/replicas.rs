@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use logdrive::core::Slot;
 use logdrive_shard::{GroupId, LogIndex, Membership, NodeId, ReplicaNumber, Role};
+use logdrive_wal::Ticket;
 
 use crate::sim::node::CoreAt;
 use crate::sim::observer::{ChangedSlot, Observer, Verdict, ensure};
@@ -24,6 +25,8 @@ pub struct Replicas {
     /// The newest configuration of each group that some member knew to be committed.
     committed: BTreeMap<GroupId, (LogIndex, Membership)>,
     lived: BTreeMap<(GroupId, NodeId), Lived>,
+    /// Tombstones that are not durable yet. A crash may bring their replicas back, with all they had.
+    pending: Vec<(CoreAt, Slot, Ticket)>,
 }
 
 /// What a core tells of its replica.
@@ -94,6 +97,10 @@ impl Replicas {
             return Ok(());
         }
         let seen = Seen { number, lowest, is_member: !membership.is_empty() };
+        let ends = |lived: &Lived| !lived.is_over && lived.last != number;
+        if self.lived.get(&(group, node)).is_some_and(ends) {
+            self.pending.push((at, slot, core.log().last_ticket()));
+        }
         self.see(group, node, &seen).map_err(|broken| broken.in_group(group).on_node(node))
     }
 }
@@ -112,6 +119,10 @@ impl Observer for Replicas {
             let node = world.node_id(core);
             self.lived.retain(|(_, lived_on), _| *lived_on != node);
         }
+        for (_, slot, _) in self.pending.extract_if(.., |pending| pending.0 == core) {
+            let place = (world.groups_of(core)[slot.0 as usize].id, world.node_id(core));
+            self.lived.entry(place).and_modify(|lived| lived.is_over = false);
+        }
         let groups = world.groups_of(core).len() as u32;
         (0..groups).try_for_each(|slot| self.look_at(world, core, Slot(slot), (Role::Follower, LogIndex(0))))
     }
@@ -119,6 +130,9 @@ impl Observer for Replicas {
     fn turned(&mut self, world: &World, core: CoreAt, changed: &[ChangedSlot]) -> Verdict {
         if world.is_spoiled(world.node_of(core)) {
             return Ok(());
+        }
+        if let Some(live) = world.core(core) {
+            self.pending.retain(|&(at, _, ticket)| at != core || ticket > live.log().durable());
         }
         for ChangedSlot { slot, before, now } in changed {
             let Some(live) = world.core(core) else { return Ok(()) };

@@ -66,6 +66,14 @@ impl Observer for Served {
         "service"
     }
 
+    fn opened(&mut self, world: &World, at: CoreAt) -> Verdict {
+        // Nobody may have looked while it was down.
+        if let Some(since) = self.able.get_mut(world.node_of(at)) {
+            *since = None;
+        }
+        Ok(())
+    }
+
     fn turned(&mut self, world: &World, _: CoreAt, _: &[ChangedSlot]) -> Verdict {
         self.look_when_due(world)
     }
@@ -152,6 +160,8 @@ impl Served {
         let is_old = |since: Option<Nanos>| since.is_some_and(|since| since <= begin);
         let is_whole = |node: usize| self.lacked.get(&(group, node)).is_none_or(|lacked| *lacked < begin);
         let able: Vec<usize> = (0..nodes).filter(|&node| is_old(self.able[node]) && is_whole(node)).collect();
+        let is_voter = |node: &usize| able.iter().any(|&other| counts_on(world, group, other, *node));
+        let able: Vec<usize> = able.iter().copied().filter(is_voter).collect();
         let hears = |from: usize, to: usize| from == to || is_old(self.passes[from * nodes + to]);
         (1..1_u32 << able.len()).rev().find_map(|choice| {
             let chosen: Vec<usize> =
@@ -178,6 +188,12 @@ fn is_whole(world: &World, node: usize, group: GroupId) -> bool {
             let status = core.group_status(slot);
             !status.raft.lost.is_any() && status.unreadable.is_none() && status.stopped.is_none()
         })
+}
+
+/// Whether `voter` is one by the configuration that `node` knows.
+fn counts_on(world: &World, group: GroupId, node: usize, voter: usize) -> bool {
+    let (at, slot) = world.home(node, group);
+    world.core(at).is_some_and(|core| core.membership(slot).0.is_voter(NodeId(voter as u32 + 1)))
 }
 
 /// Whether these nodes are a quorum of each configuration that one of them knows.

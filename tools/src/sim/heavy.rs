@@ -1,0 +1,120 @@
+//! Heavy runs: clients overwrite small logs several times a second, so that a log that stops making room is full at once.
+//!
+//! Budgets go from the smallest allowed upward, and snapshots lie on a small disk. Most values are small and a few are as large as they may
+//! be. Some groups have two voters: when a node is lost for good, they are left with entries that they cannot commit. The other groups must go
+//! on, and the node must catch up afterwards while the load continues.
+
+use logdrive::snapshot::SnapshotFileSettings;
+use logdrive_shard::{GroupId, LogIndex, NodeId, Random};
+
+use super::clock::{MILLISECOND, Nanos};
+use super::observer::{Broken, Verdict};
+use super::ops::OpKind;
+use super::plan::Plan;
+use super::random::chance;
+use super::shape::Shape;
+use super::world::World;
+
+/// The disk of a core's snapshots: smaller than the default reserve.
+const SNAPSHOT_DISK_BYTES: u64 = 48 << 20;
+/// One value in this many is large.
+const LARGE_ONE_IN: u64 = 12;
+/// Padding of a large value, at most: it fits into a payload together with the header of a session.
+const LARGE_BYTES: u64 = 8_000;
+/// Writes that a group gets just after it has lost its quorum.
+const ORPHANED_WRITES: u32 = 400;
+/// How often the members that catch up are looked at.
+const LOOK: Nanos = 20 * MILLISECOND;
+
+/// Turns the shape of an ordinary run into that of a heavy one.
+pub(super) fn reshape(shape: &mut Shape, plan: &Plan, random: &mut Random) {
+    let mut pick = |choices: &[u64]| choices[random.below(choices.len() as u64) as usize];
+    shape.think = 40 * MILLISECOND;
+    shape.padding = pick(&[300, 3_000]);
+    shape.segment_bytes = pick(&[64 << 10, 128 << 10]);
+    shape.log_bytes =
+        pick(&[5, 5, 6, 8, 16]) * shape.segment_bytes + pick(&[0, 4 << 10]) * u64::from(plan.groups);
+    shape.rewrite_bytes = pick(&[4 << 10, shape.rewrite_bytes]);
+    shape.snapshot_disk_bytes = SNAPSHOT_DISK_BYTES;
+    shape.filler_bytes = pick(&[0, 3_000, 20_000]) as u32;
+    let snapshots = &mut shape.snapshots;
+    (snapshots.every_entries, snapshots.every_bytes) = (10_000, pick(&[32 << 10, 64 << 20]));
+    snapshots.group_log_bytes_max = 256 << 20;
+    snapshots.slice_bytes = 64 << 10;
+    snapshots.transfer_bytes_per_s = pick(&[32 << 10, 64 << 20]);
+    snapshots.files.space_reserve_bytes = SnapshotFileSettings::default().space_reserve_bytes;
+}
+
+impl World {
+    /// The padding of the next value, at most.
+    pub(super) fn padding_max(&mut self) -> u64 {
+        let is_large = self.shape.is_heavy && chance(&mut self.random.clients, LARGE_ONE_IN);
+        if is_large { LARGE_BYTES } else { self.shape.padding }
+    }
+
+    /// Whether a group has two voters and one of them is lost. It owes no service.
+    pub(super) fn is_orphaned(&self, group: GroupId) -> bool {
+        let is_lost = |voter: &NodeId| !self.is_well(voter.0 as usize - 1);
+        let homes =
+            (0..self.nodes.len()).filter(|&node| self.is_well(node)).map(|node| self.home(node, group));
+        let known = homes.filter_map(|(at, slot)| Some(self.core(at)?.membership(slot)));
+        let voters = known
+            .max_by_key(|(membership, index)| (*index, !membership.is_empty()))
+            .map_or(&[][..], |newest| newest.0.voters());
+        voters.len() == 2 && voters.iter().any(is_lost)
+    }
+
+    /// Leaders that have just lost their quorum, and do not know yet, get as many writes as they take.
+    pub(super) fn flood_orphans(&mut self) -> Verdict {
+        for group in self.groups() {
+            let leader = self.leader_of(group).filter(|&node| self.is_well(node) && self.is_orphaned(group));
+            let Some(leader) = leader else { continue };
+            self.reach("groups orphaned with entries");
+            for _ in 0..ORPHANED_WRITES {
+                self.ask(OpKind::Propose, group, self.nodes[leader].id)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// With every group led, a group of two loses its follower and is flooded. The others must go on until that node comes back.
+    pub(super) fn orphan_a_group(&mut self) -> Verdict {
+        let pair = self.groups().find(|&group| self.shape.is_heavy && self.founders(group).len() == 2);
+        let Some((group, leader)) = pair.and_then(|group| Some((group, self.leader_of(group)?))) else {
+            return Ok(());
+        };
+        let (&[follower], 3..) = (&self.other_voters(group, leader)[..], self.nodes.len()) else {
+            return Ok(());
+        };
+        self.pause(follower, Nanos::MAX);
+        self.flood_orphans()?;
+        self.come_to_rest()?;
+        self.heal_the_rest()?;
+        self.settle(self.longest_heal())
+    }
+
+    /// Runs under load until every member that is well has applied what is committed now.
+    pub(super) fn catch_up_under_load(&mut self, limit: Nanos) -> Verdict {
+        let end = self.now + limit;
+        for group in self.groups() {
+            let wanted = self.applied_by_members(group).max();
+            while !self.is_orphaned(group) && self.applied_by_members(group).min() < wanted {
+                if self.now >= end {
+                    let what = format!("not within {} ms", limit / MILLISECOND);
+                    return Err(Broken::new("members catch up under load", what).in_group(group));
+                }
+                self.run_for(LOOK)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The applied index of each member that is well. In heavy runs the members are the founders.
+    fn applied_by_members(&self, group: GroupId) -> impl Iterator<Item = LogIndex> {
+        let members = self.founders(group).iter().map(|node| node.0 as usize - 1);
+        members.filter(|&node| self.is_well(node)).filter_map(move |node| {
+            let (at, slot) = self.home(node, group);
+            Some(self.core(at)?.applied(slot))
+        })
+    }
+}
