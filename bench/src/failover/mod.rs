@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use self::trial::{Recovery, Trial};
-use crate::cli::{self, FailoverArgs, Fault};
+use crate::cli::{self, FailoverArgs, Fault, RunArgs};
 use crate::compare::subject::parse_options;
 use crate::directory::DataDir;
 use crate::format::{micros, plural};
@@ -59,22 +59,8 @@ impl Prediction {
 /// `logdrive-bench failover`.
 pub(crate) fn run(arguments: &FailoverArgs) -> Result<()> {
     arguments.output.check()?;
-    let own = format!(
-        "--groups={} --rate={} --timing={}",
-        arguments.groups,
-        arguments.rate,
-        cli::timing_name(arguments.timing)
-    );
-    let options = [cli::words(&own), arguments.options.clone()].concat();
-    let parsed = parse_options(&options)?;
+    let (options, parsed) = run_options(arguments)?;
     let (cluster, workload) = (&parsed.cluster, Workload::new(&parsed));
-    ensure!(parsed.load.on == "process", "failover starts its own nodes: leave out --on");
-    ensure!(cluster.nodes >= 3, "a cluster needs at least 3 --nodes to survive the loss of one");
-    ensure!(
-        cluster.groups >= cluster.nodes.into(),
-        "every node must lead a group: use --groups {} or more",
-        cluster.nodes
-    );
     let warnings = target::validate(&parsed)?;
     let mut timing = Config::default();
     cluster.timing.apply_to(&mut timing);
@@ -132,6 +118,27 @@ pub(crate) fn run(arguments: &FailoverArgs) -> Result<()> {
     }
     conclude(&mut results, &reports, &timing);
     results.deliver_after(outcome, &arguments.output)
+}
+
+/// The options of `run` that describe the cluster and the load, as words and parsed.
+fn run_options(arguments: &FailoverArgs) -> Result<(Vec<String>, RunArgs)> {
+    let own = format!(
+        "--groups={} --rate={} --timing={}",
+        arguments.groups,
+        arguments.rate,
+        cli::timing_name(arguments.timing)
+    );
+    let options = [cli::words(&own), arguments.options.clone()].concat();
+    let parsed = parse_options(&options)?;
+    let cluster = &parsed.cluster;
+    ensure!(parsed.load.on == "process", "failover starts its own nodes: leave out --on");
+    ensure!(cluster.nodes >= 3, "a cluster needs at least 3 --nodes to survive the loss of one");
+    ensure!(
+        cluster.groups >= cluster.nodes.into(),
+        "every node must lead a group: use --groups {} or more",
+        cluster.nodes
+    );
+    Ok((options, parsed))
 }
 
 fn conclude(results: &mut Results, reports: &[FaultReport], timing: &Config) {

@@ -42,14 +42,22 @@ impl Clusters<'_> {
         let mut value = self.figure.of(&run);
         if let Some(limit) = self.limit.filter(|_| self.figure == Figure::Throughput) {
             let headroom = limit.micros / Figure::Latency(limit.percentile).of(&run);
-            let clients = f64::from(self.clients[side]) * (headroom * LIMIT_AIM).clamp(0.5, 2.0);
-            self.clients[side] = clients.round().clamp(1.0, CLIENTS_MAX) as u32;
+            self.clients[side] = steer(self.clients[side], headroom);
             value *= headroom.min(1.0);
         }
         self.progress.advance(self.used_after(0));
         self.progress.status(&format!("{}: {}", self.sides[side].point.label, run.line()));
         Ok((run, value))
     }
+}
+
+/// The clients of the next round, given the limit over the last round's latency. Backing off faster than growing keeps most rounds within
+/// the limit although a percentile is noisy.
+fn steer(clients: u32, headroom: f64) -> u32 {
+    let (clients, factor) = (f64::from(clients), headroom * LIMIT_AIM);
+    let next =
+        if factor > 1.0 { (clients * factor.cbrt().min(2.0)).ceil() } else { clients * factor.max(0.25) };
+    next.clamp(1.0, CLIENTS_MAX) as u32
 }
 
 impl Arena for Clusters<'_> {
@@ -100,5 +108,23 @@ impl Arena for Clusters<'_> {
     fn used_after(&self, pairs: usize) -> f64 {
         let round = self.round_seconds * ROUND_OVERHEAD.0 + ROUND_OVERHEAD.1;
         (clock::since(self.started).as_secs_f64() + 2.0 * pairs as f64 * round) / self.budget_seconds
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_clients_settle_below_the_limit_despite_noise() {
+        // Without noise, 200 clients would just meet the limit.
+        let (mut random, mut clients, mut held) = (logdrive_shard::Random::new(1), 1024, 0);
+        for round in 0..100 {
+            let headroom = 200.0 / f64::from(clients) * 100.0 / (60 + random.below(80)) as f64;
+            held += u32::from(headroom >= 1.0);
+            clients = steer(clients, headroom);
+            assert!(round < WARMUP_ROUNDS || (100..250).contains(&clients), "{clients}");
+        }
+        assert!(held >= 80, "{held}");
     }
 }
