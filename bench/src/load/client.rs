@@ -17,8 +17,10 @@ use crate::payload::{Payloads, SEQUENCE_BYTES};
 
 /// The pause before a refused request is sent again.
 const RETRY_NANOS: u64 = 25_000_000;
-/// Retries are limited to this rate, or to the open loop's if that is higher.
+/// Retries are limited to this multiple of an open loop's rate, or to a fixed rate in a closed loop.
+const RETRIES_PER_REQUEST: f64 = 4.0;
 const RETRIES_PER_S: f64 = 10_000.0;
+const RETRIES_PER_S_MIN: f64 = 200.0;
 /// Redirects of one request that are followed without a pause.
 const REDIRECTS_MAX: u8 = 2;
 /// Consecutive requests that share connections, and so system calls.
@@ -239,7 +241,8 @@ impl<'a> Client<'a> {
 
     /// Retries are paced, so that a server that refuses everything does not get many times the load.
     fn retry(&mut self, request: Request, now: u64) {
-        let gap = (1e9 / self.job.workload.rate.unwrap_or(0.0).max(RETRIES_PER_S)) as u64;
+        let per_s = self.job.workload.rate.map_or(RETRIES_PER_S, |rate| rate * RETRIES_PER_REQUEST);
+        let gap = (1e9 / per_s.max(RETRIES_PER_S_MIN)) as u64;
         let paced = self.retries.back().map_or(0, |(at, _)| at + gap);
         self.retries.push_back((paced.max(now + RETRY_NANOS), request));
     }

@@ -27,7 +27,6 @@ const DRAIN_NANOS: u64 = 10_000_000_000;
 const VERIFIED_KEYS: usize = 1000;
 /// Steps in which the latencies of requests that were never sent are recorded.
 const UNSENT_STEPS: u64 = 1000;
-const NICE: i32 = -19;
 const SLICE_NANOS: u64 = 100_000;
 
 static STOP: AtomicBool = AtomicBool::new(false);
@@ -114,7 +113,7 @@ pub(crate) fn delete_keys(job: &Job) -> Result<bool> {
     )
 }
 
-/// Does what this process may do to be woken on time.
+/// Does what this process may do to be woken on time. A higher priority would starve nodes that share its CPUs.
 fn claim_cpu(job: &Job) -> Result<()> {
     if let Some(cpu) = job.cpu {
         let mut set = CpuSet::new();
@@ -125,7 +124,6 @@ fn claim_cpu(job: &Job) -> Result<()> {
     if job.workload.rate.is_some() {
         // All of this is best effort; the reported lateness shows whether it was enough.
         let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1000));
-        let _ = rustix::process::setpriority_process(None, NICE);
         shorten_time_slice();
     }
     Ok(())
