@@ -51,7 +51,7 @@ fn run_with_the_key_value_machine_and_two_cores_per_node_agrees() {
     ];
     let (json, _) = report(&arguments);
     assert_eq!(json["check"]["ok"], true, "{:#}", json["check"]);
-    assert_positive(&json, &["committed_per_s"]);
+    assert_positive(&json, &["check.acknowledged"]);
     assert_eq!(json["disk_probe"].as_array().unwrap().len(), 0);
 }
 
