@@ -24,10 +24,12 @@ fn snapshots_are_written_sent_installed_and_damaged_and_all_members_end_equal() 
 }
 
 #[test]
-fn a_node_without_room_for_the_log_behind_its_snapshot_is_given_no_leaders() {
-    cover(
-        20_245..20_246,
-        |seed| Plan { ticks: 3_000, ..Plan::new(Profile::Swarm, seed) },
-        &["snapshots installed"],
-    );
+fn a_node_that_drops_appends_for_want_of_room_is_given_no_leaders() {
+    for (profile, seed) in [(Profile::Swarm, 20_245), (Profile::Disk, 20_418)] {
+        cover(
+            seed..seed + 1,
+            |seed| Plan { ticks: 3_000, ..Plan::new(profile, seed) },
+            &["snapshots installed"],
+        );
+    }
 }

@@ -225,6 +225,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         while message.count > 0 && !self.has_space(slot, &entries) {
             // The leader repeats what is not taken, in one piece. A log that never has room for all of that takes a part, applies it and
             // makes room for the rest.
+            self.io.note_behind();
             message.count /= 2;
             if message.count == 0 {
                 return;
