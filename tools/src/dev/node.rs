@@ -39,6 +39,10 @@ impl NodeProcess {
         if bootstrap {
             command.arg("--bootstrap");
         }
+        if let Some(directory) = place.config.parent() {
+            // The nodes' note of their disk's probe goes away with the cluster.
+            command.env("TMPDIR", directory);
+        }
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         // A group of its own, so that Ctrl-C in the terminal reaches only the parent, which stops the nodes in order.
         command.process_group(0);
