@@ -28,7 +28,9 @@ impl Candidate {
     /// At most seven, the most promising first. `spare_cpus` is how many each node could have to itself.
     pub(super) fn list(goal: Goal, spare_cpus: usize, may_change_cores: bool) -> Vec<Candidate> {
         let for_latency = goal == Goal::Latency;
-        let mut list = vec![vec![(WRITES, 1)], vec![(BATCH, if for_latency { 64 << 10 } else { 1 << 20 })]];
+        // On a disk that limits operations, fewer writes gain nothing unless each may be larger.
+        let fewer_writes = if for_latency { vec![(WRITES, 1)] } else { vec![(WRITES, 1), (BATCH, 1 << 20)] };
+        let mut list = vec![fewer_writes, vec![(BATCH, if for_latency { 64 << 10 } else { 1 << 20 })]];
         if spare_cpus >= 2 && may_change_cores {
             list.push(vec![(CORES, if for_latency { 2 } else { spare_cpus.min(4) as i64 })]);
         }
