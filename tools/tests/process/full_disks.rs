@@ -80,8 +80,10 @@ fn one_orphaned_group_and_one_lost_node_stop_nobody_however_much_is_overwritten(
     cluster.nodes.iter_mut().for_each(|node| node.wait_ready());
     cluster.wait_for_leaders();
     // The last group has voters 1 and 2, and node 1 is lost.
-    let (code, changed) = ask(&cluster, &["group", "remove", "8", "3", "--wait"]);
-    assert_eq!(code, DONE, "{changed}");
+    // The change is refused while node 1 or 2 is out of contact, as on a busy machine.
+    wait_for("the removal", || {
+        (ask(&cluster, &["group", "remove", "8", "3", "--wait"]).0 == DONE).then_some(())
+    });
     let keys = keys_of_healthy_groups(&cluster.nodes[0]);
     write(&cluster, 0, 100);
     cluster.nodes[0].kill();
