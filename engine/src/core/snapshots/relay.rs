@@ -139,6 +139,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return;
         };
         transfers.is_stirred = true;
+        if relay.word == RelayWord::Done {
+            transfers.refused.remove(&of);
+        }
         known.until = match relay.word {
             // It is being installed, if all goes well.
             RelayWord::Going | RelayWord::Done => now.after(silence),

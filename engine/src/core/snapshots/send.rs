@@ -183,6 +183,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 reported: now,
                 file: None,
             };
+            // What a follower has sent in this node's place was not enough: waiting for it any longer helps nobody.
+            transfers.relays.remove(&(slot, to));
             transfers.line.insert((slot, to), waiting);
             return;
         };
