@@ -78,12 +78,12 @@ fn clients_that_know_only_a_node_without_groups_find_the_others() {
     let says = |node: &Node, what: &str| -> String {
         redis::cmd("CLUSTER").arg(what).query(&mut node.connect().unwrap()).unwrap()
     };
-    wait_for("the new node to hear of the others", || {
-        says(new, "INFO").contains("cluster_state:ok").then_some(())
+    // Until it has heard from a group's leader, it names itself and holds the requests.
+    wait_for("the new node to know every leader and to claim no slots", || {
+        let nodes = says(new, "NODES");
+        let line = nodes.lines().find(|line| line.contains(&format!(":{port}@"))).unwrap();
+        (line.ends_with("connected") && says(new, "INFO").contains("cluster_slots_ok:16384")).then_some(())
     });
-    let nodes = says(new, "NODES");
-    let line = nodes.lines().find(|line| line.contains(&format!(":{port}@"))).unwrap();
-    assert!(line.ends_with("connected"), "a node without groups has no slots: {line}");
     let client = redis::cluster::ClusterClient::new([format!("redis://{}", new.clients)]).unwrap();
     let mut connection = client.get_connection().unwrap();
     for n in 0..10 * GROUPS {
