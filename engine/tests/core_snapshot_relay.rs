@@ -93,6 +93,23 @@ fn a_follower_sends_when_its_leader_sends_as_many_as_it_may() {
     }
 }
 
+/// Simulated time, so the ratio does not depend on the machine.
+#[test]
+fn a_relay_nearly_halves_the_catch_up_when_one_leader_is_the_limit() {
+    let catch_up_ms = |can_relay: bool| {
+        let mut cluster = all_groups_are_behind();
+        if !can_relay {
+            cluster.disconnect(HELPER, AWAY);
+        }
+        let began = cluster.now;
+        cluster.run_until(ms(60_000), |cluster| brought_up(cluster) == GROUPS);
+        (cluster.now - began) / 1_000_000
+    };
+    let (with, without) = (catch_up_ms(true), catch_up_ms(false));
+    println!("catch-up: {with} ms with the relay, {without} ms without");
+    assert!(with * 3 < without * 2, "{with} ms with the relay, {without} ms without");
+}
+
 #[test]
 fn what_a_follower_does_not_bring_to_an_end_its_leader_sends() {
     let mut cluster = all_groups_are_behind();
