@@ -422,6 +422,30 @@ fn groups_that_grow_alike_take_their_snapshots_one_after_the_other_and_a_few_at_
 }
 
 #[test]
+fn small_snapshots_overlap_their_syncs_only_while_the_log_is_half_full() {
+    const GROUPS: u64 = 64;
+    let mut setup = setup();
+    setup.groups = GROUPS;
+    setup.settings.snapshots.at_once = 1;
+    setup.settings.snapshots.slice_interval = std::time::Duration::from_micros(1);
+    setup.settings.wal.segment_bytes = 2 << 20;
+    setup.settings.wal.budget_bytes = 24 << 20;
+    let mut cluster = Cluster::new(setup);
+    cluster.elect();
+    let mut most = 0;
+    for n in 0..2_000 {
+        let token = cluster.propose(1, 1 + n % GROUPS, &[7; 8_000]);
+        while cluster.answer(1, token).is_none() {
+            assert!(cluster.advance(cluster.now + 1_000_000_000));
+            let counters = cluster.core(1).snapshot_counters();
+            most = most.max(counters.begun - counters.written);
+        }
+        assert!(n > 400 || most <= 1, "{most} at the same time in a log with room");
+    }
+    assert!((2..=16).contains(&most), "{most} at the same time");
+}
+
+#[test]
 fn a_start_loads_a_few_snapshots_at_a_time_and_tells_how_far_it_is() {
     let mut setup = setup();
     setup.groups = 12;

@@ -257,7 +257,7 @@ pub struct SnapshotSettings {
     pub keep_trailing_entries: u64,
     /// About so many bytes of them at most, going by what the group's entries took on average since its snapshot before.
     pub keep_trailing_bytes: u64,
-    /// Being written on one core.
+    /// Snapshots that one core writes at the same time. While the log is half full, those that only wait for the disk are not counted.
     pub at_once: u32,
     /// Bytes of entries that no snapshot stands for, above which a group takes no proposals until one does. At most half of what entries may
     /// use of the log, unless snapshots are taken on order only.

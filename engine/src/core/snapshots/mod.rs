@@ -152,7 +152,10 @@ pub(super) fn open_store<D: Disk>(
     let files = SnapshotFileSettings {
         id_seed: seed,
         space_reserve_bytes,
-        writes_max: snapshots.files.writes_max.max(snapshots.at_once),
+        writes_max: snapshots
+            .files
+            .writes_max
+            .max(snapshots.at_once.saturating_add(triggers::OVERLAPPING_MAX)),
         reads_max: snapshots.files.reads_max.max(snapshots.loads_at_once),
         ..snapshots.files.clone()
     };
@@ -335,7 +338,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         let mut next = snapshots.store.next_wake().min(snapshots.next_cut);
         next = next.min(snapshots.next_slice(self.io.others_at));
-        if !snapshots.due.is_empty() && snapshots.writings.len() < self.snapshots_at_once() {
+        if !snapshots.due.is_empty() && self.may_begin_snapshot() {
             next = next.min(snapshots.failures.pause_until);
         }
         next.min(self.next_transfer_work()).max(self.io.now)

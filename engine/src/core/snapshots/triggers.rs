@@ -32,7 +32,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// How often the log is looked at whether it is half full.
 const EASE_INTERVAL: Duration = Duration::from_millis(100);
 /// How many groups are put in line then, at most.
-const EASED_AT_ONCE: usize = 16;
+const EASED_AT_ONCE: usize = 128;
+/// The most snapshots in progress while the log is half full, including those that only wait for the disk.
+pub(super) const OVERLAPPING_MAX: u32 = 16;
 /// How often cutting a log is tried again that had no room to note it.
 pub(super) const CUT_RETRY: Duration = Duration::from_millis(100);
 
@@ -192,14 +194,24 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.io.ports.answer(port, token, result, &index.0.to_le_bytes());
     }
 
-    pub(super) fn snapshots_at_once(&self) -> usize {
-        self.io.settings.snapshots.at_once.max(1) as usize
+    /// Whether another snapshot may begin.
+    ///
+    /// A small snapshot spends nearly all its time waiting for two syncs, and one old segment can hold entries of thousands of groups. So
+    /// while the log is half full, snapshots that only wait for the disk do not count against `at_once`: their syncs overlap.
+    pub(super) fn may_begin_snapshot(&self) -> bool {
+        let (writings, at_once) =
+            (&self.snapshots.writings, self.io.settings.snapshots.at_once.max(1) as usize);
+        writings.len() < at_once
+            || (writings.len() < OVERLAPPING_MAX as usize
+                && writings.iter().filter(|writing| !writing.is_finished).count() < at_once
+                && self.io.wal.space().used_bytes >= self.io.wal.entry_bytes_max() / 2)
     }
 
     /// Begins what is due while there are free places.
     pub(super) fn begin_due_snapshots(&mut self) {
         while self.snapshots.failures.pause_until <= self.io.now
-            && self.snapshots.writings.len() < self.snapshots_at_once()
+            && !self.snapshots.due.is_empty()
+            && self.may_begin_snapshot()
         {
             let Some(slot) = self.snapshots.due.pop_front() else { return };
             self.snapshots.groups[slot as usize].is_due = false;

@@ -27,7 +27,8 @@ pub(super) struct Writing<V> {
     from: usize,
     /// The store has no room at present.
     pub(super) is_stuck: bool,
-    is_finished: bool,
+    /// The store has all its bytes.
+    pub(super) is_finished: bool,
 }
 
 impl<V> Writing<V> {
