@@ -9,7 +9,7 @@ use std::thread::available_parallelism;
 use logdrive::api::CoreSettings;
 use logdrive::runtime::{NodeSettings, PeerAddress};
 use logdrive_shard::{NodeId, VOTERS_MAX};
-use logdrive_tools::redis::{FrontDoorConfig, ReplicaDoor};
+use logdrive_tools::redis::{FrontDoorConfig, ReplicaConfig};
 use toml::Spanned;
 
 use super::file::File;
@@ -290,7 +290,7 @@ impl Check<'_> {
     }
 
     /// Where this node is a replica, and where the others are.
-    fn replicas(&mut self, file: &File) -> Option<ReplicaDoor> {
+    fn replicas(&mut self, file: &File) -> Option<ReplicaConfig> {
         let nodes = file.nodes.get_ref();
         let own = nodes.iter().find(|node| node.id.get_ref() == file.node.get_ref());
         let own = own.and_then(|own| own.replicas.as_ref());
@@ -305,7 +305,7 @@ impl Check<'_> {
         let address = |node: &super::file::Node| {
             node.replicas.as_ref().map(|address| (NodeId(*node.id.get_ref()), address.get_ref().clone()))
         };
-        Some(ReplicaDoor { listen, nodes: nodes.iter().filter_map(address).collect() })
+        Some(ReplicaConfig { listen, nodes: nodes.iter().filter_map(address).collect() })
     }
 
     /// Where to listen: as written, else on loopback at the port that is advertised.

@@ -25,7 +25,7 @@ use std::path::Path;
 
 use logdrive::runtime::NodeSettings;
 use logdrive_shard::NodeId;
-use logdrive_tools::redis::{FrontDoorConfig, ReplicaDoor};
+use logdrive_tools::redis::{FrontDoorConfig, ReplicaConfig};
 
 pub(crate) use check::GROUPS_MAX;
 pub(crate) use monitoring::Monitoring;
@@ -44,7 +44,7 @@ pub(crate) struct NodeConfig {
     /// For the Redis front door.
     pub(crate) front_door: FrontDoorConfig,
     /// Where this node is a replica, if it has an address for that.
-    pub(crate) replicas: Option<ReplicaDoor>,
+    pub(crate) replicas: Option<ReplicaConfig>,
     /// The HTTP port and the zones.
     pub(crate) monitoring: Monitoring,
     /// The log's budget as written, for the whole node; 0: the default, which depends on the file system.

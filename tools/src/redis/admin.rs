@@ -4,6 +4,10 @@
 //! Nothing is forwarded: what only the leader of a group can do is refused by the others with `NOTLEADER` and the address of the
 //! leader, as a redirect. `logdrive group` follows it.
 
+mod nodes;
+mod replicas;
+mod upgrade;
+
 use logdrive::api::Error;
 use logdrive::core::{GroupStatus, GroupSummary, TransferStatus};
 use logdrive::runtime::{CoreClient, PeerAddress, Scope};
@@ -13,14 +17,13 @@ use logdrive_shard::{
 };
 use serde::Serialize;
 
-use super::nodes::{self, NodeRequest};
-use super::observer::Observer;
-use super::request::{Arguments, decimal};
-use super::{replicas, upgrade};
+use self::nodes::NodeRequest;
+use crate::redis::observer::Observer;
+use crate::redis::resp::request::{Arguments, decimal};
 
 /// What an operator asks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Request {
+pub(crate) enum AdminRequest {
     /// `REPORT`: what `logdrive doctor` and `logdrive check` read.
     Report,
     /// `GROUP LIST`
@@ -49,10 +52,10 @@ pub(crate) enum Request {
 }
 
 /// JSON, or the text of an error.
-pub(crate) type Answer = Result<Vec<u8>, String>;
+pub(crate) type AdminResult = Result<Vec<u8>, String>;
 
 /// Reads the arguments of LOGDRIVE, its name excluded; `None` if they are not an operator's request.
-pub(crate) fn parse(arguments: Arguments<'_>) -> Option<Result<Request, String>> {
+pub(crate) fn parse(arguments: Arguments<'_>) -> Option<Result<AdminRequest, String>> {
     let word = |at: usize| arguments.from(at).next().map(<[u8]>::to_ascii_lowercase).unwrap_or_default();
     let number = |at: usize| {
         let number = arguments.from(at).next().and_then(decimal);
@@ -65,23 +68,23 @@ pub(crate) fn parse(arguments: Arguments<'_>) -> Option<Result<Request, String>>
     };
     let (area, sub) = (word(1), word(2));
     let request = match (area.as_slice(), sub.as_slice(), arguments.len()) {
-        (b"report", _, 2) => Ok(Request::Report),
-        (b"group", b"list", 3) => Ok(Request::List),
-        (b"group", b"replicas", 3) => Ok(Request::Replicas),
-        (b"group", b"show", 4) => group().map(Request::Show),
-        (b"group", b"transfer", 4) => group().map(|group| Request::Transfer(group, NodeId::NONE)),
-        (b"group", b"transfer", 5) if word(4) == b"cancel" => group().map(Request::CancelTransfer),
-        (b"group", b"transfer", 5) => group().and_then(|group| Ok(Request::Transfer(group, node(4)?))),
-        (b"group", b"digest", 4) => group().map(Request::Digest),
-        (b"group", b"snapshot", 4) => group().map(Request::Snapshot),
-        (b"group", b"campaign", 4) => group().map(Request::Campaign),
+        (b"report", _, 2) => Ok(AdminRequest::Report),
+        (b"group", b"list", 3) => Ok(AdminRequest::List),
+        (b"group", b"replicas", 3) => Ok(AdminRequest::Replicas),
+        (b"group", b"show", 4) => group().map(AdminRequest::Show),
+        (b"group", b"transfer", 4) => group().map(|group| AdminRequest::Transfer(group, NodeId::NONE)),
+        (b"group", b"transfer", 5) if word(4) == b"cancel" => group().map(AdminRequest::CancelTransfer),
+        (b"group", b"transfer", 5) => group().and_then(|group| Ok(AdminRequest::Transfer(group, node(4)?))),
+        (b"group", b"digest", 4) => group().map(AdminRequest::Digest),
+        (b"group", b"snapshot", 4) => group().map(AdminRequest::Snapshot),
+        (b"group", b"campaign", 4) => group().map(AdminRequest::Campaign),
         (b"group", sub, words) if words >= 4 && change_nodes(sub).is_some_and(|nodes| words >= 4 + nodes) => {
-            group().and_then(|group| Ok(Request::Change(group, change(sub, arguments, node)?)))
+            group().and_then(|group| Ok(AdminRequest::Change(group, change(sub, arguments, node)?)))
         }
-        (b"cluster", b"upgrade", _) => upgrade::parse(arguments).map(Request::Upgrade),
+        (b"cluster", b"upgrade", _) => upgrade::parse(arguments).map(AdminRequest::Upgrade),
         (b"group" | b"node", sub, _) => {
             if let Some(request) = nodes::parse(sub, arguments, node).filter(|_| area == b"node") {
-                return Some(request.map(Request::Node));
+                return Some(request.map(AdminRequest::Node));
             }
             let usage = "GROUP LIST | GROUP SHOW group | GROUP DIGEST group | GROUP TRANSFER group [node|CANCEL] | GROUP CAMPAIGN group | GROUP SNAPSHOT group | \
                          GROUP ADD-LEARNER|ADD-VOTER|PROMOTE|DEMOTE|REMOVE group node | GROUP REPLACE group old new | \
@@ -137,47 +140,47 @@ fn change(
 pub(crate) async fn perform(
     client: &CoreClient,
     observer: Option<&dyn Observer>,
-    request: Request,
-) -> Answer {
+    request: AdminRequest,
+) -> AdminResult {
     match request {
-        Request::Report => {
+        AdminRequest::Report => {
             let observer = observer.ok_or("ERR this node runs without monitoring")?;
             Ok(observer.report_json(&client.measure(Scope::Groups).await))
         }
-        Request::List => {
+        AdminRequest::List => {
             let groups = client.group_list().await;
             let groups = groups.iter().map(GroupRow::from).collect();
             Ok(json(&GroupList { node: client.node().0, groups }))
         }
-        Request::Replicas => Ok(json(&replicas::list(client).await)),
-        Request::Show(group) => {
+        AdminRequest::Replicas => Ok(json(&replicas::list(client).await)),
+        AdminRequest::Show(group) => {
             let status = client.group_status(group).await.map_err(|error| refusal(client, error))?;
-            Ok(json(&Shown::new(client, &status)))
+            Ok(json(&GroupReply::new(client, &status)))
         }
-        Request::Digest(group) => {
+        AdminRequest::Digest(group) => {
             let state = client.group_digest(group).await.map_err(|error| refusal(client, error))?;
             let digest = format!("{:016x}", state.digest);
             Ok(json(&Digest { node: client.node().0, group: group.0, applied: state.applied.0, digest }))
         }
-        Request::Transfer(group, to) => {
+        AdminRequest::Transfer(group, to) => {
             let moved = client.transfer_leadership(group, to).await;
             let leader = moved.map_err(|error| refusal(client, error))?;
-            Ok(json(&Led { group: group.0, leader: leader.0 }))
+            Ok(json(&LeaderReply { group: group.0, leader: leader.0 }))
         }
-        Request::CancelTransfer(group) => {
+        AdminRequest::CancelTransfer(group) => {
             let to = client.cancel_transfer(group).await.map_err(|error| refusal(client, error))?;
             let (leader, cancelled) = (client.node().0, to.map_or(0, |to| to.0));
             Ok(json(&Cancelled { group: group.0, leader, cancelled }))
         }
-        Request::Campaign(group) => {
+        AdminRequest::Campaign(group) => {
             client.campaign(group).await.map_err(|error| refusal(client, error))?;
-            Ok(json(&Led { group: group.0, leader: client.leader_of(group).0 }))
+            Ok(json(&LeaderReply { group: group.0, leader: client.leader_of(group).0 }))
         }
-        Request::Snapshot(group) => {
+        AdminRequest::Snapshot(group) => {
             let index = client.snapshot(group).await.map_err(|error| refusal(client, error))?;
             Ok(json(&Snapshot { node: client.node().0, group: group.0, index: index.0 }))
         }
-        Request::Change(group, change) => {
+        AdminRequest::Change(group, change) => {
             if let Some(stranger) = stranger(client, &change) {
                 let message = format!(
                     "there is no node {stranger}: `logdrive node add {stranger} --peers HOST:PORT --clients HOST:PORT` makes it known"
@@ -188,8 +191,8 @@ pub(crate) async fn perform(
             let index = index.map_err(|error| refusal(client, error))?;
             Ok(json(&Changed { group: group.0, index: index.0 }))
         }
-        Request::Node(request) => nodes::perform(client, request).await,
-        Request::Upgrade(without) => upgrade::perform(client, &without).await,
+        AdminRequest::Node(request) => nodes::perform(client, request).await,
+        AdminRequest::Upgrade(without) => upgrade::perform(client, &without).await,
     }
 }
 
@@ -215,7 +218,7 @@ struct GroupRow {
 }
 
 #[derive(Serialize)]
-struct Shown {
+struct GroupReply {
     node: u32,
     group: u64,
     core: u16,
@@ -241,11 +244,11 @@ struct Shown {
     transfers: Vec<Transfer>,
     peers: Vec<Peer>,
     /// What happened to the member lately, oldest first.
-    history: Vec<Happened>,
+    history: Vec<EventReply>,
 }
 
 #[derive(Serialize)]
-struct Happened {
+struct EventReply {
     ms_ago: u64,
     term: u64,
     /// So many times in a row.
@@ -289,7 +292,7 @@ struct Peer {
 }
 
 #[derive(Serialize)]
-struct Led {
+struct LeaderReply {
     group: u64,
     leader: u32,
 }
@@ -430,8 +433,8 @@ impl From<&GroupSummary> for GroupRow {
     }
 }
 
-impl Shown {
-    fn new(client: &CoreClient, status: &GroupStatus) -> Shown {
+impl GroupReply {
+    fn new(client: &CoreClient, status: &GroupStatus) -> GroupReply {
         let raft = &status.raft;
         let peer = |peer: &PeerReport| {
             let heard = status.heard_nanos_ago.iter().find(|(node, _)| *node == peer.node);
@@ -447,13 +450,13 @@ impl Shown {
                 last_contact_ms: heard.map(|(_, nanos)| nanos / 1_000_000),
             }
         };
-        let happened = |(nanos_ago, entry): &(u64, HistoryEntry)| Happened {
+        let happened = |(nanos_ago, entry): &(u64, HistoryEntry)| EventReply {
             ms_ago: nanos_ago / 1_000_000,
             term: entry.term.0,
             count: entry.count,
             what: words(entry.event),
         };
-        Shown {
+        GroupReply {
             node: client.node().0,
             group: status.id.0,
             core: client.core_of(status.id).map_or(0, |core| core.0),

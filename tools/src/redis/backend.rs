@@ -4,7 +4,7 @@ use logdrive::api::ReadPolicy;
 use logdrive::runtime::PeerAddress;
 use logdrive_shard::{GroupId, NodeId};
 
-use super::slots::SlotMap;
+use crate::redis::slots::SlotMap;
 
 /// The engine as one core's front door sees it. Every request is answered exactly once, with its token.
 pub(crate) trait Backend {
@@ -13,7 +13,7 @@ pub(crate) trait Backend {
     /// Whether another node was heard lately.
     fn hears(&self, node: NodeId) -> bool;
     /// Whether this node led a group within the last hour.
-    fn led_lately(&self, group: GroupId) -> bool;
+    fn led_recently(&self, group: GroupId) -> bool;
     /// The level of the cluster.
     fn level(&self) -> u16;
     /// Changes whenever a leader changes.

@@ -25,7 +25,7 @@ pub struct FrontDoorConfig {
 /// A second address of each node, for reads from replicas. Clients take an address for a master or for a replica, never for both, and a node
 /// is both: leader of some groups and follower of others.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplicaDoor {
+pub struct ReplicaConfig {
     /// Listens here. Connections are as after READONLY from the start.
     pub listen: SocketAddr,
     /// Where clients reach the replicas of all nodes, `host:port`, this one included.
@@ -137,7 +137,7 @@ pub enum FrontDoorError {
 impl FrontDoorConfig {
     /// Refuses what cannot work.
     pub(super) fn check(&self) -> Result<(), FrontDoorError> {
-        if super::slots::SlotMap::new(self.groups).is_none() {
+        if crate::redis::slots::SlotMap::new(self.groups).is_none() {
             return Err(FrontDoorError::Groups { groups: self.groups });
         }
         if self.cores == 0 {

@@ -11,21 +11,21 @@ use logdrive::node::LEVEL_MAX;
 use logdrive::runtime::PeerAddress;
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 
-use super::backend::{Backend, Topology};
-use super::barrier::NodeStatus;
-use super::config::Limits;
-use super::desk::{Desk, Presence};
-use super::hub::{Hub, Shared};
 use super::scripts::Machine;
+use crate::redis::backend::{Backend, Topology};
+use crate::redis::config::Limits;
+use crate::redis::connection::barrier::NodeStatus;
+use crate::redis::context::{CoreContext, NodeContext};
+use crate::redis::frontend::{Frontend, Presence};
 
 /// The node whose front door is tested.
 pub(crate) const ME: NodeId = NodeId(1);
 /// Groups of the fake cluster: two for each lane of a connection.
-pub(crate) const GROUPS: u64 = 2 * super::lanes::LANES as u64;
+pub(crate) const GROUPS: u64 = 2 * crate::redis::connection::request_order::QUEUES as u64;
 
 /// One request the engine has.
 #[derive(Clone, Debug)]
-pub(crate) struct Asked {
+pub(crate) struct FakeRequest {
     pub(crate) token: u64,
     pub(crate) group: GroupId,
     /// `None` for a proposal.
@@ -34,10 +34,10 @@ pub(crate) struct Asked {
 }
 
 #[derive(Default)]
-struct State {
+struct FakeState {
     leaders: BTreeMap<GroupId, NodeId>,
     epoch: u64,
-    asked: Vec<Asked>,
+    asked: Vec<FakeRequest>,
     silent: BTreeSet<NodeId>,
     /// Groups that this node does not lead any more.
     led: BTreeSet<GroupId>,
@@ -47,9 +47,9 @@ struct State {
 
 /// The engine's side.
 #[derive(Clone, Default)]
-pub(crate) struct Fake(Rc<RefCell<State>>);
+pub(crate) struct FakeBackend(Rc<RefCell<FakeState>>);
 
-impl Backend for Fake {
+impl Backend for FakeBackend {
     fn leader_of(&self, group: GroupId) -> NodeId {
         self.0.borrow().leaders.get(&group).copied().unwrap_or(NodeId::NONE)
     }
@@ -58,7 +58,7 @@ impl Backend for Fake {
         !self.0.borrow().silent.contains(&node)
     }
 
-    fn led_lately(&self, group: GroupId) -> bool {
+    fn led_recently(&self, group: GroupId) -> bool {
         self.0.borrow().led.contains(&group)
     }
 
@@ -71,19 +71,19 @@ impl Backend for Fake {
     }
 
     fn propose(&mut self, token: u64, group: GroupId, payload: &[u8]) {
-        self.0.borrow_mut().asked.push(Asked { token, group, policy: None, bytes: payload.to_vec() });
+        self.0.borrow_mut().asked.push(FakeRequest { token, group, policy: None, bytes: payload.to_vec() });
     }
 
     fn read(&mut self, token: u64, group: GroupId, policy: ReadPolicy, request: &[u8]) {
-        let asked = Asked { token, group, policy: Some(policy), bytes: request.to_vec() };
+        let asked = FakeRequest { token, group, policy: Some(policy), bytes: request.to_vec() };
         self.0.borrow_mut().asked.push(asked);
     }
 }
 
 /// A front door, the engine behind it, and a clock.
-pub(crate) struct Bench {
-    pub(crate) desk: Desk<Fake>,
-    fake: Fake,
+pub(crate) struct Fixture {
+    pub(crate) frontend: Frontend<FakeBackend>,
+    fake: FakeBackend,
     machine: Machine,
     applied: u64,
     pub(crate) now: Moment,
@@ -94,9 +94,9 @@ pub(crate) struct Bench {
 pub(crate) const BUSY: Error = Error::Busy { why: Busy::CoreRequests, retry_after: Duration::from_millis(5) };
 pub(crate) const NOBODY: Error = Error::NotLeader { leader: NodeId::NONE };
 
-impl Bench {
+impl Fixture {
     /// This node of three leads all groups.
-    pub(crate) fn new(limits: Limits) -> Bench {
+    pub(crate) fn new(limits: Limits) -> Fixture {
         let nodes: Vec<PeerAddress> = (1..=3)
             .map(|n| PeerAddress {
                 node: NodeId(n),
@@ -105,20 +105,21 @@ impl Bench {
             })
             .collect();
         let topology = Topology::new(5, ME, &nodes, &[], GROUPS).unwrap();
-        let fake = Fake::default();
+        let fake = FakeBackend::default();
         let mut machine = Machine::new();
         machine.open(&(1..=GROUPS).map(GroupId).collect::<Vec<_>>());
-        let hub = Hub::new(fake.clone(), topology, limits, 4_096, Arc::new(Shared::new(1)), 0);
-        let mut bench = Bench {
-            desk: Desk::new(hub),
+        let context =
+            CoreContext::new(fake.clone(), topology, limits, 4_096, Arc::new(NodeContext::new(1)), 0);
+        let mut fixture = Fixture {
+            frontend: Frontend::new(context),
             fake,
             machine,
             applied: 0,
             now: Moment(0),
             presence: BTreeMap::new(),
         };
-        (1..=GROUPS).for_each(|group| bench.lead(GroupId(group), ME));
-        bench
+        (1..=GROUPS).for_each(|group| fixture.lead(GroupId(group), ME));
+        fixture
     }
 
     pub(crate) fn lead(&mut self, group: GroupId, leader: NodeId) {
@@ -151,27 +152,27 @@ impl Bench {
 
     /// A connected client.
     pub(crate) fn connect(&mut self) -> u32 {
-        self.desk.open(self.now).expect("there is room")
+        self.frontend.open(self.now).expect("there is room")
     }
 
     /// A client sends bytes.
     pub(crate) fn send(&mut self, key: u32, bytes: impl AsRef<[u8]>) {
-        self.desk.on_input(self.now, key, bytes.as_ref());
+        self.frontend.on_input(self.now, key, bytes.as_ref());
     }
 
     /// All a client was sent since the last call.
     pub(crate) fn received(&mut self, key: u32) -> String {
         let mut text = String::new();
         let mut touched = Vec::new();
-        self.desk.take_touched(&mut touched);
+        self.frontend.take_touched(&mut touched);
         for key in touched {
-            let presence = self.presence.get(&key).copied().unwrap_or(Presence::There);
-            self.desk.resume(self.now, key, || presence);
+            let presence = self.presence.get(&key).copied().unwrap_or(Presence::Connected);
+            self.frontend.resume(self.now, key, || presence);
         }
-        while !self.desk.output(key).is_empty() {
-            let output = self.desk.output(key);
+        while !self.frontend.output(key).is_empty() {
+            let output = self.frontend.output(key);
             text.push_str(&String::from_utf8_lossy(output));
-            self.desk.on_sent(self.now, key, output.len());
+            self.frontend.on_sent(self.now, key, output.len());
         }
         text
     }
@@ -184,7 +185,7 @@ impl Bench {
     }
 
     /// What the engine has not answered.
-    pub(crate) fn asked(&self) -> Vec<Asked> {
+    pub(crate) fn asked(&self) -> Vec<FakeRequest> {
         self.fake.0.borrow().asked.clone()
     }
 
@@ -206,7 +207,7 @@ impl Bench {
             self.machine.apply(&[entry], &mut replies);
             reply.extend_from_slice(replies.get(0));
         }
-        self.desk.on_answer(self.now, asked.token, Ok(LogIndex(self.applied)), &reply);
+        self.frontend.on_answer(self.now, asked.token, Ok(LogIndex(self.applied)), &reply);
     }
 
     pub(crate) fn answer_all(&mut self) {
@@ -218,35 +219,36 @@ impl Bench {
     /// The engine refuses its `n`th request.
     pub(crate) fn fail(&mut self, n: usize, error: Error) {
         let asked = self.fake.0.borrow_mut().asked.remove(n);
-        self.desk.on_answer(self.now, asked.token, Err(error), &[]);
+        self.frontend.on_answer(self.now, asked.token, Err(error), &[]);
     }
 
     /// Time passes, and the front door looks at what waits.
     pub(crate) fn pass(&mut self, millis: u64) {
         self.now = self.now.after(Duration::from_millis(millis));
-        self.desk.on_tick(self.now, |key| self.presence.get(&key).copied().unwrap_or(Presence::There));
+        self.frontend
+            .on_tick(self.now, |key| self.presence.get(&key).copied().unwrap_or(Presence::Connected));
     }
 
     /// The node tells its status to whoever wants it.
-    pub(crate) fn tell_status(&mut self, status: &NodeStatus) -> usize {
-        let wanted = self.desk.take_status_wanted();
+    pub(crate) fn reply_with_status(&mut self, status: &NodeStatus) -> usize {
+        let wanted = self.frontend.take_status_wanted();
         let count = wanted.len();
-        wanted.into_iter().for_each(|(key, seq)| self.desk.on_status(key, seq, status));
+        wanted.into_iter().for_each(|(key, seq)| self.frontend.on_status(key, seq, status));
         count
     }
 }
 
 /// A front door with a client.
-pub(crate) fn bench() -> (Bench, u32) {
-    let mut bench = Bench::new(Limits::default());
-    let key = bench.connect();
-    (bench, key)
+pub(crate) fn fixture() -> (Fixture, u32) {
+    let mut fixture = Fixture::new(Limits::default());
+    let key = fixture.connect();
+    (fixture, key)
 }
 
 /// Each line is answered as expected; `~` is the end of a line.
 pub(crate) fn check(cases: &[(&str, &str)]) {
-    let (mut bench, key) = bench();
+    let (mut fixture, key) = fixture();
     for (line, expected) in cases {
-        assert_eq!(bench.ask(key, line), expected.replace('~', "\r\n"), "{line}");
+        assert_eq!(fixture.ask(key, line), expected.replace('~', "\r\n"), "{line}");
     }
 }

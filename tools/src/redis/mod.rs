@@ -1,79 +1,50 @@
-//! The Redis-cluster-style front door of a node: stock clients speak RESP2 or RESP3 with it as with a node of a Redis Cluster.
+//! The node's Redis frontend. Stock clients talk to it in RESP2 or RESP3 as they would to a Redis Cluster node.
 //!
-//! On each core it accepts connections of its own (SO_REUSEPORT); a connection's requests go from there to whatever core its
-//! groups live on. From the socket inwards:
+//! Each core accepts its own connections (SO_REUSEPORT) and forwards each request to the core that runs its group. From the socket inwards:
 //!
-//! - `net`, `socket`: sockets and tasks. The only part that knows the runtime.
-//! - `desk`: the front door of one core as a state machine: bytes and answers in, requests and bytes out. Everything below has no clock,
-//!   no socket and no engine, but a `Backend`, so that order, parking and timeouts are tested as they are.
-//! - `request`: the parser, and why it is not a crate's. `reply`: the encoder.
-//! - `commands`, `shape`, `table`, `describe`: what each command does, how its reply is told, which there are, and what COMMAND tells of them. `barrier`: the ones that need all groups or cores.
-//! - `typed`, `transaction`: hashes, sets, lists and sorted sets; MULTI, EXEC and WATCH.
-//! - `scripts`: Lua.
-//! - `expiry`, `scan`: commands that know when keys end; those about all keys of the node.
-//! - `session`, `ring`, `lanes`, `output`: one connection, its unanswered requests, their order and their waiting for leaders, and the
-//!   answers it has not taken.
-//! - `admin`: what operators ask: groups, their leaders, the draining of a node. `upgrade`: the level of the cluster.
-//! - `access`, `auth`: what a connection may do, and how it logs in.
-//! - `clients`, `slowlog`: who is connected, and what took long. `observer`: what the node's monitoring reads.
-//! - `cluster`, `slots`, `info`: what clients are told about nodes, slots and state.
+//! - `net`: the `Server`, with its sockets and tasks.
+//! - `frontend`: one core's connections as a state machine. It consumes bytes and engine completions, and produces engine requests and bytes.
+//!   It has no clock or socket and reaches the engine through a `Backend`, so tests exercise the real ordering, parking and timeout code.
+//! - `context`: the state that connections share, per core and per node.
+//! - `resp`: the request parser and the reply encoder.
+//! - `connection`: one client's rights, pipeline, request order and output buffer.
+//! - `commands`: the command table and the commands. `scripts` runs Lua, and `slots` maps keys to groups.
+//! - `admin`: the LOGDRIVE commands that operators use to manage groups, nodes and the cluster level.
+//! - `observer`: the interface to the node's monitoring.
 //!
-//! Semantics worth knowing:
+//! Semantics:
 //!
-//! - A slot belongs to a group (group g of G owns `[(g-1)*16384/G, g*16384/G)`), and is served by its leader; others answer MOVED.
-//! - Replies keep the order of requests; requests of a connection to one group take effect in order, too. GET is linearizable; after
-//!   READONLY nodes that do not lead answer reads from what they applied, which may be stale.
-//! - A request that finds no leader was never appended. It waits (bounded in number, bytes and time, see [`Limits`]), then gets
-//!   `-CLUSTERDOWN`. `-BUSY` and `-OUTOFSPACE` also mean that nothing was written. `-INDETERMINATE` means it may or may not have been.
-//! - DBSIZE and INFO's keyspace count the keys of the groups this node leads, as a node of a Redis Cluster counts its own.
-//! - WAIT answers how many other nodes have all acknowledged writes for certain (a majority less the leader), at once: it never waits for more.
+//! - Each slot belongs to a group: group g of G owns `[(g-1)*16384/G, g*16384/G)`. The leader serves the slot, and other nodes reply MOVED.
+//! - Replies come in request order, and a connection's requests to one group take effect in order. GET is linearizable. After READONLY,
+//!   followers serve reads from their applied state, which may be stale.
+//! - A request that finds no leader has not been appended. It is parked (bounded in count, bytes and time; see [`Limits`]) and then fails
+//!   with `-CLUSTERDOWN`. `-BUSY` and `-OUTOFSPACE` also mean that nothing was written. `-INDETERMINATE` means that the outcome is unknown.
+//! - DBSIZE and INFO keyspace count the keys of the groups that this node leads, just as a Redis Cluster node counts its own keys.
+//! - WAIT never blocks. It returns the number of other nodes that are certain to have every acknowledged write: a majority minus the leader.
 //!
-//! Deliberately absent: every command whose behaviour would differ from that of Redis. They get `-ERR unknown command`.
+//! Deliberately absent: any command that would behave differently from Redis. Those get `-ERR unknown command`.
 
-mod access;
 mod admin;
-mod auth;
 mod backend;
-mod barrier;
-mod charge;
-mod clients;
-mod cluster;
 mod commands;
 mod config;
-mod describe;
-mod desk;
-mod expiry;
+mod connection;
+mod context;
 #[cfg(test)]
 mod fake;
-mod hub;
-mod info;
-mod lanes;
-mod listen;
+mod frontend;
+mod memory_charge;
 mod net;
-mod nodes;
 mod observer;
-mod output;
-mod replicas;
-mod reply;
-mod request;
-mod ring;
-mod scan;
+mod resp;
 mod scripts;
-mod session;
-mod shape;
 mod slots;
-mod slowlog;
-mod socket;
-mod table;
-mod transaction;
-mod typed;
-mod upgrade;
 
 use std::net::TcpListener;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 
-pub use config::{FrontDoorConfig, FrontDoorError, Limits, ReplicaDoor};
+pub use config::{FrontDoorConfig, FrontDoorError, Limits, ReplicaConfig};
 use logdrive::runtime::{CoreClient, Service};
 use logdrive_shard::NodeId;
 pub use observer::{ClientMeter, ClientStats, Observer};
@@ -81,15 +52,15 @@ pub use scripts::Machine;
 
 use crate::security::Security;
 use backend::Topology;
-use desk::Desk;
-use hub::{Hub, Shared};
-use net::{Front, PortBackend};
+use context::{CoreContext, NodeContext};
+use frontend::Frontend;
+use net::{PortBackend, Server, listen};
 
 /// Opens the client address (an address in use is an error here, before anything is started) and returns what
 /// [`Engine::start`](logdrive::runtime::Engine::start) runs on each core.
 pub fn service(config: FrontDoorConfig) -> Result<Box<Service>, FrontDoorError> {
     config.check()?;
-    let first = listen::listen_patiently(config.listen)?;
+    let first = listen::listen_with_retry(config.listen)?;
     service_on(first, config)
 }
 
@@ -103,7 +74,7 @@ pub fn service_on(listener: TcpListener, config: FrontDoorConfig) -> Result<Box<
 /// As [`service`], with a second address for reads from replicas.
 pub fn service_with_replicas(
     config: FrontDoorConfig,
-    replicas: ReplicaDoor,
+    replicas: ReplicaConfig,
 ) -> Result<Box<Service>, FrontDoorError> {
     service_with_security(config, Some(replicas), Arc::default(), None)
 }
@@ -111,12 +82,12 @@ pub fn service_with_replicas(
 /// As [`service_with_replicas`], with TLS and accounts as `security` demands them, and with the node's monitoring if it has any.
 pub fn service_with_security(
     config: FrontDoorConfig,
-    replicas: Option<ReplicaDoor>,
+    replicas: Option<ReplicaConfig>,
     security: Arc<Security>,
     observer: Option<Arc<dyn Observer>>,
 ) -> Result<Box<Service>, FrontDoorError> {
     config.check()?;
-    let open = |address| listen::share(listen::listen_patiently(address)?, config.cores);
+    let open = |address| listen::share(listen::listen_with_retry(address)?, config.cores);
     let first = open(config.listen)?;
     let (second, nodes) = match replicas {
         Some(replicas) => (open(replicas.listen)?, replicas.nodes),
@@ -137,7 +108,7 @@ fn serve(
     let mut second = second.into_iter();
     let listeners = first.into_iter().map(|first| Mutex::new(Some((first, second.next()))));
     let listeners: Vec<_> = listeners.collect();
-    let mut shared = Shared::new(config.cores);
+    let mut shared = NodeContext::new(config.cores);
     shared.security = security;
     shared.observer = observer;
     let shared = Arc::new(shared);
@@ -166,7 +137,7 @@ fn serve(
 async fn run(
     client: CoreClient,
     (first, second): (TcpListener, Option<TcpListener>),
-    shared: Arc<Shared>,
+    shared: Arc<NodeContext>,
     (config, replicas): (FrontDoorConfig, Arc<[(NodeId, String)]>),
 ) {
     let topology = Topology::new(config.cluster, client.node(), &client.nodes(), &replicas, client.groups());
@@ -177,7 +148,7 @@ async fn run(
     let port = Rc::new(client.open_port());
     let backend = PortBackend { client: client.clone(), port: port.clone() };
     let core = usize::from(client.core().0);
-    let hub = Hub::new(backend, topology, config.limits, config.payload_bytes_max, shared, core);
+    let context = CoreContext::new(backend, topology, config.limits, config.payload_bytes_max, shared, core);
     let listeners = (listen::adopt(first), second.map(listen::adopt));
-    Front::serve((client, config.cluster, replicas), port, Desk::new(hub), listeners).await;
+    Server::serve((client, config.cluster, replicas), port, Frontend::new(context), listeners).await;
 }

@@ -3,6 +3,8 @@
 //! One task per connection reads; what the engine answers is taken by one task per core, which writes to all connections it has
 //! answers for without waking their tasks. A connection's own task writes only when its socket was full.
 
+pub(super) mod listen;
+mod socket;
 mod tls;
 
 use std::cell::RefCell;
@@ -23,13 +25,12 @@ use logdrive::runtime::{CoreClient, Port, TLS_FIRST_BYTE};
 use logdrive_shard::{GroupId, Moment, NodeId};
 
 use self::tls::Encryption;
-use super::access::Transport;
-use super::admin;
-use super::backend::{Backend, Topology};
-use super::barrier::NodeStatus;
-use super::desk::{Desk, Presence};
-use super::socket;
 use crate::memory;
+use crate::redis::admin;
+use crate::redis::backend::{Backend, Topology};
+use crate::redis::connection::access::Transport;
+use crate::redis::connection::barrier::NodeStatus;
+use crate::redis::frontend::{Frontend, Presence};
 use crate::security::{Security, Verdict};
 
 /// Bytes read at once.
@@ -60,7 +61,7 @@ pub(crate) struct PortBackend {
 }
 
 /// A scan of all nodes takes less.
-const LED_LATELY: Duration = Duration::from_secs(3_600);
+const LED_RECENTLY: Duration = Duration::from_secs(3_600);
 
 impl Backend for PortBackend {
     fn leader_of(&self, group: GroupId) -> NodeId {
@@ -71,8 +72,8 @@ impl Backend for PortBackend {
         self.client.hears(node)
     }
 
-    fn led_lately(&self, group: GroupId) -> bool {
-        self.client.led_within(group, LED_LATELY)
+    fn led_recently(&self, group: GroupId) -> bool {
+        self.client.led_within(group, LED_RECENTLY)
     }
 
     fn level(&self) -> u16 {
@@ -146,8 +147,8 @@ enum Stopping {
     WhenIdle,
 }
 
-struct Door {
-    desk: Desk<PortBackend>,
+struct ServerState {
+    frontend: Frontend<PortBackend>,
     /// By the connection's key.
     sockets: Vec<Option<Socket>>,
     touched: Vec<u32>,
@@ -165,31 +166,31 @@ struct Door {
 }
 
 /// The front door of one core.
-pub(crate) struct Front {
+pub(crate) struct Server {
     client: CoreClient,
     cluster: u64,
     replicas: Arc<[(NodeId, String)]>,
     started: Moment,
     security: Arc<Security>,
-    door: RefCell<Door>,
+    state: RefCell<ServerState>,
 }
 
-impl Front {
+impl Server {
     /// Serves clients until the engine stops.
     pub(crate) async fn serve(
         (client, cluster, replicas): (CoreClient, u64, Arc<[(NodeId, String)]>),
         port: Rc<Port>,
-        desk: Desk<PortBackend>,
+        frontend: Frontend<PortBackend>,
         (first, second): (TcpListener, Option<TcpListener>),
     ) {
-        let front = Rc::new(Front {
+        let server = Rc::new(Server {
             started: Moment(client.now_nanos()),
             client,
             cluster,
             replicas,
-            security: desk.hub.shared.security.clone(),
-            door: RefCell::new(Door {
-                desk,
+            security: frontend.context.shared.security.clone(),
+            state: RefCell::new(ServerState {
+                frontend,
                 sockets: Vec::new(),
                 touched: Vec::new(),
                 input: vec![0; READ_BYTES].into_boxed_slice(),
@@ -202,13 +203,13 @@ impl Front {
                 answers_waker: None,
             }),
         });
-        front.client.spawn(front.clone().take_answers(port));
-        front.client.spawn(front.clone().accept(first, false));
+        server.client.spawn(server.clone().take_answers(port));
+        server.client.spawn(server.clone().accept(first, false));
         if let Some(second) = second {
-            front.client.spawn(front.clone().accept(second, true));
+            server.client.spawn(server.clone().accept(second, true));
         }
-        front.tick_until_stopped().await;
-        front.drain().await;
+        server.tick_until_stopped().await;
+        server.drain().await;
     }
 
     fn now(&self) -> Moment {
@@ -217,57 +218,57 @@ impl Front {
 
     async fn tick_until_stopped(self: &Rc<Self>) {
         while !self.client.is_stopping() {
-            let pause = if self.door.borrow().desk.is_waiting() { TICK_PARKED } else { TICK };
+            let pause = if self.state.borrow().frontend.is_waiting() { TICK_PARKED } else { TICK };
             self.client.sleep(pause).await;
             self.tick();
         }
     }
 
     fn tick(self: &Rc<Self>) {
-        let mut door = self.door.borrow_mut();
+        let mut state = self.state.borrow_mut();
         let epoch = self.client.nodes_epoch();
-        if epoch != door.nodes_epoch {
-            door.nodes_epoch = epoch;
+        if epoch != state.nodes_epoch {
+            state.nodes_epoch = epoch;
             let (me, groups) = (self.client.node(), self.client.groups());
             if let Some(topology) =
                 Topology::new(self.cluster, me, &self.client.nodes(), &self.replicas, groups)
             {
-                door.desk.hub.set_topology(topology);
+                state.frontend.context.set_topology(topology);
             }
         }
-        if door.desk.hub.limits.memory_bytes_max > 0 {
-            door.desk.hub.memory_bytes = memory::used_bytes();
+        if state.frontend.context.limits.memory_bytes_max > 0 {
+            state.frontend.context.memory_bytes = memory::used_bytes();
         }
         self.security.counters.plain_peer_links.store(self.client.plain_links(), Ordering::Relaxed);
-        if door.desk.needs_ticks() {
+        if state.frontend.needs_ticks() {
             let now = self.now();
-            let Door { desk, sockets, .. } = &mut *door;
-            desk.on_tick(now, |key| {
+            let ServerState { frontend, sockets, .. } = &mut *state;
+            frontend.on_tick(now, |key| {
                 sockets[key as usize].as_ref().map_or(Presence::Gone, |s| socket::presence(&s.stream))
             });
-            door.flush(now);
+            state.flush(now);
         }
-        self.ask_status(&mut door);
+        self.spawn_requested_tasks(&mut state);
     }
 
     /// Takes no connection any more, and ends those there are when what was asked is answered. Leaders were handed over before: most
     /// clients are only told where to go.
     async fn drain(self: &Rc<Self>) {
         for stopping in [Stopping::WhenQuiet, Stopping::WhenIdle] {
-            self.door.borrow_mut().stopping = stopping;
+            self.state.borrow_mut().stopping = stopping;
             if stopping == Stopping::WhenIdle {
-                self.door.borrow_mut().desk.hang_up_all();
+                self.state.borrow_mut().frontend.hang_up_all();
             }
             let end = self.now().after(DRAIN);
-            while self.door.borrow().desk.connections() > 0 && self.now() < end {
-                self.door.borrow_mut().wake_all();
+            while self.state.borrow().frontend.connections() > 0 && self.now() < end {
+                self.state.borrow_mut().wake_all();
                 self.client.sleep(TICK).await;
                 self.tick();
             }
         }
-        let mut door = self.door.borrow_mut();
-        door.finished = true;
-        door.wake_all();
+        let mut state = self.state.borrow_mut();
+        state.finished = true;
+        state.wake_all();
     }
 
     /// The task that takes the engine's answers.
@@ -275,21 +276,21 @@ impl Front {
         let mut answers = Completions::default();
         loop {
             let more = poll_fn(|context| {
-                let mut door = self.door.borrow_mut();
-                if door.finished {
+                let mut state = self.state.borrow_mut();
+                if state.finished {
                     return Poll::Ready(false);
                 }
-                set_waker(&mut door.answers_waker, context);
+                set_waker(&mut state.answers_waker, context);
                 port.poll_answers(context, &mut answers).map(|()| true)
             });
             if !more.await {
                 return;
             }
             let now = self.now();
-            let mut door = self.door.borrow_mut();
-            door.desk.on_answers(now, &answers);
-            door.flush(now);
-            self.ask_status(&mut door);
+            let mut state = self.state.borrow_mut();
+            state.frontend.on_answers(now, &answers);
+            state.flush(now);
+            self.spawn_requested_tasks(&mut state);
         }
     }
 
@@ -297,9 +298,9 @@ impl Front {
     async fn accept(self: Rc<Self>, listener: TcpListener, to_replica: bool) {
         let stopped = || {
             poll_fn(|context| {
-                let mut door = self.door.borrow_mut();
-                set_waker(&mut door.accept_wakers[usize::from(to_replica)], context);
-                if door.stopping == Stopping::No { Poll::Pending } else { Poll::Ready(None) }
+                let mut state = self.state.borrow_mut();
+                set_waker(&mut state.accept_wakers[usize::from(to_replica)], context);
+                if state.stopping == Stopping::No { Poll::Pending } else { Poll::Ready(None) }
             })
         };
         for round in 1_u64.. {
@@ -322,11 +323,11 @@ impl Front {
 
     fn open(self: &Rc<Self>, stream: TcpStream, to_replica: bool) {
         socket::prepare(&stream);
-        let mut door = self.door.borrow_mut();
-        let reserved = door.desk.hub.limits.files_reserved;
-        let others = door.desk.hub.shared.sum(|core| &core.connections);
-        if socket::takes_reserved_file(&stream, others, reserved) && !door.desk.make_room(self.now()) {
-            door.desk.refuse_client();
+        let mut state = self.state.borrow_mut();
+        let reserved = state.frontend.context.limits.files_reserved;
+        let others = state.frontend.context.shared.sum(|core| &core.connections);
+        if socket::takes_reserved_file(&stream, others, reserved) && !state.frontend.make_room(self.now()) {
+            state.frontend.refuse_client();
             let text = format!(
                 "-ERR max number of clients reached: the last {reserved} open files of the process are for its log; raise \
                  `ulimit -n`\r\n"
@@ -335,21 +336,25 @@ impl Front {
             return;
         }
         let heard_at = self.now();
-        let Some(key) = door.desk.open(heard_at) else {
+        let Some(key) = state.frontend.open(heard_at) else {
             let _ = socket::send_now(&stream, b"-ERR max number of clients reached\r\n");
-            return door.flush(heard_at);
+            return state.flush(heard_at);
         };
         if to_replica {
-            door.desk.read_from_replica(key);
+            state.frontend.read_from_replica(key);
         }
         let place = key as usize;
-        if door.sockets.len() <= place {
-            door.sockets.resize_with(place + 1, || None);
+        if state.sockets.len() <= place {
+            state.sockets.resize_with(place + 1, || None);
         }
         let address =
             |address: Option<SocketAddr>| address.map_or_else(String::new, |address| address.to_string());
-        door.desk.introduce(key, address(stream.peer_addr().ok()), address(stream.local_addr().ok()));
-        door.sockets[place] = Some(Socket {
+        state.frontend.set_addresses(
+            key,
+            address(stream.peer_addr().ok()),
+            address(stream.local_addr().ok()),
+        );
+        state.sockets[place] = Some(Socket {
             stream,
             tls: None,
             is_new: true,
@@ -360,97 +365,97 @@ impl Front {
         });
         self.client.spawn(self.clone().converse(key));
         // An older pending connection may have had to make room.
-        door.flush(heard_at);
+        state.flush(heard_at);
     }
 
     /// The task of one connection.
     async fn converse(self: Rc<Self>, key: u32) {
         let serve = || {
             poll_fn(|context| {
-                let mut door = self.door.borrow_mut();
-                let result = door.poll_connection(context, key, || self.now());
-                self.ask_status(&mut door);
+                let mut state = self.state.borrow_mut();
+                let result = state.poll_connection(context, key, || self.now());
+                self.spawn_requested_tasks(&mut state);
                 result
             })
         };
         // Boxed, so that the task of a plain connection stays small.
         if let Next::Handshake(received) = serve().await
-            && Box::pin(self.shake_hands(key, received)).await
+            && Box::pin(self.handshake(key, received)).await
         {
             serve().await;
         }
-        let mut door = self.door.borrow_mut();
-        door.desk.close(key);
-        if let Some(Socket { stream, tls: Some(mut tls), .. }) = door.sockets[key as usize].take() {
+        let mut state = self.state.borrow_mut();
+        state.frontend.close(key);
+        if let Some(Socket { stream, tls: Some(mut tls), .. }) = state.sockets[key as usize].take() {
             tls.close(&stream);
         }
     }
 
     /// Checks the passwords that clients have sent.
-    fn check_logins(self: &Rc<Self>, door: &mut Door) {
-        for (key, seq, attempt) in door.desk.take_logins_wanted() {
-            let front = self.clone();
+    fn check_logins(self: &Rc<Self>, state: &mut ServerState) {
+        for (key, seq, attempt) in state.frontend.take_logins_wanted() {
+            let server = self.clone();
             self.client.spawn(async move {
                 let abandoned = async {
-                    while !front.door.borrow().desk.is_finished(key) {
-                        front.client.sleep(LOGIN_WATCH).await;
+                    while !server.state.borrow().frontend.is_finished(key) {
+                        server.client.sleep(LOGIN_WATCH).await;
                     }
-                    (Verdict::Throttled, front.now())
+                    (Verdict::Throttled, server.now())
                 };
                 let (verdict, not_before) =
-                    futures_lite::future::or(front.security.log_in(front.now(), attempt), abandoned).await;
-                let delay = not_before.since(front.now());
+                    futures_lite::future::or(server.security.log_in(server.now(), attempt), abandoned).await;
+                let delay = not_before.since(server.now());
                 if !delay.is_zero() {
-                    front.client.sleep(delay).await;
+                    server.client.sleep(delay).await;
                 }
-                let (now, mut door) = (front.now(), front.door.borrow_mut());
-                door.desk.on_login(now, key, seq, verdict);
-                door.flush(now);
-                front.ask_status(&mut door);
+                let (now, mut state) = (server.now(), server.state.borrow_mut());
+                state.frontend.on_login(now, key, seq, verdict);
+                state.flush(now);
+                server.spawn_requested_tasks(&mut state);
             });
         }
     }
 
     /// Does what operators ask, and gets the node's status for the connections that need it.
-    fn ask_status(self: &Rc<Self>, door: &mut Door) {
-        self.check_logins(door);
-        for (key, seq, request) in door.desk.take_admin_wanted() {
-            let (front, observer) = (self.clone(), door.desk.hub.shared.observer.clone());
+    fn spawn_requested_tasks(self: &Rc<Self>, state: &mut ServerState) {
+        self.check_logins(state);
+        for (key, seq, request) in state.frontend.take_admin_wanted() {
+            let (server, observer) = (self.clone(), state.frontend.context.shared.observer.clone());
             self.client.spawn(async move {
-                let answer = admin::perform(&front.client, observer.as_deref(), request).await;
-                let mut door = front.door.borrow_mut();
-                door.desk.on_admin(key, seq, &answer);
-                door.flush(front.now());
-                front.ask_status(&mut door);
+                let answer = admin::perform(&server.client, observer.as_deref(), request).await;
+                let mut state = server.state.borrow_mut();
+                state.frontend.on_admin(key, seq, &answer);
+                state.flush(server.now());
+                server.spawn_requested_tasks(&mut state);
             });
         }
-        let wanted = door.desk.take_status_wanted();
+        let wanted = state.frontend.take_status_wanted();
         if wanted.is_empty() {
             return;
         }
-        let front = self.clone();
+        let server = self.clone();
         self.client.spawn(async move {
-            let now = front.now();
+            let now = server.now();
             let status = NodeStatus {
-                cores: front.client.node_status().await,
-                peers: front.client.peers(),
-                uptime_s: now.since(front.started).as_secs(),
+                cores: server.client.node_status().await,
+                peers: server.client.peers(),
+                uptime_s: now.since(server.started).as_secs(),
                 memory_bytes: memory::used_bytes(),
                 resident_bytes: memory::resident_bytes(),
-                runtime: front.client.counters(),
-                level: front.client.level(),
+                runtime: server.client.counters(),
+                level: server.client.level(),
             };
-            let mut door = front.door.borrow_mut();
+            let mut state = server.state.borrow_mut();
             for (key, seq) in wanted {
-                door.desk.on_status(key, seq, &status);
+                state.frontend.on_status(key, seq, &status);
             }
-            door.flush(front.now());
-            front.ask_status(&mut door);
+            state.flush(server.now());
+            server.spawn_requested_tasks(&mut state);
         });
     }
 }
 
-impl Door {
+impl ServerState {
     /// Reads from and, if its socket was full, writes to a connection. Ready when it has ended or starts TLS.
     fn poll_connection(
         &mut self,
@@ -459,32 +464,32 @@ impl Door {
         now: impl Fn() -> Moment,
     ) -> Poll<Next> {
         for _ in 0..READS_PER_POLL {
-            if self.finished || self.desk.is_finished(key) || self.may_end(key, &now) {
+            if self.finished || self.frontend.is_finished(key) || self.may_end(key, &now) {
                 return Poll::Ready(Next::Close);
             }
             let Some(socket) = self.sockets[key as usize].as_mut() else { return Poll::Ready(Next::Close) };
             if socket.is_full {
-                match socket.poll_send(self.desk.output(key), |stream, bytes| {
+                match socket.poll_send(self.frontend.output(key), |stream, bytes| {
                     Pin::new(stream).poll_write(context, bytes)
                 }) {
                     Poll::Ready(Ok(sent)) => {
-                        self.desk.on_sent(now(), key, sent);
-                        socket.is_full = !self.desk.output(key).is_empty();
+                        self.frontend.on_sent(now(), key, sent);
+                        socket.is_full = !self.frontend.output(key).is_empty();
                         continue;
                     }
                     Poll::Ready(Err(_)) => return Poll::Ready(Next::Close),
                     Poll::Pending => {}
                 }
             }
-            socket.is_reading = self.desk.wants_input(key);
+            socket.is_reading = self.frontend.wants_input(key);
             if socket.is_reading {
-                let room = if socket.tls.is_some() && self.desk.is_pending(key) {
+                let room = if socket.tls.is_some() && self.frontend.is_pending(key) {
                     PENDING_READ_BYTES
                 } else {
                     READ_BYTES
                 };
                 match socket.poll_receive(context, &mut self.input[..room]) {
-                    Poll::Ready(Ok(0)) => self.desk.on_end_of_input(key),
+                    Poll::Ready(Ok(0)) => self.frontend.on_end_of_input(key),
                     Poll::Ready(Ok(bytes)) => {
                         if let Some(next) = self.on_read(now(), key, bytes) {
                             return Poll::Ready(next);
@@ -516,20 +521,20 @@ impl Door {
         if std::mem::take(&mut socket.is_new) {
             if input[0] == TLS_FIRST_BYTE {
                 return self
-                    .desk
+                    .frontend
                     .on_transport(now, key, Transport::Handshaking)
                     .then(|| Next::Handshake(input.to_vec()));
             }
-            self.desk.on_transport(now, key, Transport::Plain);
+            self.frontend.on_transport(now, key, Transport::Plain);
         }
-        self.desk.on_input(now, key, input);
+        self.frontend.on_input(now, key, input);
         None
     }
 
     /// Writes to all connections that something happened to.
     fn flush(&mut self, now: Moment) {
         let mut touched = std::mem::take(&mut self.touched);
-        self.desk.take_touched(&mut touched);
+        self.frontend.take_touched(&mut touched);
         for &key in &touched {
             self.flush_connection(now, key);
         }
@@ -538,11 +543,12 @@ impl Door {
 
     fn flush_connection(&mut self, now: Moment, key: u32) {
         let Some(socket) = self.sockets.get_mut(key as usize).and_then(Option::as_mut) else { return };
-        self.desk.resume(now, key, || socket::presence(&socket.stream));
+        self.frontend.resume(now, key, || socket::presence(&socket.stream));
         let mut is_broken = false;
-        while !socket.is_full && !self.desk.output(key).is_empty() {
-            match socket.poll_send(self.desk.output(key), |stream, bytes| socket::send_now(stream, bytes)) {
-                Poll::Ready(Ok(sent)) => self.desk.on_sent(now, key, sent),
+        while !socket.is_full && !self.frontend.output(key).is_empty() {
+            match socket.poll_send(self.frontend.output(key), |stream, bytes| socket::send_now(stream, bytes))
+            {
+                Poll::Ready(Ok(sent)) => self.frontend.on_sent(now, key, sent),
                 Poll::Pending => socket.is_full = true,
                 Poll::Ready(Err(_)) => {
                     is_broken = true;
@@ -552,11 +558,11 @@ impl Door {
         }
         if is_broken {
             // The task reads the error, or the end, and ends.
-            self.desk.on_end_of_input(key);
+            self.frontend.on_end_of_input(key);
             socket.is_full = true;
         }
-        let resumes = !socket.is_reading && self.desk.wants_input(key);
-        if (socket.is_full || resumes || self.desk.is_finished(key))
+        let resumes = !socket.is_reading && self.frontend.wants_input(key);
+        if (socket.is_full || resumes || self.frontend.is_finished(key))
             && let Some(waker) = socket.waker.take()
         {
             waker.wake();
@@ -570,7 +576,7 @@ impl Door {
         }
         let Some(socket) = self.sockets[key as usize].as_ref() else { return true };
         let is_time = self.stopping == Stopping::WhenIdle || now() >= socket.heard_at.after(QUIET);
-        is_time && self.desk.is_idle(key) && !socket::has_input(&socket.stream)
+        is_time && self.frontend.is_idle(key) && !socket::has_input(&socket.stream)
     }
 
     fn wake_all(&mut self) {

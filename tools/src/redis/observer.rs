@@ -7,8 +7,8 @@ use std::time::Duration;
 use logdrive::runtime::Reading;
 use logdrive_wal::Histogram;
 
-use super::hub::{Counter, Counters, Shared};
-use super::ring::Kind;
+use crate::redis::connection::pipeline::RequestKind;
+use crate::redis::context::{Counter, Counters, NodeContext};
 
 /// The monitoring of a node, as the front door sees it. The cores call it, so it must not block.
 pub trait Observer: Debug + Send + Sync {
@@ -22,7 +22,7 @@ pub trait Observer: Debug + Send + Sync {
 
 /// Reads the front door's counters from any thread.
 #[derive(Clone, Debug)]
-pub struct ClientMeter(pub(super) std::sync::Weak<Shared>);
+pub struct ClientMeter(pub(super) std::sync::Weak<NodeContext>);
 
 /// The front door's counters, summed over the cores.
 #[derive(Clone, Debug, Default)]
@@ -55,7 +55,7 @@ pub struct ClientStats {
 impl ClientMeter {
     /// The counters; `None` once the front door has closed.
     pub fn read(&self) -> Option<ClientStats> {
-        let shared: Arc<Shared> = self.0.upgrade()?;
+        let shared: Arc<NodeContext> = self.0.upgrade()?;
         let latencies = |of: fn(&Counters) -> &Latencies| Histogram {
             buckets: std::array::from_fn(|at| shared.sum(|core| &of(core).buckets[at])),
             sum_nanos: shared.sum(|core| &of(core).sum_micros).wrapping_mul(1_000),
@@ -83,8 +83,8 @@ impl ClientMeter {
 }
 
 impl Counters {
-    pub(super) fn latencies(&self, kind: Kind) -> &Latencies {
-        if kind == Kind::Write { &self.write_latencies } else { &self.read_latencies }
+    pub(super) fn latencies(&self, kind: RequestKind) -> &Latencies {
+        if kind == RequestKind::Write { &self.write_latencies } else { &self.read_latencies }
     }
 }
 

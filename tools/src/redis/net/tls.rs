@@ -11,9 +11,9 @@ use logdrive::runtime::TlsSession;
 use logdrive_shard::Moment;
 use logdrive_tls::Session;
 
-use super::{Door, Front, Stopping, set_waker};
-use crate::redis::access::Transport;
-use crate::redis::socket;
+use super::{Server, ServerState, Stopping, set_waker};
+use crate::redis::connection::access::Transport;
+use crate::redis::net::socket;
 
 /// Reply bytes encrypted at once.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -68,35 +68,35 @@ impl Encryption {
     }
 }
 
-impl Door {
+impl ServerState {
     /// Decrypts the first `count` bytes of the input buffer for the desk. Returns false if the connection is broken.
     pub(super) fn on_records(&mut self, now: Moment, key: u32, count: usize) -> bool {
         let Some(tls) = self.sockets[key as usize].as_mut().and_then(|socket| socket.tls.as_mut()) else {
             return false;
         };
-        if self.desk.is_pending(key) {
+        if self.frontend.is_pending(key) {
             tls.pending_bytes += count;
             if tls.pending_bytes > PENDING_BYTES_MAX {
-                self.desk.turn_away(now, key, "it sent too much before logging in");
+                self.frontend.reject(now, key, "it sent too much before logging in");
                 return false;
             }
         }
         self.decrypted.clear();
         let is_valid = tls.session.decrypt(&self.input[..count], &mut self.decrypted).is_ok();
         if is_valid {
-            self.desk.on_input(now, key, &self.decrypted);
+            self.frontend.on_input(now, key, &self.decrypted);
         }
         is_valid
     }
 }
 
-impl Front {
+impl Server {
     /// Runs the handshake that began with `received`. Returns whether the connection goes on.
-    pub(super) async fn shake_hands(&self, key: u32, received: Vec<u8>) -> bool {
+    pub(super) async fn handshake(&self, key: u32, received: Vec<u8>) -> bool {
         let given_up = poll_fn(|context| {
-            let Door { sockets, desk, stopping, .. } = &mut *self.door.borrow_mut();
+            let ServerState { sockets, frontend, stopping, .. } = &mut *self.state.borrow_mut();
             match &mut sockets[key as usize] {
-                Some(socket) if *stopping == Stopping::No && !desk.is_finished(key) => {
+                Some(socket) if *stopping == Stopping::No && !frontend.is_finished(key) => {
                     set_waker(&mut socket.waker, context);
                     Poll::Pending
                 }
@@ -104,17 +104,17 @@ impl Front {
             }
         });
         let handshake =
-            async { Some(self.security.accept(&mut SharedSocket { front: self, key }, received).await) };
+            async { Some(self.security.accept(&mut SharedSocket { server: self, key }, received).await) };
         let Some(result) = futures_lite::future::or(given_up, handshake).await else { return false };
-        let (now, mut door) = (self.now(), self.door.borrow_mut());
+        let (now, mut state) = (self.now(), self.state.borrow_mut());
         let session = match result {
             Ok(session) => session,
             Err(error) => {
-                door.desk.turn_away(now, key, &error.to_string());
+                state.frontend.reject(now, key, &error.to_string());
                 return false;
             }
         };
-        let Some(socket) = &mut door.sockets[key as usize] else { return false };
+        let Some(socket) = &mut state.sockets[key as usize] else { return false };
         socket.tls = Some(Box::new(Encryption {
             session,
             records: Vec::new(),
@@ -123,21 +123,21 @@ impl Front {
             pending_bytes: 0,
         }));
         // The first requests often arrive with the end of the handshake.
-        let goes_on = door.desk.on_transport(now, key, Transport::Tls) && door.on_records(now, key, 0);
-        door.flush(now);
+        let goes_on = state.frontend.on_transport(now, key, Transport::Tls) && state.on_records(now, key, 0);
+        state.flush(now);
         goes_on
     }
 }
 
 /// A socket that stays in the door's table and is borrowed for each call.
 struct SharedSocket<'a> {
-    front: &'a Front,
+    server: &'a Server,
     key: u32,
 }
 
 impl SharedSocket<'_> {
     fn with<T>(&self, call: impl FnOnce(Pin<&mut TcpStream>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        match &mut self.front.door.borrow_mut().sockets[self.key as usize] {
+        match &mut self.server.state.borrow_mut().sockets[self.key as usize] {
             Some(socket) => call(Pin::new(&mut socket.stream)),
             None => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
         }

@@ -10,31 +10,31 @@ use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 
 use super::clock::Clock;
 use crate::redis::backend::{Backend, Topology};
+use crate::redis::commands::info::write_time;
+use crate::redis::commands::table::{self, Id};
 use crate::redis::config::Limits;
-use crate::redis::hub::{Hub, Shared};
-use crate::redis::info::write_time;
-use crate::redis::reply::{Protocol, Writer};
-use crate::redis::request::Arguments;
-use crate::redis::ring::Seq;
-use crate::redis::session::Session;
+use crate::redis::connection::Connection;
+use crate::redis::connection::pipeline::Seq;
+use crate::redis::context::{CoreContext, NodeContext};
+use crate::redis::resp::reply::{Protocol, Writer};
+use crate::redis::resp::request::Arguments;
 use crate::redis::slots::slot_of;
-use crate::redis::table::{self, Id};
 
 const ME: NodeId = NodeId(1);
 
 /// An engine that keeps the one request that it was asked.
 #[derive(Default)]
-struct Keeper {
-    asked: Option<Asked>,
+struct CapturingBackend {
+    captured: Option<CapturedRequest>,
 }
 
-struct Asked {
+struct CapturedRequest {
     token: u64,
     is_write: bool,
     body: Vec<u8>,
 }
 
-impl Backend for Keeper {
+impl Backend for CapturingBackend {
     fn leader_of(&self, _group: GroupId) -> NodeId {
         ME
     }
@@ -43,7 +43,7 @@ impl Backend for Keeper {
         true
     }
 
-    fn led_lately(&self, _group: GroupId) -> bool {
+    fn led_recently(&self, _group: GroupId) -> bool {
         true
     }
 
@@ -56,18 +56,18 @@ impl Backend for Keeper {
     }
 
     fn propose(&mut self, token: u64, _group: GroupId, payload: &[u8]) {
-        self.asked = Some(Asked { token, is_write: true, body: payload.to_vec() });
+        self.captured = Some(CapturedRequest { token, is_write: true, body: payload.to_vec() });
     }
 
     fn read(&mut self, token: u64, _group: GroupId, _policy: ReadPolicy, request: &[u8]) {
-        self.asked = Some(Asked { token, is_write: false, body: request.to_vec() });
+        self.captured = Some(CapturedRequest { token, is_write: false, body: request.to_vec() });
     }
 }
 
 /// A front door that answers at once. It lasts for many scripts.
 pub(super) struct Caller {
-    hub: Hub<Keeper>,
-    session: Session,
+    context: CoreContext<CapturingBackend>,
+    connection: Connection,
 }
 
 /// The calls of one script.
@@ -89,14 +89,17 @@ impl Caller {
         let node = PeerAddress { node: ME, peer: nowhere.clone(), client: nowhere };
         let topology = Topology::new(0, ME, &[node], &[], 1).expect("one node may have one group");
         let limits = Limits { memory_bytes_max: 1, ..Limits::default() };
-        let shared = Arc::new(Shared::new(1));
-        let session = Session::new(0, shared.clients.connect(0, Moment(0)), &limits);
-        Caller { hub: Hub::new(Keeper::default(), topology, limits, u32::MAX, shared, 0), session }
+        let shared = Arc::new(NodeContext::new(1));
+        let connection = Connection::new(0, shared.clients.connect(0, Moment(0)), &limits);
+        Caller {
+            context: CoreContext::new(CapturingBackend::default(), topology, limits, u32::MAX, shared, 0),
+            connection,
+        }
     }
 
     /// Whether the node is out of memory: commands that may need more are refused.
     pub(super) fn set_out_of_memory(&mut self, is_out: bool) {
-        self.hub.memory_bytes = if is_out { 2 } else { 0 };
+        self.context.memory_bytes = if is_out { 2 } else { 0 };
     }
 }
 
@@ -132,9 +135,9 @@ impl Calls<'_, '_> {
                 return refuse("Script attempted to access a non local key in a cluster node");
             }
         }
-        let Caller { hub, session } = &mut *self.caller;
-        session.execute(hub, Moment(0), arguments);
-        if let Some(Asked { token, is_write, body }) = hub.backend.asked.take() {
+        let Caller { context, connection } = &mut *self.caller;
+        connection.execute(context, Moment(0), arguments);
+        if let Some(CapturedRequest { token, is_write, body }) = context.backend.captured.take() {
             let mut reply = Vec::new();
             if is_write {
                 self.draft.command(&keys, &body, &mut reply);
@@ -142,9 +145,9 @@ impl Calls<'_, '_> {
             } else {
                 self.draft.query(&keys, &body, &mut reply);
             }
-            session.on_answer(hub, Moment(0), token as Seq, Ok(LogIndex(0)), &reply);
+            connection.on_answer(context, Moment(0), token as Seq, Ok(LogIndex(0)), &reply);
         }
-        std::mem::take(session.output.buffer())
+        std::mem::take(connection.output.buffer())
     }
 }
 

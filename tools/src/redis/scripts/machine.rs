@@ -6,7 +6,7 @@ use logdrive::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
 use logdrive::kv::{KvLoading, KvMachine, KvView};
 use logdrive_shard::GroupId;
 
-use super::request::Request;
+use super::request::ScriptRequest;
 use super::vm::{Outcome, Vm};
 
 /// What a script counts for in a turn of the core, in bytes: it may take as long as looking at so many.
@@ -28,7 +28,7 @@ impl Machine {
     }
 
     /// Runs a script on what a group has. Whether its answer rests on the end of a key that no entry has brought yet.
-    fn run(&self, time: u64, slot: u32, request: &Request<'_>, reply: &mut Vec<u8>) -> bool {
+    fn run(&self, time: u64, slot: u32, request: &ScriptRequest<'_>, reply: &mut Vec<u8>) -> bool {
         let mut vm = self.vm.borrow_mut();
         if vm.is_none() {
             match Vm::new() {
@@ -68,7 +68,7 @@ impl StateMachine for Machine {
     }
 
     fn query_cost(&self, request: &[u8]) -> u64 {
-        if Request::is_one(request) { SCRIPT_COST_BYTES } else { self.kv.query_cost(request) }
+        if ScriptRequest::is_one(request) { SCRIPT_COST_BYTES } else { self.kv.query_cost(request) }
     }
 
     fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {
@@ -112,7 +112,7 @@ impl StateMachine for Machine {
     }
 
     fn query_at(&self, time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {
-        match Request::decode(request) {
+        match ScriptRequest::decode(request) {
             Some(script) => self.run(time, slot, &script, reply),
             None => self.kv.query_at(time, slot, request, reply),
         }

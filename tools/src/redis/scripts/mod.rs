@@ -26,16 +26,16 @@ use logdrive_shard::Moment;
 pub use machine::Machine;
 pub(super) use request::TEXTS_AT;
 
-use self::request::Request;
+use self::request::ScriptRequest;
 use self::vm::Outcome;
 use super::backend::Backend;
 use super::commands::{NOT_AN_INTEGER, common_slot, is};
-use super::hub::Hub;
-use super::lanes::Ask;
-use super::request::{Arguments, decimal};
-use super::ring::{Kind, Seq};
-use super::session::Session;
-use super::shape::Shape;
+use super::connection::Connection;
+use super::connection::pipeline::{RequestKind, Seq};
+use super::connection::request_order::EngineRequest;
+use super::context::CoreContext;
+use super::resp::request::{Arguments, decimal};
+use super::resp::shape::ReplyShape;
 use crate::security::Right;
 
 /// A script that is under way. Its connection's next request waits.
@@ -49,27 +49,27 @@ pub(crate) struct Script {
     writes: Option<Rc<()>>,
 }
 
-impl Session {
+impl Connection {
     /// EVAL, EVALSHA and their read-only forms.
     pub(super) fn eval<B: Backend>(
         &mut self,
-        hub: &mut Hub<B>,
+        context: &mut CoreContext<B>,
         now: Moment,
         (is_digest, is_read_only): (bool, bool),
         arguments: Arguments<'_>,
     ) {
         if self.transaction.is_some() {
             return self.error(
-                hub,
+                context,
                 "ERR scripts are not allowed in a transaction: what a script does is one already",
             );
         }
         let rest = arguments.len() - 3;
         let keys = match decimal(arguments.get(2)) {
-            None => return self.error(hub, NOT_AN_INTEGER),
-            Some(..0) => return self.error(hub, "ERR Number of keys can't be negative"),
+            None => return self.error(context, NOT_AN_INTEGER),
+            Some(..0) => return self.error(context, "ERR Number of keys can't be negative"),
             Some(keys) if keys as usize > rest => {
-                return self.error(hub, "ERR Number of keys can't be greater than number of args");
+                return self.error(context, "ERR Number of keys can't be greater than number of args");
             }
             Some(keys) => keys as usize,
         };
@@ -78,20 +78,20 @@ impl Session {
             true => store::read_hex(arguments.get(1)).filter(|digest| store::text_of(*digest).is_some()),
         };
         let Some(digest) = digest else {
-            return self.error(hub, "NOSCRIPT No matching script. Please use EVAL.");
+            return self.error(context, "NOSCRIPT No matching script. Please use EVAL.");
         };
         let mut texts: Vec<&[u8]> = arguments.from(3).collect();
         let arguments = texts.split_off(keys);
         let slot = match common_slot(texts.iter().copied()) {
             Some(slot) => slot,
-            None if texts.is_empty() => self.slot_led_here(hub),
-            None => return self.cross_slot(hub),
+            None if texts.is_empty() => self.slot_led_here(context),
+            None => return self.cross_slot(context),
         };
-        let is_out_of_memory = hub.is_out_of_memory();
+        let is_out_of_memory = context.is_out_of_memory();
         let protocol = self.protocol;
-        let range = hub.topology.slots().slots_of(hub.topology.slots().group_of(slot));
+        let range = context.topology.slots().slots_of(context.topology.slots().group_of(slot));
         let slots = (range.start as u16, (range.end - 1) as u16);
-        let request = Request {
+        let request = ScriptRequest {
             digest,
             is_read_only: is_read_only || !self.access.has(Right::Write),
             is_out_of_memory,
@@ -103,74 +103,92 @@ impl Session {
         let mut encoded = Vec::new();
         request.encode(&mut encoded);
         self.script = Some(Box::new(Script { request: encoded.clone(), ..Script::default() }));
-        self.submit_as(hub, now, slot, Ask::Script { request: &encoded, is_read_only }, Shape::Script);
-        let is_refused = self.ring.newest_first().next().is_none_or(|(_, last)| last.shape != Shape::Script);
+        self.submit_as(
+            context,
+            now,
+            slot,
+            EngineRequest::Script { request: &encoded, is_read_only },
+            ReplyShape::Script,
+        );
+        let is_refused =
+            self.pipeline.newest_first().next().is_none_or(|(_, last)| last.shape != ReplyShape::Script);
         if is_refused {
             self.script = None;
         }
     }
 
     /// A script without keys may run anywhere.
-    fn slot_led_here<B: Backend>(&self, hub: &Hub<B>) -> u16 {
-        let led = hub.topology.groups().find(|group| hub.leads(*group));
-        led.map_or(0, |group| hub.topology.slots().slots_of(group).start as u16)
+    fn slot_led_here<B: Backend>(&self, context: &CoreContext<B>) -> u16 {
+        let led = context.topology.groups().find(|group| context.leads(*group));
+        led.map_or(0, |group| context.topology.slots().slots_of(group).start as u16)
     }
 
     /// The state machine has run the script, or its writes have taken effect, or not. Whether there is an answer; otherwise the request is held again.
-    pub(super) fn on_script<B: Backend>(&mut self, hub: &mut Hub<B>, now: Moment, seq: Seq, reply: &[u8]) {
+    pub(super) fn on_script<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        seq: Seq,
+        reply: &[u8],
+    ) {
         let Some(mut script) = self.script.take() else { return };
-        let pending = self.ring.expect(seq);
-        if pending.shape == Shape::Script {
+        let pending = self.pipeline.expect(seq);
+        if pending.shape == ReplyShape::Script {
             let Some((payload, told)) = Outcome::decode(reply) else {
                 // A machine that knows no scripts.
-                return self.answer(hub, seq, true, |writer| writer.error("ERR this node runs no scripts"));
+                return self
+                    .answer(context, seq, true, |writer| writer.error("ERR this node runs no scripts"));
             };
             if payload.is_empty() {
-                return self.answer(hub, seq, true, |writer| writer.encoded(told));
+                return self.answer(context, seq, true, |writer| writer.encoded(told));
             }
-            script.writes = hub.begin_script(pending.slot);
+            script.writes = context.begin_script(pending.slot);
             if script.writes.is_some() {
-                (pending.kind, pending.shape) = (Kind::Write, Shape::ScriptWrites);
+                (pending.kind, pending.shape) = (RequestKind::Write, ReplyShape::ScriptWrites);
                 script.reply = told.to_vec();
-                self.ring.replace_body(seq, payload);
+                self.pipeline.replace_body(seq, payload);
             }
         } else if matches!(logdrive::kv::Reply::decode(reply), Ok(logdrive::kv::Reply::Values(_))) {
-            return self.answer(hub, seq, true, |writer| writer.encoded(&script.reply));
+            return self.answer(context, seq, true, |writer| writer.encoded(&script.reply));
         } else {
             if pending.deadline <= now {
                 let text = "BUSY other clients kept changing the keys of the script; nothing was written";
-                return self.answer(hub, seq, false, |writer| writer.error(text));
+                return self.answer(context, seq, false, |writer| writer.error(text));
             }
-            (pending.kind, pending.shape) = (Kind::Read, Shape::Script);
+            (pending.kind, pending.shape) = (RequestKind::Read, ReplyShape::Script);
             script.writes = None;
-            self.ring.replace_body(seq, &script.request);
+            self.pipeline.replace_body(seq, &script.request);
         }
         self.script = Some(script);
-        self.hold_again(hub, seq);
+        self.hold_again(context, seq);
     }
 
     /// SCRIPT LOAD, EXISTS and FLUSH.
-    pub(super) fn script_command<B: Backend>(&mut self, hub: &mut Hub<B>, arguments: Arguments<'_>) {
+    pub(super) fn script_command<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        arguments: Arguments<'_>,
+    ) {
         let sub = arguments.get(1);
         match arguments.len() {
             3 if is(sub, "load") => {
                 let digest = store::hex(store::add(arguments.get(2)));
-                self.reply(hub, |writer| writer.bulk(digest));
+                self.reply(context, |writer| writer.bulk(digest));
             }
-            3.. if is(sub, "exists") => self.reply(hub, |writer| {
+            3.. if is(sub, "exists") => self.reply(context, |writer| {
                 writer.array(arguments.len() - 2);
                 for digest in arguments.from(2) {
-                    let is_there =
+                    let is_present =
                         store::read_hex(digest).is_some_and(|digest| store::text_of(digest).is_some());
-                    writer.integer(i64::from(is_there));
+                    writer.integer(i64::from(is_present));
                 }
             }),
             2 | 3 if is(sub, "flush") => {
                 store::forget_all();
-                self.ok(hub);
+                self.ok(context);
             }
-            2 if is(sub, "kill") => self.error(hub, "NOTBUSY No scripts in execution right now."),
-            _ => self.unknown_subcommand(hub, arguments),
+            2 if is(sub, "kill") => self.error(context, "NOTBUSY No scripts in execution right now."),
+            _ => self.unknown_subcommand(context, arguments),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::store::Digest;
 use super::vm::Outcome;
-use crate::redis::reply::Protocol;
+use crate::redis::resp::reply::Protocol;
 
 /// Queries of the key-value machine begin with their version, which is far below.
 const TAG: u8 = 0xe5;
@@ -16,7 +16,7 @@ const OUT_OF_MEMORY: u8 = 4;
 
 /// A script, and what it is given.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Request<'a> {
+pub(super) struct ScriptRequest<'a> {
     pub(super) digest: Digest,
     pub(super) is_read_only: bool,
     pub(super) is_out_of_memory: bool,
@@ -28,7 +28,7 @@ pub(super) struct Request<'a> {
     pub(super) arguments: Vec<&'a [u8]>,
 }
 
-impl<'a> Request<'a> {
+impl<'a> ScriptRequest<'a> {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
         let flags = flag(self.is_read_only, READ_ONLY)
@@ -46,7 +46,7 @@ impl<'a> Request<'a> {
     }
 
     /// `None` if it is no script.
-    pub(super) fn decode(bytes: &'a [u8]) -> Option<Request<'a>> {
+    pub(super) fn decode(bytes: &'a [u8]) -> Option<ScriptRequest<'a>> {
         let ([TAG, flags], rest) = bytes.split_first_chunk()? else { return None };
         let (digest, rest) = rest.split_first_chunk()?;
         let (first, rest) = rest.split_first_chunk()?;
@@ -59,7 +59,7 @@ impl<'a> Request<'a> {
             rest = behind;
         }
         let arguments = texts.split_off((u32::from_le_bytes(*keys) as usize).min(texts.len()));
-        Some(Request {
+        Some(ScriptRequest {
             digest: *digest,
             is_read_only: flags & READ_ONLY != 0,
             is_out_of_memory: flags & OUT_OF_MEMORY != 0,

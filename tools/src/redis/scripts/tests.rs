@@ -1,65 +1,65 @@
-use crate::redis::fake::{Bench, bench};
+use crate::redis::fake::{Fixture, fixture};
 
 /// A script with its keys and arguments.
-fn eval(bench: &mut Bench, key: u32, script: &str, rest: &str) -> String {
-    bench.send(key, format!("EVAL \"{script}\" {rest}\r\n"));
-    bench.answer_all();
-    bench.received(key)
+fn eval(fixture: &mut Fixture, key: u32, script: &str, rest: &str) -> String {
+    fixture.send(key, format!("EVAL \"{script}\" {rest}\r\n"));
+    fixture.answer_all();
+    fixture.received(key)
 }
 
 #[test]
 fn a_script_is_one_entry_of_what_it_has_written() {
-    let (mut bench, key) = bench();
+    let (mut fixture, key) = fixture();
     let script = "redis.call('SET', KEYS[1], ARGV[1]) return redis.call('INCRBY', KEYS[1], 2)";
-    bench.send(key, format!("EVAL \"{script}\" 1 {{a}}k 5\r\nGET {{a}}k\r\n"));
-    assert!(bench.asked()[0].policy.is_some(), "it runs as a read");
-    bench.answer(0);
-    assert_eq!(bench.asked().len(), 1, "the next request waits");
-    assert!(bench.asked()[0].policy.is_none(), "and is written");
-    bench.answer_all();
-    assert_eq!(bench.received(key), ":7\r\n");
-    bench.answer_all();
-    assert_eq!(bench.received(key), "$1\r\n7\r\n");
+    fixture.send(key, format!("EVAL \"{script}\" 1 {{a}}k 5\r\nGET {{a}}k\r\n"));
+    assert!(fixture.asked()[0].policy.is_some(), "it runs as a read");
+    fixture.answer(0);
+    assert_eq!(fixture.asked().len(), 1, "the next request waits");
+    assert!(fixture.asked()[0].policy.is_none(), "and is written");
+    fixture.answer_all();
+    assert_eq!(fixture.received(key), ":7\r\n");
+    fixture.answer_all();
+    assert_eq!(fixture.received(key), "$1\r\n7\r\n");
     // A script that changes nothing is only a read.
-    bench.send(key, "EVAL \"return redis.call('GET', KEYS[1])\" 1 {a}k\r\n");
-    bench.answer(0);
-    assert!(bench.asked().is_empty());
-    assert_eq!(bench.received(key), "$1\r\n7\r\n");
+    fixture.send(key, "EVAL \"return redis.call('GET', KEYS[1])\" 1 {a}k\r\n");
+    fixture.answer(0);
+    assert!(fixture.asked().is_empty());
+    assert_eq!(fixture.received(key), "$1\r\n7\r\n");
 }
 
 #[test]
 fn a_script_whose_keys_were_changed_meanwhile_runs_again() {
-    let (mut bench, key) = bench();
-    let other = bench.connect();
+    let (mut fixture, key) = fixture();
+    let other = fixture.connect();
     let script = "local n = tonumber(redis.call('GET', KEYS[1]) or '0') redis.call('SET', KEYS[1], n * 2 + 1) return n";
-    bench.send(key, format!("EVAL \"{script}\" 1 k\r\n"));
-    bench.answer(0);
-    bench.send(other, "SET k 10\r\n");
+    fixture.send(key, format!("EVAL \"{script}\" 1 k\r\n"));
+    fixture.answer(0);
+    fixture.send(other, "SET k 10\r\n");
     // The other one comes first.
-    bench.answer(1);
-    bench.answer(0);
-    assert_eq!(bench.received(key), "");
-    bench.answer_all();
-    assert_eq!(bench.received(key), ":10\r\n");
-    assert_eq!(bench.ask(other, "GET k"), "+OK\r\n$2\r\n21\r\n");
+    fixture.answer(1);
+    fixture.answer(0);
+    assert_eq!(fixture.received(key), "");
+    fixture.answer_all();
+    assert_eq!(fixture.received(key), ":10\r\n");
+    assert_eq!(fixture.ask(other, "GET k"), "+OK\r\n$2\r\n21\r\n");
 }
 
 #[test]
 fn a_random_choice_is_made_once() {
-    let (mut bench, key) = bench();
-    bench.ask(key, "SADD {a}s a b c d e f g h");
+    let (mut fixture, key) = fixture();
+    fixture.ask(key, "SADD {a}s a b c d e f g h");
     let script = "local m = redis.call('SPOP', KEYS[1]) redis.call('SADD', KEYS[2], m) return m";
     for left in (0..8).rev() {
-        eval(&mut bench, key, script, "2 {a}s {a}t");
-        assert_eq!(bench.ask(key, "SCARD {a}s"), format!(":{left}\r\n"));
-        assert_eq!(bench.ask(key, "SCARD {a}t"), format!(":{}\r\n", 8 - left));
+        eval(&mut fixture, key, script, "2 {a}s {a}t");
+        assert_eq!(fixture.ask(key, "SCARD {a}s"), format!(":{left}\r\n"));
+        assert_eq!(fixture.ask(key, "SCARD {a}t"), format!(":{}\r\n", 8 - left));
     }
-    assert_eq!(bench.ask(key, "SINTERCARD 2 {a}s {a}t"), ":0\r\n");
+    assert_eq!(fixture.ask(key, "SINTERCARD 2 {a}s {a}t"), ":0\r\n");
 }
 
 #[test]
 fn scripts_take_no_more_than_their_time_and_memory_and_write_nothing_then() {
-    let (mut bench, key) = bench();
+    let (mut fixture, key) = fixture();
     for script in [
         "redis.call('SET', KEYS[1], 'x') while true do end",
         "redis.call('SET', KEYS[1], 'x') while true do pcall(function() while true do end end) end",
@@ -73,16 +73,16 @@ fn scripts_take_no_more_than_their_time_and_memory_and_write_nothing_then() {
         "redis.call('SET', KEYS[1], 'x') local t = {1} for i = 1, 30 do t = {t, t} end return t",
         "redis.call('SET', KEYS[1], 'x') local t = {1} for i = 1, 30 do t = {t, t} end return cjson.encode(t)",
     ] {
-        let reply = eval(&mut bench, key, script, "1 k");
+        let reply = eval(&mut fixture, key, script, "1 k");
         assert!(reply.starts_with("-ERR "), "{script}: {reply}");
-        assert_eq!(bench.ask(key, "EXISTS k"), ":0\r\n", "{script}");
+        assert_eq!(fixture.ask(key, "EXISTS k"), ":0\r\n", "{script}");
     }
-    assert_eq!(eval(&mut bench, key, "return 'well'", "0"), "$4\r\nwell\r\n");
+    assert_eq!(eval(&mut fixture, key, "return 'well'", "0"), "$4\r\nwell\r\n");
 }
 
 #[test]
 fn scripts_leave_nothing_behind_for_others() {
-    let (mut bench, key) = bench();
+    let (mut fixture, key) = fixture();
     for script in [
         "x = 1",
         "rawset(_G or {}, 'x', 1)",
@@ -99,25 +99,25 @@ fn scripts_leave_nothing_behind_for_others() {
         "return loadstring('return loadfile')()",
         "return loadstring('return coroutine')()",
     ] {
-        eval(&mut bench, key, script, "0");
+        eval(&mut fixture, key, script, "0");
         let check = "local t = {} table.insert(t, ('%d'):format(7)) return {t[1], type(redis.call), #KEYS, cjson.encode({1, 2})}";
         let expected = "*4\r\n$1\r\n7\r\n$8\r\nfunction\r\n:0\r\n$5\r\n[1,2]\r\n";
-        assert_eq!(eval(&mut bench, key, check, "0"), expected, "after {script}");
+        assert_eq!(eval(&mut fixture, key, check, "0"), expected, "after {script}");
     }
 }
 
 #[test]
 fn scripts_stay_in_their_slot_and_read_only_ones_write_nothing() {
-    let (mut bench, key) = bench();
-    let reply = eval(&mut bench, key, "return redis.call('GET', 'elsewhere')", "1 k");
+    let (mut fixture, key) = fixture();
+    let reply = eval(&mut fixture, key, "return redis.call('GET', 'elsewhere')", "1 k");
     assert!(reply.contains("non local key"), "{reply}");
     assert_eq!(
-        eval(&mut bench, key, "return 1", "2 a b"),
+        eval(&mut fixture, key, "return 1", "2 a b"),
         "-CROSSSLOT Keys in request don't hash to the same slot\r\n"
     );
-    bench.send(key, "EVAL_RO \"return redis.call('SET', KEYS[1], 1)\" 1 k\r\n");
-    bench.answer_all();
-    assert!(bench.received(key).contains("read-only"));
+    fixture.send(key, "EVAL_RO \"return redis.call('SET', KEYS[1], 1)\" 1 k\r\n");
+    fixture.answer_all();
+    assert!(fixture.received(key).contains("read-only"));
     for (command, expected) in [
         ("EVALSHA ffffffffffffffffffffffffffffffffffffffff 0", "-NOSCRIPT"),
         ("EVALSHA x 0", "-NOSCRIPT"),
@@ -125,20 +125,20 @@ fn scripts_stay_in_their_slot_and_read_only_ones_write_nothing() {
         ("EVAL \"return redis.call('MULTI')\" 0", "-ERR"),
         ("EVAL \"return redis.call('KEYS', '*')\" 0", "-ERR"),
     ] {
-        let reply = bench.ask(key, command);
+        let reply = fixture.ask(key, command);
         assert!(reply.starts_with(expected), "{command}: {reply}");
     }
 }
 
 #[test]
 fn scripts_without_keys_stay_in_a_group_that_is_led_here() {
-    let (mut bench, key) = bench();
+    let (mut fixture, key) = fixture();
     let (mut done, mut refused) = (0, 0);
     for n in 0..300 {
-        let reply = eval(&mut bench, key, &format!("return redis.call('SET', 'key:{n}', 'v')"), "0");
+        let reply = eval(&mut fixture, key, &format!("return redis.call('SET', 'key:{n}', 'v')"), "0");
         if reply == "+OK\r\n" {
             done += 1;
-            assert_eq!(bench.ask(key, &format!("GET key:{n}")), "$1\r\nv\r\n", "it went to its own group");
+            assert_eq!(fixture.ask(key, &format!("GET key:{n}")), "$1\r\nv\r\n", "it went to its own group");
         } else {
             assert!(reply.contains("non local key"), "{reply}");
             refused += 1;
@@ -149,21 +149,21 @@ fn scripts_without_keys_stay_in_a_group_that_is_led_here() {
 
 #[test]
 fn scripts_in_one_slot_follow_each_other() {
-    let (mut bench, _) = bench();
-    let clients: Vec<u32> = (0..5).map(|_| bench.connect()).collect();
+    let (mut fixture, _) = fixture();
+    let clients: Vec<u32> = (0..5).map(|_| fixture.connect()).collect();
     for key in &clients {
-        bench.send(*key, "EVAL \"return redis.call('INCR', KEYS[1])\" 1 k\r\n");
+        fixture.send(*key, "EVAL \"return redis.call('INCR', KEYS[1])\" 1 k\r\n");
     }
     // All have run when the first ones write; later ones wait until there is a point in it.
     let mut entries = 0;
     for _ in 0..40 {
-        while let Some(asked) = bench.asked().first() {
+        while let Some(asked) = fixture.asked().first() {
             entries += usize::from(asked.policy.is_none());
-            bench.answer(0);
+            fixture.answer(0);
         }
-        bench.pass(5);
+        fixture.pass(5);
     }
-    let mut replies: Vec<String> = clients.iter().map(|key| bench.received(*key)).collect();
+    let mut replies: Vec<String> = clients.iter().map(|key| fixture.received(*key)).collect();
     replies.sort();
     assert_eq!(replies, [":1\r\n", ":2\r\n", ":3\r\n", ":4\r\n", ":5\r\n"]);
     assert_eq!(entries, 5, "one for each");
@@ -171,21 +171,21 @@ fn scripts_in_one_slot_follow_each_other() {
 
 #[test]
 fn the_end_of_a_key_counts_as_a_change_of_it() {
-    let (mut bench, key) = bench();
-    let other = bench.connect();
+    let (mut fixture, key) = fixture();
+    let other = fixture.connect();
     for command in ["EXPIRE {a}h 100", "PERSIST {a}h", "HSET {a}h f w"] {
-        bench.ask(key, "HSET {a}h f v");
-        bench.ask(key, "WATCH {a}h");
-        bench.ask(other, command);
-        bench.ask(key, "MULTI");
-        bench.ask(key, "DEL {a}h");
-        assert_eq!(bench.ask(key, "EXEC"), "*-1\r\n", "{command}");
+        fixture.ask(key, "HSET {a}h f v");
+        fixture.ask(key, "WATCH {a}h");
+        fixture.ask(other, command);
+        fixture.ask(key, "MULTI");
+        fixture.ask(key, "DEL {a}h");
+        assert_eq!(fixture.ask(key, "EXEC"), "*-1\r\n", "{command}");
     }
     let script = "local t = redis.call('TIME') redis.call('SET', KEYS[1], 'x', 'EX', 10) return redis.call('EXPIRETIME', KEYS[1]) - t[1]";
-    assert_eq!(eval(&mut bench, key, script, "1 {a}k"), ":10\r\n");
+    assert_eq!(eval(&mut fixture, key, script, "1 {a}k"), ":10\r\n");
     assert_eq!(
         eval(
-            &mut bench,
+            &mut fixture,
             key,
             "local ok, e = pcall(redis.call, 'INCR', KEYS[1]) return {ok, e.err}",
             "1 {a}h"

@@ -3,8 +3,8 @@
 use mlua::{Error, Lua, Result, Table, Value};
 
 use super::clock::Clock;
-use crate::redis::reply::{Writer, double_text};
-use crate::redis::request::decimal;
+use crate::redis::resp::reply::{Writer, double_text};
+use crate::redis::resp::request::decimal;
 
 /// Lists within lists that are written.
 const DEPTH_MAX: usize = 32;

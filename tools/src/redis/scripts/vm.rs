@@ -13,11 +13,11 @@ use mlua::{
 
 use super::calls::{Caller, Calls};
 use super::clock::{Clock, SCRIPT_TIME};
-use super::request::Request;
+use super::request::ScriptRequest;
 use super::store::{self, Digest, hex};
 use super::{json, strings, values};
-use crate::redis::reply::Writer;
-use crate::redis::request::Arguments;
+use crate::redis::resp::reply::Writer;
+use crate::redis::resp::request::Arguments;
 
 /// Memory of all scripts of a core.
 const MEMORY_BYTES_MAX: usize = 64 << 20;
@@ -94,7 +94,7 @@ impl Vm {
     }
 
     /// Runs a script on a draft of its group.
-    pub(super) fn run(&mut self, request: &Request<'_>, draft: Draft<'_>) -> (Outcome, bool) {
+    pub(super) fn run(&mut self, request: &ScriptRequest<'_>, draft: Draft<'_>) -> (Outcome, bool) {
         self.clock.start();
         self.caller.set_out_of_memory(request.is_out_of_memory);
         let slot = request.keys.first().map(|key| crate::redis::slots::slot_of(key));
@@ -215,7 +215,7 @@ fn run(
     lua: &Lua,
     clock: &Clock,
     function: &Function,
-    request: &Request<'_>,
+    request: &ScriptRequest<'_>,
     calls: &RefCell<Calls<'_, '_>>,
 ) -> Result<Value> {
     lua.scope(|scope| {

@@ -1,0 +1,129 @@
+//! LOGDRIVE NODE: which nodes the cluster has, and who leads on them.
+
+use logdrive::runtime::{AddNodeError, CoreClient, PeerAddress, RemoveNodeError};
+use logdrive_shard::{GroupId, NodeId};
+use serde::Serialize;
+
+use crate::redis::admin::{AdminResult, json};
+use crate::redis::net::TICK;
+use crate::redis::resp::request::Arguments;
+
+/// What an operator asks of a node, or about one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum NodeRequest {
+    /// `NODE DRAIN [UNDO]`
+    Drain(bool),
+    /// `NODE ADD node peers clients`
+    Add(PeerAddress),
+    /// `NODE REMOVE node`
+    Remove(NodeId),
+    /// `NODE GROUPS node`: the groups that are led here, and those of them that have the node as a member.
+    Groups(NodeId),
+}
+
+/// The forms above, for whoever asks for another one.
+pub(crate) const USAGE: &str =
+    "NODE DRAIN [UNDO] | NODE ADD node peers clients | NODE REMOVE node | NODE GROUPS node";
+
+/// Reads a request of the area; `node` reads the number at a place. `None` if it is none.
+pub(crate) fn parse(
+    sub: &[u8],
+    arguments: Arguments<'_>,
+    node: impl Fn(usize) -> Result<NodeId, String>,
+) -> Option<Result<NodeRequest, String>> {
+    let text = |at: usize| String::from_utf8_lossy(arguments.get(at)).into_owned();
+    Some(match (sub, arguments.len()) {
+        (b"drain", 3) => Ok(NodeRequest::Drain(true)),
+        (b"drain", 4) if text(3).eq_ignore_ascii_case("undo") => Ok(NodeRequest::Drain(false)),
+        (b"add", 6) => {
+            node(3).map(|node| NodeRequest::Add(PeerAddress { node, peer: text(4), client: text(5) }))
+        }
+        (b"remove", 4) => node(3).map(NodeRequest::Remove),
+        (b"groups", 4) => node(3).map(NodeRequest::Groups),
+        _ => return None,
+    })
+}
+
+#[derive(Serialize)]
+struct Added {
+    node: u32,
+    added: u32,
+}
+
+#[derive(Serialize)]
+struct Removed {
+    node: u32,
+    removed: u32,
+}
+
+#[derive(Serialize)]
+struct Drained {
+    node: u32,
+    draining: bool,
+}
+
+#[derive(Serialize)]
+struct Groups {
+    node: u32,
+    led: Vec<u64>,
+    with_member: Vec<u64>,
+}
+
+#[derive(Serialize)]
+struct NodeRefusal {
+    message: String,
+}
+
+fn refusal(code: &str, message: String) -> String {
+    format!("{code} {}", serde_json::to_string(&NodeRefusal { message }).expect("strings always serialize"))
+}
+
+/// Does what is asked, and says how it went.
+pub(crate) async fn perform(client: &CoreClient, request: NodeRequest) -> AdminResult {
+    let me = client.node().0;
+    match request {
+        NodeRequest::Drain(draining) => {
+            client.drain(draining).await;
+            Ok(json(&Drained { node: me, draining }))
+        }
+        NodeRequest::Add(address) => {
+            let added = address.node.0;
+            client.add_node(address).await.map_err(|error| refusal(code_of_add(error), error.to_string()))?;
+            settle(client).await;
+            Ok(json(&Added { node: me, added }))
+        }
+        NodeRequest::Remove(node) => {
+            let removed = client.remove_node(node).await;
+            removed.map_err(|error| refusal(code_of_remove(&error), error.to_string()))?;
+            settle(client).await;
+            Ok(json(&Removed { node: me, removed: node.0 }))
+        }
+        NodeRequest::Groups(node) => {
+            let groups = client.led_groups(node).await;
+            let ids = |groups: Vec<GroupId>| groups.into_iter().map(|group| group.0).collect();
+            Ok(json(&Groups { node: me, led: ids(groups.led), with_member: ids(groups.with_member) }))
+        }
+    }
+}
+
+/// The front doors of all cores tell clients of other nodes from their next tick on. Whoever asks after this answer should hear of them.
+async fn settle(client: &CoreClient) {
+    client.sleep(TICK * 2).await;
+}
+
+/// `BADNODE` says that no node will do it, whenever it is asked.
+fn code_of_add(error: AddNodeError) -> &'static str {
+    match error {
+        AddNodeError::Invalid { .. } | AddNodeError::Taken { .. } | AddNodeError::Removed { .. } => "BADNODE",
+        _ => "ERR",
+    }
+}
+
+fn code_of_remove(error: &RemoveNodeError) -> &'static str {
+    match error {
+        RemoveNodeError::Member { .. } => "MEMBER",
+        RemoveNodeError::Level { .. } => "LEVEL",
+        RemoveNodeError::NoSuchNode { .. } => "NONODE",
+        _ => "ERR",
+    }
+}

@@ -1,0 +1,262 @@
+//! Commands that say when a key ends, or ask.
+
+use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, ExpireIf, Life, Query};
+use logdrive_shard::Moment;
+
+use crate::redis::backend::Backend;
+use crate::redis::commands::{NOT_AN_INTEGER, SYNTAX, is};
+use crate::redis::connection::Connection;
+use crate::redis::connection::request_order::EngineRequest;
+use crate::redis::context::CoreContext;
+use crate::redis::resp::request::{Arguments, decimal};
+use crate::redis::resp::shape::ReplyShape;
+use crate::redis::slots::slot_of;
+
+/// Nobody's clock is beyond this, in milliseconds since 1970: what would overflow with it is refused, as Redis does with its own clock.
+const CLOCK_MAX: i64 = 1 << 42;
+
+/// How a command says when something ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Unit {
+    /// In so many seconds.
+    Seconds,
+    Millis,
+    /// So many seconds after the beginning of 1970.
+    SecondsAt,
+    MillisAt,
+}
+
+impl Unit {
+    /// `None` if it is more than there are milliseconds.
+    fn life(self, number: i64) -> Option<Life> {
+        let factor = if matches!(self, Unit::Seconds | Unit::SecondsAt) { 1_000 } else { 1 };
+        let millis = number.checked_mul(factor)?;
+        match self {
+            Unit::Seconds | Unit::Millis => (millis <= i64::MAX - CLOCK_MAX).then_some(Life::For(millis)),
+            Unit::SecondsAt | Unit::MillisAt => Some(Life::Until(millis)),
+        }
+    }
+
+    /// The option of SET and GETEX that has it.
+    fn of_option(option: &[u8]) -> Option<Unit> {
+        let units = [
+            ("EX", Unit::Seconds),
+            ("PX", Unit::Millis),
+            ("EXAT", Unit::SecondsAt),
+            ("PXAT", Unit::MillisAt),
+        ];
+        units.into_iter().find(|(name, _)| is(option, name)).map(|(_, unit)| unit)
+    }
+}
+
+/// What the options of a command say of a key's end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ExpiryOption<'a> {
+    /// KEEPTTL, PERSIST.
+    Plain(Life),
+    In(Unit, &'a [u8]),
+}
+
+impl ExpiryOption<'_> {
+    /// The life, or the error for a command.
+    fn life(self, command: &str) -> Result<Life, String> {
+        match self {
+            ExpiryOption::Plain(life) => Ok(life),
+            ExpiryOption::In(unit, number) => {
+                let number = decimal(number).ok_or(NOT_AN_INTEGER)?;
+                let life = if number > 0 { unit.life(number) } else { None };
+                life.ok_or_else(|| invalid_time(command))
+            }
+        }
+    }
+}
+
+fn invalid_time(command: &str) -> String {
+    format!("ERR invalid expire time in '{command}' command")
+}
+
+/// Takes an option that says when a key ends, which only one kind of option may. Whether it is one.
+fn take_end<'a>(
+    ends: &mut Option<ExpiryOption<'a>>,
+    option: &[u8],
+    plain: (&str, Life),
+    rest: &mut impl Iterator<Item = &'a [u8]>,
+) -> bool {
+    let found = match Unit::of_option(option) {
+        Some(unit) => match rest.next() {
+            Some(number) => ExpiryOption::In(unit, number),
+            None => return false,
+        },
+        None if is(option, plain.0) => ExpiryOption::Plain(plain.1),
+        None => return false,
+    };
+    let is_same_kind = match (*ends, found) {
+        (None, _) => true,
+        (Some(ExpiryOption::In(before, _)), ExpiryOption::In(now, _)) => before == now,
+        (Some(before), now) => before == now,
+    };
+    *ends = Some(found);
+    is_same_kind
+}
+
+impl Connection {
+    pub(crate) fn set<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        arguments: Arguments<'_>,
+    ) {
+        let (key, value) = (arguments.get(1), arguments.get(2));
+        let (mut condition, mut get, mut ends) = (Condition::Always, false, None);
+        let mut options = arguments.from(3);
+        while let Some(option) = options.next() {
+            match (option.to_ascii_uppercase().as_slice(), condition) {
+                (b"NX", Condition::Always | Condition::IfAbsent) => condition = Condition::IfAbsent,
+                (b"XX", Condition::Always | Condition::IfPresent) => condition = Condition::IfPresent,
+                (b"GET", _) => get = true,
+                _ if take_end(&mut ends, option, ("KEEPTTL", Life::Keep), &mut options) => {}
+                _ => return self.error(context, SYNTAX),
+            }
+        }
+        let life = match ends.map(|ends| ends.life("set")) {
+            None => Life::Endless,
+            Some(Ok(life)) => life,
+            Some(Err(text)) => return self.error(context, text),
+        };
+        let command = match life {
+            // Nothing ends in a cluster of a lower level, so that there is nothing to keep.
+            Life::Keep if !context.has_time() => {
+                AnyCommand::First(Command::Set { key, value, condition, get })
+            }
+            Life::Endless => AnyCommand::First(Command::Set { key, value, condition, get }),
+            _ if !context.has_time() => return self.needs_upgrade(context, "set with an expire time"),
+            _ => AnyCommand::SetFor { key, value, condition, get, life },
+        };
+        self.submit(context, now, slot_of(key), EngineRequest::Write(command));
+    }
+
+    /// SETEX and PSETEX.
+    pub(crate) fn set_ex<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        unit: Unit,
+        arguments: Arguments<'_>,
+    ) {
+        let name = if unit == Unit::Seconds { "setex" } else { "psetex" };
+        let (key, value) = (arguments.get(1), arguments.get(3));
+        match ExpiryOption::In(unit, arguments.get(2)).life(name) {
+            Ok(life) => {
+                let (condition, get) = (Condition::Always, false);
+                let command = AnyCommand::SetFor { key, value, condition, get, life };
+                self.submit(context, now, slot_of(key), EngineRequest::Write(command));
+            }
+            Err(text) => self.error(context, text),
+        }
+    }
+
+    pub(crate) fn get_ex<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        arguments: Arguments<'_>,
+    ) {
+        let (key, mut ends) = (arguments.get(1), None);
+        let mut options = arguments.from(2);
+        while let Some(option) = options.next() {
+            if !take_end(&mut ends, option, ("PERSIST", Life::Endless), &mut options) {
+                return self.error(context, SYNTAX);
+            }
+        }
+        let operation = match ends.map(|ends| ends.life("getex")) {
+            None => EngineRequest::Read(AnyQuery::First(Query::Get { key })),
+            Some(Ok(life)) => EngineRequest::Write(AnyCommand::GetExpire { key, life }),
+            Some(Err(text)) => return self.error(context, text),
+        };
+        self.submit(context, now, slot_of(key), operation);
+    }
+
+    /// EXPIRE, PEXPIRE, EXPIREAT and PEXPIREAT.
+    pub(crate) fn expire<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        unit: Unit,
+        arguments: Arguments<'_>,
+    ) {
+        let name = match unit {
+            Unit::Seconds => "expire",
+            Unit::Millis => "pexpire",
+            Unit::SecondsAt => "expireat",
+            Unit::MillisAt => "pexpireat",
+        };
+        let condition = match expire_condition(arguments) {
+            Ok(condition) => condition,
+            Err(text) => return self.error(context, text),
+        };
+        let Some(number) = decimal(arguments.get(2)) else { return self.error(context, NOT_AN_INTEGER) };
+        let Some(life) = unit.life(number) else { return self.error(context, invalid_time(name)) };
+        let key = arguments.get(1);
+        self.submit(
+            context,
+            now,
+            slot_of(key),
+            EngineRequest::Write(AnyCommand::Expire { key, life, condition }),
+        );
+    }
+
+    pub(crate) fn persist<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment, key: &[u8]) {
+        let (life, condition) = (Life::Endless, ExpireIf::default());
+        match context.has_time() {
+            true => self.submit(
+                context,
+                now,
+                slot_of(key),
+                EngineRequest::Write(AnyCommand::Expire { key, life, condition }),
+            ),
+            // Nothing ends in a cluster of a lower level.
+            false => self.submit_exists(context, now, key, ReplyShape::EndRemoved),
+        }
+    }
+
+    /// TTL, PTTL, EXPIRETIME and PEXPIRETIME.
+    pub(crate) fn time_of_end<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        unit: Unit,
+        key: &[u8],
+    ) {
+        let (query, shape) = match unit {
+            Unit::Seconds => (AnyQuery::TimeLeft { key }, ReplyShape::Seconds),
+            Unit::Millis => (AnyQuery::TimeLeft { key }, ReplyShape::Plain),
+            Unit::SecondsAt => (AnyQuery::End { key }, ReplyShape::Seconds),
+            Unit::MillisAt => (AnyQuery::End { key }, ReplyShape::Plain),
+        };
+        self.submit_as(context, now, slot_of(key), EngineRequest::Read(query), shape);
+    }
+}
+
+fn expire_condition(arguments: Arguments<'_>) -> Result<ExpireIf, String> {
+    let mut condition = ExpireIf::default();
+    for option in arguments.from(3) {
+        match option.to_ascii_uppercase().as_slice() {
+            b"NX" => condition.endless = true,
+            b"XX" => condition.ends = true,
+            b"GT" => condition.later = true,
+            b"LT" => condition.earlier = true,
+            _ => return Err(format!("ERR Unsupported option {}", String::from_utf8_lossy(option))),
+        }
+    }
+    let ExpireIf { endless, ends, later, earlier } = condition;
+    if endless && (ends || later || earlier) {
+        return Err("ERR NX and XX, GT or LT options at the same time are not compatible".to_owned());
+    }
+    if later && earlier {
+        return Err("ERR GT and LT options at the same time are not compatible".to_owned());
+    }
+    Ok(condition)
+}
+
+#[cfg(test)]
+mod tests;

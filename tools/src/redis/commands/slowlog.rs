@@ -1,0 +1,159 @@
+//! SLOWLOG: commands that took long, from when they came to when they were answered. Waiting for a leader, for the disks of a majority and for the network
+//! counts: it is what the client has waited for.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use crate::redis::backend::Backend;
+use crate::redis::commands::clients::Client;
+use crate::redis::commands::is;
+use crate::redis::connection::Connection;
+use crate::redis::context::CoreContext;
+use crate::redis::resp::request::{Arguments, decimal};
+
+/// What takes longer is kept.
+pub(crate) const SLOW: Duration = Duration::from_millis(100);
+
+/// Commands that are kept; the oldest are forgotten.
+const KEPT: usize = 128;
+
+/// Arguments of a command that are kept, and bytes of each.
+const ARGUMENTS_MAX: usize = 32;
+const ARGUMENT_BYTES_MAX: usize = 128;
+
+/// Commands that SLOWLOG GET shows if it does not say how many.
+const SHOWN: usize = 10;
+
+/// A command that took long.
+#[derive(Clone, Debug)]
+struct SlowEntry {
+    id: u64,
+    /// Seconds since 1970.
+    at: u64,
+    took: Duration,
+    words: Vec<Vec<u8>>,
+    client: String,
+    client_name: String,
+}
+
+/// Those of a node.
+#[derive(Debug, Default)]
+pub(crate) struct SlowLog {
+    next: AtomicU64,
+    kept: Mutex<VecDeque<SlowEntry>>,
+}
+
+impl SlowLog {
+    /// Keeps a command; `body` is what the engine was asked.
+    pub(crate) fn add(&self, client: &Client, took: Duration, name: &str, body: &[u8]) {
+        let mut words = vec![name.as_bytes().to_vec()];
+        let all = strings(body);
+        words.extend(all.iter().take(ARGUMENTS_MAX).map(|word| shorten(word)));
+        if all.len() > ARGUMENTS_MAX {
+            words.push(format!("... ({} more arguments)", all.len() - ARGUMENTS_MAX).into_bytes());
+        }
+        #[allow(clippy::disallowed_methods, reason = "people want to know when it was")]
+        let at = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        let id = self.next.fetch_add(1, Ordering::Relaxed);
+        // Nothing in here panics halfway.
+        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        kept.push_front(SlowEntry {
+            id,
+            at,
+            took,
+            words,
+            client: client.address(),
+            client_name: client.name(),
+        });
+        kept.truncate(KEPT);
+    }
+}
+
+fn shorten(word: &[u8]) -> Vec<u8> {
+    match word.len().checked_sub(ARGUMENT_BYTES_MAX) {
+        None | Some(0) => word.to_vec(),
+        Some(more) => [&word[..ARGUMENT_BYTES_MAX], format!("... ({more} more bytes)").as_bytes()].concat(),
+    }
+}
+
+/// The strings of an encoded command, query or script, for people, as far as they are text: versions from 2 on have the time before them.
+fn strings(body: &[u8]) -> Vec<&[u8]> {
+    let start = match body.first() {
+        Some(1) => 3,
+        Some(2 | 3) => 11,
+        _ => crate::redis::scripts::TEXTS_AT,
+    };
+    let (mut rest, mut strings) = (body.get(start..).unwrap_or_default(), Vec::new());
+    while let Some((len, behind)) = rest.split_first_chunk() {
+        let Some((string, behind)) = behind.split_at_checked(u32::from_le_bytes(*len) as usize) else {
+            break;
+        };
+        let is_text = !string.iter().any(|byte| *byte < b' ' && !byte.is_ascii_whitespace());
+        strings.push(if is_text { string } else { b"(binary)" });
+        rest = behind;
+    }
+    strings
+}
+
+impl Connection {
+    /// SLOWLOG GET [count], LEN and RESET.
+    pub(crate) fn slowlog_command<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        arguments: Arguments<'_>,
+    ) {
+        let (sub, shared) = (arguments.get(1), context.shared.clone());
+        let mut kept = shared.slow.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        match arguments.len() {
+            2 if is(sub, "len") => self.reply(context, |writer| writer.integer(kept.len() as i64)),
+            2 if is(sub, "reset") => {
+                kept.clear();
+                self.ok(context);
+            }
+            2 | 3 if is(sub, "get") => {
+                let count = if arguments.len() == 3 { decimal(arguments.get(2)) } else { Some(SHOWN as i64) };
+                let count = match count {
+                    Some(-1) => kept.len(),
+                    Some(count @ 0..) => (count as usize).min(kept.len()),
+                    _ => return self.error(context, "ERR count should be greater than or equal to -1"),
+                };
+                self.reply(context, |writer| {
+                    writer.array(count);
+                    for slow in kept.iter().take(count) {
+                        writer.array(6);
+                        writer.integer(slow.id as i64);
+                        writer.integer(slow.at as i64);
+                        writer.integer(slow.took.as_micros() as i64);
+                        writer.array(slow.words.len());
+                        slow.words.iter().for_each(|word| writer.bulk(word));
+                        writer.bulk(&slow.client);
+                        writer.bulk(&slow.client_name);
+                    }
+                });
+            }
+            _ => self.unknown_subcommand(context, arguments),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::redis::fake::fixture;
+
+    #[test]
+    fn commands_that_took_long_are_kept_with_what_they_were_about() {
+        let (mut fixture, key) = fixture();
+        fixture.ask(key, "SET quick 1");
+        fixture.send(key, format!("SET slow {}\r\n", "x".repeat(200)));
+        fixture.pass(150);
+        fixture.answer_all();
+        fixture.received(key);
+        assert_eq!(fixture.ask(key, "SLOWLOG LEN"), ":1\r\n");
+        let slow = fixture.ask(key, "SLOWLOG GET");
+        assert!(slow.contains("150000\r\n*3\r\n$3\r\nset\r\n$4\r\nslow\r\n"), "{slow}");
+        assert!(slow.contains("x... (72 more bytes)"), "{slow}");
+        assert_eq!(fixture.ask(key, "SLOWLOG RESET") + &fixture.ask(key, "SLOWLOG LEN"), "+OK\r\n:0\r\n");
+    }
+}

@@ -1,0 +1,172 @@
+//! Commands on string values, and commands that take several keys.
+
+use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, Query};
+use logdrive_shard::Moment;
+
+use super::table::{self, Id};
+use super::{NOT_AN_INTEGER, common_slot};
+use crate::redis::backend::Backend;
+use crate::redis::connection::Connection;
+use crate::redis::connection::request_order::EngineRequest;
+use crate::redis::context::CoreContext;
+use crate::redis::resp::request::{Arguments, decimal};
+use crate::redis::resp::shape::ReplyShape;
+use crate::redis::slots::slot_of;
+
+/// Keys of a request that need no allocation.
+const KEYS_INLINE: usize = 16;
+
+impl Connection {
+    /// SETNX and GETSET.
+    pub(super) fn set_one<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        id: Id,
+        arguments: Arguments<'_>,
+    ) {
+        let (key, value) = (arguments.get(1), arguments.get(2));
+        let (condition, get, shape) = match id {
+            Id::SetNx => (Condition::IfAbsent, false, ReplyShape::WasSet),
+            _ => (Condition::Always, true, ReplyShape::Plain),
+        };
+        let operation = EngineRequest::Write(AnyCommand::First(Command::Set { key, value, condition, get }));
+        self.submit_as(context, now, slot_of(key), operation, shape);
+    }
+
+    pub(super) fn get_range<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        arguments: Arguments<'_>,
+    ) {
+        let (Some(from), Some(to)) = (decimal(arguments.get(2)), decimal(arguments.get(3))) else {
+            return self.error(context, NOT_AN_INTEGER);
+        };
+        let key = arguments.get(1);
+        self.submit_as(
+            context,
+            now,
+            slot_of(key),
+            EngineRequest::Read(AnyQuery::First(Query::Get { key })),
+            ReplyShape::Range(from, to),
+        );
+    }
+
+    pub(super) fn set_range<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        arguments: Arguments<'_>,
+    ) {
+        let (key, value) = (arguments.get(1), arguments.get(3));
+        match decimal(arguments.get(2)).map(u64::try_from) {
+            None => self.error(context, NOT_AN_INTEGER),
+            Some(Err(_)) => self.error(context, "ERR offset is out of range"),
+            Some(Ok(offset)) => {
+                self.submit(
+                    context,
+                    now,
+                    slot_of(key),
+                    EngineRequest::Write(AnyCommand::SetRange { key, offset, value }),
+                );
+            }
+        }
+    }
+
+    /// What is said of a key that is there or not.
+    pub(super) fn submit_exists<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        key: &[u8],
+        shape: ReplyShape,
+    ) {
+        self.submit_as(
+            context,
+            now,
+            slot_of(key),
+            EngineRequest::Read(AnyQuery::First(Query::Exists { keys: &[key] })),
+            shape,
+        );
+    }
+
+    pub(super) fn decrement<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        key: &[u8],
+        by: &[u8],
+    ) {
+        match decimal(by).map(i64::checked_neg) {
+            Some(None) => self.error(context, "ERR decrement would overflow"),
+            by => self.increment(context, now, key, by.flatten()),
+        }
+    }
+
+    pub(super) fn increment<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        key: &[u8],
+        by: Option<i64>,
+    ) {
+        match by {
+            Some(by) => self.submit(
+                context,
+                now,
+                slot_of(key),
+                EngineRequest::Write(AnyCommand::First(Command::Increment { key, by })),
+            ),
+            None => self.error(context, NOT_AN_INTEGER),
+        }
+    }
+
+    /// DEL, EXISTS and MGET, and what is the same as one of them here.
+    pub(super) fn many<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        id: Id,
+        arguments: Arguments<'_>,
+    ) {
+        let Some(slot) = common_slot(arguments.from(1)) else { return self.cross_slot(context) };
+        let mut inline: [&[u8]; KEYS_INLINE] = [&[]; KEYS_INLINE];
+        let heap: Vec<&[u8]>;
+        let count = arguments.len() - 1;
+        let keys = if count <= KEYS_INLINE {
+            inline.iter_mut().zip(arguments.from(1)).for_each(|(place, key)| *place = key);
+            &inline[..count]
+        } else {
+            heap = arguments.from(1).collect();
+            &heap
+        };
+        let operation = match id {
+            Id::Del => EngineRequest::Write(AnyCommand::First(Command::Delete { keys })),
+            Id::Exists => EngineRequest::Read(AnyQuery::First(Query::Exists { keys })),
+            _ => EngineRequest::Read(AnyQuery::First(Query::GetMany { keys })),
+        };
+        self.submit(context, now, slot, operation);
+    }
+
+    /// MSET and MSETNX.
+    pub(super) fn set_many<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        command: &table::Command,
+        arguments: Arguments<'_>,
+    ) {
+        let Some(slot) = common_slot(arguments.from(1).step_by(2)) else { return self.cross_slot(context) };
+        if arguments.len().is_multiple_of(2) {
+            return self.wrong_arity(context, command.name);
+        }
+        let keys = arguments.from(1).step_by(2);
+        let pairs: Vec<(&[u8], &[u8])> = keys.zip(arguments.from(2).step_by(2)).collect();
+        let command = match command.id {
+            Id::MSet => AnyCommand::First(Command::SetMany { pairs: &pairs }),
+            _ => AnyCommand::SetManyIfAbsent { pairs: &pairs },
+        };
+        self.submit(context, now, slot, EngineRequest::Write(command));
+    }
+}

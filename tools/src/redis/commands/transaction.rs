@@ -1,0 +1,274 @@
+//! MULTI, EXEC and WATCH.
+//!
+//! Commands are collected as the engine will get them, and take effect as one entry of their group. What WATCH remembers of a key is its version, which
+//! that entry compares: so a change is noticed whoever made it, and whichever node leads by then.
+
+use logdrive::kv::{AnyCommand, AnyQuery, Reply};
+use logdrive_shard::Moment;
+
+use crate::redis::backend::Backend;
+use crate::redis::commands::table::{Command, Id};
+use crate::redis::commands::{OUT_OF_MEMORY, common_slot};
+use crate::redis::connection::Connection;
+use crate::redis::connection::errors::moved;
+use crate::redis::connection::request_order::EngineRequest;
+use crate::redis::context::{CoreContext, Owner};
+use crate::redis::memory_charge::Charge;
+use crate::redis::resp::request::Arguments;
+use crate::redis::resp::shape::ReplyShape;
+
+/// What a transaction may make values longer by, beside its own bytes: all members build it in one go.
+const BUILDS_MAX: u64 = 256 << 20;
+
+/// What a command or key that is kept takes beside its own bytes, about.
+const KEPT_BYTES: usize = 64;
+
+/// What follows a MULTI.
+#[derive(Debug, Default)]
+pub(crate) struct Transaction {
+    /// Encoded commands and queries.
+    steps: Vec<Vec<u8>>,
+    /// How the reply to each is told.
+    shapes: Vec<ReplyShape>,
+    charge: Option<Charge>,
+    /// What its commands may make values longer by, beside their own bytes.
+    builds: u64,
+    slot: Option<u16>,
+    crosses_slots: bool,
+    /// A command could not be collected: none of the others will be executed.
+    has_failed: bool,
+}
+
+impl Transaction {
+    /// Keeps nothing from now on.
+    pub(crate) fn fail(&mut self) {
+        *self = Transaction { has_failed: true, ..Transaction::default() };
+    }
+}
+
+/// Keys that are watched.
+#[derive(Debug, Default)]
+pub(crate) struct Watched {
+    keys: Vec<(Vec<u8>, u64)>,
+    charge: Option<Charge>,
+    slot: u16,
+    /// Those whose versions the engine was asked for.
+    asked: Vec<Vec<u8>>,
+}
+
+impl Watched {
+    /// Whether the engine has yet to tell versions: no further request is looked at before.
+    pub(crate) fn is_asking(&self) -> bool {
+        !self.asked.is_empty()
+    }
+
+    /// The engine has answered, or will not.
+    pub(crate) fn stop_asking(&mut self) {
+        self.asked.clear();
+    }
+}
+
+impl Connection {
+    /// Takes the commands that make transactions, and refuses those that cannot be in one. Whether there is nothing left to do.
+    pub(crate) fn take_for_transaction<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        command: &Command,
+        arguments: Arguments<'_>,
+    ) -> bool {
+        match (command.id, self.transaction.is_some()) {
+            (Id::Multi, false) => {
+                self.ok(context);
+                self.transaction = Some(Box::default());
+            }
+            (Id::Multi, true) => self.error(context, "ERR MULTI calls can not be nested"),
+            (Id::Exec, true) => self.exec(context, now),
+            (Id::Exec, false) => self.error(context, "ERR EXEC without MULTI"),
+            (Id::Discard, true) => {
+                (self.transaction, self.watched) = (None, Watched::default());
+                self.ok(context);
+            }
+            (Id::Discard, false) => self.error(context, "ERR DISCARD without MULTI"),
+            (Id::Watch, true) => self.error(context, "ERR WATCH inside MULTI is not allowed"),
+            (Id::Watch, false) => self.watch(context, now, arguments),
+            (Id::Unwatch, false) => {
+                self.watched = Watched::default();
+                self.ok(context);
+            }
+            (Id::Quit, _) | (_, false) => return false,
+            (_, true) if command.has_keys() && command.id != Id::Memory => return false,
+            (_, true) => {
+                self.error(context, format!("ERR '{}' is not allowed in a transaction", command.name))
+            }
+        }
+        true
+    }
+
+    /// Adds a command to the transaction that is being collected.
+    pub(crate) fn add_to_transaction<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        slot: u16,
+        operation: EngineRequest<'_>,
+        shape: ReplyShape,
+    ) {
+        if let Owner::There(leader) = context.owner_of(context.topology.slots().group_of(slot)) {
+            let text = moved(context, slot, leader);
+            return self.error(context, text);
+        }
+        let Some(transaction) = &mut self.transaction else { return };
+        if transaction.has_failed {
+            return self.reply(context, |writer| writer.simple("QUEUED"));
+        }
+        let mut step = Vec::new();
+        transaction.builds += operation.builds();
+        match operation {
+            EngineRequest::Write(command) => command.encode_timed(&mut step),
+            EngineRequest::Read(query) => query.encode(&mut step),
+            EngineRequest::Script { .. } => return,
+        }
+        if let Err(text) = keep(context, &mut transaction.charge, step.len() + KEPT_BYTES) {
+            return self.error(context, text);
+        }
+        transaction.crosses_slots |= transaction.slot.is_some_and(|before| before != slot);
+        transaction.slot = Some(slot);
+        transaction.steps.push(step);
+        transaction.shapes.push(shape);
+        self.reply(context, |writer| writer.simple("QUEUED"));
+    }
+
+    fn exec<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment) {
+        let (transaction, watched) = (self.transaction.take(), std::mem::take(&mut self.watched));
+        let Some(transaction) = transaction else { return };
+        if transaction.has_failed {
+            return self.error(context, "EXECABORT Transaction discarded because of previous errors.");
+        }
+        let slot = match transaction.slot {
+            None if watched.keys.is_empty() => return self.reply(context, |writer| writer.array(0)),
+            None => watched.slot,
+            Some(slot) => slot,
+        };
+        let group_of = |slot| context.topology.slots().group_of(slot);
+        let watches_others = !watched.keys.is_empty() && group_of(watched.slot) != group_of(slot);
+        if transaction.crosses_slots || watches_others {
+            return self.cross_slot(context);
+        }
+        let limit = context.limits.memory_bytes_max;
+        if transaction.builds > BUILDS_MAX || limit > 0 && context.memory_bytes + transaction.builds > limit {
+            return self.error(context, OUT_OF_MEMORY);
+        }
+        let steps: Vec<&[u8]> = transaction.steps.iter().map(Vec::as_slice).collect();
+        let watched: Vec<(&[u8], u64)> =
+            watched.keys.iter().map(|(key, version)| (&key[..], *version)).collect();
+        let command = AnyCommand::Transaction { watched: &watched, steps: &steps };
+        self.submit_with(
+            context,
+            now,
+            slot,
+            EngineRequest::Write(command),
+            ReplyShape::Transaction,
+            transaction.shapes,
+        );
+    }
+
+    fn watch<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment, arguments: Arguments<'_>) {
+        let Some(slot) = common_slot(arguments.from(1)) else { return self.cross_slot(context) };
+        if !self.watched.keys.is_empty() && self.watched.slot != slot {
+            return self.cross_slot(context);
+        }
+        let mut keys: Vec<&[u8]> = arguments.from(1).collect();
+        keys.sort_unstable();
+        keys.dedup();
+        let bytes = keys.iter().map(|key| key.len() + KEPT_BYTES).sum();
+        if let Err(text) = keep(context, &mut self.watched.charge, bytes) {
+            return self.error(context, text);
+        }
+        self.watched.slot = slot;
+        self.watched.asked = keys.iter().map(|key| key.to_vec()).collect();
+        self.submit_as(
+            context,
+            now,
+            slot,
+            EngineRequest::Read(AnyQuery::Versions { keys: &keys }),
+            ReplyShape::Watch,
+        );
+        let is_refused =
+            self.pipeline.newest_first().next().is_none_or(|(_, last)| last.shape != ReplyShape::Watch);
+        if is_refused {
+            self.watched.stop_asking();
+        }
+    }
+
+    /// The engine told the versions of watched keys, or something else.
+    pub(crate) fn on_versions(&mut self, reply: &[u8]) {
+        let asked = std::mem::take(&mut self.watched.asked);
+        let Ok(Reply::Value(versions)) = Reply::decode(reply) else { return };
+        let (versions, _) = versions.as_chunks::<8>();
+        let versions = versions.iter().copied().map(u64::from_le_bytes);
+        self.watched.keys.extend(asked.into_iter().zip(versions));
+    }
+}
+
+/// Counts what is kept for a client until its EXEC. Refuses what is over a bound.
+fn keep<B: Backend>(
+    context: &CoreContext<B>,
+    charge: &mut Option<Charge>,
+    more: usize,
+) -> Result<(), String> {
+    let (limit, sum_max) = (context.limits.request_bytes_max, context.limits.unread_bytes_sum_max);
+    let charge = charge.get_or_insert_with(|| context.collected.charge(0));
+    let bytes = charge.bytes() + more as u64;
+    if bytes > u64::from(limit) {
+        return Err(format!(
+            "ERR the transaction is over the limit of {limit} bytes (clients.request_bytes_max)"
+        ));
+    }
+    if context.collected.bytes() + more as u64 > sum_max {
+        return Err(
+            "BUSY clients have begun too many transactions (clients.unread_bytes_sum_max), try again later"
+                .into(),
+        );
+    }
+    charge.set(bytes);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::redis::config::Limits;
+    use crate::redis::fake::Fixture;
+
+    #[test]
+    fn what_is_collected_for_exec_is_bounded_for_one_client_and_for_all() {
+        let mut fixture = Fixture::new(Limits {
+            request_bytes_max: 1_000,
+            unread_bytes_sum_max: 1_500,
+            ..Limits::default()
+        });
+        let (one, other) = (fixture.connect(), fixture.connect());
+        let fill = |fixture: &mut Fixture, key: u32, line: &str| {
+            (0..50).map(|_| fixture.ask(key, line)).find(|reply| reply.starts_with('-')).unwrap_or_default()
+        };
+        fixture.ask(one, "MULTI");
+        let refused = fill(&mut fixture, one, "SET {a}k v");
+        assert!(refused.contains("clients.request_bytes_max"), "{refused}");
+        assert_eq!(
+            fixture.frontend.context.collected.bytes(),
+            0,
+            "nothing is kept of what will not be executed"
+        );
+        assert_eq!(fixture.ask(one, "SET {a}k v"), "+QUEUED\r\n");
+        assert!(fixture.ask(one, "EXEC").starts_with("-EXECABORT"));
+
+        let refused = fill(&mut fixture, one, "WATCH {a}k");
+        assert!(refused.contains("clients.request_bytes_max"), "{refused}");
+        assert!(fixture.frontend.context.collected.bytes() > 900, "the others are watched still");
+        fixture.ask(other, "MULTI");
+        let refused = fill(&mut fixture, other, "SET {a}k v");
+        assert!(refused.starts_with("-BUSY"), "{refused}");
+        fixture.ask(one, "UNWATCH");
+        fixture.frontend.close(other);
+        assert_eq!(fixture.frontend.context.collected.bytes(), 0);
+    }
+}

@@ -1,0 +1,251 @@
+//! Requests that need all groups or all cores of the node. They wait until everything before them on their connection is
+//! answered, and nothing after them starts before they are: so that DBSIZE counts what a client wrote just before and nothing later.
+
+use logdrive::api::{Error, ReadPolicy};
+use logdrive::core::CoreStatus;
+use logdrive::kv::{AnyQuery, Query, Reply};
+use logdrive::runtime::{PeerStatus, RuntimeCounters};
+use logdrive_shard::{GroupId, LogIndex};
+
+use crate::redis::admin::{AdminRequest, AdminResult};
+use crate::redis::backend::Backend;
+use crate::redis::commands::info::{self, Sections};
+use crate::redis::connection::Connection;
+use crate::redis::connection::pipeline::{Pending, RequestKind, RequestState, Seq};
+use crate::redis::context::CoreContext;
+
+/// What a barrier is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BarrierKind {
+    /// DBSIZE.
+    DbSize,
+    /// INFO with these sections.
+    Info(Sections),
+    /// LOGDRIVE STATUS.
+    Status,
+    /// LOGDRIVE DIGEST of this group.
+    Digest(GroupId),
+    /// LOGDRIVE GROUP and LOGDRIVE NODE; the request is in [`Connection::admin_request`].
+    Admin,
+    /// WAIT.
+    Wait,
+    /// SCAN and KEYS; what is looked for is in [`Connection::scanning`].
+    Scan,
+    /// FLUSHALL.
+    Flush,
+    /// AUTH, and HELLO with a password.
+    Login,
+}
+
+/// A request that has its connection to itself.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Barrier {
+    kind: BarrierKind,
+    /// Groups that have not told how many keys they have (or one, its digest).
+    counting: u32,
+    /// The sum of what they told.
+    keys: i64,
+    /// A group could not be counted.
+    failed: bool,
+}
+
+/// What the node says about itself, for INFO and LOGDRIVE STATUS.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NodeStatus {
+    pub(crate) cores: Vec<CoreStatus>,
+    pub(crate) peers: Vec<PeerStatus>,
+    pub(crate) uptime_s: u64,
+    /// Memory in use, bytes.
+    pub(crate) memory_bytes: u64,
+    /// Resident memory, bytes: what is in use, and what the allocator keeps.
+    pub(crate) resident_bytes: u64,
+    pub(crate) runtime: RuntimeCounters,
+    /// Of the cluster, as far as the node knows.
+    pub(crate) level: u16,
+}
+
+impl Connection {
+    /// Takes a request that needs the connection to itself.
+    pub(crate) fn submit_barrier<B: Backend>(&mut self, context: &mut CoreContext<B>, kind: BarrierKind) {
+        self.barrier = Some(Barrier { kind, counting: 0, keys: 0, failed: false });
+        self.pipeline.push(Pending::plain(RequestKind::Barrier, self.protocol));
+        self.advance(context);
+    }
+
+    /// Takes a request of an operator.
+    pub(crate) fn submit_admin<B: Backend>(&mut self, context: &mut CoreContext<B>, request: AdminRequest) {
+        self.admin_request = Some(request);
+        self.submit_barrier(context, BarrierKind::Admin);
+    }
+
+    /// The barrier has become the oldest request.
+    pub(crate) fn start_barrier<B: Backend>(&mut self, context: &mut CoreContext<B>) {
+        let seq = self.pipeline.first();
+        self.pipeline.expect(seq).state = RequestState::InFlight;
+        match self.barrier_kind() {
+            BarrierKind::Wait => {
+                // Everything before was acknowledged, so that a majority has it: the leader and this many others.
+                let others = context.topology.nodes().len() as i64 / 2;
+                self.barrier = None;
+                self.answer(context, seq, true, |writer| writer.integer(others));
+            }
+            BarrierKind::Login => self.start_login(context, seq),
+            BarrierKind::Status => self.want_status(context, seq),
+            BarrierKind::Admin => {
+                let request = self.admin_request.take().expect("the barrier was made with its request");
+                self.outstanding += 1;
+                context.admin_wanted.push((self.key, seq, request));
+            }
+            BarrierKind::DbSize => self.count_keys(context, seq),
+            BarrierKind::Scan => self.scan_on(context, seq),
+            BarrierKind::Flush => {
+                let groups = self.flush_groups(context, seq);
+                self.await_groups(context, groups);
+            }
+            BarrierKind::Digest(group) => {
+                self.start_counting(context, seq, AnyQuery::First(Query::Digest), [group].into_iter())
+            }
+            BarrierKind::Info(sections) if sections.need_keys() => self.count_keys(context, seq),
+            BarrierKind::Info(_) => self.want_status(context, seq),
+        }
+    }
+
+    /// A group told how many keys it has.
+    pub(crate) fn on_barrier_answer<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        result: Result<LogIndex, Error>,
+        reply: &[u8],
+    ) {
+        if self.barrier_kind() == BarrierKind::Scan {
+            return self.on_scanned(context, result, reply);
+        }
+        let barrier = self.barrier.as_mut().expect("a barrier's answers come while it is there");
+        barrier.counting -= 1;
+        match (result, Reply::decode(reply)) {
+            (Ok(_), Ok(Reply::Integer(keys))) => barrier.keys += keys,
+            (Ok(_), Ok(Reply::Ok)) => {}
+            _ => barrier.failed = true,
+        }
+        if barrier.counting == 0 {
+            self.end_counting(context);
+        }
+    }
+
+    /// The node's status is there.
+    pub(crate) fn on_status<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        seq: Seq,
+        status: &NodeStatus,
+    ) {
+        assert!(self.outstanding > 0, "a status nobody waits for");
+        self.outstanding -= 1;
+        let Some(barrier) = self.barrier.take() else { return };
+        let text = match barrier.kind {
+            BarrierKind::Info(sections) => info::text(context, sections, status, barrier.keys),
+            _ => info::status_json(context, status),
+        };
+        let is_info = matches!(barrier.kind, BarrierKind::Info(_));
+        self.answer(
+            context,
+            seq,
+            true,
+            |writer| if is_info { writer.verbatim(&text) } else { writer.bulk(&text) },
+        );
+        self.advance(context);
+    }
+
+    /// What an operator asked is done, or refused.
+    pub(crate) fn on_admin<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        seq: Seq,
+        answer: &AdminResult,
+    ) {
+        assert!(self.outstanding > 0, "an answer nobody waits for");
+        self.outstanding -= 1;
+        if self.barrier.take().is_none() {
+            return;
+        }
+        self.answer(context, seq, true, |writer| match answer {
+            Ok(json) => writer.bulk(json),
+            Err(text) => writer.error(text),
+        });
+        self.advance(context);
+    }
+
+    fn barrier_kind(&self) -> BarrierKind {
+        self.barrier.expect("a barrier is there until it is answered").kind
+    }
+
+    fn want_status<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq) {
+        self.outstanding += 1;
+        context.status_wanted.push((self.key, seq));
+    }
+
+    /// Asks every group led here how many keys it has.
+    fn count_keys<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq) {
+        let led: Vec<GroupId> = context.topology.groups().filter(|group| context.leads(*group)).collect();
+        self.start_counting(context, seq, AnyQuery::First(Query::Count), led.into_iter());
+    }
+
+    /// Asks these groups for a number, from the state as it is here.
+    fn start_counting<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        seq: Seq,
+        query: AnyQuery<'_>,
+        groups: impl Iterator<Item = GroupId>,
+    ) {
+        let mut request = Vec::new();
+        query.encode(&mut request);
+        let policy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: std::time::Duration::ZERO };
+        let mut counting = 0;
+        for group in groups {
+            context.backend.read(self.token(seq), group, policy, &request);
+            counting += 1;
+        }
+        self.await_groups(context, counting);
+    }
+
+    /// So many groups were asked.
+    fn await_groups<B: Backend>(&mut self, context: &mut CoreContext<B>, groups: u32) {
+        self.outstanding += groups;
+        if let Some(barrier) = &mut self.barrier {
+            barrier.counting = groups;
+        }
+        if groups == 0 {
+            self.end_counting(context);
+        }
+    }
+
+    fn end_counting<B: Backend>(&mut self, context: &mut CoreContext<B>) {
+        let seq = self.pipeline.first();
+        match self.barrier {
+            Some(barrier) if barrier.kind == BarrierKind::DbSize => {
+                self.barrier = None;
+                self.answer(context, seq, true, |writer| match barrier.failed {
+                    true => writer.error("BUSY a group could not be counted, try again later"),
+                    false => writer.integer(barrier.keys),
+                });
+            }
+            Some(barrier) if barrier.kind == BarrierKind::Flush => {
+                self.barrier = None;
+                self.answer(context, seq, true, |writer| match barrier.failed {
+                    true => writer.error("BUSY not all groups of this node were emptied, try again"),
+                    false => writer.simple("OK"),
+                });
+            }
+            Some(barrier) if matches!(barrier.kind, BarrierKind::Digest(_)) => {
+                self.barrier = None;
+                let digest = format!("{:016x}", barrier.keys);
+                self.answer(context, seq, true, |writer| match barrier.failed {
+                    true => writer.error("BUSY the group could not be read, try again later"),
+                    false => writer.bulk(digest.as_bytes()),
+                });
+            }
+            _ => self.want_status(context, seq),
+        }
+    }
+}

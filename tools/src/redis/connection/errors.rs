@@ -1,0 +1,45 @@
+//! Error replies for requests that are redirected, refused or failed by the engine.
+
+use logdrive::api::Error;
+
+use super::pipeline::RetryReason;
+use crate::redis::backend::Backend;
+use crate::redis::context::CoreContext;
+
+pub(crate) fn moved<B: Backend>(context: &CoreContext<B>, slot: u16, leader: usize) -> String {
+    context.counters().moved.add(1);
+    let node = &context.topology.nodes()[leader];
+    format!("MOVED {slot} {}:{}", node.host, node.port)
+}
+
+/// What is said to a request that waited, or could not wait, and was never appended.
+pub(super) fn refusal<B: Backend>(context: &CoreContext<B>, reason: RetryReason) -> &'static str {
+    match reason {
+        RetryReason::NoLeader => {
+            context.counters().cluster_down.add(1);
+            "CLUSTERDOWN Hash slot not served"
+        }
+        RetryReason::Busy => {
+            context.counters().busy.add(1);
+            "BUSY the group's node is over a limit; nothing was written, try again later"
+        }
+    }
+}
+
+/// The engine's errors that are no redirect and not retried here.
+pub(super) fn error_text<B: Backend>(context: &CoreContext<B>, error: &Error) -> String {
+    match error {
+        Error::Indeterminate | Error::Timeout => {
+            context.counters().indeterminate.add(1);
+            format!("INDETERMINATE {error}")
+        }
+        Error::OutOfSpace { .. } => {
+            context.counters().out_of_space.add(1);
+            format!("OUTOFSPACE {error}")
+        }
+        Error::Stopped => format!("CLUSTERDOWN {error}"),
+        Error::NotLeader { .. } | Error::GroupCorrupt => refusal(context, RetryReason::NoLeader).to_owned(),
+        Error::Busy { .. } => refusal(context, RetryReason::Busy).to_owned(),
+        _ => format!("ERR {error}"),
+    }
+}

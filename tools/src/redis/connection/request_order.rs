@@ -1,0 +1,576 @@
+//! The order of one connection's requests to the engine, and what happens to those that find no leader.
+//!
+//! Requests of one connection to one group take effect in their order: writes are proposed one behind the other without
+//! waiting, but a read waits for the writes before it, and a write for the reads before it (a read is confirmed while later
+//! entries are applied). What the engine gave back without appending it is sent again only if nothing after it to the same
+//! group was taken, so that a retry never overtakes.
+//!
+//! A request that waits was not appended, and is not sent for a client that has gone meanwhile: whoever gives up asks again elsewhere, and it
+//! must not count twice. What waits only for earlier requests of its connection goes on when a client ends its input, which may still want the
+//! answers.
+//!
+//! Groups are folded onto a fixed number of lanes, which are ordered as if each were one group: no table of groups per connection
+//! is needed, and two groups sharing a lane only costs a wait, since replies are in order anyway.
+
+use std::time::Duration;
+
+use logdrive::api::{Busy, Error, ReadPolicy};
+use logdrive::kv::{AnyCommand, AnyQuery, Command, KEY_BYTES_MAX, Query};
+use logdrive_shard::{GroupId, LogIndex, Moment};
+
+use crate::redis::backend::Backend;
+use crate::redis::commands::slowlog::SLOW;
+use crate::redis::connection::errors::{error_text, moved, refusal};
+use crate::redis::connection::pipeline::{Pending, RequestKind, RequestState, RetryReason, Seq};
+use crate::redis::connection::{Closing, Connection};
+use crate::redis::context::{BlockedQueue, CoreContext, Owner};
+use crate::redis::frontend::Presence;
+use crate::redis::resp::shape::{ReplyShape, write_all};
+
+/// Lanes of a connection.
+pub(crate) const QUEUES: usize = 64;
+/// A client that was told something behind the end of its input answers that it is gone within this time, if it is.
+const HANG_UP_PROBE: Duration = Duration::from_millis(200);
+
+/// Whether there is a leader now is looked up this often.
+const LEADER_RETRY: Duration = Duration::from_millis(2);
+/// Bounds of the pause that a busy engine asks for.
+const BUSY_RETRY_MIN: Duration = Duration::from_millis(1);
+const BUSY_RETRY_MAX: Duration = Duration::from_millis(50);
+
+/// What the engine is to be asked.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum EngineRequest<'a> {
+    /// A proposal.
+    Write(AnyCommand<'a>),
+    /// A read.
+    Read(AnyQuery<'a>),
+    /// A script, which is a read until it has written something.
+    Script { request: &'a [u8], is_read_only: bool },
+}
+
+impl EngineRequest<'_> {
+    /// Values the reply will have.
+    fn values(&self) -> u32 {
+        match self {
+            EngineRequest::Read(AnyQuery::First(Query::Get { .. })) => 1,
+            EngineRequest::Read(AnyQuery::First(Query::GetMany { keys })) => keys.len() as u32,
+            EngineRequest::Write(
+                AnyCommand::GetExpire { .. }
+                | AnyCommand::GetDelete { .. }
+                | AnyCommand::First(Command::Set { get: true, .. })
+                | AnyCommand::SetFor { get: true, .. },
+            ) => 1,
+            EngineRequest::Read(AnyQuery::Call { .. }) | EngineRequest::Write(AnyCommand::Call { .. }) => 1,
+            EngineRequest::Write(AnyCommand::Transaction { steps, .. }) => steps.len() as u32,
+            _ => 0,
+        }
+    }
+
+    /// Bytes that the command may make a value longer by, beside its own.
+    pub(crate) fn builds(&self) -> u64 {
+        match *self {
+            EngineRequest::Write(AnyCommand::SetRange { offset, .. }) => offset.min(KEY_BYTES_MAX as u64),
+            _ => 0,
+        }
+    }
+}
+
+/// The order of the requests to the groups of one lane.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OrderedQueue {
+    /// Requests with the engine, all of `kind`.
+    in_flight: u32,
+    kind: RequestKind,
+    /// Requests that came back. While there are any, nothing more is sent.
+    returned: u32,
+    /// The queue of requests that wait, linked through [`Pending::next`].
+    held: u32,
+    head: Seq,
+    tail: Seq,
+    /// The head waits for a leader or for the engine, until the hub's next tick at or after `retry_at`.
+    blocked: bool,
+    retry_at: Moment,
+}
+
+impl Default for OrderedQueue {
+    fn default() -> OrderedQueue {
+        OrderedQueue {
+            in_flight: 0,
+            kind: RequestKind::Read,
+            returned: 0,
+            held: 0,
+            head: 0,
+            tail: 0,
+            blocked: false,
+            retry_at: Moment(0),
+        }
+    }
+}
+
+impl OrderedQueue {
+    /// The lane of a group.
+    fn of(group: GroupId) -> usize {
+        group.0 as usize % QUEUES
+    }
+
+    /// Whether a new request need not queue.
+    fn takes(&self, kind: RequestKind) -> bool {
+        self.held == 0 && !self.blocked && self.returned == 0 && (self.in_flight == 0 || self.kind == kind)
+    }
+}
+
+impl Connection {
+    /// Takes a request for the engine, whose reply is told as it is.
+    pub(crate) fn submit<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        slot: u16,
+        operation: EngineRequest<'_>,
+    ) {
+        self.submit_as(context, now, slot, operation, ReplyShape::Plain);
+    }
+
+    /// Takes a request for the engine, or for the transaction that is being collected.
+    pub(crate) fn submit_as<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        slot: u16,
+        operation: EngineRequest<'_>,
+        shape: ReplyShape,
+    ) {
+        if self.transaction.is_some() {
+            return self.add_to_transaction(context, slot, operation, shape);
+        }
+        self.submit_with(context, now, slot, operation, shape, Vec::new());
+    }
+
+    /// Takes a request for the engine; a transaction comes with the shapes of its commands.
+    pub(crate) fn submit_with<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        slot: u16,
+        operation: EngineRequest<'_>,
+        shape: ReplyShape,
+        shapes: Vec<ReplyShape>,
+    ) {
+        let group = context.topology.slots().group_of(slot);
+        let owner = context.owner_of(group);
+        let queue = OrderedQueue::of(group);
+        let kind = match operation {
+            EngineRequest::Write(_) => RequestKind::Write,
+            EngineRequest::Read(_) | EngineRequest::Script { is_read_only: true, .. }
+                if self.readonly && owner != Owner::Here =>
+            {
+                RequestKind::StaleRead
+            }
+            EngineRequest::Read(_) | EngineRequest::Script { .. } => RequestKind::Read,
+        };
+        let is_in_turn = !matches!(operation, EngineRequest::Script { .. }) || !context.is_scripting(slot);
+        let is_free = self.queues[queue].takes(kind);
+        let takes = kind == RequestKind::StaleRead || is_in_turn && is_free;
+        let parks = self.queues[queue].blocked || owner == Owner::Unknown;
+        match owner {
+            _ if kind == RequestKind::StaleRead => {}
+            Owner::There(leader) if takes => {
+                let text = moved(context, slot, leader);
+                return self.error(context, text);
+            }
+            _ if parks && context.is_parking_full() => {
+                context.counters().parked_rejected.add(1);
+                return self.error(context, refusal(context, RetryReason::NoLeader));
+            }
+            _ if parks && self.has_hung_up => {
+                return self.error(context, refusal(context, RetryReason::NoLeader));
+            }
+            _ => {}
+        }
+        let deadline = now.after(context.limits.park());
+        let mut pending = Pending::for_engine(kind, self.protocol, queue as u8, slot, group, deadline);
+        pending.values = operation.values();
+        pending.shape = shape;
+        pending.shapes = shapes;
+        (pending.since, pending.command) = (now, self.command);
+        self.await_values(pending.values);
+        let (has_time, builds) = (context.has_time(), operation.builds());
+        let seq = self.pipeline.push_encoded(pending, |out| match operation {
+            EngineRequest::Write(command) if has_time => command.encode_timed(out),
+            EngineRequest::Write(command) => command.encode(out),
+            EngineRequest::Read(query) => query.encode(out),
+            EngineRequest::Script { request, .. } => out.extend_from_slice(request),
+        });
+        if builds > 0 {
+            self.building.insert(seq, context.building.charge(builds));
+        }
+        if takes && (kind == RequestKind::StaleRead || owner == Owner::Here) {
+            return self.send(context, seq);
+        }
+        self.hold(context, queue, seq);
+        if parks {
+            context.counters().parked.add(1);
+        }
+        if takes || is_free {
+            self.block(context, queue, now.after(LEADER_RETRY));
+        }
+    }
+
+    /// The engine answered.
+    pub(crate) fn on_answer<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        seq: Seq,
+        result: Result<LogIndex, Error>,
+        reply: &[u8],
+    ) {
+        assert!(self.outstanding > 0, "an answer nobody waits for");
+        self.outstanding -= 1;
+        if self.closing == Closing::Gone {
+            return;
+        }
+        let pending = self.pipeline.expect(seq);
+        let (kind, queue, slot, group) =
+            (pending.kind, usize::from(pending.queue), pending.slot, pending.group);
+        match kind {
+            RequestKind::Barrier => self.on_barrier_answer(context, result, reply),
+            RequestKind::StaleRead => {
+                // Without a place in the group this node can only name its leader.
+                let is_stranger = matches!(result, Err(Error::NotLeader { .. }));
+                match if is_stranger { context.owner_of(group) } else { Owner::Unknown } {
+                    Owner::There(leader) => {
+                        let text = moved(context, slot, leader);
+                        self.answer(context, seq, false, |writer| writer.error(text));
+                    }
+                    _ => self.finish(context, now, seq, result, reply),
+                }
+            }
+            _ => {
+                assert_eq!(pending.state, RequestState::InFlight, "a request is answered once");
+                self.queues[queue].in_flight -= 1;
+                match result {
+                    // Not to the node that the engine names: while leadership is handed over it does not lead yet.
+                    Err(Error::NotLeader { .. }) => match context.owner_of(group) {
+                        Owner::There(leader) => {
+                            let text = moved(context, slot, leader);
+                            self.answer(context, seq, false, |writer| writer.error(text));
+                        }
+                        _ => self.on_returned(queue, seq, RetryReason::NoLeader, now.after(LEADER_RETRY)),
+                    },
+                    Err(Error::Busy { why: Busy::Transferring, .. }) => {
+                        self.on_returned(queue, seq, RetryReason::NoLeader, now.after(LEADER_RETRY));
+                    }
+                    // Its other members may elect a leader, who makes up for it.
+                    Err(Error::GroupCorrupt) => {
+                        self.on_returned(queue, seq, RetryReason::NoLeader, now.after(LEADER_RETRY));
+                    }
+                    // The cluster has just come to its level, and the core does not know yet.
+                    Err(Error::NeedsLevel { .. }) if context.has_time() => {
+                        self.on_returned(queue, seq, RetryReason::Busy, now.after(BUSY_RETRY_MIN));
+                    }
+                    Err(Error::Busy { retry_after, .. }) => {
+                        let pause = retry_after.clamp(BUSY_RETRY_MIN, BUSY_RETRY_MAX);
+                        self.on_returned(queue, seq, RetryReason::Busy, now.after(pause));
+                    }
+                    _ => self.finish(context, now, seq, result, reply),
+                }
+                if self.queues[queue].in_flight == 0 {
+                    self.requeue_returned(context, now, queue);
+                    self.release(context, now, queue);
+                }
+            }
+        }
+        self.advance(context);
+    }
+
+    /// Looks again at a lane that waits: answers those whose time is over, sends the others if that is possible now.
+    pub(crate) fn retry_queue<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        queue: usize,
+    ) {
+        self.queues[queue].blocked = false;
+        while self.queues[queue].held > 0 && self.pipeline.expect(self.queues[queue].head).deadline <= now {
+            self.refuse_first(context, queue);
+        }
+        if self.queues[queue].held > 0 {
+            let retry_at = self.queues[queue].retry_at;
+            if retry_at > now {
+                self.block(context, queue, retry_at)
+            } else {
+                self.release(context, now, queue)
+            }
+        }
+        self.advance(context);
+    }
+
+    /// Whether the wait of a lane is over: what waited in it can be sent, or is answered, and more of the client's input is taken.
+    pub(crate) fn has_waited<B: Backend>(&self, context: &CoreContext<B>, now: Moment, queue: usize) -> bool {
+        let queue = &self.queues[queue];
+        let head = if queue.held > 0 { self.pipeline.get(queue.head) } else { None };
+        head.is_some_and(|head| {
+            head.deadline <= now || (queue.retry_at <= now && context.owner_of(head.group) != Owner::Unknown)
+        })
+    }
+
+    /// Looks whether the client is there before something is done that has waited. If not, what waits for a leader is refused, and nothing more
+    /// is taken from it until it is clear whether it is gone.
+    pub(crate) fn is_present<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        presence: impl FnOnce() -> Presence,
+    ) -> bool {
+        if presence() == Presence::Connected {
+            self.seen_at = now;
+            return true;
+        }
+        self.hang_up(context);
+        self.probe_deadline = Some(now.after(HANG_UP_PROBE));
+        false
+    }
+
+    /// The client sends nothing more: what waits for a leader or for a busy engine is refused.
+    pub(crate) fn hang_up<B: Backend>(&mut self, context: &mut CoreContext<B>) {
+        self.has_hung_up = true;
+        for queue in 0..QUEUES {
+            if std::mem::take(&mut self.queues[queue].blocked) {
+                while self.queues[queue].held > 0 {
+                    self.refuse_first(context, queue);
+                }
+            }
+        }
+        self.advance(context);
+    }
+
+    /// Forgets what waits and never was appended.
+    pub(crate) fn drop_held<B: Backend>(&mut self, context: &mut CoreContext<B>) {
+        for queue in 0..QUEUES {
+            while self.queues[queue].held > 0 {
+                self.unhold(context, queue);
+            }
+            self.queues[queue] = OrderedQueue::default();
+        }
+    }
+
+    fn send<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq) {
+        let token = self.token(seq);
+        self.outstanding += 1;
+        let pending = self.pipeline.expect(seq);
+        pending.state = RequestState::InFlight;
+        let (kind, group, queue) = (pending.kind, pending.group, usize::from(pending.queue));
+        let Some(pending) = self.pipeline.get(seq) else { return };
+        let body = self.pipeline.body(pending);
+        match kind {
+            RequestKind::Write => context.backend.propose(token, group, body),
+            RequestKind::StaleRead => {
+                // It takes part in no order: its connection's writes are redirected, and it says it is stale.
+                let policy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };
+                return context.backend.read(token, group, policy, body);
+            }
+            _ => context.backend.read(token, group, ReadPolicy::Linearizable, body),
+        }
+        let queue = &mut self.queues[queue];
+        queue.in_flight += 1;
+        queue.kind = kind;
+    }
+
+    /// Sends from the queue what may be sent.
+    fn release<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment, index: usize) {
+        let needs_presence_check = self.needs_presence_check(now);
+        loop {
+            let queue = self.queues[index];
+            if queue.held == 0 || queue.blocked || queue.returned > 0 {
+                return;
+            }
+            let head = self.pipeline.expect(queue.head);
+            if queue.in_flight > 0 && queue.kind != head.kind {
+                return;
+            }
+            if needs_presence_check {
+                // What was before it took long. The next tick looks for the client.
+                return self.block(context, index, now);
+            }
+            if head.shape == ReplyShape::Script && context.is_scripting(head.slot) {
+                head.reason = RetryReason::Busy;
+                return self.block(context, index, now.after(BUSY_RETRY_MIN));
+            }
+            match context.owner_of(head.group) {
+                Owner::Here => {
+                    let seq = self.unhold(context, index);
+                    self.send(context, seq);
+                }
+                Owner::There(leader) => {
+                    let text = moved(context, head.slot, leader);
+                    let seq = self.unhold(context, index);
+                    self.answer(context, seq, false, |writer| writer.error(text));
+                }
+                Owner::Unknown if self.has_hung_up => self.refuse_first(context, index),
+                Owner::Unknown => {
+                    head.reason = RetryReason::NoLeader;
+                    return self.block(context, index, now.after(LEADER_RETRY));
+                }
+            }
+        }
+    }
+
+    fn on_returned(&mut self, queue: usize, seq: Seq, reason: RetryReason, retry_at: Moment) {
+        let pending = self.pipeline.expect(seq);
+        pending.state = RequestState::Returned;
+        pending.reason = reason;
+        let queue = &mut self.queues[queue];
+        queue.returned += 1;
+        queue.retry_at = queue.retry_at.max(retry_at);
+    }
+
+    /// All of a lane are back: what was not appended goes to the front of the queue in its order, except where something
+    /// behind it in its group was taken.
+    fn requeue_returned<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment, index: usize) {
+        if self.queues[index].returned == 0 {
+            return;
+        }
+        context.counters().parked.add(u64::from(self.queues[index].returned));
+        self.queues[index].returned = 0;
+        let mut taken = std::mem::take(&mut context.scratch);
+        let mut back = Vec::new();
+        for (seq, pending) in self.pipeline.newest_first() {
+            if usize::from(pending.queue) != index
+                || !matches!(pending.kind, RequestKind::Write | RequestKind::Read)
+            {
+                continue;
+            }
+            match pending.state {
+                RequestState::Done(true) if !taken.contains(&pending.group) => taken.push(pending.group),
+                RequestState::Returned => back.push((seq, taken.contains(&pending.group))),
+                _ => {}
+            }
+        }
+        taken.clear();
+        context.scratch = taken;
+        let busy_deadline = now.after(context.limits.busy());
+        for (seq, overtaken) in back {
+            let pending = self.pipeline.expect(seq);
+            let reason = pending.reason;
+            if overtaken || self.has_hung_up {
+                let text = refusal(context, reason);
+                self.answer(context, seq, false, |writer| writer.error(text));
+                continue;
+            }
+            if reason == RetryReason::Busy {
+                pending.deadline = pending.deadline.min(busy_deadline);
+            }
+            self.hold_first(context, index, seq);
+        }
+        if self.queues[index].held > 0 {
+            let retry_at = self.queues[index].retry_at.max(now);
+            self.block(context, index, retry_at);
+        }
+    }
+
+    /// Ends a request with what the engine said.
+    fn finish<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        seq: Seq,
+        result: Result<LogIndex, Error>,
+        reply: &[u8],
+    ) {
+        match result {
+            Ok(_) => {
+                self.note_latency(context, now, seq);
+                let pending = self.pipeline.expect(seq);
+                let (values, shape) = (pending.values, pending.shape);
+                if matches!(shape, ReplyShape::Script | ReplyShape::ScriptWrites) {
+                    return self.on_script(context, now, seq, reply);
+                }
+                let shapes = std::mem::take(&mut pending.shapes);
+                self.on_values(values, reply.len());
+                if shape == ReplyShape::Watch {
+                    self.on_versions(reply);
+                }
+                match shape {
+                    ReplyShape::Transaction => {
+                        self.answer(context, seq, true, |writer| write_all(writer, &shapes, reply));
+                    }
+                    _ => self.answer(context, seq, true, |writer| shape.write(writer, reply)),
+                }
+            }
+            Err(error) => {
+                let text = error_text(context, &error);
+                let executed = matches!(error, Error::Indeterminate | Error::Timeout);
+                self.answer(context, seq, executed, |writer| writer.error(text));
+            }
+        }
+    }
+
+    fn note_latency<B: Backend>(&mut self, context: &CoreContext<B>, now: Moment, seq: Seq) {
+        let Some(pending) = self.pipeline.get(seq) else { return };
+        let took = now.since(pending.since);
+        context.counters().latencies(pending.kind).record(took);
+        if took > SLOW {
+            context.shared.slow.add(&self.info, took, pending.command, self.pipeline.body(pending));
+        }
+    }
+
+    fn block<B: Backend>(&mut self, context: &mut CoreContext<B>, index: usize, retry_at: Moment) {
+        let queue = &mut self.queues[index];
+        queue.blocked = true;
+        queue.retry_at = retry_at;
+        context.blocked.push(BlockedQueue { key: self.key, client: self.client, queue: index as u8 });
+    }
+
+    /// The newest request has something else to ask.
+    pub(crate) fn hold_again<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq) {
+        let pending = self.pipeline.expect(seq);
+        pending.state = RequestState::Held;
+        let queue = usize::from(pending.queue);
+        self.hold(context, queue, seq);
+    }
+
+    fn hold<B: Backend>(&mut self, context: &mut CoreContext<B>, index: usize, seq: Seq) {
+        let queue = &mut self.queues[index];
+        if queue.held == 0 {
+            queue.head = seq;
+        } else {
+            self.pipeline.expect(queue.tail).next = seq;
+        }
+        queue.tail = seq;
+        queue.held += 1;
+        context.on_held(self.pipeline.expect(seq).bytes());
+    }
+
+    fn hold_first<B: Backend>(&mut self, context: &mut CoreContext<B>, index: usize, seq: Seq) {
+        let queue = &mut self.queues[index];
+        let pending = self.pipeline.expect(seq);
+        pending.state = RequestState::Held;
+        pending.next = queue.head;
+        if queue.held == 0 {
+            queue.tail = seq;
+        }
+        queue.head = seq;
+        queue.held += 1;
+        context.on_held(pending.bytes());
+    }
+
+    /// Ends the first request of the queue, which was never appended.
+    fn refuse_first<B: Backend>(&mut self, context: &mut CoreContext<B>, index: usize) {
+        let seq = self.unhold(context, index);
+        let text = refusal(context, self.pipeline.expect(seq).reason);
+        self.answer(context, seq, false, |writer| writer.error(text));
+    }
+
+    /// Takes the first request of the queue.
+    fn unhold<B: Backend>(&mut self, context: &mut CoreContext<B>, index: usize) -> Seq {
+        let queue = &mut self.queues[index];
+        let seq = queue.head;
+        let pending = self.pipeline.expect(seq);
+        queue.head = pending.next;
+        queue.held -= 1;
+        context.on_released(pending.bytes());
+        seq
+    }
+}

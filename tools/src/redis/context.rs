@@ -1,0 +1,289 @@
+//! What all connections of one core share.
+
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use logdrive::core::LEVEL_WITH_TIME;
+use logdrive_shard::GroupId;
+
+use crate::redis::admin::AdminRequest;
+use crate::redis::backend::{Backend, Topology};
+use crate::redis::commands::clients::Clients;
+use crate::redis::commands::cluster::ReplyCache;
+use crate::redis::commands::slowlog::SlowLog;
+use crate::redis::config::Limits;
+use crate::redis::connection::access::Admission;
+use crate::redis::connection::pipeline::Seq;
+use crate::redis::memory_charge::ChargeTotal;
+use crate::redis::observer::{Latencies, Observer};
+use crate::redis::resp::request::RequestLimits;
+use crate::security::Security;
+
+/// Buffers for replies that wait for earlier ones, kept for reuse.
+const BUFFERS_KEPT: usize = 1_024;
+const BUFFER_BYTES_KEPT: usize = 4_096;
+
+/// A count of one core that the other cores may read.
+#[derive(Debug, Default)]
+pub(crate) struct Counter(AtomicU64);
+
+impl Counter {
+    /// Only the owning core adds, so that no locked instruction is needed.
+    pub(crate) fn add(&self, n: u64) {
+        self.0.store(self.0.load(Ordering::Relaxed) + n, Ordering::Relaxed);
+    }
+
+    pub(crate) fn sub(&self, n: u64) {
+        self.0.store(self.0.load(Ordering::Relaxed) - n, Ordering::Relaxed);
+    }
+
+    pub(crate) fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// Counts of one core.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub(crate) struct Counters {
+    /// Connections open now.
+    pub(crate) connections: Counter,
+    pub(crate) connections_accepted: Counter,
+    /// Over [`Limits::connections_max`].
+    pub(crate) connections_rejected: Counter,
+    pub(crate) commands: Counter,
+    pub(crate) protocol_errors: Counter,
+    pub(crate) moved: Counter,
+    /// Requests held for a leader, a busy engine or their connection's earlier ones, now.
+    pub(crate) held: Counter,
+    /// Requests that waited for a leader or a busy engine.
+    pub(crate) parked: Counter,
+    /// Requests refused because too many are parked already.
+    pub(crate) parked_rejected: Counter,
+    /// Answered `-CLUSTERDOWN` after waiting.
+    pub(crate) cluster_down: Counter,
+    /// Answered `-BUSY`.
+    pub(crate) busy: Counter,
+    /// Answered `-OOM`.
+    pub(crate) out_of_memory: Counter,
+    /// Answered `-OUTOFSPACE`.
+    pub(crate) out_of_space: Counter,
+    /// Answered `-INDETERMINATE`.
+    pub(crate) indeterminate: Counter,
+    /// How often reading from a connection was paused by its bounds.
+    pub(crate) paused: Counter,
+    /// Clients disconnected because they did not take their answers.
+    pub(crate) unread: Counter,
+    /// Of completed requests.
+    pub(crate) write_latencies: Latencies,
+    pub(crate) read_latencies: Latencies,
+}
+
+/// What the cores of a node share.
+#[derive(Debug)]
+pub(crate) struct NodeContext {
+    next_client: AtomicU64,
+    pub(crate) security: Arc<Security>,
+    pub(crate) clients: Clients,
+    pub(crate) slow: SlowLog,
+    pub(crate) observer: Option<Arc<dyn Observer>>,
+    pub(crate) cores: Vec<Counters>,
+}
+
+impl NodeContext {
+    pub(crate) fn new(cores: u16) -> NodeContext {
+        NodeContext {
+            next_client: AtomicU64::new(1),
+            security: Arc::default(),
+            clients: Clients::default(),
+            slow: SlowLog::default(),
+            observer: None,
+            cores: (0..cores).map(|_| Counters::default()).collect(),
+        }
+    }
+
+    /// A client id no connection of this node had before.
+    pub(crate) fn client_id(&self) -> u64 {
+        self.next_client.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// A count summed over the cores.
+    pub(crate) fn sum(&self, of: impl Fn(&Counters) -> &Counter) -> u64 {
+        self.cores.iter().map(|core| of(core).get()).sum()
+    }
+}
+
+/// Who answers requests of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Owner {
+    /// This node.
+    Here,
+    /// The node at this position of [`Topology::nodes`].
+    There(usize),
+    /// Nobody, as far as this node knows.
+    Unknown,
+}
+
+/// A lane that waits for a leader or a busy engine.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BlockedQueue {
+    pub(crate) key: u32,
+    /// The connection may be gone and its key reused.
+    pub(crate) client: u64,
+    pub(crate) queue: u8,
+}
+
+/// What all connections of one core share.
+pub(crate) struct CoreContext<B> {
+    pub(crate) backend: B,
+    pub(crate) topology: Topology,
+    pub(crate) limits: Limits,
+    pub(crate) request_limits: RequestLimits,
+    pub(crate) shared: Arc<NodeContext>,
+    pub(crate) core: usize,
+    pub(crate) reply_cache: ReplyCache,
+    pub(crate) admission: Admission,
+    pub(crate) held_bytes: u64,
+    pub(crate) blocked: Vec<BlockedQueue>,
+    /// Memory that the process has in use, as far as there is a bound for it.
+    pub(crate) memory_bytes: u64,
+    /// What commands under way will build out of a few bytes, at most: it shows in no measurement yet.
+    pub(crate) building: ChargeTotal,
+    /// Answer bytes that clients have not taken.
+    pub(crate) output_bytes: u64,
+    /// What is collected for replies to KEYS and SCAN, and for EXEC.
+    pub(crate) collected: ChargeTotal,
+    /// Connections whose barrier needs the node's status.
+    pub(crate) status_wanted: Vec<(u32, Seq)>,
+    /// Connections whose barrier is an operator's request.
+    pub(crate) admin_wanted: Vec<(u32, Seq, AdminRequest)>,
+    /// Slots in which the writes of a script are under way, for as long as that lasts: others in the same slot would run in vain.
+    scripting: BTreeMap<u16, Weak<()>>,
+    /// Groups, for one pass over a connection's requests.
+    pub(crate) scratch: Vec<GroupId>,
+    buffers: Vec<Vec<u8>>,
+}
+
+impl<B: Backend> CoreContext<B> {
+    pub(crate) fn new(
+        backend: B,
+        topology: Topology,
+        limits: Limits,
+        argument_bytes_max: u32,
+        shared: Arc<NodeContext>,
+        core: usize,
+    ) -> CoreContext<B> {
+        let request_limits = RequestLimits {
+            arguments_max: limits.arguments_max,
+            argument_bytes_max,
+            request_bytes_max: limits.request_bytes_max,
+        };
+        CoreContext {
+            backend,
+            admission: Admission::new(&shared.security),
+            reply_cache: ReplyCache::new(&topology),
+            topology,
+            limits,
+            request_limits,
+            shared,
+            core,
+            held_bytes: 0,
+            blocked: Vec::new(),
+            memory_bytes: 0,
+            building: ChargeTotal::default(),
+            output_bytes: 0,
+            collected: ChargeTotal::default(),
+            status_wanted: Vec::new(),
+            admin_wanted: Vec::new(),
+            scripting: BTreeMap::new(),
+            scratch: Vec::new(),
+            buffers: Vec::new(),
+        }
+    }
+
+    /// Other nodes than before, or at other addresses.
+    pub(crate) fn set_topology(&mut self, topology: Topology) {
+        self.reply_cache = ReplyCache::new(&topology);
+        self.topology = topology;
+    }
+
+    pub(crate) fn counters(&self) -> &Counters {
+        &self.shared.cores[self.core]
+    }
+
+    /// Who answers requests of a group. A leader that this node does not hear may be dead: nobody is sent there.
+    pub(crate) fn owner_of(&self, group: GroupId) -> Owner {
+        let leader = self.backend.leader_of(group);
+        match self.topology.position(leader) {
+            Some(position) if position == self.topology.me() => Owner::Here,
+            Some(position) if self.backend.hears(leader) => Owner::There(position),
+            _ => Owner::Unknown,
+        }
+    }
+
+    /// Whether this node leads a group.
+    pub(crate) fn leads(&self, group: GroupId) -> bool {
+        self.backend.leader_of(group) == self.topology.my_id()
+    }
+
+    /// Whether all programs of the cluster understand commands that know the time, and those that came with them.
+    pub(crate) fn has_time(&self) -> bool {
+        self.backend.level() >= LEVEL_WITH_TIME
+    }
+
+    /// Whether the process uses as much memory as it may.
+    pub(crate) fn is_out_of_memory(&self) -> bool {
+        let bytes = self.memory_bytes.saturating_add(self.building.bytes());
+        self.limits.memory_bytes_max > 0 && bytes > self.limits.memory_bytes_max
+    }
+
+    /// Whether no more requests may wait for a leader.
+    pub(crate) fn is_parking_full(&self) -> bool {
+        self.counters().held.get() >= u64::from(self.limits.parked_requests_max)
+            || self.held_bytes >= self.limits.parked_bytes_max
+    }
+
+    pub(crate) fn on_held(&mut self, bytes: u64) {
+        self.held_bytes += bytes;
+        self.counters().held.add(1);
+    }
+
+    pub(crate) fn on_released(&mut self, bytes: u64) {
+        self.held_bytes -= bytes;
+        self.counters().held.sub(1);
+    }
+
+    /// Whether the writes of a script are under way in a slot.
+    pub(crate) fn is_scripting(&self, slot: u16) -> bool {
+        self.scripting.get(&slot).is_some_and(|writes| writes.strong_count() > 0)
+    }
+
+    /// The writes of a script begin, unless others are under way in its slot. They end when what is returned is dropped.
+    pub(crate) fn begin_script(&mut self, slot: u16) -> Option<Rc<()>> {
+        if self.is_scripting(slot) {
+            return None;
+        }
+        let writes = Rc::new(());
+        self.scripting.retain(|_, writes| writes.strong_count() > 0);
+        self.scripting.insert(slot, Rc::downgrade(&writes));
+        Some(writes)
+    }
+
+    /// An empty buffer.
+    pub(crate) fn take_buffer(&mut self) -> Vec<u8> {
+        self.buffers.pop().unwrap_or_default()
+    }
+
+    /// Takes a buffer back.
+    pub(crate) fn recycle(&mut self, mut buffer: Vec<u8>) {
+        if buffer.capacity() > 0
+            && buffer.capacity() <= BUFFER_BYTES_KEPT
+            && self.buffers.len() < BUFFERS_KEPT
+        {
+            buffer.clear();
+            self.buffers.push(buffer);
+        }
+    }
+}

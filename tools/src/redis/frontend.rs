@@ -1,0 +1,496 @@
+//! The front door of one core, without sockets and clocks: bytes of clients and answers of the engine in, requests to the engine and
+//! bytes to clients out.
+
+mod admission;
+
+use logdrive::api::{Completions, Error};
+use logdrive_shard::{LogIndex, Moment};
+
+use crate::redis::admin::{AdminRequest, AdminResult};
+use crate::redis::backend::Backend;
+use crate::redis::connection::barrier::NodeStatus;
+use crate::redis::connection::pipeline::Seq;
+use crate::redis::connection::{Closing, Connection};
+use crate::redis::context::{BlockedQueue, CoreContext};
+use crate::redis::resp::request::{Parsed, Parser};
+
+/// Consumed input that may lie in front of what is kept before that is moved down.
+const CONSUMED_SLACK: usize = 32 * 1024;
+
+/// Whether a client is still there, as its socket tells without reading from it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Presence {
+    /// As far as anybody knows.
+    Connected,
+    /// It has ended its input, which may not be read up to there. It may want its answers, or be gone.
+    HungUp,
+    /// It has closed the connection.
+    Gone,
+}
+
+/// One connection with its input.
+struct ConnectionEntry {
+    connection: Connection,
+    parser: Parser,
+    /// Input that is not consumed: an incomplete request, or requests the connection's bounds do not admit yet.
+    buffered: Vec<u8>,
+    /// So much of `kept` is consumed.
+    consumed: usize,
+    /// Is in [`Frontend::touched`].
+    touched: bool,
+}
+
+/// The front door of one core.
+pub(crate) struct Frontend<B> {
+    pub(crate) context: CoreContext<B>,
+    connections: Vec<Option<Box<ConnectionEntry>>>,
+    free: Vec<u32>,
+    open: u32,
+    touched: Vec<u32>,
+    /// Connections whose clients may not be taking their answers.
+    slow_readers: Vec<u32>,
+    /// Connections with [`Connection::probe_deadline`].
+    probed: Vec<u32>,
+    /// Of [`Clients::kills`](crate::redis::commands::clients::Clients::kills), those that were looked at.
+    kills: u64,
+}
+
+impl<B: Backend> Frontend<B> {
+    pub(crate) fn new(context: CoreContext<B>) -> Frontend<B> {
+        Frontend {
+            context,
+            connections: Vec::new(),
+            free: Vec::new(),
+            open: 0,
+            touched: Vec::new(),
+            slow_readers: Vec::new(),
+            probed: Vec::new(),
+            kills: 0,
+        }
+    }
+
+    /// Takes a connection; `None` if there are too many.
+    pub(crate) fn open(&mut self, now: Moment) -> Option<u32> {
+        if self.open >= self.context.limits.connections_max && !self.make_room(now) {
+            self.refuse_client();
+            return None;
+        }
+        self.follow_policy(now);
+        let key = self.free.pop().unwrap_or_else(|| {
+            self.connections.push(None);
+            self.connections.len() as u32 - 1
+        });
+        let info = self.context.shared.clients.connect(self.context.shared.client_id(), now);
+        let mut connection = Connection::new(key, info, &self.context.limits);
+        connection.review_access(&mut self.context, now);
+        self.connections[key as usize] = Some(Box::new(ConnectionEntry {
+            connection,
+            parser: Parser::new(self.context.request_limits),
+            buffered: Vec::new(),
+            consumed: 0,
+            touched: false,
+        }));
+        self.open += 1;
+        self.context.counters().connections.add(1);
+        self.context.counters().connections_accepted.add(1);
+        self.expire_pending(now);
+        Some(key)
+    }
+
+    /// Where a client is, and where it came to.
+    pub(crate) fn set_addresses(&mut self, key: u32, from: String, to: String) {
+        if let Some(entry) = self.connections[key as usize].as_deref() {
+            entry.connection.info.set_addresses(from, to);
+        }
+    }
+
+    /// A client came to the address where this node is a replica.
+    pub(crate) fn read_from_replica(&mut self, key: u32) {
+        if let Some(entry) = self.connections[key as usize].as_deref_mut() {
+            entry.connection.readonly = true;
+            entry.connection.to_replica = true;
+        }
+    }
+
+    /// A client was turned away.
+    pub(crate) fn refuse_client(&mut self) {
+        self.context.counters().connections_rejected.add(1);
+    }
+
+    /// Bytes came from a client.
+    pub(crate) fn on_input(&mut self, now: Moment, key: u32, input: &[u8]) {
+        let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
+        entry.connection.seen_at = now;
+        entry.connection.info.on_input(now);
+        if entry.buffered.is_empty() {
+            let consumed = entry.process(&mut self.context, now, input);
+            if entry.connection.closing == Closing::Open {
+                entry.buffered.extend_from_slice(&input[consumed..]);
+            }
+        } else {
+            entry.buffered.extend_from_slice(input);
+            entry.process_buffered(&mut self.context, now);
+        }
+        self.touch(key);
+    }
+
+    /// The client sends nothing more; what it asked is still answered, unless it waits for a leader.
+    pub(crate) fn on_end_of_input(&mut self, key: u32) {
+        let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
+        entry.connection.hang_up(&mut self.context);
+        if entry.connection.closing == Closing::Open {
+            entry.connection.closing = Closing::AfterReplies;
+        }
+        self.touch(key);
+    }
+
+    /// The engine answered.
+    pub(crate) fn on_answers(&mut self, now: Moment, answers: &Completions) {
+        for (answer, reply) in answers.iter() {
+            self.on_answer(now, answer.token, answer.result, reply);
+        }
+    }
+
+    /// The engine answered one request.
+    pub(crate) fn on_answer(
+        &mut self,
+        now: Moment,
+        token: u64,
+        result: Result<LogIndex, Error>,
+        reply: &[u8],
+    ) {
+        let (key, seq) = ((token >> 32) as u32, token as Seq);
+        let entry = self.connections[key as usize].as_deref_mut();
+        let entry = entry.expect("a connection stays until the engine answered it");
+        entry.connection.on_answer(&mut self.context, now, seq, result, reply);
+        self.after_answer(key);
+    }
+
+    /// Connections whose requests need the node's status, which goes to [`Frontend::on_status`].
+    pub(crate) fn take_status_wanted(&mut self) -> Vec<(u32, Seq)> {
+        std::mem::take(&mut self.context.status_wanted)
+    }
+
+    /// The status that a connection's request needs.
+    pub(crate) fn on_status(&mut self, key: u32, seq: Seq, status: &NodeStatus) {
+        let entry = self.connections[key as usize].as_deref_mut();
+        let entry = entry.expect("a connection stays until it has its status");
+        entry.connection.on_status(&mut self.context, seq, status);
+        self.after_answer(key);
+    }
+
+    /// Requests of operators, whose answers go to [`Frontend::on_admin`].
+    pub(crate) fn take_admin_wanted(&mut self) -> Vec<(u32, Seq, AdminRequest)> {
+        std::mem::take(&mut self.context.admin_wanted)
+    }
+
+    /// The answer to an operator's request.
+    pub(crate) fn on_admin(&mut self, key: u32, seq: Seq, answer: &AdminResult) {
+        let entry = self.connections[key as usize].as_deref_mut();
+        let entry = entry.expect("a connection stays until it has its answer");
+        entry.connection.on_admin(&mut self.context, seq, answer);
+        self.after_answer(key);
+    }
+
+    /// Looks after the requests that wait for a leader, and the clients that take no answers. Nothing that waited is sent for a client that
+    /// has hung up, however much of its input is still unread.
+    pub(crate) fn on_tick(&mut self, now: Moment, presence: impl Fn(u32) -> Presence) {
+        self.kill_clients();
+        self.follow_policy(now);
+        self.expire_pending(now);
+        for BlockedQueue { key, client, queue } in std::mem::take(&mut self.context.blocked) {
+            let Some(entry) = self.connections[key as usize].as_deref_mut() else { continue };
+            let (connection, queue) = (&mut entry.connection, usize::from(queue));
+            if connection.client != client || connection.closing == Closing::Gone {
+                continue;
+            }
+            if connection.has_waited(&self.context, now, queue)
+                && !connection.is_present(&mut self.context, now, || presence(key))
+            {
+                self.probed.push(key);
+            } else {
+                connection.retry_queue(&mut self.context, now, queue);
+            }
+            self.touch(key);
+        }
+        for key in std::mem::take(&mut self.slow_readers) {
+            self.check_stalled_output(now, key);
+        }
+        for key in std::mem::take(&mut self.probed) {
+            self.resolve_hang_up(now, key, presence(key));
+        }
+    }
+
+    /// A client that had hung up while its requests waited is gone, or has been silent about it for long enough.
+    fn resolve_hang_up(&mut self, now: Moment, key: u32, presence: Presence) {
+        let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
+        let connection = &mut entry.connection;
+        match connection.probe_deadline {
+            None => return,
+            Some(_) if presence == Presence::Gone => connection.closing = Closing::Now,
+            Some(until) if until > now => return self.probed.push(key),
+            Some(_) => {
+                connection.probe_deadline = None;
+                entry.process_buffered(&mut self.context, now);
+            }
+        }
+        self.touch(key);
+    }
+
+    /// A watched client may have taken what waited for it, or may be taking nothing.
+    fn check_stalled_output(&mut self, now: Moment, key: u32) {
+        let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
+        let output = &mut entry.connection.output;
+        output.is_watched = output.is_full(0);
+        if !output.is_watched {
+            return;
+        }
+        self.slow_readers.push(key);
+        if !output.yield_to_stall(now) {
+            return;
+        }
+        if output.bytes().len() as u64 > self.context.limits.unread_bytes_max {
+            self.disconnect_slow_reader(key, "clients.unread_bytes_max");
+        } else {
+            entry.process_buffered(&mut self.context, now);
+            self.touch(key);
+        }
+    }
+
+    /// The node stops: nothing waits for a leader any more.
+    pub(crate) fn hang_up_all(&mut self) {
+        for key in 0..self.connections.len() as u32 {
+            if let Some(entry) = self.connections[key as usize].as_deref_mut() {
+                entry.connection.hang_up(&mut self.context);
+                self.touch(key);
+            }
+        }
+    }
+
+    /// Whether any request waits for a leader or a busy engine, so that ticks should come often.
+    pub(crate) fn is_waiting(&self) -> bool {
+        !self.context.blocked.is_empty()
+    }
+
+    /// Whether anything waits for the next tick.
+    pub(crate) fn needs_ticks(&self) -> bool {
+        let has_kills = self.kills != self.context.shared.clients.kills();
+        self.is_waiting()
+            || !self.slow_readers.is_empty()
+            || !self.probed.is_empty()
+            || has_kills
+            || self.admission_needs_ticks()
+    }
+
+    /// Disconnects the clients that somebody wants gone.
+    fn kill_clients(&mut self) {
+        let kills = self.context.shared.clients.kills();
+        if std::mem::replace(&mut self.kills, kills) == kills {
+            return;
+        }
+        for key in 0..self.connections.len() as u32 {
+            let Some(entry) = self.connections[key as usize].as_deref_mut() else { continue };
+            if entry.connection.info.is_killed() && entry.connection.closing == Closing::Open {
+                entry.connection.closing = Closing::Now;
+                self.touch(key);
+            }
+        }
+    }
+
+    /// Connections something happened to since the last call, to be flushed.
+    pub(crate) fn take_touched(&mut self, touched: &mut Vec<u32>) {
+        touched.clear();
+        std::mem::swap(touched, &mut self.touched);
+        for &key in touched.iter() {
+            if let Some(entry) = self.connections[key as usize].as_deref_mut() {
+                entry.touched = false;
+            }
+        }
+    }
+
+    /// Bytes for a client.
+    pub(crate) fn output(&self, key: u32) -> &[u8] {
+        self.connections[key as usize].as_deref().map_or(&[], |c| c.connection.output.bytes())
+    }
+
+    /// So many of them were sent. Requests that waited for room are taken.
+    pub(crate) fn on_sent(&mut self, now: Moment, key: u32, bytes: usize) {
+        let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
+        entry.connection.output.on_sent(now, bytes, self.context.limits.output_bytes_max);
+        entry.process_buffered(&mut self.context, now);
+        self.count_output(key);
+    }
+
+    /// Takes requests that waited for room, if their client is still there.
+    pub(crate) fn resume(&mut self, now: Moment, key: u32, presence: impl FnOnce() -> Presence) {
+        let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
+        let connection = &mut entry.connection;
+        let has_waited = entry.consumed < entry.buffered.len() && connection.needs_presence_check(now);
+        if has_waited && !connection.is_present(&mut self.context, now, presence) {
+            self.probed.push(key);
+            return;
+        }
+        entry.process_buffered(&mut self.context, now);
+    }
+
+    /// Whether a client may send more.
+    pub(crate) fn wants_input(&self, key: u32) -> bool {
+        self.connections[key as usize].as_deref().is_some_and(|c| c.connection.accepts(&self.context))
+    }
+
+    /// Whether everything is said to a client that is to be disconnected.
+    pub(crate) fn is_finished(&self, key: u32) -> bool {
+        self.connections[key as usize].as_deref().is_none_or(|c| c.connection.is_finished())
+    }
+
+    /// Whether a client waits for nothing, and is not in the middle of a request.
+    pub(crate) fn is_idle(&self, key: u32) -> bool {
+        self.connections[key as usize]
+            .as_deref()
+            .is_none_or(|c| c.connection.is_idle() && c.consumed == c.buffered.len())
+    }
+
+    /// The connection is gone.
+    pub(crate) fn close(&mut self, key: u32) {
+        self.forget_access(key);
+        let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
+        if entry.connection.closing != Closing::Gone || entry.connection.outstanding == 0 {
+            self.open -= 1;
+            self.context.counters().connections.sub(1);
+        }
+        self.context.shared.clients.disconnect(entry.connection.client);
+        entry.connection.abandon(&mut self.context);
+        entry.connection.output.count(&mut self.context.output_bytes);
+        entry.buffered = Vec::new();
+        self.release(key);
+    }
+
+    /// Connections open.
+    pub(crate) fn connections(&self) -> u32 {
+        self.open
+    }
+
+    fn after_answer(&mut self, key: u32) {
+        let is_gone =
+            self.connections[key as usize].as_deref().is_some_and(|c| c.connection.closing == Closing::Gone);
+        if is_gone { self.release(key) } else { self.touch(key) }
+    }
+
+    /// Frees the place of a connection that is gone and that the engine owes nothing any more.
+    fn release(&mut self, key: u32) {
+        let place = &mut self.connections[key as usize];
+        if place.as_deref().is_some_and(|entry| entry.connection.outstanding == 0) {
+            *place = None;
+            self.free.push(key);
+        }
+    }
+
+    /// Something happened to a connection: its answers are counted and sent.
+    fn touch(&mut self, key: u32) {
+        self.count_output(key);
+        self.flush_later(key);
+    }
+
+    fn flush_later(&mut self, key: u32) {
+        if let Some(entry) = self.connections[key as usize].as_deref_mut()
+            && !entry.touched
+        {
+            entry.touched = true;
+            self.touched.push(key);
+        }
+    }
+
+    /// Counts the answers that wait for a client, and disconnects whoever lets too many pile up.
+    fn count_output(&mut self, key: u32) {
+        let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
+        let output = &mut entry.connection.output;
+        output.count(&mut self.context.output_bytes);
+        if output.is_full(0) && !std::mem::replace(&mut output.is_watched, true) {
+            self.slow_readers.push(key);
+        }
+        if self.context.output_bytes > self.context.limits.unread_bytes_sum_max {
+            let most = (0..self.connections.len() as u32).max_by_key(|key| self.output(*key).len());
+            self.disconnect_slow_reader(most.unwrap_or(key), "clients.unread_bytes_sum_max");
+        }
+    }
+
+    /// Disconnects a client that does not take its answers.
+    fn disconnect_slow_reader(&mut self, key: u32, setting: &'static str) {
+        let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
+        let connection = &mut entry.connection;
+        let (client, bytes) = (connection.client, connection.output.bytes().len());
+        tracing::warn!(client, bytes, setting, "a client does not take its answers: it is disconnected");
+        self.context.counters().unread.add(1);
+        connection.closing = Closing::Now;
+        connection.output.clear();
+        connection.output.count(&mut self.context.output_bytes);
+        self.flush_later(key);
+    }
+}
+
+impl ConnectionEntry {
+    /// Takes requests from `input`, which starts with a request; how many bytes were taken.
+    fn process<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment, input: &[u8]) -> usize {
+        let mut taken = 0;
+        while taken < input.len() {
+            if !self.connection.accepts(context) {
+                context.counters().paused.add(1);
+                break;
+            }
+            let rest = &input[taken..];
+            let parsed = self.parser.parse(rest);
+            if self.connection.access.rights.is_none() {
+                let (bytes, is_complete) = match parsed {
+                    Ok(Parsed::Request(bytes) | Parsed::Skipped(bytes) | Parsed::Refused(bytes, _)) => {
+                        (bytes, true)
+                    }
+                    Ok(Parsed::Incomplete) | Err(_) => (rest.len(), false),
+                };
+                if !self.connection.charge_pending(context, now, bytes, is_complete) {
+                    return input.len();
+                }
+            }
+            match parsed {
+                Ok(Parsed::Incomplete) => break,
+                Ok(Parsed::Request(bytes)) => {
+                    let arguments = self.parser.arguments(rest);
+                    if arguments.len() > 0 {
+                        self.connection.execute(context, now, arguments);
+                    }
+                    taken += bytes;
+                }
+                Ok(Parsed::Skipped(bytes)) => taken += bytes,
+                Ok(Parsed::Refused(bytes, why)) => {
+                    self.connection.error(context, format!("ERR {why}; the request was not executed"));
+                    taken += bytes;
+                }
+                Err(error) => {
+                    context.counters().protocol_errors.add(1);
+                    self.connection.error(context, format!("ERR Protocol error: {error}"));
+                    self.connection.closing = Closing::AfterReplies;
+                    return input.len();
+                }
+            }
+        }
+        taken
+    }
+
+    fn process_buffered<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment) {
+        if self.consumed == self.buffered.len() || !self.connection.accepts(context) {
+            return;
+        }
+        let buffered = std::mem::take(&mut self.buffered);
+        self.consumed += self.process(context, now, &buffered[self.consumed..]);
+        self.buffered = buffered;
+        if self.consumed == self.buffered.len() || self.connection.closing != Closing::Open {
+            self.buffered = Vec::new();
+            self.consumed = 0;
+        } else if self.consumed > CONSUMED_SLACK && self.consumed > self.buffered.len() / 2 {
+            self.buffered.drain(..self.consumed);
+            self.consumed = 0;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

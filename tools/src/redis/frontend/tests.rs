@@ -1,0 +1,31 @@
+//! Order, parking, bounds and errors of the front door, on an engine that answers as the test says.
+
+mod limits;
+mod ordering;
+mod properties;
+
+use std::time::Duration;
+
+use logdrive::api::{Busy, Error, ReadPolicy};
+use logdrive_shard::{GroupId, NodeId};
+
+use crate::redis::config::Limits;
+use crate::redis::connection::request_order::QUEUES;
+use crate::redis::fake::{BUSY, Fixture, GROUPS, NOBODY};
+use crate::redis::frontend::Presence;
+use crate::redis::slots::{SlotMap, slot_of};
+
+fn fixture() -> (Fixture, u32) {
+    let mut fixture = Fixture::new(Limits::default());
+    let key = fixture.connect();
+    (fixture, key)
+}
+
+fn group_of(key: &str) -> GroupId {
+    SlotMap::new(GROUPS).unwrap().group_of(slot_of(key.as_bytes()))
+}
+
+/// The `n`th key name of a group.
+fn key_of(group: GroupId, n: usize) -> String {
+    (0..).map(|i| format!("k{i}")).filter(|key| group_of(key) == group).nth(n).unwrap()
+}

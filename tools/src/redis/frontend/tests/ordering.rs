@@ -1,0 +1,405 @@
+//! Request order, redirects, and requests that wait for a leader.
+
+use super::*;
+
+#[test]
+fn replies_keep_the_order_of_requests_whatever_the_engine_answers_first() {
+    let (mut fixture, key) = fixture();
+    fixture.send(key, "SET a 1\r\nPING\r\nSET b 2\r\nECHO hi\r\nINCR c\r\n");
+    assert_eq!(fixture.asked().len(), 3);
+    fixture.answer(2);
+    assert_eq!(fixture.received(key), "");
+    fixture.answer(1);
+    assert_eq!(fixture.received(key), "");
+    fixture.answer(0);
+    assert_eq!(fixture.received(key), "+OK\r\n+PONG\r\n+OK\r\n$2\r\nhi\r\n:1\r\n");
+}
+
+#[test]
+fn a_get_waits_for_its_connections_last_write_to_that_group_and_for_no_other() {
+    let (mut fixture, key) = fixture();
+    let (one, other) = (key_of(GroupId(3), 0), key_of(GroupId(4), 0));
+    fixture.send(key, format!("SET {one} 1\r\nSET {one} 2\r\nGET {one}\r\nGET {other}\r\nSET {one} 3\r\n"));
+    let asked = fixture.asked();
+    assert_eq!(asked.len(), 3, "two pipelined writes and the read of the other group: {asked:?}");
+    assert_eq!(asked[2].group, GroupId(4));
+    fixture.answer(0);
+    assert_eq!(fixture.asked().len(), 2, "the second write is not answered yet");
+    fixture.answer(0);
+    let asked = fixture.asked();
+    assert_eq!(asked.len(), 2);
+    assert_eq!(asked[1].policy, Some(ReadPolicy::Linearizable));
+    fixture.answer(1);
+    assert_eq!(fixture.asked().len(), 2, "the write behind the read came after it");
+    fixture.answer_all();
+    assert_eq!(fixture.received(key), "+OK\r\n+OK\r\n$1\r\n2\r\n$-1\r\n+OK\r\n");
+}
+
+#[test]
+fn another_node_leads_and_the_client_is_moved() {
+    let (mut fixture, key) = fixture();
+    fixture.lead(group_of("foo"), NodeId(3));
+    assert_eq!(fixture.ask(key, "GET foo"), "-MOVED 12182 127.0.0.1:7003\r\n");
+    assert_eq!(fixture.ask(key, "MSET {foo}1 x {foo}2 y"), "-MOVED 12182 127.0.0.1:7003\r\n");
+    fixture.lead(group_of("foo"), NodeId(1));
+    fixture.send(key, "SET foo 1\r\n");
+    fixture.lead(group_of("foo"), NodeId(2));
+    fixture.fail(0, Error::NotLeader { leader: NodeId(2) });
+    assert_eq!(fixture.received(key), "-MOVED 12182 127.0.0.1:7002\r\n");
+}
+
+#[test]
+fn nobody_is_moved_to_a_leader_that_is_not_heard() {
+    let (mut fixture, key) = fixture();
+    let group = group_of("foo");
+    fixture.lead(group, NodeId(2));
+    fixture.hear(NodeId(2), false);
+    fixture.send(key, "SET foo 1\r\n");
+    fixture.pass(50);
+    assert_eq!(fixture.received(key), "");
+    assert!(!fixture.ask(key, "").contains("MOVED"));
+    let other = fixture.connect();
+    assert!(!fixture.ask(other, "CLUSTER SLOTS").contains("7002"));
+    assert!(
+        fixture
+            .ask(other, "CLUSTER NODES")
+            .contains("127.0.0.1:7002@9002 master,fail - 0 0 2 disconnected\n")
+    );
+    fixture.lead(group, NodeId(3));
+    fixture.pass(2);
+    assert_eq!(fixture.received(key), "-MOVED 12182 127.0.0.1:7003\r\n");
+    fixture.lead(group, NodeId(2));
+    fixture.hear(NodeId(2), true);
+    assert_eq!(fixture.ask(key, "GET foo"), "-MOVED 12182 127.0.0.1:7002\r\n");
+}
+
+#[test]
+fn a_request_waits_while_leadership_is_handed_over() {
+    let (mut fixture, key) = fixture();
+    let group = group_of("foo");
+    fixture.send(key, "INCR foo\r\n");
+    fixture.fail(0, Error::Busy { why: Busy::Transferring, retry_after: Duration::from_millis(5) });
+    for _ in 0..100 {
+        fixture.pass(10);
+        if !fixture.asked().is_empty() {
+            // The node that is to lead is named before it does: going there now would only lead back.
+            fixture.fail(0, Error::NotLeader { leader: NodeId(2) });
+        }
+    }
+    assert_eq!(fixture.received(key), "");
+    fixture.lead(group, NodeId(2));
+    fixture.pass(2);
+    assert_eq!(fixture.received(key), "-MOVED 12182 127.0.0.1:7002\r\n");
+}
+
+#[test]
+fn requests_without_a_leader_wait_for_one_and_keep_their_order() {
+    let (mut fixture, key) = fixture();
+    let group = group_of("foo");
+    fixture.lead(group, NodeId::NONE);
+    fixture.send(key, "SET foo 1\r\nINCR foo\r\nGET foo\r\nSET foo 9\r\n");
+    assert!(fixture.asked().is_empty() && fixture.frontend.is_waiting());
+    fixture.pass(50);
+    assert!(fixture.asked().is_empty());
+    fixture.lead(group, NodeId(1));
+    fixture.pass(2);
+    assert_eq!(fixture.asked().len(), 2, "the two writes; the read waits for them");
+    fixture.answer_all();
+    assert_eq!(fixture.received(key), "+OK\r\n:2\r\n$1\r\n2\r\n+OK\r\n");
+    assert!(!fixture.frontend.is_waiting());
+    assert_eq!(fixture.frontend.context.held_bytes, 0);
+}
+
+#[test]
+fn requests_without_a_leader_are_moved_when_another_node_wins() {
+    let (mut fixture, key) = fixture();
+    fixture.lead(group_of("foo"), NodeId::NONE);
+    fixture.send(key, "SET foo 1\r\nGET foo\r\n");
+    fixture.lead(group_of("foo"), NodeId(2));
+    fixture.pass(2);
+    assert_eq!(fixture.received(key), "-MOVED 12182 127.0.0.1:7002\r\n".repeat(2));
+    assert!(!fixture.frontend.is_waiting());
+}
+
+#[test]
+fn parked_requests_end_with_clusterdown_after_their_time() {
+    let mut fixture = Fixture::new(Limits { park_ms: 1_500, ..Limits::default() });
+    let key = fixture.connect();
+    fixture.lead(group_of("foo"), NodeId::NONE);
+    fixture.send(key, "SET foo 1\r\n");
+    fixture.pass(1_000);
+    fixture.send(key, "GET foo\r\n");
+    fixture.pass(499);
+    assert_eq!(fixture.received(key), "");
+    fixture.pass(1);
+    assert_eq!(fixture.received(key), "-CLUSTERDOWN Hash slot not served\r\n");
+    fixture.pass(1_000);
+    assert_eq!(fixture.received(key), "-CLUSTERDOWN Hash slot not served\r\n");
+    assert!(!fixture.frontend.is_waiting());
+    fixture.lead(group_of("foo"), NodeId(1));
+    assert_eq!(fixture.ask(key, "GET foo"), "$-1\r\n", "nothing was written");
+}
+
+#[test]
+fn what_waits_for_a_leader_ends_with_its_client() {
+    let (mut fixture, key) = fixture();
+    let group = group_of("foo");
+    let down = "-CLUSTERDOWN Hash slot not served\r\n";
+    fixture.lead(group, NodeId::NONE);
+    fixture.send(key, "INCR foo\r\nINCR foo\r\n");
+    fixture.frontend.on_end_of_input(key);
+    assert_eq!(fixture.received(key), down.repeat(2));
+    assert!(fixture.frontend.is_finished(key));
+
+    // Reading is paused, so that nobody has read that the input ended.
+    let key = fixture.connect();
+    fixture.send(key, "INCR foo\r\nINCR foo\r\n");
+    fixture.presence.insert(key, Presence::HungUp);
+    fixture.lead(group, NodeId(1));
+    fixture.pass(2);
+    assert_eq!(fixture.received(key), down.repeat(2));
+    fixture.send(key, "INCR foo\r\n");
+    assert!(fixture.asked().is_empty(), "it may be gone, and that will show soon");
+    fixture.presence.insert(key, Presence::Gone);
+    fixture.pass(2);
+    assert!(fixture.frontend.is_finished(key) && fixture.asked().is_empty());
+
+    // What came back from the engine is not sent again either.
+    let key = fixture.connect();
+    fixture.send(key, "INCR foo\r\n");
+    fixture.frontend.on_end_of_input(key);
+    fixture.fail(0, NOBODY);
+    assert_eq!(fixture.received(key), down);
+    let key = fixture.connect();
+    assert_eq!(fixture.ask(key, "GET foo"), "$-1\r\n");
+}
+
+#[test]
+fn what_waited_behind_a_slow_request_is_not_sent_for_a_client_that_has_gone() {
+    let (mut fixture, key) = fixture();
+    fixture.send(key, "INCR foo\r\nGET foo\r\nINCR foo\r\n");
+    fixture.pass(500);
+    fixture.presence.insert(key, Presence::Gone);
+    fixture.answer(0);
+    fixture.pass(2);
+    assert!(fixture.asked().is_empty() && fixture.frontend.is_finished(key));
+
+    // Nor what had not been taken from its input.
+    let mut fixture = Fixture::new(Limits { pipeline_requests_max: 1, ..Limits::default() });
+    let key = fixture.connect();
+    fixture.send(key, "INCR foo\r\nINCR bar\r\n");
+    fixture.pass(500);
+    fixture.presence.insert(key, Presence::Gone);
+    fixture.answer(0);
+    fixture.received(key);
+    fixture.pass(2);
+    assert!(fixture.asked().is_empty() && fixture.frontend.is_finished(key));
+
+    // One that is there only waits for the next tick.
+    let (mut fixture, key) = self::fixture();
+    fixture.send(key, "INCR foo\r\nGET foo\r\n");
+    fixture.pass(500);
+    fixture.answer(0);
+    fixture.pass(2);
+    fixture.answer(0);
+    assert_eq!(fixture.received(key), ":1\r\n$1\r\n1\r\n");
+}
+
+#[test]
+fn input_that_was_unread_when_its_client_hung_up_is_answered_if_it_is_still_there() {
+    let (mut fixture, key) = fixture();
+    fixture.lead(group_of("foo"), NodeId::NONE);
+    fixture.send(key, "INCR foo\r\n");
+    fixture.presence.insert(key, Presence::HungUp);
+    fixture.lead(group_of("foo"), NodeId(1));
+    fixture.pass(2);
+    fixture.send(key, "INCR foo\r\n");
+    fixture.pass(200);
+    fixture.answer_all();
+    assert_eq!(fixture.received(key), "-CLUSTERDOWN Hash slot not served\r\n:1\r\n");
+}
+
+#[test]
+fn a_client_that_ends_its_input_still_gets_its_answers() {
+    let (mut fixture, key) = fixture();
+    fixture.send(key, "SET foo 1\r\nGET foo\r\nINCR foo\r\n");
+    fixture.frontend.on_end_of_input(key);
+    assert!(!fixture.frontend.is_finished(key));
+    fixture.answer_all();
+    assert_eq!(fixture.received(key), "+OK\r\n$1\r\n1\r\n:2\r\n");
+    assert!(fixture.frontend.is_finished(key));
+}
+
+#[test]
+fn parking_is_bounded_in_number_and_bytes() {
+    let limits = Limits { parked_requests_max: 3, ..Limits::default() };
+    let mut fixture = Fixture::new(limits);
+    let (one, other) = (fixture.connect(), fixture.connect());
+    fixture.lead(group_of("foo"), NodeId::NONE);
+    fixture.send(one, "SET foo 1\r\nSET foo 2\r\n");
+    fixture.send(other, "SET foo 3\r\nSET foo 4\r\nPING\r\n");
+    assert_eq!(fixture.received(other), "");
+    fixture.lead(group_of("foo"), NodeId(1));
+    fixture.pass(2);
+    fixture.answer_all();
+    assert_eq!(fixture.received(one), "+OK\r\n+OK\r\n");
+    assert_eq!(fixture.received(other), "+OK\r\n-CLUSTERDOWN Hash slot not served\r\n+PONG\r\n");
+
+    let mut fixture = Fixture::new(Limits { parked_bytes_max: 1_000, ..Limits::default() });
+    let key = fixture.connect();
+    fixture.lead(group_of("foo"), NodeId::NONE);
+    fixture.send(key, format!("SET foo {}\r\nSET foo 2\r\n", "x".repeat(1_200)));
+    fixture.lead(group_of("foo"), NodeId(1));
+    fixture.pass(2);
+    fixture.answer_all();
+    assert_eq!(fixture.received(key), "+OK\r\n-CLUSTERDOWN Hash slot not served\r\n");
+}
+
+#[test]
+fn a_closed_connection_leaves_nothing_parked() {
+    let (mut fixture, key) = fixture();
+    fixture.lead(group_of("foo"), NodeId::NONE);
+    fixture.send(key, "SET foo 1\r\nSET foo 2\r\nSET bar 1\r\n");
+    fixture.frontend.close(key);
+    assert_eq!(fixture.frontend.context.held_bytes, 0);
+    assert_eq!(fixture.frontend.connections(), 0);
+    let next = fixture.connect();
+    assert_ne!(next, key, "the engine still owes the old connection an answer");
+    fixture.answer_all();
+    assert_eq!(fixture.connect(), key);
+    fixture.lead(group_of("foo"), NodeId(1));
+    fixture.pass(2);
+    assert!(fixture.asked().is_empty());
+    assert_eq!(fixture.ask(next, "GET foo"), "$-1\r\n");
+}
+
+#[test]
+fn what_came_back_unappended_is_sent_again_in_order() {
+    let (mut fixture, key) = fixture();
+    fixture.send(key, "SET foo 1\r\nINCR foo\r\nINCR foo\r\n");
+    fixture.fail(2, NOBODY);
+    fixture.fail(0, NOBODY);
+    assert_eq!(fixture.asked().len(), 1, "nothing is sent again before all are back");
+    fixture.fail(0, NOBODY);
+    fixture.pass(2);
+    fixture.answer_all();
+    assert_eq!(fixture.received(key), "+OK\r\n:2\r\n:3\r\n");
+}
+
+#[test]
+fn what_came_back_is_not_sent_again_behind_a_later_request_that_was_taken() {
+    let (mut fixture, key) = fixture();
+    fixture.send(key, "SET foo 1\r\nSET foo 2\r\nSET foo 3\r\n");
+    fixture.fail(0, NOBODY);
+    fixture.answer(0);
+    fixture.fail(0, BUSY);
+    assert_eq!(fixture.received(key), "-CLUSTERDOWN Hash slot not served\r\n+OK\r\n");
+    fixture.pass(5);
+    fixture.answer_all();
+    assert_eq!(fixture.received(key), "+OK\r\n");
+    assert_eq!(fixture.ask(key, "GET foo"), "$1\r\n3\r\n");
+}
+
+#[test]
+fn a_lane_shared_with_a_leaderless_group_fails_the_requests_of_neither() {
+    let (mut fixture, key) = fixture();
+    let (sick, well) = (GroupId(5), GroupId(5 + QUEUES as u64));
+    let (one, two, three) = (key_of(sick, 0), key_of(well, 0), key_of(sick, 1));
+    fixture.send(key, format!("SET {one} 1\r\nSET {two} 2\r\nSET {three} 3\r\n"));
+    fixture.lead(sick, NodeId::NONE);
+    fixture.fail(0, NOBODY);
+    fixture.fail(1, NOBODY);
+    fixture.answer(0);
+    fixture.pass(100);
+    assert_eq!(fixture.received(key), "", "the later request of the other group has not overtaken anything");
+    fixture.lead(sick, NodeId(1));
+    fixture.pass(2);
+    fixture.answer_all();
+    assert_eq!(fixture.received(key), "+OK\r\n+OK\r\n+OK\r\n");
+}
+
+#[test]
+fn busy_is_retried_briefly_and_then_told() {
+    let (mut fixture, key) = fixture();
+    fixture.send(key, "SET foo 1\r\n");
+    fixture.fail(0, BUSY);
+    fixture.pass(4);
+    assert!(fixture.asked().is_empty(), "not before the pause the engine asked for");
+    fixture.pass(1);
+    fixture.answer_all();
+    assert_eq!(fixture.received(key), "+OK\r\n");
+
+    fixture.send(key, "SET foo 2\r\n");
+    for _ in 0..40 {
+        if !fixture.asked().is_empty() {
+            fixture.fail(0, BUSY);
+        }
+        fixture.pass(5);
+    }
+    assert!(fixture.received(key).starts_with("-BUSY "));
+    assert_eq!(fixture.ask(key, "GET foo"), "$1\r\n1\r\n");
+}
+
+#[test]
+fn errors_of_the_engine_have_codes_of_their_own() {
+    let (mut fixture, key) = fixture();
+    for (error, code) in [
+        (Error::Indeterminate, "-INDETERMINATE "),
+        (Error::Timeout, "-INDETERMINATE "),
+        (Error::OutOfSpace { used: 9, budget: 10 }, "-OUTOFSPACE "),
+        (Error::PayloadTooLarge { bytes: 9, limit: 8 }, "-ERR a payload of 9 bytes"),
+        (Error::Stopped, "-CLUSTERDOWN "),
+    ] {
+        fixture.send(key, "SET foo 1\r\n");
+        fixture.fail(0, error);
+        let answer = fixture.received(key);
+        assert!(answer.starts_with(code), "{error:?}: {answer}");
+    }
+}
+
+#[test]
+fn after_readonly_a_follower_answers_from_its_own_state() {
+    let (mut fixture, key) = fixture();
+    fixture.lead(group_of("foo"), NodeId(2));
+    assert!(fixture.ask(key, "GET foo").starts_with("-MOVED"));
+    assert_eq!(fixture.ask(key, "READONLY"), "+OK\r\n");
+    fixture.send(key, "GET foo\r\nGET bar\r\nSET foo 1\r\n");
+    let policies: Vec<_> = fixture.asked().iter().map(|asked| asked.policy).collect();
+    let stale =
+        ReadPolicy::Local { min_index: logdrive_shard::LogIndex(0), max_wait: std::time::Duration::ZERO };
+    assert_eq!(policies, [Some(stale), Some(ReadPolicy::Linearizable)]);
+    fixture.answer_all();
+    assert_eq!(fixture.received(key), "$-1\r\n$-1\r\n-MOVED 12182 127.0.0.1:7002\r\n");
+    fixture.lead(group_of("foo"), NodeId::NONE);
+    assert_eq!(fixture.ask(key, "GET foo"), "$-1\r\n", "without a leader, too");
+    assert_eq!(fixture.ask(key, "READWRITE"), "+OK\r\n");
+    fixture.lead(group_of("foo"), NodeId(2));
+    assert!(fixture.ask(key, "GET foo").starts_with("-MOVED"));
+}
+
+#[test]
+fn dbsize_counts_what_was_written_before_it_on_the_groups_led_here() {
+    let (mut fixture, key) = fixture();
+    fixture.lead(GroupId(2), NodeId(3));
+    let (one, two) = (key_of(GroupId(3), 0), key_of(GroupId(4), 0));
+    fixture.send(key, format!("SET {one} 1\r\nDBSIZE\r\nSET {two} 2\r\nDBSIZE\r\n"));
+    assert_eq!(fixture.asked().len(), 1, "the count waits for the write, and the second write for the count");
+    fixture.answer(0);
+    assert_eq!(fixture.asked().len() as u64, GROUPS - 1);
+    fixture.answer_all();
+    let mut answers = fixture.received(key);
+    fixture.answer_all();
+    answers += &fixture.received(key);
+    fixture.answer_all();
+    answers += &fixture.received(key);
+    assert_eq!(answers, "+OK\r\n:1\r\n+OK\r\n:2\r\n");
+}
+
+#[test]
+fn wait_answers_when_the_writes_before_it_are_acknowledged() {
+    let (mut fixture, key) = fixture();
+    fixture.send(key, "SET foo 1\r\nWAIT 1 0\r\nPING\r\n");
+    assert_eq!(fixture.received(key), "");
+    fixture.answer_all();
+    assert_eq!(fixture.received(key), "+OK\r\n:1\r\n+PONG\r\n");
+}

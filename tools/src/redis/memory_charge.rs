@@ -1,0 +1,63 @@
+//! Bytes that no measurement shows yet, or that are nobody's output yet: they count in a sum of the core for as long as what they are for lasts.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+/// What all charges of a kind come to.
+#[derive(Debug, Default)]
+pub(crate) struct ChargeTotal(Rc<Cell<u64>>);
+
+/// A part of a sum. It ends when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Charge {
+    sum: Rc<Cell<u64>>,
+    bytes: u64,
+}
+
+impl ChargeTotal {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.0.get()
+    }
+
+    pub(crate) fn charge(&self, bytes: u64) -> Charge {
+        let mut charge = Charge { sum: Rc::clone(&self.0), bytes: 0 };
+        charge.set(bytes);
+        charge
+    }
+}
+
+impl Charge {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// It is for so many bytes from now on.
+    pub(crate) fn set(&mut self, bytes: u64) {
+        self.sum.set(self.sum.get() - self.bytes + bytes);
+        self.bytes = bytes;
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_charge_counts_until_it_is_dropped() {
+        let sum = ChargeTotal::default();
+        let mut one = sum.charge(5);
+        let other = sum.charge(7);
+        one.set(10);
+        assert_eq!(sum.bytes(), 17);
+        drop(one);
+        assert_eq!(sum.bytes(), 7);
+        drop(other);
+        assert_eq!(sum.bytes(), 0);
+    }
+}
