@@ -13,7 +13,7 @@ fn setup(nodes: u32) -> Setup {
 }
 
 fn vital_room(core: &mut TestCore) -> bool {
-    core.wal().has_vital_room(96)
+    core.wal().has_reserve_room(96)
 }
 
 /// Writes at `leader` until `node`, whose disk gets no further space, has room for so many votes. All nodes have all entries.
@@ -22,7 +22,7 @@ fn exhaust(cluster: &mut Cluster, leader: u32, node: u32, votes: u64) {
     cluster.node(node).platter.set_capacity(used);
     for _ in 0..5_000 {
         // A vote of its own turn takes a block.
-        if !cluster.core(node).wal().has_vital_room(96 + votes * 4096) {
+        if !cluster.core(node).wal().has_reserve_room(96 + votes * 4096) {
             return;
         }
         if cluster.core(node).wal().admit(64 + 1).is_err() {

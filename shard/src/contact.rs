@@ -98,7 +98,7 @@ impl Group {
         let was_waited_for = !self.leader.is_some() && self.cold.preferred == self.id(peer);
         match &mut self.role {
             // Whoever still hears it need not find out by waiting: its disk may stand still, or one direction be cut.
-            RoleState::Leader(_) if !may_lead => self.make_way(env),
+            RoleState::Leader(_) if !may_lead => self.step_down(env),
             RoleState::Leader(_) => self.reset_progress(env, peer),
             RoleState::Follower(follower) if is_leader_peer => {
                 *follower = Follower { heard: false };

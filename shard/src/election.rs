@@ -27,7 +27,7 @@ impl Group {
             && env.now >= self.cold.may_vote_from
             && self.may_campaign()
             && !self.has_losses()
-            && !self.is_unfit()
+            && !self.is_log_unreadable()
         {
             self.start_campaign(env);
             self.save(env);
@@ -36,8 +36,9 @@ impl Group {
 
     /// Asks whether this node would be elected, or campaigns.
     pub(crate) fn start_campaign<S: Sink>(&mut self, env: &mut Env<'_, S>) {
-        self.settle_transfer(env);
-        self.lose_leader(env);
+        self.resolve_transfer(env);
+        self.withdraw_lease_support(env);
+        self.fail_forwarded_reads(env);
         let alone = self.is_quorum(PeerSet::EMPTY);
         let bound = env.now < self.cold.may_vote_from;
         if self.term.0 >= NUMBER_MAX {
@@ -64,7 +65,7 @@ impl Group {
         self.note(env, HistoryEvent::Rehearsed);
         self.role = RoleState::PreCandidate(PreCandidate::default());
         self.arm_election(env);
-        self.tell_role(env);
+        self.report_role(env);
         self.request_votes(env, true, false);
     }
 
@@ -73,8 +74,8 @@ impl Group {
         if self.term.0 >= NUMBER_MAX {
             return;
         }
-        self.settle_transfer(env);
-        self.lose_forwarded(env);
+        self.resolve_transfer(env);
+        self.fail_forwarded_reads(env);
         self.role =
             RoleState::Candidate(Candidate { own_vote: mutant::OWN_VOTE_EARLY.on(), ..Candidate::default() });
         self.leader = NodeId::NONE;
@@ -84,7 +85,7 @@ impl Group {
         self.note(env, HistoryEvent::Campaigned { by_order: transfer });
         self.save(env);
         self.arm_election(env);
-        self.tell_role(env);
+        self.report_role(env);
         env.sink.own_vote_written(self.term);
         self.request_votes(env, false, transfer);
     }
@@ -93,7 +94,7 @@ impl Group {
         let term = if pre_vote { Term(self.term.0 + 1) } else { self.term };
         let (last_index, last_term) = (self.tail.last, self.tail.run_term);
         // Asked in vain before, perhaps because it was removed and was not told: whoever leads now tells it, if it is asked.
-        let ask_all = pre_vote && (self.cold.failed_campaigns > 0 || self.cold.members.asks_in_vain);
+        let ask_all = pre_vote && (self.cold.failed_campaigns > 0 || self.cold.members.seeks_leader);
         for peer in 0..self.known_nodes() {
             let route = self.route(peer);
             if route != Route::NONE && (ask_all || self.is_voter(peer)) {
@@ -117,15 +118,15 @@ impl Group {
     pub fn on_vote_reply<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId, message: &VoteReply) {
         let Some(peer) = self.sender(from, message.term) else { return };
         if !message.granted && message.pre_vote && message.term == self.term {
-            self.see_declined(env, from);
+            self.on_transfer_declined(env, from);
         }
         if !message.granted {
             // Refusals need no counting, the deadline ends a campaign that gets no majority. But the term of the one
             // who refused is real, also in answer to a pre-vote: without it a lagging term could never campaign.
             if message.term > self.term {
-                let rehearsed = matches!(self.role, RoleState::PreCandidate(_));
+                let was_pre_candidate = matches!(self.role, RoleState::PreCandidate(_));
                 self.adopt_term(env, message.term);
-                if rehearsed && !mutant::TERM_BEHIND.on() {
+                if was_pre_candidate && !mutant::TERM_BEHIND.on() {
                     // Asked again at once, in that term. Until the next deadline somebody whose log is too short, or who is no
                     // member any more, might have raised the terms of the others again, and so on: the one that can win would
                     // always be one term behind.
@@ -164,22 +165,22 @@ impl Group {
     }
 
     fn become_leader<S: Sink>(&mut self, env: &mut Env<'_, S>) {
-        self.forget_parting();
+        self.clear_departing();
         let probe = Progress::probe(self.tail.last.next());
         self.role = RoleState::Leader(Leader { progress: [probe; INLINE_PEERS] });
         self.leader = self.cold.me;
         self.note(env, HistoryEvent::Elected);
         self.cold.failed_campaigns = 0;
         self.cold.leader.lease.begin();
-        self.cold.leader.reads.forget_questions();
+        self.cold.leader.reads.clear_forwarded_requests();
         self.adopt_forwarded();
         self.cold.leader.more_progress.fill(probe);
         self.cold.leader.rings.iter_mut().for_each(|ring| ring.clear());
         self.deadline = Moment::NEVER;
-        self.told = PeerSet::EMPTY;
+        self.commit_sent = PeerSet::EMPTY;
         self.uncommitted_bytes = 0;
         self.tail.append(&mut self.cold.older_runs, 1, self.term);
-        self.tell_role(env);
+        self.report_role(env);
         env.sink.append_empty(self.tail.last, self.term, self.epoch());
         for peer in 0..self.peers() {
             self.send_appends(env, peer);
@@ -189,7 +190,7 @@ impl Group {
     /// Enters a higher term without knowing its leader.
     pub(crate) fn adopt_term<S: Sink>(&mut self, env: &mut Env<'_, S>, term: Term) {
         debug_assert!(term > self.term);
-        self.leave_leader(env);
+        self.withdraw_lease_support(env);
         self.become_follower(env, term, NodeId::NONE);
     }
 
@@ -204,15 +205,15 @@ impl Group {
             self.flags.set(Flags::UNSAVED);
         }
         if was_leader {
-            self.leave_transfer();
+            self.defer_transfer_result();
             let why = match later {
                 true => StepDown::LaterTerm,
-                false if self.is_unfit() && self.may_lead(env.config) => StepDown::Unreadable,
+                false if self.is_log_unreadable() && self.may_lead(env.config) => StepDown::Unreadable,
                 false => StepDown::NoQuorum,
             };
             self.note(env, HistoryEvent::SteppedDown { why });
-            self.cold.members.asks_in_vain = !self.may_campaign() || self.is_unfit();
-            self.cold.leader.reads.forget_questions();
+            self.cold.members.seeks_leader = !self.may_campaign() || self.is_log_unreadable();
+            self.cold.leader.reads.clear_forwarded_requests();
             self.flags.clear(Flags::LEADERSHIP);
             self.uncommitted_bytes = 0;
             env.sink.leadership_lost(term);
@@ -220,35 +221,29 @@ impl Group {
         self.role = RoleState::Follower(Follower::default());
         self.leader = leader;
         if !leader.is_some() {
-            self.lose_forwarded(env);
+            self.fail_forwarded_reads(env);
         }
         if was_leader || self.deadline == Moment::NEVER {
             self.arm_election(env);
         }
-        self.tell_role(env);
-    }
-
-    /// Whoever was believed to lead is given up: the group is bound to it as far as it promised.
-    fn lose_leader<S: Sink>(&mut self, env: &mut Env<'_, S>) {
-        self.leave_leader(env);
-        self.lose_forwarded(env);
+        self.report_role(env);
     }
 
     /// Whoever was believed to lead does not: wait for another, or campaign.
-    pub(crate) fn forget_leader<S: Sink>(&mut self, env: &mut Env<'_, S>) {
-        self.lose_forwarded(env);
+    pub(crate) fn become_leaderless_follower<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+        self.fail_forwarded_reads(env);
         self.role = RoleState::Follower(Follower::default());
         self.leader = NodeId::NONE;
         self.arm_election(env);
-        self.tell_role(env);
+        self.report_role(env);
     }
 
     /// RequestVote or PreVote.
     pub fn on_vote_request<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId, message: &VoteRequest) {
-        let Some(peer) = self.sender_placed(env, from, message.term) else { return };
+        let Some(peer) = self.sender_position(env, from, message.term) else { return };
         if self.leader == from && message.term > self.term {
             // It asks for votes in a later term than the one it led: it leads no more.
-            self.forget_leader(env);
+            self.become_leaderless_follower(env);
             self.arm_first_campaign(env);
         }
         let sticks = message.term > self.term && self.sticks_to_leader(env.config) && !message.transfer;
@@ -272,7 +267,7 @@ impl Group {
         if let Some(why) = refusal {
             self.note(env, HistoryEvent::Refused { candidate: from, pre_vote: message.pre_vote, why });
             if sticks {
-                self.doubt_leader(env);
+                self.probe_leader(env);
             }
         } else if !message.pre_vote {
             self.note(env, HistoryEvent::Voted { candidate: from });
@@ -285,9 +280,9 @@ impl Group {
             self.arm_election(env);
         } else if matches!(self.role, RoleState::PreCandidate(_))
             && self.is_voter(peer)
-            && self.gives_way_to(from, message)
+            && self.yields_to(from, message)
         {
-            self.forget_leader(env);
+            self.become_leaderless_follower(env);
         }
         self.save(env);
         let route = self.route(peer);
@@ -298,8 +293,8 @@ impl Group {
         if self.is_leader() {
             // It has lost its leader. Here I am; if its term is the higher one, its answer will say so.
             self.announce(env, peer);
-            self.tell_of_removal(env, from);
-            self.arm_repeat(env);
+            self.notify_removed(env, from);
+            self.arm_retry(env);
         }
     }
 
@@ -315,7 +310,7 @@ impl Group {
 
     /// Two members ask for votes at the same time: each would be promised the other's, both would campaign, and neither would win. So one
     /// of them waits, the same in the eyes of both. Whose log is shorter could not win anyway.
-    fn gives_way_to(&self, candidate: NodeId, message: &VoteRequest) -> bool {
+    fn yields_to(&self, candidate: NodeId, message: &VoteRequest) -> bool {
         let wanted = |node: NodeId| (node == self.cold.preferred, self.priority(node), node);
         (message.last_term, message.last_index) > (self.tail.run_term, self.tail.last)
             || wanted(candidate) > wanted(self.cold.me)
@@ -324,7 +319,7 @@ impl Group {
     /// A vote was refused for the sake of the leader, with whose node there is contact. That it lives does not say that it still leads
     /// this group: it may have handed leadership to somebody that this member cannot hear, may have been removed since, or may not be
     /// able to lead any more. So it is asked, and from now on there is a deadline, which only its word as the leader removes.
-    fn doubt_leader<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+    fn probe_leader<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let RoleState::Follower(follower) = &mut self.role else { return };
         if self.deadline != Moment::NEVER || mutant::CONTACT_IS_LEADERSHIP.on() {
             return;
@@ -388,10 +383,10 @@ impl Group {
     /// Draws a new election deadline. Without a single peer in contact there is none: contact will wake the group.
     pub(crate) fn arm_election<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         // An isolated node that still believes in a leader needs the deadline to forget it.
-        let may_campaign = self.may_campaign() || self.cold.members.asks_in_vain;
+        let may_campaign = self.may_campaign() || self.cold.members.seeks_leader;
         if (self.is_isolated(env.config) || !may_campaign) && !self.leader.is_some() {
             // It may never hear who leads.
-            self.settle_transfer(env);
+            self.resolve_transfer(env);
             self.deadline = Moment::NEVER;
             return;
         }
@@ -462,12 +457,12 @@ impl Group {
             self.deadline = self.cold.may_vote_from;
             return;
         }
-        if self.is_unfit() {
+        if self.is_log_unreadable() {
             // Somebody else has to lead; the next deadline comes when that has changed.
-            self.leave_leader(env);
-            self.forget_leader(env);
-            if self.cold.members.asks_in_vain {
-                self.ask_for_votes_in_vain(env);
+            self.withdraw_lease_support(env);
+            self.become_leaderless_follower(env);
+            if self.cold.members.seeks_leader {
+                self.seek_leader(env);
             }
             return;
         }
@@ -487,14 +482,14 @@ impl Group {
             self.cold.failed_campaigns = self.cold.failed_campaigns.saturating_add(1);
         }
         if self.is_isolated(env.config) || !self.may_campaign() {
-            self.leave_leader(env);
-            self.forget_leader(env);
-            if self.cold.members.asks_in_vain {
+            self.withdraw_lease_support(env);
+            self.become_leaderless_follower(env);
+            if self.cold.members.seeks_leader {
                 // More and more rarely, if nobody answers.
                 self.cold.failed_campaigns = self.cold.failed_campaigns.saturating_add(1);
-                self.ask_for_votes_in_vain(env);
+                self.seek_leader(env);
             } else if !self.may_campaign() && self.is_member() {
-                self.cold.members.asks_in_vain = true;
+                self.cold.members.seeks_leader = true;
                 self.arm_election(env);
             }
         } else {

@@ -22,7 +22,7 @@ impl Group {
         memberships: &[(LogIndex, Membership)],
     ) -> Accepted {
         let nothing = Accepted { skip: message.count, take: 0, epoch: self.epoch() };
-        let Some(peer) = self.sender_placed(env, from, message.term) else { return nothing };
+        let Some(peer) = self.sender_position(env, from, message.term) else { return nothing };
         if self.is_in_doubt() {
             self.ask_for_voters(env, peer);
             return nothing;
@@ -87,9 +87,9 @@ impl Group {
             self.commit_to(env, commit);
         }
         if self.has_losses() {
-            self.see_commit(env, message.commit, end);
+            self.on_leader_commit(env, message.commit, end);
         }
-        let matched = if mutant::REPORTS_LAST.on() { self.tail.last } else { self.vouched_until(end) };
+        let matched = if mutant::REPORTS_LAST.on() { self.tail.last } else { self.ack_limit(end) };
         self.reply_append(env, peer, AppendOutcome::Matched(matched));
         let skip = (present.0 - message.prev_index.0) as u32;
         Ok(Accepted { skip, take: message.count - skip, epoch: self.epoch() })
@@ -111,8 +111,9 @@ impl Group {
             assert!(keep >= self.commit, "truncation to {keep} below the commit index {}", self.commit);
             self.tail.truncate(&mut self.cold.older_runs, keep);
             self.durable = self.durable.min(keep);
-            if self.flags.has(Flags::SPECIAL) {
-                self.cold.vouched = self.cold.vouched.map(|vouched| vouched.min(keep));
+            if self.flags.has(Flags::SLOW_PATH) {
+                self.cold.acked_before_damage =
+                    self.cold.acked_before_damage.map(|acked_before_damage| acked_before_damage.min(keep));
             }
             self.epoch = self.epoch.wrapping_add(1);
         }
@@ -137,7 +138,7 @@ impl Group {
 
     /// "I lead this term", perhaps with a commit index and a round to confirm.
     pub fn on_heartbeat<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId, message: &Heartbeat) {
-        let Some(peer) = self.sender_placed(env, from, message.term) else { return };
+        let Some(peer) = self.sender_position(env, from, message.term) else { return };
         if self.is_in_doubt() {
             return self.ask_for_voters(env, peer);
         }
@@ -174,7 +175,7 @@ impl Group {
             RoleState::Follower(_) if self.leader.is_some() => return false,
             RoleState::Follower(_) => {
                 self.leader = from;
-                self.tell_role(env);
+                self.report_role(env);
             }
         }
         self.hear_leader(env, peer);
@@ -187,8 +188,8 @@ impl Group {
             *follower = Follower { heard: true };
             self.cold.failed_campaigns = 0;
             self.cold.deferred = false;
-            self.cold.members.asks_in_vain = false;
-            self.settle_transfer(env);
+            self.cold.members.seeks_leader = false;
+            self.resolve_transfer(env);
             self.ask_again(env);
         }
         if self.alive.contains(peer) {

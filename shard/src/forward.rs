@@ -15,23 +15,23 @@ const REPEAT_AFTER_INTERVALS: u32 = 3;
 #[derive(Clone, Copy, Debug, Hash)]
 pub(crate) struct Forward {
     /// Upper half of the questions' numbers: tells the questions of this life from those of earlier ones. 0: not drawn yet.
-    life: u32,
+    nonce: u32,
     /// Reads wait for the next question.
     waiting: bool,
     /// The ticket of the question that is out; 0 if none is.
-    out: u64,
+    in_flight: u64,
     /// When to ask again.
     pub(crate) retry_at: Moment,
 }
 
 impl Forward {
     pub(crate) fn new() -> Forward {
-        Forward { life: 0, waiting: false, out: 0, retry_at: Moment::NEVER }
+        Forward { nonce: 0, waiting: false, in_flight: 0, retry_at: Moment::NEVER }
     }
 
     /// The number on the wire.
     fn id(&self, ticket: u64) -> u64 {
-        u64::from(self.life) << 32 | (ticket & 0xffff_ffff)
+        u64::from(self.nonce) << 32 | (ticket & 0xffff_ffff)
     }
 }
 
@@ -61,7 +61,7 @@ impl Group {
     /// Asks the leader, if reads wait and no question is out.
     pub(crate) fn maybe_ask_leader<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let forward = &self.cold.forward;
-        if self.flags.has(Flags::FORWARD) && forward.waiting && forward.out == 0 {
+        if self.flags.has(Flags::FORWARD) && forward.waiting && forward.in_flight == 0 {
             self.ask_leader(env);
         }
     }
@@ -70,14 +70,14 @@ impl Group {
     fn ask_leader<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let reads = &mut self.cold.leader.reads;
         let forward = &mut self.cold.forward;
-        while forward.life == 0 {
-            forward.life = env.random.next_u64() as u32;
+        while forward.nonce == 0 {
+            forward.nonce = env.random.next_u64() as u32;
         }
-        forward.out = reads.collecting;
+        forward.in_flight = reads.collecting;
         forward.waiting = false;
         forward.retry_at = env.now.after(env.config.heartbeat_interval * REPEAT_AFTER_INTERVALS);
         reads.collecting += 1;
-        let id = forward.id(forward.out);
+        let id = forward.id(forward.in_flight);
         let route = self.peer(self.leader).map_or(Route::NONE, |peer| self.route(peer));
         if route != Route::NONE {
             env.sink.read_index_request(route, ReadIndexRequest { term: self.term, id });
@@ -93,13 +93,13 @@ impl Group {
 
     /// The deadline for an answer, if it passed.
     pub(crate) fn maybe_ask_again<S: Sink>(&mut self, env: &mut Env<'_, S>) {
-        if self.cold.forward.out == 0 || env.now < self.cold.forward.retry_at {
+        if self.cold.forward.in_flight == 0 || env.now < self.cold.forward.retry_at {
             return;
         }
         match self.is_member() {
             true => self.ask_again(env),
             // Removed since: the leader does not listen any more.
-            false => self.lose_forwarded(env),
+            false => self.fail_forwarded_reads(env),
         }
     }
 
@@ -107,14 +107,14 @@ impl Group {
     pub(crate) fn adopt_forwarded(&mut self) {
         if self.flags.has(Flags::FORWARD) {
             self.flags.set(Flags::READS_WAIT);
-            self.forget_forwarded();
+            self.clear_forwarded();
         }
     }
 
     /// The leader is lost, and nobody knows who will be the next one.
-    pub(crate) fn lose_forwarded<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+    pub(crate) fn fail_forwarded_reads<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         if self.flags.has(Flags::FORWARD) {
-            self.forget_forwarded();
+            self.clear_forwarded();
             env.sink.forwarded_reads_lost();
         }
     }
@@ -122,15 +122,15 @@ impl Group {
     /// Nobody waits any more for reads that were forwarded: the question that is out is not repeated, and its answer is ignored.
     pub fn forget_forwarded_reads(&mut self) {
         if self.flags.has(Flags::FORWARD) && !self.is_leader() {
-            self.forget_forwarded();
+            self.clear_forwarded();
         }
     }
 
-    fn forget_forwarded(&mut self) {
+    fn clear_forwarded(&mut self) {
         self.flags.clear(Flags::FORWARD);
         let forward = &mut self.cold.forward;
         forward.waiting = false;
-        forward.out = 0;
+        forward.in_flight = 0;
         forward.retry_at = Moment::NEVER;
     }
 
@@ -171,14 +171,14 @@ impl Group {
     ) {
         let Some(peer) = self.sender(from, message.term) else { return };
         let forward = &mut self.cold.forward;
-        let is_mine = forward.out != 0 && forward.id(forward.out) == message.id;
+        let is_mine = forward.in_flight != 0 && forward.id(forward.in_flight) == message.id;
         if !is_mine || self.is_leader() || self.leader != self.id(peer) {
             return;
         }
         // A refusal: it does not lead (yet, or any more). The question is repeated in time, or ends with the leader.
         let Some(index) = message.index else { return };
         let forward = &mut self.cold.forward;
-        let ticket = std::mem::take(&mut forward.out);
+        let ticket = std::mem::take(&mut forward.in_flight);
         forward.retry_at = Moment::NEVER;
         if !forward.waiting {
             self.flags.clear(Flags::FORWARD);

@@ -1,7 +1,7 @@
 //! The state of one member of one group, where it starts from, and the questions it answers.
 
 use crate::forward::Forward;
-use crate::history::History;
+use crate::history::RecentEvents;
 use crate::lost::Recovering;
 use crate::members::MembersState;
 use crate::mutant;
@@ -51,7 +51,7 @@ pub struct Group {
     /// Peers in contact, guests too.
     pub(crate) alive: PeerSet,
     /// Leader: peers that were sent the present commit index with something that lets them reach it.
-    pub(crate) told: PeerSet,
+    pub(crate) commit_sent: PeerSet,
     /// Peers that get the log: members, and removed ones that a leader still tells of their removal. Guests lie behind them.
     pub(crate) peer_count: u8,
     pub(crate) flags: Flags,
@@ -89,7 +89,7 @@ pub(crate) struct Cold {
     pub(crate) refused_messages: u64,
     pub(crate) older_runs: OlderRuns,
     pub(crate) forward: Forward,
-    pub(crate) history: History,
+    pub(crate) history: RecentEvents,
     /// Priorities of the voters that have one above 0, this node's too: see [`Setup::priorities`].
     pub(crate) priorities: Vec<(NodeId, u8)>,
     /// Leadership was lost while it was being handed to this node: how that ends shows itself with the next leader.
@@ -97,8 +97,8 @@ pub(crate) struct Cold {
     pub(crate) leader: LeaderCold,
     /// Meaningful with [`Flags::LOST`].
     pub(crate) recovering: Recovering,
-    /// The caller cannot read all of the log: what had been vouched for when it said so. See [`Group::set_fit`].
-    pub(crate) vouched: Option<LogIndex>,
+    /// The caller cannot read all of the log: what had been vouched for when it said so. See [`Group::set_log_readable`].
+    pub(crate) acked_before_damage: Option<LogIndex>,
 }
 
 impl Group {
@@ -156,25 +156,25 @@ impl Group {
                 refused_messages: 0,
                 older_runs,
                 forward: Forward::new(),
-                history: History::default(),
+                history: RecentEvents::default(),
                 priorities: setup.priorities.iter().copied().filter(|(_, priority)| *priority > 0).collect(),
                 handed_to: NodeId::NONE,
                 leader: LeaderCold::new(),
                 recovering: Recovering::new(setup.hard_state.lost),
-                vouched: None,
+                acked_before_damage: None,
             }),
             epoch: 0,
             uncommitted_bytes: 0,
             leader: NodeId::NONE,
             peer_count: 0,
             alive: PeerSet::EMPTY,
-            told: PeerSet::EMPTY,
+            commit_sent: PeerSet::EMPTY,
             flags: Flags::default(),
             ids: [NodeId::NONE; INLINE_PEERS],
             routes: [Route::NONE; INLINE_PEERS],
             role: RoleState::Follower(Follower::default()),
         };
-        group.number_members();
+        group.assign_positions();
         if group.is_quorum(PeerSet::EMPTY) && group.may_campaign() {
             // Nobody to ask.
             if group.cold.members.is_settled() {
@@ -284,7 +284,7 @@ impl Group {
         if !self.is_leader() {
             return self.tail.last.next();
         }
-        let members = (0..self.peers()).filter(|&peer| !self.is_parting(peer));
+        let members = (0..self.peers()).filter(|&peer| !self.is_departing(peer));
         let matched = members.map(|peer| self.progress(peer).map_or(LogIndex(0), |p| p.matched));
         matched.min().unwrap_or(self.tail.last).next()
     }
@@ -397,7 +397,7 @@ impl Group {
     /// Whether these peers, and this node itself if it is a voter, can decide.
     #[inline]
     pub(crate) fn is_quorum(&self, agreed: PeerSet) -> bool {
-        if self.flags.has(Flags::SPECIAL) {
+        if self.flags.has(Flags::SLOW_PATH) {
             self.cold.members.voters.is_quorum(agreed.with_self())
         } else {
             agreed.is_quorum_with_self(self.peers())
@@ -406,7 +406,7 @@ impl Group {
 
     /// Whether these peers can decide without this node.
     pub(crate) fn is_quorum_without_self(&self, agreed: PeerSet) -> bool {
-        if self.flags.has(Flags::SPECIAL) {
+        if self.flags.has(Flags::SLOW_PATH) {
             self.cold.members.voters.is_quorum(agreed)
         } else {
             agreed.is_quorum_of_others(self.peers())
@@ -443,7 +443,7 @@ impl Group {
     }
 
     /// Tells the caller who this member is now.
-    pub(crate) fn tell_role<S: Sink>(&self, env: &mut Env<'_, S>) {
+    pub(crate) fn report_role<S: Sink>(&self, env: &mut Env<'_, S>) {
         env.sink.role_changed(self.role(), self.leader, self.term);
     }
 }

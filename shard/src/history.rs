@@ -128,14 +128,14 @@ const _: () = assert!(size_of::<HistoryEntry>() <= 56);
 
 /// The ring. Empty, it holds no memory.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct History(VecDeque<HistoryEntry>);
+pub(crate) struct RecentEvents(VecDeque<HistoryEntry>);
 
 /// What happened does not matter for what may happen next: models need not tell states apart by it.
-impl Hash for History {
+impl Hash for RecentEvents {
     fn hash<H: Hasher>(&self, _state: &mut H) {}
 }
 
-impl History {
+impl RecentEvents {
     fn note(&mut self, at: Moment, term: Term, event: HistoryEvent) {
         if let Some(last) = self.0.back_mut()
             && (last.term, last.event) == (term, event)
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn repetitions_are_counted_and_the_oldest_go_first() {
-        let mut history = History::default();
+        let mut history = RecentEvents::default();
         for at in 0..1_000 {
             history.note(Moment(at), Term(1), HistoryEvent::Rehearsed);
         }

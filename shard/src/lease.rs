@@ -159,7 +159,7 @@ impl Group {
     }
 
     /// This member leaves the leader that it follows, if it follows one, and keeps what it promised: see the module.
-    pub(crate) fn leave_leader<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+    pub(crate) fn withdraw_lease_support<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         if !self.leader.is_some() || self.leader == self.cold.me {
             return;
         }

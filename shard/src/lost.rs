@@ -51,7 +51,7 @@
 //!
 //! # The log is known and cannot be read everywhere
 //!
-//! A disk may lose entries while the member runs ([`Group::set_fit`]). Indexes and terms are in memory, so the member keeps both
+//! A disk may lose entries while the member runs ([`Group::set_log_readable`]). Indexes and terms are in memory, so the member keeps both
 //! promises as if nothing had happened: it refuses whom it would have refused, and what it acknowledged stays acknowledged, for after a
 //! restart the range counts as lost and the floor of above holds. What it cannot do is to hand on what it cannot read. So it does not
 //! campaign, is not handed leadership, and as a leader hands over.
@@ -68,7 +68,7 @@
 //!
 //! One leader must go: the one whose followers wait for the very entries that it cannot read. Nobody may have them (they were not
 //! committed, and its disk was the only one), so nothing will ever bring them back; it cannot hand over, for its successor would have to
-//! have them; and its followers stick to it. Hence a leader steps down ([`Group::is_in_the_way`]) when during a whole transfer
+//! have them; and its followers stick to it. Hence a leader steps down ([`Group::blocks_commits`]) when during a whole transfer
 //!
 //! - nothing was committed although something was to be,
 //! - a voter in contact waited for entries that could not be read, and
@@ -144,7 +144,7 @@ impl Lost {
 pub(crate) struct Recovering {
     pub(crate) lost: Lost,
     /// The log is whole when it is durable up to here.
-    whole_at: Option<LogIndex>,
+    complete_at: Option<LogIndex>,
     /// Who reported a term, and the highest of the terms.
     reported: Vec<NodeId>,
     reported_term: Term,
@@ -168,35 +168,41 @@ impl Group {
     /// being fetched from the others) knows its log as well as before: it votes and follows as it would. But no commit rests on it
     /// any more, and it does not campaign, for it could not send what it lacks; as a leader the caller has it hand over. Alone it has
     /// no choice. The module's file has the argument.
-    pub fn set_fit<S: Sink>(&mut self, env: &mut Env<'_, S>, fit: bool) {
-        if fit == self.cold.vouched.is_none() {
+    pub fn set_log_readable<S: Sink>(&mut self, env: &mut Env<'_, S>, readable: bool) {
+        if readable == self.cold.acked_before_damage.is_none() {
             return;
         }
-        self.cold.vouched = if fit { None } else { Some(self.durable) };
-        self.mark_special();
+        self.cold.acked_before_damage = if readable { None } else { Some(self.durable) };
+        self.update_slow_path();
         // What waited for the own copy. (The others' leader asks again for what it got no answer to.)
-        if fit {
+        if readable {
             self.maybe_commit(env);
         }
     }
 
-    /// See [`Group::set_fit`].
-    pub(crate) fn is_unfit(&self) -> bool {
-        self.cold.vouched.is_some() && !self.is_quorum(PeerSet::EMPTY)
+    /// Deprecated name of [`Group::set_log_readable`].
+    #[deprecated(note = "renamed to `set_log_readable`")]
+    pub fn set_fit<S: Sink>(&mut self, env: &mut Env<'_, S>, fit: bool) {
+        self.set_log_readable(env, fit);
+    }
+
+    /// See [`Group::set_log_readable`].
+    pub(crate) fn is_log_unreadable(&self) -> bool {
+        self.cold.acked_before_damage.is_some() && !self.is_quorum(PeerSet::EMPTY)
     }
 
     /// How much of its log up to `end` this member vouches for. Behind what it vouched for before it could not read all of it, that is
     /// what others have committed: then nothing rests on its word.
     #[inline]
-    pub(crate) fn vouched_until(&self, end: LogIndex) -> LogIndex {
-        if self.flags.has(Flags::SPECIAL) { self.vouched_if_unfit(end) } else { end }
+    pub(crate) fn ack_limit(&self, end: LogIndex) -> LogIndex {
+        if self.flags.has(Flags::SLOW_PATH) { self.ack_limit_if_unreadable(end) } else { end }
     }
 
     #[cold]
-    fn vouched_if_unfit(&self, end: LogIndex) -> LogIndex {
-        match self.cold.vouched {
-            Some(vouched) if self.is_unfit() && !mutant::VOUCHES_UNREADABLE.on() => {
-                end.min(vouched.max(self.commit))
+    fn ack_limit_if_unreadable(&self, end: LogIndex) -> LogIndex {
+        match self.cold.acked_before_damage {
+            Some(acked_before_damage) if self.is_log_unreadable() && !mutant::VOUCHES_UNREADABLE.on() => {
+                end.min(acked_before_damage.max(self.commit))
             }
             _ => end,
         }
@@ -204,8 +210,8 @@ impl Group {
 
     /// Whether this leader keeps the others from committing what they could commit without it; see the module. `commit` is what it
     /// was when the transfer began that comes to nothing now.
-    pub(crate) fn is_in_the_way(&self, commit: LogIndex) -> bool {
-        let has_stalled = self.is_unfit() && self.commit == commit && commit < self.tail.last;
+    pub(crate) fn blocks_commits(&self, commit: LogIndex) -> bool {
+        let has_stalled = self.is_log_unreadable() && self.commit == commit && commit < self.tail.last;
         let waits = |peer: usize| self.progress(peer).is_some_and(|progress| progress.is_loading());
         has_stalled
             && !mutant::UNREADABLE_LEADS.on()
@@ -214,9 +220,9 @@ impl Group {
     }
 
     /// Leads no more, and says so.
-    pub(crate) fn make_way<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+    pub(crate) fn step_down<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         self.become_follower(env, self.term, NodeId::NONE);
-        self.ask_for_votes_in_vain(env);
+        self.seek_leader(env);
     }
 
     /// Whether its disk lost something that is not made up for yet. Such a member never leads.
@@ -240,16 +246,16 @@ impl Group {
     /// Instead of an election: a member with losses does not campaign. One in doubt asks again.
     pub(crate) fn on_lost_deadline<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         if self.leader.is_some() {
-            self.leave_leader(env);
-            self.forget_leader(env);
+            self.withdraw_lease_support(env);
+            self.become_leaderless_follower(env);
         }
         self.deadline = Moment::NEVER;
         if self.cold.recovering.lost.state {
-            self.settle_state(env);
+            self.maybe_resolve_doubt(env);
         }
         if self.cold.recovering.lost.state {
             self.ask_terms(env);
-            self.ask_the_gone(env);
+            self.query_removed_nodes(env);
             // Without voters there is nobody to ask until a leader sends something.
             let waits = self.knows_voters();
             self.deadline = if waits { env.now.after(env.config.election_base) } else { Moment::NEVER };
@@ -271,20 +277,20 @@ impl Group {
     }
 
     /// A configuration came: whoever is in doubt may have others to ask.
-    pub(crate) fn doubt_anew<S: Sink>(&mut self, env: &Env<'_, S>) {
+    pub(crate) fn schedule_term_queries<S: Sink>(&mut self, env: &Env<'_, S>) {
         if self.is_in_doubt() {
             self.deadline = env.now;
         }
     }
 
     /// Nodes that no replica lives on any more keep its term all the same.
-    fn ask_the_gone<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+    fn query_removed_nodes<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let named = self.cold.recovering.named.iter().copied();
         let nodes: Vec<NodeId> = self.membership().members().chain(named).collect();
         for node in nodes {
-            let has_way = self.peer(node).is_some_and(|peer| self.route(peer) != Route::NONE);
-            if !has_way && self.must_report(node) {
-                env.sink.ask_the_gone(node);
+            let has_route = self.peer(node).is_some_and(|peer| self.route(peer) != Route::NONE);
+            if !has_route && self.must_report(node) {
+                env.sink.query_removed_node(node);
             }
         }
     }
@@ -321,7 +327,7 @@ impl Group {
 
     /// A peer whose hard state is in doubt asks for the term.
     pub fn on_term_query<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId, message: &TermQuery) {
-        let Some(peer) = self.sender_placed(env, from, message.term.max(self.term)) else { return };
+        let Some(peer) = self.sender_position(env, from, message.term.max(self.term)) else { return };
         let route = self.route(peer);
         // Who was removed, and has forgotten its log with all configurations, still has its term.
         let is_over = self.membership().is_empty() && !self.is_in_doubt();
@@ -361,11 +367,11 @@ impl Group {
             self.ask_terms(env);
             self.deadline = self.deadline.min(env.now.after(env.config.election_base));
         }
-        self.settle_state(env);
+        self.maybe_resolve_doubt(env);
     }
 
     /// Enters the highest term reported with its vote spent, once every other voter has reported.
-    fn settle_state<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+    fn maybe_resolve_doubt<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let reported_term = self.cold.recovering.reported_term;
         let named = self.cold.recovering.named.iter().copied();
         if !self.knows_voters() || self.membership().members().chain(named).any(|node| self.must_report(node))
@@ -382,32 +388,37 @@ impl Group {
         }
         self.cold.vote = self.cold.me;
         self.cold.recovering.lost.state = false;
-        self.made_up(env);
-        self.maybe_whole(env);
+        self.on_loss_recovered(env);
+        self.maybe_log_recovered(env);
     }
 
     /// The leader of the present term announced `commit` with an append that matched up to `end`.
-    pub(crate) fn see_commit<S: Sink>(&mut self, env: &mut Env<'_, S>, commit: LogIndex, end: LogIndex) {
+    pub(crate) fn on_leader_commit<S: Sink>(
+        &mut self,
+        env: &mut Env<'_, S>,
+        commit: LogIndex,
+        end: LogIndex,
+    ) {
         if commit <= end && self.term_at(commit) == Some(self.term) {
-            self.cold.recovering.whole_at.get_or_insert(commit);
+            self.cold.recovering.complete_at.get_or_insert(commit);
         }
-        self.maybe_whole(env);
+        self.maybe_log_recovered(env);
     }
 
     /// Ends the state of an incomplete log, if it is complete.
-    pub(crate) fn maybe_whole<S: Sink>(&mut self, env: &mut Env<'_, S>) {
-        let Recovering { lost, whole_at, .. } = &self.cold.recovering;
+    pub(crate) fn maybe_log_recovered<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+        let Recovering { lost, complete_at, .. } = &self.cold.recovering;
         let Some(floor) = lost.log else { return };
         let durable = LogEnd { term: self.term_at(self.durable).unwrap_or_default(), index: self.durable };
         let reaches_floor = durable >= floor && (!lost.state || mutant::FLOOR_BY_OLD_TERM.on());
-        if reaches_floor || whole_at.is_some_and(|at| self.durable >= at) {
+        if reaches_floor || complete_at.is_some_and(|at| self.durable >= at) {
             self.cold.recovering.lost.log = None;
-            self.made_up(env);
+            self.on_loss_recovered(env);
         }
     }
 
     /// Something lost is made up for: that is saved, and the member has an election deadline again if it has lost nothing else.
-    fn made_up<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+    fn on_loss_recovered<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         self.flags.set(Flags::UNSAVED);
         if !self.cold.recovering.lost.is_any() {
             self.flags.clear(Flags::LOST);

@@ -7,7 +7,7 @@
 //!
 //! A configuration names replicas: each member has a number, which the configuration that adds it counts up. Who stays keeps its
 //! number. A node that is removed and added again is another replica, so that nothing that the first one said is taken for the word of the
-//! second, and the second may begin with an empty log ([`Membership::buries`]).
+//! second, and the second may begin with an empty log ([`Membership::retires`]).
 //!
 //! Configurations stored without numbers mean number 1 for every member, and bury nobody: programs that wrote them let removed members
 //! vote. New numbers begin at 2.
@@ -260,7 +260,7 @@ impl Membership {
 
     /// Whether a replica is gone for good once this configuration is **committed**: it is not named, and its number was given before. (A
     /// replica with a later number is to be added by a configuration that is still to come.)
-    pub fn buries(&self, node: NodeId, number: ReplicaNumber) -> bool {
+    pub fn retires(&self, node: NodeId, number: ReplicaNumber) -> bool {
         number.is_some() && number < self.next_number && self.number_of(node) != number
     }
 

@@ -103,13 +103,13 @@ fn who_stays_keeps_its_number_and_who_comes_back_gets_another() {
     let first = changed(&founding.with_numbers(), &[AddLearner(NodeId(4))]);
     assert_eq!([1, 2, 3, 4].map(|node| number(&first, node)), [1, 1, 1, 2]);
     let joint = changed(&first, &[Remove(NodeId(2)), Promote(NodeId(4))]);
-    assert!(joint.is_joint() && !joint.buries(NodeId(2), ReplicaNumber::FIRST), "it decides until the end");
+    assert!(joint.is_joint() && !joint.retires(NodeId(2), ReplicaNumber::FIRST), "it decides until the end");
     let left = joint.left();
     assert_eq!([1, 2, 3, 4].map(|node| number(&left, node)), [1, 0, 1, 2]);
-    assert!(left.buries(NodeId(2), ReplicaNumber::FIRST));
+    assert!(left.retires(NodeId(2), ReplicaNumber::FIRST));
     let back = changed(&left, &[AddVoter(NodeId(2))]);
     assert_eq!(number(&back, 2), 3);
-    assert!(back.buries(NodeId(2), ReplicaNumber::FIRST), "another replica of the same node is named");
+    assert!(back.retires(NodeId(2), ReplicaNumber::FIRST), "another replica of the same node is named");
     let demoted = changed(&back, &[Demote(NodeId(1))]);
     assert_eq!([1, 2, 3, 4].map(|node| number(&demoted, node)), [1, 3, 1, 2]);
 }
@@ -118,11 +118,11 @@ fn who_stays_keeps_its_number_and_who_comes_back_gets_another() {
 #[test]
 fn a_configuration_buries_only_numbers_that_were_given_before() {
     let first = Membership::founding(&nodes(&[1, 2, 3])).unwrap().with_numbers();
-    assert!(!first.buries(NodeId(4), ReplicaNumber(2)), "it is to be added");
+    assert!(!first.retires(NodeId(4), ReplicaNumber(2)), "it is to be added");
     let added = changed(&first, &[MemberStep::AddLearner(NodeId(4))]);
-    assert!(!added.buries(NodeId(4), ReplicaNumber(2)));
-    assert!(!added.buries(NodeId(5), ReplicaNumber::NONE), "who has no replica has nothing to lose");
-    assert!(changed(&added, &[MemberStep::Remove(NodeId(4))]).buries(NodeId(4), ReplicaNumber(2)));
+    assert!(!added.retires(NodeId(4), ReplicaNumber(2)));
+    assert!(!added.retires(NodeId(5), ReplicaNumber::NONE), "who has no replica has nothing to lose");
+    assert!(changed(&added, &[MemberStep::Remove(NodeId(4))]).retires(NodeId(4), ReplicaNumber(2)));
 }
 
 /// Programs that wrote them let removed members vote. And numbers by place would bury who never left: node 3 would be third among 1, 2
@@ -131,11 +131,11 @@ fn a_configuration_buries_only_numbers_that_were_given_before() {
 fn a_configuration_without_numbers_means_first_replicas_and_buries_nobody() {
     let old = Membership::founding(&nodes(&[1, 3, 4])).unwrap();
     assert_eq!([1, 2, 3, 4].map(|node| number(&old, node)), [1, 0, 1, 1]);
-    assert!(!old.buries(NodeId(2), ReplicaNumber::FIRST));
+    assert!(!old.retires(NodeId(2), ReplicaNumber::FIRST));
     let changed = changed(&old, &[MemberStep::AddLearner(NodeId(2))]);
     assert!(!changed.is_numbered(), "an old program reads on");
     let numbered = old.with_numbers();
-    assert!(numbered.buries(NodeId(2), ReplicaNumber::FIRST));
+    assert!(numbered.retires(NodeId(2), ReplicaNumber::FIRST));
     assert_eq!([2, 3].map(|node| numbered.lowest_number(NodeId(node)).0), [2, 1]);
     assert_eq!(numbered.with_numbers(), numbered);
 }

@@ -5,7 +5,7 @@
 //! registered; and no round starts before the leader has committed an entry of its own term, because until then its
 //! commit index may be behind what earlier leaders acknowledged.
 
-use crate::members::Moves;
+use crate::members::PositionMap;
 use crate::mutant;
 use crate::quorum::PeerSet;
 use crate::role::{Flags, RoleState};
@@ -50,13 +50,13 @@ impl Reads {
     }
 
     /// Leadership begins or ends: questions to it get no answer.
-    pub(crate) fn forget_questions(&mut self) {
+    pub(crate) fn clear_forwarded_requests(&mut self) {
         self.asked.clear();
         self.in_round.clear();
     }
 
     /// Peers have other positions now.
-    pub(crate) fn move_peers(&mut self, moves: &Moves) {
+    pub(crate) fn move_peers(&mut self, moves: &PositionMap) {
         self.confirmed = moves.set(self.confirmed);
         for questions in [&mut self.asked, &mut self.in_round] {
             let moved = |(peer, id): (u8, u64)| Some((moves.position(usize::from(peer))? as u8, id));
@@ -129,7 +129,7 @@ impl Group {
         }
         self.maybe_confirm_reads(env);
         if self.flags.has(Flags::ROUND_OPEN) {
-            self.arm_repeat(env);
+            self.arm_retry(env);
         }
     }
 
@@ -182,7 +182,7 @@ impl Group {
         let matched = self.progress(peer).map_or(LogIndex(0), |progress| progress.matched);
         let round = if self.flags.has(Flags::ROUND_OPEN) { self.cold.leader.reads.open_round() } else { 0 };
         if matched >= self.commit {
-            self.told.insert(peer);
+            self.commit_sent.insert(peer);
         }
         env.sink.heartbeat(route, Heartbeat { term: self.term, commit: self.commit.min(matched), round });
     }
@@ -190,12 +190,12 @@ impl Group {
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::{Alone, Led};
+    use crate::testing::{LeaderOfThree, SingleVoter};
     use crate::{Config, HeartbeatReply, LogIndex, NodeId, Refused, Term};
 
     #[test]
     fn reads_of_a_turn_share_a_round_and_later_ones_get_a_later_round() {
-        let (config, mut alone) = (Config::default(), Alone::leading());
+        let (config, mut alone) = (Config::default(), SingleVoter::leading());
         let rounds = alone.step(&config, |group, env| {
             let first = (group.read_index(env), group.read_index(env));
             group.flush(env);
@@ -206,33 +206,33 @@ mod tests {
         assert!(later.is_ok_and(|later| one.is_ok_and(|one| later > one)), "{rounds:?}");
     }
 
-    fn answer(led: &mut Led, from: u32, term: u64, round: u64) {
+    fn answer(led: &mut LeaderOfThree, from: u32, term: u64, round: u64) {
         let reply = HeartbeatReply { term: Term(term), round };
         led.step(|group, env| group.on_heartbeat_reply(env, NodeId(from), &reply));
     }
 
     #[test]
     fn a_round_is_confirmed_by_a_majority_at_the_commit_index_that_it_began_with() {
-        let mut led = Led::of_three();
+        let mut led = LeaderOfThree::of_three();
         let round = led.step(|group, env| group.read_index(env)).expect("it leads");
-        assert!(led.said.heartbeats.is_empty(), "with the end of the turn");
+        assert!(led.outputs.heartbeats.is_empty(), "with the end of the turn");
         led.flush();
-        assert_eq!(led.said.heartbeats.iter().filter(|(_, beat)| beat.round == round).count(), 2);
+        assert_eq!(led.outputs.heartbeats.iter().filter(|(_, beat)| beat.round == round).count(), 2);
         // What is committed while the round is out does not belong to it.
         led.propose().expect("it leads");
         led.durable(2);
         led.matched(2, 2);
         assert_eq!(led.group.commit(), LogIndex(2));
-        assert!(led.said.confirmed.is_empty());
+        assert!(led.outputs.confirmed.is_empty());
         answer(&mut led, 2, 1, round);
-        assert_eq!(led.said.confirmed, [(round, LogIndex(1))]);
+        assert_eq!(led.outputs.confirmed, [(round, LogIndex(1))]);
         answer(&mut led, 3, 1, round);
-        assert_eq!(led.said.confirmed.len(), 1, "once");
+        assert_eq!(led.outputs.confirmed.len(), 1, "once");
     }
 
     #[test]
     fn answers_to_other_rounds_and_of_other_terms_confirm_nothing() {
-        let mut led = Led::of_three();
+        let mut led = LeaderOfThree::of_three();
         let first = led.step(|group, env| group.read_index(env)).expect("it leads");
         led.flush();
         answer(&mut led, 2, 1, first);
@@ -242,10 +242,10 @@ mod tests {
         answer(&mut led, 3, 1, first);
         answer(&mut led, 3, 0, second);
         answer(&mut led, 3, 1, second + 1);
-        assert_eq!(led.said.confirmed.len(), 1, "only the first");
+        assert_eq!(led.outputs.confirmed.len(), 1, "only the first");
         // A later term ends the leadership, and the reads with it.
         answer(&mut led, 3, 2, second);
-        assert_eq!(led.said.confirmed.len(), 1);
+        assert_eq!(led.outputs.confirmed.len(), 1);
         let refused = led.step(|group, env| group.read_index(env));
         assert_eq!(refused, Err(Refused::NotLeader { leader: NodeId::NONE }));
     }

@@ -63,7 +63,7 @@ impl Group {
         for peer in 0..self.peers() {
             // Who has not acknowledged so far is told when it does.
             let has_it = self.progress(peer).is_some_and(|progress| progress.matched >= self.commit);
-            if has_it && !self.told.contains(peer) {
+            if has_it && !self.commit_sent.contains(peer) {
                 self.send_heartbeat(env, peer);
             }
         }
@@ -140,10 +140,10 @@ impl Group {
         let message =
             Append { term: self.term, prev_index, prev_term, entry_term, count, commit: self.commit };
         if prev_index.plus(u64::from(count)) >= self.commit {
-            self.told.insert(peer);
+            self.commit_sent.insert(peer);
         }
         env.sink.append(route, message);
-        self.arm_repeat(env);
+        self.arm_retry(env);
         !is_probe
     }
 
@@ -170,7 +170,7 @@ impl Group {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let (progress, ring) = leader.progress(&mut self.cold.leader, peer);
         progress.become_probe(ring);
-        self.told.remove(peer);
+        self.commit_sent.remove(peer);
         self.send_appends(env, peer);
         if self.flags.has(Flags::ROUND_OPEN) {
             self.send_heartbeat(env, peer);
@@ -191,7 +191,7 @@ impl Group {
 
     /// Sees to it that the leader's deadline comes while there is something that may have to be repeated. It is not moved
     /// with every append: it comes, finds that answers came, and moves on.
-    pub(crate) fn arm_repeat<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+    pub(crate) fn arm_retry<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let at = env.now.after(env.config.heartbeat_interval * REPEAT_AFTER_INTERVALS);
         self.deadline = self.deadline.min(at);
     }
@@ -206,7 +206,7 @@ impl Group {
             let (progress, _) = leader.progress(&mut self.cold.leader, peer);
             if progress.state == State::Snapshot {
                 awaits_snapshot |= reachable;
-                self.tend_snapshot(env, peer);
+                self.on_snapshot_deadline(env, peer);
                 continue;
             }
             let answered = progress.take_answered();
@@ -224,7 +224,7 @@ impl Group {
             return;
         }
         if is_waiting || self.flags.has(Flags::TRANSFER) {
-            self.arm_repeat(env);
+            self.arm_retry(env);
         }
         if awaits_snapshot {
             self.arm_snapshot(env);
@@ -244,8 +244,8 @@ impl Group {
         if message.term < self.term || !self.is_leader() || peer >= self.peers() {
             return;
         }
-        if self.flags.has(Flags::SPECIAL) {
-            return self.on_special_outcome(env, peer, message.outcome);
+        if self.flags.has(Flags::SLOW_PATH) {
+            return self.on_outcome_slow_path(env, peer, message.outcome);
         }
         self.on_outcome(env, peer, message.outcome);
     }
@@ -262,9 +262,9 @@ impl Group {
 
     /// The same, and then what a leader does about the configuration; last, because positions may change.
     #[cold]
-    fn on_special_outcome<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize, outcome: AppendOutcome) {
+    fn on_outcome_slow_path<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize, outcome: AppendOutcome) {
         self.on_outcome(env, peer, outcome);
-        self.tend_members(env);
+        self.advance_membership(env);
     }
 
     /// Inlined: the plain way of [`Group::on_append_reply`] is the hottest there is, and the other one is rare.
@@ -309,7 +309,7 @@ impl Group {
         if self.flags.has(Flags::TRANSFER) {
             self.maybe_order_campaign(env, peer);
         }
-        if self.flags.has(Flags::COMMIT_FLUSHED) && !self.told.contains(peer) && index >= self.commit {
+        if self.flags.has(Flags::COMMIT_FLUSHED) && !self.commit_sent.contains(peer) && index >= self.commit {
             self.send_heartbeat(env, peer);
         }
     }
@@ -343,7 +343,7 @@ impl Group {
         let next =
             if hint_index < self.cold.older_runs.base { hint_index } else { jump }.next().min(prev_index);
         progress.become_probe_at(ring, next);
-        self.told.remove(peer);
+        self.commit_sent.remove(peer);
         self.send_appends(env, peer);
     }
 
@@ -353,8 +353,8 @@ impl Group {
     pub(crate) fn maybe_commit<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let RoleState::Leader(leader) = &self.role else { return };
         let own = if mutant::OWN_COPY_EARLY.on() { self.tail.last } else { self.durable };
-        let index = if self.flags.has(Flags::SPECIAL) {
-            self.reached_by_voters(self.vouched_until(own))
+        let index = if self.flags.has(Flags::SLOW_PATH) {
+            self.reached_by_voters(self.ack_limit(own))
         } else {
             let peers = self.peers();
             let mut reached = [LogIndex(0); VOTERS_MAX];
@@ -367,7 +367,7 @@ impl Group {
         };
         if index > self.commit && (index >= self.tail.run_first || mutant::COMMITS_OLDER_TERM.on()) {
             self.commit_to(env, index);
-            self.told = PeerSet::EMPTY;
+            self.commit_sent = PeerSet::EMPTY;
             self.flags.clear(Flags::COMMIT_FLUSHED);
             self.release_uncommitted();
             self.maybe_start_round(env);
@@ -384,8 +384,8 @@ impl Group {
     pub(crate) fn commit_to<S: Sink>(&mut self, env: &mut Env<'_, S>, index: LogIndex) {
         assert!(index > self.commit && index <= self.tail.last, "commit {} to {index}", self.commit);
         self.commit = index;
-        if self.flags.has(Flags::SPECIAL) {
-            self.settle_members();
+        if self.flags.has(Flags::SLOW_PATH) {
+            self.on_members_committed();
         }
         env.sink.committed(index);
     }
@@ -405,12 +405,12 @@ impl Group {
         self.durable = last;
         if last > self.commit {
             self.maybe_commit(env);
-            if self.flags.has(Flags::SPECIAL) {
-                self.tend_members(env);
+            if self.flags.has(Flags::SLOW_PATH) {
+                self.advance_membership(env);
             }
         }
         if self.has_losses() {
-            self.maybe_whole(env);
+            self.maybe_log_recovered(env);
         }
     }
 

@@ -123,7 +123,7 @@ pub trait Sink {
 
     /// This member needs the term of a node that it has no way to: perhaps no replica lives there any more, and the node knows what term the
     /// last one had. That is answered with [`crate::Group::on_term_report`]. By default nobody is asked.
-    fn ask_the_gone(&mut self, node: NodeId) {
+    fn query_removed_node(&mut self, node: NodeId) {
         let _ = node;
     }
 

@@ -171,7 +171,7 @@ impl Group {
                 progress.become_probe_at(ring, next);
                 progress.set_probe_sent(true);
                 progress.take_answered();
-                self.arm_repeat(env);
+                self.arm_retry(env);
             }
             SnapshotStatus::Refused => {
                 let early = SNAPSHOT_SILENCE_INTERVALS - ASK_AFTER_INTERVALS;
@@ -194,7 +194,7 @@ impl Group {
     }
 
     /// The leader's deadline, for a peer that waits for a snapshot.
-    pub(crate) fn tend_snapshot<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize) {
+    pub(crate) fn on_snapshot_deadline<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize) {
         let interval = env.config.heartbeat_interval;
         let RoleState::Leader(leader) = &mut self.role else { return };
         let (progress, ring) = leader.progress(&mut self.cold.leader, peer);
@@ -225,7 +225,7 @@ impl Group {
     /// Whether a snapshot up to `index` that a leader of `leader_term` offers would be installed as things are now: for the first
     /// part of it. If not, [`Group::on_snapshot`] with what was announced says so to the leader; nothing is installed then.
     ///
-    /// A member that cannot read all of its log ([`Group::set_fit`]) takes one of what is committed here, too: the entries that it
+    /// A member that cannot read all of its log ([`Group::set_log_readable`]) takes one of what is committed here, too: the entries that it
     /// cannot apply may be in no log any more. Its caller offers it none that is not ahead of what it has applied.
     pub fn needs_snapshot(&self, leader_term: Term, index: LogIndex) -> bool {
         let is_news = index > self.commit || self.cannot_read(index);
@@ -234,7 +234,7 @@ impl Group {
 
     /// Whether the entry at `index` may be one of those that the caller cannot read.
     fn cannot_read(&self, index: LogIndex) -> bool {
-        self.cold.vouched.is_some() && (self.first_index()..=self.tail.last).contains(&index)
+        self.cold.acked_before_damage.is_some() && (self.first_index()..=self.tail.last).contains(&index)
     }
 
     /// A snapshot that the leader `from` of `leader_term` offered, wherever its bytes came from, is complete and durable. What the
@@ -247,7 +247,7 @@ impl Group {
         leader_term: Term,
         snapshot: &SnapshotMeta,
     ) -> SnapshotDecision {
-        let Some(peer) = self.sender_placed(env, from, leader_term) else {
+        let Some(peer) = self.sender_position(env, from, leader_term) else {
             return SnapshotDecision::Refused;
         };
         if self.is_in_doubt() {
@@ -295,7 +295,7 @@ impl Group {
         self.members_installed(env, snapshot, keeps);
         self.note(env, HistoryEvent::SnapshotInstalled { index: snapshot.index });
         if self.has_losses() {
-            self.maybe_whole(env);
+            self.maybe_log_recovered(env);
         }
         let peer = self.peer(from).expect("the leader that is followed has a position");
         self.answer_snapshot(env, peer, AppendOutcome::Matched(snapshot.index));

@@ -30,7 +30,7 @@ impl Sink for Void {
 }
 
 /// A group of one, leading, with its no-op committed at index 1.
-pub(crate) struct Alone {
+pub(crate) struct SingleVoter {
     pub(crate) group: Group,
     random: Random,
 }
@@ -51,11 +51,11 @@ fn founded(voters: &[NodeId]) -> (Group, Random) {
     (Group::new(Moment(0), &Config::default(), &mut random, &setup), random)
 }
 
-impl Alone {
-    pub(crate) fn leading() -> Alone {
+impl SingleVoter {
+    pub(crate) fn leading() -> SingleVoter {
         let config = Config::default();
         let (group, random) = founded(&[NodeId(1)]);
-        let mut alone = Alone { group, random };
+        let mut alone = SingleVoter { group, random };
         alone.step(&config, |group, env| {
             group.on_deadline(env);
             group.on_vote_durable(env, Term(1));
@@ -86,7 +86,7 @@ impl Alone {
 
 /// What a group said, as far as somebody asks.
 #[derive(Default)]
-pub(crate) struct Said {
+pub(crate) struct Outputs {
     pub(crate) heartbeats: Vec<(Route, Heartbeat)>,
     /// Whom it told to campaign.
     pub(crate) orders: Vec<Route>,
@@ -94,7 +94,7 @@ pub(crate) struct Said {
     pub(crate) ended: Vec<(NodeId, TransferEnd)>,
 }
 
-impl Sink for Said {
+impl Sink for Outputs {
     fn append(&mut self, _to: Route, _message: Append) {}
     fn heartbeat(&mut self, to: Route, message: Heartbeat) {
         self.heartbeats.push((to, message));
@@ -126,17 +126,17 @@ impl Sink for Said {
 }
 
 /// The leader of term 1 among three, with its no-op at index 1 committed; node `n` is behind route `n`.
-pub(crate) struct Led {
+pub(crate) struct LeaderOfThree {
     pub(crate) group: Group,
-    pub(crate) said: Said,
+    pub(crate) outputs: Outputs,
     pub(crate) now: Moment,
     random: Random,
 }
 
-impl Led {
-    pub(crate) fn of_three() -> Led {
+impl LeaderOfThree {
+    pub(crate) fn of_three() -> LeaderOfThree {
         let (group, random) = founded(&[NodeId(1), NodeId(2), NodeId(3)]);
-        let mut led = Led { group, said: Said::default(), now: Moment(0), random };
+        let mut led = LeaderOfThree { group, outputs: Outputs::default(), now: Moment(0), random };
         led.step(|group, env| {
             for peer in [2, 3] {
                 group.on_route(env, NodeId(peer), Route(u64::from(peer)));
@@ -153,14 +153,14 @@ impl Led {
         led.matched(2, 1);
         led.matched(3, 1);
         assert_eq!((led.group.is_leader(), led.group.commit()), (true, LogIndex(1)));
-        led.said = Said::default();
+        led.outputs = Outputs::default();
         led
     }
 
-    pub(crate) fn step<R>(&mut self, step: impl FnOnce(&mut Group, &mut Env<'_, Said>) -> R) -> R {
+    pub(crate) fn step<R>(&mut self, step: impl FnOnce(&mut Group, &mut Env<'_, Outputs>) -> R) -> R {
         let config = Config::default();
-        let Led { group, said, now, random } = self;
-        step(group, &mut Env { now: *now, config: &config, random, sink: said })
+        let LeaderOfThree { group, outputs, now, random } = self;
+        step(group, &mut Env { now: *now, config: &config, random, sink: outputs })
     }
 
     pub(crate) fn propose(&mut self) -> Result<Proposed, Refused> {

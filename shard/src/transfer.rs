@@ -41,7 +41,7 @@ impl Group {
         self.cold.leader.transfer = Some(Transfer { peer, to, until, commit: self.commit });
         self.flags.set(Flags::TRANSFER);
         self.note(env, HistoryEvent::TransferBegan { to });
-        self.arm_repeat(env);
+        self.arm_retry(env);
         self.deadline = self.deadline.min(until);
         self.send_appends(env, peer);
         self.maybe_order_campaign(env, peer);
@@ -96,7 +96,10 @@ impl Group {
         if !self.follow(env, peer, message.term) {
             return self.refuse_message();
         }
-        if env.now >= self.cold.may_vote_from && self.may_campaign() && !self.has_losses() && !self.is_unfit()
+        if env.now >= self.cold.may_vote_from
+            && self.may_campaign()
+            && !self.has_losses()
+            && !self.is_log_unreadable()
         {
             self.become_candidate(env, true);
         } else {
@@ -123,8 +126,8 @@ impl Group {
 
     /// `from` does not want, or is not able, to lead: if it was to take over, nothing waits for that any more. (A leader that cannot read
     /// its log has nothing to go on with, and makes way when the time is over.)
-    pub(crate) fn see_declined<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId) {
-        if self.is_leader() && self.transferring() == Some(from) && !self.is_unfit() {
+    pub(crate) fn on_transfer_declined<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId) {
+        if self.is_leader() && self.transferring() == Some(from) && !self.is_log_unreadable() {
             self.finish_transfer(env, TransferEnd::Declined);
         }
     }
@@ -144,12 +147,12 @@ impl Group {
     pub(crate) fn repeat_transfer<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let gone = std::mem::replace(&mut self.cold.handed_to, NodeId::NONE);
         if gone.is_some() {
-            return self.tell_transfer(env, gone, TransferEnd::Cancelled);
+            return self.report_transfer(env, gone, TransferEnd::Cancelled);
         }
         let Some(transfer) = self.cold.leader.transfer else { return };
         if env.now >= transfer.until {
-            if self.is_in_the_way(transfer.commit) {
-                return self.make_way(env);
+            if self.blocks_commits(transfer.commit) {
+                return self.step_down(env);
             }
             self.finish_transfer(env, TransferEnd::TimedOut);
         } else {
@@ -176,17 +179,17 @@ impl Group {
     fn finish_transfer<S: Sink>(&mut self, env: &mut Env<'_, S>, end: TransferEnd) -> bool {
         let Some(to) = self.transferring() else { return false };
         self.end_transfer();
-        self.tell_transfer(env, to, end);
+        self.report_transfer(env, to, end);
         true
     }
 
-    fn tell_transfer<S: Sink>(&mut self, env: &mut Env<'_, S>, to: NodeId, end: TransferEnd) {
+    fn report_transfer<S: Sink>(&mut self, env: &mut Env<'_, S>, to: NodeId, end: TransferEnd) {
         self.note(env, HistoryEvent::TransferEnded { to, end });
         env.sink.transfer_ended(to, end);
     }
 
     /// Leadership ends while it may be being handed over: the next leader shows how that ended.
-    pub(crate) fn leave_transfer(&mut self) {
+    pub(crate) fn defer_transfer_result(&mut self) {
         if let Some(to) = self.transferring() {
             self.cold.handed_to = to;
         }
@@ -194,11 +197,11 @@ impl Group {
     }
 
     /// A leader is known after leadership was lost while it was being handed over, or this member gives up waiting for one.
-    pub(crate) fn settle_transfer<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+    pub(crate) fn resolve_transfer<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let to = std::mem::replace(&mut self.cold.handed_to, NodeId::NONE);
         if to.is_some() {
             let end = if self.leader == to { TransferEnd::Done } else { TransferEnd::Elsewhere(self.leader) };
-            self.tell_transfer(env, to, end);
+            self.report_transfer(env, to, end);
         }
     }
 
@@ -210,12 +213,12 @@ impl Group {
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::{Alone, Led};
+    use crate::testing::{LeaderOfThree, SingleVoter};
     use crate::{Config, NodeId, Refused, Route, TransferEnd};
 
     #[test]
     fn a_single_voter_has_nobody_to_hand_over_to() {
-        let (config, mut alone) = (Config::default(), Alone::leading());
+        let (config, mut alone) = (Config::default(), SingleVoter::leading());
         let to_a_stranger = alone.step(&config, |group, env| group.transfer_leadership(env, NodeId(2)));
         assert_eq!(to_a_stranger, Err(Refused::BadTransferee { to: NodeId(2) }));
         let to_itself = alone.step(&config, |group, env| group.transfer_leadership(env, NodeId(1)));
@@ -227,29 +230,29 @@ mod tests {
         assert!(alone.propose(&config, 1).is_ok(), "nothing is held up");
     }
 
-    fn to(led: &mut Led, node: u32) -> Result<(), Refused> {
+    fn to(led: &mut LeaderOfThree, node: u32) -> Result<(), Refused> {
         led.step(|group, env| group.transfer_leadership(env, NodeId(node)))
     }
 
     #[test]
     fn the_target_is_told_to_campaign_when_it_has_everything_and_told_again() {
-        let mut led = Led::of_three();
+        let mut led = LeaderOfThree::of_three();
         led.propose().expect("it leads");
         led.flush();
         led.durable(2);
         assert_eq!(to(&mut led, 2), Ok(()));
-        assert!(led.said.orders.is_empty(), "it lacks entry 2");
+        assert!(led.outputs.orders.is_empty(), "it lacks entry 2");
         led.matched(3, 2);
-        assert!(led.said.orders.is_empty(), "that was the other one");
+        assert!(led.outputs.orders.is_empty(), "that was the other one");
         led.matched(2, 2);
-        assert_eq!(led.said.orders, [Route(2)]);
+        assert_eq!(led.outputs.orders, [Route(2)]);
         led.wait_for_deadline();
-        assert_eq!(led.said.orders, [Route(2), Route(2)], "the first may have been lost");
+        assert_eq!(led.outputs.orders, [Route(2), Route(2)], "the first may have been lost");
     }
 
     #[test]
     fn proposals_wait_and_one_transfer_is_made_at_a_time_until_its_time_is_over() {
-        let mut led = Led::of_three();
+        let mut led = LeaderOfThree::of_three();
         assert_eq!(to(&mut led, 2), Ok(()));
         assert_eq!(to(&mut led, 2), Ok(()), "asking again changes nothing");
         let transferring = Err(Refused::Transferring { to: NodeId(2) });
@@ -260,25 +263,25 @@ mod tests {
         while led.now < until {
             led.wait_for_deadline();
         }
-        assert_eq!(led.said.ended, [(NodeId(2), TransferEnd::TimedOut)]);
+        assert_eq!(led.outputs.ended, [(NodeId(2), TransferEnd::TimedOut)]);
         assert!(led.propose().is_ok() && led.group.is_leader());
         assert_eq!(to(&mut led, 3), Ok(()));
     }
 
     #[test]
     fn what_is_called_off_ends_once_and_at_once() {
-        let mut led = Led::of_three();
+        let mut led = LeaderOfThree::of_three();
         assert!(!led.step(|group, env| group.cancel_transfer(env)), "there is none");
         assert_eq!(to(&mut led, 2), Ok(()));
         assert!(led.step(|group, env| group.cancel_transfer(env)));
         assert!(!led.step(|group, env| group.cancel_transfer(env)));
-        assert_eq!(led.said.ended, [(NodeId(2), TransferEnd::Cancelled)]);
+        assert_eq!(led.outputs.ended, [(NodeId(2), TransferEnd::Cancelled)]);
         assert!(led.propose().is_ok());
     }
 
     #[test]
     fn the_best_is_in_contact_and_has_what_is_committed() {
-        let mut led = Led::of_three();
+        let mut led = LeaderOfThree::of_three();
         led.propose().expect("it leads");
         led.flush();
         led.durable(2);

@@ -46,14 +46,14 @@ impl Group {
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::Alone;
+    use crate::testing::SingleVoter;
     use crate::{Config, Random, Refused};
 
     /// What is counted is never below the truth, and zero when everything is committed.
     #[test]
     fn the_count_of_uncommitted_bytes_is_never_too_low() {
         let mut random = Random::new(3);
-        let mut alone = Alone::leading();
+        let mut alone = SingleVoter::leading();
         let mut sizes: Vec<u32> = vec![0];
         for _ in 0..20_000 {
             if random.below(2) == 0 {

@@ -284,7 +284,7 @@ fn a_member_that_cannot_read_its_log_takes_a_snapshot_of_what_is_committed_there
     let snapshot = snapshot_of(&cluster, 1);
     let is_needed = |cluster: &Cluster| cluster.group(3).needs_snapshot(Term(1), LogIndex(last.0 - 3));
     assert!(!is_needed(&cluster));
-    cluster.plain(3, |group, env| group.set_fit(env, false));
+    cluster.plain(3, |group, env| group.set_log_readable(env, false));
     assert!(is_needed(&cluster));
     cluster.install_snapshot(NodeId(1), 3, Term(1), &snapshot);
     let group = cluster.group(3);
@@ -306,7 +306,7 @@ fn a_member_that_cannot_read_its_log_takes_a_snapshot_from_before_its_configurat
     cluster.stabilize();
     let (last, changed) = (cluster.group(3).commit(), cluster.group(3).membership_index());
     assert!(changed > from && last > changed, "{from:?} {changed:?} {last:?}");
-    cluster.plain(3, |group, env| group.set_fit(env, false));
+    cluster.plain(3, |group, env| group.set_log_readable(env, false));
     cluster.install_snapshot(NodeId(1), 3, Term(1), &snapshot);
     let group = cluster.group(3);
     assert_eq!((group.first_index(), group.commit(), group.durable()), (LogIndex(from.0 + 1), last, last));

@@ -62,13 +62,13 @@ impl std::fmt::Display for Lsn {
 
 /// One use of a segment file. Each use has a number of its own, ascending.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Incarnation(pub u64);
+pub(crate) struct SegmentId(pub u64);
 
-impl Incarnation {
+impl SegmentId {
     /// Before the first.
-    pub(crate) const NONE: Incarnation = Incarnation(0);
-    pub(crate) fn next(self) -> Incarnation {
-        Incarnation(self.0 + 1)
+    pub(crate) const NONE: SegmentId = SegmentId(0);
+    pub(crate) fn next(self) -> SegmentId {
+        SegmentId(self.0 + 1)
     }
     /// The file's name while it is used as this.
     pub(crate) fn file_name(self) -> String {
@@ -80,7 +80,7 @@ impl Incarnation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileName {
     /// A segment, used or prepared for use.
-    Segment(Incarnation),
+    Segment(SegmentId),
     /// Being created; of no value after a crash.
     Unfinished,
 }
@@ -94,7 +94,7 @@ pub(crate) fn parse_file_name(name: &str) -> Option<FileName> {
     let plain =
         digits.len() == 16 && digits.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b));
     let number = u64::from_str_radix(digits, 16).ok()?;
-    (plain && number > 0).then_some(FileName::Segment(Incarnation(number)))
+    (plain && number > 0).then_some(FileName::Segment(SegmentId(number)))
 }
 
 /// The name of a file while it is filled with zeros.
@@ -119,16 +119,16 @@ fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
     pub(crate) log_id: u64,
-    pub(crate) incarnation: Incarnation,
+    pub(crate) segment_id: SegmentId,
     pub(crate) segment_bytes: u64,
     /// Position of the first batch, which is where the predecessor ends, whatever else it contains.
     pub(crate) start: Lsn,
-    pub(crate) predecessor: Incarnation,
+    pub(crate) predecessor: SegmentId,
     /// Link of the chain at the predecessor's end.
     pub(crate) previous_crc: u32,
     pub(crate) durable_end: Lsn,
     /// The oldest segment that was still needed.
-    pub(crate) first_live: Incarnation,
+    pub(crate) first_live: SegmentId,
     /// Position of the newest trim record that was durable when the header was submitted; 0 if there was none.
     pub(crate) trim: Lsn,
     /// Of these bytes: the link that the first batch names.
@@ -157,7 +157,7 @@ impl SegmentHeader {
         block[0..8].copy_from_slice(&SEGMENT_MAGIC);
         block[8..12].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
         block[16..24].copy_from_slice(&self.log_id.to_le_bytes());
-        block[24..32].copy_from_slice(&self.incarnation.0.to_le_bytes());
+        block[24..32].copy_from_slice(&self.segment_id.0.to_le_bytes());
         block[32..40].copy_from_slice(&self.segment_bytes.to_le_bytes());
         block[40..48].copy_from_slice(&self.start.0.to_le_bytes());
         block[48..56].copy_from_slice(&self.predecessor.0.to_le_bytes());
@@ -198,13 +198,13 @@ impl SegmentHeader {
         let field = |at| u64_at(block, at).unwrap_or(0);
         HeaderBlock::Header(SegmentHeader {
             log_id: field(16),
-            incarnation: Incarnation(field(24)),
+            segment_id: SegmentId(field(24)),
             segment_bytes: field(32),
             start: Lsn(field(40)),
-            predecessor: Incarnation(field(48)),
+            predecessor: SegmentId(field(48)),
             previous_crc: u32_at(block, 56).unwrap_or(0),
             durable_end: Lsn(field(64)),
-            first_live: Incarnation(field(72)),
+            first_live: SegmentId(field(72)),
             trim: Lsn(field(80)),
             crc: stored,
         })
@@ -222,7 +222,7 @@ fn segment_crc(block: &[u8]) -> u32 {
 pub(crate) struct BatchHeader {
     /// Bytes of header and records; the padding to whole blocks is not counted.
     pub(crate) length: u32,
-    pub(crate) incarnation: Incarnation,
+    pub(crate) segment_id: SegmentId,
     pub(crate) lsn: Lsn,
     /// Exclusive end of what was durable when the batch was submitted.
     pub(crate) durable_end: Lsn,
@@ -280,7 +280,7 @@ impl BatchHeader {
         let magic = if self.seal { SEAL_MAGIC } else { BATCH_MAGIC };
         head[0..4].copy_from_slice(&magic.to_le_bytes());
         head[4..8].copy_from_slice(&self.length.to_le_bytes());
-        head[8..16].copy_from_slice(&self.incarnation.0.to_le_bytes());
+        head[8..16].copy_from_slice(&self.segment_id.0.to_le_bytes());
         head[16..24].copy_from_slice(&self.lsn.0.to_le_bytes());
         head[24..32].copy_from_slice(&self.durable_end.0.to_le_bytes());
         head[32..36].copy_from_slice(&self.previous_crc.to_le_bytes());
@@ -301,7 +301,7 @@ impl BatchHeader {
         }
         let header = BatchHeader {
             length: u32_at(bytes, 4)?,
-            incarnation: Incarnation(u64_at(bytes, 8)?),
+            segment_id: SegmentId(u64_at(bytes, 8)?),
             lsn: Lsn(u64_at(bytes, 16)?),
             durable_end: Lsn(u64_at(bytes, 24)?),
             previous_crc: u32_at(bytes, 32)?,

@@ -136,12 +136,12 @@ impl Chunk {
         if !self.distances.is_empty() || self.count >= EVEN_ENTRIES_MIN || !near {
             return false;
         }
-        self.spell_out(Vec::new());
+        self.expand(Vec::new());
         self.extend(lsn)
     }
 
     /// Turns a few evenly spaced entries into distances, so that others can follow them.
-    fn spell_out(&mut self, distances: Vec<u32>) {
+    fn expand(&mut self, distances: Vec<u32>) {
         self.distances = distances;
         self.distances.extend((0..self.count).map(|place| place * self.stride));
     }
@@ -274,7 +274,7 @@ impl Stream {
                 kept if kept.capacity() > 0 => kept,
                 _ => spare.pop().unwrap_or_else(|| Vec::with_capacity(room)),
             };
-            tail.spell_out(distances);
+            tail.expand(distances);
             if tail.extend(lsn) {
                 return;
             }

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use self::map::{MapDisk, MappedFile};
 pub use self::survey::{Damage, SegmentSurvey, StreamSurvey, Survey};
 use crate::format::{
-    BLOCK, BatchHeader, FileName, HeaderBlock, Incarnation, Kind, Lsn, MARKS_FILE, RecordFault,
-    SegmentHeader, decode_record, parse_file_name,
+    BLOCK, BatchHeader, FileName, HeaderBlock, Kind, Lsn, MARKS_FILE, RecordFault, SegmentHeader, SegmentId,
+    decode_record, parse_file_name,
 };
 use crate::wal::{EntryHeader, OpenError, Recovery, StreamId, verify_log};
 
@@ -130,12 +130,12 @@ impl<'a> Iterator for Batches<'a> {
         }
         self.done = true;
         let segment = self.segment;
-        let expected = segment.header?.incarnation;
+        let expected = segment.header?.segment_id;
         let bytes = segment.file.bytes().get(usize::try_from(self.offset).ok()?..)?;
         let header = BatchHeader::decode(bytes)?;
         let end = header.lsn.0.checked_add(header.padded())?;
         let follows = !header.seal
-            && header.incarnation == expected
+            && header.segment_id == expected
             && header.lsn == self.lsn
             && header.previous_crc == self.crc;
         let inside = header.padded() <= bytes.len() as u64 && segment.limit.is_none_or(|l| end <= l.0);
@@ -378,22 +378,22 @@ impl Log {
             if name == MARKS_FILE {
                 marks = Some(MappedFile::open(&entry.path()).map_err(io("map", &entry.path()))?);
             }
-            let Some(FileName::Segment(incarnation)) = parse_file_name(&name) else { continue };
+            let Some(FileName::Segment(segment_id)) = parse_file_name(&name) else { continue };
             let file = MappedFile::open(&entry.path()).map_err(io("map", &entry.path()))?;
-            segments.push((incarnation, segment(name, incarnation, file)));
+            segments.push((segment_id, segment(name, segment_id, file)));
         }
         if segments.is_empty() {
             return Err(OfflineError::NoLog { path: directory.to_owned() });
         }
-        segments.sort_by_key(|(incarnation, _)| *incarnation);
+        segments.sort_by_key(|(segment_id, _)| *segment_id);
         let mut segments: Vec<Segment> = segments.into_iter().map(|(_, segment)| segment).collect();
-        let starts: Vec<(Incarnation, Lsn)> =
+        let starts: Vec<(SegmentId, Lsn)> =
             segments.iter().filter_map(|s| s.header.map(|h| (h.predecessor, h.start))).collect();
         for segment in &mut segments {
             let Some(header) = segment.header else { continue };
             // The newest successor counts: an older one was cut away with the tail it followed.
             segment.limit =
-                starts.iter().rev().find(|(p, _)| *p == header.incarnation).map(|(_, start)| *start);
+                starts.iter().rev().find(|(p, _)| *p == header.segment_id).map(|(_, start)| *start);
         }
         Ok(Log { directory: directory.to_owned(), segments, marks, in_use: map::in_use(directory) })
     }
@@ -461,15 +461,15 @@ impl Recovery for Count {
     }
 }
 
-fn segment(name: String, incarnation: Incarnation, file: MappedFile) -> Segment {
+fn segment(name: String, segment_id: SegmentId, file: MappedFile) -> Segment {
     let block = SegmentHeader::decode(file.bytes());
     let header = match &block {
-        HeaderBlock::Header(header) if header.incarnation == incarnation => Some(*header),
+        HeaderBlock::Header(header) if header.segment_id == segment_id => Some(*header),
         _ => None,
     };
     let state = match block {
-        HeaderBlock::Header(header) if header.incarnation == incarnation => SegmentUse::Started {
-            incarnation: header.incarnation.0,
+        HeaderBlock::Header(header) if header.segment_id == segment_id => SegmentUse::Started {
+            incarnation: header.segment_id.0,
             start: header.start.0,
             predecessor: header.predecessor.0,
             durable_end: header.durable_end.0,

@@ -1,7 +1,7 @@
 //! Parts of the log by themselves, for the benchmarks of this crate. Not an interface: nothing here is promised to stay.
 
 use crate::buffer::Buffer;
-use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Incarnation, Kind, Lsn, RecordHeader, check_record};
+use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Kind, Lsn, RecordHeader, SegmentId, check_record};
 use crate::index::Index;
 use crate::wal::batch::Batch;
 use crate::wal::{EntryHeader, StreamId, StreamSlot, Ticket};
@@ -72,7 +72,7 @@ impl Batches {
     pub fn seal(&mut self) -> Sealed {
         let header = BatchHeader {
             length: self.batch.len as u32,
-            incarnation: Incarnation(1),
+            segment_id: SegmentId(1),
             lsn: Lsn(0),
             durable_end: Lsn(0),
             previous_crc: 0,

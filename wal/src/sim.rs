@@ -12,10 +12,10 @@
 //! [`SimPlatter::calm`] turns chance off, and what was recorded, injected into a calm disk, makes the same things happen again, so
 //! that [`minimise`] can leave out what does not matter.
 
-mod fate;
+mod durable_log;
 mod fault;
-mod follow;
 mod handle;
+mod injector;
 mod minimise;
 mod perform;
 mod platter;
@@ -24,8 +24,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+pub use self::durable_log::{DurableLog, Untrue};
 pub use self::fault::{Fault, FaultKind, OpKind, list_faults};
-pub use self::follow::{DurableLog, Untrue};
 pub use self::handle::SimPlatter;
 pub use self::minimise::minimise;
 use self::platter::Platter;
@@ -48,7 +48,7 @@ impl Default for SimOptions {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Pace {
+enum CompletionMode {
     /// At the next poll.
     Poll,
     /// When the test says so.
@@ -82,7 +82,7 @@ pub struct SimDisk {
     next_file: u32,
     pending: Vec<Pending>,
     complete: Vec<Completion>,
-    pace: Pace,
+    mode: CompletionMode,
     now: u64,
     spares: Spares,
 }
@@ -108,7 +108,7 @@ impl SimDisk {
             next_file: 0,
             pending: Vec::new(),
             complete: Vec::new(),
-            pace: Pace::Poll,
+            mode: CompletionMode::Poll,
             now: 0,
             spares: Spares::default(),
         }
@@ -142,12 +142,12 @@ impl SimDisk {
 
     /// Operations complete only when [`SimDisk::run`] lets them.
     pub fn hold(&mut self) {
-        self.pace = Pace::Held;
+        self.mode = CompletionMode::Held;
     }
 
     /// Operations complete at the next poll again.
     pub fn release(&mut self) {
-        self.pace = Pace::Poll;
+        self.mode = CompletionMode::Poll;
     }
 
     /// Performs everything under way, in random order; completions come with the next poll.
@@ -168,12 +168,12 @@ impl SimDisk {
         let free = self.pending.iter().filter(|p| p.stalled == 0).count();
         let mut place = 0;
         if free > 1 {
-            let draw = |random: &mut fate::Random| match random.below(free as u64) {
+            let draw = |random: &mut injector::Random| match random.below(free as u64) {
                 0 => None,
                 place => Some(FaultKind::Overtakes(place as u32)),
             };
-            let fate = &mut self.platter.borrow_mut().fate;
-            if let Some(FaultKind::Overtakes(places)) = fate.decide(OpKind::Turn, "", false, draw) {
+            let injector = &mut self.platter.borrow_mut().injector;
+            if let Some(FaultKind::Overtakes(places)) = injector.decide(OpKind::Turn, "", false, draw) {
                 place = places as usize % free;
             }
         }
@@ -215,7 +215,7 @@ impl SimDisk {
     /// that is well again does what it was asked for.
     pub fn set_latency(&mut self, nanos: std::ops::Range<u64>) {
         let latest = nanos.end.max(nanos.start + 1);
-        self.pace = Pace::Timed(nanos.start, latest);
+        self.mode = CompletionMode::Timed(nanos.start, latest);
         for pending in self.pending.iter_mut().filter(|pending| pending.fault.is_none()) {
             pending.due = pending.due.min(self.now + latest);
         }
@@ -224,7 +224,7 @@ impl SimDisk {
     /// Operations under way that met a fault take no longer than others from now on, be it that the fault delays them, or that the disk was
     /// slow when they began.
     pub fn end_delays(&mut self) {
-        let Pace::Timed(_, latest) = self.pace else { return };
+        let CompletionMode::Timed(_, latest) = self.mode else { return };
         for pending in self.pending.iter_mut().filter(|pending| pending.fault.is_some()) {
             pending.due = pending.due.min(self.now + latest);
         }
@@ -255,13 +255,13 @@ impl SimDisk {
 
     /// Adds a fault.
     pub fn inject(&mut self, fault: Fault) {
-        self.platter.borrow_mut().fate.faults.push(fault);
+        self.platter.borrow_mut().injector.faults.push(fault);
     }
 
     /// What an operation takes beyond the least, below a bound.
     fn latency(&self, bound: u64) -> u64 {
-        let draw = |random: &mut fate::Random| Some(FaultKind::Delay(random.below(bound)));
-        match self.platter.borrow_mut().fate.decide(OpKind::Latency, "", false, draw) {
+        let draw = |random: &mut injector::Random| Some(FaultKind::Delay(random.below(bound)));
+        match self.platter.borrow_mut().injector.decide(OpKind::Latency, "", false, draw) {
             Some(FaultKind::Delay(nanos)) => nanos,
             _ => 0,
         }
@@ -270,7 +270,7 @@ impl SimDisk {
     fn submit_fault(&mut self, op: &Op) -> Option<FaultKind> {
         let (kind, durable) = kind_of(op);
         let name = self.name_of(op);
-        self.platter.borrow_mut().fate.of(kind, &name, durable)
+        self.platter.borrow_mut().injector.of(kind, &name, durable)
     }
 
     fn name_of(&self, op: &Op) -> String {
@@ -304,8 +304,8 @@ impl crate::Buggify for SimDisk {}
 impl Disk for SimDisk {
     fn submit(&mut self, token: Token, op: Op) {
         let fault = self.submit_fault(&op);
-        let mut due = match self.pace {
-            Pace::Timed(from, to) => self.now + from + self.latency(to - from),
+        let mut due = match self.mode {
+            CompletionMode::Timed(from, to) => self.now + from + self.latency(to - from),
             _ => 0,
         };
         let mut stalled = 0;
@@ -321,7 +321,7 @@ impl Disk for SimDisk {
         if !self.platter.borrow().orphans.is_empty() {
             self.platter.borrow_mut().land_some();
         }
-        if let Pace::Poll = self.pace {
+        if let CompletionMode::Poll = self.mode {
             self.run();
         }
         self.pending.iter_mut().for_each(|p| p.stalled = p.stalled.saturating_sub(1));
@@ -332,8 +332,8 @@ impl Disk for SimDisk {
         self.poll(completions);
         if completions.is_empty() && !self.pending.is_empty() {
             // Whoever waits has no clock to move: what is due first is performed, what was held is let go.
-            match self.pace {
-                Pace::Timed(..) => {
+            match self.mode {
+                CompletionMode::Timed(..) => {
                     let first = (0..self.pending.len()).min_by_key(|&i| self.pending[i].due);
                     self.run_at(first.unwrap_or(0));
                 }

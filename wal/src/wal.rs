@@ -1,50 +1,33 @@
 //! The log of one core, shared by all its streams.
 
 pub(crate) mod batch;
+mod blocking_io;
 mod damage;
-mod follow;
-mod hole;
-mod losses;
 mod marks;
-mod mend;
-mod moved;
-mod pace;
-mod pressure;
+mod pacing;
 mod reader;
 mod reclaim;
 mod recovery;
-mod relocate;
-mod resume;
-mod rewrite;
-mod scan;
-mod scattered;
-mod scrub;
-mod settle;
 mod space;
-mod tail;
-mod taken;
+mod state_copies;
 mod types;
-mod vital;
 mod writer;
 
 use std::collections::VecDeque;
 
 use self::batch::Batch;
-use self::damage::FoundDamage;
-use self::losses::Losses;
+use self::damage::{FoundDamage, Losses, Scrub};
 use self::marks::Marks;
-use self::moved::Moved;
-use self::pace::Pace;
+use self::pacing::Pacing;
 use self::reader::Reader;
-use self::reclaim::Reclaim;
+use self::reclaim::{LastRewrite, Reclaim};
 pub(crate) use self::recovery::verify_log;
-use self::scrub::Scrub;
 use self::space::Segments;
 pub use self::types::{
     AppendError, Damage, DamageKind, EntryHeader, Health, LostEntries, OpenError, Options, ReadDone,
     ReadError, Recovered, Recovery, Space, Stats, StreamId, StreamSlot, Ticket,
 };
-use self::writer::Flight;
+use self::writer::PendingWrite;
 use crate::disk::{Completion, Disk, DiskError, Token};
 use crate::format::{Directory, Kind, Lsn, RECORD_OVERHEAD_MAX, RecordHeader};
 use crate::index::Index;
@@ -94,19 +77,19 @@ pub struct Wal<D: Disk> {
     /// Bytes that entries may still take: more than `entry_room`, so that what was let in is not refused.
     append_room: u64,
     /// Bytes that states and compactions may still take; the reserve included.
-    vital_room: u64,
+    reserve_room: u64,
     /// Where the next batch goes.
     next_lsn: Lsn,
     next_ticket: Ticket,
     /// Headers and batches under way, in the order of the log.
-    flights: VecDeque<Flight>,
-    /// Number of the first of `flights`.
-    flight_base: u64,
-    /// Batches among `flights` that are not complete.
+    writes: VecDeque<PendingWrite>,
+    /// Number of the first of `writes`.
+    first_write_number: u64,
+    /// Batches among `writes` that are not complete.
     batches_in_flight: u32,
     /// Bytes of these.
-    flight_bytes: u64,
-    pace: Pace,
+    bytes_in_flight: u64,
+    pace: Pacing,
     /// Set while a flight waits to be repeated.
     retry_at: Option<u64>,
     /// Checksum of the last batch or segment header: the link that the next one names.
@@ -160,7 +143,7 @@ impl<D: Disk> Wal<D> {
         let known = self.index.streams.len();
         let slot = self.index.slot(id);
         if self.losses.unknown && slot.0 as usize == known {
-            self.accuse_stranger(slot);
+            self.taint_new_stream(slot);
         }
         slot
     }
@@ -185,7 +168,7 @@ impl<D: Disk> Wal<D> {
         payload: &[u8],
     ) -> Result<Ticket, AppendError> {
         let bytes = payload.len() + RECORD_OVERHEAD_MAX;
-        let room = if payload.is_empty() { self.vital_room } else { self.append_room };
+        let room = if payload.is_empty() { self.reserve_room } else { self.append_room };
         if bytes as u64 > room || payload.len() > self.options.payload_bytes_max as usize {
             return Err(self.refuse(payload.len() as u64, true));
         }
@@ -207,7 +190,7 @@ impl<D: Disk> Wal<D> {
         let (lsn, ticket) = self.put(&record, payload);
         self.replaced = self.replaced.wrapping_add(u32::from(replaces));
         if let Some(dead_until) = replaced {
-            self.reclaim.note_moved(Moved { slot: stream, begin: lsn, end: lsn, dead_until });
+            self.reclaim.note_rewrite(LastRewrite { slot: stream, begin: lsn, end: lsn, dead_until });
         }
         self.index.push(stream, header.index, lsn);
         self.index.stream_mut(stream).bytes += bytes as u64;
@@ -235,7 +218,7 @@ impl<D: Disk> Wal<D> {
     /// Copies the stream's state into the open batch (vital: the reserve may be used). The log keeps a copy in memory, so
     /// states are meant to be small.
     pub fn put_state(&mut self, stream: StreamSlot, state: &[u8]) -> Result<Ticket, AppendError> {
-        self.admit_vital(stream, state.len())?;
+        self.admit_to_reserve(stream, state.len())?;
         let id = self.index.stream(stream).id;
         let record = RecordHeader { kind: Kind::State, stream: id.0, index: 0, tag: 0, note: 0 };
         let (lsn, ticket) = self.put(&record, state);
@@ -250,7 +233,7 @@ impl<D: Disk> Wal<D> {
     /// Entries up to `index` are not needed any more. Their segments are reclaimed when no stream needs a byte of them.
     pub fn compact(&mut self, stream: StreamSlot, index: u64) -> Result<Ticket, AppendError> {
         if self.reclaim.room < self.segments.segment_bytes / 2 {
-            self.admit_vital(stream, 0)?;
+            self.admit_to_reserve(stream, 0)?;
         }
         if index > self.index.stream(stream).compacted {
             self.note_dead(stream, 0, index.saturating_add(1));
@@ -281,7 +264,7 @@ impl<D: Disk> Wal<D> {
         let bytes = (batch.len - before) as u64;
         self.entry_room = self.entry_room.saturating_sub(bytes);
         self.append_room = self.append_room.saturating_sub(bytes);
-        self.vital_room = self.vital_room.saturating_sub(bytes);
+        self.reserve_room = self.reserve_room.saturating_sub(bytes);
         self.reclaim.room = self.reclaim.room.saturating_sub(bytes);
         self.stats.records += 1;
         (lsn, batch.ticket)
@@ -317,10 +300,10 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    fn admit_vital(&mut self, stream: StreamSlot, payload_bytes: usize) -> Result<(), AppendError> {
+    fn admit_to_reserve(&mut self, stream: StreamSlot, payload_bytes: usize) -> Result<(), AppendError> {
         let too_large = payload_bytes > self.options.payload_bytes_max as usize;
         let bytes = (payload_bytes + RECORD_OVERHEAD_MAX) as u64;
-        if too_large || (bytes > self.vital_room && !self.admit_cure(stream, bytes)) {
+        if too_large || (bytes > self.reserve_room && !self.admit_repair(stream, bytes)) {
             return Err(self.refuse(payload_bytes as u64, false));
         }
         Ok(())
@@ -353,8 +336,14 @@ impl<D: Disk> Wal<D> {
 
     /// Whether states, compactions and entries without payload of `bytes` together (payloads plus 64 for each) would be taken
     /// now: they may use the reserve, but a disk that is really full has none.
+    pub fn has_reserve_room(&self, bytes: u64) -> bool {
+        bytes <= self.reserve_room
+    }
+
+    /// Deprecated name of [`Wal::has_reserve_room`].
+    #[deprecated(note = "renamed to `has_reserve_room`")]
     pub fn has_vital_room(&self, bytes: u64) -> bool {
-        bytes <= self.vital_room
+        self.has_reserve_room(bytes)
     }
 
     // -- reading ------------------------------------------------------------------------------------------------------
@@ -414,8 +403,8 @@ impl<D: Disk> Wal<D> {
 
     /// When the oldest write under way was submitted (nanoseconds of the caller's clock): the disk's part of liveness.
     pub fn oldest_write_nanos(&self) -> Option<u64> {
-        let batch = self.flights.iter().find(|f| !f.is_done()).map(|f| f.first_submitted_nanos);
-        batch.into_iter().chain(self.marks.under_way_since()).min()
+        let batch = self.writes.iter().find(|f| !f.is_done()).map(|f| f.first_submitted_nanos);
+        batch.into_iter().chain(self.marks.in_flight_since()).min()
     }
 
     /// When the last durable write completed, marks included: a log that has nothing to write is heard of once a second, if
@@ -488,7 +477,7 @@ impl<D: Disk> Wal<D> {
                 return Err(self.out_of_space_error());
             }
             if !self.wait_once(now_nanos) && self.durable == before {
-                return Err(self.nothing_comes());
+                return Err(self.stalled_error());
             }
         }
         self.finish_background(now_nanos)?;

@@ -18,7 +18,7 @@ use logdrive_wal::{
 
 /// What is done to a log. Numbers that choose something are taken modulo what there is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum LogAction {
     /// The next entry of a stream.
     Append {
         stream: u64,
@@ -115,24 +115,24 @@ impl Random {
     }
 }
 
-fn steps(seed: u64, count: usize) -> Vec<Step> {
+fn steps(seed: u64, count: usize) -> Vec<LogAction> {
     let mut random = Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15));
     let mut step = || {
         let stream = random.below(STREAMS) + 1;
         let len = (random.below(1500) * (1 + random.below(4))) as usize;
         match random.below(44) {
-            0..=14 => Step::Append { stream, len },
-            15..=17 => Step::Overwrite { stream, behind: random.below(20), len },
-            18..=19 => Step::Compact { stream, keep: random.below(4) },
-            20 => Step::Drop { stream },
-            21..=22 => Step::State { stream, len: len % 90 },
-            23..=25 => Step::Read { stream },
-            26..=35 => Step::Turn { operations: random.below(5) as usize },
-            36..=37 => Step::Pause,
-            40..=43 => Step::Rewrite { stream },
-            38 if random.below(3) == 0 => Step::Reopen,
-            38 if random.below(2) == 0 => Step::Crash { power: random.below(2) == 0 },
-            _ => Step::Settle,
+            0..=14 => LogAction::Append { stream, len },
+            15..=17 => LogAction::Overwrite { stream, behind: random.below(20), len },
+            18..=19 => LogAction::Compact { stream, keep: random.below(4) },
+            20 => LogAction::Drop { stream },
+            21..=22 => LogAction::State { stream, len: len % 90 },
+            23..=25 => LogAction::Read { stream },
+            26..=35 => LogAction::Turn { operations: random.below(5) as usize },
+            36..=37 => LogAction::Pause,
+            40..=43 => LogAction::Rewrite { stream },
+            38 if random.below(3) == 0 => LogAction::Reopen,
+            38 if random.below(2) == 0 => LogAction::Crash { power: random.below(2) == 0 },
+            _ => LogAction::Settle,
         }
     };
     (0..count).map(|_| step()).collect()
@@ -278,45 +278,45 @@ impl Life {
         Err(format!("a read of stream {stream} does not end"))
     }
 
-    fn step(&mut self, step: Step) -> Result<(), Failure> {
+    fn step(&mut self, step: LogAction) -> Result<(), Failure> {
         match step {
-            Step::Append { stream, len } => {
+            LogAction::Append { stream, len } => {
                 let (range, compacted) = self.range(stream);
                 self.append(stream, range.map_or(compacted, |(_, last)| last) + 1, len);
             }
-            Step::Overwrite { stream, behind, len } => {
+            LogAction::Overwrite { stream, behind, len } => {
                 if let (Some((first, last)), _) = self.range(stream) {
                     self.append(stream, first + behind % (last - first + 1), len);
                 }
             }
-            Step::Compact { stream, keep } => {
+            LogAction::Compact { stream, keep } => {
                 if let (Some((first, last)), _) = self.range(stream)
                     && last - first >= keep
                 {
                     self.write(Done::Compact(stream, last - keep));
                 }
             }
-            Step::Drop { stream } => {
+            LogAction::Drop { stream } => {
                 if let (Some((_, last)), _) = self.range(stream) {
                     self.write(Done::Compact(stream, last));
                     self.write(Done::State(stream, Vec::new()));
                 }
             }
-            Step::State { stream, len } => {
+            LogAction::State { stream, len } => {
                 self.write(Done::State(stream, payload(stream, self.now + self.journal.len() as u64, len)));
             }
-            Step::Rewrite { stream } => {
+            LogAction::Rewrite { stream } => {
                 let slot = self.wal.stream(StreamId(stream));
                 self.wal.rewrite(slot);
             }
-            Step::Read { stream } => return self.read(stream),
-            Step::Turn { operations } => return self.turn(operations),
-            Step::Pause => {
+            LogAction::Read { stream } => return self.read(stream),
+            LogAction::Turn { operations } => return self.turn(operations),
+            LogAction::Pause => {
                 self.now += 3_000_000_000;
                 return self.turn(1);
             }
-            Step::Settle => return self.settle(),
-            Step::Reopen | Step::Crash { .. } => unreachable!("these end a life"),
+            LogAction::Settle => return self.settle(),
+            LogAction::Reopen | LogAction::Crash { .. } => unreachable!("these end a life"),
         }
         Ok(())
     }
@@ -356,7 +356,7 @@ fn end(life: Life, power: bool) {
 }
 
 /// Runs the steps on a disk, with a crash where it says so, and checks what comes back. Returns the operations of the disk.
-fn run(platter: &SimPlatter, steps: &[Step], stop: Option<Stop>) -> Result<u64, Failure> {
+fn run(platter: &SimPlatter, steps: &[LogAction], stop: Option<Stop>) -> Result<u64, Failure> {
     let run = || -> Result<u64, Failure> {
         if let Some(stop) = stop {
             platter.halt_after(stop.after);
@@ -367,11 +367,11 @@ fn run(platter: &SimPlatter, steps: &[Step], stop: Option<Stop>) -> Result<u64, 
         for (number, step) in steps.iter().enumerate() {
             let Some(this) = &mut life else { break };
             match step {
-                Step::Reopen | Step::Crash { .. } => {
+                LogAction::Reopen | LogAction::Crash { .. } => {
                     let Some(mut this) = life.take() else { break };
                     now = this.now;
                     expect = this.allowed();
-                    if let Step::Crash { power } = step {
+                    if let LogAction::Crash { power } = step {
                         end(this, *power);
                     } else {
                         this.settle()?;
@@ -432,7 +432,7 @@ fn disk(seed: u64, faults: Option<&[Fault]>) -> SimPlatter {
 /// A failure, and all that is needed to see it again.
 #[derive(Debug)]
 struct Found {
-    steps: Vec<Step>,
+    steps: Vec<LogAction>,
     stop: Option<Stop>,
     faults: Vec<Fault>,
     failure: Failure,
@@ -453,7 +453,7 @@ impl fmt::Display for Found {
 }
 
 /// Without a crash, then with one at every operation, by kill and by power loss.
-fn crashes_of(seed: u64, steps: &[Step]) -> Result<u64, Found> {
+fn crashes_of(seed: u64, steps: &[LogAction]) -> Result<u64, Found> {
     let one = |stop: Option<Stop>, disk_seed: u64| {
         let platter = disk(disk_seed, None);
         run(&platter, steps, stop).map_err(|failure| {
@@ -514,17 +514,19 @@ fn long_sequences_agree_with_the_model_without_a_crash_at_every_write() {
 fn a_disk_that_lies_is_noticed_and_the_failure_is_made_small() {
     // The log cannot help it when an acknowledged write is lost for good; the model must see it.
     let lie = Fault { durable: Some(true), ..Fault::at(OpKind::Write, 6, FaultKind::Lost) };
-    let fails = |steps: &[Step], faults: &[Fault]| run(&disk(0, Some(faults)), steps, None);
+    let fails = |steps: &[LogAction], faults: &[Fault]| run(&disk(0, Some(faults)), steps, None);
     let sequence = |seed| {
         let mut steps = steps(seed, 40);
         // Nothing that makes the log read or move the write before its end.
-        steps.retain(|s| !matches!(s, Step::Crash { .. } | Step::Reopen | Step::Rewrite { .. }));
+        steps.retain(|s| {
+            !matches!(s, LogAction::Crash { .. } | LogAction::Reopen | LogAction::Rewrite { .. })
+        });
         for stream in 1..=3 {
-            steps.extend([Step::Append { stream, len: 100 }, Step::Settle]);
+            steps.extend([LogAction::Append { stream, len: 100 }, LogAction::Settle]);
         }
         steps
     };
-    let needs_it = |steps: &Vec<Step>| fails(steps, std::slice::from_ref(&lie)).is_err();
+    let needs_it = |steps: &Vec<LogAction>| fails(steps, std::slice::from_ref(&lie)).is_err();
     let steps = (1..20).map(sequence).find(needs_it).unwrap();
     let noise = (0..30).map(|n| Fault::at(OpKind::Turn, n, FaultKind::Overtakes(n)));
     let faults: Vec<Fault> = noise.chain([lie.clone()]).collect();

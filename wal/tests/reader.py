@@ -33,19 +33,19 @@ def segments(directory):
     for name in sorted(os.listdir(directory)):
         if name.startswith("wal-") and name.endswith(".seg"):
             file = open(os.path.join(directory, name), "rb").read()
-            magic, version, crc, log, incarnation, size, start = struct.unpack_from("<8sIIQQQQ", file)
-            if incarnation == int(name[4:20], 16) and magic == b"LDSEGMNT" and version == 2 and size == len(file):
+            magic, version, crc, log, segment_id, size, start = struct.unpack_from("<8sIIQQQQ", file)
+            if segment_id == int(name[4:20], 16) and magic == b"LDSEGMNT" and version == 2 and size == len(file):
                 assert crc32c(file[:12] + bytes(4) + file[16:128]) == crc, name
-                yield incarnation, start, struct.unpack_from("<Q", file, 48)[0], crc, file
+                yield segment_id, start, struct.unpack_from("<Q", file, 48)[0], crc, file
 
 def read(directory):
     chain = list(segments(directory))
-    for number, (incarnation, start, _, link, file) in enumerate(chain):
-        limit = next((s for i, s, before, _, _ in chain if before == incarnation), None)
+    for number, (segment_id, start, _, link, file) in enumerate(chain):
+        limit = next((s for i, s, before, _, _ in chain if before == segment_id), None)
         at = 4096
         while at + 64 <= len(file) and (limit is None or start + at - 4096 < limit):
             magic, length, inc, lsn, _, before, crc, count, digest = struct.unpack_from("<4sIQQQIIII", file, at)
-            if (magic, inc, lsn, before) != (b"LDB2", incarnation, start + at - 4096, link) or crc32c(file[at:at + 36] + bytes(4) + file[at + 40:at + 64]) != crc:
+            if (magic, inc, lsn, before) != (b"LDB2", segment_id, start + at - 4096, link) or crc32c(file[at:at + 36] + bytes(4) + file[at + 40:at + 64]) != crc:
                 break
             found, digested = records(file, at, length, count, lsn), 0
             for record in found or []:

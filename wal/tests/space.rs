@@ -548,7 +548,7 @@ fn a_lost_entry_in_the_oldest_segment_of_a_full_log_can_be_replaced() {
         assert!(wal.admit(4000).is_err(), "{what}: the entry holds the log");
         wal.put_state(slot, b"the leader's term").unwrap_or_else(|error| panic!("{what}: {error}"));
         turn(&mut wal, &mut now);
-        assert!(wal.admit_cure(slot, 2 * 564), "{what}: {:?}", wal.space());
+        assert!(wal.admit_repair(slot, 2 * 564), "{what}: {:?}", wal.space());
         for index in 3..=4 {
             wal.append(slot, header(index), &payload(1, index, 500)).unwrap();
         }

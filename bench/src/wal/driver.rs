@@ -339,7 +339,7 @@ impl Driver {
                 // More is given up then, as far as there is space to say so, and it is tried again.
                 self.refused += 1;
                 for _ in 0..REFUSED_COMPACTIONS {
-                    if !self.wal.has_vital_room(COMPACTION_BYTES) {
+                    if !self.wal.has_reserve_room(COMPACTION_BYTES) {
                         break;
                     }
                     self.compact_one()?;

@@ -210,8 +210,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             && !matches!(wal.health(), Health::Poisoned(_))
             && fits
             && wal.backlog_bytes() <= backlog_bytes_max
-            && (((wal.admit(bytes).is_ok() || vital()) && wal.has_vital_room(bytes + STATE_RECORD_BYTES))
-                || wal.admit_cure(stream, bytes + STATE_RECORD_BYTES));
+            && (((wal.admit(bytes).is_ok() || vital()) && wal.has_reserve_room(bytes + STATE_RECORD_BYTES))
+                || wal.admit_repair(stream, bytes + STATE_RECORD_BYTES));
         if !taken {
             self.io.counters.appends_refused += 1;
         } else if flags.has(Flags::STOPPED) {

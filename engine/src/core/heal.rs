@@ -9,7 +9,7 @@
 //! its log has the indexes: there is nothing else that it could go on with.
 //!
 //! A group with entries missing goes on: it knows its log as well as before. But it does not lead if another can
-//! ([`logdrive_shard::Group::set_fit`]). A disk that loses again what was repaired is not repaired any more, and all groups are led
+//! ([`logdrive_shard::Group::set_log_readable`]). A disk that loses again what was repaired is not repaired any more, and all groups are led
 //! elsewhere if they can be.
 
 use std::collections::BTreeMap;
@@ -115,7 +115,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let known = self.io.heal.wounds.entry(slot).or_insert(wound);
         known.whole_at = None;
         known.ask_at = known.ask_at.min(ask_at);
-        self.step(slot, |group, env| group.set_fit(env, false));
+        self.step(slot, |group, env| group.set_log_readable(env, false));
         self.end_step(slot);
         self.maybe_misplaced(slot);
     }
@@ -145,7 +145,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let healed = self.io.heal.wounds.iter().filter(|(_, wound)| whole(wound)).map(|(slot, _)| *slot);
         for slot in healed.collect::<Vec<u32>>() {
             self.io.heal.wounds.remove(&slot);
-            self.step(slot, |group, env| group.set_fit(env, true));
+            self.step(slot, |group, env| group.set_log_readable(env, true));
             self.end_step(slot);
             self.io.counters.healed += 1;
             tracing::info!(group = %self.ids[slot as usize], "all entries that the disk lost are back");

@@ -90,7 +90,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// The group's configurations have numbers from now on, if the cluster's programs understand them.
     pub(super) fn give_numbers(&mut self, slot: u32) {
         if self.level >= LEVEL_WITH_REPLICAS {
-            self.step(slot, |group, env| group.give_numbers(env));
+            self.step(slot, |group, env| group.enable_replica_numbers(env));
             self.end_step(slot);
         }
     }
@@ -262,7 +262,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(super) fn inform_if_behind(&mut self, at: usize, slot: u32, last: LogIndex) {
         let link = &self.io.links[at];
         let (index, membership) = self.groups[slot as usize].committed_membership();
-        if last < index || membership.buries(link.node, link.number(slot)) {
+        if last < index || membership.retires(link.node, link.number(slot)) {
             self.inform(at, slot, ReplicaNumber::NONE);
         }
     }
@@ -308,7 +308,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if term > Term(0) && !self.io.links[at].number(slot).is_some() {
             self.on_word_of_the_gone(at, slot, term, &committed.1);
         }
-        if committed.1.buries(me, self.io.replicas[slot as usize].number) {
+        if committed.1.retires(me, self.io.replicas[slot as usize].number) {
             self.condemn(slot, committed);
         } else if committed.0 > self.groups[slot as usize].membership_index() {
             for node in committed.1.members().filter(|&node| node != me) {
@@ -406,7 +406,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                      group and add it again"
                 );
             }
-            if wanted.is_some() || group.committed_membership().1.buries(link.node, lives) {
+            if wanted.is_some() || group.committed_membership().1.retires(link.node, lives) {
                 is_open = true;
                 self.inform(at, slot, wanted);
             }

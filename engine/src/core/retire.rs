@@ -59,7 +59,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Others know a committed configuration that buries the replica here: it has nothing to wait for but itself.
     pub(super) fn condemn(&mut self, slot: u32, committed: Committed) {
         if self.condemned.insert(slot, committed).is_none() {
-            self.step(slot, |group, env| group.renounce(env));
+            self.step(slot, |group, env| group.on_removed(env));
             self.end_step(slot);
         }
         self.retiring.retain(|(_, queued)| *queued != slot);
@@ -120,7 +120,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let number = self.io.replicas[slot as usize].number;
         let committed = self.groups[slot as usize].committed_membership();
         Some(committed).filter(|(_, membership)| {
-            membership.buries(self.io.me, number)
+            membership.retires(self.io.me, number)
                 || (mutant::BURIED_UNCOMMITTED.on()
                     && !membership.is_empty()
                     && !self.groups[slot as usize].is_member())

@@ -560,7 +560,7 @@ impl<D: Disk> Sink for StepSink<'_, D> {
         self.io.takes_leadership(self.slot, node)
     }
 
-    fn ask_the_gone(&mut self, node: NodeId) {
+    fn query_removed_node(&mut self, node: NodeId) {
         self.io.queues.gone.push((self.slot, node));
     }
 

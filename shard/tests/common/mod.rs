@@ -466,7 +466,7 @@ impl Cluster {
         let config = settings.as_ref().unwrap_or(&self.config);
         node.boot(node.clock.at(self.now), config, &mut self.random, fresh);
         if node.lost_below > 1 {
-            self.plain(id, |group, env| group.set_fit(env, false));
+            self.plain(id, |group, env| group.set_log_readable(env, false));
         }
     }
 

@@ -9,14 +9,14 @@ use super::member::{Entry, Member};
 /// What happened that the members themselves may have forgotten. Part of the state: two situations with different pasts are
 /// different.
 #[derive(Clone, Debug, Default, Hash)]
-pub struct History {
+pub struct Observed {
     /// Who was seen to lead which term.
     leaders: Vec<(Term, usize)>,
     /// What was committed anywhere, and in which term it was.
     committed: Vec<(Entry, Term)>,
 }
 
-impl History {
+impl Observed {
     pub fn committed_len(&self) -> usize {
         self.committed.len()
     }
@@ -58,7 +58,7 @@ impl Before {
 }
 
 /// After a step of member `at`.
-pub fn check(before: &Before, at: usize, members: &[Rc<Member>], history: &mut Rc<History>) {
+pub fn check(before: &Before, at: usize, members: &[Rc<Member>], history: &mut Rc<Observed>) {
     let member = &members[at];
     let group = &member.group;
     assert!(group.term() >= before.term, "the term of {at} went back");
@@ -83,7 +83,7 @@ pub fn check(before: &Before, at: usize, members: &[Rc<Member>], history: &mut R
 }
 
 /// At most one leader can be elected in a given term.
-fn election_safety(at: usize, term: Term, history: &mut Rc<History>) {
+fn election_safety(at: usize, term: Term, history: &mut Rc<Observed>) {
     match history.leaders.iter().find(|leader| leader.0 == term) {
         Some(&(_, other)) => assert_eq!(other, at, "election safety: two leaders in term {term}"),
         None => Rc::make_mut(history).leaders.push((term, at)),
@@ -103,7 +103,7 @@ fn log_matching(at: usize, members: &[Rc<Member>]) {
 }
 
 /// What is committed in a term is in the logs of the leaders of all higher terms.
-fn leader_completeness(at: usize, member: &Member, history: &History) {
+fn leader_completeness(at: usize, member: &Member, history: &Observed) {
     if !member.group.is_leader() {
         return;
     }
@@ -119,7 +119,7 @@ fn leader_completeness(at: usize, member: &Member, history: &History) {
 
 /// No two members ever apply different entries at one index; and what is committed is durable on a majority
 /// (of both configurations while they are joint).
-fn state_machine_safety(at: usize, members: &[Rc<Member>], history: &mut Rc<History>) {
+fn state_machine_safety(at: usize, members: &[Rc<Member>], history: &mut Rc<Observed>) {
     let member = &members[at];
     let commit = member.group.commit().0 as usize;
     for index in 0..commit {

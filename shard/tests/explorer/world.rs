@@ -10,7 +10,7 @@ use logdrive_shard::{
 
 use super::member::{Batch, Disk, Effects, Entry, Member, Message, Recorder, Write, id, memberships};
 use super::model::{Action, Budget, Model};
-use super::properties::{self, Before, History};
+use super::properties::{self, Before, Observed};
 use super::pulses::Pulses;
 
 /// An answer to a pulse, under way.
@@ -30,7 +30,7 @@ pub struct World {
     pub members: Vec<Rc<Member>>,
     /// Messages from member `a` to member `b` at `a * members + b`.
     links: Vec<Rc<Link>>,
-    pub history: Rc<History>,
+    pub history: Rc<Observed>,
     pub budget: Budget,
     /// Who is in contact with whom, as each judges it: a bit per pair.
     contact: u64,
@@ -50,7 +50,7 @@ impl World {
     pub fn new(model: &Model, config: &Config) -> World {
         let count = model.members;
         let term = model.logs.iter().filter_map(|log| log.last()).max().copied().unwrap_or(0);
-        let mut history = History::default();
+        let mut history = Observed::default();
         let mut members = Vec::new();
         for at in 0..count {
             let entry = |(index, &term): (usize, &u64)| Entry {

@@ -1,6 +1,6 @@
 //! Marks: what is durable, said outside of the segments, in two slots that are written in turn.
 
-use super::{BLOCK, FORMAT_VERSION, Incarnation, Lsn, u32_at, u64_at};
+use super::{BLOCK, FORMAT_VERSION, Lsn, SegmentId, u32_at, u64_at};
 
 /// Name of the file with the marks.
 pub(crate) const MARKS_FILE: &str = "wal.marks";
@@ -19,7 +19,7 @@ pub(crate) struct Mark {
     pub(crate) sequence: u64,
     pub(crate) durable_end: Lsn,
     /// The segment that was written.
-    pub(crate) incarnation: Incarnation,
+    pub(crate) segment_id: SegmentId,
     /// The log was closed in order: nothing follows `durable_end`.
     pub(crate) closed: bool,
     /// If the directory is known: bytes from the beginning of the last batch to `durable_end`. Else 0.
@@ -56,7 +56,7 @@ impl Mark {
         out[16..24].copy_from_slice(&self.log_id.to_le_bytes());
         out[24..32].copy_from_slice(&self.sequence.to_le_bytes());
         out[32..40].copy_from_slice(&self.durable_end.0.to_le_bytes());
-        out[40..48].copy_from_slice(&self.incarnation.0.to_le_bytes());
+        out[40..48].copy_from_slice(&self.segment_id.0.to_le_bytes());
         out[48..52].copy_from_slice(&u32::from(self.closed).to_le_bytes());
         out[52..56].copy_from_slice(&(directory.len() as u32).to_le_bytes());
         out[56..64].copy_from_slice(&self.back.to_le_bytes());
@@ -92,7 +92,7 @@ impl Mark {
             log_id: u64_at(mark, 16)?,
             sequence,
             durable_end: Lsn(u64_at(mark, 32)?),
-            incarnation: Incarnation(u64_at(mark, 40)?),
+            segment_id: SegmentId(u64_at(mark, 40)?),
             closed: u32_at(mark, 48)? != 0,
             back: u64_at(mark, 56)?,
             directory: mark[MARK_HEADER_BYTES..].to_vec(),
@@ -117,7 +117,7 @@ mod tests {
             log_id: 9,
             sequence: 41,
             durable_end: Lsn(8192),
-            incarnation: Incarnation(3),
+            segment_id: SegmentId(3),
             closed: true,
             back: 4096,
             directory: directory.clone(),

@@ -45,7 +45,7 @@ fn batch(lsn: Lsn, records: &[Written]) -> (BatchHeader, Vec<u8>) {
     bytes.truncate(at);
     let mut header = BatchHeader {
         length: at as u32,
-        incarnation: Incarnation(3),
+        segment_id: SegmentId(3),
         lsn,
         durable_end: Lsn(lsn.0 / 2),
         previous_crc: 77,
@@ -152,13 +152,13 @@ proptest! {
     ) {
         let mut header = SegmentHeader {
             log_id: numbers[0],
-            incarnation: Incarnation(numbers[1]),
+            segment_id: SegmentId(numbers[1]),
             segment_bytes: numbers[2],
             start: Lsn(numbers[3]),
-            predecessor: Incarnation(numbers[4]),
+            predecessor: SegmentId(numbers[4]),
             previous_crc,
             durable_end: Lsn(numbers[5]),
-            first_live: Incarnation(numbers[6]),
+            first_live: SegmentId(numbers[6]),
             trim: Lsn(numbers[0] ^ numbers[6]),
             crc: 0,
         };
@@ -172,10 +172,10 @@ proptest! {
 
     #[test]
     fn file_names_come_back(number in 1u64.., other in "[a-z0-9.-]{0,30}") {
-        let name = Incarnation(number).file_name();
-        prop_assert_eq!(parse_file_name(&name), Some(FileName::Segment(Incarnation(number))));
-        if let Some(FileName::Segment(incarnation)) = parse_file_name(&other) {
-            prop_assert_eq!(incarnation.file_name(), other);
+        let name = SegmentId(number).file_name();
+        prop_assert_eq!(parse_file_name(&name), Some(FileName::Segment(SegmentId(number))));
+        if let Some(FileName::Segment(segment_id)) = parse_file_name(&other) {
+            prop_assert_eq!(segment_id.file_name(), other);
         }
     }
 }

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[derive(Clone, Debug)]
-enum Step {
+enum IndexOp {
     Append(u8, u16),
     /// As many, at uneven distances.
     Scatter(u8, u16),
@@ -17,12 +17,12 @@ enum Step {
     Compact(u8, u16),
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = IndexOp> {
     prop_oneof![
-        6 => (0u8..3, 1u16..300).prop_map(|(s, n)| Step::Append(s, n)),
-        4 => (0u8..3, 1u16..600).prop_map(|(s, n)| Step::Scatter(s, n)),
-        2 => (0u8..3, any::<u16>()).prop_map(|(s, n)| Step::Replace(s, n)),
-        2 => (0u8..3, any::<u16>()).prop_map(|(s, n)| Step::Compact(s, n)),
+        6 => (0u8..3, 1u16..300).prop_map(|(s, n)| IndexOp::Append(s, n)),
+        4 => (0u8..3, 1u16..600).prop_map(|(s, n)| IndexOp::Scatter(s, n)),
+        2 => (0u8..3, any::<u16>()).prop_map(|(s, n)| IndexOp::Replace(s, n)),
+        2 => (0u8..3, any::<u16>()).prop_map(|(s, n)| IndexOp::Compact(s, n)),
     ]
 }
 
@@ -35,7 +35,7 @@ proptest! {
         let mut lsn = Lsn(64);
         for step in steps {
             match step {
-                Step::Append(stream, count) | Step::Scatter(stream, count) => {
+                IndexOp::Append(stream, count) | IndexOp::Scatter(stream, count) => {
                     let slot = index.slot(StreamId(u64::from(stream)));
                     for n in 0..u64::from(count) {
                         let s = stream as usize;
@@ -44,11 +44,11 @@ proptest! {
                         index.push(slot, next, lsn);
                         model[s].insert(next, lsn);
                         // Large strides force new chunks.
-                        let extra = if matches!(step, Step::Scatter(..)) { n * n % 7 * 8 } else { 0 };
+                        let extra = if matches!(step, IndexOp::Scatter(..)) { n * n % 7 * 8 } else { 0 };
                         lsn = lsn.plus((stride / 8 + 1) * 8 + extra);
                     }
                 }
-                Step::Replace(stream, at) => {
+                IndexOp::Replace(stream, at) => {
                     let s = stream as usize;
                     let Some((&first, _)) = model[s].first_key_value() else { continue };
                     let index_at = first + u64::from(at) % model[s].len() as u64;
@@ -59,7 +59,7 @@ proptest! {
                     model[s].insert(index_at, lsn);
                     lsn = lsn.plus(8);
                 }
-                Step::Compact(stream, at) => {
+                IndexOp::Compact(stream, at) => {
                     let s = stream as usize;
                     let last = model[s].keys().last().copied().unwrap_or(compacted[s]);
                     let to = u64::from(at) % (last + 3);

@@ -174,7 +174,7 @@ impl Surveyor {
             let bytes = segment.bytes_at(offset);
             let Some(batch) = BatchHeader::decode(bytes) else { continue };
             let placed =
-                batch.incarnation == header.incarnation && batch.lsn == header.start.plus(offset - BLOCK);
+                batch.segment_id == header.segment_id && batch.lsn == header.start.plus(offset - BLOCK);
             if placed && batch.durable_end > best && batch.check_header(bytes).is_ok() {
                 best = batch.durable_end;
             }
@@ -343,7 +343,7 @@ fn batch_at(segment: &Segment, offset: u64, end: u64) -> Result<Batch<'_>, NoBat
     let header = segment.header.ok_or(NoBatch::None)?;
     let bytes = segment.bytes_at(offset);
     let batch = BatchHeader::decode(bytes).ok_or(NoBatch::None)?;
-    let placed = batch.incarnation == header.incarnation && batch.lsn == header.start.plus(offset - BLOCK);
+    let placed = batch.segment_id == header.segment_id && batch.lsn == header.start.plus(offset - BLOCK);
     if !placed || offset + batch.padded() > end {
         return Err(NoBatch::None);
     }

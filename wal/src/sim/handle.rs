@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use super::SimDisk;
 use super::fault::{Fault, FaultKind, OpKind};
-use super::perform::spoil;
+use super::perform::corrupt;
 use super::platter::{DirChange, Platter, SECTOR};
 use crate::disk::{ALIGNMENT, DiskError};
 
@@ -56,44 +56,44 @@ impl SimPlatter {
 
     /// Adds a fault.
     pub fn inject(&self, fault: Fault) {
-        self.platter.borrow_mut().fate.faults.push(fault);
+        self.platter.borrow_mut().injector.faults.push(fault);
     }
 
     /// Nothing happens by chance any more: operations are performed in the order in which they came, and at a crash what was not
     /// durable is lost. Only faults make a difference.
     pub fn calm(&self) {
-        self.platter.borrow_mut().fate.calm = true;
+        self.platter.borrow_mut().injector.calm = true;
     }
 
     /// From now on every fault that strikes and every decision that chance takes is recorded, as a fault.
     pub fn record(&self) {
-        self.platter.borrow_mut().fate.record();
+        self.platter.borrow_mut().injector.record();
     }
 
     /// What was recorded: injected into a calm disk at the place where the recording began, before the same operations, it makes
     /// the same things happen.
     pub fn recorded(&self) -> Vec<Fault> {
-        self.platter.borrow().fate.recorded()
+        self.platter.borrow().injector.recorded()
     }
 
     /// The injected faults that operations met since this was asked last, in order, each with the kind of the operation.
     pub fn take_struck(&self) -> Vec<(OpKind, FaultKind)> {
-        self.platter.borrow_mut().fate.take_struck()
+        self.platter.borrow_mut().injector.take_struck()
     }
 
     /// Injects a list of faults.
     pub fn inject_all(&self, faults: &[Fault]) {
-        self.platter.borrow_mut().fate.faults.extend_from_slice(faults);
+        self.platter.borrow_mut().injector.faults.extend_from_slice(faults);
     }
 
     /// The faults, as far as they are not used up.
     pub fn faults(&self) -> Vec<Fault> {
-        self.platter.borrow().fate.faults.clone()
+        self.platter.borrow().injector.faults.clone()
     }
 
     /// Removes all faults.
     pub fn clear_faults(&self) {
-        self.platter.borrow_mut().fate.faults.clear();
+        self.platter.borrow_mut().injector.faults.clear();
     }
 
     /// Changes the size of the disk.
@@ -166,7 +166,7 @@ impl SimPlatter {
             let Some(file) = platter.inodes.get_mut(&inode).filter(|file| offset < file.len) else {
                 return false;
             };
-            file.spoil(offset, errno);
+            file.corrupt(offset, errno);
             return true;
         }
         let Some(file) = self.read_file(name) else { return false };
@@ -180,7 +180,7 @@ impl SimPlatter {
                 let at = block as usize * ALIGNMENT % file.len();
                 bytes.iter_mut().zip(&file[at..]).for_each(|(old, new)| *old = *new);
             }
-            what => spoil(&mut bytes, what),
+            what => corrupt(&mut bytes, what),
         }
         self.overwrite(name, offset, &bytes)
     }

@@ -1,7 +1,7 @@
 //! Performing one operation of the simulated disk.
 
-use super::fate::Random;
 use super::fault::FaultKind;
+use super::injector::Random;
 use super::platter::{DirChange, Platter, SECTOR};
 use super::{Handle, Pending, SimDisk, kind_of};
 use crate::buffer::Buffer;
@@ -109,7 +109,7 @@ impl SimDisk {
 
     fn sync(&self, platter: &mut Platter, file: FileId, fault: Option<FaultKind>) -> Result<Done, i32> {
         let inode = self.files.get(&file.0).ok_or(libc::EBADF)?.inode;
-        platter.settle(inode);
+        platter.resolve_orphans(inode);
         let Some(file) = platter.inodes.get_mut(&inode) else { return Ok(Done::Ok) };
         if let Some(FaultKind::Forgets(errno)) = fault {
             file.forget();
@@ -217,7 +217,7 @@ impl SimDisk {
             }
             Some(what @ (FaultKind::Flip { .. } | FaultKind::Garbage { .. })) => {
                 let mut changed = bytes.to_vec();
-                spoil(&mut changed, what);
+                corrupt(&mut changed, what);
                 data.write(offset, &changed, durable);
             }
             _ => data.write(offset, bytes, durable),
@@ -255,7 +255,7 @@ impl SimDisk {
             _ => data.read(offset, out),
         };
         if let Some(what) = fault {
-            spoil(&mut out[..bytes], what);
+            corrupt(&mut out[..bytes], what);
         }
         Ok(Done::Transferred(bytes as u32))
     }
@@ -268,7 +268,7 @@ fn wrong_place(file_bytes: u64, bytes: usize, block: u32) -> u64 {
 }
 
 /// What happens to bytes on their way.
-pub(super) fn spoil(bytes: &mut [u8], what: FaultKind) {
+pub(super) fn corrupt(bytes: &mut [u8], what: FaultKind) {
     if bytes.is_empty() {
         return;
     }

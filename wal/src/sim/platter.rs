@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::fate::{Fate, Random};
 use super::fault::{FaultKind, OpKind};
+use super::injector::{FaultInjector, Random};
 use crate::disk::ALIGNMENT;
 
 /// What the device writes atomically.
@@ -57,7 +57,7 @@ impl File {
     }
 
     /// The block there cannot be read from now on.
-    pub(super) fn spoil(&mut self, offset: u64, errno: i32) {
+    pub(super) fn corrupt(&mut self, offset: u64, errno: i32) {
         self.unreadable.insert(offset / ALIGNMENT as u64, errno);
     }
 
@@ -110,16 +110,19 @@ impl File {
     }
 
     /// The power goes: each cached write is kept, lost or torn by itself.
-    fn power_loss(&mut self, name: &str, fate: &mut Fate) {
+    fn power_loss(&mut self, name: &str, injector: &mut FaultInjector) {
         for (at, page) in std::mem::take(&mut self.cached) {
             let draw = |random: &mut Random| Some(FaultKind::Keeps { sectors: tear(random) });
-            if let Some(FaultKind::Keeps { sectors }) = fate.decide(OpKind::CachedBlock, name, false, draw) {
+            if let Some(FaultKind::Keeps { sectors }) =
+                injector.decide(OpKind::CachedBlock, name, false, draw)
+            {
                 let torn = mix(self.durable.get(&at), &page, sectors);
                 set(&mut self.durable, at, &torn);
             }
         }
         let draw = |random: &mut Random| (random.below(2) == 0).then_some(FaultKind::KeepsLength);
-        if self.durable_len != self.len && fate.decide(OpKind::CachedLength, name, false, draw).is_some() {
+        if self.durable_len != self.len && injector.decide(OpKind::CachedLength, name, false, draw).is_some()
+        {
             self.durable_len = self.len;
         }
         self.len = self.durable_len;
@@ -237,7 +240,7 @@ pub(super) struct Orphan {
 
 /// The medium, its cache and its directory.
 pub(super) struct Platter {
-    pub(super) fate: Fate,
+    pub(super) injector: FaultInjector,
     pub(super) inodes: BTreeMap<u64, File>,
     next_inode: u64,
     pub(super) names: BTreeMap<String, u64>,
@@ -259,7 +262,7 @@ pub(super) struct Platter {
 impl Platter {
     pub(super) fn new(seed: u64, capacity: u64) -> Platter {
         Platter {
-            fate: Fate::new(seed),
+            injector: FaultInjector::new(seed),
             inodes: BTreeMap::new(),
             next_inode: 1,
             names: BTreeMap::new(),
@@ -337,7 +340,7 @@ impl Platter {
             3 | 4 => Some(FaultKind::Lands(u32::MAX)),
             _ => None,
         };
-        let lands = match self.fate.decide(OpKind::Orphan, "", false, draw) {
+        let lands = match self.injector.decide(OpKind::Orphan, "", false, draw) {
             Some(FaultKind::Lands(polls)) => Some(polls),
             _ => None,
         };
@@ -360,7 +363,7 @@ impl Platter {
     }
 
     /// A flush of a file settles what was under way: it has happened or never will.
-    pub(super) fn settle(&mut self, inode: u64) {
+    pub(super) fn resolve_orphans(&mut self, inode: u64) {
         let (settled, others) = std::mem::take(&mut self.orphans).into_iter().partition(|o| o.inode == inode);
         self.orphans = others;
         self.land_all(settled);
@@ -382,7 +385,7 @@ impl Platter {
         self.land_all(orphans);
         for (inode, file) in &mut self.inodes {
             let name = self.names.iter().find(|(_, n)| *n == inode).map_or("", |(name, _)| name);
-            file.power_loss(name, &mut self.fate);
+            file.power_loss(name, &mut self.injector);
         }
         let unsynced = self.changes.len() as u32;
         let mut kept = 0;
@@ -391,7 +394,7 @@ impl Platter {
                 Some(FaultKind::KeepsNames(random.below(u64::from(unsynced) + 1) as u32))
             };
             if let Some(FaultKind::KeepsNames(count)) =
-                self.fate.decide(OpKind::CachedNames, ".", false, draw)
+                self.injector.decide(OpKind::CachedNames, ".", false, draw)
             {
                 kept = count.min(unsynced);
             }

@@ -1,10 +1,17 @@
 //! Damage that the running log comes upon, by a read or by the scrubber: what is lost with it, told once, and when to stop
 //! believing in the disk.
 
+mod losses;
+mod metadata_repair;
+mod scrub;
+
 use std::collections::VecDeque;
 
-use super::losses::Place;
-use super::{Damage, LostEntries, StreamSlot, Wal};
+pub(super) use self::losses::{Losses, Place, VERDICT_STATE, VERDICT_TAINTED, Verdict};
+pub(super) use self::metadata_repair::is_torn_seal;
+pub(super) use self::scrub::Scrub;
+use super::blocking_io::is_unreadable;
+use super::{Damage, DamageKind, LostEntries, StreamSlot, Wal};
 use crate::disk::Disk;
 
 /// Damaged entries found by one open log, beyond which its disk is given up: each of them may be repaired, and yet it is no place
@@ -28,11 +35,11 @@ pub(super) struct FoundDamage {
 
 impl FoundDamage {
     /// How much the owner has not been told.
-    pub(super) fn untold(&self) -> usize {
+    pub(super) fn unreported(&self) -> usize {
         self.queue.len()
     }
 
-    fn tell(&mut self, lost: LostEntries) {
+    fn report(&mut self, lost: LostEntries) {
         if let Some(last) = self.queue.back_mut()
             && (last.stream, last.last + 1, last.came_back) == (lost.stream, lost.first, lost.came_back)
             && (&last.place.segment, last.place.kind) == (&lost.place.segment, lost.place.kind)
@@ -67,7 +74,7 @@ impl<D: Disk> Wal<D> {
         self.damage.places.pop_front()
     }
 
-    pub(super) fn tell_place(&mut self, place: Damage) {
+    pub(super) fn report_place(&mut self, place: Damage) {
         if self.damage.places.len() < PLACES_MAX {
             self.damage.places.push_back(place);
         }
@@ -75,7 +82,7 @@ impl<D: Disk> Wal<D> {
     }
 
     /// The disk does not keep what is written to it.
-    pub(super) fn give_up_disk(&mut self, place: &Damage) {
+    pub(super) fn mark_disk_failing(&mut self, place: &Damage) {
         if self.damage.failing.is_some() {
             return;
         }
@@ -120,9 +127,18 @@ impl<D: Disk> Wal<D> {
             "an acknowledged entry is damaged"
         );
         if came_back || self.damage.entries > ENTRIES_MAX {
-            self.give_up_disk(&place);
+            self.mark_disk_failing(&place);
         }
-        self.damage.tell(LostEntries { stream, first: index, last: index, came_back, place });
+        self.damage.report(LostEntries { stream, first: index, last: index, came_back, place });
         self.news = true;
+    }
+}
+
+/// What stands in a block without a valid header.
+pub(super) fn classify_block(block: &[u8]) -> DamageKind {
+    match () {
+        () if block.iter().all(|&byte| byte == 0) => DamageKind::LostWrite,
+        () if is_unreadable(block) => DamageKind::Unreadable,
+        () => DamageKind::Checksum,
     }
 }

@@ -1,12 +1,11 @@
 //! Marks: what is durable, written outside of the segments once the log has come to rest, and once a second: the next open
 //! knows then that damage below it is damage, and the owner that the disk still writes.
 
-use super::scan::{perform, read_around};
-use super::tail::write_piece;
+use super::blocking_io::{perform, read_past_errors, write_piece};
 use super::writer::RETRY_NANOS;
 use super::{CLASS_MARK, Damage, DamageKind, Health, OpenError, Wal, token};
 use crate::disk::{Completion, Disk, DiskError, Done, FileId, Op, OpenMode};
-use crate::format::{FORMAT_VERSION, Incarnation, Lsn, MARK_SLOT_BYTES, MARKS_FILE, Mark, MarkSlot};
+use crate::format::{FORMAT_VERSION, Lsn, MARK_SLOT_BYTES, MARKS_FILE, Mark, MarkSlot, SegmentId};
 
 /// Without writes for so long the log is at rest.
 const REST_NANOS: u64 = 2_000_000;
@@ -24,7 +23,7 @@ pub(super) struct Marks {
     /// When it was complete, or the log opened.
     probed_nanos: u64,
     /// The mark under way: when it was submitted, what it says, and its bytes.
-    under_way: Option<(u64, Lsn, u32)>,
+    in_flight: Option<(u64, Lsn, u32)>,
     /// The number of the mark that each slot holds, as far as that is known: nothing is while it is written.
     slots: [Option<u64>; 2],
     /// A slot that was found damaged: marks are written at once until it has a new one.
@@ -52,8 +51,8 @@ pub(super) struct FoundMarks {
 impl FoundMarks {
     /// Slots that are damaged for certain: a crash tears one of them at most, and none if the log was closed and not opened since. Then
     /// it ends where the mark says, in the same segment.
-    pub(super) fn certain_damage(&self, end: Lsn, newest: Incarnation) -> impl Iterator<Item = Damage> {
-        let ends_there = |mark: &Mark| mark.closed && (mark.durable_end, mark.incarnation) == (end, newest);
+    pub(super) fn certain_damage(&self, end: Lsn, newest: SegmentId) -> impl Iterator<Item = Damage> {
+        let ends_there = |mark: &Mark| mark.closed && (mark.durable_end, mark.segment_id) == (end, newest);
         let certain = self.damaged == [true; 2] || self.newest.as_ref().is_some_and(ends_there);
         let slots = (0..2).filter(move |&slot| certain && self.damaged[slot as usize]);
         slots.map(|slot| mark_damage(slot, (0, 0)))
@@ -87,7 +86,7 @@ impl Marks {
             sequence,
             marked,
             probed_nanos,
-            under_way: None,
+            in_flight: None,
             slots,
             damaged: None,
             not_before: 0,
@@ -125,8 +124,8 @@ impl Marks {
         self.slots[slot as usize & 1] = None;
     }
 
-    pub(super) fn under_way_since(&self) -> Option<u64> {
-        self.under_way.map(|(nanos, ..)| nanos)
+    pub(super) fn in_flight_since(&self) -> Option<u64> {
+        self.in_flight.map(|(nanos, ..)| nanos)
     }
 }
 
@@ -141,7 +140,7 @@ pub(super) fn find_marks<D: Disk>(disk: &mut D, listed: bool) -> Result<FoundMar
     let Ok(Done::Opened { file, .. }) = opened.result else { unreachable!("an open answers with a file") };
     found.file = Some(file);
     for slot in 0..2 {
-        let bytes = match read_around(disk, file, slot * MARK_SLOT_BYTES, MARK_SLOT_BYTES) {
+        let bytes = match read_past_errors(disk, file, slot * MARK_SLOT_BYTES, MARK_SLOT_BYTES) {
             Ok(bytes) => bytes,
             Err(error) => {
                 // One that cannot be read says nothing.
@@ -211,7 +210,7 @@ impl<D: Disk> Wal<D> {
     /// second after the last mark. `None` while one is under way or the log is poisoned.
     pub fn mark_due_nanos(&self) -> Option<u64> {
         let poisoned = matches!(self.health, Health::Poisoned(_));
-        if poisoned || self.marks.file.is_none() || self.marks.under_way.is_some() {
+        if poisoned || self.marks.file.is_none() || self.marks.in_flight.is_some() {
             return None;
         }
         if self.marks.waits && self.durable_end <= self.marks.marked {
@@ -221,7 +220,7 @@ impl<D: Disk> Wal<D> {
             return Some(self.marks.not_before);
         }
         let probe = self.marks.probed_nanos.saturating_add(PROBE_NANOS);
-        let at_rest = self.flights.is_empty() && self.marks.marked < self.durable_end;
+        let at_rest = self.writes.is_empty() && self.marks.marked < self.durable_end;
         let last = self.last_write_nanos.unwrap_or(self.marks.probed_nanos);
         let rest = last.saturating_add(REST_NANOS);
         Some(if at_rest { probe.min(rest) } else { probe }.max(self.marks.not_before))
@@ -237,14 +236,14 @@ impl<D: Disk> Wal<D> {
     fn write_mark(&mut self, closed: bool, now_nanos: u64) {
         let Some(file) = self.marks.file else { return };
         // The directory is that of the newest batch; it is of use if nothing is behind what is marked.
-        let at_rest = self.flights.is_empty() && self.open.is_none() && self.closed.is_empty();
+        let at_rest = self.writes.is_empty() && self.open.is_none() && self.closed.is_empty();
         let previous = self.previous_batch.filter(|_| at_rest);
         let directory = if previous.is_some() { self.directory.finish() } else { &[] };
         let mark = Mark {
             log_id: self.log_id,
             sequence: self.marks.next_sequence(),
             durable_end: self.durable_end,
-            incarnation: self.segments.last_incarnation(),
+            segment_id: self.segments.last_id(),
             closed,
             back: previous.map_or(0, |at| self.durable_end.since(at)),
             directory: Vec::new(),
@@ -252,14 +251,14 @@ impl<D: Disk> Wal<D> {
         let mut buffer = self.disk.buffer(MARK_SLOT_BYTES as usize);
         let len = mark.encode(directory, buffer.as_mut_slice());
         self.marks.sequence = mark.sequence;
-        self.marks.under_way = Some((now_nanos, mark.durable_end, len));
+        self.marks.in_flight = Some((now_nanos, mark.durable_end, len));
         self.marks.slots[mark.sequence as usize & 1] = None;
         let offset = mark.offset();
         self.disk.submit(token(CLASS_MARK, 0), Op::Write { file, offset, buffer, len, durable: true });
     }
 
     pub(super) fn on_marked(&mut self, completion: Completion, now_nanos: u64) {
-        let Some((_, marked, len)) = self.marks.under_way.take() else {
+        let Some((_, marked, len)) = self.marks.in_flight.take() else {
             unreachable!("no mark is under way")
         };
         let written = completion.written((self.marks.sequence & 1) * MARK_SLOT_BYTES, len);
@@ -287,7 +286,7 @@ impl<D: Disk> Wal<D> {
     /// The last mark of an orderly end.
     pub(super) fn mark_closed(&mut self, now_nanos: u64) -> Result<(), DiskError> {
         for last in [false, true] {
-            while self.marks.under_way.is_some() {
+            while self.marks.in_flight.is_some() {
                 self.wait_once(now_nanos);
                 if let Health::Poisoned(error) = &self.health {
                     return Err(error.clone());

@@ -3,16 +3,15 @@
 
 use std::collections::VecDeque;
 
-use super::hole::kind_of;
-use super::losses::Place;
-use super::writer::FlightBytes;
+use super::damage::{Place, classify_block};
+use super::writer::BatchBytes;
 use super::{
     CLASS_READ, Damage, DamageKind, EntryHeader, Health, ReadDone, ReadError, StreamSlot, Wal, token,
 };
 use crate::buffer::Buffer;
 use crate::disk::{Completion, Disk, DiskError, Done, Op};
 use crate::format::{
-    BLOCK, BatchHeader, Incarnation, Kind, Lsn, RECORD_ALIGN, Record, RecordFault, decode_record,
+    BLOCK, BatchHeader, Kind, Lsn, RECORD_ALIGN, Record, RecordFault, SegmentId, decode_record,
 };
 
 /// One read of the disk covers entries that lie within so many bytes.
@@ -31,7 +30,7 @@ struct Window {
     number: u64,
     first: u64,
     last: u64,
-    incarnation: Incarnation,
+    segment_id: SegmentId,
     file_offset: u64,
     /// Position of the byte at `file_offset`.
     lsn: Lsn,
@@ -39,13 +38,13 @@ struct Window {
     arrived: Option<Result<(Buffer, u32), DiskError>>,
 }
 
-struct Job {
+struct ReadJob {
     token: u64,
     stream: StreamSlot,
     /// Of the log itself, which rewrites the stream.
     own: bool,
     /// The stream was rewritten while this was read, or an entry is to be read again: windows under way are of no use.
-    moved: bool,
+    stale: bool,
     /// An entry whose record was damaged when it was read first: it is read again, alone.
     tried: Option<u64>,
     /// Of the scrubber: nothing is handed out, and damaged entries are passed over. What stands where they were.
@@ -73,14 +72,14 @@ type OwnDone = Result<Vec<(EntryHeader, Vec<u8>)>, ReadError>;
 #[derive(Default)]
 pub(super) struct Reader {
     /// Under way, by slot; `None` is free.
-    jobs: Vec<Option<Job>>,
+    jobs: Vec<Option<ReadJob>>,
     /// Waiting for a slot.
-    queue: VecDeque<Job>,
+    queue: VecDeque<ReadJob>,
     done: VecDeque<ReadDone>,
     own_done: Option<OwnDone>,
     reads_in_flight: u32,
     /// Something can be done for some job.
-    stirred: bool,
+    has_work: bool,
 }
 
 /// Jobs under way at once; further ones wait.
@@ -88,11 +87,11 @@ const JOBS_MAX: usize = 256;
 
 impl Reader {
     pub(super) fn begin(&mut self, token: u64, stream: StreamSlot, first: u64, last: u64, bytes_max: u32) {
-        let job = Job {
+        let job = ReadJob {
             token,
             stream,
             own: false,
-            moved: false,
+            stale: false,
             tried: None,
             check: None,
             next: first,
@@ -108,7 +107,7 @@ impl Reader {
             ended: false,
         };
         self.queue.push_back(job);
-        self.stirred = true;
+        self.has_work = true;
     }
 
     /// A read of the log itself; one at a time.
@@ -146,7 +145,7 @@ impl Reader {
     }
 
     /// Moves waiting jobs to free slots.
-    fn seat(&mut self) {
+    fn assign_slots(&mut self) {
         while !self.queue.is_empty() {
             let free = match self.jobs.iter().position(Option::is_none) {
                 Some(free) => free,
@@ -160,7 +159,7 @@ impl Reader {
         }
     }
 
-    fn finish(&mut self, job: Job) {
+    fn finish(&mut self, job: ReadJob) {
         let result = match job.error {
             // Damage that this read found is news, and worth more than what was read before it.
             Some(error) => match error {
@@ -182,7 +181,7 @@ impl Reader {
     }
 }
 
-impl Job {
+impl ReadJob {
     fn fail(&mut self, error: ReadError) {
         self.error.get_or_insert(error);
         self.ended = true;
@@ -219,11 +218,11 @@ impl Job {
 impl<D: Disk> Wal<D> {
     /// Does for all reads what can be done now.
     pub(super) fn step_reads(&mut self) {
-        if !self.reader.stirred {
+        if !self.reader.has_work {
             return;
         }
-        self.reader.stirred = false;
-        self.reader.seat();
+        self.reader.has_work = false;
+        self.reader.assign_slots();
         for slot in 0..self.reader.jobs.len() {
             let Some(mut job) = self.reader.jobs[slot].take() else { continue };
             self.step_job(slot, &mut job);
@@ -235,14 +234,14 @@ impl<D: Disk> Wal<D> {
                 }
                 self.reader.finish(job);
                 self.news = true;
-                self.reader.stirred |= !self.reader.queue.is_empty();
+                self.reader.has_work |= !self.reader.queue.is_empty();
             } else {
                 self.reader.jobs[slot] = Some(job);
             }
         }
     }
 
-    fn step_job(&mut self, slot: usize, job: &mut Job) {
+    fn step_job(&mut self, slot: usize, job: &mut ReadJob) {
         while !job.ended {
             if job.windows.front().is_some_and(|w| w.arrived.is_some()) {
                 if let Some(window) = job.windows.pop_front() {
@@ -250,15 +249,15 @@ impl<D: Disk> Wal<D> {
                 }
                 continue;
             }
-            if job.moved && job.windows.is_empty() {
-                (job.moved, job.plan) = (false, job.next);
+            if job.stale && job.windows.is_empty() {
+                (job.stale, job.plan) = (false, job.next);
             }
             if job.windows.is_empty() && self.take_from_memory(job) {
                 continue;
             }
             break;
         }
-        while !job.ended && !job.moved && job.windows.len() < WINDOWS_MAX && self.plan_window(slot, job) {}
+        while !job.ended && !job.stale && job.windows.len() < WINDOWS_MAX && self.plan_window(slot, job) {}
         // Entries may lie in a batch that the disk has at the moment: its completion stirs the reads, unless it failed.
         if let (Health::Poisoned(error), true) = (&self.health, job.windows.is_empty()) {
             job.fail(ReadError::Disk(error.clone()));
@@ -266,7 +265,7 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Takes the next entry from a batch in memory, if it is there. Also ends the job if the entry is nowhere.
-    fn take_from_memory(&mut self, job: &mut Job) -> bool {
+    fn take_from_memory(&mut self, job: &mut ReadJob) -> bool {
         let lsn = match self.place_of(job.stream, job.next) {
             Place::At(lsn) => lsn,
             Place::Damaged if job.check.is_some() => {
@@ -286,9 +285,9 @@ impl<D: Disk> Wal<D> {
         let batches = self.closed.iter().chain(self.open.as_ref());
         let bytes = match batches.filter_map(|b| b.bytes_at(lsn)).next() {
             Some(bytes) => bytes,
-            None => match self.flight_at(lsn) {
-                FlightBytes::InMemory(bytes) => bytes,
-                FlightBytes::OnDisk | FlightBytes::UnderWay => return false,
+            None => match self.batch_bytes_at(lsn) {
+                BatchBytes::InMemory(bytes) => bytes,
+                BatchBytes::OnDisk | BatchBytes::InFlight => return false,
             },
         };
         match decode_record(bytes, Some(lsn)) {
@@ -300,7 +299,7 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Submits a read for the next entries that are on disk. Returns whether it did.
-    fn plan_window(&mut self, slot: usize, job: &mut Job) -> bool {
+    fn plan_window(&mut self, slot: usize, job: &mut ReadJob) -> bool {
         let planned: u64 = job.windows.iter().map(|w| u64::from(w.len)).sum();
         let enough = !job.windows.is_empty() && (job.bytes + planned >= job.bytes_max || job.check.is_some());
         if job.plan > job.last || enough || self.reader.reads_in_flight >= self.options.reads_in_flight {
@@ -314,7 +313,7 @@ impl<D: Disk> Wal<D> {
         // What is read again is read for itself: a neighbour's damage is not its own.
         let guess = if again { 1 } else { RECORD_BYTES_GUESS };
         let Place::At(lsn) = self.place_of(job.stream, job.plan) else { return false };
-        if lsn >= self.next_lsn || !matches!(self.flight_at(lsn), FlightBytes::OnDisk) {
+        if lsn >= self.next_lsn || !matches!(self.batch_bytes_at(lsn), BatchBytes::OnDisk) {
             return false;
         }
         let Some(number) = self.segments.at(lsn) else { return false };
@@ -326,7 +325,7 @@ impl<D: Disk> Wal<D> {
             let Some(next) = stream.lsn(last + 1) else { break };
             // Of a stream that was moved in parts the next one may lie anywhere.
             let same = next >= previous && next < segment.end;
-            if !same || !matches!(self.flight_at(next), FlightBytes::OnDisk) {
+            if !same || !matches!(self.batch_bytes_at(next), BatchBytes::OnDisk) {
                 break;
             }
             let offset = segment.offset(next);
@@ -343,7 +342,7 @@ impl<D: Disk> Wal<D> {
             number: job.next_window,
             first,
             last,
-            incarnation: segment.incarnation,
+            segment_id: segment.segment_id,
             file_offset,
             lsn: Lsn(lsn.0 - (offset - file_offset)),
             len: (end - file_offset) as u32,
@@ -356,9 +355,9 @@ impl<D: Disk> Wal<D> {
         true
     }
 
-    fn submit_window(&mut self, slot: usize, job: &mut Job, window: &Window) {
-        let Some(segment) = self.segments.by_incarnation(window.incarnation) else {
-            unreachable!("a segment with readers is not given away: {:?}", window.incarnation)
+    fn submit_window(&mut self, slot: usize, job: &mut ReadJob, window: &Window) {
+        let Some(segment) = self.segments.by_id(window.segment_id) else {
+            unreachable!("a segment with readers is not given away: {:?}", window.segment_id)
         };
         segment.readers += 1;
         let file = segment.file;
@@ -374,7 +373,7 @@ impl<D: Disk> Wal<D> {
     pub(super) fn on_read(&mut self, number: u64, completion: Completion) {
         let (slot, window) = ((number >> WINDOW_BITS) as usize, number & ((1 << WINDOW_BITS) - 1));
         self.reader.reads_in_flight -= 1;
-        self.reader.stirred = true;
+        self.reader.has_work = true;
         // The owner must come back to `submit`, where the reads are taken further.
         self.news = true;
         let Some(Some(job)) = self.reader.jobs.get_mut(slot) else { unreachable!("read {slot} has ended") };
@@ -391,25 +390,29 @@ impl<D: Disk> Wal<D> {
             }
             (done, _) => unreachable!("a read ended as {done:?}"),
         });
-        let incarnation = window.incarnation;
-        if let Some(segment) = self.segments.by_incarnation(incarnation) {
+        let segment_id = window.segment_id;
+        if let Some(segment) = self.segments.by_id(segment_id) {
             segment.readers -= 1;
         }
     }
 
     /// Hands out the entries of a window that arrived.
-    fn consume(&mut self, slot: usize, job: &mut Job, mut window: Window) {
+    fn consume(&mut self, slot: usize, job: &mut ReadJob, mut window: Window) {
         let (buffer, bytes) = match window.arrived.take() {
             Some(Ok(arrived)) => arrived,
-            Some(Err(_)) if job.moved => return,
+            Some(Err(_)) if job.stale => return,
             Some(Err(error)) if error.is_unreadable() => {
                 let kind = DamageKind::Unreadable;
-                return self.distrust(job, &window, Bad { kind, expected_crc: 0, found_crc: 0 });
+                return self.retry_or_report(
+                    job,
+                    &window,
+                    RecordDamage { kind, expected_crc: 0, found_crc: 0 },
+                );
             }
             Some(Err(error)) => return job.fail(ReadError::Disk(error)),
             None => unreachable!("only windows that arrived are consumed"),
         };
-        if job.moved {
+        if job.stale {
             return self.disk.recycle(buffer);
         }
         let (mut again, mut bad) = (None, None);
@@ -419,30 +422,31 @@ impl<D: Disk> Wal<D> {
                 match self.entry_in(job, &window, data) {
                     Ok(record) if job.over(record.payload.len()) => job.ended = true,
                     Ok(record) => job.take(&record),
-                    Err(Trouble::Longer(len)) if bytes == window.len => {
+                    Err(EntryFault::Longer(len)) if bytes == window.len => {
                         again = Some(len);
                         break;
                     }
                     // The file ends before the record does.
-                    Err(Trouble::Longer(_)) => {
-                        bad = Some(Bad { kind: DamageKind::LostWrite, expected_crc: 0, found_crc: 0 });
+                    Err(EntryFault::Longer(_)) => {
+                        bad =
+                            Some(RecordDamage { kind: DamageKind::LostWrite, expected_crc: 0, found_crc: 0 });
                         break;
                     }
-                    Err(Trouble::Moved) => {
-                        job.moved = true;
+                    Err(EntryFault::Moved) => {
+                        job.stale = true;
                         break;
                     }
-                    Err(Trouble::Damaged(found)) => {
+                    Err(EntryFault::Damaged(found)) => {
                         bad = Some(found);
                         break;
                     }
-                    Err(Trouble::Error(error)) => job.fail(error),
+                    Err(EntryFault::Error(error)) => job.fail(error),
                 }
             }
         }
         self.disk.recycle(buffer);
         if let Some(bad) = bad {
-            return self.distrust(job, &window, bad);
+            return self.retry_or_report(job, &window, bad);
         }
         if let Some(len) = again {
             // A record goes on behind the window: the same window once more, longer.
@@ -454,8 +458,8 @@ impl<D: Disk> Wal<D> {
     }
 
     /// The record of a job's next entry is damaged as it came: it is read once more, alone. Then it is damaged.
-    fn distrust(&mut self, job: &mut Job, window: &Window, bad: Bad) {
-        job.moved = true;
+    fn retry_or_report(&mut self, job: &mut ReadJob, window: &Window, bad: RecordDamage) {
+        job.stale = true;
         if job.tried != Some(job.next) {
             job.tried = Some(job.next);
             self.stats.reads_repeated += 1;
@@ -463,10 +467,10 @@ impl<D: Disk> Wal<D> {
         }
         let Place::At(lsn) = self.place_of(job.stream, job.next) else { return };
         let Some(offset) = self.segments.at(lsn).map(|n| self.segments.get(n).offset(lsn)) else { return };
-        let Bad { kind, expected_crc, found_crc } = bad;
+        let RecordDamage { kind, expected_crc, found_crc } = bad;
         // The scrubber has seen the whole batch.
         let kind = job.check.filter(|_| kind == DamageKind::Checksum).unwrap_or(kind);
-        let segment = window.incarnation.file_name();
+        let segment = window.segment_id.file_name();
         let place = Damage {
             segment: segment.clone(),
             offset,
@@ -482,29 +486,29 @@ impl<D: Disk> Wal<D> {
         if job.check.is_some() {
             job.pass();
         } else {
-            self.scrub.hurry(window.incarnation);
+            self.scrub.prioritise(window.segment_id);
             job.fail(ReadError::Corrupt { kind, segment, offset, expected_crc, found_crc });
         }
     }
 
     /// The next entry of a job, in a window's bytes.
-    fn entry_in<'a>(&self, job: &Job, window: &Window, data: &'a [u8]) -> Result<Record<'a>, Trouble> {
+    fn entry_in<'a>(&self, job: &ReadJob, window: &Window, data: &'a [u8]) -> Result<Record<'a>, EntryFault> {
         let stream = self.index.stream(job.stream);
-        let not_found = Trouble::Error(ReadError::NotFound { index: job.next });
+        let not_found = EntryFault::Error(ReadError::NotFound { index: job.next });
         let Place::At(lsn) = self.place_of(job.stream, job.next) else { return Err(not_found) };
         let written = match self.segments.at(lsn).map(|n| self.segments.get(n)) {
-            Some(segment) if segment.incarnation == window.incarnation && lsn >= window.lsn => segment,
+            Some(segment) if segment.segment_id == window.segment_id && lsn >= window.lsn => segment,
             // The entry was replaced or rewritten while it was read: it is somewhere else now.
-            _ => return Err(Trouble::Moved),
+            _ => return Err(EntryFault::Moved),
         };
         let at = lsn.since(window.lsn) as usize;
         if at >= window.len as usize {
-            return Err(Trouble::Moved);
+            return Err(EntryFault::Moved);
         }
         let limit = written.offset(written.end) - window.file_offset;
         let corrupt = |expected_crc, found_crc| {
             let kind = kind_at(data, at, window);
-            Trouble::Damaged(Bad { kind, expected_crc, found_crc })
+            EntryFault::Damaged(RecordDamage { kind, expected_crc, found_crc })
         };
         match decode_record(data.get(at..).unwrap_or(&[]), Some(lsn)) {
             Ok(record) => {
@@ -522,7 +526,7 @@ impl<D: Disk> Wal<D> {
                 if !short && (len > limit || len <= u64::from(window.len)) {
                     Err(corrupt(0, 0))
                 } else {
-                    Err(Trouble::Longer(len as u32))
+                    Err(EntryFault::Longer(len as u32))
                 }
             }
             Err(RecordFault::Crc { stored, computed }) => Err(corrupt(stored, computed)),
@@ -531,8 +535,8 @@ impl<D: Disk> Wal<D> {
     }
 
     /// A write completed, so entries that were under way can be read.
-    pub(super) fn stir_reads(&mut self) {
-        self.reader.stirred |= self.reader.jobs.iter().any(Option::is_some) || !self.reader.queue.is_empty();
+    pub(super) fn wake_reads(&mut self) {
+        self.reader.has_work |= self.reader.jobs.iter().any(Option::is_some) || !self.reader.queue.is_empty();
     }
 }
 
@@ -541,25 +545,25 @@ fn kind_at(data: &[u8], at: usize, window: &Window) -> DamageKind {
     let block = at / BLOCK as usize * BLOCK as usize;
     let Some(bytes) = data.get(block..block + BLOCK as usize) else { return DamageKind::Checksum };
     match BatchHeader::decode(bytes).filter(|header| header.check_header(bytes).is_ok()) {
-        Some(header) if header.incarnation != window.incarnation => DamageKind::Recycled,
+        Some(header) if header.segment_id != window.segment_id => DamageKind::Recycled,
         Some(header) if header.lsn != window.lsn.plus(block as u64) => DamageKind::Misdirected,
         Some(_) => DamageKind::Checksum,
-        None => kind_of(bytes),
+        None => classify_block(bytes),
     }
 }
 
 /// What is wrong with a record.
-struct Bad {
+struct RecordDamage {
     kind: DamageKind,
     expected_crc: u32,
     found_crc: u32,
 }
 
-enum Trouble {
+enum EntryFault {
     /// The record goes on: so many bytes of the window are needed.
     Longer(u32),
     /// The entry is not where it was when the window was planned.
     Moved,
-    Damaged(Bad),
+    Damaged(RecordDamage),
     Error(ReadError),
 }

@@ -1,25 +1,36 @@
 //! Opening a log: find its segments, follow the chain, tell a torn tail from damage, flush, and start afresh.
 
+mod chain;
+mod flush_recovered;
+mod hole;
+mod move_tail;
+mod replay_index;
+mod resume;
+mod rewrite_recovery;
+mod scan;
+mod scattered;
+
 use std::collections::VecDeque;
 
-use super::damage::FoundDamage;
-use super::follow::{Replay, rebuild_header};
+use self::chain::{Replay, rebuild_header};
+use self::flush_recovered::flush_recovered;
+use self::move_tail::move_tail;
+use self::replay_index::ReplayIndex;
+use self::resume::resume_last;
+use self::scan::SegmentFile;
+use super::blocking_io::{is_unreadable, perform, read_past_errors};
+use super::damage::{FoundDamage, Scrub};
 use super::marks::{FoundMarks, Marks, create_marks, find_marks};
-use super::pace::Pace;
+use super::pacing::Pacing;
 use super::reader::Reader;
 use super::reclaim::Reclaim;
-use super::resume::resume_last;
-use super::scan::{Found, is_unreadable, perform, read_around};
-use super::scrub::Scrub;
-use super::settle::settle;
 use super::space::{SEGMENTS_MIN, Segments, Spare, capacity, directory_bytes_max};
-use super::tail::move_tail;
-use super::taken::Taken;
 use super::{Health, OpenError, Options, Recovered, Recovery, Stats, StreamSlot, Ticket, Wal};
 use crate::disk::{Disk, DiskError, Done, FileId, Op, OpenMode};
 use crate::format::{
-    BATCH_HEADER_BYTES, BLOCK, Directory, FORMAT_VERSION, FileName, HeaderBlock, Incarnation, LINK_UNKNOWN,
-    Lsn, MARKS_FILE, PAYLOAD_MAX, RECORD_OVERHEAD_MAX, SegmentHeader, parse_file_name, unfinished_serial,
+    BATCH_HEADER_BYTES, BLOCK, Directory, FORMAT_VERSION, FileName, HeaderBlock, LINK_UNKNOWN, Lsn,
+    MARKS_FILE, PAYLOAD_MAX, RECORD_OVERHEAD_MAX, SegmentHeader, SegmentId, parse_file_name,
+    unfinished_serial,
 };
 use crate::mutant;
 
@@ -29,9 +40,9 @@ const UNUSED_BYTES: u64 = 64 << 10;
 const BUDGET_BYTES_MAX: u64 = 64 << 30;
 
 /// What the directory holds.
-pub(super) struct Listing {
+struct Listing {
     /// By incarnation, ascending.
-    pub(super) segments: Vec<Found>,
+    segments: Vec<SegmentFile>,
     unfinished: Vec<String>,
     marks: FoundMarks,
 }
@@ -47,31 +58,31 @@ pub(super) fn open<D: Disk>(
     let log_id = check_identity(&listing, options.log_id, now_nanos)?;
     let mut replay = Replay::new();
     replay.follow(&mut disk, &listing.segments, &listing.marks, recovery)?;
-    let judged = replay.taken.finish(recovery);
-    let incarnation = listing.segments.last().map_or(Incarnation::NONE, |f| f.incarnation).next();
-    let mut segments = Segments::new(&options, budget_bytes, incarnation);
+    let judged = replay.records.finish(recovery);
+    let segment_id = listing.segments.last().map_or(SegmentId::NONE, |f| f.segment_id).next();
+    let mut segments = Segments::new(&options, budget_bytes, segment_id);
     // From here on the directory is changed. What was read may have come from caches: it has to be on stable storage before
     // anybody acts on it, and writes of a dead process have to be over before their places are used again.
     if !mutant::RECOVERY_UNFLUSHED.on() {
-        settle(&mut disk, &listing, &replay)?;
+        flush_recovered(&mut disk, &listing, &replay)?;
     }
     segments.skip_serials(remove_unfinished(&mut disk, &listing.unfinished)?);
     create_marks(&mut disk, &mut listing.marks)?;
     retire(&mut replay, &listing, &mut segments);
     let durable_end = replay.chain.lsn;
-    let (trimmed_at, _) = replay.taken.moves.counted(durable_end);
-    let Taken {
+    let (trimmed_at, _) = replay.records.rewrites.counted(durable_end);
+    let ReplayIndex {
         mut index,
         mut losses,
-        moves,
+        rewrites,
         newest_moved,
         states,
         replaced,
         directory: last_directory,
         last_batch,
         ..
-    } = replay.taken;
-    let moved = moves.into_moved(&mut index);
+    } = replay.records;
+    let last_rewrites = rewrites.into_last_rewrites(&mut index);
     losses.judged = judged;
     let mut directory = Directory::new(directory_bytes_max(options.segment_bytes) as usize);
     let last_batch = last_batch.filter(|_| directory.take_over(last_directory));
@@ -85,14 +96,14 @@ pub(super) fn open<D: Disk>(
         closed_bytes: 0,
         entry_room: 0,
         append_room: 0,
-        vital_room: 0,
+        reserve_room: 0,
         next_lsn: durable_end,
         next_ticket: Ticket(1),
-        flights: VecDeque::new(),
-        flight_base: 0,
+        writes: VecDeque::new(),
+        first_write_number: 0,
         batches_in_flight: 0,
-        flight_bytes: 0,
-        pace: Pace::new(now_nanos),
+        bytes_in_flight: 0,
+        pace: Pacing::new(now_nanos),
         retry_at: None,
         chain: replay.chain.crc.unwrap_or(LINK_UNKNOWN),
         directory,
@@ -104,7 +115,7 @@ pub(super) fn open<D: Disk>(
         durable: Ticket(0),
         durable_end,
         segments,
-        reclaim: Reclaim::new(trimmed_at, moved, newest_moved),
+        reclaim: Reclaim::new(trimmed_at, last_rewrites, newest_moved),
         reader: Reader::default(),
         scrub: Scrub::new(options.scrub_bytes_per_s, options.scrub_interval_s, now_nanos),
         damage: FoundDamage::default(),
@@ -121,7 +132,7 @@ pub(super) fn open<D: Disk>(
         options,
     };
     wal.count_dead();
-    wal.segments.allow_what_is_there();
+    wal.segments.allow_existing_segments();
     start(&mut wal, &listing, now_nanos)?;
     wal.write_verdicts();
     wal.copy_states_from(StreamSlot(0));
@@ -180,7 +191,7 @@ fn list<D: Disk>(disk: &mut D) -> Result<Listing, OpenError> {
         match parse_file_name(&name) {
             None => {}
             Some(FileName::Unfinished) => listing.unfinished.push(name),
-            Some(FileName::Segment(incarnation)) => {
+            Some(FileName::Segment(segment_id)) => {
                 if len < BLOCK || len % BLOCK != 0 {
                     let why = format!("a segment of {len} bytes");
                     return Err(OpenError::ForeignFile { name, why });
@@ -190,7 +201,7 @@ fn list<D: Disk>(disk: &mut D) -> Result<Listing, OpenError> {
                     unreachable!("an open answers with a file")
                 };
                 let (head, unreadable) = read_head(disk, file)?;
-                let mut found = Found { incarnation, file, bytes: len, head, rebuilt: None };
+                let mut found = SegmentFile { segment_id, file, bytes: len, head, rebuilt: None };
                 found.rebuilt = rebuild(disk, &found)?;
                 if let (Some(error), None) = (unreadable, &found.rebuilt)
                     && !reads_elsewhere(disk, &found)?
@@ -211,7 +222,7 @@ fn list<D: Disk>(disk: &mut D) -> Result<Listing, OpenError> {
             }
         }
     }
-    listing.segments.sort_by_key(|f| f.incarnation);
+    listing.segments.sort_by_key(|f| f.segment_id);
     forget_copies(&mut listing.segments);
     Ok(listing)
 }
@@ -227,7 +238,7 @@ fn read_head<D: Disk>(disk: &mut D, file: FileId) -> Result<(HeaderBlock, Option
             Ok((head, None))
         }
         Err(error) if error.is_unreadable() => {
-            let block = read_around(disk, file, 0, BLOCK)?;
+            let block = read_past_errors(disk, file, 0, BLOCK)?;
             if is_unreadable(&block) {
                 return Ok((HeaderBlock::Damaged { stored: 0, computed: 0 }, Some(error)));
             }
@@ -240,12 +251,12 @@ fn read_head<D: Disk>(disk: &mut D, file: FileId) -> Result<(HeaderBlock, Option
 /// Whether the device reads anything behind the first block of a file. Then that block alone is bad; and if no batch of the segment is in
 /// the file either, it was recycled, and the process ended before it wrote the new header. Whether something that was acknowledged should
 /// be there tell the others, as with a header that is damaged.
-fn reads_elsewhere<D: Disk>(disk: &mut D, found: &Found) -> Result<bool, DiskError> {
+fn reads_elsewhere<D: Disk>(disk: &mut D, found: &SegmentFile) -> Result<bool, DiskError> {
     let blocks = found.bytes / BLOCK;
     for block in
         [1, blocks / 2, blocks.saturating_sub(1)].into_iter().filter(|block| (1..blocks).contains(block))
     {
-        if !is_unreadable(&read_around(disk, found.file, block * BLOCK, BLOCK)?) {
+        if !is_unreadable(&read_past_errors(disk, found.file, block * BLOCK, BLOCK)?) {
             return Ok(true);
         }
     }
@@ -254,9 +265,9 @@ fn reads_elsewhere<D: Disk>(disk: &mut D, found: &Found) -> Result<bool, DiskErr
 
 /// The header of a segment in use that has lost its own: a damaged one is looked for in the whole file, one that was never
 /// written, as far as can be told, only where a batch would be at once.
-fn rebuild<D: Disk>(disk: &mut D, found: &Found) -> Result<Option<SegmentHeader>, DiskError> {
+fn rebuild<D: Disk>(disk: &mut D, found: &SegmentFile) -> Result<Option<SegmentHeader>, DiskError> {
     match &found.head {
-        HeaderBlock::Header(header) if header.incarnation == found.incarnation => Ok(None),
+        HeaderBlock::Header(header) if header.segment_id == found.segment_id => Ok(None),
         HeaderBlock::Damaged { .. } | HeaderBlock::Foreign => rebuild_header(disk, found, found.bytes),
         HeaderBlock::Header(_) | HeaderBlock::Zeros => rebuild_header(disk, found, UNUSED_BYTES),
         HeaderBlock::Version(_) => Ok(None),
@@ -265,7 +276,7 @@ fn rebuild<D: Disk>(disk: &mut D, found: &Found) -> Result<Option<SegmentHeader>
 
 /// Batches without a header may also be those of a last segment that was being moved when its process died: then the one that
 /// has its header counts, and begins at the same position.
-fn forget_copies(segments: &mut [Found]) {
+fn forget_copies(segments: &mut [SegmentFile]) {
     let mut highest: Option<Lsn> = None;
     for found in segments {
         let Some(start) = found.header().map(|h| h.start) else { continue };
@@ -294,10 +305,10 @@ fn check_identity(listing: &Listing, wanted: u64, now_nanos: u64) -> Result<u64,
             return foreign(format!("it belongs to log {:#x}, this is log {id:#x}", header.log_id));
         }
         id = header.log_id;
-        if header.incarnation > found.incarnation {
-            return foreign(format!("it was segment {}", header.incarnation.file_name()));
+        if header.segment_id > found.segment_id {
+            return foreign(format!("it was segment {}", header.segment_id.file_name()));
         }
-        if header.incarnation == found.incarnation && header.segment_bytes != found.bytes {
+        if header.segment_id == found.segment_id && header.segment_bytes != found.bytes {
             return foreign(format!("it has {} bytes and should have {}", found.bytes, header.segment_bytes));
         }
     }
@@ -321,11 +332,11 @@ pub(crate) fn verify_log<D: Disk>(
         let listing = list(disk)?;
         check_identity(&listing, 0, 0)?;
         replay.follow(disk, &listing.segments, &listing.marks, recovery)?;
-        replay.taken.finish(recovery);
+        replay.records.finish(recovery);
         Ok(())
     };
     let outcome = run();
-    let missing = replay.taken.missing();
+    let missing = replay.records.missing();
     (replay.recovered, missing, outcome.err())
 }
 
@@ -349,22 +360,22 @@ fn retire(replay: &mut Replay, listing: &Listing, segments: &mut Segments) {
     let mut kept = std::mem::take(&mut replay.kept);
     // A segment without a batch holds nothing, and its successor begins where it does. Its header alone says where the log
     // ends, so it stays until the successor's is durable: a late write of a dead process may lie behind that end.
-    let mut held: Vec<Incarnation> = Vec::new();
+    let mut held: Vec<SegmentId> = Vec::new();
     while let Some(last) = kept.pop_if(|s| s.start == s.end) {
-        held.push(last.incarnation);
-        if let Some(header) = header_of(listing, last.incarnation) {
+        held.push(last.segment_id);
+        if let Some(header) = header_of(listing, last.segment_id) {
             replay.chain.crc = Some(header.previous_crc);
         }
     }
     // A trim record behind the end that was found is true, and is not part of the log: before the next one is durable, the
     // segments stay.
-    let (_, first_live) = replay.taken.moves.counted(replay.chain.lsn);
+    let (_, first_live) = replay.records.rewrites.counted(replay.chain.lsn);
     kept.splice(0..0, std::mem::take(&mut replay.skipped));
-    kept.retain(|s| s.incarnation >= first_live.max(replay.needed));
+    kept.retain(|s| s.segment_id >= first_live.max(replay.needed));
     for found in &listing.segments {
-        if !kept.iter().any(|s| s.incarnation == found.incarnation) {
+        if !kept.iter().any(|s| s.segment_id == found.segment_id) {
             let spare = Spare { name: found.name(), file: found.file, bytes: found.bytes };
-            match held.contains(&found.incarnation) && !mutant::EMPTY_SEGMENT_RECYCLED.on() {
+            match held.contains(&found.segment_id) && !mutant::EMPTY_SEGMENT_RECYCLED.on() {
                 true => segments.held.push(spare),
                 false => segments.spares.push_back(spare),
             }
@@ -373,8 +384,8 @@ fn retire(replay: &mut Replay, listing: &Listing, segments: &mut Segments) {
     kept.into_iter().for_each(|segment| segments.push(segment));
 }
 
-fn header_of(listing: &Listing, incarnation: Incarnation) -> Option<SegmentHeader> {
-    listing.segments.iter().find(|f| f.incarnation == incarnation).and_then(Found::header).copied()
+fn header_of(listing: &Listing, segment_id: SegmentId) -> Option<SegmentHeader> {
+    listing.segments.iter().find(|f| f.segment_id == segment_id).and_then(SegmentFile::header).copied()
 }
 
 /// Prepares segments and starts the first one: its header, durable, makes the end that was found final.
@@ -388,9 +399,9 @@ fn start<D: Disk>(wal: &mut Wal<D>, listing: &Listing, now_nanos: u64) -> Result
             }
         }
         wal.maybe_prepare(now_nanos);
-        let ready = wal.flights.is_empty() && wal.segments.prepared_count() >= wanted;
+        let ready = wal.writes.is_empty() && wal.segments.prepared_count() >= wanted;
         // On a full disk the log opens with what there is.
-        let blocked = wal.segments.is_idle() && (wal.flights.is_empty() || wal.retry_at.is_some());
+        let blocked = wal.segments.is_idle() && (wal.writes.is_empty() || wal.retry_at.is_some());
         if blocked && !ready {
             resume_last(wal, &listing.segments)?;
         }

@@ -2,15 +2,15 @@
 
 use super::batch::Batch;
 use super::{
-    CLASS_MARK, CLASS_OPEN, CLASS_READ, CLASS_SCRUB, CLASS_SPACE, CLASS_WRITE, Health, Kind, StreamSlot,
-    TOKEN_WAL, Ticket, Wal, token, token_parts,
+    CLASS_MARK, CLASS_OPEN, CLASS_READ, CLASS_SCRUB, CLASS_SPACE, CLASS_WRITE, Health, StreamSlot, TOKEN_WAL,
+    Ticket, Wal, token, token_parts,
 };
 use crate::buffer::Buffer;
 use crate::buggify::CUT_BATCH;
 use crate::disk::{Completion, Disk, DiskError, FileId, Op};
 use crate::format::{
-    BATCH_HEADER_BYTES, BLOCK, BatchHeader, Incarnation, Lsn, RECORD_OVERHEAD_MAX, RecordHeader,
-    SegmentHeader, decode_record, digest_append,
+    BATCH_HEADER_BYTES, BLOCK, BatchHeader, Kind, Lsn, RECORD_OVERHEAD_MAX, RecordHeader, SegmentHeader,
+    SegmentId, decode_record, digest_append,
 };
 use crate::mutant;
 
@@ -21,7 +21,7 @@ const CUT_BATCHES_MAX: usize = 8;
 const CUT_ROOM_BYTES: u64 = 64 * BLOCK;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum What {
+enum WriteKind {
     Header,
     /// The end of a segment: its last batch's directory once more.
     Seal,
@@ -32,8 +32,8 @@ enum What {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
-    UnderWay,
+enum WriteState {
+    InFlight,
     Done,
     /// The disk was full: to be written again, the same bytes at the same place.
     Repeat,
@@ -41,9 +41,9 @@ enum State {
 
 /// A write under way, or complete and waiting for one before it.
 #[derive(Debug)]
-pub(crate) struct Flight {
-    what: What,
-    state: State,
+pub(crate) struct PendingWrite {
+    what: WriteKind,
+    state: WriteState,
     file: FileId,
     offset: u64,
     len: u32,
@@ -55,9 +55,9 @@ pub(crate) struct Flight {
     pub(super) first_submitted_nanos: u64,
 }
 
-impl Flight {
+impl PendingWrite {
     pub(super) fn is_done(&self) -> bool {
-        self.state == State::Done
+        self.state == WriteState::Done
     }
 }
 
@@ -78,7 +78,7 @@ impl<D: Disk> Wal<D> {
     /// A batch that is cut short takes up to a block more.
     fn count_cut(&mut self) {
         let rooms =
-            [&mut self.entry_room, &mut self.append_room, &mut self.vital_room, &mut self.reclaim.room];
+            [&mut self.entry_room, &mut self.append_room, &mut self.reserve_room, &mut self.reclaim.room];
         rooms.into_iter().for_each(|room| *room = room.saturating_sub(BLOCK));
     }
 
@@ -112,7 +112,7 @@ impl<D: Disk> Wal<D> {
         let bytes = batch.len as u64;
         self.entry_room = self.entry_room.saturating_sub(bytes);
         self.append_room = self.append_room.saturating_sub(bytes);
-        self.vital_room = self.vital_room.saturating_sub(bytes);
+        self.reserve_room = self.reserve_room.saturating_sub(bytes);
         self.open = Some(batch);
         self.next_ticket.0 += 1;
     }
@@ -234,16 +234,16 @@ impl<D: Disk> Wal<D> {
     pub(super) fn rotate(&mut self, now_nanos: u64) -> bool {
         let Some(prepared) = self.segments.take_prepared() else { return false };
         self.seal_segment(now_nanos);
-        let predecessor = self.segments.last_incarnation();
+        let predecessor = self.segments.last_id();
         let mut header = SegmentHeader {
             log_id: self.log_id,
-            incarnation: prepared.incarnation,
+            segment_id: prepared.segment_id,
             segment_bytes: prepared.bytes,
             start: self.next_lsn,
             predecessor,
             previous_crc: self.chain,
             durable_end: self.durable_end,
-            first_live: self.segments.first_incarnation().unwrap_or(prepared.incarnation),
+            first_live: self.segments.first_id().unwrap_or(prepared.segment_id),
             trim: self.reclaim.trimmed_at,
             crc: 0,
         };
@@ -252,7 +252,7 @@ impl<D: Disk> Wal<D> {
         self.chain = header.crc;
         let (file, lsn) = (prepared.file, self.next_lsn);
         self.segments.start(prepared, header);
-        self.fly(What::Header, file, 0, BLOCK as u32, lsn, buffer, now_nanos);
+        self.submit_write(WriteKind::Header, file, 0, BLOCK as u32, lsn, buffer, now_nanos);
         self.copy_states_from(StreamSlot(0));
         true
     }
@@ -275,7 +275,7 @@ impl<D: Disk> Wal<D> {
         assert!(offset + padded <= last.bytes, "no room for the seal at {offset} of {}", last.bytes);
         let mut buffer = self.disk.buffer(padded as usize);
         let header = BatchHeader {
-            incarnation: last.incarnation,
+            segment_id: last.segment_id,
             lsn: self.next_lsn,
             durable_end: self.durable_end,
             previous_crc: self.chain,
@@ -285,17 +285,17 @@ impl<D: Disk> Wal<D> {
         };
         put_seal(header, &next.buffer.as_slice()[BATCH_HEADER_BYTES..len], buffer.as_mut_slice());
         self.segments.note_seal();
-        self.fly(What::Seal, file, offset, padded as u32, self.next_lsn, buffer, now_nanos);
+        self.submit_write(WriteKind::Seal, file, offset, padded as u32, self.next_lsn, buffer, now_nanos);
     }
 
     fn submit_batch(&mut self, mut batch: Batch, now_nanos: u64) {
         assert_eq!(batch.lsn, self.next_lsn, "batches are submitted in the order of the log");
         let padded = batch.padded();
-        let (file, incarnation, offset): (FileId, Incarnation, u64) = self.segments.place(padded);
+        let (file, segment_id, offset): (FileId, SegmentId, u64) = self.segments.place(padded);
         self.segments.count_entries(batch.entries, batch.dead, batch.live_bytes);
         let header = BatchHeader {
             length: batch.len as u32,
-            incarnation,
+            segment_id,
             lsn: batch.lsn,
             durable_end: self.durable_end,
             previous_crc: self.chain,
@@ -311,20 +311,29 @@ impl<D: Disk> Wal<D> {
         bytes[len..padded as usize].fill(0);
         self.chain = header.seal(bytes);
         self.next_lsn = batch.end();
-        let what = What::Batch { ticket: batch.ticket, end: batch.end() };
+        let what = WriteKind::Batch { ticket: batch.ticket, end: batch.end() };
         self.batches_in_flight += 1;
-        self.flight_bytes += padded;
-        self.pace.on_submitted(self.flight_bytes + self.closed_bytes);
+        self.bytes_in_flight += padded;
+        self.pace.on_submitted(self.bytes_in_flight + self.closed_bytes);
         self.last_submit_nanos = now_nanos;
-        self.fly(what, file, offset, padded as u32, batch.lsn, batch.buffer, now_nanos);
+        self.submit_write(what, file, offset, padded as u32, batch.lsn, batch.buffer, now_nanos);
     }
 
     #[allow(clippy::too_many_arguments)]
-    fn fly(&mut self, what: What, file: FileId, offset: u64, len: u32, lsn: Lsn, buffer: Buffer, now: u64) {
-        let number = self.flight_base + self.flights.len() as u64;
-        self.flights.push_back(Flight {
+    fn submit_write(
+        &mut self,
+        what: WriteKind,
+        file: FileId,
+        offset: u64,
+        len: u32,
+        lsn: Lsn,
+        buffer: Buffer,
+        now: u64,
+    ) {
+        let number = self.first_write_number + self.writes.len() as u64;
+        self.writes.push_back(PendingWrite {
             what,
-            state: State::UnderWay,
+            state: WriteState::InFlight,
             file,
             offset,
             len,
@@ -343,16 +352,16 @@ impl<D: Disk> Wal<D> {
         }
         // Until all have succeeded no new batch is submitted.
         self.retry_at = Some(now_nanos.saturating_add(RETRY_NANOS));
-        for (number, flight) in (self.flight_base..).zip(self.flights.iter_mut()) {
-            if flight.state != State::Repeat {
+        for (number, write) in (self.first_write_number..).zip(self.writes.iter_mut()) {
+            if write.state != WriteState::Repeat {
                 continue;
             }
-            let Some(buffer) = flight.buffer.take() else { continue };
-            flight.state = State::UnderWay;
-            flight.repeated = true;
-            flight.submitted_nanos = now_nanos;
+            let Some(buffer) = write.buffer.take() else { continue };
+            write.state = WriteState::InFlight;
+            write.repeated = true;
+            write.submitted_nanos = now_nanos;
             self.stats.writes_repeated += 1;
-            let Flight { file, offset, len, .. } = *flight;
+            let PendingWrite { file, offset, len, .. } = *write;
             self.disk
                 .submit(token(CLASS_WRITE, number), Op::Write { file, offset, buffer, len, durable: true });
         }
@@ -389,15 +398,15 @@ impl<D: Disk> Wal<D> {
     }
 
     fn on_written(&mut self, number: u64, completion: Completion, now_nanos: u64) {
-        let place = number.checked_sub(self.flight_base).and_then(|n| usize::try_from(n).ok());
-        let Some(flight) = place.and_then(|p| self.flights.get_mut(p)) else {
-            unreachable!("write {number} completed, the oldest under way is {}", self.flight_base)
+        let place = number.checked_sub(self.first_write_number).and_then(|n| usize::try_from(n).ok());
+        let Some(write) = place.and_then(|p| self.writes.get_mut(p)) else {
+            unreachable!("write {number} completed, the oldest under way is {}", self.first_write_number)
         };
-        let (what, len, offset) = (flight.what, flight.len, flight.offset);
+        let (what, len, offset) = (write.what, write.len, write.offset);
         match completion.written(offset, len) {
             Ok(()) => {
-                flight.state = State::Done;
-                let nanos = now_nanos.saturating_sub(flight.submitted_nanos);
+                write.state = WriteState::Done;
+                let nanos = now_nanos.saturating_sub(write.submitted_nanos);
                 self.stats.writes += 1;
                 self.stats.write_bytes += u64::from(len);
                 self.stats.write_nanos += nanos;
@@ -405,20 +414,20 @@ impl<D: Disk> Wal<D> {
                 // The mean of about the last sixteen.
                 self.mean_write_nanos = self.mean_write_nanos - self.mean_write_nanos / 16 + nanos / 16;
                 self.last_write_nanos = Some(now_nanos);
-                if matches!(what, What::Batch { .. }) {
+                if matches!(what, WriteKind::Batch { .. }) {
                     self.batches_in_flight -= 1;
-                    self.flight_bytes -= u64::from(len);
-                    let (under_way, may_be) = (self.batches_in_flight, self.options.writes_in_flight);
-                    self.pace.on_written(nanos, under_way, may_be, now_nanos);
+                    self.bytes_in_flight -= u64::from(len);
+                    let (in_flight, may_be) = (self.batches_in_flight, self.options.writes_in_flight);
+                    self.pace.on_written(nanos, in_flight, may_be, now_nanos);
                 }
                 if let Some(buffer) = completion.buffer {
                     self.disk.recycle(buffer);
                 }
-                self.stir_reads();
+                self.wake_reads();
             }
             Err(error) if error.is_out_of_space() || mutant::FAILED_WRITE_REPEATED.on() => {
-                flight.state = State::Repeat;
-                flight.buffer = completion.buffer;
+                write.state = WriteState::Repeat;
+                write.buffer = completion.buffer;
                 self.retry_at = Some(now_nanos.saturating_add(RETRY_NANOS));
                 self.set_health(Health::OutOfSpace);
             }
@@ -431,52 +440,54 @@ impl<D: Disk> Wal<D> {
         if matches!(self.health, Health::Poisoned(_)) {
             return;
         }
-        while self.flights.front().is_some_and(Flight::is_done) {
-            let Some(flight) = self.flights.pop_front() else { break };
-            self.flight_base += 1;
-            match flight.what {
-                What::Batch { ticket, end } => {
+        while self.writes.front().is_some_and(PendingWrite::is_done) {
+            let Some(write) = self.writes.pop_front() else { break };
+            self.first_write_number += 1;
+            match write.what {
+                WriteKind::Batch { ticket, end } => {
                     self.durable = ticket;
                     self.durable_end = end;
                     self.news = true;
                 }
-                What::Header => self.segments.spares.extend(self.segments.held.drain(..)),
-                What::Seal => {}
+                WriteKind::Header => self.segments.spares.extend(self.segments.held.drain(..)),
+                WriteKind::Seal => {}
             }
         }
         if mutant::OLD_SEGMENT_UNSYNCED.on() {
-            let newest = self.flights.back().map(|f| f.file);
-            let done = self.flights.iter().filter(|f| Some(f.file) == newest).take_while(|f| f.is_done());
-            for flight in done {
-                if let What::Batch { ticket, .. } = flight.what {
+            let newest = self.writes.back().map(|f| f.file);
+            let done = self.writes.iter().filter(|f| Some(f.file) == newest).take_while(|f| f.is_done());
+            for write in done {
+                if let WriteKind::Batch { ticket, .. } = write.what {
                     self.durable = self.durable.max(ticket);
                 }
             }
         }
-        let unsettled = |f: &Flight| f.state == State::Repeat || (f.repeated && f.state == State::UnderWay);
-        if self.retry_at.is_some() && !self.flights.iter().any(unsettled) {
+        let unsettled = |f: &PendingWrite| {
+            f.state == WriteState::Repeat || (f.repeated && f.state == WriteState::InFlight)
+        };
+        if self.retry_at.is_some() && !self.writes.iter().any(unsettled) {
             self.retry_at = None;
         }
         self.update_room();
     }
 
     /// The log position up to which everything is on disk or on its way, and the bytes of what waits to be repeated.
-    pub(super) fn flight_at(&self, lsn: Lsn) -> FlightBytes<'_> {
-        let after = self.flights.partition_point(|f| f.lsn <= lsn);
-        for flight in self.flights.iter().take(after).rev() {
-            let What::Batch { end, .. } = flight.what else { continue };
+    pub(super) fn batch_bytes_at(&self, lsn: Lsn) -> BatchBytes<'_> {
+        let after = self.writes.partition_point(|f| f.lsn <= lsn);
+        for write in self.writes.iter().take(after).rev() {
+            let WriteKind::Batch { end, .. } = write.what else { continue };
             if lsn >= end {
                 break;
             }
-            return match (flight.state, &flight.buffer) {
-                (State::Done, _) => FlightBytes::OnDisk,
-                (_, Some(buffer)) => FlightBytes::InMemory(
-                    &buffer.as_slice()[lsn.since(flight.lsn) as usize..flight.len as usize],
+            return match (write.state, &write.buffer) {
+                (WriteState::Done, _) => BatchBytes::OnDisk,
+                (_, Some(buffer)) => BatchBytes::InMemory(
+                    &buffer.as_slice()[lsn.since(write.lsn) as usize..write.len as usize],
                 ),
-                (_, None) => FlightBytes::UnderWay,
+                (_, None) => BatchBytes::InFlight,
             };
         }
-        FlightBytes::OnDisk
+        BatchBytes::OnDisk
     }
 
     pub(super) fn set_health(&mut self, health: Health) {
@@ -502,9 +513,9 @@ impl<D: Disk> Wal<D> {
     /// clean). Nothing later is acknowledged.
     pub(super) fn poison(&mut self, error: DiskError) {
         self.set_health(Health::Poisoned(error));
-        (self.entry_room, self.append_room, self.vital_room, self.reclaim.room) = (0, 0, 0, 0);
+        (self.entry_room, self.append_room, self.reserve_room, self.reclaim.room) = (0, 0, 0, 0);
         self.news = true;
-        self.stir_reads();
+        self.wake_reads();
     }
 
     pub(super) fn out_of_space_error(&self) -> DiskError {
@@ -526,11 +537,11 @@ pub(super) fn put_seal(header: BatchHeader, record: &[u8], out: &mut [u8]) -> u3
 }
 
 /// Where the bytes of a submitted batch are.
-pub(super) enum FlightBytes<'a> {
+pub(super) enum BatchBytes<'a> {
     /// Complete: readable.
     OnDisk,
     /// Waiting to be written again: the bytes from the position asked for.
     InMemory(&'a [u8]),
     /// The disk has them.
-    UnderWay,
+    InFlight,
 }

@@ -170,7 +170,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Whether the log would take what moves it behind a snapshot.
     fn has_room_to_install(&mut self, slot: u32) -> bool {
         let stream = self.io.lanes[slot as usize].stream;
-        self.io.wal.has_vital_room(MOVE_BYTES) || self.io.wal.admit_cure(stream, MOVE_BYTES)
+        self.io.wal.has_reserve_room(MOVE_BYTES) || self.io.wal.admit_repair(stream, MOVE_BYTES)
     }
 
     /// Whether a snapshot of the group comes from another node, or is being installed.

@@ -53,7 +53,7 @@ impl Replicas {
         }
         if !lived.is_over {
             let committed = self.committed.get(&group);
-            let is_buried = committed.is_some_and(|(_, membership)| membership.buries(node, lived.last));
+            let is_buried = committed.is_some_and(|(_, membership)| membership.retires(node, lived.last));
             ensure(is_buried, "a replica ends by a removal that is committed", || {
                 format!("{lived:?}, committed is {committed:?}")
             })?;

@@ -9,25 +9,27 @@
 
 use std::collections::BTreeSet;
 
-use super::hole::kind_of;
+use super::classify_block;
 use super::losses::{Place, Verdict};
-use super::mend::{Mending, Part};
-use super::space::Segment;
-use super::{CLASS_SCRUB, Damage, DamageKind, Kind, StreamSlot, Wal, token};
+use super::metadata_repair::{MetadataPart, MetadataRepair};
 use crate::disk::{Completion, Disk, Done, FileId, Op};
-use crate::format::{BLOCK, BatchFault, BatchHeader, Incarnation, Lsn, RECORD_OVERHEAD_MAX, RecordHeader};
+use crate::format::{
+    BLOCK, BatchFault, BatchHeader, Kind, Lsn, RECORD_OVERHEAD_MAX, RecordHeader, SegmentId,
+};
+use crate::wal::space::Segment;
+use crate::wal::{CLASS_SCRUB, Damage, DamageKind, Health, StreamSlot, Wal, token};
 
 /// Bytes of one read, unless a batch is larger.
 const PIECE_BYTES: u64 = 128 << 10;
 /// Damage that waits for the owner, beyond which the scrubber waits, too.
-const UNTOLD_MAX: usize = 256;
+const UNREPORTED_MAX: usize = 256;
 /// Places that are remembered as told.
 const KNOWN_MAX: usize = 4096;
 
 /// Where a walk through a segment stands.
 #[derive(Debug)]
 pub(super) struct Walk {
-    pub(super) incarnation: Incarnation,
+    pub(super) segment_id: SegmentId,
     /// Where the next batch begins.
     lsn: Lsn,
     /// Where it ends: with the segment, or where that was not durable when it began.
@@ -38,11 +40,11 @@ pub(super) struct Walk {
     wanted: u64,
     /// The place that was damaged when it was read first.
     tried: Option<Lsn>,
-    hole: Option<Hole>,
+    hole: Option<DamagedRange>,
 }
 
 #[derive(Clone, Debug)]
-struct Hole {
+struct DamagedRange {
     start: Lsn,
     kind: DamageKind,
     expected_crc: u32,
@@ -50,26 +52,26 @@ struct Hole {
 }
 
 /// What a batch's place holds.
-enum Found {
+enum BatchCheck {
     /// An intact batch, of so many bytes, with this checksum.
     Batch(u64, u32),
     /// The beginning of a batch of so many bytes.
     Longer(u64),
     /// Damage over so many bytes; more may follow.
-    Damage(u64, Hole),
+    Damage(u64, DamagedRange),
 }
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Scrub {
+pub(in crate::wal) struct Scrub {
     bytes_per_s: u64,
     interval_nanos: u64,
     walk: Option<Walk>,
-    pub(super) mending: Mending,
+    pub(super) metadata: MetadataRepair,
     /// Bytes of the read under way.
-    pub(super) under_way: Option<u64>,
+    pub(in crate::wal) in_flight: Option<u64>,
     /// The segment looked at last in this pass.
-    pub(super) after: Incarnation,
+    pub(in crate::wal) after: SegmentId,
     /// When the next read may begin.
     due_nanos: u64,
     began_nanos: u64,
@@ -78,15 +80,15 @@ pub(super) struct Scrub {
 }
 
 impl Scrub {
-    pub(super) fn new(bytes_per_s: u64, interval_s: u32, now_nanos: u64) -> Scrub {
+    pub(in crate::wal) fn new(bytes_per_s: u64, interval_s: u32, now_nanos: u64) -> Scrub {
         let interval_nanos = u64::from(interval_s) * 1_000_000_000;
         Scrub {
             bytes_per_s,
             interval_nanos,
             walk: None,
-            mending: Mending::default(),
-            under_way: None,
-            after: Incarnation::NONE,
+            metadata: MetadataRepair::default(),
+            in_flight: None,
+            after: SegmentId::NONE,
             // All has just been read.
             due_nanos: now_nanos.saturating_add(interval_nanos),
             began_nanos: now_nanos,
@@ -95,9 +97,9 @@ impl Scrub {
     }
 
     /// Looks at this segment next, whatever was planned: a read found damage in it.
-    pub(super) fn hurry(&mut self, incarnation: Incarnation) {
-        if self.walk.is_none() && !self.mending.is_busy() {
-            self.after = Incarnation(incarnation.0.saturating_sub(1));
+    pub(in crate::wal) fn prioritise(&mut self, segment_id: SegmentId) {
+        if self.walk.is_none() && !self.metadata.is_busy() {
+            self.after = SegmentId(segment_id.0.saturating_sub(1));
             self.due_nanos = 0;
         }
     }
@@ -112,27 +114,27 @@ impl<D: Disk> Wal<D> {
     /// Whether nobody else wants the disk's time.
     fn may_scrub(&self) -> bool {
         let disk_is_free = self.closed.is_empty() && self.retry_at.is_none() && self.reader.is_idle();
-        let poisoned = matches!(self.health, super::Health::Poisoned(_));
+        let poisoned = matches!(self.health, Health::Poisoned(_));
         self.scrub.bytes_per_s > 0
-            && self.scrub.under_way.is_none()
+            && self.scrub.in_flight.is_none()
             && disk_is_free
             && !poisoned
-            && self.damage.untold() < UNTOLD_MAX
+            && self.damage.unreported() < UNREPORTED_MAX
     }
 
     /// Begins the next read, if it is time for it. After everything else that a turn submits.
-    pub(super) fn maybe_scrub(&mut self, now_nanos: u64) {
+    pub(in crate::wal) fn maybe_scrub(&mut self, now_nanos: u64) {
         if now_nanos < self.scrub.due_nanos || !self.may_scrub() {
             return;
         }
-        if self.scrub.walk.is_none() && !self.scrub.mending.is_busy() && !self.next_part(now_nanos) {
+        if self.scrub.walk.is_none() && !self.scrub.metadata.is_busy() && !self.next_part(now_nanos) {
             return;
         }
-        if self.scrub.mending.is_busy() {
+        if self.scrub.metadata.is_busy() {
             return self.step_part();
         }
         let Some(walk) = &self.scrub.walk else { return };
-        let Some(segment) = self.segments.by_incarnation(walk.incarnation) else {
+        let Some(segment) = self.segments.by_id(walk.segment_id) else {
             // Nobody needs it any more.
             self.scrub.walk = None;
             return;
@@ -146,15 +148,15 @@ impl<D: Disk> Wal<D> {
 
     /// Begins a read. `number` tells what it is for.
     pub(super) fn scrub_read(&mut self, number: u64, file: FileId, offset: u64, len: u64) {
-        self.scrub.under_way = Some(len);
+        self.scrub.in_flight = Some(len);
         self.stats.scrub_bytes += len;
         let buffer = self.disk.buffer(len as usize);
         self.disk.submit(token(CLASS_SCRUB, number), Op::Read { file, offset, buffer, len: len as u32 });
     }
 
     /// An operation of the scrubber ended: the next one has time.
-    pub(super) fn scrub_rests(&mut self, now_nanos: u64) -> u64 {
-        let len = self.scrub.under_way.take().unwrap_or(0);
+    pub(super) fn throttle_scrub(&mut self, now_nanos: u64) -> u64 {
+        let len = self.scrub.in_flight.take().unwrap_or(0);
         let nanos = len.saturating_mul(1_000_000_000) / self.scrub.bytes_per_s.max(1);
         self.scrub.due_nanos = now_nanos.max(self.scrub.due_nanos).saturating_add(nanos);
         self.news = true;
@@ -164,45 +166,45 @@ impl<D: Disk> Wal<D> {
     /// What comes next: a mark, or the header of the next segment; false if the pass is over.
     fn next_part(&mut self, now_nanos: u64) -> bool {
         let scrub = &mut self.scrub;
-        if scrub.after == Incarnation::NONE && scrub.mending.slots == 0 {
+        if scrub.after == SegmentId::NONE && scrub.metadata.slots == 0 {
             scrub.began_nanos = now_nanos;
         }
-        while scrub.mending.slots < 2 {
-            let slot = scrub.mending.slots;
-            scrub.mending.slots += 1;
+        while scrub.metadata.slots < 2 {
+            let slot = scrub.metadata.slots;
+            scrub.metadata.slots += 1;
             if self.marks.in_slot(slot).is_some() {
-                scrub.mending.look_at(Part::Mark(slot), None);
+                scrub.metadata.begin_check(MetadataPart::Mark(slot), None);
                 return true;
             }
         }
         let Some(segment) = self.segments.begun_after(self.scrub.after, self.durable_end) else {
             let scrub = &mut self.scrub;
-            if scrub.after > Incarnation::NONE {
+            if scrub.after > SegmentId::NONE {
                 self.stats.scrub_passes += 1;
             }
-            (scrub.after, scrub.mending.slots) = (Incarnation::NONE, 0);
+            (scrub.after, scrub.metadata.slots) = (SegmentId::NONE, 0);
             let next = scrub.began_nanos.saturating_add(scrub.interval_nanos);
             // Also where there is nothing to read, a look now and then.
             scrub.due_nanos = next.max(now_nanos.saturating_add(1_000_000_000));
             return false;
         };
-        self.scrub.mending.look_at(Part::Header(segment.incarnation), None);
+        self.scrub.metadata.begin_check(MetadataPart::Header(segment.segment_id), None);
         true
     }
 
     /// The header of a segment was looked at: the batches follow, the first of which names this checksum if it is known.
-    pub(super) fn begin_walk(&mut self, incarnation: Incarnation, crc: Option<u32>) {
+    pub(super) fn begin_walk(&mut self, segment_id: SegmentId, crc: Option<u32>) {
         let durable_end = self.durable_end;
-        let Some(segment) = self.segments.by_incarnation(incarnation) else { return };
+        let Some(segment) = self.segments.by_id(segment_id) else { return };
         let (lsn, end) = (segment.start, segment.end.min(durable_end));
-        self.scrub.walk = Some(Walk { incarnation, lsn, end, crc, wanted: 0, tried: None, hole: None });
+        self.scrub.walk = Some(Walk { segment_id, lsn, end, crc, wanted: 0, tried: None, hole: None });
     }
 
-    pub(super) fn on_scrubbed(&mut self, completion: Completion, now_nanos: u64) {
-        let len = self.scrub_rests(now_nanos);
+    pub(in crate::wal) fn on_scrubbed(&mut self, completion: Completion, now_nanos: u64) {
+        let len = self.throttle_scrub(now_nanos);
         let Some(mut walk) = self.scrub.walk.take() else { unreachable!("a read of no walk ended") };
-        let Some(segment) = self.segments.by_incarnation(walk.incarnation) else {
-            unreachable!("a segment with readers is not given away: {:?}", walk.incarnation)
+        let Some(segment) = self.segments.by_id(walk.segment_id) else {
+            unreachable!("a segment with readers is not given away: {:?}", walk.segment_id)
         };
         segment.readers -= 1;
         let start = segment.start;
@@ -234,9 +236,9 @@ impl<D: Disk> Wal<D> {
         }
         let end = walk.end;
         self.close_hole(&mut walk, end);
-        self.scrub.after = walk.incarnation;
-        if self.has_seal_at(walk.incarnation, end) {
-            self.scrub.mending.look_at(Part::Seal(walk.incarnation), walk.crc);
+        self.scrub.after = walk.segment_id;
+        if self.has_seal_at(walk.segment_id, end) {
+            self.scrub.metadata.begin_check(MetadataPart::Seal(walk.segment_id), walk.crc);
         }
     }
 
@@ -246,24 +248,24 @@ impl<D: Disk> Wal<D> {
         walk.wanted = 0;
         let mut at = 0;
         while walk.lsn < end && data.len() - at >= BLOCK as usize {
-            match judge(walk, &data[at..], start, end) {
-                Found::Longer(_) if is_short => break,
-                Found::Longer(bytes) if at == 0 && bytes > data.len() as u64 => {
+            match check_batch(walk, &data[at..], start, end) {
+                BatchCheck::Longer(_) if is_short => break,
+                BatchCheck::Longer(bytes) if at == 0 && bytes > data.len() as u64 => {
                     walk.wanted = bytes;
                     return;
                 }
-                Found::Longer(_) => return,
-                Found::Batch(bytes, crc) => {
+                BatchCheck::Longer(_) => return,
+                BatchCheck::Batch(bytes, crc) => {
                     self.close_hole(walk, walk.lsn);
                     (walk.lsn, walk.crc) = (walk.lsn.plus(bytes), Some(crc));
                     at += bytes as usize;
                 }
                 // The way from the medium may have done it: once more.
-                Found::Damage(..) if walk.hole.is_none() && walk.tried != Some(walk.lsn) => {
+                BatchCheck::Damage(..) if walk.hole.is_none() && walk.tried != Some(walk.lsn) => {
                     walk.tried = Some(walk.lsn);
                     return;
                 }
-                Found::Damage(bytes, hole) => {
+                BatchCheck::Damage(bytes, hole) => {
                     walk.hole.get_or_insert(hole);
                     (walk.lsn, walk.crc) = (walk.lsn.plus(bytes), None);
                     at += bytes as usize;
@@ -279,14 +281,14 @@ impl<D: Disk> Wal<D> {
             return;
         }
         let kind = DamageKind::LostWrite;
-        walk.hole.get_or_insert(Hole { start: walk.lsn, kind, expected_crc: 0, found_crc: 0 });
+        walk.hole.get_or_insert(DamagedRange { start: walk.lsn, kind, expected_crc: 0, found_crc: 0 });
         (walk.lsn, walk.crc) = (end, None);
     }
 
     /// Ends a hole where an intact batch begins, or the segment ends: what is live in it is looked at or written again.
     fn close_hole(&mut self, walk: &mut Walk, end: Lsn) {
         let Some(hole) = walk.hole.take() else { return };
-        let Some(segment) = self.segments.by_incarnation(walk.incarnation) else { return };
+        let Some(segment) = self.segments.by_id(walk.segment_id) else { return };
         let mut place = hole.place(segment, end);
         let entries = self.entries_between(hole.start, end);
         for &(slot, first, last) in &entries {
@@ -302,7 +304,7 @@ impl<D: Disk> Wal<D> {
             );
             self.stats.scrub_damage += 1;
             if entries.is_empty() {
-                self.tell_place(place);
+                self.report_place(place);
             }
         }
     }
@@ -347,7 +349,7 @@ impl<D: Disk> Wal<D> {
             if !(state || copy || mark) {
                 continue;
             }
-            if self.vital_room < (stream.state.len() + 2 * RECORD_OVERHEAD_MAX) as u64 {
+            if self.reserve_room < (stream.state.len() + 2 * RECORD_OVERHEAD_MAX) as u64 {
                 // The next pass finds it again.
                 return written;
             }
@@ -370,7 +372,7 @@ impl<D: Disk> Wal<D> {
         let verdicts: Vec<(StreamSlot, Verdict)> =
             self.losses.verdicts().filter(|(_, verdict)| inside(verdict.at)).collect();
         for (slot, verdict) in verdicts {
-            self.losses.accuse(slot, Verdict { at: None, ..verdict });
+            self.losses.add_verdict(slot, Verdict { at: None, ..verdict });
             written += 1;
         }
         written
@@ -384,14 +386,14 @@ fn scrub_gap(walk: &mut Walk, len: u64) {
         return;
     }
     let kind = DamageKind::Unreadable;
-    walk.hole.get_or_insert(Hole { start: walk.lsn, kind, expected_crc: 0, found_crc: 0 });
+    walk.hole.get_or_insert(DamagedRange { start: walk.lsn, kind, expected_crc: 0, found_crc: 0 });
     (walk.lsn, walk.crc, walk.wanted) = (walk.lsn.plus(len).min(walk.end), None, 0);
 }
 
-impl Hole {
+impl DamagedRange {
     fn place(&self, segment: &Segment, end: Lsn) -> Damage {
         Damage {
-            segment: segment.incarnation.file_name(),
+            segment: segment.segment_id.file_name(),
             offset: segment.offset(self.start),
             bytes: end.since(self.start),
             kind: self.kind,
@@ -405,29 +407,30 @@ impl Hole {
 }
 
 /// What stands where a walk's next batch should begin.
-fn judge(walk: &Walk, data: &[u8], start: Lsn, end: Lsn) -> Found {
+fn check_batch(walk: &Walk, data: &[u8], start: Lsn, end: Lsn) -> BatchCheck {
     let block = &data[..BLOCK as usize];
-    let hole = |kind, (expected_crc, found_crc)| Hole { start: walk.lsn, kind, expected_crc, found_crc };
-    let damage = |kind| Found::Damage(BLOCK, hole(kind, (0, 0)));
-    let Some(header) = BatchHeader::decode(block) else { return damage(kind_of(block)) };
+    let hole =
+        |kind, (expected_crc, found_crc)| DamagedRange { start: walk.lsn, kind, expected_crc, found_crc };
+    let damage = |kind| BatchCheck::Damage(BLOCK, hole(kind, (0, 0)));
+    let Some(header) = BatchHeader::decode(block) else { return damage(classify_block(block)) };
     if let Err(fault) = header.check_header(block) {
-        return Found::Damage(BLOCK, hole(DamageKind::Checksum, fault.checksums()));
+        return BatchCheck::Damage(BLOCK, hole(DamageKind::Checksum, fault.checksums()));
     }
-    if header.incarnation != walk.incarnation {
+    if header.segment_id != walk.segment_id {
         return damage(DamageKind::Recycled);
     }
     if header.lsn != walk.lsn || header.seal || header.lsn < start || header.lsn.plus(header.padded()) > end {
         return damage(DamageKind::Misdirected);
     }
     if let Some(crc) = walk.crc.filter(|crc| *crc != header.previous_crc) {
-        return Found::Damage(BLOCK, hole(DamageKind::OtherHistory, (crc, header.previous_crc)));
+        return BatchCheck::Damage(BLOCK, hole(DamageKind::OtherHistory, (crc, header.previous_crc)));
     }
     let bytes = header.padded();
     match data.get(..bytes as usize) {
-        None => Found::Longer(bytes),
+        None => BatchCheck::Longer(bytes),
         Some(batch) => match header.check(batch).map_err(BatchFault::checksums) {
-            Ok(()) => Found::Batch(bytes, header.crc),
-            Err(checksums) => Found::Damage(bytes, hole(DamageKind::Checksum, checksums)),
+            Ok(()) => BatchCheck::Batch(bytes, header.crc),
+            Err(checksums) => BatchCheck::Damage(bytes, hole(DamageKind::Checksum, checksums)),
         },
     }
 }

@@ -1,11 +1,12 @@
 //! The last segment of an unclean shutdown, moved: writing always starts in a fresh file, and without this every restart
 //! would leave a mostly empty one behind.
 
-use super::scan::{Chain, Found, perform, scan_segment};
-use super::space::capacity;
-use super::{OpenError, Wal};
+use super::scan::{Chain, SegmentFile, scan_segment};
 use crate::disk::{Disk, DiskError, FileId, Op};
-use crate::format::{BLOCK, BatchHeader, Incarnation, Lsn, SegmentHeader};
+use crate::format::{BLOCK, BatchHeader, Lsn, SegmentHeader, SegmentId};
+use crate::wal::blocking_io::{perform, write_piece};
+use crate::wal::space::capacity;
+use crate::wal::{OpenError, Wal};
 
 /// Bytes of one write.
 pub(super) const PIECE_BYTES: usize = 1 << 20;
@@ -13,17 +14,17 @@ pub(super) const PIECE_BYTES: usize = 1 << 20;
 /// Moves the batches of the last segment, if they fill at most half of one, to the front of the next prepared file and makes
 /// that the active segment. Positions stay what they were. The batches are durable before the header that makes the file
 /// count: until then the old segment is the one that counts. Returns whether it was done; a full disk is no error.
-pub(super) fn move_tail<D: Disk>(wal: &mut Wal<D>, segments: &[Found]) -> Result<bool, OpenError> {
+pub(super) fn move_tail<D: Disk>(wal: &mut Wal<D>, segments: &[SegmentFile]) -> Result<bool, OpenError> {
     let (Some(prepared), Some(last)) = (wal.segments.next_prepared(), wal.segments.last()) else {
         return Ok(false);
     };
-    let (start, end, incarnation) = (last.start, last.end, last.incarnation);
+    let (start, end, segment_id) = (last.start, last.end, last.segment_id);
     let len = end.since(start);
     // What is left must do for the log's own needs and some votes.
     if len + 2 * BLOCK > capacity(prepared.bytes) / 2 {
         return Ok(false);
     }
-    let Some(found) = segments.iter().find(|f| f.incarnation == incarnation) else { return Ok(false) };
+    let Some(found) = segments.iter().find(|f| f.segment_id == segment_id) else { return Ok(false) };
     // What is damaged stays where it is.
     if found.rebuilt.is_some() || wal.recovered.damage.iter().any(|d| d.segment == found.name()) {
         return Ok(false);
@@ -32,15 +33,15 @@ pub(super) fn move_tail<D: Disk>(wal: &mut Wal<D>, segments: &[Found]) -> Result
     let predecessor = wal.segments.before_last();
     let mut header = SegmentHeader {
         log_id: wal.log_id,
-        incarnation: prepared.incarnation,
+        segment_id: prepared.segment_id,
         segment_bytes: prepared.bytes,
         start,
         predecessor,
         previous_crc: old.previous_crc,
         durable_end: wal.durable_end,
         first_live: match predecessor {
-            Incarnation::NONE => prepared.incarnation,
-            _ => wal.segments.first_incarnation().unwrap_or(prepared.incarnation),
+            SegmentId::NONE => prepared.segment_id,
+            _ => wal.segments.first_id().unwrap_or(prepared.segment_id),
         },
         trim: wal.reclaim.trimmed_at,
         crc: 0,
@@ -61,7 +62,7 @@ pub(super) fn move_tail<D: Disk>(wal: &mut Wal<D>, segments: &[Found]) -> Result
 /// The batches of a segment as they look under another header, and the end of their chain; `None` if they do not read any more.
 fn resealed<D: Disk>(
     disk: &mut D,
-    found: &Found,
+    found: &SegmentFile,
     old: &SegmentHeader,
     new: &SegmentHeader,
     end: Lsn,
@@ -72,7 +73,7 @@ fn resealed<D: Disk>(
     let mut on_batch = |batch: &BatchHeader, source: &[u8], _: u64| -> Result<(), OpenError> {
         let at = bytes.len();
         bytes.extend_from_slice(&source[..batch.padded() as usize]);
-        let moved = BatchHeader { incarnation: new.incarnation, previous_crc: crc, ..*batch };
+        let moved = BatchHeader { segment_id: new.segment_id, previous_crc: crc, ..*batch };
         crc = moved.seal(&mut bytes[at..]);
         Ok(())
     };
@@ -95,21 +96,4 @@ fn write<D: Disk>(disk: &mut D, file: FileId, batches: &[u8], header: &[u8]) -> 
     }
     perform(disk, Op::Sync { file })?;
     write_piece(disk, file, 0, header)
-}
-
-pub(super) fn write_piece<D: Disk>(
-    disk: &mut D,
-    file: FileId,
-    offset: u64,
-    piece: &[u8],
-) -> Result<(), DiskError> {
-    let mut buffer = disk.buffer(piece.len());
-    buffer.as_mut_slice()[..piece.len()].copy_from_slice(piece);
-    let len = piece.len() as u32;
-    let written = perform(disk, Op::Write { file, offset, buffer, len, durable: true })?;
-    let whole = written.written(offset, len);
-    if let Some(buffer) = written.buffer {
-        disk.recycle(buffer);
-    }
-    whole
 }

@@ -33,43 +33,32 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use super::scan::{Found, perform, read_pieces};
-use super::taken::Taken;
-use super::{Kind, OpenError, Recovery, StreamId, StreamSlot};
+use super::replay_index::ReplayIndex;
+use super::scan::SegmentFile;
 use crate::disk::{Disk, DiskError, Done, Op};
 use crate::format::{
-    BLOCK, BatchHeader, Incarnation, Lsn, RECORD_OVERHEAD_MAX, Record, RecordFault, RecordHeader, Records,
-    SCATTERED, decode_moves, decode_record,
+    BLOCK, BatchHeader, Kind, Lsn, RECORD_OVERHEAD_MAX, Record, RecordFault, RecordHeader, Records,
+    SCATTERED, SegmentId, decode_moves, decode_record,
 };
 use crate::index::Index;
-use crate::wal::EntryHeader;
-
-/// The last rewrite of a stream, or its last replacement as a whole.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Moved {
-    pub(super) slot: StreamSlot,
-    /// Position of its begin record, or of the entry that replaced the whole stream.
-    pub(super) begin: Lsn,
-    /// Position of its end record; `begin` if there is none.
-    pub(super) end: Lsn,
-    /// Entries that it superseded lie up to here at most.
-    pub(super) dead_until: Lsn,
-}
+use crate::wal::blocking_io::{perform, read_pieces};
+use crate::wal::reclaim::LastRewrite;
+use crate::wal::{EntryHeader, OpenError, Recovery, StreamId, StreamSlot};
 
 /// A trim record.
 #[derive(Clone, Debug)]
 struct Trim {
     lsn: Lsn,
-    first_live: Incarnation,
+    first_live: SegmentId,
     moves: Vec<(u64, Lsn)>,
 }
 
 /// A copy in memory; `None` if it is damaged.
-type Held = Option<(EntryHeader, Vec<u8>)>;
+type HeldCopy = Option<(EntryHeader, Vec<u8>)>;
 
 /// A rewrite whose end was not seen yet.
 #[derive(Debug)]
-struct Open {
+struct OpenRewrite {
     stream: u64,
     begin: Lsn,
     /// A trim record says that it is complete.
@@ -80,10 +69,10 @@ struct Open {
     /// A copy is damaged.
     lost: bool,
     /// The copies themselves, `None` for those that are damaged, if the owner may not have seen all the entries.
-    held: Option<Vec<Held>>,
+    held: Option<Vec<HeldCopy>>,
 }
 
-impl Open {
+impl OpenRewrite {
     /// The index of the next copy.
     fn next(&self) -> u64 {
         self.first + self.positions.len() as u64
@@ -92,29 +81,29 @@ impl Open {
 
 /// What recovery knows of rewrites.
 #[derive(Debug, Default)]
-pub(super) struct Moves {
+pub(super) struct RewriteRecovery {
     /// Trim records that may be the newest, oldest first.
     trims: Vec<Trim>,
     /// Streams that the newest trim record names: where the rewrite begins, and the newest entry skipped.
     known: BTreeMap<u64, (Lsn, Lsn)>,
     /// Streams that it names as scattered, see `scattered.rs`.
     pub(super) scattered: BTreeSet<u64>,
-    open: Option<Open>,
+    open: Option<OpenRewrite>,
     /// Complete rewrites, by slot.
-    pub(super) found: BTreeMap<u32, Moved>,
+    pub(super) found: BTreeMap<u32, LastRewrite>,
 }
 
-impl Moves {
+impl RewriteRecovery {
     /// Looks for the newest trim record of a chain of segments, oldest first; `missing` is the one before, if it is not there.
     /// `durable_end` is what marks and segment headers attest.
     pub(super) fn find<D: Disk>(
         disk: &mut D,
-        chain: &[&Found],
-        missing: Incarnation,
+        chain: &[&SegmentFile],
+        missing: SegmentId,
         durable_end: Lsn,
-    ) -> Result<Moves, OpenError> {
-        let mut moves = Moves::default();
-        let intact = |found: &&&Found| found.rebuilt.is_none() && found.header().is_some();
+    ) -> Result<RewriteRecovery, OpenError> {
+        let mut moves = RewriteRecovery::default();
+        let intact = |found: &&&SegmentFile| found.rebuilt.is_none() && found.header().is_some();
         let newest = chain.iter().rev().find(intact).and_then(|found| found.header());
         let (trim, from) = newest.map_or((Lsn(0), Lsn(0)), |header| (header.trim, header.durable_end));
         let mut lost = false;
@@ -135,12 +124,12 @@ impl Moves {
             moves.known = newest.moves.iter().map(|&(stream, begin)| (stream, (begin, Lsn(0)))).collect();
         }
         // Segments are gone, or half gone, and no trim record that can be read has given them up.
-        let oldest = chain.first().map_or(Incarnation::NONE, |found| found.incarnation);
+        let oldest = chain.first().map_or(SegmentId::NONE, |found| found.segment_id);
         let headers = chain.iter().filter_map(|found| found.header());
-        let needed = headers.map(|header| header.first_live).max().unwrap_or(Incarnation::NONE);
+        let needed = headers.map(|header| header.first_live).max().unwrap_or(SegmentId::NONE);
         let trimmed = moves.first_live();
-        if lost || (missing != Incarnation::NONE && oldest > trimmed) || needed > trimmed.max(oldest) {
-            moves.known = Survey::of(disk, chain, durable_end)?;
+        if lost || (missing != SegmentId::NONE && oldest > trimmed) || needed > trimmed.max(oldest) {
+            moves.known = RewriteSurvey::of(disk, chain, durable_end)?;
         }
         let scattered = moves.known.iter().filter(|(_, (begin, _))| *begin == SCATTERED);
         moves.scattered = scattered.map(|(stream, _)| *stream).collect();
@@ -149,14 +138,14 @@ impl Moves {
     }
 
     /// The oldest segment that is needed.
-    pub(super) fn first_live(&self) -> Incarnation {
-        self.trims.last().map_or(Incarnation::NONE, |trim| trim.first_live)
+    pub(super) fn first_live(&self) -> SegmentId {
+        self.trims.last().map_or(SegmentId::NONE, |trim| trim.first_live)
     }
 
     /// The newest trim record before the end of the log, and what it says is needed.
-    pub(super) fn counted(&self, end: Lsn) -> (Lsn, Incarnation) {
+    pub(super) fn counted(&self, end: Lsn) -> (Lsn, SegmentId) {
         let counted = self.trims.iter().rev().find(|trim| trim.lsn < end);
-        counted.map_or((Lsn(0), Incarnation::NONE), |trim| (trim.lsn, trim.first_live))
+        counted.map_or((Lsn(0), SegmentId::NONE), |trim| (trim.lsn, trim.first_live))
     }
 
     /// Whether an entry's own record does not count, because a rewrite has superseded it.
@@ -175,10 +164,10 @@ impl Moves {
     }
 
     /// The last rewrites of all streams: later trim records have to name them.
-    pub(super) fn into_moved(mut self, index: &mut Index) -> Vec<Moved> {
+    pub(super) fn into_last_rewrites(mut self, index: &mut Index) -> Vec<LastRewrite> {
         for (&stream, &(begin, dead_until)) in &self.known {
             let slot = index.slot(StreamId(stream));
-            self.found.entry(slot.0).or_insert(Moved { slot, begin, end: begin, dead_until });
+            self.found.entry(slot.0).or_insert(LastRewrite { slot, begin, end: begin, dead_until });
         }
         self.found.into_values().collect()
     }
@@ -195,16 +184,16 @@ impl Moves {
         let open = self.open.take().filter(|open| open.known)?;
         let slot = index.slot(StreamId(open.stream));
         let dead_until = self.known.get(&open.stream).map_or(Lsn(0), |known| known.1);
-        self.found.insert(slot.0, Moved { slot, begin: open.begin, end: at, dead_until });
+        self.found.insert(slot.0, LastRewrite { slot, begin: open.begin, end: at, dead_until });
         Some(slot)
     }
 }
 
 /// Records of rewrites, in the order of the log.
-impl Taken {
+impl ReplayIndex {
     /// A rewrite begins, at a position in `at`.
     pub(super) fn rewrite_begins(&mut self, stream: u64, at: Range<Lsn>, first: u64) {
-        let named = self.moves.known.get(&stream).map(|(begin, _)| *begin);
+        let named = self.rewrites.known.get(&stream).map(|(begin, _)| *begin);
         if named.is_some_and(|begin| begin >= at.end) {
             // An older rewrite than the one that a trim record names: what it copied was superseded.
             return;
@@ -214,8 +203,8 @@ impl Taken {
         let unseen = self.index.stream(slot).is_empty() || self.losses.contains(slot) || self.gaps;
         let held = (!known && unseen).then(Vec::new);
         let begin = named.filter(|_| known).unwrap_or(at.start);
-        self.moves.open =
-            Some(Open { stream, begin, known, first, positions: Vec::new(), lost: false, held });
+        self.rewrites.open =
+            Some(OpenRewrite { stream, begin, known, first, positions: Vec::new(), lost: false, held });
     }
 
     /// A copy. The index takes it when it counts; the owner is told of an entry that it has not seen.
@@ -226,14 +215,14 @@ impl Taken {
         record: &Record<'_>,
     ) -> Result<(), String> {
         let RecordHeader { stream, index, tag, note, .. } = record.header;
-        let Some(open) = self.moves.open.as_mut().filter(|open| open.stream == stream) else {
+        let Some(open) = self.rewrites.open.as_mut().filter(|open| open.stream == stream) else {
             return self.stray_copy(recovery, lsn, record);
         };
         if open.known || crate::mutant::REWRITE_NOT_ATOMIC.on() {
             return self.entry(recovery, StreamId(stream), lsn, record);
         }
         if index != open.next() {
-            self.moves.open = None;
+            self.rewrites.open = None;
             return Ok(());
         }
         open.positions.push(lsn);
@@ -256,7 +245,7 @@ impl Taken {
         }
         // Whatever became of the stream, it is there, and the judgement at the end concerns it.
         let slot = self.index.slot(StreamId(stream));
-        if self.moves.known.get(&stream).is_none_or(|(begin, _)| lsn <= *begin) {
+        if self.rewrites.known.get(&stream).is_none_or(|(begin, _)| lsn <= *begin) {
             return Ok(());
         }
         if index >= self.index.stream(slot).next {
@@ -278,13 +267,13 @@ impl Taken {
         first: u64,
         last: u64,
     ) {
-        let Some(open) = self.moves.open.as_mut().filter(|open| open.stream == stream) else { return };
+        let Some(open) = self.rewrites.open.as_mut().filter(|open| open.stream == stream) else { return };
         if open.known {
             let slot = self.index.slot(StreamId(stream));
             return self.lose_entries(recovery, slot, at, first, last);
         }
         if first != open.next() {
-            self.moves.open = None;
+            self.rewrites.open = None;
             return;
         }
         open.lost = true;
@@ -306,14 +295,14 @@ impl Taken {
         first: u64,
         last: Option<u64>,
     ) {
-        let Some(open) = self.moves.open.take().filter(|open| open.stream == stream) else { return };
+        let Some(open) = self.rewrites.open.take().filter(|open| open.stream == stream) else { return };
         let slot = self.index.slot(StreamId(stream));
         let begin = open.begin;
         if open.known {
-            let dead_until = self.moves.known.get(&stream).map_or(Lsn(0), |known| known.1);
+            let dead_until = self.rewrites.known.get(&stream).map_or(Lsn(0), |known| known.1);
             // What was moved in parts before is superseded, however much of it is damaged.
             self.newest_moved.remove(&slot.0);
-            self.moves.found.insert(slot.0, Moved { slot, begin, end, dead_until });
+            self.rewrites.found.insert(slot.0, LastRewrite { slot, begin, end, dead_until });
             return;
         }
         let last = last.unwrap_or(open.next() - 1);
@@ -341,7 +330,7 @@ impl Taken {
         }
         self.note_after(slot);
         self.newest_moved.remove(&slot.0);
-        self.moves.found.insert(slot.0, Moved { slot, begin, end, dead_until });
+        self.rewrites.found.insert(slot.0, LastRewrite { slot, begin, end, dead_until });
     }
 
     /// Copies of a stream that has its entries, all or some of them damaged, take their place. False if they cannot, because
@@ -350,7 +339,7 @@ impl Taken {
         &mut self,
         recovery: &mut dyn Recovery,
         slot: StreamSlot,
-        open: &Open,
+        open: &OpenRewrite,
         end: Lsn,
         last: u64,
     ) -> bool {
@@ -384,12 +373,12 @@ impl Taken {
 }
 
 fn trim_of(lsn: Lsn, record: &Record<'_>) -> Trim {
-    Trim { lsn, first_live: Incarnation(record.header.index), moves: decode_moves(record.payload).collect() }
+    Trim { lsn, first_live: SegmentId(record.header.index), moves: decode_moves(record.payload).collect() }
 }
 
 /// The trim record that a header names; `None` if it is damaged.
-fn trim_at<D: Disk>(disk: &mut D, chain: &[&Found], lsn: Lsn) -> Result<Option<Trim>, DiskError> {
-    let holds = |found: &&&Found| found.header().is_some_and(|header| header.start <= lsn);
+fn trim_at<D: Disk>(disk: &mut D, chain: &[&SegmentFile], lsn: Lsn) -> Result<Option<Trim>, DiskError> {
+    let holds = |found: &&&SegmentFile| found.header().is_some_and(|header| header.start <= lsn);
     let Some(found) = chain.iter().rev().find(holds) else { return Ok(None) };
     let offset = found.offset(lsn);
     let mut bytes = BLOCK;
@@ -416,7 +405,7 @@ fn trim_at<D: Disk>(disk: &mut D, chain: &[&Found], lsn: Lsn) -> Result<Option<T
 /// What a trim record would say, made out of the whole log because the record is damaged: which streams were rewritten or
 /// replaced as a whole, and where.
 #[derive(Default)]
-struct Survey {
+struct RewriteSurvey {
     /// First index of each stream.
     first: BTreeMap<u64, u64>,
     /// The rewrite under way.
@@ -424,15 +413,15 @@ struct Survey {
     moves: BTreeMap<u64, (Lsn, Lsn)>,
 }
 
-impl Survey {
+impl RewriteSurvey {
     fn of<D: Disk>(
         disk: &mut D,
-        chain: &[&Found],
+        chain: &[&SegmentFile],
         durable_end: Lsn,
     ) -> Result<BTreeMap<u64, (Lsn, Lsn)>, DiskError> {
         let mut durable_end = durable_end;
         each_batch(disk, chain, Lsn(0), &mut |batch, _| durable_end = durable_end.max(batch.durable_end))?;
-        let mut survey = Survey::default();
+        let mut survey = RewriteSurvey::default();
         each_batch(disk, chain, Lsn(0), &mut |batch, bytes| {
             for (lsn, record) in Records::new(batch, bytes).flatten().filter(|(lsn, _)| *lsn < durable_end) {
                 survey.take(lsn, &record.header);
@@ -471,7 +460,7 @@ impl Survey {
 /// Hands over the intact batches of a chain from a position on, in order.
 fn each_batch<D: Disk>(
     disk: &mut D,
-    chain: &[&Found],
+    chain: &[&SegmentFile],
     from: Lsn,
     each: &mut dyn FnMut(&BatchHeader, &[u8]),
 ) -> Result<(), DiskError> {
@@ -492,7 +481,7 @@ fn each_batch<D: Disk>(
 /// Hands over the intact batches of a segment in a range of offsets, whether they follow each other or not.
 fn intact_batches<D: Disk>(
     disk: &mut D,
-    found: &Found,
+    found: &SegmentFile,
     offset: u64,
     end: u64,
     start: Lsn,
@@ -503,7 +492,7 @@ fn intact_batches<D: Disk>(
         for block in (0..piece.len()).step_by(BLOCK as usize) {
             let place = at + block as u64;
             let Some(header) = BatchHeader::decode(&piece[block..]) else { continue };
-            let here = header.incarnation == found.incarnation && header.lsn == start.plus(place - BLOCK);
+            let here = header.segment_id == found.segment_id && header.lsn == start.plus(place - BLOCK);
             if !here || place + header.padded() > end || header.seal {
                 continue;
             }

@@ -16,7 +16,7 @@ const BUSY_DEPTH_MIN: u64 = 150;
 const WINDOW_BATCHES: u32 = 16;
 
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct Pacing {
     /// What was under way or full at once lately, divided among as many writes as may be under way and one that is being filled.
     part_bytes: u64,
     /// Writes under way lately, on average, in hundredths.
@@ -28,9 +28,9 @@ pub(super) struct Pace {
     since_nanos: u64,
 }
 
-impl Pace {
-    pub(super) fn new(now_nanos: u64) -> Pace {
-        Pace {
+impl Pacing {
+    pub(super) fn new(now_nanos: u64) -> Pacing {
+        Pacing {
             part_bytes: u64::MAX,
             depth: 0,
             peak_bytes: 0,
@@ -46,10 +46,10 @@ impl Pace {
     }
 
     /// A batch was written, in so much time; so many are still under way, of so many that may be.
-    pub(super) fn on_written(&mut self, nanos: u64, under_way: u32, writes_in_flight: u32, now_nanos: u64) {
+    pub(super) fn on_written(&mut self, nanos: u64, in_flight: u32, writes_in_flight: u32, now_nanos: u64) {
         self.batches += 1;
         self.write_nanos = self.write_nanos.saturating_add(nanos);
-        if under_way > 0 && self.batches < WINDOW_BATCHES {
+        if in_flight > 0 && self.batches < WINDOW_BATCHES {
             return;
         }
         self.part_bytes = (self.peak_bytes / (u64::from(writes_in_flight) + 1)).max(IDLE_BYTES_MIN);
@@ -62,8 +62,8 @@ impl Pace {
 
     /// Whether an open batch of so many bytes and records had better go while so many writes are under way.
     #[inline]
-    pub(super) fn is_worth_a_write(&self, bytes: u64, records: u32, under_way: u32) -> bool {
-        let worth = under_way == 0
+    pub(super) fn is_worth_a_write(&self, bytes: u64, records: u32, in_flight: u32) -> bool {
+        let worth = in_flight == 0
             || self.depth >= BUSY_DEPTH_MIN && (records >= BUSY_RECORDS_MIN || bytes >= BUSY_BYTES_MIN);
         worth && bytes >= self.part_bytes
     }
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn more_writes_at_once_are_worth_it_where_the_disk_is_what_is_waited_for() {
-        let mut pace = Pace::new(0);
+        let mut pace = Pacing::new(0);
         assert!(!pace.is_worth_a_write(1 << 20, 5_000, 0), "nobody knows yet how much comes at once");
         // One write after another.
         let mut now = 0;

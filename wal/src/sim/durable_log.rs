@@ -3,7 +3,7 @@
 
 use super::SimPlatter;
 use crate::disk::ALIGNMENT;
-use crate::format::{BATCH_HEADER_BYTES, BLOCK, BatchHeader, FileName, HeaderBlock, Incarnation, Lsn};
+use crate::format::{BATCH_HEADER_BYTES, BLOCK, BatchHeader, FileName, HeaderBlock, Lsn, SegmentId};
 use crate::format::{SegmentHeader, parse_file_name};
 use crate::offline::{Batch, Record};
 
@@ -51,7 +51,7 @@ pub enum Untrue {
 struct Place {
     name: String,
     start: Lsn,
-    incarnation: Incarnation,
+    segment_id: SegmentId,
     /// Checksum of its header.
     crc: u32,
 }
@@ -66,7 +66,7 @@ pub struct DurableLog {
     chain: Option<u32>,
     /// The end that an open found, and the segment in which the log went on there: the end is final, in older segments nothing that is
     /// behind it counts any more.
-    found: Option<(u64, Incarnation)>,
+    found: Option<(u64, SegmentId)>,
     bytes: Vec<u8>,
 }
 
@@ -85,7 +85,7 @@ impl DurableLog {
     /// A process has opened the log, and found its end at `end`.
     pub fn opened(&mut self, platter: &SimPlatter, end: u64) {
         self.reopened();
-        self.found = segments(platter).map(|place| place.incarnation).max().map(|newest| (end, newest));
+        self.found = segments(platter).map(|place| place.segment_id).max().map(|newest| (end, newest));
     }
 
     /// Where the oldest segment on the medium begins: everything before it is gone.
@@ -121,8 +121,8 @@ impl DurableLog {
     }
 
     /// Whether what a segment has at the position was behind the end that an open found.
-    fn is_cut(&self, incarnation: Incarnation) -> bool {
-        self.found.is_some_and(|(end, newest)| self.lsn >= end && incarnation < newest)
+    fn is_cut(&self, segment_id: SegmentId) -> bool {
+        self.found.is_some_and(|(end, newest)| self.lsn >= end && segment_id < newest)
     }
 
     /// Whether the batch at the position may be the next one of the log.
@@ -132,9 +132,9 @@ impl DurableLog {
             return Err(Untrue::Unchained { at, follows, before });
         }
         match self.found {
-            Some((end, newest)) if self.is_cut(header.incarnation) => Err(Untrue::CameBack {
+            Some((end, newest)) if self.is_cut(header.segment_id) => Err(Untrue::CameBack {
                 at,
-                segment: header.incarnation.file_name(),
+                segment: header.segment_id.file_name(),
                 end,
                 begun: newest.file_name(),
             }),
@@ -151,7 +151,7 @@ impl DurableLog {
             return None;
         }
         let header = BatchHeader::decode(&self.bytes)?;
-        let here = header.incarnation == place.incarnation && header.lsn.0 == self.lsn && !header.seal;
+        let here = header.segment_id == place.segment_id && header.lsn.0 == self.lsn && !header.seal;
         if !here || header.check_header(&self.bytes).is_err() {
             return None;
         }
@@ -170,7 +170,7 @@ impl DurableLog {
         let mut candidates: Vec<Place> = candidates.collect();
         // The one that begins last has it, if it is there at all; of an empty segment and its successor, which begin at the same
         // place, the successor. What an open cut off may begin later than where the log went on, and has it only if the log is wrong.
-        candidates.sort_by_key(|place| (!self.is_cut(place.incarnation), place.start.0, place.incarnation.0));
+        candidates.sort_by_key(|place| (!self.is_cut(place.segment_id), place.start.0, place.segment_id.0));
         while let Some(place) = candidates.pop() {
             self.place = Some(place);
             if self.read_batch(platter).is_some() {
@@ -202,12 +202,12 @@ impl DurableLog {
 fn segments(platter: &SimPlatter) -> impl Iterator<Item = Place> {
     let mut block = vec![0; BLOCK as usize];
     platter.durable_names().into_iter().filter_map(move |name| {
-        let Some(FileName::Segment(incarnation)) = parse_file_name(&name) else { return None };
+        let Some(FileName::Segment(segment_id)) = parse_file_name(&name) else { return None };
         block.fill(0);
         platter.read_durable(&name, 0, &mut block);
         match SegmentHeader::decode(&block) {
-            HeaderBlock::Header(header) if header.incarnation == incarnation => {
-                Some(Place { name, start: header.start, incarnation, crc: header.crc })
+            HeaderBlock::Header(header) if header.segment_id == segment_id => {
+                Some(Place { name, start: header.start, segment_id, crc: header.crc })
             }
             _ => None,
         }
@@ -306,7 +306,7 @@ mod tests {
         let (platter, mut follower, at) = read_log();
         follower.opened(&platter, at);
         follower.find(&platter);
-        let newest = follower.place.clone().unwrap().incarnation;
+        let newest = follower.place.clone().unwrap().segment_id;
         assert!(!follower.is_cut(newest));
         follower.found = Some((at, newest.next()));
         assert!(follower.is_cut(newest));
@@ -317,7 +317,7 @@ mod tests {
     #[test]
     fn a_tail_that_was_cut_and_comes_back_is_seen() {
         let (platter, mut follower, at) = read_log();
-        let newest = segments(&platter).map(|place| place.incarnation).max().unwrap();
+        let newest = segments(&platter).map(|place| place.segment_id).max().unwrap();
         follower.opened(&platter, at);
         follower.clone().follow(&platter, at + 4096, &mut |_| {}).unwrap();
         follower.found = Some((at, newest.next()));

@@ -1,16 +1,16 @@
 //! How short space is, which decides how much haste reclaim makes.
 
-use super::Wal;
 use crate::disk::Disk;
 use crate::mutant;
+use crate::wal::Wal;
 
 /// How short space is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Pressure {
     /// Less than half of what entries may use is used.
-    Calm,
+    Low,
     /// Owners are asked, and after a while what is live is rewritten if a quarter of the log is garbage.
-    Asking,
+    Moderate,
     /// More than three quarters: what is live is rewritten as soon as the owner has heard of it.
     Urgent,
     /// More than seven eighths: at once, and not even the rate is limited, for the alternative is to refuse writers.
@@ -28,8 +28,8 @@ impl<D: Disk> Wal<D> {
         let part = if mutant::PART_IS_ROOM.on() { 0 } else { limit % self.segments.segment_bytes };
         let limit = limit - part;
         let used = match self.segments.used_bytes().saturating_mul(8) / limit.max(1) {
-            0..4 => Pressure::Calm,
-            4..6 => Pressure::Asking,
+            0..4 => Pressure::Low,
+            4..6 => Pressure::Moderate,
             6 => Pressure::Urgent,
             _ => Pressure::Critical,
         };
@@ -38,7 +38,7 @@ impl<D: Disk> Wal<D> {
         let is_short = left < self.segments.segment_bytes / 2 * 3 && !mutant::PART_IS_ROOM.on();
         let used = if is_short { used.max(Pressure::Urgent) } else { used };
         // A round that began early may still have to be fast: what writers leave of the room must do for it.
-        let round = self.reclaim.debt_bytes();
+        let round = self.reclaim.pending_bytes();
         match () {
             () if round == 0 || left > round + round / 2 => used,
             () if left > round => used.max(Pressure::Urgent),
@@ -50,6 +50,6 @@ impl<D: Disk> Wal<D> {
     pub(super) fn is_worth_rewriting(&self) -> bool {
         let dead = self.segments.dead_bytes();
         let enough = self.pressure() >= Pressure::Urgent || dead >= self.segments.used_bytes() / 4;
-        self.pressure() > Pressure::Calm && enough && dead >= self.segments.segment_bytes
+        self.pressure() > Pressure::Low && enough && dead >= self.segments.segment_bytes
     }
 }

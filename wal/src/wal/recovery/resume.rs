@@ -11,22 +11,23 @@
 //!
 //! Not done where the segment is damaged or lost its header: its place in the chain is not known well enough.
 
-use super::Wal;
-use super::scan::Found;
-use super::space::Segment;
-use super::tail::{PIECE_BYTES, write_piece};
+use super::move_tail::PIECE_BYTES;
+use super::scan::SegmentFile;
 use crate::disk::{Disk, DiskError};
-use crate::format::{HeaderBlock, Incarnation};
+use crate::format::{HeaderBlock, SegmentId};
 use crate::mutant;
+use crate::wal::Wal;
+use crate::wal::blocking_io::write_piece;
+use crate::wal::space::Segment;
 
 /// Makes the last segment the active one. False if that cannot be done.
-pub(super) fn resume_last<D: Disk>(wal: &mut Wal<D>, segments: &[Found]) -> Result<bool, DiskError> {
+pub(super) fn resume_last<D: Disk>(wal: &mut Wal<D>, segments: &[SegmentFile]) -> Result<bool, DiskError> {
     // A file that waits to be used, or a later segment that was cut away, means that there is something better.
     if wal.segments.is_active() || wal.segments.prepared_count() > 0 || !wal.segments.spares.is_empty() {
         return Ok(false);
     }
-    let sound = |incarnation: Incarnation| {
-        let found = segments.iter().find(|found| found.incarnation == incarnation)?;
+    let sound = |segment_id: SegmentId| {
+        let found = segments.iter().find(|found| found.segment_id == segment_id)?;
         let damaged = wal.recovered.damage.iter().any(|damage| damage.segment == found.name());
         match &found.head {
             HeaderBlock::Header(header) if found.rebuilt.is_none() && !damaged => Some((*header, found)),
@@ -34,23 +35,23 @@ pub(super) fn resume_last<D: Disk>(wal: &mut Wal<D>, segments: &[Found]) -> Resu
         }
     };
     // Segments without a batch are still there: the newest one says where the log ends.
-    let mut held: Vec<Incarnation> = segments.iter().map(|found| found.incarnation).collect();
-    held.retain(|incarnation| wal.segments.held.iter().any(|spare| spare.name == incarnation.file_name()));
+    let mut held: Vec<SegmentId> = segments.iter().map(|found| found.segment_id).collect();
+    held.retain(|segment_id| wal.segments.held.iter().any(|spare| spare.name == segment_id.file_name()));
     if let Some(newest) = held.last() {
         let Some((header, _)) = sound(*newest) else { return Ok(false) };
-        if held.iter().any(|&incarnation| sound(incarnation).is_none()) || header.start != wal.next_lsn {
+        if held.iter().any(|&segment_id| sound(segment_id).is_none()) || header.start != wal.next_lsn {
             return Ok(false);
         }
-        let files: Vec<_> = held.iter().filter_map(|&incarnation| sound(incarnation)).collect();
+        let files: Vec<_> = held.iter().filter_map(|&segment_id| sound(segment_id)).collect();
         let (start, chain) = (wal.next_lsn, header.crc);
         let files: Vec<_> =
-            files.iter().map(|(_, found)| (found.incarnation, found.file, found.bytes)).collect();
-        for (incarnation, file, bytes) in files {
-            wal.segments.push(Segment::empty(incarnation, file, bytes, start));
+            files.iter().map(|(_, found)| (found.segment_id, found.file, found.bytes)).collect();
+        for (segment_id, file, bytes) in files {
+            wal.segments.push(Segment::empty(segment_id, file, bytes, start));
         }
         wal.segments.held.clear();
         wal.chain = chain;
-    } else if sound(wal.segments.last_incarnation()).is_none() {
+    } else if sound(wal.segments.last_id()).is_none() {
         return Ok(false);
     }
     let resumed = wal.segments.resume() && erase_rest(wal)?;

@@ -2,9 +2,9 @@
 //! block cannot make a stream forget its newest state. Until then the directory of the batch behind it tells that there was
 //! one.
 
-use super::{Kind, StreamSlot, Wal};
+use super::{StreamSlot, Wal};
 use crate::disk::Disk;
-use crate::format::{Lsn, RECORD_OVERHEAD_MAX, RecordHeader};
+use crate::format::{Kind, Lsn, RECORD_OVERHEAD_MAX, RecordHeader};
 
 /// Streams that are looked at in one turn at most.
 const STREAMS_PER_TURN: u32 = 1024;
@@ -28,7 +28,7 @@ impl<D: Disk> Wal<D> {
             if !alone {
                 continue;
             }
-            if self.vital_room < (stream.state.len() + RECORD_OVERHEAD_MAX) as u64 {
+            if self.reserve_room < (stream.state.len() + RECORD_OVERHEAD_MAX) as u64 {
                 self.copy_from = Some(StreamSlot(slot));
                 return;
             }

@@ -15,26 +15,26 @@
 //! When all is read, the entries are read once more, in order, and handed out. A moved entry of a stream that is not named as scattered is
 //! a copy of one that has been handed out, for none of its segments was given up.
 
-use super::losses::Losses;
-use super::scan::read_around;
-use super::space::Segment;
-use super::taken::Taken;
-use super::{Damage, EntryHeader, Kind, Recovery, StreamId, StreamSlot};
+use super::replay_index::ReplayIndex;
 use crate::disk::{Disk, DiskError, FileId};
-use crate::format::{BLOCK, Effect, Lsn, RECORD_OVERHEAD_MAX, Record, RecordFault, decode_record};
+use crate::format::{BLOCK, Effect, Kind, Lsn, RECORD_OVERHEAD_MAX, Record, RecordFault, decode_record};
 use crate::index::Index;
+use crate::wal::blocking_io::read_past_errors;
+use crate::wal::damage::Losses;
+use crate::wal::space::Segment;
+use crate::wal::{Damage, EntryHeader, Recovery, StreamId, StreamSlot};
 
 /// Bytes of one read, unless a record is larger.
 const WINDOW_BYTES: u64 = 256 << 10;
 
-impl Taken {
+impl ReplayIndex {
     /// Whether a record is of the entries of a scattered stream.
     pub(super) fn is_scattered(&self, kind: Kind, stream: u64) -> bool {
         let of_entries = matches!(
             kind,
             Kind::Entry | Kind::Repair | Kind::Moved | Kind::Copy | Kind::RewriteBegin | Kind::RewriteEnd
         );
-        of_entries && self.moves.scattered.contains(&stream)
+        of_entries && self.rewrites.scattered.contains(&stream)
     }
 
     /// Takes a record of a scattered stream's entries.
@@ -120,14 +120,14 @@ impl Taken {
     }
 
     /// Hands out the entries of scattered streams, which are in these segments.
-    pub(super) fn tell_scattered<D: Disk>(
+    pub(super) fn replay_scattered<D: Disk>(
         &mut self,
         disk: &mut D,
         kept: &[Segment],
         recovery: &mut dyn Recovery,
     ) -> Result<(), DiskError> {
         let mut window = Window::default();
-        for id in std::mem::take(&mut self.moves.scattered) {
+        for id in std::mem::take(&mut self.rewrites.scattered) {
             let slot = self.index.slot(StreamId(id));
             fill_gaps(&mut self.index, &mut self.losses, slot);
             let (first, next) = (self.index.stream(slot).first, self.index.stream(slot).next);
@@ -216,7 +216,7 @@ impl Window {
                 return Ok(None);
             }
             wanted = len;
-            self.bytes = read_around(disk, segment.file, from, len)?;
+            self.bytes = read_past_errors(disk, segment.file, from, len)?;
             (self.file, self.offset) = (Some(segment.file), from);
         }
     }

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::space::seal_bytes;
-use super::{AppendError, EntryHeader, Health, Kind, StreamId, StreamSlot, Ticket, Wal};
 use crate::disk::Disk;
-use crate::format::{Lsn, RECORD_OVERHEAD_MAX, RecordHeader};
+use crate::format::{Kind, Lsn, RECORD_OVERHEAD_MAX, RecordHeader};
+use crate::wal::space::seal_bytes;
+use crate::wal::{AppendError, EntryHeader, Health, StreamId, StreamSlot, Ticket, Wal};
 
 /// Bit of a verdict's note: entries from its index on may be lost.
 pub(crate) const VERDICT_TAINTED: u64 = 1;
@@ -15,12 +15,12 @@ pub(crate) const VERDICT_STATE: u64 = 2;
 
 /// What nothing on the disk tells about a stream that may have lost something.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Verdict {
+pub(in crate::wal) struct Verdict {
     /// Entries from here on may be lost.
-    pub(super) tainted_from: Option<u64>,
-    pub(super) state: bool,
+    pub(in crate::wal) tainted_from: Option<u64>,
+    pub(in crate::wal) state: bool,
     /// Where the record that says so is; `None` until it is written.
-    pub(super) at: Option<Lsn>,
+    pub(in crate::wal) at: Option<Lsn>,
 }
 
 /// One stream.
@@ -31,7 +31,7 @@ struct Loss {
     /// Entries that were damaged and where their repair is.
     repaired: BTreeMap<u64, Lsn>,
     /// Entries that were damaged again after they were repaired.
-    in_vain: BTreeSet<u64>,
+    failed_repairs: BTreeSet<u64>,
     verdict: Option<Verdict>,
 }
 
@@ -39,7 +39,7 @@ impl Loss {
     fn is_empty(&self) -> bool {
         self.ranges.is_empty()
             && self.repaired.is_empty()
-            && self.in_vain.is_empty()
+            && self.failed_repairs.is_empty()
             && self.verdict.is_none()
     }
 
@@ -60,7 +60,7 @@ impl Loss {
 
 /// Where an entry is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(in crate::wal) enum Place {
     At(Lsn),
     Damaged,
     Nowhere,
@@ -68,23 +68,23 @@ pub(super) enum Place {
 
 /// All losses of a log, by stream.
 #[derive(Debug, Default)]
-pub(super) struct Losses {
+pub(in crate::wal) struct Losses {
     streams: BTreeMap<u32, Loss>,
     /// Streams that the log never named may have lost something, too.
-    pub(super) unknown: bool,
+    pub(in crate::wal) unknown: bool,
     /// Streams whose verdict waits to be written.
     unwritten: Vec<u32>,
     /// A damaged place whose verdicts are those, to be noted behind them.
-    pub(super) judged: Option<(Lsn, Lsn)>,
+    pub(in crate::wal) judged: Option<(Lsn, Lsn)>,
 }
 
 impl Losses {
     #[inline]
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::wal) fn is_empty(&self) -> bool {
         self.streams.is_empty()
     }
 
-    pub(super) fn contains(&self, slot: StreamSlot) -> bool {
+    pub(in crate::wal) fn contains(&self, slot: StreamSlot) -> bool {
         self.streams.contains_key(&slot.0)
     }
 
@@ -92,12 +92,12 @@ impl Losses {
     pub(super) fn is_open(&self, slot: StreamSlot) -> bool {
         let loss = self.streams.get(&slot.0);
         loss.is_some_and(|loss| {
-            !(loss.ranges.is_empty() && loss.in_vain.is_empty() && loss.verdict.is_none())
+            !(loss.ranges.is_empty() && loss.failed_repairs.is_empty() && loss.verdict.is_none())
         })
     }
 
     /// Entries `first ..= last` are damaged: the stream goes on behind them.
-    pub(super) fn damage(&mut self, slot: StreamSlot, first: u64, last: u64) {
+    pub(in crate::wal) fn damage(&mut self, slot: StreamSlot, first: u64, last: u64) {
         self.replaced(slot, first);
         let ranges = &mut self.streams.entry(slot.0).or_default().ranges;
         match ranges.last_mut() {
@@ -107,22 +107,22 @@ impl Losses {
     }
 
     /// Whether an entry is missing.
-    pub(super) fn is_damaged(&self, slot: StreamSlot, index: u64) -> bool {
+    pub(in crate::wal) fn is_damaged(&self, slot: StreamSlot, index: u64) -> bool {
         self.damaged_to(slot, index).is_some()
     }
 
     /// If an entry is missing: the last one that is missing in a row with it.
-    pub(super) fn damaged_to(&self, slot: StreamSlot, index: u64) -> Option<u64> {
+    pub(in crate::wal) fn damaged_to(&self, slot: StreamSlot, index: u64) -> Option<u64> {
         let ranges = self.ranges(slot);
         ranges.iter().find(|&&(first, last)| (first..=last).contains(&index)).map(|&(_, last)| last)
     }
 
     /// The record of one entry does not read any more. Whether it was a repair.
-    pub(super) fn lose(&mut self, slot: StreamSlot, index: u64) -> bool {
+    pub(in crate::wal) fn lose(&mut self, slot: StreamSlot, index: u64) -> bool {
         let loss = self.streams.entry(slot.0).or_default();
         let came_back = loss.repaired.remove(&index).is_some();
         if came_back {
-            loss.in_vain.insert(index);
+            loss.failed_repairs.insert(index);
         }
         loss.cut(index, index);
         let at = loss.ranges.partition_point(|range| range.1 < index);
@@ -144,23 +144,23 @@ impl Losses {
         repaired.filter(|(_, lsn)| **lsn >= start && **lsn < end).map(|(index, _)| *index).collect()
     }
 
-    fn is_in_vain(&self, slot: StreamSlot, index: u64) -> bool {
-        self.streams.get(&slot.0).is_some_and(|loss| loss.in_vain.contains(&index))
+    fn has_failed_repair(&self, slot: StreamSlot, index: u64) -> bool {
+        self.streams.get(&slot.0).is_some_and(|loss| loss.failed_repairs.contains(&index))
     }
 
-    pub(super) fn ranges(&self, slot: StreamSlot) -> &[(u64, u64)] {
+    pub(in crate::wal) fn ranges(&self, slot: StreamSlot) -> &[(u64, u64)] {
         self.streams.get(&slot.0).map_or(&[], |loss| &loss.ranges)
     }
 
     /// The entry is filled by the record at `lsn`.
-    pub(super) fn repaired(&mut self, slot: StreamSlot, index: u64, lsn: Lsn) {
+    pub(in crate::wal) fn repaired(&mut self, slot: StreamSlot, index: u64, lsn: Lsn) {
         let loss = self.streams.entry(slot.0).or_default();
         loss.cut(index, index);
         loss.repaired.insert(index, lsn);
     }
 
     /// Entries `first ..= last` have another intact record now.
-    pub(super) fn rewritten(&mut self, slot: StreamSlot, first: u64, last: u64) {
+    pub(in crate::wal) fn rewritten(&mut self, slot: StreamSlot, first: u64, last: u64) {
         let Some(loss) = self.streams.get_mut(&slot.0) else { return };
         loss.cut(first, last);
         loss.repaired.retain(|index, _| !(first..=last).contains(index));
@@ -173,20 +173,20 @@ impl Losses {
     }
 
     /// The stream was replaced from `index` on.
-    pub(super) fn replaced(&mut self, slot: StreamSlot, index: u64) {
+    pub(in crate::wal) fn replaced(&mut self, slot: StreamSlot, index: u64) {
         let Some(loss) = self.streams.get_mut(&slot.0) else { return };
         loss.cut(index, u64::MAX - 1);
         loss.repaired.split_off(&index);
-        loss.in_vain.split_off(&index);
+        loss.failed_repairs.split_off(&index);
         self.forget_if_empty(slot);
     }
 
     /// Entries up to `index` are gone.
-    pub(super) fn compacted(&mut self, slot: StreamSlot, index: u64) {
+    pub(in crate::wal) fn compacted(&mut self, slot: StreamSlot, index: u64) {
         let Some(loss) = self.streams.get_mut(&slot.0) else { return };
         loss.cut(0, index);
         loss.repaired = loss.repaired.split_off(&index.saturating_add(1));
-        loss.in_vain = loss.in_vain.split_off(&index.saturating_add(1));
+        loss.failed_repairs = loss.failed_repairs.split_off(&index.saturating_add(1));
         self.forget_if_empty(slot);
     }
 
@@ -196,12 +196,12 @@ impl Losses {
         }
     }
 
-    pub(super) fn verdict(&self, slot: StreamSlot) -> Option<Verdict> {
+    pub(in crate::wal) fn verdict(&self, slot: StreamSlot) -> Option<Verdict> {
         self.streams.get(&slot.0)?.verdict
     }
 
     /// Adds to what is held against a stream.
-    pub(super) fn accuse(&mut self, slot: StreamSlot, new: Verdict) {
+    pub(in crate::wal) fn add_verdict(&mut self, slot: StreamSlot, new: Verdict) {
         let loss = self.streams.entry(slot.0).or_default();
         let old = loss.verdict.unwrap_or(Verdict { tainted_from: None, state: false, at: None });
         let tainted_from = match (old.tainted_from, new.tainted_from) {
@@ -214,19 +214,19 @@ impl Losses {
         }
     }
 
-    /// As [`Losses::accuse`], unless a record says so much already.
-    pub(super) fn accuse_once(&mut self, slot: StreamSlot, new: Verdict) {
+    /// As [`Losses::add_verdict`], unless a record says so much already.
+    pub(in crate::wal) fn add_verdict_once(&mut self, slot: StreamSlot, new: Verdict) {
         let known = self.verdict(slot).is_some_and(|old| {
             let tainted = new.tainted_from.is_none_or(|n| old.tainted_from.is_some_and(|o| o <= n));
             old.at.is_some() && tainted && (old.state || !new.state)
         });
         if !known {
-            self.accuse(slot, new);
+            self.add_verdict(slot, new);
         }
     }
 
     /// The owner has dealt with the verdict.
-    pub(super) fn heal(&mut self, slot: StreamSlot) {
+    pub(in crate::wal) fn heal(&mut self, slot: StreamSlot) {
         if let Some(loss) = self.streams.get_mut(&slot.0) {
             loss.verdict = None;
             self.forget_if_empty(slot);
@@ -234,12 +234,12 @@ impl Losses {
     }
 
     /// Streams with a verdict, and what it is.
-    pub(super) fn verdicts(&self) -> impl Iterator<Item = (StreamSlot, Verdict)> {
+    pub(in crate::wal) fn verdicts(&self) -> impl Iterator<Item = (StreamSlot, Verdict)> {
         self.streams.iter().filter_map(|(slot, loss)| Some((StreamSlot(*slot), loss.verdict?)))
     }
 
     /// The oldest verdict's record: it is needed until the owner has dealt with it.
-    pub(super) fn oldest_verdict(&self) -> Option<Lsn> {
+    pub(in crate::wal) fn oldest_verdict(&self) -> Option<Lsn> {
         self.verdicts().filter_map(|(_, verdict)| verdict.at).min()
     }
 }
@@ -259,7 +259,7 @@ impl<D: Disk> Wal<D> {
         payload: &[u8],
     ) -> Result<Ticket, AppendError> {
         let bytes = (payload.len() + RECORD_OVERHEAD_MAX) as u64;
-        let has_room = bytes <= self.append_room || self.admit_cure(stream, bytes);
+        let has_room = bytes <= self.append_room || self.admit_repair(stream, bytes);
         if !has_room || payload.len() > self.options.payload_bytes_max as usize {
             return Err(self.refuse(payload.len() as u64, true));
         }
@@ -268,7 +268,7 @@ impl<D: Disk> Wal<D> {
         if !self.losses.is_damaged(stream, index) {
             return Err(AppendError::NotDamaged { stream: id.0, index });
         }
-        if self.losses.is_in_vain(stream, index) {
+        if self.losses.has_failed_repair(stream, index) {
             return Err(AppendError::RepairInVain { stream: id.0, index });
         }
         let record = RecordHeader { kind: Kind::Repair, stream: id.0, index, tag, note };
@@ -283,7 +283,7 @@ impl<D: Disk> Wal<D> {
     /// A lost entry cannot be moved. If the oldest segment of a full log has one, nothing becomes free before the owner has put the entry
     /// back, replaced it, or compacted the stream beyond it.
     #[cold]
-    pub fn admit_cure(&mut self, stream: StreamSlot, bytes: u64) -> bool {
+    pub fn admit_repair(&mut self, stream: StreamSlot, bytes: u64) -> bool {
         if !self.losses.is_open(stream) || matches!(self.health, Health::Poisoned(_)) {
             return false;
         }
@@ -296,7 +296,7 @@ impl<D: Disk> Wal<D> {
         let is_admitted = is_needed && bytes + kept <= self.reclaim.room;
         if is_admitted {
             self.append_room = self.append_room.max(bytes);
-            self.vital_room = self.vital_room.max(bytes);
+            self.reserve_room = self.reserve_room.max(bytes);
         }
         is_admitted
     }
@@ -309,7 +309,7 @@ impl<D: Disk> Wal<D> {
         if self.losses.verdict(stream).is_none() {
             return Ok(self.last_ticket());
         }
-        self.admit_vital(stream, 0)?;
+        self.admit_to_reserve(stream, 0)?;
         let id = self.index.stream(stream).id;
         let record = RecordHeader { kind: Kind::Healed, stream: id.0, index: 0, tag: 0, note: 0 };
         let (_, ticket) = self.put(&record, &[]);
@@ -337,15 +337,15 @@ impl<D: Disk> Wal<D> {
 
     /// The handle of a stream that the log did not know while it knows that it lost unknown streams.
     #[cold]
-    pub(super) fn accuse_stranger(&mut self, slot: StreamSlot) {
-        self.losses.accuse(slot, Verdict { tainted_from: Some(0), state: true, at: None });
+    pub(in crate::wal) fn taint_new_stream(&mut self, slot: StreamSlot) {
+        self.losses.add_verdict(slot, Verdict { tainted_from: Some(0), state: true, at: None });
         self.write_verdicts();
     }
 
     /// Writes verdicts that are not on disk, so that they outlive what this process will write to their streams.
-    pub(super) fn write_verdicts(&mut self) {
+    pub(in crate::wal) fn write_verdicts(&mut self) {
         // No segment is given up before they are written.
-        let has_room = |wal: &Wal<D>| wal.vital_room.max(wal.reclaim.room) >= RECORD_OVERHEAD_MAX as u64;
+        let has_room = |wal: &Wal<D>| wal.reserve_room.max(wal.reclaim.room) >= RECORD_OVERHEAD_MAX as u64;
         while let Some(&slot) = self.losses.unwritten.last() {
             if !has_room(self) {
                 return;
@@ -354,7 +354,7 @@ impl<D: Disk> Wal<D> {
             let slot = StreamSlot(slot);
             let Some(verdict) = self.losses.verdict(slot) else { continue };
             let at = self.put_verdict(self.index.stream(slot).id, verdict);
-            self.losses.accuse(slot, Verdict { at: Some(at), ..verdict });
+            self.losses.add_verdict(slot, Verdict { at: Some(at), ..verdict });
         }
         if has_room(self)
             && let Some((start, end)) = self.losses.judged.take()
@@ -372,12 +372,12 @@ impl<D: Disk> Wal<D> {
         self.put(&record, &[]).0
     }
 
-    pub(super) fn has_unwritten_verdicts(&self) -> bool {
+    pub(in crate::wal) fn has_unwritten_verdicts(&self) -> bool {
         !self.losses.unwritten.is_empty() || self.losses.judged.is_some()
     }
 
     /// Where the record of an entry is.
-    pub(super) fn place_of(&self, slot: StreamSlot, index: u64) -> Place {
+    pub(in crate::wal) fn place_of(&self, slot: StreamSlot, index: u64) -> Place {
         let Some(lsn) = self.index.stream(slot).lsn(index) else { return Place::Nowhere };
         if self.losses.is_empty() {
             return Place::At(lsn);
@@ -417,8 +417,8 @@ mod tests {
     fn verdicts_add_up_until_they_are_healed() {
         let mut losses = Losses::default();
         let slot = StreamSlot(0);
-        losses.accuse(slot, Verdict { tainted_from: Some(9), state: false, at: Some(Lsn(8)) });
-        losses.accuse(slot, Verdict { tainted_from: None, state: true, at: Some(Lsn(64)) });
+        losses.add_verdict(slot, Verdict { tainted_from: Some(9), state: false, at: Some(Lsn(8)) });
+        losses.add_verdict(slot, Verdict { tainted_from: None, state: true, at: Some(Lsn(64)) });
         let both = Verdict { tainted_from: Some(9), state: true, at: Some(Lsn(64)) };
         assert_eq!(losses.verdict(slot), Some(both));
         assert_eq!(losses.oldest_verdict(), Some(Lsn(64)));

@@ -1,18 +1,19 @@
 //! Following the chain of batches through all segments: every record is taken, a torn tail is cut, damage to what was durable
 //! is named and passed over.
 
-use super::hole::{Directory, Site};
-use super::marks::FoundMarks;
-use super::moved::Moves;
-use super::scan::{Chain, Damage as Break, Found, attested, read_pieces, scan_segment};
-use super::space::Segment;
-use super::taken::Taken;
-use super::{Damage, DamageKind, OpenError, Recovered, Recovery};
+use super::hole::{DamageSite, HoleDirectory};
+use super::replay_index::ReplayIndex;
+use super::rewrite_recovery::RewriteRecovery;
+use super::scan::{Chain, ChainBreak, SegmentFile, attested, scan_segment};
 use crate::disk::{Disk, DiskError};
 use crate::format::{
-    BLOCK, BatchHeader, HeaderBlock, Incarnation, Kind, LINK_UNKNOWN, Lsn, Records, SegmentHeader,
+    BLOCK, BatchHeader, HeaderBlock, Kind, LINK_UNKNOWN, Lsn, Records, SegmentHeader, SegmentId,
 };
 use crate::mutant;
+use crate::wal::blocking_io::read_pieces;
+use crate::wal::marks::FoundMarks;
+use crate::wal::space::Segment;
+use crate::wal::{Damage, DamageKind, OpenError, Recovered, Recovery};
 
 /// What following the chain came to.
 pub(super) struct Replay {
@@ -21,18 +22,18 @@ pub(super) struct Replay {
     /// Segments of the chain that nobody needs and that were not read.
     pub(super) skipped: Vec<Segment>,
     /// The oldest segment that is needed, as headers say.
-    pub(super) needed: Incarnation,
+    pub(super) needed: SegmentId,
     pub(super) chain: Chain,
     /// The highest known end of the durable prefix.
     pub(super) durable_end: Lsn,
     /// Everything that attests a `durable_end` was looked at.
     attested: bool,
-    pub(super) taken: Taken,
+    pub(super) records: ReplayIndex,
     pub(super) recovered: Recovered,
 }
 
 /// How a segment ended.
-enum End {
+enum SegmentEnd {
     /// Where the next one starts.
     Reached,
     /// The log ends in it.
@@ -40,12 +41,12 @@ enum End {
 }
 
 /// A segment of the chain on its way.
-struct Stretch<'a> {
-    found: &'a Found,
+struct SegmentSpan<'a> {
+    found: &'a SegmentFile,
     header: SegmentHeader,
     /// Where the next segment starts.
     limit: Option<Lsn>,
-    next: Option<&'a Found>,
+    next: Option<&'a SegmentFile>,
 }
 
 impl Replay {
@@ -53,11 +54,11 @@ impl Replay {
         Replay {
             kept: Vec::new(),
             skipped: Vec::new(),
-            needed: Incarnation::NONE,
+            needed: SegmentId::NONE,
             chain: Chain { lsn: Lsn(0), crc: None },
             durable_end: Lsn(0),
             attested: false,
-            taken: Taken::new(),
+            records: ReplayIndex::new(),
             recovered: Recovered::default(),
         }
     }
@@ -66,19 +67,19 @@ impl Replay {
     pub(super) fn follow<D: Disk>(
         &mut self,
         disk: &mut D,
-        segments: &[Found],
+        segments: &[SegmentFile],
         marks: &FoundMarks,
         recovery: &mut dyn Recovery,
     ) -> Result<(), OpenError> {
         let (mut chain, missing) = chain_of(segments);
-        let oldest = chain.first().map_or(Incarnation::NONE, |f| f.incarnation);
+        let oldest = chain.first().map_or(SegmentId::NONE, |f| f.segment_id);
         self.durable_end = marks.durable_end;
         for header in chain.iter().filter_map(|f| f.header()) {
             self.durable_end = self.durable_end.max(header.durable_end);
-            self.taken.first_live = self.taken.first_live.max(header.first_live);
+            self.records.first_live = self.records.first_live.max(header.first_live);
         }
-        self.needed = self.taken.first_live;
-        self.taken.moves = Moves::find(disk, &chain, missing, self.durable_end)?;
+        self.needed = self.records.first_live;
+        self.records.rewrites = RewriteRecovery::find(disk, &chain, missing, self.durable_end)?;
         self.skip_segments(&mut chain);
         let total: u64 = chain.iter().map(|f| f.bytes).sum();
         let mut done = 0;
@@ -86,7 +87,7 @@ impl Replay {
             let next = chain.get(number + 1).copied();
             let Some(header) = found.header().copied() else {
                 let at = head_damage(found);
-                if !self.is_tail(disk, segments, found, &at)? {
+                if !self.is_torn_tail(disk, segments, found, &at)? {
                     return Err(self.corrupt(found, &at));
                 }
                 self.recovered.cut = Some((found.name(), 0));
@@ -95,32 +96,32 @@ impl Replay {
             if number == 0 {
                 let crc = found.rebuilt.is_none().then_some(header.previous_crc);
                 self.chain = Chain { lsn: header.start, crc };
-                self.taken.begins_late = header.start > Lsn(0);
+                self.records.begins_late = header.start > Lsn(0);
             }
             if self.enter(disk, segments, found, &header)? {
                 break;
             }
-            let successor = next.filter(|n| follows(n, found)).and_then(Found::header);
-            let stretch = Stretch { found, header, limit: successor.map(|h| h.start), next };
-            let end = self.segment(disk, segments, &stretch, marks, recovery)?;
+            let successor = next.filter(|n| follows(n, found)).and_then(SegmentFile::header);
+            let span = SegmentSpan { found, header, limit: successor.map(|h| h.start), next };
+            let end = self.segment(disk, segments, &span, marks, recovery)?;
             self.kept.push(Segment {
                 header: found.rebuilt.is_none().then_some(header),
                 end: self.chain.lsn,
-                entries: std::mem::take(&mut self.taken.entries),
-                ..Segment::empty(found.incarnation, found.file, found.bytes, header.start)
+                entries: std::mem::take(&mut self.records.entries),
+                ..Segment::empty(found.segment_id, found.file, found.bytes, header.start)
             });
             self.recovered.segments += 1;
             done += found.bytes;
             recovery.progress(done, total);
-            if let End::Cut = end {
+            if let SegmentEnd::Cut = end {
                 break;
             }
         }
         self.check_end(disk, segments, &chain)?;
-        self.taken.tell_scattered(disk, &self.kept, recovery)?;
-        let newest = chain.last().map_or(Incarnation::NONE, |found| found.incarnation);
+        self.records.replay_scattered(disk, &self.kept, recovery)?;
+        let newest = chain.last().map_or(SegmentId::NONE, |found| found.segment_id);
         self.recovered.damage.splice(0..0, marks.certain_damage(self.chain.lsn, newest));
-        if missing != Incarnation::NONE && self.taken.first_live < oldest {
+        if missing != SegmentId::NONE && self.records.first_live < oldest {
             return Err(OpenError::MissingSegment { segment: missing.file_name() });
         }
         Ok(())
@@ -128,15 +129,15 @@ impl Replay {
 
     /// Takes segments off the front of a chain that are not needed: without the others of their streams' records, which are
     /// gone, they would make no sense.
-    fn skip_segments(&mut self, chain: &mut Vec<&Found>) {
-        self.taken.first_live = self.taken.first_live.max(self.taken.moves.first_live());
-        let first_live = self.taken.first_live;
-        let kept = chain.split_off(chain.partition_point(|found| found.incarnation < first_live));
+    fn skip_segments(&mut self, chain: &mut Vec<&SegmentFile>) {
+        self.records.first_live = self.records.first_live.max(self.records.rewrites.first_live());
+        let first_live = self.records.first_live;
+        let kept = chain.split_off(chain.partition_point(|found| found.segment_id < first_live));
         let skipped = std::mem::replace(chain, kept);
         let ends = skipped.iter().skip(1).chain(chain.first()).map(|next| next.header().map(|h| h.start));
         for (found, end) in skipped.iter().zip(ends) {
             let (Some(header), Some(end)) = (found.header(), end) else { continue };
-            let segment = Segment::empty(found.incarnation, found.file, found.bytes, header.start);
+            let segment = Segment::empty(found.segment_id, found.file, found.bytes, header.start);
             self.skipped.push(Segment { end, ..segment });
         }
     }
@@ -145,8 +146,8 @@ impl Replay {
     fn enter<D: Disk>(
         &mut self,
         disk: &mut D,
-        segments: &[Found],
-        found: &Found,
+        segments: &[SegmentFile],
+        found: &SegmentFile,
         header: &SegmentHeader,
     ) -> Result<bool, OpenError> {
         let rebuilt = found.rebuilt.is_some();
@@ -161,9 +162,9 @@ impl Replay {
             HeaderBlock::Damaged { stored, computed } => (stored, computed),
             _ => (self.chain.crc.unwrap_or(0), header.previous_crc),
         };
-        let at = Break { offset: 0, expected_crc, found_crc };
+        let at = ChainBreak { offset: 0, expected_crc, found_crc };
         // A header that is lost was not durable, unless something says so.
-        if self.is_tail(disk, segments, found, &at)? {
+        if self.is_torn_tail(disk, segments, found, &at)? {
             self.recovered.cut = Some((found.name(), 0));
             return Ok(true);
         }
@@ -189,33 +190,33 @@ impl Replay {
     fn segment<D: Disk>(
         &mut self,
         disk: &mut D,
-        segments: &[Found],
-        stretch: &Stretch<'_>,
+        segments: &[SegmentFile],
+        span: &SegmentSpan<'_>,
         marks: &FoundMarks,
         recovery: &mut dyn Recovery,
-    ) -> Result<End, OpenError> {
-        let found = stretch.found;
-        while let Some(at) = self.scan(disk, stretch, recovery)? {
-            if self.is_tail(disk, segments, found, &at)? {
+    ) -> Result<SegmentEnd, OpenError> {
+        let found = span.found;
+        while let Some(at) = self.scan(disk, span, recovery)? {
+            if self.is_torn_tail(disk, segments, found, &at)? {
                 self.recovered.cut = Some((found.name(), at.offset));
-                return Ok(End::Cut);
+                return Ok(SegmentEnd::Cut);
             }
             // How far the damage reaches must not depend on a mark that the next open does not find any more.
-            self.look_behind(disk, segments, found, &at)?;
-            let site = Site {
+            self.find_durable_end(disk, segments, found, &at)?;
+            let site = DamageSite {
                 found,
                 chain: self.chain,
-                limit: stretch.limit,
-                next: stretch.next,
+                limit: span.limit,
+                next: span.next,
                 durable_end: self.durable_end,
                 mark: marks.newest.as_ref(),
             };
-            if stretch.limit.is_none() && site.is_sealed(disk)? {
+            if span.limit.is_none() && site.is_sealed(disk)? {
                 // The log went on in a segment that is not there.
-                return Err(OpenError::MissingSegment { segment: found.incarnation.next().file_name() });
+                return Err(OpenError::MissingSegment { segment: found.segment_id.next().file_name() });
             }
             let hole = site.survey(disk)?;
-            let elsewhere = stretch.limit.is_none() && stretch.next.is_some();
+            let elsewhere = span.limit.is_none() && span.next.is_some();
             if elsewhere || found.offset(hole.end) > found.bytes {
                 return Err(self.corrupt(found, &at));
             }
@@ -232,40 +233,40 @@ impl Replay {
                 found_crc,
                 entries: Vec::new(),
                 states: Vec::new(),
-                is_exact: matches!(hole.directory, Directory::Whole(_)),
+                is_exact: matches!(hole.directory, HoleDirectory::Whole(_)),
             };
-            self.taken.take_hole(recovery, &hole, &mut damage);
+            self.records.take_hole(recovery, &hole, &mut damage);
             self.recovered.damage.push(damage);
             self.chain = Chain { lsn: hole.end, crc: hole.head.map(|head| head.crc) };
         }
-        Ok(End::Reached)
+        Ok(SegmentEnd::Reached)
     }
 
     fn scan<D: Disk>(
         &mut self,
         disk: &mut D,
-        stretch: &Stretch<'_>,
+        span: &SegmentSpan<'_>,
         recovery: &mut dyn Recovery,
-    ) -> Result<Option<Break>, OpenError> {
+    ) -> Result<Option<ChainBreak>, OpenError> {
         let mut chain = self.chain;
-        let found = stretch.found;
+        let found = span.found;
         let mut on_batch = |batch: &BatchHeader, bytes: &[u8], offset: u64| -> Result<(), OpenError> {
             self.durable_end = self.durable_end.max(batch.durable_end);
             self.recovered.batches += 1;
             self.recovered.bytes += batch.padded();
-            self.taken.begin(batch);
+            self.records.begin(batch);
             let mut records = 0;
             for record in Records::new(batch, bytes) {
                 let malformed = |why: String| OpenError::Malformed { segment: found.name(), offset, why };
                 let (lsn, record) =
                     record.map_err(|fault| malformed(format!("record {records}: {fault:?}")))?;
-                self.taken.take(recovery, lsn, &record).map_err(malformed)?;
+                self.records.take(recovery, lsn, &record).map_err(malformed)?;
                 records += u64::from(record.header.kind != Kind::Directory);
             }
             self.recovered.records += records;
             Ok(())
         };
-        let (header, limit) = (&stretch.header, stretch.limit);
+        let (header, limit) = (&span.header, span.limit);
         let damage = scan_segment(disk, found, header, limit, &mut chain, &mut on_batch)??;
         self.chain = chain;
         Ok(damage)
@@ -273,34 +274,34 @@ impl Replay {
 
     /// Whether nothing was durable from the place on where the chain stands. Everything behind it is looked through for what it
     /// attests, once.
-    fn is_tail<D: Disk>(
+    fn is_torn_tail<D: Disk>(
         &mut self,
         disk: &mut D,
-        segments: &[Found],
-        found: &Found,
-        at: &Break,
+        segments: &[SegmentFile],
+        found: &SegmentFile,
+        at: &ChainBreak,
     ) -> Result<bool, OpenError> {
         if self.chain.lsn < self.durable_end && !mutant::CUT_ACKNOWLEDGED.on() {
             return Ok(false);
         }
-        self.look_behind(disk, segments, found, at)?;
+        self.find_durable_end(disk, segments, found, at)?;
         Ok(self.chain.lsn >= self.durable_end || mutant::CUT_ACKNOWLEDGED.on())
     }
 
     /// Looks through everything behind the place for what it attests, once.
-    fn look_behind<D: Disk>(
+    fn find_durable_end<D: Disk>(
         &mut self,
         disk: &mut D,
-        segments: &[Found],
-        found: &Found,
-        at: &Break,
+        segments: &[SegmentFile],
+        found: &SegmentFile,
+        at: &ChainBreak,
     ) -> Result<(), OpenError> {
         if self.attested {
             return Ok(());
         }
         self.attested = true;
-        for later in segments.iter().filter(|f| f.incarnation >= found.incarnation) {
-            let offset = if later.incarnation == found.incarnation { at.offset } else { BLOCK };
+        for later in segments.iter().filter(|f| f.segment_id >= found.segment_id) {
+            let offset = if later.segment_id == found.segment_id { at.offset } else { BLOCK };
             self.durable_end = self.durable_end.max(attested(disk, later, offset)?);
             if let Some(header) = later.header() {
                 self.durable_end = self.durable_end.max(header.durable_end);
@@ -313,16 +314,16 @@ impl Replay {
     fn check_end<D: Disk>(
         &mut self,
         disk: &mut D,
-        segments: &[Found],
-        chain: &[&Found],
+        segments: &[SegmentFile],
+        chain: &[&SegmentFile],
     ) -> Result<(), OpenError> {
-        let end = chain.last().map_or(Incarnation::NONE, |f| f.incarnation);
-        let next = segments.iter().find(|f| f.incarnation > end);
+        let end = chain.last().map_or(SegmentId::NONE, |f| f.segment_id);
+        let next = segments.iter().find(|f| f.segment_id > end);
         if self.recovered.cut.is_none()
             && let Some(next) = next
         {
             // The last segment was full to its end, or no header is intact: what lies behind still has to be looked at.
-            self.is_tail(disk, segments, next, &Break { offset: BLOCK, ..Break::default() })?;
+            self.is_torn_tail(disk, segments, next, &ChainBreak { offset: BLOCK, ..ChainBreak::default() })?;
         }
         if self.chain.lsn >= self.durable_end || mutant::CUT_ACKNOWLEDGED.on() {
             return Ok(());
@@ -333,7 +334,7 @@ impl Replay {
         }
     }
 
-    fn corrupt(&self, found: &Found, at: &Break) -> OpenError {
+    fn corrupt(&self, found: &SegmentFile, at: &ChainBreak) -> OpenError {
         OpenError::Corrupt {
             segment: found.name(),
             offset: at.offset,
@@ -345,38 +346,38 @@ impl Replay {
 }
 
 /// Whether a segment is the one behind another, as far as its header tells.
-fn follows(next: &Found, found: &Found) -> bool {
-    next.rebuilt.is_some() || next.header().is_some_and(|h| h.predecessor == found.incarnation)
+fn follows(next: &SegmentFile, found: &SegmentFile) -> bool {
+    next.rebuilt.is_some() || next.header().is_some_and(|h| h.predecessor == found.segment_id)
 }
 
 /// A segment without an intact header of its own, as damage.
-fn head_damage(found: &Found) -> Break {
+fn head_damage(found: &SegmentFile) -> ChainBreak {
     match found.head {
         HeaderBlock::Damaged { stored, computed } => {
-            Break { offset: 0, expected_crc: stored, found_crc: computed }
+            ChainBreak { offset: 0, expected_crc: stored, found_crc: computed }
         }
-        _ => Break::default(),
+        _ => ChainBreak::default(),
     }
 }
 
 /// The segments that the newest header leads back to, oldest first, and the first one that is missing.
-fn chain_of(segments: &[Found]) -> (Vec<&Found>, Incarnation) {
+fn chain_of(segments: &[SegmentFile]) -> (Vec<&SegmentFile>, SegmentId) {
     let Some(newest) = segments.iter().rev().find(|f| f.header().is_some()) else {
-        return (Vec::new(), Incarnation::NONE);
+        return (Vec::new(), SegmentId::NONE);
     };
     let mut chain = vec![newest];
     let mut at = newest;
     loop {
-        let below = segments.partition_point(|f| f.incarnation < at.incarnation);
+        let below = segments.partition_point(|f| f.segment_id < at.segment_id);
         let before = match at.header() {
             Some(header) if at.rebuilt.is_none() => {
-                let found = segments.binary_search_by_key(&header.predecessor, |f| f.incarnation);
+                let found = segments.binary_search_by_key(&header.predecessor, |f| f.segment_id);
                 found.map_err(|_| header.predecessor)
             }
             // A header that was lost cannot name its predecessor: it is the one that ends where this one starts.
             _ => {
                 let before = (0..below).rev().find(|&n| segments[n].header().is_some());
-                before.ok_or(Incarnation(at.incarnation.0 - 1))
+                before.ok_or(SegmentId(at.segment_id.0 - 1))
             }
         };
         match before {
@@ -384,7 +385,7 @@ fn chain_of(segments: &[Found]) -> (Vec<&Found>, Incarnation) {
                 at = &segments[number];
                 chain.push(at);
             }
-            Ok(_) => break (chain.into_iter().rev().collect(), at.incarnation),
+            Ok(_) => break (chain.into_iter().rev().collect(), at.segment_id),
             Err(missing) => break (chain.into_iter().rev().collect(), missing),
         }
     }
@@ -394,7 +395,7 @@ fn chain_of(segments: &[Found]) -> (Vec<&Found>, Incarnation) {
 /// of the file are looked through.
 pub(super) fn rebuild_header<D: Disk>(
     disk: &mut D,
-    found: &Found,
+    found: &SegmentFile,
     bytes: u64,
 ) -> Result<Option<SegmentHeader>, DiskError> {
     let mut rebuilt = None;
@@ -402,7 +403,7 @@ pub(super) fn rebuild_header<D: Disk>(
         for block in (0..piece.len()).step_by(BLOCK as usize) {
             let Some(batch) = BatchHeader::decode(&piece[block..]) else { continue };
             let offset = at + block as u64 - BLOCK;
-            if batch.incarnation != found.incarnation
+            if batch.segment_id != found.segment_id
                 || batch.seal
                 || batch.lsn.0 < offset
                 || batch.check_header(&piece[block..]).is_err()
@@ -411,13 +412,13 @@ pub(super) fn rebuild_header<D: Disk>(
             }
             rebuilt = Some(SegmentHeader {
                 log_id: 0,
-                incarnation: found.incarnation,
+                segment_id: found.segment_id,
                 segment_bytes: found.bytes,
                 start: Lsn(batch.lsn.0 - offset),
-                predecessor: Incarnation::NONE,
+                predecessor: SegmentId::NONE,
                 previous_crc: 0,
                 durable_end: Lsn(0),
-                first_live: Incarnation::NONE,
+                first_live: SegmentId::NONE,
                 trim: Lsn(0),
                 crc: 0,
             });

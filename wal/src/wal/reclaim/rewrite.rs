@@ -8,11 +8,10 @@ use std::collections::VecDeque;
 
 use super::pressure::Pressure;
 use super::relocate::Relocation;
-use super::{EntryHeader, Kind, StreamSlot, Wal};
 use crate::disk::Disk;
-use crate::format::{BLOCK, Lsn, RECORD_OVERHEAD_MAX, RecordHeader};
+use crate::format::{BLOCK, Kind, Lsn, RECORD_OVERHEAD_MAX, RecordHeader};
 use crate::mutant;
-use crate::wal::moved::Moved;
+use crate::wal::{EntryHeader, StreamSlot, Wal};
 
 /// Payload bytes that are read and put at a time: small enough not to hold up the batches of writers.
 pub(super) const PIECE_BYTES: u32 = 64 << 10;
@@ -29,9 +28,21 @@ const ORDERS_MAX: usize = 1024;
 /// Entries as read.
 pub(super) type Piece = Vec<(EntryHeader, Vec<u8>)>;
 
+/// The last rewrite of a stream, or its last replacement as a whole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::wal) struct LastRewrite {
+    pub(in crate::wal) slot: StreamSlot,
+    /// Position of its begin record, or of the entry that replaced the whole stream.
+    pub(in crate::wal) begin: Lsn,
+    /// Position of its end record; `begin` if there is none.
+    pub(in crate::wal) end: Lsn,
+    /// Entries that it superseded lie up to here at most.
+    pub(in crate::wal) dead_until: Lsn,
+}
+
 /// A stream that is being rewritten.
 #[derive(Debug)]
-struct Job {
+struct RewriteJob {
     stream: StreamSlot,
     first: u64,
     /// The last entry known so far, and where it was.
@@ -42,11 +53,11 @@ struct Job {
     positions: Vec<Lsn>,
     bytes: u64,
     /// What the round counts for it.
-    debt_bytes: u64,
+    pending_bytes: u64,
     piece: Piece,
 }
 
-impl Job {
+impl RewriteJob {
     /// The next entry to be copied.
     fn next(&self) -> u64 {
         self.first + self.positions.len() as u64
@@ -58,7 +69,7 @@ impl Job {
 pub(super) struct Rewriter {
     /// Streams whose owner ordered it.
     orders: VecDeque<StreamSlot>,
-    job: Option<Job>,
+    job: Option<RewriteJob>,
     /// Instead of a job: a stream that is moved in parts.
     pub(super) relocation: Option<Relocation>,
     /// A read is under way; whether it is of the present job.
@@ -75,13 +86,13 @@ impl Rewriter {
     }
 }
 
-pub(super) enum Step {
+pub(super) enum CopyProgress {
     /// Goes on at once.
-    More,
+    Continue,
     /// Waits for a read, for the rate or for room.
     Wait,
     /// Over, one way or another.
-    Over,
+    Done,
 }
 
 impl<D: Disk> Wal<D> {
@@ -92,17 +103,17 @@ impl<D: Disk> Wal<D> {
 
     /// Goes on with the streams of the round.
     pub(super) fn step_rewrites(&mut self, now_nanos: u64) {
-        self.allow(now_nanos);
+        self.refill_allowance(now_nanos);
         let (mut pieces, mut streams) = (0, 0);
         while self.retry_at.is_none() && pieces < PIECES_PER_TURN && streams < STREAMS_PER_TURN {
             if let Some(mut relocation) = self.reclaim.rewriter.relocation.take() {
                 match self.step_relocation(&mut relocation) {
-                    Step::More => pieces += 1,
-                    Step::Over => {
+                    CopyProgress::Continue => pieces += 1,
+                    CopyProgress::Done => {
                         self.end_relocation(&relocation);
                         continue;
                     }
-                    Step::Wait => pieces = PIECES_PER_TURN,
+                    CopyProgress::Wait => pieces = PIECES_PER_TURN,
                 }
                 self.reclaim.rewriter.relocation = Some(relocation);
                 continue;
@@ -114,19 +125,19 @@ impl<D: Disk> Wal<D> {
                 }
                 return;
             };
-            match self.step_job_of(&mut job) {
-                Step::More => pieces += 1,
-                Step::Over => {
-                    self.pay(job.debt_bytes);
+            match self.step_rewrite(&mut job) {
+                CopyProgress::Continue => pieces += 1,
+                CopyProgress::Done => {
+                    self.release_pending(job.pending_bytes);
                     continue;
                 }
-                Step::Wait => pieces = PIECES_PER_TURN,
+                CopyProgress::Wait => pieces = PIECES_PER_TURN,
             }
             self.reclaim.rewriter.job = Some(job);
         }
     }
 
-    fn allow(&mut self, now_nanos: u64) {
+    fn refill_allowance(&mut self, now_nanos: u64) {
         let rate = self.options.reclaim_bytes_per_s;
         let rewriter = &mut self.reclaim.rewriter;
         let nanos = now_nanos.saturating_sub(rewriter.allowed_at).min(1_000_000_000);
@@ -165,14 +176,24 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Begins to rewrite a stream, unless it has no entries, or there is no room for so many bytes or for its name in trim records.
-    fn begin_job(&mut self, stream: StreamSlot, bytes: u64, limit: Lsn, debt_bytes: u64) -> bool {
+    fn begin_job(&mut self, stream: StreamSlot, bytes: u64, limit: Lsn, pending_bytes: u64) -> bool {
         let entries = self.index.stream(stream);
         let (first, last) = (entries.first, entries.next.saturating_sub(1));
         let last_at = entries.lsn(last).filter(|_| !entries.is_empty());
         let fits = self.has_room_to_move(bytes) && self.reclaim.named(limit) < self.moves_max();
         let Some(last_at) = last_at.filter(|_| fits) else { return false };
         let (positions, piece) = (Vec::new(), Vec::new());
-        let job = Job { stream, first, last, last_at, begin: None, positions, bytes: 0, debt_bytes, piece };
+        let job = RewriteJob {
+            stream,
+            first,
+            last,
+            last_at,
+            begin: None,
+            positions,
+            bytes: 0,
+            pending_bytes,
+            piece,
+        };
         self.reclaim.rewriter.job = Some(job);
         if let Some(reading) = &mut self.reclaim.rewriter.reading {
             *reading = false;
@@ -186,7 +207,7 @@ impl<D: Disk> Wal<D> {
         let room = self.reclaim.room;
         let more = self.reclaim.round.as_ref().map_or(0, |round| round.pins.len() as u64);
         // Each stream may take a batch of its own.
-        let round = self.reclaim.debt_bytes().saturating_add(more * BLOCK);
+        let round = self.reclaim.pending_bytes().saturating_add(more * BLOCK);
         bytes <= room && (round <= room || bytes.saturating_add(self.segments.reserve_bytes()) <= room)
     }
 
@@ -198,19 +219,19 @@ impl<D: Disk> Wal<D> {
         let pressure = self.pressure();
         let Some(limit) = self.segments.front().map(|oldest| oldest.end) else { return false };
         let patience = self.patience_nanos();
-        let heard = self.reclaim.is_heard();
+        let heard = self.reclaim.requests_delivered();
         let Some(round) = &mut self.reclaim.round else { return false };
         let may_begin = match pressure {
             Pressure::Critical => true,
             Pressure::Urgent => heard || now_nanos >= round.since_nanos.saturating_add(patience),
-            Pressure::Calm | Pressure::Asking => now_nanos >= round.since_nanos.saturating_add(patience),
+            Pressure::Low | Pressure::Moderate => now_nanos >= round.since_nanos.saturating_add(patience),
         };
         if !may_begin {
             return false;
         }
         let is_worth = self.is_worth_rewriting();
         if !is_worth && !self.is_worth_moving() {
-            self.put_off_round(now_nanos);
+            self.postpone_round(now_nanos);
             return false;
         }
         let Some(round) = &mut self.reclaim.round else { return false };
@@ -219,18 +240,18 @@ impl<D: Disk> Wal<D> {
             return false;
         };
         let rewrites = self.may_rewrite(stream, bytes);
-        let debt_bytes = if rewrites { bytes } else { 0 };
+        let pending_bytes = if rewrites { bytes } else { 0 };
         if !self.pins(stream, limit) {
             self.note_moved_one();
-            self.pay(debt_bytes);
+            self.release_pending(pending_bytes);
             return true;
         }
         // Otherwise it is enough to move a part of the stream, if every program that may open the log knows what that is.
         let as_a_whole = rewrites && (is_worth || self.reclaim.moves_whole_only);
-        if as_a_whole && self.begin_job(stream, bytes, limit, debt_bytes) {
+        if as_a_whole && self.begin_job(stream, bytes, limit, pending_bytes) {
             return true;
         }
-        self.pay(debt_bytes);
+        self.release_pending(pending_bytes);
         // A large stream is its owner's business as long as there is time.
         let is_due = bytes <= self.options.rewrite_bytes_max
             || (pressure >= Pressure::Urgent && !mutant::LARGE_UNMOVED.on());
@@ -254,7 +275,7 @@ impl<D: Disk> Wal<D> {
                 return Some(0);
             }
             let round = self.reclaim.round.as_ref()?;
-            let heard = self.reclaim.is_heard();
+            let heard = self.reclaim.requests_delivered();
             return match self.pressure() {
                 Pressure::Critical => Some(0),
                 Pressure::Urgent if heard => Some(0),
@@ -278,13 +299,13 @@ impl<D: Disk> Wal<D> {
     }
 
     /// What was to be rewritten is, or will not be.
-    fn pay(&mut self, bytes: u64) {
+    fn release_pending(&mut self, bytes: u64) {
         if let Some(round) = &mut self.reclaim.round {
-            round.debt_bytes = round.debt_bytes.saturating_sub(bytes);
+            round.pending_bytes = round.pending_bytes.saturating_sub(bytes);
         }
     }
 
-    fn step_job_of(&mut self, job: &mut Job) -> Step {
+    fn step_rewrite(&mut self, job: &mut RewriteJob) -> CopyProgress {
         if !self.is_same(job) || job.bytes > self.options.rewrite_bytes_max.saturating_mul(2) {
             return self.abandon(job);
         }
@@ -296,7 +317,7 @@ impl<D: Disk> Wal<D> {
                 (Some(result), reading) => {
                     self.reclaim.rewriter.reading = None;
                     if reading != Some(true) {
-                        return Step::More;
+                        return CopyProgress::Continue;
                     }
                     match result {
                         Ok(piece) => job.piece = piece,
@@ -306,11 +327,11 @@ impl<D: Disk> Wal<D> {
                         }
                     }
                 }
-                (None, Some(_)) => return Step::Wait,
+                (None, Some(_)) => return CopyProgress::Wait,
                 (None, None) => {
                     self.reclaim.rewriter.reading = Some(true);
                     self.reader.begin_own(job.stream, job.next(), job.last, PIECE_BYTES);
-                    return Step::Wait;
+                    return CopyProgress::Wait;
                 }
             }
         }
@@ -334,10 +355,10 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Puts what was read, if the rate and the room allow.
-    fn put_piece(&mut self, job: &mut Job) -> Step {
+    fn put_piece(&mut self, job: &mut RewriteJob) -> CopyProgress {
         match self.may_put_piece(&job.piece) {
             Some(true) => {}
-            Some(false) => return Step::Wait,
+            Some(false) => return CopyProgress::Wait,
             None => return self.abandon(job),
         }
         job.bytes += piece_bytes(&job.piece);
@@ -354,12 +375,12 @@ impl<D: Disk> Wal<D> {
             let (lsn, _) = self.put(&record, &payload);
             job.positions.push(lsn);
         }
-        Step::More
+        CopyProgress::Continue
     }
 
     /// Whether the stream's entries are those that the job began with, and perhaps more behind them, which it takes in. Every
     /// overwrite puts a new last entry, so the old last one tells.
-    fn is_same(&self, job: &mut Job) -> bool {
+    fn is_same(&self, job: &mut RewriteJob) -> bool {
         let stream = self.index.stream(job.stream);
         if stream.first != job.first || stream.lsn(job.last) != Some(job.last_at) {
             return false;
@@ -373,7 +394,7 @@ impl<D: Disk> Wal<D> {
     }
 
     /// All entries are copied, and nothing was put since that was seen: the end record, and the index moves.
-    fn finish(&mut self, job: &mut Job) -> Step {
+    fn finish(&mut self, job: &mut RewriteJob) -> CopyProgress {
         let Some(begin) = job.begin else { return self.abandon(job) };
         if self.reclaim.room < RECORD_OVERHEAD_MAX as u64 {
             return self.abandon(job);
@@ -388,21 +409,21 @@ impl<D: Disk> Wal<D> {
         }
         self.index.stream_mut(job.stream).bytes = job.bytes;
         let dead_until = self.newest_record(job.stream, job.last_at);
-        let moved = Moved { slot: job.stream, begin, end, dead_until };
-        self.reclaim.note_moved(moved);
+        let moved = LastRewrite { slot: job.stream, begin, end, dead_until };
+        self.reclaim.note_rewrite(moved);
         self.note_moved_one();
         self.stats.rewrites += 1;
-        Step::Over
+        CopyProgress::Done
     }
 
     /// The copies are garbage.
-    fn abandon(&mut self, job: &mut Job) -> Step {
+    fn abandon(&mut self, job: &mut RewriteJob) -> CopyProgress {
         let bytes = job.bytes / (job.positions.len() as u64).max(1);
         for lsn in &job.positions {
             self.note_dead_at(*lsn, bytes);
         }
         self.stats.rewrites_abandoned += 1;
-        Step::Over
+        CopyProgress::Done
     }
 }
 

@@ -5,20 +5,25 @@
 //! durable is so, and the rest is what was under way when the last process ended. It is read once more, checked, and
 //! written in its place. A file system that is full may refuse to flush or to write; one of the two has to do.
 
-use super::follow::Replay;
-use super::mend::is_torn_seal;
-use super::recovery::Listing;
-use super::scan::{Chain, Found, perform, read_around, scan_segment};
-use super::space::Segment;
-use super::tail::{PIECE_BYTES, write_piece};
+use super::Listing;
+use super::chain::Replay;
+use super::move_tail::PIECE_BYTES;
+use super::scan::{Chain, SegmentFile, scan_segment};
 use crate::disk::{Disk, DiskError, Op};
 use crate::format::{BLOCK, BatchHeader, Lsn, SegmentHeader};
+use crate::wal::blocking_io::{perform, read_past_errors, write_piece};
+use crate::wal::damage::is_torn_seal;
+use crate::wal::space::{Segment, seal_bytes};
 
 /// So often batches that were intact when the log was followed are read, until they are again.
 const TRIES: u32 = 3;
 
 /// Makes everything that was read durable. Fails for want of space only if neither flushing nor writing in place finds any.
-pub(super) fn settle<D: Disk>(disk: &mut D, listing: &Listing, replay: &Replay) -> Result<(), DiskError> {
+pub(super) fn flush_recovered<D: Disk>(
+    disk: &mut D,
+    listing: &Listing,
+    replay: &Replay,
+) -> Result<(), DiskError> {
     let mut flushed = true;
     for found in &listing.segments {
         match perform(disk, Op::Sync { file: found.file }) {
@@ -32,8 +37,7 @@ pub(super) fn settle<D: Disk>(disk: &mut D, listing: &Listing, replay: &Replay) 
         other => drop(other?),
     }
     for segment in &replay.kept {
-        let Some(found) = listing.segments.iter().find(|found| found.incarnation == segment.incarnation)
-        else {
+        let Some(found) = listing.segments.iter().find(|found| found.segment_id == segment.segment_id) else {
             continue;
         };
         match write_again(disk, found, segment, replay.durable_end) {
@@ -50,7 +54,7 @@ pub(super) fn settle<D: Disk>(disk: &mut D, listing: &Listing, replay: &Replay) 
 /// Writes the part of a segment that nothing attests to be durable once more in its place, its header included.
 fn write_again<D: Disk>(
     disk: &mut D,
-    found: &Found,
+    found: &SegmentFile,
     segment: &Segment,
     attested: Lsn,
 ) -> Result<(), DiskError> {
@@ -83,7 +87,7 @@ fn write_again<D: Disk>(
 /// disk.
 fn intact_from<D: Disk>(
     disk: &mut D,
-    found: &Found,
+    found: &SegmentFile,
     header: &SegmentHeader,
     end: Lsn,
     chain: &mut Chain,
@@ -108,9 +112,9 @@ fn erase_torn_seal<D: Disk>(disk: &mut D, last: &Segment) -> Result<(), DiskErro
     if offset >= last.bytes {
         return Ok(());
     }
-    let len = super::space::seal_bytes(last.bytes).min(last.bytes - offset);
-    let bytes = read_around(disk, last.file, offset, len)?;
-    if !is_torn_seal(&bytes, last.incarnation, last.end) {
+    let len = seal_bytes(last.bytes).min(last.bytes - offset);
+    let bytes = read_past_errors(disk, last.file, offset, len)?;
+    if !is_torn_seal(&bytes, last.segment_id, last.end) {
         return Ok(());
     }
     match write_piece(disk, last.file, offset, &[0; BLOCK as usize]) {

@@ -2,26 +2,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::hole::{Directory as Directories, Hole};
-use super::losses::{Losses, VERDICT_STATE, VERDICT_TAINTED, Verdict};
-use super::moved::{Moved, Moves};
-use super::{Damage, EntryHeader, Recovery, StreamId, StreamSlot};
+use super::hole::{Hole, HoleDirectory};
+use super::rewrite_recovery::RewriteRecovery;
 use crate::format::{
-    BatchHeader, Directory, Effect, Effects, Incarnation, Kind, Lsn, MARK_SLOT_BYTES, Record, RecordHeader,
+    BatchHeader, Directory, Effect, Effects, Kind, Lsn, MARK_SLOT_BYTES, Record, RecordHeader, SegmentId,
 };
 use crate::index::Index;
+use crate::wal::damage::{Losses, VERDICT_STATE, VERDICT_TAINTED, Verdict};
+use crate::wal::reclaim::LastRewrite;
+use crate::wal::{Damage, EntryHeader, Recovery, StreamId, StreamSlot};
 
 /// What the records read so far amount to.
-pub(super) struct Taken {
+pub(super) struct ReplayIndex {
     pub(super) index: Index,
     pub(super) losses: Losses,
-    pub(super) moves: Moves,
+    pub(super) rewrites: RewriteRecovery,
     /// The newest record of a moved entry, of streams that have some.
     pub(super) newest_moved: BTreeMap<u32, Lsn>,
     /// Entries and copies of the segment that is being read.
     pub(super) entries: u32,
     /// The oldest segment that is needed, as the newest trim record or header says.
-    pub(super) first_live: Incarnation,
+    pub(super) first_live: SegmentId,
     /// The first segments of the log are gone.
     pub(super) begins_late: bool,
     /// States put, and entries replaced, since the log began; they wrap.
@@ -32,9 +33,9 @@ pub(super) struct Taken {
     /// Where it begins; `None` behind damage.
     pub(super) last_batch: Option<Lsn>,
     /// Streams whose state was in a damaged place and was not written since.
-    doubts: BTreeSet<u32>,
+    states_in_doubt: BTreeSet<u32>,
     /// A damaged place of which nothing tells what it held.
-    unknown: Option<Unknown>,
+    unknown: Option<OpaqueHole>,
     /// There was such a place: streams may have gaps.
     pub(super) gaps: bool,
     /// Where the last such place ends.
@@ -43,7 +44,7 @@ pub(super) struct Taken {
 
 /// A damaged place of which nothing tells what it held, and what came after it.
 #[derive(Debug)]
-struct Unknown {
+struct OpaqueHole {
     start: Lsn,
     end: Lsn,
     /// Whether it held states, and entries that replaced others: `None` until a batch behind it says so.
@@ -58,22 +59,22 @@ struct Unknown {
     begun: BTreeSet<u32>,
 }
 
-impl Taken {
-    pub(super) fn new() -> Taken {
-        Taken {
+impl ReplayIndex {
+    pub(super) fn new() -> ReplayIndex {
+        ReplayIndex {
             index: Index::new(),
             losses: Losses::default(),
-            first_live: Incarnation::NONE,
+            first_live: SegmentId::NONE,
             begins_late: false,
             states: 0,
             replaced: 0,
             directory: Directory::new(MARK_SLOT_BYTES as usize / 2),
             last_batch: None,
-            doubts: BTreeSet::new(),
+            states_in_doubt: BTreeSet::new(),
             unknown: None,
             gaps: false,
             unknown_until: Lsn(0),
-            moves: Moves::default(),
+            rewrites: RewriteRecovery::default(),
             newest_moved: BTreeMap::new(),
             entries: 0,
         }
@@ -118,7 +119,7 @@ impl Taken {
             return Ok(());
         }
         let has_old_record = matches!(header.kind, Kind::Entry | Kind::Repair | Kind::Moved);
-        if has_old_record && self.moves.skips(header.stream, lsn) {
+        if has_old_record && self.rewrites.skips(header.stream, lsn) {
             return Ok(());
         }
         match header.kind {
@@ -136,7 +137,7 @@ impl Taken {
                 let copied = stream.state_at.filter(|_| header.kind == Kind::StateCopy);
                 (stream.state_copy_at, stream.state_at) = (copied, Some(lsn));
                 self.states = self.states.wrapping_add(u32::from(header.kind == Kind::State));
-                self.doubts.remove(&slot.0);
+                self.states_in_doubt.remove(&slot.0);
                 if let Some(unknown) = &mut self.unknown {
                     unknown.states_after.insert(slot.0);
                 }
@@ -149,19 +150,19 @@ impl Taken {
                 self.index.stream_mut(slot).compacted_at = Some(lsn);
                 recovery.compacted(id, header.index);
             }
-            Kind::Trim => self.first_live = self.first_live.max(Incarnation(header.index)),
+            Kind::Trim => self.first_live = self.first_live.max(SegmentId(header.index)),
             Kind::Repair => self.repair(recovery, id, lsn, record)?,
             Kind::Moved => self.take_moved(recovery, lsn, record)?,
             Kind::Verdict => {
                 let slot = self.index.slot(id);
                 let tainted_from = (header.note & VERDICT_TAINTED != 0).then_some(header.index);
                 let state = header.note & VERDICT_STATE != 0;
-                self.losses.accuse(slot, Verdict { tainted_from, state, at: Some(lsn) });
+                self.losses.add_verdict(slot, Verdict { tainted_from, state, at: Some(lsn) });
             }
             Kind::Healed => {
                 let slot = self.index.slot(id);
                 self.losses.heal(slot);
-                self.doubts.remove(&slot.0);
+                self.states_in_doubt.remove(&slot.0);
                 if let Some(unknown) = &mut self.unknown {
                     unknown.begun.remove(&slot.0);
                 }
@@ -207,7 +208,7 @@ impl Taken {
             && let Some(last_at) = stream.lsn(stream.next.saturating_sub(1))
         {
             let dead_until = last_at.max(self.newest_moved.remove(&slot.0).unwrap_or(last_at));
-            self.moves.found.insert(slot.0, Moved { slot, begin: lsn, end: lsn, dead_until });
+            self.rewrites.found.insert(slot.0, LastRewrite { slot, begin: lsn, end: lsn, dead_until });
         }
         self.index.push(slot, header.index, lsn);
         self.index.stream_mut(slot).bytes += record.bytes as u64;
@@ -306,13 +307,13 @@ impl Taken {
         let counted = (self.states, self.replaced);
         let mut saved = hole.salvage().into_iter().peekable();
         let (effects, whole) = match &hole.directory {
-            Directories::Whole(bytes) => (Effects::new(bytes), true),
-            Directories::Last(bytes) => (Effects::new(bytes), false),
-            Directories::Lost => (Effects::new(&[]), false),
+            HoleDirectory::Whole(bytes) => (Effects::new(bytes), true),
+            HoleDirectory::Last(bytes) => (Effects::new(bytes), false),
+            HoleDirectory::Lost => (Effects::new(&[]), false),
         };
         damage.is_exact = whole;
         if !whole {
-            self.begin_unknown(recovery, hole, counted.1);
+            self.begin_opaque_hole(recovery, hole, counted.1);
             // Without a complete directory what is saved comes first: it cannot be put in its place among the rest.
             for (lsn, record) in saved.by_ref() {
                 let _ = self.take(recovery, lsn, &record);
@@ -340,8 +341,8 @@ impl Taken {
             // The directory is another batch's: it tells nothing.
             damage.is_exact = false;
             self.states = counted.0;
-            self.begin_unknown(recovery, hole, counted.1);
-        } else if let Directories::Whole(bytes) = &hole.directory {
+            self.begin_opaque_hole(recovery, hole, counted.1);
+        } else if let HoleDirectory::Whole(bytes) = &hole.directory {
             // If nothing was written behind it, the next batch says it once more: what told it now may be gone by then.
             self.directory.set(bytes);
             self.last_batch = Some(hole.start);
@@ -349,15 +350,15 @@ impl Taken {
     }
 
     /// `replaced`: how many entries had been when the place began.
-    fn begin_unknown(&mut self, recovery: &mut dyn Recovery, hole: &Hole, replaced: u32) {
+    fn begin_opaque_hole(&mut self, recovery: &mut dyn Recovery, hole: &Hole, replaced: u32) {
         recovery.unknown_lost_here();
         let before = self.unknown.take();
         self.gaps = true;
         self.unknown_until = hole.end;
-        if let Some(rewritten) = self.moves.interrupt(&mut self.index, hole.start) {
+        if let Some(rewritten) = self.rewrites.interrupt(&mut self.index, hole.start) {
             self.newest_moved.remove(&rewritten.0);
         }
-        self.unknown = Some(Unknown {
+        self.unknown = Some(OpaqueHole {
             start: before.as_ref().map_or(hole.start, |b| b.start),
             end: hole.end,
             held_states: before.as_ref().and_then(|b| b.held_states).filter(|&held| held),
@@ -386,7 +387,7 @@ impl Taken {
         if self.is_scattered(effect.kind, effect.stream) {
             return self.lose_scattered(hole.start, damage, effect, (first, last));
         }
-        let superseded = self.moves.supersedes(effect.stream, hole.end);
+        let superseded = self.rewrites.supersedes(effect.stream, hole.end);
         match effect.kind {
             Kind::Entry | Kind::Repair | Kind::Moved if superseded => {}
             Kind::RewriteBegin => self.rewrite_begins(id.0, hole.start..hole.end, last),
@@ -404,14 +405,14 @@ impl Taken {
                 let slot = self.index.slot(id);
                 self.states = self.states.wrapping_add(1);
                 damage.states.push(id.0);
-                self.doubts.insert(slot.0);
+                self.states_in_doubt.insert(slot.0);
             }
             // What it was a copy of is there as a rule. If not, both may have been in this place.
             Kind::StateCopy => {
                 let slot = self.index.slot(id);
                 if self.index.stream(slot).state_at.is_none() {
                     damage.states.push(id.0);
-                    self.doubts.insert(slot.0);
+                    self.states_in_doubt.insert(slot.0);
                 }
             }
             // All that these say is in the directory.
@@ -422,13 +423,13 @@ impl Taken {
                 self.index.stream_mut(slot).compacted_at = Some(hole.start);
                 recovery.compacted(id, last);
             }
-            Kind::Trim => self.first_live = self.first_live.max(Incarnation(last)),
+            Kind::Trim => self.first_live = self.first_live.max(SegmentId(last)),
             // Still damaged.
             Kind::Repair => damage.entries.push((id.0, first, last)),
             Kind::Verdict => {
                 let slot = self.index.slot(id);
                 let verdict = Verdict { tainted_from: Some(first), state: true, at: Some(hole.start) };
-                self.losses.accuse(slot, verdict);
+                self.losses.add_verdict(slot, verdict);
             }
             // What it was before is there.
             Kind::Moved => {
@@ -444,7 +445,7 @@ impl Taken {
     /// that was judged, to be noted once the verdicts are written.
     pub(super) fn finish(&mut self, recovery: &mut dyn Recovery) -> Option<(Lsn, Lsn)> {
         let mut new: Vec<(StreamSlot, Verdict)> = Vec::new();
-        for &slot in &self.doubts {
+        for &slot in &self.states_in_doubt {
             new.push((StreamSlot(slot), Verdict { tainted_from: None, state: true, at: None }));
         }
         let judged = self.unknown.take().map(|unknown| {
@@ -470,8 +471,8 @@ impl Taken {
             self.losses.unknown = true;
             (unknown.start, unknown.end)
         });
-        new.into_iter().for_each(|(slot, verdict)| self.losses.accuse_once(slot, verdict));
-        self.tell_verdicts(recovery);
+        new.into_iter().for_each(|(slot, verdict)| self.losses.add_verdict_once(slot, verdict));
+        self.report_verdicts(recovery);
         judged
     }
 
@@ -489,7 +490,7 @@ impl Taken {
     }
 
     /// Tells the owner what nothing on the disk tells for certain.
-    fn tell_verdicts(&self, recovery: &mut dyn Recovery) {
+    fn report_verdicts(&self, recovery: &mut dyn Recovery) {
         for (slot, verdict) in self.losses.verdicts() {
             let id = self.index.stream(slot).id;
             if let Some(first) = verdict.tainted_from {

@@ -4,11 +4,11 @@
 //! needs no more room than what is live in one segment, which the reserve always has. So a log in which anything is dead makes progress,
 //! whoever holds its oldest segment. What recovery makes of it is in `scattered.rs`.
 
-use super::losses::Place;
-use super::rewrite::{PIECE_BYTES, Piece, Step};
-use super::{Kind, ReadError, StreamSlot, Wal};
+use super::rewrite::{CopyProgress, PIECE_BYTES, Piece};
 use crate::disk::Disk;
-use crate::format::{Lsn, RecordHeader};
+use crate::format::{Kind, Lsn, RecordHeader};
+use crate::wal::damage::Place;
+use crate::wal::{ReadError, StreamSlot, Wal};
 
 /// A stream whose entries before a position are being moved.
 #[derive(Debug)]
@@ -50,23 +50,23 @@ impl<D: Disk> Wal<D> {
         fits
     }
 
-    pub(super) fn step_relocation(&mut self, relocation: &mut Relocation) -> Step {
+    pub(super) fn step_relocation(&mut self, relocation: &mut Relocation) -> CopyProgress {
         if relocation.piece.is_empty() {
             match (self.reader.take_own(), self.reclaim.rewriter.reading) {
                 (Some(result), reading) => {
                     self.reclaim.rewriter.reading = None;
                     match result {
-                        _ if reading != Some(true) => return Step::More,
+                        _ if reading != Some(true) => return CopyProgress::Continue,
                         Ok(piece) => relocation.piece = piece,
                         Err(ReadError::Disk(error)) => {
                             tracing::warn!(%error, "entries that hold old segments cannot be moved");
-                            return Step::Over;
+                            return CopyProgress::Done;
                         }
                         // It was given up or found damaged a moment ago.
-                        Err(_) => return Step::More,
+                        Err(_) => return CopyProgress::Continue,
                     }
                 }
-                (None, Some(_)) => return Step::Wait,
+                (None, Some(_)) => return CopyProgress::Wait,
                 (None, None) => return self.read_relocation(relocation),
             }
         }
@@ -74,38 +74,38 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Reads the next entries that lie before the position and can be read.
-    fn read_relocation(&mut self, relocation: &mut Relocation) -> Step {
+    fn read_relocation(&mut self, relocation: &mut Relocation) -> CopyProgress {
         let Relocation { stream, limit, next, end, .. } = *relocation;
         let run = self.index.stream(stream).run_within(next, Lsn(0)..limit);
         let Some((first, last)) = run.filter(|(first, _)| *first < end) else {
             if end < u64::MAX || !self.pins_by_begin(stream, limit) {
-                return Step::Over;
+                return CopyProgress::Done;
             }
             // Only the begin of a rewrite is there. It is not needed any more once an entry was moved by itself.
             let entries = self.index.stream(stream);
-            let Some(first_at) = entries.first_at() else { return Step::Over };
+            let Some(first_at) = entries.first_at() else { return CopyProgress::Done };
             // What replaces the entry meanwhile lies behind it.
             (relocation.next, relocation.end) = (entries.first, entries.first + 1);
             relocation.limit = first_at.plus(1);
-            return Step::More;
+            return CopyProgress::Continue;
         };
         let last = last.min(end - 1);
         relocation.next = first;
         if let Some(damaged_to) = self.losses.damaged_to(stream, first) {
             relocation.next = damaged_to.saturating_add(1);
-            return Step::More;
+            return CopyProgress::Continue;
         }
         self.reclaim.rewriter.reading = Some(true);
         self.reader.begin_own(stream, first, last, PIECE_BYTES);
-        Step::Wait
+        CopyProgress::Wait
     }
 
     /// Puts what was read, if the rate and the room allow.
-    fn put_relocation(&mut self, relocation: &mut Relocation) -> Step {
+    fn put_relocation(&mut self, relocation: &mut Relocation) -> CopyProgress {
         match self.may_put_piece(&relocation.piece) {
             Some(true) => {}
-            Some(false) => return Step::Wait,
-            None => return Step::Over,
+            Some(false) => return CopyProgress::Wait,
+            None => return CopyProgress::Done,
         }
         let Relocation { stream, limit, .. } = *relocation;
         let id = self.index.stream(stream).id.0;
@@ -127,7 +127,7 @@ impl<D: Disk> Wal<D> {
             self.reclaim.note_scattered(stream, lsn);
             self.reclaim.moved_entries += 1;
         }
-        Step::More
+        CopyProgress::Continue
     }
 
     /// What could be moved is. A stream that still holds the segment has lost entries, or there was no room: its owner is asked again.

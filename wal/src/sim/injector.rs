@@ -28,7 +28,7 @@ impl Random {
 
 /// Faults, chance and the record of both.
 #[derive(Debug)]
-pub(super) struct Fate {
+pub(super) struct FaultInjector {
     random: Random,
     /// Nothing happens by chance.
     pub(super) calm: bool,
@@ -40,10 +40,10 @@ pub(super) struct Fate {
     counts: [u32; OpKind::COUNT],
 }
 
-impl Fate {
-    pub(super) fn new(seed: u64) -> Fate {
+impl FaultInjector {
+    pub(super) fn new(seed: u64) -> FaultInjector {
         let (random, counts) = (Random::new(seed), [0; OpKind::COUNT]);
-        Fate { random, calm: false, faults: Vec::new(), recorded: None, struck: Vec::new(), counts }
+        FaultInjector { random, calm: false, faults: Vec::new(), recorded: None, struck: Vec::new(), counts }
     }
 
     pub(super) fn record(&mut self) {

@@ -1,13 +1,15 @@
 //! A damaged place below what was durable: what it is, where the log goes on behind it, what can be saved of it, and what it
 //! did, as the directory behind it tells.
 
-use super::DamageKind;
-use super::scan::{Chain, Found, is_unreadable, read_pieces};
+use super::scan::{Chain, SegmentFile};
 use crate::disk::{Disk, DiskError};
 use crate::format::{
     BATCH_HEADER_BYTES, BLOCK, BatchFault, BatchHeader, Kind, Lsn, MARK_SLOT_BYTES, Mark, RECORD_ALIGN,
     Record, check_record, decode_record,
 };
+use crate::wal::DamageKind;
+use crate::wal::blocking_io::{is_unreadable, read_pieces};
+use crate::wal::damage::classify_block;
 
 /// Bytes of a damaged place that are looked through for records that are intact.
 const SALVAGE_BYTES_MAX: u64 = 16 << 20;
@@ -23,13 +25,13 @@ pub(super) struct Hole {
     pub(super) head: Option<BatchHeader>,
     pub(super) kind: DamageKind,
     /// What it did.
-    pub(super) directory: Directory,
+    pub(super) directory: HoleDirectory,
     /// The bytes, as read.
     bytes: Vec<u8>,
 }
 
 /// What is known of the batches in a hole.
-pub(super) enum Directory {
+pub(super) enum HoleDirectory {
     /// All: it was one batch, and this is its directory.
     Whole(Vec<u8>),
     /// Only of the last one.
@@ -38,22 +40,22 @@ pub(super) enum Directory {
 }
 
 /// The place that is looked at: the chain stands at its beginning.
-pub(super) struct Site<'a> {
-    pub(super) found: &'a Found,
+pub(super) struct DamageSite<'a> {
+    pub(super) found: &'a SegmentFile,
     pub(super) chain: Chain,
     /// Where the next segment starts.
     pub(super) limit: Option<Lsn>,
-    pub(super) next: Option<&'a Found>,
+    pub(super) next: Option<&'a SegmentFile>,
     pub(super) durable_end: Lsn,
     pub(super) mark: Option<&'a Mark>,
 }
 
-impl Site<'_> {
+impl DamageSite<'_> {
     /// Whether a seal says that the segment ends here.
     pub(super) fn is_sealed<D: Disk>(&self, disk: &mut D) -> Result<bool, DiskError> {
         let block = read(disk, self.found, self.found.offset(self.chain.lsn), BLOCK)?;
         Ok(BatchHeader::decode(&block).is_some_and(|h| {
-            let here = h.incarnation == self.found.incarnation && h.lsn == self.chain.lsn;
+            let here = h.segment_id == self.found.segment_id && h.lsn == self.chain.lsn;
             h.seal && here && h.check_header(&block).is_ok()
         }))
     }
@@ -66,7 +68,7 @@ impl Site<'_> {
         let (head, kind) = self.classify(&block);
         let end = match head {
             Some(head) => start.plus(head.padded()),
-            None => self.go_on(disk, offset + BLOCK)?.or(self.limit).unwrap_or(self.durable_end),
+            None => self.next_batch_start(disk, offset + BLOCK)?.or(self.limit).unwrap_or(self.durable_end),
         };
         // What begins behind the end of the durable prefix follows from nothing that can be read.
         let end = end.min(self.durable_end);
@@ -81,9 +83,9 @@ impl Site<'_> {
     /// What stands in the place of a batch, and its header if that is intact.
     fn classify(&self, block: &[u8]) -> (Option<BatchHeader>, DamageKind) {
         let Some(header) = BatchHeader::decode(block).filter(|h| h.check_header(block).is_ok()) else {
-            return (None, kind_of(block));
+            return (None, classify_block(block));
         };
-        if header.incarnation != self.found.incarnation {
+        if header.segment_id != self.found.segment_id {
             return (None, DamageKind::Recycled);
         }
         if header.lsn != self.chain.lsn || header.seal {
@@ -98,7 +100,7 @@ impl Site<'_> {
     }
 
     /// The first place behind the damage where a batch begins: its header is intact, or its directory.
-    fn go_on<D: Disk>(&self, disk: &mut D, from: u64) -> Result<Option<Lsn>, DiskError> {
+    fn next_batch_start<D: Disk>(&self, disk: &mut D, from: u64) -> Result<Option<Lsn>, DiskError> {
         let to = self.limit.map_or(self.found.bytes, |limit| self.found.offset(limit));
         let mut place = None;
         read_pieces(disk, self.found.file, from, to.min(self.found.bytes), &mut |at, piece| {
@@ -116,7 +118,7 @@ impl Site<'_> {
 
     /// The directory that the batch behind the damage repeats; else that of the seal, of the next segment's first batch, of
     /// the mark.
-    fn directory<D: Disk>(&self, disk: &mut D, start: Lsn, end: Lsn) -> Result<Directory, DiskError> {
+    fn directory<D: Disk>(&self, disk: &mut D, start: Lsn, end: Lsn) -> Result<HoleDirectory, DiskError> {
         let here = read_directory(disk, self.found, self.found.offset(end), end)?;
         let mut copies = vec![here];
         if self.limit == Some(end)
@@ -133,9 +135,9 @@ impl Site<'_> {
         let mut known = copies.into_iter().flatten().filter(|(back, _)| *back != 0);
         let known = known.find(|(back, _)| end.0.checked_sub(*back).is_some_and(|at| at >= start.0));
         Ok(match known {
-            Some((back, bytes)) if back == end.since(start) => Directory::Whole(bytes),
-            Some((_, bytes)) => Directory::Last(bytes),
-            None => Directory::Lost,
+            Some((back, bytes)) if back == end.since(start) => HoleDirectory::Whole(bytes),
+            Some((_, bytes)) => HoleDirectory::Last(bytes),
+            None => HoleDirectory::Lost,
         })
     }
 }
@@ -169,18 +171,9 @@ impl Hole {
     }
 }
 
-/// What stands in a block without a valid header.
-pub(super) fn kind_of(block: &[u8]) -> DamageKind {
-    match () {
-        () if block.iter().all(|&byte| byte == 0) => DamageKind::LostWrite,
-        () if is_unreadable(block) => DamageKind::Unreadable,
-        () => DamageKind::Checksum,
-    }
-}
-
 /// Whether a batch of the segment begins at the beginning of `bytes`, position `lsn`.
-fn begins_batch(bytes: &[u8], found: &Found, lsn: Lsn) -> bool {
-    let header = BatchHeader::decode(bytes).filter(|h| h.incarnation == found.incarnation && h.lsn == lsn);
+fn begins_batch(bytes: &[u8], found: &SegmentFile, lsn: Lsn) -> bool {
+    let header = BatchHeader::decode(bytes).filter(|h| h.segment_id == found.segment_id && h.lsn == lsn);
     header.is_some_and(|h| !h.seal && h.check_header(bytes).is_ok()) || directory_at(bytes, lsn).is_some()
 }
 
@@ -193,7 +186,7 @@ fn directory_at(bytes: &[u8], lsn: Lsn) -> Option<(u64, &[u8])> {
 
 fn read_directory<D: Disk>(
     disk: &mut D,
-    found: &Found,
+    found: &SegmentFile,
     offset: u64,
     lsn: Lsn,
 ) -> Result<Option<(u64, Vec<u8>)>, DiskError> {
@@ -202,7 +195,7 @@ fn read_directory<D: Disk>(
     Ok(directory_at(&bytes, lsn).map(|(back, directory)| (back, directory.to_vec())))
 }
 
-fn read<D: Disk>(disk: &mut D, found: &Found, offset: u64, len: u64) -> Result<Vec<u8>, DiskError> {
+fn read<D: Disk>(disk: &mut D, found: &SegmentFile, offset: u64, len: u64) -> Result<Vec<u8>, DiskError> {
     let mut bytes = Vec::with_capacity(len as usize);
     read_pieces(disk, found.file, offset, offset + len, &mut |_, piece| {
         bytes.extend_from_slice(piece);

@@ -1,0 +1,119 @@
+//! Membership changes on the leader: checking a request, appending it, and the next step after it commits.
+
+use crate::mutant;
+use crate::progress::State;
+use crate::{Env, Group, MemberKind, Membership, MembershipChange, NodeId, Proposed, Refused, Sink};
+
+impl Group {
+    /// Asks for another configuration. It is in force at once, and permanent when the entry that is returned is committed; a
+    /// joint one is left by itself then, if the change says so. The entry goes to [`Sink::append_membership`]: the
+    /// caller writes it, and calls [`Group::flush`] before the turn ends, as after a proposal.
+    ///
+    /// # Errors
+    /// [`Refused`]: nothing was appended.
+    pub fn change_membership<S: Sink>(
+        &mut self,
+        env: &mut Env<'_, S>,
+        change: &MembershipChange,
+    ) -> Result<Proposed, Refused> {
+        if !self.is_leader() {
+            return Err(Refused::NotLeader { leader: self.leader });
+        }
+        if let Some(to) = self.transferring() {
+            return Err(Refused::Transferring { to });
+        }
+        let actual = self.membership_index();
+        if let Some(expected) = change.expected.filter(|&expected| expected != actual) {
+            return Err(Refused::MembershipMismatch { expected, actual });
+        }
+        let newest = self.cold.members.kept.last().expect("never empty").0;
+        if newest > self.commit && !mutant::TWO_CHANGES.on() {
+            return Err(Refused::ChangePending { index: newest });
+        }
+        let is_known = self.tail.run_term == self.term && self.commit >= self.tail.run_first;
+        if !is_known && !mutant::CHANGE_BEFORE_COMMIT.on() {
+            return Err(Refused::NotCommittedInTerm);
+        }
+        let next = match self.cold.members.numbers_enabled {
+            true => self
+                .membership()
+                .with_numbers()
+                .numbered_above(self.cold.members.highest_number)
+                .changed(change),
+            false => self.membership().changed(change),
+        };
+        let next = next.map_err(Refused::BadChange)?;
+        if !change.even_if_behind {
+            self.check_new_voters(env, &next)?;
+        }
+        Ok(self.append_membership(env, next))
+    }
+
+    /// Refuses voters that would keep the group from committing: those whose logs are behind (by what they have acknowledged
+    /// to this leader; dissertation, 4.2.1), and so many that are out of contact that the rest is no majority.
+    fn check_new_voters<S: Sink>(&self, env: &Env<'_, S>, next: &Membership) -> Result<(), Refused> {
+        let new = next.voters().iter().filter(|&&node| !self.membership().is_voter(node));
+        for &node in new {
+            let unknown = Refused::LearnerUnknown { node };
+            let peer = self.peer(node).filter(|&peer| peer < self.peers()).ok_or(unknown)?;
+            let progress = self.progress(peer).ok_or(unknown)?;
+            let (lag, limit) =
+                (self.tail.last.0 - progress.matched.0, u64::from(env.config.promotion_lag_max));
+            if progress.state == State::Snapshot || lag > limit {
+                return Err(Refused::LearnerBehind { node, lag, limit });
+            }
+            if progress.state != State::Replicate || !self.is_reachable(env.config, peer) {
+                return Err(unknown);
+            }
+        }
+        let here = |node: NodeId| {
+            node == self.cold.me || self.peer(node).is_some_and(|peer| self.alive.contains(peer))
+        };
+        let majority = |voters: &[NodeId]| {
+            let alive = voters.iter().filter(|&&node| here(node)).count();
+            voters.is_empty() || alive >= crate::quorum::quorum(voters.len())
+        };
+        if env.config.check_quorum && !(majority(next.voters()) && majority(next.outgoing())) {
+            return Err(Refused::NoQuorum);
+        }
+        Ok(())
+    }
+
+    fn append_membership<S: Sink>(&mut self, env: &mut Env<'_, S>, next: Membership) -> Proposed {
+        let index = self.tail.last.next();
+        // The last run is this term's since its no-op.
+        self.tail.last = index;
+        env.sink.append_membership(index, self.term, self.epoch(), &next);
+        let proposed = Proposed { first: index, term: self.term, epoch: self.epoch() };
+        self.membership_appended(index, next);
+        self.members_changed(env);
+        proposed
+    }
+
+    /// What a leader does about the configuration when something was committed: it leaves a joint one, steps down if it is a
+    /// voter no longer, and lets removed members go that know of it. Positions may change.
+    #[cold]
+    pub(crate) fn advance_membership<S: Sink>(&mut self, env: &mut Env<'_, S>) {
+        if mutant::MEMBERS_AT_COMMIT.on() {
+            self.members_changed(env);
+        }
+        let is_known = self.tail.run_term == self.term && self.commit >= self.tail.run_first;
+        if !self.is_leader() || !is_known || self.membership_index() > self.commit {
+            return;
+        }
+        let membership = self.membership();
+        if membership.auto_leave() {
+            let next = membership.left();
+            self.append_membership(env, next);
+            self.flush(env);
+        } else if !matches!(self.kind_in(membership), MemberKind::Voter | MemberKind::Outgoing) {
+            self.resign(env);
+        } else if self.lacks_numbers() {
+            let next = membership.with_numbers();
+            self.append_membership(env, next);
+            self.flush(env);
+        } else {
+            self.release_departing(env);
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! Peer positions, which index all per-peer sets and arrays.
+//!
+//! Members come first. Then come **departing** peers: removed members that the leader still has to notify.
+//! Last come **guests**: nodes that have a route but, as far as this node knows, are not members. A lagging
+//! node may see the leader or a candidate as a guest, and must still process its messages.
+
+use crate::group::NUMBER_MAX;
+use crate::joint::JointConfig;
+use crate::mutant;
+use crate::progress::Progress;
+use crate::quorum::{PEERS_MAX, PeerSet, SELF};
+use crate::role::{INLINE_PEERS, RoleState};
+use crate::{Env, Group, LogIndex, NodeId, ReplicaNumber, Route, Sink, Term};
+
+impl Group {
+    /// Somebody tells that a node is a member by a configuration that this member has not heard of: it is asked for votes, too, and listened to.
+    pub fn on_member_heard<S: Sink>(&mut self, env: &mut Env<'_, S>, node: NodeId) {
+        if self.peer(node).is_none() {
+            self.place_sender(env, node, self.term);
+        }
+    }
+
+    /// Peers and guests have the positions below.
+    pub(crate) fn known_nodes(&self) -> usize {
+        self.peers() + self.cold.members.guests
+    }
+
+    /// The way to a node that is no peer became known: it is a guest from now on, if there is room.
+    pub(crate) fn add_guest(&mut self, node: NodeId) -> Option<usize> {
+        let (first, guests) = (self.peers(), self.cold.members.guests);
+        if !node.is_some() || node == self.cold.me {
+            return None;
+        }
+        if first + guests < PEERS_MAX {
+            self.cold.members.guests += 1;
+            self.set_id(first + guests, node);
+            return Some(first + guests);
+        }
+        // One that is gone makes room, never the leader that is followed.
+        let is_gone = |&guest: &usize| {
+            !self.has_route(guest) && !self.alive.contains(guest) && self.id(guest) != self.leader
+        };
+        let guest = (first..first + guests).find(is_gone)?;
+        self.set_id(guest, node);
+        Some(guest)
+    }
+
+    /// The position of a sender whose message must not be lost: a leader, or a candidate. However many nodes this group has met, it gets a
+    /// place, if need be that of a guest who has said nothing of the kind.
+    #[inline]
+    pub(crate) fn sender_position<S: Sink>(
+        &mut self,
+        env: &mut Env<'_, S>,
+        from: NodeId,
+        term: Term,
+    ) -> Option<usize> {
+        match self.peer(from) {
+            Some(peer) if term.0 <= NUMBER_MAX => Some(peer),
+            _ => self.place_sender(env, from, term),
+        }
+    }
+
+    #[cold]
+    fn place_sender<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId, term: Term) -> Option<usize> {
+        let (route, alive) = env.sink.way_to(from);
+        if route == Route::NONE || term.0 > NUMBER_MAX || term < self.term {
+            self.refuse_message();
+            return None;
+        }
+        let (first, guests) = (self.peers(), self.cold.members.guests);
+        let place = self.add_guest(from).or_else(|| {
+            let is_free = |&guest: &usize| ![self.leader, self.cold.vote].contains(&self.id(guest));
+            // The last one: those in front came with a message of their own, or are heard since long.
+            let guest = (first..first + guests).rfind(is_free).filter(|_| !mutant::SENDER_UNPLACED.on())?;
+            self.set_id(guest, from);
+            Some(guest)
+        });
+        let Some(peer) = place else {
+            self.refuse_message();
+            return None;
+        };
+        self.set_route(peer, route);
+        self.alive.remove(peer);
+        if alive {
+            self.alive.insert(peer);
+        }
+        Some(peer)
+    }
+
+    /// Gives every peer its position by the configuration in force. **Everything that is kept by position moves along, here.**
+    pub(crate) fn assign_positions(&mut self) {
+        let old: Vec<NodeId> = (0..self.known_nodes()).map(|at| self.id(at)).collect();
+        let old_numbers = self.cold.members.numbers;
+        let (me, leader) = (self.cold.me, self.leader);
+        let membership = self.membership();
+        let members: Vec<NodeId> = membership.members().filter(|&node| node != me).collect();
+        let is_member = |node: &NodeId| members.contains(node);
+        let departing: Vec<NodeId> =
+            self.cold.members.departing.iter().map(|at| old[at]).filter(|node| !is_member(node)).collect();
+        let is_here = |at: usize| self.has_route(at) || self.alive.contains(at);
+        let mut guests: Vec<NodeId> = (0..old.len())
+            .filter(|&at| is_here(at) || old[at] == leader)
+            .map(|at| old[at])
+            .filter(|node| !is_member(node) && !departing.contains(node))
+            .collect();
+        // There is always room for the leader that is followed.
+        guests.sort_by_key(|&node| node != leader);
+        let new: Vec<NodeId> =
+            members.iter().chain(&departing).chain(&guests).copied().take(PEERS_MAX).collect();
+        let peers = (members.len() + departing.len()).min(PEERS_MAX);
+
+        let set_of = |nodes: &[NodeId]| {
+            let mut set = PeerSet::EMPTY;
+            for node in nodes {
+                let at = if *node == me { Some(SELF) } else { new.iter().position(|other| other == node) };
+                set.insert(at.expect("every member has a position"));
+            }
+            set
+        };
+        let voters =
+            JointConfig { incoming: set_of(membership.voters()), outgoing: set_of(membership.outgoing()) };
+        let mut departing = PeerSet::EMPTY;
+        (members.len()..peers).for_each(|at| departing.insert(at));
+        let mut numbers = [ReplicaNumber::NONE; PEERS_MAX];
+        let mut from: Vec<Option<usize>> = Vec::with_capacity(new.len());
+        for (node, number) in new.iter().zip(&mut numbers) {
+            let before = old.iter().position(|other| other == node);
+            let known = before.map_or(ReplicaNumber::NONE, |at| old_numbers[at]);
+            *number = membership.number_of(*node);
+            if !number.is_some() && from.len() < peers {
+                *number = known;
+            }
+            // Another replica of a node knows nothing of what the one before it said. The caller tells of its way when there is one.
+            let is_other = known.is_some() && number.is_some() && known != *number;
+            from.push(before.filter(|_| !is_other || mutant::NUMBERS_IGNORED.on()));
+        }
+        self.move_peers(&new, &PositionMap { from }, self.peers());
+        self.peer_count = peers as u8;
+        let state = &mut self.cold.members;
+        (state.voters, state.departing, state.guests) = (voters, departing, new.len() - peers);
+        state.numbers = numbers;
+        self.update_slow_path();
+    }
+
+    /// Moves what is kept by position. `old_peers` of the old positions had progress that means something.
+    fn move_peers(&mut self, new: &[NodeId], moves: &PositionMap, old_peers: usize) {
+        let routes: Vec<Route> =
+            moves.from.iter().map(|from| from.map_or(Route::NONE, |old| self.route(old))).collect();
+        for at in 0..PEERS_MAX {
+            self.set_id(at, new.get(at).copied().unwrap_or(NodeId::NONE));
+            self.set_route(at, routes.get(at).copied().unwrap_or(Route::NONE));
+        }
+        self.alive = moves.set(self.alive);
+        self.commit_sent = moves.set(self.commit_sent);
+        match &mut self.role {
+            RoleState::Follower(_) => {}
+            RoleState::PreCandidate(pre) => pre.granted = moves.set(pre.granted),
+            RoleState::Candidate(candidate) => candidate.granted = moves.set(candidate.granted),
+            RoleState::Leader(leader) => {
+                let cold = &mut self.cold.leader;
+                let mut old = Vec::with_capacity(PEERS_MAX);
+                for at in 0..PEERS_MAX {
+                    let (progress, ring) = leader.progress(cold, at);
+                    old.push((*progress, std::mem::take(ring)));
+                }
+                for at in 0..PEERS_MAX {
+                    let known = moves.from.get(at).copied().flatten().filter(|&from| from < old_peers);
+                    let fresh = (Progress::probe(self.tail.last.max(LogIndex(1))), Default::default());
+                    let (progress, ring) = leader.progress(cold, at);
+                    (*progress, *ring) = known.map_or(fresh, |from| old[from].clone());
+                }
+            }
+        }
+        self.cold.leader.lease.forget();
+        self.cold.leader.reads.move_peers(moves);
+        self.move_transfer(|peer| moves.position(peer));
+    }
+
+    fn set_id(&mut self, peer: usize, node: NodeId) {
+        match peer.checked_sub(INLINE_PEERS) {
+            None => self.ids[peer] = node,
+            Some(spilled) => self.cold.more_ids[spilled] = node,
+        }
+    }
+}
+
+/// Where each new position's peer was before.
+pub(crate) struct PositionMap {
+    from: Vec<Option<usize>>,
+}
+
+impl PositionMap {
+    pub(crate) fn position(&self, old: usize) -> Option<usize> {
+        self.from.iter().position(|&from| from == Some(old))
+    }
+
+    pub(crate) fn set(&self, old: PeerSet) -> PeerSet {
+        let mut set = PeerSet::EMPTY;
+        for (new, _) in
+            self.from.iter().enumerate().filter(|(_, from)| from.is_some_and(|old_at| old.contains(old_at)))
+        {
+            set.insert(new);
+        }
+        set
+    }
+}

@@ -1,0 +1,435 @@
+//! Blocks without records of streams: the headers and seals of segments, and the marks. The scrubber looks at them as at
+//! everything else. Nothing is lost with one of them, but the next damage may need it, so it is written again in its place,
+//! with the bytes that it had (a header), that it would have today (a seal), or with the next mark.
+//!
+//! What is damaged again after that is not mended a second time: the disk does not keep what is written to it.
+
+use std::collections::BTreeSet;
+
+use crate::buffer::Buffer;
+use crate::disk::{Completion, Disk, DiskError, Done, FileId, Op};
+use crate::format::{
+    BATCH_HEADER_BYTES, BLOCK, BatchHeader, HeaderBlock, Kind, Lsn, MARK_SLOT_BYTES, Mark, MarkSlot,
+    SegmentHeader, SegmentId, decode_record,
+};
+use crate::wal::marks::mark_damage;
+use crate::wal::space::{Seal, seal_bytes};
+use crate::wal::writer::put_seal;
+use crate::wal::{CLASS_SCRUB, Damage, DamageKind, Wal, token};
+
+/// Parts that are remembered as told, and as mended.
+const PARTS_MAX: usize = 4096;
+/// Reads and writes of parts have tokens of this number.
+const TOKEN_NUMBER: u64 = 1;
+
+/// A block, or a few, that the log consists of beside its batches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum MetadataPart {
+    Mark(u64),
+    Header(SegmentId),
+    Seal(SegmentId),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RepairPhase {
+    Check,
+    Recheck,
+    /// Reads the beginning of the next segment, which says what a seal would say.
+    ReadSource,
+    /// Writes the part.
+    Write,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RepairTask {
+    part: MetadataPart,
+    phase: RepairPhase,
+    /// The last checksum of the chain in front of a seal, if it is known.
+    crc: Option<u32>,
+    /// Number of the mark that a slot held when the read began.
+    mark: Option<u64>,
+    /// The segment that the operation under way keeps from being given away.
+    held: Option<SegmentId>,
+}
+
+/// What the scrubber knows about parts.
+#[derive(Debug, Default)]
+pub(super) struct MetadataRepair {
+    task: Option<RepairTask>,
+    /// Slots of the marks that were looked at in this pass.
+    pub(super) slots: u64,
+    reported: BTreeSet<MetadataPart>,
+    repaired: BTreeSet<MetadataPart>,
+}
+
+impl MetadataRepair {
+    pub(super) fn is_busy(&self) -> bool {
+        self.task.is_some()
+    }
+
+    pub(super) fn begin_check(&mut self, part: MetadataPart, crc: Option<u32>) {
+        self.task = Some(RepairTask { part, phase: RepairPhase::Check, crc, mark: None, held: None });
+    }
+}
+
+/// What was read.
+enum Read<'a> {
+    Bytes(&'a [u8]),
+    Unreadable,
+}
+
+/// What a part turned out to be.
+enum CheckResult {
+    Intact,
+    /// There is nothing that could be judged.
+    Inconclusive,
+    /// With the checksum stored and the one found, where that says something.
+    Damaged(u32, u32),
+}
+
+impl<D: Disk> Wal<D> {
+    /// Whether a seal may stand behind the batches of a segment, which end at `end`.
+    pub(super) fn has_seal_at(&self, segment_id: SegmentId, end: Lsn) -> bool {
+        let Some((segment, Some(next))) = self.segments.with_next(segment_id) else { return false };
+        // The seal is durable when a batch behind it is.
+        segment.seal != Seal::Missing && segment.end == end && next.start < self.durable_end
+    }
+
+    /// Begins the next operation for the part that is looked at.
+    pub(super) fn step_part(&mut self) {
+        let Some(mut task) = self.scrub.metadata.task.take() else { return };
+        let begun = match (task.phase, task.part) {
+            (RepairPhase::Check | RepairPhase::Recheck, MetadataPart::Mark(slot)) => {
+                task.mark = self.marks.in_slot(slot);
+                let file = self.marks.file().filter(|_| task.mark.is_some());
+                let read =
+                    |file| self.scrub_read(TOKEN_NUMBER, file, slot * MARK_SLOT_BYTES, MARK_SLOT_BYTES);
+                file.map(read).is_some()
+            }
+            (RepairPhase::Check | RepairPhase::Recheck, MetadataPart::Header(_)) => {
+                self.read_part(&mut task, 0, BLOCK)
+            }
+            (RepairPhase::Check | RepairPhase::Recheck, MetadataPart::Seal(segment_id)) => {
+                let segment = self.segments.by_id(segment_id);
+                let place =
+                    segment.map(|s| (s.offset(s.end), seal_bytes(s.bytes).min(s.bytes - s.offset(s.end))));
+                place.is_some_and(|(offset, len)| len > 0 && self.read_part(&mut task, offset, len))
+            }
+            (RepairPhase::ReadSource, part) => self.read_source(&mut task, part),
+            (RepairPhase::Write, part) => self.write_header(&mut task, part),
+        };
+        match begun {
+            true => self.scrub.metadata.task = Some(task),
+            // Nobody needs it any more, or nothing is known of it.
+            false => self.finish_part(task.part),
+        }
+    }
+
+    fn read_part(&mut self, task: &mut RepairTask, offset: u64, len: u64) -> bool {
+        let (MetadataPart::Header(segment_id) | MetadataPart::Seal(segment_id)) = task.part else {
+            return false;
+        };
+        let Some(file) = self.hold(task, segment_id) else { return false };
+        self.scrub_read(TOKEN_NUMBER, file, offset, len);
+        true
+    }
+
+    /// The file of a segment, which stays as long as the operation is under way.
+    fn hold(&mut self, task: &mut RepairTask, segment_id: SegmentId) -> Option<FileId> {
+        let segment = self.segments.by_id(segment_id)?;
+        segment.readers += 1;
+        task.held = Some(segment_id);
+        Some(segment.file)
+    }
+
+    /// The header and the first batch of the segment behind the one that lost its seal.
+    fn read_source(&mut self, task: &mut RepairTask, part: MetadataPart) -> bool {
+        let MetadataPart::Seal(segment_id) = part else { return false };
+        let Some((segment, Some(next))) = self.segments.with_next(segment_id) else { return false };
+        let (next, len) = (next.segment_id, (BLOCK + seal_bytes(segment.bytes)).min(next.bytes));
+        let Some(file) = self.hold(task, next) else { return false };
+        self.scrub_read(TOKEN_NUMBER, file, 0, len);
+        true
+    }
+
+    fn write_header(&mut self, task: &mut RepairTask, part: MetadataPart) -> bool {
+        let MetadataPart::Header(segment_id) = part else { return false };
+        let header = self.segments.by_id(segment_id).and_then(|segment| segment.header);
+        let (Some(header), Some(file)) = (header, self.hold(task, segment_id)) else { return false };
+        let mut buffer = self.disk.buffer(BLOCK as usize);
+        header.encode(buffer.as_mut_slice());
+        self.write_part(file, 0, BLOCK as u32, buffer);
+        true
+    }
+
+    fn write_part(&mut self, file: FileId, offset: u64, len: u32, buffer: Buffer) {
+        self.scrub.in_flight = Some(len.into());
+        self.disk
+            .submit(token(CLASS_SCRUB, TOKEN_NUMBER), Op::Write { file, offset, buffer, len, durable: true });
+    }
+
+    pub(in crate::wal) fn on_part(&mut self, completion: Completion, now_nanos: u64) {
+        let len = self.throttle_scrub(now_nanos);
+        let Some(mut task) = self.scrub.metadata.task.take() else { unreachable!("a read of no part ended") };
+        if let Some(segment) = task.held.take().and_then(|held| self.segments.by_id(held)) {
+            segment.readers -= 1;
+        }
+        match task.phase {
+            RepairPhase::Check | RepairPhase::Recheck => self.on_checked(task, &completion),
+            RepairPhase::ReadSource => self.on_source(task, &completion),
+            RepairPhase::Write => self.on_repaired(task.part, completion.written(0, len as u32)),
+        }
+        if let Some(buffer) = completion.buffer {
+            self.disk.recycle(buffer);
+        }
+    }
+
+    fn on_checked(&mut self, task: RepairTask, completion: &Completion) {
+        let read = match (&completion.result, &completion.buffer) {
+            (Ok(Done::Transferred(bytes)), Some(buffer)) => {
+                Read::Bytes(&buffer.as_slice()[..*bytes as usize])
+            }
+            (Err(error), _) if error.is_unreadable() => Read::Unreadable,
+            (result, _) => {
+                tracing::warn!(?result, "the scrubber cannot read a part of the log");
+                return self.finish_part(task.part);
+            }
+        };
+        let result = match task.part {
+            MetadataPart::Mark(slot) => self.check_mark(slot, task.mark, &read),
+            MetadataPart::Header(segment_id) => self.check_header(segment_id, &read),
+            MetadataPart::Seal(segment_id) => self.check_seal(segment_id, &read),
+        };
+        let CheckResult::Damaged(expected_crc, found_crc) = result else {
+            if let (CheckResult::Intact, MetadataPart::Seal(segment_id)) = (result, task.part)
+                && let Some(segment) = self.segments.by_id(segment_id)
+            {
+                segment.seal = Seal::Written;
+            }
+            return self.finish_part(task.part);
+        };
+        if task.phase == RepairPhase::Check {
+            // The way from the medium may have done it: once more.
+            self.scrub.metadata.task = Some(RepairTask { phase: RepairPhase::Recheck, ..task });
+            return;
+        }
+        let repairs = self.report_part(task.part, expected_crc, found_crc);
+        match task.part {
+            MetadataPart::Mark(slot) if repairs => {
+                self.marks.replace(slot);
+                self.note_repaired(task.part);
+                self.finish_part(task.part);
+            }
+            MetadataPart::Header(_) if repairs => {
+                self.scrub.metadata.task = Some(RepairTask { phase: RepairPhase::Write, ..task })
+            }
+            MetadataPart::Seal(_) if repairs => {
+                self.scrub.metadata.task = Some(RepairTask { phase: RepairPhase::ReadSource, ..task })
+            }
+            part => self.finish_part(part),
+        }
+    }
+
+    /// Names a damaged part. Whether it is to be mended: not if that was done before.
+    fn report_part(&mut self, part: MetadataPart, expected_crc: u32, found_crc: u32) -> bool {
+        let (segment_id, kind) = match part {
+            MetadataPart::Mark(_) => (SegmentId::NONE, DamageKind::Mark),
+            MetadataPart::Header(segment_id) => (segment_id, DamageKind::Header),
+            MetadataPart::Seal(segment_id) => (segment_id, DamageKind::Seal),
+        };
+        let mut place = mark_damage(0, (expected_crc, found_crc));
+        match (part, self.segments.by_id(segment_id)) {
+            (MetadataPart::Mark(slot), _) => place = mark_damage(slot, (expected_crc, found_crc)),
+            (_, Some(segment)) => {
+                let offset = if kind == DamageKind::Header { 0 } else { segment.offset(segment.end) };
+                place = Damage { segment: segment_id.file_name(), offset, bytes: BLOCK, kind, ..place };
+            }
+            (_, None) => return false,
+        }
+        let metadata = &mut self.scrub.metadata;
+        let came_back = metadata.repaired.contains(&part);
+        let new = metadata.reported.len() < PARTS_MAX && metadata.reported.insert(part);
+        if new {
+            tracing::error!(
+                damage = %place, came_back, disk = %self.disk.describe(), directory = %self.disk.root(),
+                "the scrubber found damage; nothing is lost"
+            );
+            self.stats.scrub_damage += 1;
+            self.report_place(place.clone());
+        }
+        if came_back {
+            self.mark_disk_failing(&place);
+        }
+        !came_back && self.scrub.metadata.repaired.len() < PARTS_MAX
+    }
+
+    /// The beginning of the next segment was read: the seal that belongs in front of it is written.
+    fn on_source(&mut self, task: RepairTask, completion: &Completion) {
+        let MetadataPart::Seal(segment_id) = task.part else { return };
+        let source = match (&completion.result, &completion.buffer) {
+            (Ok(Done::Transferred(bytes)), Some(buffer)) => &buffer.as_slice()[..*bytes as usize],
+            _ => &[],
+        };
+        let durable_end = self.durable_end;
+        let place = self
+            .segments
+            .by_id(segment_id)
+            .map(|segment| (segment.offset(segment.end), segment.bytes, segment.end));
+        let Some((offset, bytes, end)) = place else { return };
+        let mut buffer = self.disk.buffer(seal_bytes(bytes) as usize);
+        let len = match seal_of(source, segment_id, end, task.crc) {
+            Some((header, record)) if record.len() + BATCH_HEADER_BYTES <= seal_bytes(bytes) as usize => {
+                put_seal(BatchHeader { durable_end, ..header }, record, buffer.as_mut_slice())
+            }
+            _ => 0,
+        };
+        let mut task = RepairTask { phase: RepairPhase::Write, ..task };
+        match self.hold(&mut task, segment_id) {
+            Some(file) if len > 0 && offset + u64::from(len) <= bytes => {
+                self.write_part(file, offset, len, buffer);
+                self.scrub.metadata.task = Some(task);
+            }
+            held => {
+                if let (Some(_), Some(segment)) = (held, self.segments.by_id(segment_id)) {
+                    segment.readers -= 1;
+                }
+                self.disk.recycle(buffer);
+            }
+        }
+    }
+
+    fn on_repaired(&mut self, part: MetadataPart, written: Result<(), DiskError>) {
+        match written {
+            Ok(()) => {
+                if let MetadataPart::Seal(segment_id) = part
+                    && let Some(segment) = self.segments.by_id(segment_id)
+                {
+                    segment.seal = Seal::Written;
+                }
+                self.note_repaired(part);
+            }
+            // The next pass tries it again.
+            Err(error) if error.is_out_of_space() => {}
+            // No record depends on it, so that the log goes on; but it is as if the damage had come back.
+            Err(error) => {
+                tracing::error!(%error, "a damaged part of the log cannot be written again");
+                self.scrub.metadata.repaired.insert(part);
+                self.report_part(part, 0, 0);
+            }
+        }
+        self.finish_part(part);
+    }
+
+    fn note_repaired(&mut self, part: MetadataPart) {
+        self.scrub.metadata.reported.remove(&part);
+        self.scrub.metadata.repaired.insert(part);
+        self.stats.scrub_mended += 1;
+    }
+
+    /// A part is done with; behind a header come the batches.
+    fn finish_part(&mut self, part: MetadataPart) {
+        if let MetadataPart::Header(segment_id) = part {
+            let header = self.segments.by_id(segment_id).and_then(|segment| segment.header);
+            self.scrub.after = segment_id;
+            self.begin_walk(segment_id, header.map(|header| header.crc));
+        }
+    }
+
+    fn check_mark(&self, slot: u64, expected: Option<u64>, read: &Read<'_>) -> CheckResult {
+        if expected.is_none() || self.marks.in_slot(slot) != expected {
+            // It was written meanwhile.
+            return CheckResult::Inconclusive;
+        }
+        match read {
+            Read::Bytes(bytes) => match Mark::decode(bytes, slot) {
+                MarkSlot::Mark(mark) if Some(mark.sequence) == expected => CheckResult::Intact,
+                _ => CheckResult::Damaged(0, 0),
+            },
+            Read::Unreadable => CheckResult::Damaged(0, 0),
+        }
+    }
+
+    fn check_header(&mut self, segment_id: SegmentId, read: &Read<'_>) -> CheckResult {
+        let known = self.segments.by_id(segment_id).and_then(|segment| segment.header);
+        // One that was lost when the log was opened was named then, and nobody knows what it said.
+        let Some(known) = known else { return CheckResult::Inconclusive };
+        match read {
+            Read::Bytes(bytes) => match SegmentHeader::decode(bytes) {
+                HeaderBlock::Header(header) if header.crc == known.crc => CheckResult::Intact,
+                HeaderBlock::Damaged { stored, computed } => CheckResult::Damaged(stored, computed),
+                HeaderBlock::Header(header) => CheckResult::Damaged(known.crc, header.crc),
+                _ => CheckResult::Damaged(known.crc, 0),
+            },
+            Read::Unreadable => CheckResult::Damaged(known.crc, 0),
+        }
+    }
+
+    /// A seal that nobody knows of is missed only where something of it is left: an earlier process may have ended before it
+    /// came to write one.
+    fn check_seal(&mut self, segment_id: SegmentId, read: &Read<'_>) -> CheckResult {
+        let Some(segment) = self.segments.by_id(segment_id) else { return CheckResult::Inconclusive };
+        let Read::Bytes(bytes) = read else {
+            return if segment.seal == Seal::Written {
+                CheckResult::Damaged(0, 0)
+            } else {
+                CheckResult::Inconclusive
+            };
+        };
+        if is_seal(bytes, segment_id, segment.end) {
+            return CheckResult::Intact;
+        }
+        if segment.seal == Seal::Written || is_torn_seal(bytes, segment_id, segment.end) {
+            let fault = BatchHeader::decode(bytes).and_then(|header| header.check(bytes).err());
+            let (expected, found) = fault.map_or((0, 0), |fault| fault.checksums());
+            return CheckResult::Damaged(expected, found);
+        }
+        segment.seal = Seal::Missing;
+        CheckResult::Inconclusive
+    }
+}
+
+/// Whether these bytes begin with the seal of a segment whose batches end at `end`.
+fn is_seal(bytes: &[u8], segment_id: SegmentId, end: Lsn) -> bool {
+    BatchHeader::decode(bytes).is_some_and(|header| {
+        header.seal && header.segment_id == segment_id && header.lsn == end && header.check(bytes).is_ok()
+    })
+}
+
+/// Whether something is left there of such a seal that is not intact. A batch that was cut may stand there as well, and a seal of the
+/// file's former life.
+pub(in crate::wal) fn is_torn_seal(bytes: &[u8], segment_id: SegmentId, end: Lsn) -> bool {
+    let word =
+        |at: usize| bytes.get(at..at + 8).map(|word| u64::from_le_bytes(word.try_into().unwrap_or([0; 8])));
+    let (names, stands) = (word(8) == Some(segment_id.0), word(16) == Some(end.0));
+    let is_trace = match BatchHeader::decode(bytes) {
+        Some(header) => header.seal && (names || stands),
+        None => names && stands,
+    };
+    is_trace && !is_seal(bytes, segment_id, end)
+}
+
+/// The seal in front of a segment, of which the first bytes are at hand: its header, and the record of the directory.
+fn seal_of(source: &[u8], segment_id: SegmentId, end: Lsn, crc: Option<u32>) -> Option<(BatchHeader, &[u8])> {
+    let (block, batch) = source.split_at_checked(BLOCK as usize)?;
+    let first = BatchHeader::decode(batch).filter(|first| first.lsn == end && !first.seal)?;
+    first.check_header(batch).ok()?;
+    let bytes = &batch[BATCH_HEADER_BYTES..];
+    let record = decode_record(bytes, Some(end.plus(BATCH_HEADER_BYTES as u64))).ok()?;
+    // Without a directory a seal says nothing.
+    if record.header.kind != Kind::Directory || record.header.index == 0 {
+        return None;
+    }
+    let linked = match SegmentHeader::decode(block) {
+        HeaderBlock::Header(header) => Some(header.previous_crc),
+        _ => None,
+    };
+    let header = BatchHeader {
+        segment_id,
+        lsn: end,
+        previous_crc: crc.or(linked).unwrap_or(0),
+        states: first.states,
+        replaced: first.replaced,
+        ..BatchHeader::default()
+    };
+    Some((header, &bytes[..record.bytes]))
+}

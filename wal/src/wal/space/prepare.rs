@@ -1,0 +1,218 @@
+//! Preparing segment files in the background: zeroing new ones, renaming spares and removing the surplus.
+
+use super::{Prepared, Spare};
+use crate::buffer::Buffer;
+use crate::disk::{Completion, Disk, DiskError, Done, FileId, Op, OpenMode};
+use crate::format::{BLOCK, SegmentId, unfinished_name};
+use crate::mutant;
+use crate::wal::writer::RETRY_NANOS;
+use crate::wal::{CLASS_SPACE, Health, Wal, token};
+
+/// Zeros are written in pieces of this many bytes: small enough not to hold up the log's own writes.
+const ZERO_PIECE: u64 = 1 << 20;
+
+/// Preparing a segment, step by step; one at a time.
+#[derive(Debug)]
+pub(super) enum PreparePhase {
+    Idle,
+    Opening {
+        name: String,
+    },
+    Zeroing {
+        name: String,
+        file: FileId,
+        offset: u64,
+    },
+    Syncing {
+        name: String,
+        file: FileId,
+    },
+    Renaming {
+        name: String,
+        file: FileId,
+        bytes: u64,
+        segment_id: SegmentId,
+    },
+    SyncingDir {
+        file: FileId,
+        bytes: u64,
+        segment_id: SegmentId,
+    },
+    /// Giving up an unfinished file: closed already, its name goes.
+    Removing,
+}
+
+impl<D: Disk> Wal<D> {
+    /// Begins to prepare a segment if one is wanted and allowed.
+    pub(in crate::wal) fn maybe_prepare(&mut self, now_nanos: u64) {
+        if !self.segments.is_idle() || self.segments.blocked_until.is_some_and(|at| now_nanos < at) {
+            return;
+        }
+        let wanted = self.segments.ahead;
+        if self.segments.prepared_count() >= wanted {
+            return self.drop_spare();
+        }
+        if let Some(spare) = self.segments.spares.pop_front() {
+            if spare.bytes != self.segments.segment_bytes {
+                self.segments.spares.push_front(spare);
+                return self.drop_spare();
+            }
+            return self.rename_prepared(spare.name, spare.file, spare.bytes);
+        }
+        let over = self.segments.files_bytes() + self.segments.segment_bytes > self.segments.limit_bytes();
+        // What was let in is written in any case: nothing becomes free before. The rest of each segment is lost where a batch does not fit, so
+        // that it may take a segment more than was foreseen.
+        let next = self.closed.front().or(self.open.as_ref());
+        let is_stuck = self.batches_in_flight == 0
+            && next.is_some_and(|batch| batch.padded() > self.segments.active_room());
+        if over && (self.segments.prepared_count() > 0 || (self.segments.active && !is_stuck)) {
+            return;
+        }
+        self.segments.serial += 1;
+        let name = unfinished_name(self.segments.serial);
+        self.segments.phase = PreparePhase::Opening { name: name.clone() };
+        self.disk.submit(token(CLASS_SPACE, 0), Op::Open { name, mode: OpenMode::CreateNew });
+    }
+
+    /// Removes a recycled file that is one too many.
+    fn drop_spare(&mut self) {
+        let keep = self.options.segments_ready_max.saturating_sub(self.options.segments_ahead) as usize;
+        let wrong_size = |s: &Spare| s.bytes != self.segments.segment_bytes;
+        if self.segments.spares.len() <= keep && !self.segments.spares.front().is_some_and(wrong_size) {
+            return;
+        }
+        let Some(spare) = self.segments.spares.pop_front() else { return };
+        self.segments.removals = 2;
+        self.disk.submit(token(CLASS_SPACE, 1), Op::Close { file: spare.file });
+        self.disk.submit(token(CLASS_SPACE, 1), Op::Unlink { name: spare.name });
+    }
+
+    fn rename_prepared(&mut self, from: String, file: FileId, bytes: u64) {
+        let segment_id = self.segments.next_id;
+        self.segments.next_id = segment_id.next();
+        self.segments.phase = PreparePhase::Renaming { name: from.clone(), file, bytes, segment_id };
+        self.disk.submit(token(CLASS_SPACE, 0), Op::Rename { from, to: segment_id.file_name() });
+    }
+
+    fn write_zeros(&mut self, name: String, file: FileId, offset: u64) {
+        let len = ZERO_PIECE.min(self.segments.segment_bytes - offset);
+        // Kept between pieces, so that its zeros are written once: nothing else uses it.
+        let buffer = self.segments.zeros.take().unwrap_or_else(|| Buffer::heap(len as usize));
+        self.segments.phase = PreparePhase::Zeroing { name, file, offset };
+        let op = Op::Write { file, offset, buffer, len: len as u32, durable: false };
+        self.disk.submit(token(CLASS_SPACE, 0), op);
+    }
+
+    pub(in crate::wal) fn on_space(&mut self, number: u64, completion: Completion, now_nanos: u64) {
+        // What follows is handed to the disk with the next `submit` or `poll`: the owner must not sleep before that.
+        self.news = true;
+        if number == 1 {
+            // A spare was closed or its name removed. That it stays behind costs space until the next open, no more.
+            self.segments.removals -= 1;
+            if let Err(error) = completion.result {
+                tracing::warn!(%error, "a segment that is not needed could not be removed");
+            }
+            return;
+        }
+        if completion.buffer.is_some() {
+            self.segments.zeros = completion.buffer;
+        }
+        let phase = std::mem::replace(&mut self.segments.phase, PreparePhase::Idle);
+        match (completion.result, phase) {
+            (Ok(Done::Opened { file, .. }), PreparePhase::Opening { name }) => {
+                self.write_zeros(name, file, 0)
+            }
+            (Ok(Done::Transferred(bytes)), PreparePhase::Zeroing { name, file, offset }) => {
+                let end = offset + u64::from(bytes);
+                if bytes == 0 || !end.is_multiple_of(BLOCK) {
+                    return self.discard_unfinished(name, Some(file), now_nanos);
+                }
+                if end < self.segments.segment_bytes {
+                    return self.write_zeros(name, file, end);
+                }
+                self.segments.zeros = None;
+                self.segments.phase = PreparePhase::Syncing { name, file };
+                self.disk.submit(token(CLASS_SPACE, 0), Op::Sync { file });
+            }
+            (Ok(_), PreparePhase::Syncing { name, file }) => {
+                self.stats.segments_created += 1;
+                self.rename_prepared(name, file, self.segments.segment_bytes);
+            }
+            (Ok(_), PreparePhase::Renaming { file, bytes, segment_id, .. }) => {
+                self.segments.phase = PreparePhase::SyncingDir { file, bytes, segment_id };
+                let op = if mutant::DIRECTORY_UNSYNCED.on() { Op::List } else { Op::SyncDir };
+                self.disk.submit(token(CLASS_SPACE, 0), op);
+            }
+            (Ok(_), PreparePhase::SyncingDir { file, bytes, segment_id }) => {
+                self.segments.prepared.push_back(Prepared { segment_id, file, bytes });
+                self.segments.blocked_until = None;
+            }
+            (_, PreparePhase::Removing) => {}
+            (Err(error), phase) if error.is_out_of_space() || error.is_postponed() => {
+                if self.segments.blocked_until.is_none() {
+                    tracing::warn!(%error, "no segment can be prepared at the moment: tried again");
+                }
+                self.retry_prepare_later(phase, now_nanos);
+            }
+            (Err(error), _) => self.poison(error),
+            (Ok(done), phase) => unreachable!("{done:?} while a segment was prepared: {phase:?}"),
+        }
+    }
+
+    /// A step of preparing a segment found no space, or nothing to work with. No record depends on the file yet.
+    fn retry_prepare_later(&mut self, phase: PreparePhase, now_nanos: u64) {
+        match phase {
+            PreparePhase::Opening { name } => self.discard_unfinished(name, None, now_nanos),
+            PreparePhase::Zeroing { name, file, .. } | PreparePhase::Syncing { name, file } => {
+                self.discard_unfinished(name, Some(file), now_nanos);
+            }
+            PreparePhase::Renaming { name, file, bytes, .. } => self.postpone(name, file, bytes, now_nanos),
+            // What the directory holds is not known: it is renamed once more, and synced.
+            PreparePhase::SyncingDir { file, bytes, segment_id } => {
+                self.postpone(segment_id.file_name(), file, bytes, now_nanos);
+            }
+            PreparePhase::Idle | PreparePhase::Removing => {}
+        }
+    }
+
+    /// The disk has no room for a segment: removes what there is of it and tries again later.
+    fn discard_unfinished(&mut self, name: String, file: Option<FileId>, now_nanos: u64) {
+        self.segments.blocked_until = Some(now_nanos.saturating_add(RETRY_NANOS));
+        if let Some(file) = file {
+            self.segments.removals += 1;
+            self.disk.submit(token(CLASS_SPACE, 1), Op::Close { file });
+            self.segments.phase = PreparePhase::Removing;
+            self.disk.submit(token(CLASS_SPACE, 0), Op::Unlink { name });
+        }
+    }
+
+    /// The directory has no room for a name: the file waits.
+    fn postpone(&mut self, name: String, file: FileId, bytes: u64, now_nanos: u64) {
+        self.segments.blocked_until = Some(now_nanos.saturating_add(RETRY_NANOS));
+        self.segments.spares.push_front(Spare { name, file, bytes });
+    }
+
+    /// Waits for what runs in the background, so that nothing is under way when the log closes.
+    pub(in crate::wal) fn finish_background(&mut self, now_nanos: u64) -> Result<(), DiskError> {
+        while !self.segments.is_idle() || !self.writes.is_empty() {
+            let any = self.wait_once(now_nanos);
+            if let Health::Poisoned(error) = &self.health {
+                return Err(error.clone());
+            }
+            if !any {
+                return Err(self.stalled_error());
+            }
+        }
+        Ok(())
+    }
+
+    /// Why a log that closes waits in vain. Mostly a write found no space, be it one that no record waits for (of a segment's header, of a
+    /// seal); a disk that does not tell of what is under way is broken.
+    pub(in crate::wal) fn stalled_error(&self) -> DiskError {
+        let is_idle = self.writes.is_empty() && self.segments.is_idle();
+        if is_idle || self.health == Health::OutOfSpace {
+            return self.out_of_space_error();
+        }
+        DiskError { op: "wait", name: self.disk.root(), offset: None, errno: libc::EIO }
+    }
+}
