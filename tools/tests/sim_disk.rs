@@ -5,7 +5,7 @@
 use logdrive_tools::sim::clock::{MILLISECOND, SECOND};
 use logdrive_tools::sim::disk_faults::Rot;
 use logdrive_tools::sim::faults::{Fault, FaultId, FaultKind, Stop};
-use logdrive_tools::sim::observer::{Verdict, ensure};
+use logdrive_tools::sim::observer::{CheckResult, ensure};
 use logdrive_tools::sim::oracle;
 use logdrive_tools::sim::plan::{Plan, Profile, Size};
 use logdrive_tools::sim::report;
@@ -15,7 +15,7 @@ use logdrive_tools::sim::traps::Trap;
 use logdrive_tools::sim::world::World;
 
 /// Three nodes with two cores and a few groups, busy clients, no faults but those that a test strikes. What `play` does is checked as any run.
-fn play(seed: u64, play: impl FnOnce(&mut World) -> Verdict) {
+fn play(seed: u64, play: impl FnOnce(&mut World) -> CheckResult) {
     let mut plan = Plan { only: Some("none".parse().unwrap()), ..Plan::new(Profile::Disk, seed) };
     for (size, value) in [(Size::Groups, 6), (Size::Clients, 40)] {
         plan.override_size(size, value);
@@ -32,16 +32,16 @@ fn play(seed: u64, play: impl FnOnce(&mut World) -> Verdict) {
     assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
 }
 
-fn rot(world: &mut World, node: u32, place: u32, what: Rot) -> Verdict {
+fn rot(world: &mut World, node: u32, place: u32, what: Rot) -> CheckResult {
     for core in 0..2 {
         let what = FaultKind::Rot { node, core, place, what };
-        world.strike(Fault { id: FaultId(place), at: world.now(), span: 0, what })?;
+        world.apply_fault(Fault { id: FaultId(place), at: world.now(), span: 0, what })?;
     }
     Ok(())
 }
 
 /// Runs until the logs of all nodes are long enough to be damaged, and until a node holds damage.
-fn damage(world: &mut World, node: u32, what: Rot) -> Verdict {
+fn damage(world: &mut World, node: u32, what: Rot) -> CheckResult {
     for place in 1..400 {
         world.run_for(100 * MILLISECOND)?;
         rot(world, node, place * 4 + 1, what)?;
@@ -52,7 +52,7 @@ fn damage(world: &mut World, node: u32, what: Rot) -> Verdict {
     ensure(false, "a block is damaged", String::new)
 }
 
-fn start_again(world: &mut World, node: usize, how: Stop) -> Verdict {
+fn start_again(world: &mut World, node: usize, how: Stop) -> CheckResult {
     world.stop_node(node, how)?;
     world.run_for(500 * MILLISECOND)?;
     if !world.is_up(node) {
@@ -68,9 +68,14 @@ fn blocks_of_one_node_are_damaged_at_a_time_and_of_another_one_when_that_is_sett
         // Its neighbours keep their copies, whatever strikes.
         for place in 0..40 {
             rot(world, 1, place, Rot::Unreadable)?;
-            world.strike(Fault { id: FaultId(1_000), at: 0, span: 0, what: FaultKind::Wipe { node: 2 } })?;
+            world.apply_fault(Fault {
+                id: FaultId(1_000),
+                at: 0,
+                span: 0,
+                what: FaultKind::Wipe { node: 2 },
+            })?;
         }
-        ensure(!world.holds_damage(1) && !world.is_spoiled(2), "one node at a time", String::new)?;
+        ensure(!world.holds_damage(1) && !world.has_lost_data(2), "one node at a time", String::new)?;
         start_again(world, 0, Stop::PowerLoss)?;
         damage(world, 1, Rot::Lost)?;
         ensure(!world.holds_damage(0), "the first one got over its damage", String::new)?;
@@ -104,7 +109,7 @@ fn a_disk_that_is_gone_ends_its_node_and_comes_back() {
     play(40, |world| {
         world.run_for(2 * SECOND)?;
         let gone = Fault { id: FaultId(0), at: world.now(), span: 0, what: FaultKind::DiskGone { node: 1 } };
-        world.strike(gone)?;
+        world.apply_fault(gone)?;
         world.run_for(5 * SECOND)?;
         let refused = world.reached.get("starts refused by a disk").copied().unwrap_or(0);
         ensure(world.is_up(1) && refused > 0, "the node was refused by its disk and started again", || {
@@ -123,7 +128,7 @@ fn a_node_that_gave_up_its_disk_is_started_anew_when_troubles_end() {
         for choice in 1..7 {
             let (group, span) = (choice, 20 * SECOND);
             let what = FaultKind::Trap { group, what: Trap::Unread, choice };
-            world.strike(Fault { id: FaultId(choice), at: world.now(), span, what })?;
+            world.apply_fault(Fault { id: FaultId(choice), at: world.now(), span, what })?;
             world.run_for(span + SECOND)?;
             if has_given_up(world) {
                 break;

@@ -65,7 +65,7 @@ fn the_lanes_to_a_slow_core_fill_and_empty_again_and_a_crash_takes_what_is_in_th
             let before = met(world, "mesh: lanes full");
             for node in 0..3 {
                 let slow = FaultKind::SlowCore { node, core: 1, turn: 5 * MILLISECOND };
-                world.strike(Fault { id: FaultId(node), at: world.now(), span: SECOND, what: slow })?;
+                world.apply_fault(Fault { id: FaultId(node), at: world.now(), span: SECOND, what: slow })?;
             }
             world.run_for(SECOND)?;
             full += met(world, "mesh: lanes full") - before;

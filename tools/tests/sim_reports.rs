@@ -8,10 +8,10 @@ use std::rc::Rc;
 use clap::Parser;
 use logdrive_shard::GroupId;
 use logdrive_tools::sim::cli::Args;
+use logdrive_tools::sim::fault_file::FaultList;
 use logdrive_tools::sim::faults::{Fault, FaultId, FaultKind};
-use logdrive_tools::sim::listing::FaultList;
 use logdrive_tools::sim::minimise::minimise;
-use logdrive_tools::sim::observer::{Broken, Observer, Verdict};
+use logdrive_tools::sim::observer::{CheckResult, Observer, Violation};
 use logdrive_tools::sim::plan::{Plan, Profile, Size};
 use logdrive_tools::sim::report;
 use logdrive_tools::sim::run::{Outcome, run_observed};
@@ -32,7 +32,7 @@ impl Observer for Planted {
         "planted"
     }
 
-    fn struck(&mut self, _: &World, fault: &Fault) -> Verdict {
+    fn struck(&mut self, _: &World, fault: &Fault) -> CheckResult {
         self.struck.borrow_mut().push(fault.clone());
         let has = |id: FaultId| self.struck.borrow().iter().any(|fault| fault.id == id);
         match self.both {
@@ -43,7 +43,7 @@ impl Observer for Planted {
                     other.0,
                     self.struck.borrow().len()
                 );
-                Err(Broken::new("two faults never meet", what).in_group(GroupId(1)))
+                Err(Violation::new("two faults never meet", what).in_group(GroupId(1)))
             }
             _ => Ok(()),
         }

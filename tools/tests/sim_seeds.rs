@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use logdrive_tools::sim::many::{Manner, run_many};
+use logdrive_tools::sim::multi_run::{MultiRunOptions, run_many};
 use logdrive_tools::sim::plan::{Plan, Profile};
 
 fn number(name: &str, default: u64) -> u64 {
@@ -24,8 +24,8 @@ fn seeds_of_all_profiles_run_clean() {
     };
     let plan = |seed| Plan { ticks, ..Plan::new(profile(seed), seed) };
     let mut told = Vec::new();
-    let manner = Manner { jobs: 2, until_broken: false, json: false };
-    let (summary, first, took) = run_many(from..from + seeds, manner, &plan, &mut told);
+    let options = MultiRunOptions { jobs: 2, until_broken: false, json: false };
+    let (summary, first, took) = run_many(from..from + seeds, options, &plan, &mut told);
     println!("{}\n{}", summary.table(), summary.rates(took.as_secs_f64()));
     assert!(first.is_none(), "{}", String::from_utf8_lossy(&told));
     assert_eq!(summary.runs, seeds);

@@ -5,8 +5,10 @@ use crate::sweep::sweep;
 use logdrive::api::Error;
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 use logdrive_tools::sim::clock::{MILLISECOND, Nanos, SECOND};
-use logdrive_tools::sim::faults::{Fault, FaultId, FaultKind, FaultSet, Stop, TurnPoint, Ways, Whom};
-use logdrive_tools::sim::ops::OpKind;
+use logdrive_tools::sim::faults::{
+    CutDirection, Fault, FaultId, FaultKind, FaultSet, FaultTarget, Stop, TurnPoint,
+};
+use logdrive_tools::sim::ops::ClientOpKind;
 use logdrive_tools::sim::oracle;
 use logdrive_tools::sim::plan::{MachineKind, Plan, Profile};
 use logdrive_tools::sim::shape::Shape;
@@ -82,17 +84,23 @@ fn place(node: NodeId) -> u32 {
     node.0 - 1
 }
 
-fn strike(world: &mut World, what: FaultKind) {
+fn apply_fault(world: &mut World, what: FaultKind) {
     world
-        .strike(Fault { id: FaultId(u32::MAX), at: world.now(), span: 3_600 * SECOND, what })
+        .apply_fault(Fault { id: FaultId(u32::MAX), at: world.now(), span: 3_600 * SECOND, what })
         .expect("all is well");
 }
 
-fn ask(world: &mut World, kind: OpKind, node: NodeId, limit: Nanos) -> Option<Answer> {
+fn ask(world: &mut World, kind: ClientOpKind, node: NodeId, limit: Nanos) -> Option<Answer> {
     ask_group(world, kind, GROUP, node, limit)
 }
 
-fn ask_group(world: &mut World, kind: OpKind, group: GroupId, node: NodeId, limit: Nanos) -> Option<Answer> {
+fn ask_group(
+    world: &mut World,
+    kind: ClientOpKind,
+    group: GroupId,
+    node: NodeId,
+    limit: Nanos,
+) -> Option<Answer> {
     let attempt = world.ask(kind, group, node).expect("all is well");
     let end = world.now() + limit;
     while world.answer(attempt).is_none() && world.now() < end {
@@ -107,7 +115,9 @@ fn write_somewhere(world: &mut World, asking: &[NodeId], limit: Nanos) -> (NodeI
     loop {
         for &asked in asking {
             let leader = world.leader_seen_by(asked, GROUP);
-            if asking.contains(&leader) && matches!(ask(world, OpKind::Propose, leader, limit), Some(Ok(_))) {
+            if asking.contains(&leader)
+                && matches!(ask(world, ClientOpKind::Propose, leader, limit), Some(Ok(_)))
+            {
                 return (leader, world.now() - start);
             }
         }
@@ -136,9 +146,12 @@ fn the_leader_of_a_minority_steps_down_and_the_majority_goes_on() {
         let others = all_but(&world, leader);
         let (companion, majority) = others.split_first().expect("five voters");
         let inside = 1 << place(leader) | 1 << place(*companion);
-        strike(&mut world, FaultKind::Partition { inside, ways: Ways::Both, breaks: seed % 2 == 0 });
-        let stranded = world.ask(OpKind::Propose, GROUP, leader).expect("all is well");
-        let read = world.ask(OpKind::ReadLinearizable, GROUP, leader).expect("all is well");
+        apply_fault(
+            &mut world,
+            FaultKind::Partition { inside, ways: CutDirection::Both, breaks: seed % 2 == 0 },
+        );
+        let stranded = world.ask(ClientOpKind::Propose, GROUP, leader).expect("all is well");
+        let read = world.ask(ClientOpKind::ReadLinearizable, GROUP, leader).expect("all is well");
         let (new_leader, _) = write_somewhere(&mut world, majority, PATIENCE * 4);
         assert!(majority.contains(&new_leader));
         // The old one steps down, and waits a while for what becomes of its entries.
@@ -152,9 +165,9 @@ fn the_leader_of_a_minority_steps_down_and_the_majority_goes_on() {
             leader,
             "the minority's leader still believes in itself"
         );
-        let refused = ask(&mut world, OpKind::Propose, leader, PATIENCE);
+        let refused = ask(&mut world, ClientOpKind::Propose, leader, PATIENCE);
         assert!(matches!(refused, Some(Err(Error::NotLeader { .. }))), "{refused:?}");
-        let local = ask(&mut world, OpKind::ReadLocal, leader, PATIENCE);
+        let local = ask(&mut world, ClientOpKind::ReadLocal, leader, PATIENCE);
         assert!(matches!(local, Some(Ok(_))), "local reads go on without a leader: {local:?}");
         heal(&mut world);
     });
@@ -182,7 +195,7 @@ fn a_one_way_partition_does_not_stop_the_group() {
         let voters = world.founders(GROUP).to_vec();
         let other = all_but(&world, leader)[0];
         let (from, to) = if seed % 2 == 0 { (leader, other) } else { (other, leader) };
-        strike(&mut world, FaultKind::Cut { from: place(from), to: place(to) });
+        apply_fault(&mut world, FaultKind::Cut { from: place(from), to: place(to) });
         world.run_for(PATIENCE).expect("all is well");
         let leaders: Vec<NodeId> = (0..20)
             .map(|_| {
@@ -200,8 +213,8 @@ fn a_one_way_partition_does_not_stop_the_group() {
 fn a_leader_whose_disk_is_stuck_is_replaced() {
     for_seeds(8, |seed| {
         let (mut world, leader) = calm(plan(seed, 3));
-        strike(&mut world, FaultKind::DiskSlow { node: place(leader), up_to: 600 * SECOND });
-        let stuck = world.ask(OpKind::Propose, GROUP, leader).expect("all is well");
+        apply_fault(&mut world, FaultKind::DiskSlow { node: place(leader), up_to: 600 * SECOND });
+        let stuck = world.ask(ClientOpKind::Propose, GROUP, leader).expect("all is well");
         let others = all_but(&world, leader);
         let (new_leader, _) = write_somewhere(&mut world, &others, PATIENCE * 5);
         assert_ne!(new_leader, leader);
@@ -221,7 +234,8 @@ fn a_log_at_its_budget_refuses_writes_and_goes_on_reading() {
         });
         let full = |world: &mut World, group| {
             let leader = world.leader_seen_by(NodeId(1), group);
-            let answer = leader.is_some().then(|| ask_group(world, OpKind::Propose, group, leader, PATIENCE));
+            let answer =
+                leader.is_some().then(|| ask_group(world, ClientOpKind::Propose, group, leader, PATIENCE));
             matches!(answer, Some(Some(Err(Error::OutOfSpace { .. }))))
         };
         let groups: Vec<GroupId> = world.groups().collect();
@@ -253,7 +267,10 @@ fn everything_can_be_read(world: &mut World) {
             let leader = world.leader_seen_by(NodeId(1), group);
             if leader.is_some()
                 && world.is_up(place(leader) as usize)
-                && matches!(ask_group(world, OpKind::ReadLinearizable, group, leader, PATIENCE), Some(Ok(_)))
+                && matches!(
+                    ask_group(world, ClientOpKind::ReadLinearizable, group, leader, PATIENCE),
+                    Some(Ok(_))
+                )
             {
                 break;
             }
@@ -269,7 +286,7 @@ fn a_new_leader_finds_a_follower_whose_disk_is_full() {
         let (mut world, leader) = calm(plan(seed, 3));
         let others = all_but(&world, leader);
         let (full, next) = (others[0], others[1]);
-        strike(&mut world, FaultKind::DiskFull { node: place(full), left: 0 });
+        apply_fault(&mut world, FaultKind::DiskFull { node: place(full), left: 0 });
         // Every start takes a fresh segment, until there is none.
         for _ in 0..4 {
             let node = place(full) as usize;
@@ -280,7 +297,7 @@ fn a_new_leader_finds_a_follower_whose_disk_is_full() {
             world.run_for(300 * MILLISECOND).expect("all is well");
         }
         // The first entry of the new term finds no room at all on the full disk, not even the reserve's.
-        strike(&mut world, FaultKind::Transfer { group: 0, to: place(next) });
+        apply_fault(&mut world, FaultKind::Transfer { group: 0, to: place(next) });
         world.run_for(PATIENCE).expect("all is well");
         write_somewhere(&mut world, &[leader, next], PATIENCE);
         heal(&mut world);
@@ -291,9 +308,9 @@ fn a_new_leader_finds_a_follower_whose_disk_is_full() {
 fn who_comes_back_with_less_than_it_had_is_refused() {
     for_seeds(10, |seed| {
         let (mut world, _) = calm(plan(seed, 3));
-        strike(&mut world, FaultKind::Wipe { node: 1 });
+        apply_fault(&mut world, FaultKind::Wipe { node: 1 });
         world.run_for(SECOND).expect("all is well");
-        assert!(world.is_spoiled(1) && world.reached["handshakes refused"] > 0);
+        assert!(world.has_lost_data(1) && world.reached["handshakes refused"] > 0);
         assert_eq!(world.leader_seen_by(NodeId(2), GROUP), NodeId::NONE, "nobody talks to it");
         let (leader, _) = write_somewhere(&mut world, &[NodeId(1), NodeId(3)], PATIENCE * 4);
         assert_ne!(leader, NodeId(2));
@@ -307,15 +324,15 @@ fn a_backup_that_begins_a_boot_again_is_refused() {
         let (mut world, _) = calm(plan(seed, 3));
         let what = FaultKind::Restore { node: 1 };
         let restored = Fault { id: FaultId(u32::MAX), at: world.now(), span: 3 * SECOND, what };
-        world.strike(restored).expect("all is well");
+        world.apply_fault(restored).expect("all is well");
         world.run_for(200 * MILLISECOND).expect("all is well");
         world.stop_node(1, Stop::Kill).expect("all is well");
         world.start_node(1).expect("all is well");
         world.run_for(PATIENCE).expect("all is well");
         write_somewhere(&mut world, &[NodeId(1), NodeId(2), NodeId(3)], PATIENCE);
-        assert!(!world.is_spoiled(1));
+        assert!(!world.has_lost_data(1));
         world.run_for(4 * SECOND).expect("nobody takes it");
-        assert!(world.is_spoiled(1) && world.reached["handshakes refused"] > 0);
+        assert!(world.has_lost_data(1) && world.reached["handshakes refused"] > 0);
         assert_eq!(world.leader_seen_by(NodeId(2), GROUP), NodeId::NONE, "nobody talks to it");
         let (leader, _) = write_somewhere(&mut world, &[NodeId(1), NodeId(3)], PATIENCE * 4);
         assert_ne!(leader, NodeId(2));
@@ -330,7 +347,7 @@ fn remove(world: &mut World, leader: NodeId, out: NodeId, look: Nanos) {
     };
     let removal = membership(world).voters().iter().position(|&voter| voter == out).expect("a voter");
     // Eight changes are possible: removals, then demotions. The operator waits for the answer.
-    strike(world, FaultKind::Change { group: 0, choice: 7 << 24 | removal as u32 });
+    apply_fault(world, FaultKind::Change { group: 0, choice: 7 << 24 | removal as u32 });
     world.run_for(PATIENCE).expect("all is well");
     assert!(!membership(world).contains(out), "{:?}", membership(world));
     let log_end = |world: &World| {
@@ -358,7 +375,7 @@ fn a_node_that_ends_while_it_gives_up_a_group_has_lost_nothing() {
         world.run_for(500 * MILLISECOND).expect("all is well");
         let leader = world.leader_seen_by(NodeId(1), GROUP);
         let out = all_but(&world, leader)[0];
-        strike(&mut world, FaultKind::DiskSlow { node: place(out), up_to: 50 * MILLISECOND });
+        apply_fault(&mut world, FaultKind::DiskSlow { node: place(out), up_to: 50 * MILLISECOND });
         remove(&mut world, leader, out, 100 * MILLISECOND / 1_000);
         world.run_for(5 * MILLISECOND).expect("all is well");
         world.stop_node(place(out) as usize, Stop::Kill).expect("all is well");
@@ -392,7 +409,7 @@ fn a_disk_that_halts_is_a_crash_whatever_was_ordered_since() {
         let mut world = world(plan(seed, 3), |_| {});
         for point in [TurnPoint::InDisk(seed as u16 * 3), TurnPoint::AfterFrames(u8::MAX)] {
             let how = if seed % 2 == 0 { Stop::Kill } else { Stop::PowerLoss };
-            strike(&mut world, FaultKind::CrashInTurn { whom: Whom::Node(1), point, how });
+            apply_fault(&mut world, FaultKind::CrashInTurn { whom: FaultTarget::Node(1), point, how });
         }
         world.run_for(2 * SECOND).expect("the log did not fail for no reason");
         assert!(world.reached["crashes inside a disk operation"] > 0);
@@ -413,7 +430,7 @@ fn a_node_whose_log_has_no_room_for_a_snapshot_that_arrived_waits_without_turnin
         world.run_for(800 * MILLISECOND).expect("all is well");
         let leader = world.leader_seen_by(NodeId(1), GROUP);
         let full = all_but(&world, leader)[0];
-        strike(&mut world, FaultKind::DiskFull { node: place(full), left: 0 });
+        apply_fault(&mut world, FaultKind::DiskFull { node: place(full), left: 0 });
         world.run_for(3 * SECOND).expect("every core comes to rest between two events");
         heal(&mut world);
         let (at, _) = world.home(full.0 as usize - 1, GROUP);
@@ -433,12 +450,15 @@ fn service_returns_when_a_follower_still_hears_the_removed_leader_and_never_hear
     for_seeds(4, |seed| {
         let (mut world, old) = calm(Plan { groups: 1, cores: 1, clients: 1, ..plan(seed, 4) });
         let [deaf, successor, _] = all_but(&world, old)[..] else { panic!("four nodes") };
-        strike(&mut world, FaultKind::Apart { one: place(deaf), other: place(successor), breaks: false });
+        apply_fault(
+            &mut world,
+            FaultKind::Apart { one: place(deaf), other: place(successor), breaks: false },
+        );
         world.run_for(PATIENCE).expect("all is well");
-        strike(&mut world, FaultKind::Transfer { group: 0, to: place(successor) });
+        apply_fault(&mut world, FaultKind::Transfer { group: 0, to: place(successor) });
         world.run_for(40 * MILLISECOND).expect("all is well");
         // Of four voters the first four possible changes remove one each; the operator is patient.
-        strike(&mut world, FaultKind::Change { group: 0, choice: 6 << 24 | place(old) });
+        apply_fault(&mut world, FaultKind::Change { group: 0, choice: 6 << 24 | place(old) });
         world.run_for(PATIENCE).expect("all is well");
         world.stop_node(place(successor) as usize, Stop::Kill).expect("all is well");
         world.run_for(SERVICE).expect("the other two serve");
@@ -453,7 +473,7 @@ fn service_returns_when_the_disk_of_the_leader_is_full() {
         let mut world = world(plan, |shape| shape.filler_bytes = 0);
         world.run_for(2 * PATIENCE).expect("all is well");
         let full = world.leader_of(GROUP).expect("a leader");
-        strike(&mut world, FaultKind::DiskFull { node: full as u32, left: 0 });
+        apply_fault(&mut world, FaultKind::DiskFull { node: full as u32, left: 0 });
         world.run_for(2 * SERVICE).expect("the other two serve");
         assert_ne!(world.leader_of(GROUP), Some(full));
     });
@@ -467,7 +487,7 @@ fn new_members_hear_their_leaders_among_eighteen_nodes() {
     world.run_for(PATIENCE).expect("all is well");
     for group in 0..24 {
         // The first possible change adds a learner.
-        strike(&mut world, FaultKind::Change { group, choice: 0 });
+        apply_fault(&mut world, FaultKind::Change { group, choice: 0 });
     }
     world.run_for(100 * MILLISECOND).expect("all is well");
     assert!(world.reached["changes answered"] >= 20, "{:?}", world.reached);

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use clap::Args as ClapArgs;
 
+use super::fault_file::{BadFaultList, FaultList};
 use super::faults::FaultSet;
-use super::listing::{BadFaultList, FaultList};
-use super::many::{Manner, run_many, stopwatch};
 use super::minimise::minimise;
+use super::multi_run::{MultiRunOptions, run_many, stopwatch};
 use super::plan::{
     CLIENTS_MAX, CORES_MAX, GROUPS_MAX, MachineKind, NODES_MAX, Plan, Profile, Seeds, Size, TICKS_DEFAULT,
 };
@@ -159,14 +159,14 @@ fn one(args: &Args, seed: u64, out: &mut dyn Write) -> Result<bool, SimError> {
         }
     };
     if args.minimise {
-        make_smaller(args, &outcome, out)?;
+        minimise_and_report(args, &outcome, out)?;
     }
     Ok(outcome.broken.is_none())
 }
 
 fn list_faults(args: &Args, plan: &Plan, out: &mut dyn Write) -> Result<(), SimError> {
     let shape = super::shape::Shape::of(plan);
-    let faults = super::mix::faults(plan, &shape);
+    let faults = super::fault_schedule::faults(plan, &shape);
     if args.list_faults {
         for fault in &faults {
             let _ = writeln!(out, "{fault}");
@@ -179,20 +179,20 @@ fn list_faults(args: &Args, plan: &Plan, out: &mut dyn Write) -> Result<(), SimE
 }
 
 fn many(args: &Args, seeds: std::ops::Range<u64>, out: &mut (dyn Write + Send)) -> Result<bool, SimError> {
-    let manner = Manner { jobs: args.jobs, until_broken: args.minimise, json: args.json };
-    let (summary, first, took) = run_many(seeds, manner, &|seed| args.plan(seed), out);
+    let options = MultiRunOptions { jobs: args.jobs, until_broken: args.minimise, json: args.json };
+    let (summary, first, took) = run_many(seeds, options, &|seed| args.plan(seed), out);
     let seconds = took.as_secs_f64();
     let _ = match args.json {
         true => writeln!(out, "{}", summary.json(seconds)),
         false => writeln!(out, "{}\n{}", summary.table(), summary.rates(seconds)),
     };
     if let Some(first) = first.filter(|_| args.minimise) {
-        make_smaller(args, &first, out)?;
+        minimise_and_report(args, &first, out)?;
     }
     Ok(summary.broken == 0)
 }
 
-fn make_smaller(args: &Args, broken: &Outcome, out: &mut dyn Write) -> Result<(), SimError> {
+fn minimise_and_report(args: &Args, broken: &Outcome, out: &mut dyn Write) -> Result<(), SimError> {
     let mut tell = |outcome: &Outcome, runs: u32| {
         let Plan { ticks, nodes, cores, groups, clients, .. } = &outcome.plan;
         eprintln!(

@@ -8,13 +8,13 @@ use logdrive_shard::{GroupId, LogIndex, NodeId};
 use std::time::Duration;
 
 use super::clock::{MILLISECOND, Nanos};
-use super::mesh::NOBODY;
-use super::observer::{Broken, Verdict};
-use super::ops::{Attempt, KeyAction, Op, OpKind};
+use super::mesh::ANONYMOUS_CLIENT;
+use super::observer::{CheckResult, Violation};
+use super::ops::{Attempt, ClientOp, ClientOpKind, KeyAction};
 use super::plan::MachineKind;
-use super::queue::Event;
+use super::queue::WorldEvent;
 use super::random::chance;
-use super::trace::What;
+use super::trace::TraceEvent;
 use super::world::World;
 
 /// Keys of a group.
@@ -25,7 +25,7 @@ const LONG_MS: i64 = 1 << 40;
 const SESSION_FAILURES_MAX: u32 = 50;
 
 /// A session of a client, in the one group that it is for.
-pub(super) struct InGroup {
+pub(super) struct ClientSession {
     group: GroupId,
     session: Session,
     /// The command that is not answered yet, with its operation.
@@ -35,14 +35,14 @@ pub(super) struct InGroup {
 
 /// A client: one operation at a time.
 #[derive(Default)]
-pub(super) struct Client {
+pub(super) struct SimClient {
     /// The attempt it waits for.
     pub(super) waits_for: Option<u64>,
     /// Until then.
     until: Nanos,
     /// When it acts next: what was queued for other times is void.
     acts_at: Nanos,
-    pub(super) session: Option<InGroup>,
+    pub(super) session: Option<ClientSession>,
     /// Commands go through sessions.
     has_sessions: bool,
 }
@@ -51,7 +51,7 @@ impl World {
     pub(super) fn start_clients(&mut self) {
         for client in 0..self.plan.clients {
             let has_sessions = client % 3 == 2;
-            self.clients.push(Client { has_sessions, ..Client::default() });
+            self.clients.push(SimClient { has_sessions, ..SimClient::default() });
             let pause = self.random.clients.below(100 * MILLISECOND);
             self.client_acts_later(client as usize, pause);
         }
@@ -60,41 +60,46 @@ impl World {
     pub(super) fn client_acts_later(&mut self, client: usize, pause: Nanos) {
         let at = self.now + pause;
         self.clients[client].acts_at = at;
-        self.queue.put(at, Event::Client { client: client as u32 });
+        self.queue.put(at, WorldEvent::Client { client: client as u32 });
     }
 
     /// Begins an operation of the program that embeds a node, which asks the core that has the group. Returns its attempt.
-    pub fn ask(&mut self, kind: OpKind, group: GroupId, node: NodeId) -> Result<u64, Box<Broken>> {
+    pub fn ask(&mut self, kind: ClientOpKind, group: GroupId, node: NodeId) -> Result<u64, Box<Violation>> {
         self.ask_through(kind, group, node, None)
     }
 
     /// The same of nobody in particular who is connected to a core of the seed's choice.
-    pub fn ask_somewhere(&mut self, kind: OpKind, group: GroupId, node: NodeId) -> Result<u64, Box<Broken>> {
-        let door = self.door(NOBODY, node.0 as usize - 1);
+    pub fn ask_somewhere(
+        &mut self,
+        kind: ClientOpKind,
+        group: GroupId,
+        node: NodeId,
+    ) -> Result<u64, Box<Violation>> {
+        let door = self.connect_client(ANONYMOUS_CLIENT, node.0 as usize - 1);
         self.ask_through(kind, group, node, door)
     }
 
     fn ask_through(
         &mut self,
-        kind: OpKind,
+        kind: ClientOpKind,
         group: GroupId,
         node: NodeId,
         door: Option<u32>,
-    ) -> Result<u64, Box<Broken>> {
-        let op = self.begin_op(kind, group, NOBODY);
+    ) -> Result<u64, Box<Violation>> {
+        let op = self.begin_op(kind, group, ANONYMOUS_CLIENT);
         self.attempt(op, node, None, door)
     }
 
     /// What whoever asked was told; `None` while it waits.
     pub fn answer(&self, attempt: u64) -> Option<Result<LogIndex, Error>> {
-        let Attempt { answer, told, .. } = self.history.attempts[attempt as usize];
+        let Attempt { answer, told, .. } = self.client_history.attempts[attempt as usize];
         answer.filter(|_| told)
     }
 
-    fn begin_op(&mut self, kind: OpKind, group: GroupId, client: u32) -> u64 {
-        let number = self.history.ops.len() as u64;
+    fn begin_op(&mut self, kind: ClientOpKind, group: GroupId, client: u32) -> u64 {
+        let number = self.client_history.ops.len() as u64;
         let random = &mut self.random.clients;
-        let has_keys = self.plan.machine == MachineKind::Kv && kind != OpKind::OpenSession;
+        let has_keys = self.plan.machine == MachineKind::Kv && kind != ClientOpKind::OpenSession;
         let key = has_keys.then(|| {
             let key = random.below(KEYS) as u32;
             let action = match random.below(6) {
@@ -109,7 +114,7 @@ impl World {
             (key, action)
         });
         let begun = (self.now, self.trace.number());
-        self.history.ops.push(Op {
+        self.client_history.ops.push(ClientOp {
             group,
             kind,
             client,
@@ -130,25 +135,30 @@ impl World {
         node: NodeId,
         call: Option<SessionCall>,
         door: Option<u32>,
-    ) -> Result<u64, Box<Broken>> {
-        let token = self.history.attempts.len() as u64;
-        self.history.attempts.push(Attempt { op, node, answer: None, door: None, told: false });
-        let what = &mut self.history.ops[op as usize];
+    ) -> Result<u64, Box<Violation>> {
+        let token = self.client_history.attempts.len() as u64;
+        self.client_history.attempts.push(Attempt { op, node, answer: None, door: None, told: false });
+        let what = &mut self.client_history.ops[op as usize];
         what.attempt = token;
         let (kind, group, key) = (what.kind, what.group, what.key);
         let (at, slot) = self.home(node.0 as usize - 1, group);
-        self.trace.tell(self.now, node, Some(group), What::Asks { attempt: token, kind: kind_name(kind) });
-        self.tell(|observer, world| observer.asked(world, token))?;
+        self.trace.record(
+            self.now,
+            node,
+            Some(group),
+            TraceEvent::Asks { attempt: token, kind: kind_name(kind) },
+        );
+        self.notify(|observer, world| observer.asked(world, token))?;
         let has_time = self.nodes[node.0 as usize - 1].level >= LEVEL_WITH_TIME;
         let payload = self.payload(token, kind, key, has_time);
         let kind = match (kind, call) {
-            (OpKind::InSession, Some(call)) => Kind::Session(SessionKind::Command(call)),
-            (OpKind::OpenSession, _) => Kind::Session(SessionKind::Open),
-            (OpKind::Propose | OpKind::InSession, _) => Kind::Propose,
-            (OpKind::ReadLinearizable, _) => Kind::Read(ReadPolicy::Linearizable),
-            (OpKind::ReadLease, _) => Kind::Read(ReadPolicy::LeaderLease),
-            (OpKind::ReadFollower, _) => Kind::Read(ReadPolicy::Follower),
-            (OpKind::ReadLocal, _) => {
+            (ClientOpKind::InSession, Some(call)) => Kind::Session(SessionKind::Command(call)),
+            (ClientOpKind::OpenSession, _) => Kind::Session(SessionKind::Open),
+            (ClientOpKind::Propose | ClientOpKind::InSession, _) => Kind::Propose,
+            (ClientOpKind::ReadLinearizable, _) => Kind::Read(ReadPolicy::Linearizable),
+            (ClientOpKind::ReadLease, _) => Kind::Read(ReadPolicy::LeaderLease),
+            (ClientOpKind::ReadFollower, _) => Kind::Read(ReadPolicy::Follower),
+            (ClientOpKind::ReadLocal, _) => {
                 Kind::Read(ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO })
             }
         };
@@ -164,7 +174,7 @@ impl World {
     fn payload(
         &mut self,
         token: u64,
-        kind: OpKind,
+        kind: ClientOpKind,
         key: Option<(u32, KeyAction)>,
         has_time: bool,
     ) -> Vec<u8> {
@@ -211,7 +221,7 @@ impl World {
 
     // -- clients that go on by themselves ----------------------------------------------------------------------------------
 
-    pub(super) fn client_acts(&mut self, at: usize) -> Verdict {
+    pub(super) fn client_acts(&mut self, at: usize) -> CheckResult {
         let client = &self.clients[at];
         if !self.clients_run || client.acts_at != self.now {
             return Ok(());
@@ -220,13 +230,13 @@ impl World {
             return Ok(());
         }
         if let Some(attempt) = self.clients[at].waits_for.take() {
-            self.tired_of(attempt);
+            self.on_client_timeout(attempt);
         }
         let group = match &self.clients[at].session {
             Some(session) => session.group,
             None => GroupId(1 + self.random.clients.below(self.plan.groups.into())),
         };
-        let node = self.whom_to_ask(group);
+        let node = self.choose_node(group);
         // The sockets of a process that stands still take what comes; it is read when the process goes on.
         let (responds, is_up) = (self.nodes[node].responds(self.now), self.nodes[node].is_up);
         let takes = responds || (is_up && chance(&mut self.random.clients, 3));
@@ -235,7 +245,7 @@ impl World {
             self.client_acts_later(at, pause);
             return Ok(());
         }
-        let door = self.door(at as u32, node);
+        let door = self.connect_client(at as u32, node);
         let node = self.nodes[node].id;
         let (op, call) = self.next_op(at, group);
         let attempt = self.attempt(op, node, call, door)?;
@@ -247,7 +257,7 @@ impl World {
     }
 
     /// Whom some node takes for the leader, or now and then any node.
-    fn whom_to_ask(&mut self, group: GroupId) -> usize {
+    fn choose_node(&mut self, group: GroupId) -> usize {
         let asked = self.random.clients.below(self.nodes.len() as u64) as usize;
         let leader = self.leader_seen_by(self.nodes[asked].id, group);
         let known = leader.is_some() && self.random.clients.below(10) > 0;
@@ -264,22 +274,22 @@ impl World {
             if draw < 13
                 && let Some(call) = session.session.next_call()
             {
-                let op = self.begin_op(OpKind::InSession, group, client);
+                let op = self.begin_op(ClientOpKind::InSession, group, client);
                 if let Some(session) = &mut self.clients[at].session {
                     session.open = Some((call, op));
                 }
                 return (op, Some(call));
             }
         } else if self.clients[at].has_sessions && draw < 6 {
-            return (self.begin_op(OpKind::OpenSession, group, client), None);
+            return (self.begin_op(ClientOpKind::OpenSession, group, client), None);
         }
         let kind = match draw {
-            0..12 => OpKind::Propose,
-            12..16 => OpKind::ReadLinearizable,
-            16..18 => OpKind::ReadLocal,
-            18 => OpKind::ReadFollower,
-            _ if self.shape.leases_hold => OpKind::ReadLease,
-            _ => OpKind::ReadLinearizable,
+            0..12 => ClientOpKind::Propose,
+            12..16 => ClientOpKind::ReadLinearizable,
+            16..18 => ClientOpKind::ReadLocal,
+            18 => ClientOpKind::ReadFollower,
+            _ if self.shape.leases_hold => ClientOpKind::ReadLease,
+            _ => ClientOpKind::ReadLinearizable,
         };
         (self.begin_op(kind, group, client), None)
     }
@@ -290,12 +300,12 @@ impl World {
         token: u64,
         result: Result<LogIndex, Error>,
         reply: &[u8],
-    ) -> Verdict {
-        let number = self.history.attempts[token as usize].op;
-        let node = self.history.attempts[token as usize].node;
+    ) -> CheckResult {
+        let number = self.client_history.attempts[token as usize].op;
+        let node = self.client_history.attempts[token as usize].node;
         let (now, place) = (self.now, self.trace.number());
-        let op = &mut self.history.ops[number as usize];
-        let first = self.history.attempts[token as usize].answer.replace(result).is_none();
+        let op = &mut self.client_history.ops[number as usize];
+        let first = self.client_history.attempts[token as usize].answer.replace(result).is_none();
         let decided = op.answer.is_some_and(|answer| answer.is_ok());
         if !decided {
             op.answer = Some(result);
@@ -305,39 +315,46 @@ impl World {
         }
         let (group, kind) = (op.group, op.kind);
         super::observer::ensure(first, "an attempt is answered once", || format!("attempt {token} again"))?;
-        self.trace.tell(self.now, node, Some(group), What::Told { attempt: token, result });
+        self.trace.record(self.now, node, Some(group), TraceEvent::Told { attempt: token, result });
         self.reach(match result {
             Ok(_) if kind.is_write() => "commands acknowledged",
             Ok(_) => "reads and sessions answered",
             Err(Error::Indeterminate) => "answers indeterminate",
             Err(_) => "requests refused",
         });
-        self.tell(|observer, world| observer.answered(world, token, reply))
+        self.notify(|observer, world| observer.answered(world, token, reply))
     }
 
     /// An answer comes to whoever asked.
-    pub(super) fn client_hears(&mut self, token: u64, result: Result<LogIndex, Error>) {
-        let op = self.history.op_of(token);
+    pub(super) fn deliver_to_client(&mut self, token: u64, result: Result<LogIndex, Error>) {
+        let op = self.client_history.op_of(token);
         let (group, kind, client) = (op.group, op.kind, op.client as usize);
         if self.clients.get(client).is_some_and(|client| client.waits_for == Some(token)) {
-            self.client_is_told(client, kind, group, result);
+            self.on_client_answer(client, kind, group, result);
         }
     }
 
-    fn client_is_told(&mut self, at: usize, kind: OpKind, group: GroupId, result: Result<LogIndex, Error>) {
+    fn on_client_answer(
+        &mut self,
+        at: usize,
+        kind: ClientOpKind,
+        group: GroupId,
+        result: Result<LogIndex, Error>,
+    ) {
         let client = &mut self.clients[at];
         client.waits_for = None;
         match (kind, result, &mut client.session) {
-            (OpKind::OpenSession, Ok(index), session) => {
-                *session = Some(InGroup { group, session: Session::new(index.0), open: None, failures: 0 });
+            (ClientOpKind::OpenSession, Ok(index), session) => {
+                *session =
+                    Some(ClientSession { group, session: Session::new(index.0), open: None, failures: 0 });
             }
-            (OpKind::InSession, Ok(_), Some(session)) => {
+            (ClientOpKind::InSession, Ok(_), Some(session)) => {
                 if let Some((call, _)) = session.open.take() {
                     session.session.answered(call);
                 }
                 session.failures = 0;
             }
-            (OpKind::InSession, Err(error), Some(session)) => {
+            (ClientOpKind::InSession, Err(error), Some(session)) => {
                 session.failures += 1;
                 let is_lost = matches!(error, Error::UnknownSession { .. });
                 if is_lost || session.failures > SESSION_FAILURES_MAX {
@@ -356,11 +373,11 @@ impl World {
     }
 
     /// The connection of clients to a node that ended is gone: they will never know.
-    pub(super) fn give_up_on(&mut self, node: usize) {
+    pub(super) fn abandon_requests_to(&mut self, node: usize) {
         let id = self.nodes[node].id;
         for client in 0..self.clients.len() {
             let waits = self.clients[client].waits_for;
-            if waits.is_some_and(|attempt| self.history.attempts[attempt as usize].node == id) {
+            if waits.is_some_and(|attempt| self.client_history.attempts[attempt as usize].node == id) {
                 self.clients[client].waits_for = None;
                 let pause = self.random.clients.below(20 * MILLISECOND);
                 self.client_acts_later(client, pause);
@@ -369,14 +386,14 @@ impl World {
     }
 }
 
-fn kind_name(kind: OpKind) -> &'static str {
+fn kind_name(kind: ClientOpKind) -> &'static str {
     match kind {
-        OpKind::Propose => "proposes",
-        OpKind::InSession => "proposes in a session",
-        OpKind::OpenSession => "opens a session",
-        OpKind::ReadLinearizable => "reads",
-        OpKind::ReadLease => "reads under a lease",
-        OpKind::ReadFollower => "reads at a follower",
-        OpKind::ReadLocal => "reads locally",
+        ClientOpKind::Propose => "proposes",
+        ClientOpKind::InSession => "proposes in a session",
+        ClientOpKind::OpenSession => "opens a session",
+        ClientOpKind::ReadLinearizable => "reads",
+        ClientOpKind::ReadLease => "reads under a lease",
+        ClientOpKind::ReadFollower => "reads at a follower",
+        ClientOpKind::ReadLocal => "reads locally",
     }
 }

@@ -8,7 +8,7 @@ use logdrive_wal::{
     ALIGNMENT, Buffer, Buggify, Completion, Disk, DiskError, Done, FileId, Op, Point, SimDisk, Token,
 };
 
-use super::buggify::CoreWhims;
+use super::buggify::CoreBuggify;
 
 /// What a core asked of its disk, or was told by it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,7 +86,7 @@ const WRITES_FRESH: usize = 48;
 
 /// Blocks of a file that one write went to.
 #[derive(Clone, Copy, Debug)]
-struct Written {
+struct WrittenBlocks {
     file: FileId,
     first: u64,
     blocks: u64,
@@ -97,24 +97,24 @@ pub struct WatchedDisk {
     /// The disk.
     pub inner: SimDisk,
     events: Option<DiskEvents>,
-    whims: Option<CoreWhims>,
+    buggify: Option<CoreBuggify>,
     /// Files that are being opened, by token.
     opening: Vec<(Token, String)>,
     /// Names of the files that were opened.
     files: Vec<(FileId, String)>,
-    written: VecDeque<Written>,
+    written: VecDeque<WrittenBlocks>,
 }
 
 impl WatchedDisk {
     /// Tells into `events`, or nobody.
     pub fn new(inner: SimDisk, events: Option<DiskEvents>) -> WatchedDisk {
         let written = VecDeque::with_capacity(WRITES_KEPT);
-        WatchedDisk { inner, events, whims: None, opening: Vec::new(), files: Vec::new(), written }
+        WatchedDisk { inner, events, buggify: None, opening: Vec::new(), files: Vec::new(), written }
     }
 
     /// Whoever owns the disk does its worst now and then.
-    pub fn with_whims(self, whims: CoreWhims) -> WatchedDisk {
-        WatchedDisk { whims: Some(whims), ..self }
+    pub fn with_buggify(self, buggify: CoreBuggify) -> WatchedDisk {
+        WatchedDisk { buggify: Some(buggify), ..self }
     }
 
     /// A block that was written before the newest writes: mostly one of a write that is remembered, now and then any block of any
@@ -128,10 +128,10 @@ impl WatchedDisk {
             let blocks = bytes / ALIGNMENT as u64;
             (name.clone(), (place as u64 / files.len() as u64) % blocks.max(1))
         } else {
-            let Written { file, first, blocks } = self.written[place % settled];
+            let WrittenBlocks { file, first, blocks } = self.written[place % settled];
             (self.name(file)?.to_owned(), first + (place / settled) as u64 % blocks.max(1))
         };
-        let is_fresh = |written: &Written| {
+        let is_fresh = |written: &WrittenBlocks| {
             let within = written.first..written.first + written.blocks;
             within.contains(&block) && self.name(written.file) == Some(&name)
         };
@@ -177,7 +177,7 @@ impl WatchedDisk {
                     self.written.pop_front();
                 }
                 let (first, blocks) = (offset / ALIGNMENT as u64, u64::from(len) / ALIGNMENT as u64);
-                self.written.push_back(Written { file, first, blocks });
+                self.written.push_back(WrittenBlocks { file, first, blocks });
             }
             Op::Rename { from, to } => {
                 let named = self.files.iter_mut().filter(|(_, name)| name == from);
@@ -206,7 +206,7 @@ impl WatchedDisk {
         }
     }
 
-    fn tell_of(&mut self, token: Token, op: &Op) {
+    fn record_submission(&mut self, token: Token, op: &Op) {
         let Some(events) = &self.events else { return };
         let event = match op {
             &Op::Write { file, offset, len, durable, .. } => {
@@ -221,7 +221,7 @@ impl WatchedDisk {
         events.borrow_mut().push(event);
     }
 
-    fn tell_of_ends(&mut self, ended: &[Completion]) {
+    fn record_completions(&mut self, ended: &[Completion]) {
         let Some(events) = &self.events else { return };
         let mut events = events.borrow_mut();
         for completion in ended {
@@ -241,14 +241,14 @@ impl WatchedDisk {
 
 impl Buggify for WatchedDisk {
     fn strikes(&mut self, point: Point) -> bool {
-        self.whims.as_mut().is_some_and(|whims| whims.strikes(point))
+        self.buggify.as_mut().is_some_and(|buggify| buggify.strikes(point))
     }
 }
 
 impl Disk for WatchedDisk {
     fn submit(&mut self, token: Token, op: Op) {
         self.remember(token, &op);
-        self.tell_of(token, &op);
+        self.record_submission(token, &op);
         self.inner.submit(token, op);
     }
 
@@ -256,14 +256,14 @@ impl Disk for WatchedDisk {
         let before = completions.len();
         self.inner.poll(completions);
         self.remember_opened(&completions[before..]);
-        self.tell_of_ends(&completions[before..]);
+        self.record_completions(&completions[before..]);
     }
 
     fn wait(&mut self, completions: &mut Vec<Completion>) {
         let before = completions.len();
         self.inner.wait(completions);
         self.remember_opened(&completions[before..]);
-        self.tell_of_ends(&completions[before..]);
+        self.record_completions(&completions[before..]);
     }
 
     fn buffer(&mut self, len: usize) -> Buffer {

@@ -94,7 +94,7 @@ pub(super) fn name_of(on: OpKind, what: FaultKind) -> &'static str {
 }
 
 /// Whether a fault makes a disk say what is not so: only where the atlas allows it.
-pub(super) fn is_lie(fault: &Fault) -> bool {
+pub(super) fn is_corruption(fault: &Fault) -> bool {
     let is_transient = fault.on == OpKind::Read && fault.times <= 2;
     match fault.what {
         FaultKind::Delay(_) | FaultKind::Stall(_) | FaultKind::Short(_) => false,
@@ -157,8 +157,8 @@ pub(super) fn draw_rot(random: &mut Random) -> Rot {
 
 impl World {
     /// An operation of a core's disk goes wrong, if the atlas allows it.
-    pub(super) fn spoil_operation(&mut self, node: usize, core: u32, fault: &Fault) {
-        let lies = is_lie(fault);
+    pub(super) fn inject_disk_fault(&mut self, node: usize, core: u32, fault: &Fault) {
+        let lies = is_corruption(fault);
         if lies && !self.may_damage(node) {
             return self.reach("damage not allowed by the atlas");
         }
@@ -218,15 +218,17 @@ impl World {
     }
 
     /// A process that ends takes the lies that its reads would have met with it: to an opener, a tail that it cannot read is a torn one.
-    pub(super) fn drop_lies(&mut self, node: usize) {
+    pub(super) fn clear_read_corruption(&mut self, node: usize) {
         for at in self.nodes[node].cores.clone() {
             self.cores[at].snapshots.clear_faults();
             let platter = &self.cores[at].platter;
             let faults = platter.faults();
-            if faults.iter().any(is_lie) {
+            if faults.iter().any(is_corruption) {
                 platter.clear_faults();
-                let rest: Vec<Fault> =
-                    faults.into_iter().filter(|fault| !is_lie(fault) || fault.on == OpKind::Sync).collect();
+                let rest: Vec<Fault> = faults
+                    .into_iter()
+                    .filter(|fault| !is_corruption(fault) || fault.on == OpKind::Sync)
+                    .collect();
                 platter.inject_all(&rest);
             }
         }
@@ -253,7 +255,7 @@ mod tests {
 
     #[test]
     fn what_only_fails_is_no_lie() {
-        let of = |on, what| is_lie(&Fault::next(on, what));
+        let of = |on, what| is_corruption(&Fault::next(on, what));
         assert!(
             !of(OpKind::Write, FaultKind::Errno(libc::EIO)) && !of(OpKind::Read, FaultKind::Errno(libc::EIO))
         );

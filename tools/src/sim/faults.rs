@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::clock::{MILLISECOND, Nanos};
 use super::disk_faults::{self, Rot};
-use super::listing::DiskFaultText;
+use super::fault_file::DiskFaultText;
 use super::traps::Trap;
 
 /// A fault's number in its run's list.
@@ -32,7 +32,7 @@ pub struct Fault {
 
 /// Whom a fault hits. Numbers are taken modulo what there is, so that a list means something in a smaller world as well.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Whom {
+pub enum FaultTarget {
     /// This node, counted from 0.
     Node(u32),
     /// Whoever leads this group (counted from 0) when the fault strikes; nobody if nobody does.
@@ -69,7 +69,7 @@ pub enum TurnPoint {
 
 /// Directions of a cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ways {
+pub enum CutDirection {
     /// Nothing passes.
     Both,
     /// Nothing passes to those inside.
@@ -110,14 +110,14 @@ pub enum FaultKind {
     /// A process ends, and is started again after the span.
     Crash {
         /// Which.
-        whom: Whom,
+        whom: FaultTarget,
         /// How.
         how: Stop,
     },
     /// A process ends the next time that one of its cores comes to this point, and is started again after the span.
     CrashInTurn {
         /// Which.
-        whom: Whom,
+        whom: FaultTarget,
         /// Where.
         point: TurnPoint,
         /// How.
@@ -126,7 +126,7 @@ pub enum FaultKind {
     /// A process ends, and while it starts again it ends again and again, after so many operations of a disk.
     CrashInStart {
         /// Which.
-        whom: Whom,
+        whom: FaultTarget,
         /// How.
         how: Stop,
         /// Operations of the disk of a log; a few more every time.
@@ -159,12 +159,12 @@ pub enum FaultKind {
     /// A process gets no CPU.
     Pause {
         /// Which.
-        whom: Whom,
+        whom: FaultTarget,
     },
     /// A core of a node gets no CPU while the others go on.
     Aside {
         /// Which node.
-        whom: Whom,
+        whom: FaultTarget,
         /// Core of the node, from 0.
         core: u32,
         /// From the end of its next turn on, before anything of that leaves.
@@ -173,7 +173,7 @@ pub enum FaultKind {
     /// A process ends, and comes back after half the span to catch up with a slow disk, which is well when the span is over.
     Straggle {
         /// Which.
-        whom: Whom,
+        whom: FaultTarget,
         /// Its disk operations take up to so long.
         slow: Nanos,
     },
@@ -218,7 +218,7 @@ pub enum FaultKind {
         /// Which.
         inside: u16,
         /// Which way.
-        ways: Ways,
+        ways: CutDirection,
         /// Connections over the cut break. Otherwise they hang.
         breaks: bool,
     },
@@ -386,7 +386,7 @@ impl FaultKind {
             FaultKind::Wipe { .. } => "disk wiped",
             FaultKind::Bug { .. } => "state machine panics",
             FaultKind::Retimed { .. } => "other times",
-            FaultKind::Partition { ways: Ways::Both, .. } => "partition",
+            FaultKind::Partition { ways: CutDirection::Both, .. } => "partition",
             FaultKind::Partition { .. } => "one-way partition",
             FaultKind::Bridge { .. } => "bridge partition",
             FaultKind::Apart { .. } => "two nodes apart",
@@ -410,7 +410,7 @@ impl FaultKind {
     }
 
     /// Whether it counts when an operation or a block is really hit, and not when it strikes.
-    pub(super) fn counts_when_it_is_met(&self) -> bool {
+    pub(super) fn counts_on_hit(&self) -> bool {
         matches!(
             self,
             FaultKind::Disk { .. }
@@ -566,6 +566,14 @@ impl FromStr for FaultSet {
         Ok(FaultSet(set))
     }
 }
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `FaultTarget`")]
+pub use FaultTarget as Whom;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `CutDirection`")]
+pub use CutDirection as Ways;
 
 #[cfg(test)]
 mod tests {

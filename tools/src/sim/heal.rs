@@ -6,23 +6,23 @@ use logdrive_shard::{GroupId, NodeId};
 use super::clock::{MILLISECOND, Nanos, SECOND};
 use super::faults::Stop;
 use super::node::CoreAt;
-use super::observer::{Broken, Verdict, ensure};
-use super::ops::OpKind;
+use super::observer::{CheckResult, Violation, ensure};
+use super::ops::ClientOpKind;
 use super::random::chance;
 use super::world::World;
 
 /// How often the world is looked at while it comes to rest.
-const LOOK: Nanos = 20 * MILLISECOND;
+const POLL_INTERVAL: Nanos = 20 * MILLISECOND;
 
 impl World {
     /// Stops all troubles for a quorum, and starts whoever is down. Who is not in the quorum stays down, or frozen.
-    pub fn heal_a_quorum(&mut self) -> Verdict {
+    pub fn heal_a_quorum(&mut self) -> CheckResult {
         self.end_all_faults()?;
-        self.whims.end();
+        self.buggify.end();
         let broken = self.choose_broken();
         for node in 0..self.nodes.len() {
             if broken == Some(node) {
-                self.break_for_good(node)?;
+                self.keep_unavailable(node)?;
             } else if !self.nodes[node].is_up && !self.nodes[node].stays_down {
                 self.nodes[node].disk_is_suspect = self.disk_lied(node);
                 self.start_node(node)?;
@@ -34,9 +34,9 @@ impl World {
     }
 
     /// Stops all troubles, and starts whoever is down.
-    pub fn heal(&mut self) -> Verdict {
+    pub fn heal(&mut self) -> CheckResult {
         self.end_all_faults()?;
-        self.whims.end();
+        self.buggify.end();
         self.heal_the_rest()
     }
 
@@ -48,15 +48,15 @@ impl World {
             return None;
         }
         let mut node = random.below(nodes as u64) as usize;
-        self.settle_damage();
+        self.clear_repaired_damage();
         if let Some(damaged) = (0..nodes).find(|&node| self.holds_damage(node)) {
             // A group stands one loss: this one is it.
             node = damaged;
         }
-        self.nodes.iter().all(|node| !node.is_spoiled).then_some(node)
+        self.nodes.iter().all(|node| !node.has_lost_data).then_some(node)
     }
 
-    fn break_for_good(&mut self, node: usize) -> Verdict {
+    fn keep_unavailable(&mut self, node: usize) -> CheckResult {
         if self.nodes[node].is_up && chance(&mut self.random.heal, 2) {
             self.reach("healed with a node frozen");
             self.pause(node, Nanos::MAX);
@@ -68,10 +68,10 @@ impl World {
     }
 
     /// The nodes that stayed broken come back. Who lost its directories does not count any more.
-    pub fn heal_the_rest(&mut self) -> Verdict {
+    pub fn heal_the_rest(&mut self) -> CheckResult {
         self.note(None, || "everybody comes back".to_owned());
         for node in 0..self.nodes.len() {
-            self.nodes[node].stays_down = self.nodes[node].is_spoiled && !self.nodes[node].is_up;
+            self.nodes[node].stays_down = self.nodes[node].has_lost_data && !self.nodes[node].is_up;
             if self.nodes[node].stays_down {
                 continue;
             }
@@ -86,10 +86,10 @@ impl World {
     }
 
     /// Who has given up a disk repairs nothing more and says so: its operator starts it anew on a sound one. They are sound from here on.
-    fn replace_failing_disks(&mut self) -> Verdict {
+    fn replace_failing_disks(&mut self) -> CheckResult {
         for node in 0..self.nodes.len() {
             let gave_up = |at| self.core(CoreAt(at)).is_some_and(|core| core.status().disk_failing);
-            if self.is_well(node) && self.nodes[node].cores.clone().any(gave_up) {
+            if self.is_participating(node) && self.nodes[node].cores.clone().any(gave_up) {
                 self.reach("disks given up and replaced");
                 self.stop_node(node, Stop::Clean)?;
                 self.nodes[node].disk_is_suspect = self.disk_lied(node);
@@ -100,8 +100,8 @@ impl World {
     }
 
     /// Whether a node takes part: it runs, has CPU, and lost nothing.
-    pub(super) fn is_well(&self, node: usize) -> bool {
-        self.nodes[node].responds(self.now) && !self.nodes[node].is_spoiled
+    pub(super) fn is_participating(&self, node: usize) -> bool {
+        self.nodes[node].responds(self.now) && !self.nodes[node].has_lost_data
     }
 
     fn groups_with_quorum(&self) -> impl Iterator<Item = GroupId> {
@@ -109,8 +109,8 @@ impl World {
     }
 
     /// The members of a group that are well, as its leader sees the members.
-    fn well_members(&self, group: GroupId) -> Result<(usize, Vec<usize>), String> {
-        let Some(leader) = self.leader_of(group).filter(|&leader| self.is_well(leader)) else {
+    fn participating_members(&self, group: GroupId) -> Result<(usize, Vec<usize>), String> {
+        let Some(leader) = self.leader_of(group).filter(|&leader| self.is_participating(leader)) else {
             return Err(format!("group {group} has no leader"));
         };
         let Some((at, slot)) = self.live_home(leader, group) else {
@@ -119,39 +119,40 @@ impl World {
         let Some(core) = self.core(at) else { return Err(format!("group {group}: the leader is down")) };
         let status = core.group_status(slot);
         let members = status.raft.membership.members().map(|node| node.0 as usize - 1);
-        let members = members.filter(|&node| self.is_well(node) && !self.waits_for_the_spoiled(node, group));
+        let members =
+            members.filter(|&node| self.is_participating(node) && !self.waits_for_lost_voter(node, group));
         Ok((leader, members.collect()))
     }
 
     /// Whether a member is in doubt about its vote while a voter has lost its own state: it needs the word of every voter, and waits, as its
     /// operator is told, until that one is replaced.
-    pub fn waits_for_the_spoiled(&self, node: usize, group: GroupId) -> bool {
+    pub fn waits_for_lost_voter(&self, node: usize, group: GroupId) -> bool {
         let Some(leader) = self.leader_of(group) else { return false };
         let (at, slot) = self.home(leader, group);
         let Some(core) = self.core(at) else { return false };
         let membership = core.group_status(slot).raft.membership;
-        let is_gone = |voter: NodeId| membership.is_voter(voter) && self.is_spoiled(voter.0 as usize - 1);
+        let is_gone = |voter: NodeId| membership.is_voter(voter) && self.has_lost_data(voter.0 as usize - 1);
         let (at, slot) = self.home(node, group);
         membership.members().any(is_gone)
             && self.core(at).is_some_and(|core| core.group_status(slot).raft.lost.state)
     }
 
     /// Why the groups are not at rest and equal everywhere, and which one; `None` if they are.
-    pub fn unrest(&self) -> Option<(Option<GroupId>, String)> {
+    pub fn why_unsettled(&self) -> Option<(Option<GroupId>, String)> {
         let down = self.nodes.iter().find(|node| !node.is_up && !node.stays_down);
         if let Some(node) = down {
             return Some((None, format!("node {} is down", node.id)));
         }
-        let unrest = self
+        let why_unsettled = self
             .groups_with_quorum()
-            .find_map(|group| self.group_unrest(group).map(|why| (Some(group), why)));
-        let unrest = unrest.or_else(|| self.waiting_requests().map(|why| (None, why)));
-        let mut well = (0..self.nodes.len()).filter(|&node| self.is_well(node));
-        unrest.or_else(|| well.find_map(|node| self.mesh_unrest(node)))
+            .find_map(|group| self.why_group_unsettled(group).map(|why| (Some(group), why)));
+        let why_unsettled = why_unsettled.or_else(|| self.waiting_requests().map(|why| (None, why)));
+        let mut well = (0..self.nodes.len()).filter(|&node| self.is_participating(node));
+        why_unsettled.or_else(|| well.find_map(|node| self.why_mesh_unsettled(node)))
     }
 
-    fn group_unrest(&self, group: GroupId) -> Option<String> {
-        let (leader, members) = match self.well_members(group) {
+    fn why_group_unsettled(&self, group: GroupId) -> Option<String> {
+        let (leader, members) = match self.participating_members(group) {
             Ok(found) => found,
             Err(why) => return Some(why),
         };
@@ -190,31 +191,31 @@ impl World {
     fn waiting_requests(&self) -> Option<String> {
         self.cores().find_map(|at| {
             let node = self.cores[at.0].node;
-            let waiting = self.core(at).filter(|_| self.is_well(node))?.requests_waiting();
+            let waiting = self.core(at).filter(|_| self.is_participating(node))?.requests_waiting();
             (waiting > 0).then(|| format!("node {}: {waiting} requests wait", self.nodes[node].id))
         })
     }
 
     /// Runs until the groups are at rest and equal.
-    pub fn settle(&mut self, limit: Nanos) -> Verdict {
+    pub fn settle(&mut self, limit: Nanos) -> CheckResult {
         let end = self.now + limit;
-        while let Some((group, why)) = self.unrest() {
+        while let Some((group, why)) = self.why_unsettled() {
             if self.now >= end {
                 let limit = limit / MILLISECOND;
-                let mut broken = Broken::new(
+                let mut broken = Violation::new(
                     "everything comes to rest",
                     format!("not {limit} ms after the troubles stopped: {why}"),
                 );
                 broken.group = group;
                 return Err(broken);
             }
-            self.run_for(LOOK)?;
+            self.run_for(POLL_INTERVAL)?;
         }
         Ok(())
     }
 
     /// Every group takes a write at the leader that it has.
-    pub fn every_group_takes_a_write(&mut self, limit: Nanos) -> Verdict {
+    pub fn every_group_takes_a_write(&mut self, limit: Nanos) -> CheckResult {
         let end = self.now + limit;
         let mut open: Vec<(GroupId, Option<u64>)> =
             self.groups_with_quorum().map(|group| (group, None)).collect();
@@ -234,16 +235,18 @@ impl World {
                     "{waiting} groups took no write within {} ms, this one first",
                     limit / MILLISECOND
                 );
-                return Err(Broken::new("every group takes a write", what).in_group(group));
+                return Err(Violation::new("every group takes a write", what).in_group(group));
             }
             open = left;
-            self.run_for(LOOK / 4)?;
+            self.run_for(POLL_INTERVAL / 4)?;
         }
     }
 
-    fn write_at_leader(&mut self, group: GroupId) -> Result<Option<u64>, Box<Broken>> {
-        match self.leader_of(group).filter(|&leader| self.is_well(leader)) {
-            Some(leader) => self.ask_somewhere(OpKind::Propose, group, NodeId(leader as u32 + 1)).map(Some),
+    fn write_at_leader(&mut self, group: GroupId) -> Result<Option<u64>, Box<Violation>> {
+        match self.leader_of(group).filter(|&leader| self.is_participating(leader)) {
+            Some(leader) => {
+                self.ask_somewhere(ClientOpKind::Propose, group, NodeId(leader as u32 + 1)).map(Some)
+            }
             None => Ok(None),
         }
     }
@@ -254,13 +257,13 @@ impl World {
     }
 
     /// Nothing but the clients' load for a while, then rest.
-    pub(super) fn come_to_rest(&mut self) -> Verdict {
+    pub(super) fn load_then_settle(&mut self) -> CheckResult {
         self.clients_run = true;
         for client in 0..self.clients.len() {
             let pause = self.random.clients.below(100 * MILLISECOND);
             self.client_acts_later(client, pause);
         }
-        self.run_for(2 * self.unit() + SECOND)?;
+        self.run_for(2 * self.election_base() + SECOND)?;
         let limit = self.longest_heal();
         if self.shape.is_heavy {
             self.catch_up_under_load(limit)?;

@@ -3,9 +3,9 @@
 use logdrive_shard::GroupId;
 use logdrive_wal::{Fault, FaultKind as DiskFaultKind, OpKind as DiskOpKind};
 
-use super::disk_faults::is_lie;
+use super::disk_faults::is_corruption;
 use super::faults::Stop;
-use super::observer::Verdict;
+use super::observer::CheckResult;
 use super::world::World;
 
 /// Operations at the end of a start among which it is cut short.
@@ -20,25 +20,25 @@ const WRITES: u32 = 3;
 impl World {
     /// The node's disk is slow, and its process ends with writes under way. The next one starts and ends before it writes anything; the one after
     /// that loses power while it starts; and so on. What they find as the end of the log stays so.
-    pub(super) fn late_writes(&mut self, active: usize, step: u64, node: usize, choice: u32) -> Verdict {
+    pub(super) fn late_writes(&mut self, active: usize, step: u64, node: usize, choice: u32) -> CheckResult {
         if step == 0 {
-            self.slow_down(active, node, self.unit() / 4);
+            self.slow_down(active, node, self.election_base() / 4);
         }
         if step < 4 || !step.is_multiple_of(3) {
             return self.write_everywhere(8, choice.wrapping_add(step as u32));
         }
         for round in 0..ROUNDS {
             self.stop_node(node, Stop::Kill)?;
-            if self.nodes[node].is_spoiled || self.nodes[node].stays_down {
+            if self.nodes[node].has_lost_data || self.nodes[node].stays_down {
                 return Ok(());
             }
-            self.start_and_stumble(node, choice.rotate_right(step as u32 + round))?;
+            self.restart_then_crash_in_startup(node, choice.rotate_right(step as u32 + round))?;
         }
         Ok(())
     }
 
     /// The node starts, ends before it has done anything, and ends again while it starts.
-    fn start_and_stumble(&mut self, node: usize, choice: u32) -> Verdict {
+    fn restart_then_crash_in_startup(&mut self, node: usize, choice: u32) -> CheckResult {
         let cores = self.nodes[node].cores.clone();
         let at = cores.start + (choice & 0xff) as usize % cores.len();
         let before = self.cores[at].platter.performed();
@@ -53,7 +53,7 @@ impl World {
         while ends_after as usize % cores.len() != at - cores.start {
             ends_after = ends_after.saturating_sub(1);
         }
-        self.nodes[node].stumbles = Some((ends_after as u16, Stop::PowerLoss, 1));
+        self.nodes[node].startup_crash = Some((ends_after as u16, Stop::PowerLoss, 1));
         self.start_node(node)
     }
 
@@ -66,26 +66,26 @@ impl World {
         group: GroupId,
         leader: usize,
         choice: u32,
-    ) -> Verdict {
+    ) -> CheckResult {
         let all = self.plan.groups.min(32);
         if step == 0 {
-            self.catch_one(active, group, leader, choice);
+            self.choose_follower(active, group, leader, choice);
         }
-        let [caught] = self.active[active].sprung.others[..] else { return Ok(()) };
+        let [caught] = self.active[active].trap.others[..] else { return Ok(()) };
         match step {
             6 => {
                 if !self.may_damage(caught) {
-                    self.active[active].sprung.others.clear();
+                    self.active[active].trap.others.clear();
                     self.reach("damage not allowed by the atlas");
                     return Ok(());
                 }
-                self.lose_reads(caught, group);
-                self.active[active].sprung.forgets = self.nodes[caught].cores.clone();
+                self.fail_reads(caught, group);
+                self.active[active].trap.cacheless_cores = self.nodes[caught].cores.clone();
                 self.empty_caches();
                 let others = (0..self.nodes.len()).filter(|&node| node != caught);
                 let deaf = others.map(|node| (caught, node)).collect();
-                self.active[active].sprung.cuts = deaf;
-                self.work_out_ways();
+                self.active[active].trap.cuts = deaf;
+                self.recompute_routes();
             }
             8 => {
                 for node in (0..self.nodes.len()).filter(|&node| node != caught) {
@@ -93,18 +93,18 @@ impl World {
                 }
             }
             9 => {
-                self.find_reads(caught, group);
+                self.restore_reads(caught, group);
                 if choice & 1 << 20 == 0 {
                     let (at, _) = self.home(caught, group);
                     let fails = Fault::next(DiskOpKind::Write, DiskFaultKind::Errno(libc::EIO));
                     self.cores[at.0].snapshots.inject(Fault { times: WRITES, ..fails });
                 }
-                self.active[active].sprung.cuts.clear();
-                self.work_out_ways();
-                self.deliver_what_waited();
+                self.active[active].trap.cuts.clear();
+                self.recompute_routes();
+                self.deliver_delayed();
             }
             16 => {
-                self.active[active].sprung.forgets = 0..0;
+                self.active[active].trap.cacheless_cores = 0..0;
                 self.empty_caches();
             }
             _ => {}
@@ -113,7 +113,7 @@ impl World {
     }
 
     /// The log of a group on a node cannot be read for a while.
-    fn lose_reads(&mut self, node: usize, group: GroupId) {
+    fn fail_reads(&mut self, node: usize, group: GroupId) {
         let (at, _) = self.home(node, group);
         let fails = Fault::next(DiskOpKind::Read, DiskFaultKind::Errno(libc::EIO));
         self.note_damage(at, "whatever it is", 0, "read fails");
@@ -123,11 +123,11 @@ impl World {
     }
 
     /// It can be read again. What was put back must not be lost once more, or else the disk is given up.
-    fn find_reads(&mut self, node: usize, group: GroupId) {
+    fn restore_reads(&mut self, node: usize, group: GroupId) {
         let (at, _) = self.home(node, group);
         let platter = &self.cores[at.0].platter;
         let mut rest = platter.faults();
-        rest.retain(|fault| fault.on != DiskOpKind::Read || !is_lie(fault));
+        rest.retain(|fault| fault.on != DiskOpKind::Read || !is_corruption(fault));
         platter.clear_faults();
         platter.inject_all(&rest);
     }

@@ -86,7 +86,7 @@ impl Bug {
 pub type Program = Rc<RefCell<Rc<Bug>>>;
 
 #[derive(Clone, Copy, Default)]
-struct Counter {
+struct CommandCounter {
     count: u64,
     digest: u64,
 }
@@ -94,7 +94,7 @@ struct Counter {
 /// The state of all groups of a core.
 pub struct Machine {
     applied: AppliedLog,
-    groups: Vec<Counter>,
+    groups: Vec<CommandCounter>,
     kv: Option<KvMachine>,
     /// Bytes that follow the counter in snapshots.
     filler_bytes: u32,
@@ -122,7 +122,7 @@ impl Machine {
 
     /// Commands counted in a group, and the digest of what was counted.
     pub fn counted(&self, slot: u32) -> (u64, u64) {
-        let Counter { count, digest } = self.groups[slot as usize];
+        let CommandCounter { count, digest } = self.groups[slot as usize];
         (count, digest)
     }
 
@@ -191,14 +191,14 @@ impl StateMachine for Machine {
     type Loading = Loading;
 
     fn open(&mut self, groups: &[GroupId]) {
-        self.groups = vec![Counter::default(); groups.len()];
+        self.groups = vec![CommandCounter::default(); groups.len()];
         if let Some(kv) = &mut self.kv {
             kv.open(groups);
         }
     }
 
     fn forget(&mut self, slot: u32) {
-        self.groups[slot as usize] = Counter::default();
+        self.groups[slot as usize] = CommandCounter::default();
         if let Some(kv) = &mut self.kv {
             kv.forget(slot);
         }
@@ -253,7 +253,7 @@ impl StateMachine for Machine {
 
     fn freeze(&mut self, slot: u32) -> View {
         assert!(!self.is_broken, "a state machine that panicked is not used again");
-        let Counter { count, digest } = self.groups[slot as usize];
+        let CommandCounter { count, digest } = self.groups[slot as usize];
         let counter = (u128::from(count) | u128::from(digest) << 64).to_le_bytes();
         View { counter, digest, written: 0, kv: self.kv.as_mut().map(|kv| kv.freeze(slot)) }
     }
@@ -320,7 +320,7 @@ impl StateMachine for Machine {
             kv.finish_load(slot, loading)?;
         }
         let state = u128::from_le_bytes(counter);
-        self.groups[slot as usize] = Counter { count: state as u64, digest: (state >> 64) as u64 };
+        self.groups[slot as usize] = CommandCounter { count: state as u64, digest: (state >> 64) as u64 };
         Ok(())
     }
 

@@ -11,12 +11,12 @@ use logdrive_shard::{GroupId, LogIndex, NodeId};
 
 use super::clock::{MICROSECOND, MILLISECOND, Nanos};
 use super::node::CoreAt;
-use super::observer::{Broken, Verdict, ensure};
+use super::observer::{CheckResult, Violation, ensure};
 use super::operators::is_change;
-use super::queue::Event;
+use super::queue::WorldEvent;
 use super::random::{chance, within};
-use super::trace::What;
-use super::turn::NOBODYS;
+use super::trace::TraceEvent;
+use super::turn::UNTRACKED_TOKEN;
 use super::world::World;
 
 /// How long a lane takes, about: one of these in each life of a node.
@@ -29,12 +29,12 @@ const LEAVES_ONE_IN: u64 = 16;
 const HURRIES_ONE_IN: u64 = 32;
 
 /// The client that is nobody in particular.
-pub(super) const NOBODY: u32 = u32::MAX;
+pub(super) const ANONYMOUS_CLIENT: u32 = u32::MAX;
 
-type Answer = Result<LogIndex, Error>;
+type AttemptResult = Result<LogIndex, Error>;
 
 /// The connection of a client to a core: a port there.
-pub(super) struct Door {
+pub(super) struct ClientConnection {
     client: u32,
     at: CoreAt,
     key: PortKey,
@@ -43,27 +43,27 @@ pub(super) struct Door {
 }
 
 /// A request on its way, as it was asked.
-struct Sent {
+struct RequestInFlight {
     attempt: u64,
     slot: Slot,
     crc: u32,
 }
 
 /// An answer on its way, as the core gave it.
-struct Told {
+struct AnswerInFlight {
     attempt: u64,
-    result: Answer,
+    result: AttemptResult,
     crc: u32,
 }
 
 /// A lane from one core to another, for one life of their node.
-pub(super) struct SimLane {
+pub(super) struct SimMeshQueue {
     lane: Lane,
     pace: Nanos,
     /// Somebody will look into it.
-    is_called: bool,
-    requests: VecDeque<Sent>,
-    answers: VecDeque<Told>,
+    is_scheduled: bool,
+    requests: VecDeque<RequestInFlight>,
+    answers: VecDeque<AnswerInFlight>,
 }
 
 fn ends_of(lane: usize, cores: usize) -> (usize, usize) {
@@ -88,30 +88,32 @@ impl World {
     // -- connections of clients ------------------------------------------------------------------------------------------
 
     /// The client's connection to a node, at whichever core; `None` if nobody is there.
-    pub(super) fn door(&mut self, client: u32, node: usize) -> Option<u32> {
+    pub(super) fn connect_client(&mut self, client: u32, node: usize) -> Option<u32> {
         let cores = self.nodes[node].cores.clone();
         let at = CoreAt(cores.start + self.random.mesh.below(cores.len() as u64) as usize);
-        if let Some(&door) = self.doors_of.get(&(client, at)) {
+        if let Some(&door) = self.client_connection_ids.get(&(client, at)) {
             // Whoever is nobody in particular waits for all its answers.
-            if client == NOBODY || !chance(&mut self.random.mesh, LEAVES_ONE_IN) {
+            if client == ANONYMOUS_CLIENT || !chance(&mut self.random.mesh, LEAVES_ONE_IN) {
                 return Some(door);
             }
-            self.close_door(door);
+            self.disconnect_client(door);
         }
         let live = self.cores[at.0].live.as_mut()?;
         let key = live.mesh.key(Some(live.core.add_port()));
-        let door = self.doors_made;
+        let door = self.next_client_connection;
         live.mesh.open(key, door);
-        self.doors_made += 1;
-        self.doors.insert(door, Door { client, at, key, waits: BTreeSet::new() });
-        self.doors_of.insert((client, at), door);
+        self.next_client_connection += 1;
+        self.client_connections.insert(door, ClientConnection { client, at, key, waits: BTreeSet::new() });
+        self.client_connection_ids.insert((client, at), door);
         Some(door)
     }
 
     /// A client leaves: it will never know what was not answered.
-    pub(super) fn close_door(&mut self, door: u32) {
-        let Some(Door { client, at, key, .. }) = self.doors.remove(&door) else { return };
-        self.doors_of.remove(&(client, at));
+    pub(super) fn disconnect_client(&mut self, door: u32) {
+        let Some(ClientConnection { client, at, key, .. }) = self.client_connections.remove(&door) else {
+            return;
+        };
+        self.client_connection_ids.remove(&(client, at));
         if let Some(live) = &mut self.cores[at.0].live
             && live.mesh.close(key)
         {
@@ -128,19 +130,19 @@ impl World {
     }
 
     /// A client that waited for too long leaves, or asks again on the same connection.
-    pub(super) fn tired_of(&mut self, attempt: u64) {
-        if let Some(door) = self.history.attempts[attempt as usize].door
+    pub(super) fn on_client_timeout(&mut self, attempt: u64) {
+        if let Some(door) = self.client_history.attempts[attempt as usize].door
             && chance(&mut self.random.mesh, 2)
         {
-            self.close_door(door);
+            self.disconnect_client(door);
         }
     }
 
     /// The process of a node ends, and with it what was in its lanes and whoever was connected.
     pub(super) fn end_mesh(&mut self, node: usize) {
         let cores = self.nodes[node].cores.clone();
-        self.doors_of.retain(|(_, at), _| !cores.contains(&at.0));
-        self.doors.retain(|_, door| !cores.contains(&door.at.0));
+        self.client_connection_ids.retain(|(_, at), _| !cores.contains(&at.0));
+        self.client_connections.retain(|_, door| !cores.contains(&door.at.0));
         let lanes = std::mem::take(&mut self.nodes[node].lanes);
         let lost = lanes.iter().filter(|lane| lane.lane.waiting() != (0, 0)).count() as u64;
         self.reach_often("mesh: lanes lost with a node", lost);
@@ -151,10 +153,10 @@ impl World {
         let cores = self.nodes[node].cores.len();
         let random = &mut self.random.mesh;
         self.nodes[node].lanes = (0..cores * cores)
-            .map(|_| SimLane {
+            .map(|_| SimMeshQueue {
                 lane: Lane::default(),
                 pace: PACES[random.below(PACES.len() as u64) as usize],
-                is_called: false,
+                is_scheduled: false,
                 requests: VecDeque::new(),
                 answers: VecDeque::new(),
             })
@@ -172,10 +174,12 @@ impl World {
         kind: Kind,
         payload: &[u8],
     ) {
-        let Some(Door { at, key, waits, .. }) = self.doors.get_mut(&door) else { return };
+        let Some(ClientConnection { at, key, waits, .. }) = self.client_connections.get_mut(&door) else {
+            return;
+        };
         let ((owner, slot), at, key) = (home, *at, *key);
         waits.insert(attempt);
-        self.history.attempts[attempt as usize].door = Some(door);
+        self.client_history.attempts[attempt as usize].door = Some(door);
         if at == owner {
             self.input(at, kind.event(key.port(), attempt, slot, payload));
             return;
@@ -185,14 +189,14 @@ impl World {
         match live.mesh.ask(to, slot, key, attempt, kind, payload) {
             Ok(()) => {
                 let crc = crc32c::crc32c(payload);
-                self.lane(at, from, to).requests.push_back(Sent { attempt, slot, crc });
+                self.lane(at, from, to).requests.push_back(RequestInFlight { attempt, slot, crc });
             }
             Err(error) => live.refusals.push((door, attempt, error)),
         }
         self.wake(at);
     }
 
-    fn lane(&mut self, at: CoreAt, from: CoreId, to: CoreId) -> &mut SimLane {
+    fn lane(&mut self, at: CoreAt, from: CoreId, to: CoreId) -> &mut SimMeshQueue {
         let node = &mut self.nodes[self.cores[at.0].node];
         &mut node.lanes[usize::from(from.0) * node.cores.len() + usize::from(to.0)]
     }
@@ -200,7 +204,7 @@ impl World {
     // -- what a turn has for whom ----------------------------------------------------------------------------------------
 
     /// The answers of a turn go to whoever waits at the core's ports, and what is for other cores into the lanes.
-    pub(super) fn take_answers(&mut self, at: CoreAt) -> Verdict {
+    pub(super) fn take_answers(&mut self, at: CoreAt) -> CheckResult {
         let Some(live) = &mut self.cores[at.0].live else { return Ok(()) };
         let mut ports = Vec::new();
         live.core.ports_with_answers(&mut ports);
@@ -210,7 +214,7 @@ impl World {
             answers.clear();
             live.core.take_answers(port, &mut answers);
             match *live.mesh.owner(port) {
-                Owner::Embedder => self.embedder_is_told(at, &answers)?,
+                Owner::Embedder => self.deliver_to_embedder(at, &answers)?,
                 Owner::Client(door) => {
                     for (completion, reply) in answers.iter() {
                         self.core_answers(completion.token, completion.result, reply)?;
@@ -223,33 +227,37 @@ impl World {
         }
         answers.clear();
         self.scratch.answers = answers;
-        self.tell_refusals(at)?;
+        self.deliver_refusals(at)?;
         self.fill_lanes(at)
     }
 
-    fn embedder_is_told(&mut self, at: CoreAt, answers: &Completions) -> Verdict {
-        for (completion, reply) in answers.iter().filter(|(completion, _)| completion.token != NOBODYS) {
+    fn deliver_to_embedder(&mut self, at: CoreAt, answers: &Completions) -> CheckResult {
+        for (completion, reply) in
+            answers.iter().filter(|(completion, _)| completion.token != UNTRACKED_TOKEN)
+        {
             if is_change(completion.token) {
                 self.change_answered(at, completion.token, completion.result)?;
                 continue;
             }
             self.core_answers(completion.token, completion.result, reply)?;
-            self.history.attempts[completion.token as usize].told = true;
+            self.client_history.attempts[completion.token as usize].told = true;
         }
         Ok(())
     }
 
-    fn answers_leave(&mut self, at: CoreAt, other: CoreId, answers: &Completions) -> Verdict {
+    fn answers_leave(&mut self, at: CoreAt, other: CoreId, answers: &Completions) -> CheckResult {
         let id = self.cores[at.0].id;
         for (completion, reply) in answers.iter() {
             let Some(live) = &mut self.cores[at.0].live else { return Ok(()) };
-            let Some(attempt) = live.works.remove(&(other, completion.token)) else {
+            let Some(attempt) = live.remote_attempts.remove(&(other, completion.token)) else {
                 let what = format!("token {} of core {}", completion.token, other.0);
-                return Err(Broken::new("a core answers what it was asked", what).on_node(self.node_id(at)));
+                return Err(
+                    Violation::new("a core answers what it was asked", what).on_node(self.node_id(at))
+                );
             };
             self.core_answers(attempt, completion.result, reply)?;
             let (result, crc) = (completion.result, crc32c::crc32c(reply));
-            self.lane(at, id, other).answers.push_back(Told { attempt, result, crc });
+            self.lane(at, id, other).answers.push_back(AnswerInFlight { attempt, result, crc });
         }
         if let Some(live) = &mut self.cores[at.0].live {
             live.mesh.answered(other, answers);
@@ -258,7 +266,7 @@ impl World {
     }
 
     /// What the mesh had no room for.
-    fn tell_refusals(&mut self, at: CoreAt) -> Verdict {
+    fn deliver_refusals(&mut self, at: CoreAt) -> CheckResult {
         let refusals = match &mut self.cores[at.0].live {
             Some(live) if !live.refusals.is_empty() => std::mem::take(&mut live.refusals),
             _ => return Ok(()),
@@ -271,7 +279,7 @@ impl World {
             )?;
             self.reach("mesh: lanes full");
             // Whoever left meanwhile does not hear of it.
-            if self.doors.contains_key(&door) {
+            if self.client_connections.contains_key(&door) {
                 self.core_answers(attempt, Err(error), &[])?;
                 self.client_reached(Some(door), attempt, Err(error))?;
             }
@@ -279,7 +287,7 @@ impl World {
         Ok(())
     }
 
-    fn fill_lanes(&mut self, at: CoreAt) -> Verdict {
+    fn fill_lanes(&mut self, at: CoreAt) -> CheckResult {
         let state = &mut self.cores[at.0];
         let (node, from) = (state.node, usize::from(state.id.0));
         let Some(live) = &mut state.live else { return Ok(()) };
@@ -293,7 +301,7 @@ impl World {
             lane.lane.put(batch);
             let (requests, answers) = lane.lane.waiting();
             most = most.max(requests).max(answers);
-            if !std::mem::replace(&mut lane.is_called, true) {
+            if !std::mem::replace(&mut lane.is_scheduled, true) {
                 called.push(number);
             }
         });
@@ -303,26 +311,27 @@ impl World {
         })
         .map_err(|broken| broken.on_node(self.node_id(at)))?;
         self.reach_often("mesh: batches that met in a lane", met);
-        called.into_iter().for_each(|lane| self.call(node, lane));
+        called.into_iter().for_each(|lane| self.schedule_lane(node, lane));
         Ok(())
     }
 
     /// Whoever is at the end of a lane is woken: it looks when it comes to it.
-    fn call(&mut self, node: usize, lane: usize) {
+    fn schedule_lane(&mut self, node: usize, lane: usize) {
         let (_, to) = ends_of(lane, self.nodes[node].cores.len());
         let slow = self.cores[self.nodes[node].cores.start + to].turn_takes;
         let pace = self.nodes[node].lanes[lane].pace;
         let random = &mut self.random.mesh;
         let delay = within(random, 0..2 * pace) + if chance(random, 64) { random.below(RARELY) } else { 0 };
-        self.queue.put(self.now + delay + slow, Event::Lane { node: node as u32, lane: lane as u32 });
+        self.queue
+            .put(self.now + delay + slow, WorldEvent::PollMesh { node: node as u32, lane: lane as u32 });
     }
 
     /// A process goes on that stood still.
-    pub(super) fn call_again(&mut self, node: usize) {
+    pub(super) fn reschedule_lanes(&mut self, node: usize) {
         for lane in 0..self.nodes[node].lanes.len() {
             if self.nodes[node].lanes[lane].lane.waiting() != (0, 0) {
-                self.nodes[node].lanes[lane].is_called = true;
-                self.call(node, lane);
+                self.nodes[node].lanes[lane].is_scheduled = true;
+                self.schedule_lane(node, lane);
             }
         }
     }
@@ -330,19 +339,19 @@ impl World {
     // -- what comes ------------------------------------------------------------------------------------------------------
 
     /// A core looks into a lane.
-    pub(super) fn serve_lane(&mut self, node: usize, number: usize) -> Verdict {
+    pub(super) fn serve_lane(&mut self, node: usize, number: usize) -> CheckResult {
         let cores = self.nodes[node].cores.clone();
         let (_, to) = ends_of(number, cores.len());
-        let paused_until = self.stands_still_until(CoreAt(cores.start + to));
+        let paused_until = self.stalled_until(CoreAt(cores.start + to));
         // It may have been called by a life of the node that has ended.
         let Some(lane) = self.nodes[node].lanes.get_mut(number) else { return Ok(()) };
         if paused_until > self.now {
             if paused_until < Nanos::MAX {
-                self.queue.put(paused_until, Event::Lane { node: node as u32, lane: number as u32 });
+                self.queue.put(paused_until, WorldEvent::PollMesh { node: node as u32, lane: number as u32 });
             }
             return Ok(());
         }
-        lane.is_called = false;
+        lane.is_scheduled = false;
         let mut batch = std::mem::take(&mut self.scratch.batch);
         if lane.lane.take(&mut batch) {
             let (from, to) = ends_of(number, cores.len());
@@ -354,12 +363,12 @@ impl World {
         Ok(())
     }
 
-    fn take_batch(&mut self, from: CoreId, to: CoreAt, number: usize, batch: &Batch) -> Verdict {
+    fn take_batch(&mut self, from: CoreId, to: CoreAt, number: usize, batch: &Batch) -> CheckResult {
         let state = &mut self.cores[to.0];
         let (node, now, id) = (state.node, state.read_clock, self.nodes[state.node].id);
         let Some(live) = &mut state.live else { return Ok(()) };
-        let SimLane { requests, answers, .. } = &mut self.nodes[node].lanes[number];
-        let (core, works) = (&mut live.core, &mut live.works);
+        let SimMeshQueue { requests, answers, .. } = &mut self.nodes[node].lanes[number];
+        let (core, remote_attempts) = (&mut live.core, &mut live.remote_attempts);
         let (mut wrong, mut wrong_answer) = (None, None);
         let (mut crossed, mut told) = (Vec::new(), Vec::new());
         live.mesh.take(
@@ -369,7 +378,7 @@ impl World {
                 let (token, slot, crc) = crc_of(&event);
                 match requests.pop_front() {
                     Some(sent) if (Some(sent.slot), sent.crc) == (slot, crc) => {
-                        works.insert((from, token), sent.attempt);
+                        remote_attempts.insert((from, token), sent.attempt);
                         crossed.push(sent.attempt);
                     }
                     Some(sent) => wrong = Some(format!("attempt {} was to come", sent.attempt)),
@@ -380,7 +389,7 @@ impl World {
                 Ok(())
             },
             |door, answer, reply| match answers.pop_front() {
-                Some(Told { attempt, result, crc })
+                Some(AnswerInFlight { attempt, result, crc })
                     if (attempt, result, crc) == (answer.token, answer.result, crc32c::crc32c(reply)) =>
                 {
                     told.push((door.copied(), attempt, result));
@@ -397,8 +406,8 @@ impl World {
         self.reach_often("mesh: requests", crossed.len() as u64);
         self.reach_often("mesh: answers", told.len() as u64);
         for attempt in crossed {
-            let group = self.history.op_of(attempt).group;
-            self.trace.tell(self.now, id, Some(group), What::Crosses { attempt, from: from.0 });
+            let group = self.client_history.op_of(attempt).group;
+            self.trace.record(self.now, id, Some(group), TraceEvent::Crosses { attempt, from: from.0 });
         }
         told.into_iter()
             .try_for_each(|(door, attempt, result)| self.client_reached(door, attempt, result))?;
@@ -407,19 +416,19 @@ impl World {
     }
 
     /// An answer comes to the client of a door; `None`: the product found nobody who waits for it.
-    fn client_reached(&mut self, door: Option<u32>, attempt: u64, result: Answer) -> Verdict {
-        let what = self.history.attempts[attempt as usize];
-        let (group, node) = (self.history.op_of(attempt).group, what.node);
+    fn client_reached(&mut self, door: Option<u32>, attempt: u64, result: AttemptResult) -> CheckResult {
+        let what = self.client_history.attempts[attempt as usize];
+        let (group, node) = (self.client_history.op_of(attempt).group, what.node);
         let broken =
-            |assertion, what: String| Err(Broken::new(assertion, what).in_group(group).on_node(node));
-        let asked_by = what.door.filter(|door| self.doors.contains_key(door));
+            |assertion, what: String| Err(Violation::new(assertion, what).in_group(group).on_node(node));
+        let asked_by = what.door.filter(|door| self.client_connections.contains_key(door));
         if door.is_none() && asked_by.is_none() {
             self.reach("mesh: answers to clients that left");
             return Ok(());
         }
         let waited = asked_by == door
             && asked_by
-                .and_then(|door| self.doors.get_mut(&door))
+                .and_then(|door| self.client_connections.get_mut(&door))
                 .is_some_and(|door| door.waits.remove(&attempt));
         if !waited || what.told {
             let text =
@@ -430,8 +439,8 @@ impl World {
             let text = format!("attempt {attempt}: {:?} was said, {result:?} came", what.answer);
             return broken("clients are told what cores answer", text);
         }
-        self.history.attempts[attempt as usize].told = true;
-        self.client_hears(attempt, result);
+        self.client_history.attempts[attempt as usize].told = true;
+        self.deliver_to_client(attempt, result);
         Ok(())
     }
 
@@ -443,7 +452,7 @@ impl World {
     }
 
     /// Requests that are on their way, or that nobody has answered, at a node.
-    pub(super) fn mesh_unrest(&self, node: usize) -> Option<(Option<GroupId>, String)> {
+    pub(super) fn why_mesh_unsettled(&self, node: usize) -> Option<(Option<GroupId>, String)> {
         let id: NodeId = self.nodes[node].id;
         for at in self.cores_of(node) {
             let live = self.cores[at.0].live.as_ref()?;
@@ -456,9 +465,12 @@ impl World {
             }
         }
         let cores = &self.nodes[node].cores;
-        let door = self.doors.values().find(|door| cores.contains(&door.at.0) && !door.waits.is_empty())?;
+        let door = self
+            .client_connections
+            .values()
+            .find(|door| cores.contains(&door.at.0) && !door.waits.is_empty())?;
         let attempt = *door.waits.first()?;
-        let group = self.history.op_of(attempt).group;
+        let group = self.client_history.op_of(attempt).group;
         Some((Some(group), format!("attempt {attempt} at node {id} is not answered")))
     }
 }

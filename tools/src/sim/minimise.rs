@@ -6,7 +6,7 @@
 
 use super::clock::MILLISECOND;
 use super::faults::{Fault, FaultId, FaultSet};
-use super::observer::Broken;
+use super::observer::Violation;
 use super::plan::{Plan, START, Size};
 use super::run::Outcome;
 
@@ -27,16 +27,16 @@ pub struct Minimised {
 }
 
 /// What makes two broken runs the same.
-pub fn signature(broken: &Broken) -> String {
+pub fn signature(broken: &Violation) -> String {
     match broken.what.rsplit_once("(at ") {
         Some((_, place)) => format!("{} ({place}", broken.assertion),
         None => broken.assertion.to_owned(),
     }
 }
 
-struct Search<'a> {
+struct Minimiser<'a> {
     run: &'a mut dyn FnMut(&Plan) -> Outcome,
-    tell: &'a mut dyn FnMut(&Outcome, u32),
+    on_progress: &'a mut dyn FnMut(&Outcome, u32),
     wanted: String,
     best: Outcome,
     runs: u32,
@@ -47,10 +47,10 @@ struct Search<'a> {
 pub fn minimise(
     broken: &Outcome,
     run: &mut dyn FnMut(&Plan) -> Outcome,
-    tell: &mut dyn FnMut(&Outcome, u32),
+    on_progress: &mut dyn FnMut(&Outcome, u32),
 ) -> Option<Minimised> {
     let wanted = signature(broken.broken.as_ref()?);
-    let mut search = Search { run, tell, wanted, best: broken.clone(), runs: 0 };
+    let mut search = Minimiser { run, on_progress, wanted, best: broken.clone(), runs: 0 };
     search.cut_time();
     search.leave_out_faults();
     if search.shrink() {
@@ -61,7 +61,7 @@ pub fn minimise(
     Some(Minimised { outcome, faults_before: broken.faults.len(), runs, is_complete: runs < RUNS_MAX })
 }
 
-impl Search<'_> {
+impl Minimiser<'_> {
     /// Whether a plan breaks the same; then it is the best one so far.
     fn breaks(&mut self, plan: &Plan) -> bool {
         if self.runs >= RUNS_MAX {
@@ -71,7 +71,7 @@ impl Search<'_> {
         let outcome = (self.run)(plan);
         let same = outcome.broken.as_ref().is_some_and(|broken| signature(broken) == self.wanted);
         if same {
-            (self.tell)(&outcome, self.runs);
+            (self.on_progress)(&outcome, self.runs);
             self.best = outcome;
         }
         same

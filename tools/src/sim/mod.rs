@@ -5,7 +5,7 @@
 //!
 //! A [`plan::Plan`] says what is simulated. [`run::run`] makes a [`world::World`] of it, lets the plan's faults strike, heals and checks,
 //! and returns an [`run::Outcome`]; it never panics because something broke. Tests that want single troubles make a world themselves:
-//! [`world::World::new`], [`world::World::observe`], [`world::World::start`], then [`world::World::strike`] and
+//! [`world::World::new`], [`world::World::observe`], [`world::World::start`], then [`world::World::apply_fault`] and
 //! [`world::World::run_for`] as they like, inside [`run::guard`].
 //!
 //! # What is where
@@ -34,45 +34,70 @@
 //!
 //! `README.md` beside this file has the fault model, and how to add a fault or a check.
 
-mod ability;
-mod aside;
-mod atlas;
+mod apply_fault;
 mod backups;
 pub mod buggify;
 pub mod cli;
 mod clients;
 pub mod clock;
+mod core_stall;
+mod damage_tracker;
+mod deprecated;
 pub mod disk;
 pub mod disk_faults;
+pub mod fault_file;
+pub mod fault_schedule;
 pub mod faults;
 mod heal;
-mod heavy;
-pub mod listing;
-mod lives;
+mod health;
+mod heavy_load;
 mod log_traps;
 pub mod machine;
-pub mod many;
 mod mesh;
 pub mod minimise;
-pub mod mix;
+pub mod multi_run;
 mod network;
 pub mod node;
+mod node_lifecycle;
 pub mod observer;
 mod operators;
 pub mod ops;
 pub mod oracle;
 pub mod plan;
-mod programs;
+mod program_faults;
 mod queue;
 pub mod random;
 pub mod report;
 pub mod run;
+pub mod sequence_diagram;
 pub mod shape;
-mod snaps;
-pub mod story;
-mod strike;
+mod snapshots;
 pub mod summary;
 pub mod trace;
 pub mod traps;
 mod turn;
 pub mod world;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `fault_schedule`")]
+pub mod mix {
+    pub use super::fault_schedule::*;
+}
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `fault_file`")]
+pub mod listing {
+    pub use super::fault_file::*;
+}
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `multi_run`")]
+pub mod many {
+    pub use super::multi_run::*;
+}
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `sequence_diagram`")]
+pub mod story {
+    pub use super::sequence_diagram::*;
+}

@@ -13,8 +13,8 @@ use logdrive_shard::NodeId;
 use super::clock::{MILLISECOND, Nanos};
 use super::faults::LinkTrouble;
 use super::node::CoreAt;
-use super::observer::{Broken, Verdict, ensure};
-use super::queue::Event;
+use super::observer::{CheckResult, Violation, ensure};
+use super::queue::WorldEvent;
 use super::random::{chance, within};
 use super::world::{CLUSTER, World};
 
@@ -23,7 +23,7 @@ const SPARES_MAX: usize = 256;
 
 /// What the network does from one node to another at present.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Way {
+pub(super) struct Route {
     /// Nothing passes, and no connection can be made.
     pub(super) is_cut: bool,
     /// Nothing passes.
@@ -48,7 +48,7 @@ impl Packet {
 }
 
 /// One connection, and the next ones after it.
-pub(super) struct Connection {
+pub(super) struct SimConnection {
     /// Cores; side 0 belongs to the node with the lower id.
     pub(super) ends: [CoreAt; 2],
     pub(super) is_open: bool,
@@ -60,21 +60,21 @@ pub(super) struct Connection {
     queues: [VecDeque<(Nanos, Packet)>; 2],
     bytes: [usize; 2],
     /// Frames went astray on it: a stream that lost some does not go on for ever.
-    pub(super) is_astray: bool,
+    pub(super) is_disturbed: bool,
     /// The last handshake was refused.
     pub(super) is_refused: bool,
 }
 
-impl Connection {
-    pub(super) fn new(ends: [CoreAt; 2]) -> Connection {
-        Connection {
+impl SimConnection {
+    pub(super) fn new(ends: [CoreAt; 2]) -> SimConnection {
+        SimConnection {
             ends,
             is_open: false,
             generation: 0,
             links: [None; 2],
             queues: [VecDeque::new(), VecDeque::new()],
             bytes: [0; 2],
-            is_astray: false,
+            is_disturbed: false,
             is_refused: false,
         }
     }
@@ -97,13 +97,13 @@ impl Connection {
     /// Nothing that is on the way arrives any more.
     fn close(&mut self) {
         self.is_open = false;
-        self.is_astray = false;
+        self.is_disturbed = false;
         self.queues.iter_mut().for_each(VecDeque::clear);
         self.bytes = [0; 2];
     }
 
     /// Whether the sender's socket takes nothing more: so many bytes are on the way.
-    pub(super) fn is_stuffed(&self, to: usize, socket_bytes: usize) -> bool {
+    pub(super) fn is_socket_full(&self, to: usize, socket_bytes: usize) -> bool {
         self.bytes[to] >= socket_bytes
     }
 }
@@ -113,9 +113,9 @@ impl World {
         for a in 0..self.cores.len() {
             for b in a + 1..self.cores.len() {
                 if self.cores[a].node != self.cores[b].node {
-                    self.connections.push(Connection::new([CoreAt(a), CoreAt(b)]));
+                    self.connections.push(SimConnection::new([CoreAt(a), CoreAt(b)]));
                     let connection = self.connections.len() as u32 - 1;
-                    self.queue.put(self.now + MILLISECOND, Event::Connect { connection });
+                    self.queue.put(self.now + MILLISECOND, WorldEvent::Connect { connection });
                 }
             }
         }
@@ -125,25 +125,25 @@ impl World {
         self.connections[connection].ends.map(|core| self.cores[core.0].node)
     }
 
-    pub(super) fn way(&self, from: usize, to: usize) -> &Way {
-        &self.ways[from * self.nodes.len() + to]
+    pub(super) fn route(&self, from: usize, to: usize) -> &Route {
+        &self.routes[from * self.nodes.len() + to]
     }
 
     // -- connecting ------------------------------------------------------------------------------------------------------
 
-    pub(super) fn connect(&mut self, connection: usize) -> Verdict {
+    pub(super) fn connect(&mut self, connection: usize) -> CheckResult {
         let nodes = self.nodes_of(connection);
         let [a, b] = nodes;
         let state = &self.connections[connection];
         if state.is_open {
             return Ok(());
         }
-        let passes = !self.way(a, b).is_cut && !self.way(b, a).is_cut;
+        let route_is_clear = !self.route(a, b).is_cut && !self.route(b, a).is_cut;
         let is_ready = |node: usize, core: CoreAt| {
-            self.nodes[node].responds(self.now) && self.stands_still_until(core) <= self.now
+            self.nodes[node].responds(self.now) && self.stalled_until(core) <= self.now
         };
         let ready = nodes.iter().zip(state.ends).all(|(&node, core)| is_ready(node, core));
-        if !passes || !ready || state.links != [None, None] {
+        if !route_is_clear || !ready || state.links != [None, None] {
             self.connect_later(connection, 10 * MILLISECOND..30 * MILLISECOND);
             return Ok(());
         }
@@ -170,7 +170,7 @@ impl World {
 
     fn connect_later(&mut self, connection: usize, pause: std::ops::Range<Nanos>) {
         let at = self.now + within(&mut self.random.network, pause);
-        self.queue.put(at, Event::Connect { connection: connection as u32 });
+        self.queue.put(at, WorldEvent::Connect { connection: connection as u32 });
     }
 
     fn hello(&mut self, connection: usize, side: usize) -> Hello {
@@ -208,7 +208,7 @@ impl World {
     }
 
     /// Whether a side takes the other one. Nobody may take a node that came back with less than it had, and nobody may refuse another.
-    fn judge(&mut self, connection: usize, side: usize, hello: &Hello) -> Result<bool, Box<Broken>> {
+    fn judge(&mut self, connection: usize, side: usize, hello: &Hello) -> Result<bool, Box<Violation>> {
         let own_hello = self.hello(connection, side);
         let members: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
         let own = Own {
@@ -223,10 +223,10 @@ impl World {
             dialled: (side == 0).then_some((hello.node, hello.core)),
         };
         let nodes = self.nodes_of(connection);
-        let is_spoiled = nodes.iter().any(|&node| self.nodes[node].is_spoiled);
+        let has_lost_data = nodes.iter().any(|&node| self.nodes[node].has_lost_data);
         let node = &mut self.nodes[nodes[side]];
         match judge(&own, &node.memory, hello) {
-            Ok(_) if is_spoiled => Err(Broken::new(
+            Ok(_) if has_lost_data => Err(Violation::new(
                 "nobody is taken who came back with less than it had",
                 format!("node {} takes node {} in boot {}", own.node, hello.node, hello.boot),
             )
@@ -235,7 +235,7 @@ impl World {
                 let _ = node.memory.remember(hello);
                 Ok(true)
             }
-            Err(reject) if is_spoiled => {
+            Err(reject) if has_lost_data => {
                 let reject = reject.to_string();
                 self.reach("handshakes refused");
                 if !self.connections[connection].is_refused {
@@ -244,7 +244,7 @@ impl World {
                 }
                 Ok(false)
             }
-            Err(reject) => Err(Broken::new(
+            Err(reject) => Err(Violation::new(
                 "nobody is refused who lost nothing",
                 format!("node {} refuses node {}: {reject}", own.node, hello.node),
             )
@@ -258,22 +258,22 @@ impl World {
         let takes = self.shape.frame_takes(&mut self.random.network);
         let [a, b] = self.nodes_of(connection);
         let (from_node, to_node) = if to == 1 { (a, b) } else { (b, a) };
-        let slow = self.way(from_node, to_node).trouble.delay;
+        let slow = self.route(from_node, to_node).trouble.delay;
         let extra = if slow > 0 { self.random.network.below(slow) } else { 0 };
         let state = &mut self.connections[connection];
         let arrival = state.put(to, self.now + takes + extra, packet, overtakes);
         let generation = state.generation;
         let (connection, to) = (connection as u32, to as u8);
-        self.queue.put(arrival, Event::Arrive { connection, generation, to });
+        self.queue.put(arrival, WorldEvent::Arrive { connection, generation, to });
     }
 
     /// A frame leaves a core; what becomes of it is up to the link.
     pub(super) fn send_frame(&mut self, connection: usize, to: usize, frame: &[u8]) {
         let [a, b] = self.nodes_of(connection);
-        let trouble = if to == 1 { self.way(a, b).trouble } else { self.way(b, a).trouble };
+        let trouble = if to == 1 { self.route(a, b).trouble } else { self.route(b, a).trouble };
         if self.is_muted(if to == 1 { a } else { b }, self.connections[connection].ends[to], frame) {
             self.reach("frames lost");
-            self.connections[connection].is_astray = true;
+            self.connections[connection].is_disturbed = true;
             return;
         }
         let mut bytes = self.scratch.spare.pop().unwrap_or_default();
@@ -290,7 +290,7 @@ impl World {
         let count = |world: &mut World, happened: bool, what| {
             if happened {
                 world.reach(what);
-                world.connections[connection].is_astray = true;
+                world.connections[connection].is_disturbed = true;
             }
         };
         count(self, lost, "frames lost");
@@ -310,20 +310,20 @@ impl World {
         self.send(connection, to, Packet::Frame { bytes, damaged }, overtakes);
     }
 
-    pub(super) fn arrive(&mut self, connection: usize, generation: u32, to: usize) -> Verdict {
+    pub(super) fn arrive(&mut self, connection: usize, generation: u32, to: usize) -> CheckResult {
         let nodes = self.nodes_of(connection);
         let state = &self.connections[connection];
         if !state.is_open || state.generation != generation {
             return Ok(());
         }
-        let way = self.way(nodes[1 - to], nodes[to]);
-        if way.is_cut || way.is_clogged {
+        let route = self.route(nodes[1 - to], nodes[to]);
+        if route.is_cut || route.is_clogged {
             return Ok(()); // It comes when the way is free again.
         }
-        if self.stands_still_until(state.ends[to]) > self.now {
+        if self.stalled_until(state.ends[to]) > self.now {
             return Ok(()); // It comes when the core goes on.
         }
-        let was_stuffed = state.is_stuffed(to, self.shape.socket_bytes);
+        let was_full = state.is_socket_full(to, self.shape.socket_bytes);
         let core = state.ends[to];
         loop {
             let state = &mut self.connections[connection];
@@ -338,7 +338,7 @@ impl World {
             }
         }
         let state = &self.connections[connection];
-        if was_stuffed && state.is_open && !state.is_stuffed(to, self.shape.socket_bytes) {
+        if was_full && state.is_open && !state.is_socket_full(to, self.shape.socket_bytes) {
             let sender = state.ends[1 - to];
             if self.cores[sender.0].live.is_some() {
                 self.wake(sender);
@@ -354,13 +354,13 @@ impl World {
         core: CoreAt,
         bytes: Vec<u8>,
         damaged: bool,
-    ) -> Verdict {
+    ) -> CheckResult {
         let Some(link) = self.connections[connection].links[to] else {
-            return Err(Broken::new("the handshake comes first", "a frame arrived before it"));
+            return Err(Violation::new("the handshake comes first", "a frame arrived before it"));
         };
         let from = self.connections[connection].ends[1 - to];
         if !damaged {
-            self.tell(|observer, world| observer.frame_comes(world, from, core, &bytes))?;
+            self.notify(|observer, world| observer.frame_comes(world, from, core, &bytes))?;
         }
         let taken = self.input(core, CoreEvent::Frame { link, bytes: &bytes });
         if !taken {
@@ -371,7 +371,7 @@ impl World {
             return Ok(());
         }
         ensure(!damaged, "a damaged frame is refused", || "it was taken".to_owned())?;
-        self.tell(|observer, world| observer.frame_taken(world, from, core, &bytes))?;
+        self.notify(|observer, world| observer.frame_taken(world, from, core, &bytes))?;
         if self.scratch.spare.len() < SPARES_MAX {
             self.scratch.spare.push(bytes);
         }
@@ -379,15 +379,15 @@ impl World {
         Ok(())
     }
 
-    fn link_up(&mut self, connection: usize, side: usize, bytes: &[u8]) -> Verdict {
+    fn link_up(&mut self, connection: usize, side: usize, bytes: &[u8]) -> CheckResult {
         let core = self.connections[connection].ends[side];
         let Ok(Handshake::Groups(hello)) = Handshake::decode(bytes) else {
-            return Err(Broken::new("handshakes can be read", "a table of groups cannot"));
+            return Err(Violation::new("handshakes can be read", "a table of groups cannot"));
         };
         self.input(core, CoreEvent::LinkUp { hello: &hello });
         let Some(live) = &mut self.cores[core.0].live else { return Ok(()) };
         let Some(link) = live.core.link_of(hello.node, hello.core) else {
-            return Err(Broken::new(
+            return Err(Violation::new(
                 "a link comes up",
                 format!("to core {} of node {}", hello.core.0, hello.node),
             ));
@@ -421,21 +421,21 @@ impl World {
         state.close();
         let generation = state.generation;
         for (side, notice) in notice.into_iter().enumerate() {
-            let event = Event::Down { connection: connection as u32, generation, side: side as u8 };
+            let event = WorldEvent::Down { connection: connection as u32, generation, side: side as u8 };
             self.queue.put(self.now + notice, event);
         }
         let first = notice[0].max(notice[1]);
         self.connect_later(connection, first..first + 30 * MILLISECOND);
     }
 
-    pub(super) fn side_down(&mut self, connection: usize, generation: u32, side: usize) -> Verdict {
+    pub(super) fn side_down(&mut self, connection: usize, generation: u32, side: usize) -> CheckResult {
         let node = self.nodes_of(connection)[side];
-        let still_until = self.stands_still_until(self.connections[connection].ends[side]);
+        let stalled_until = self.stalled_until(self.connections[connection].ends[side]);
         let state = &mut self.connections[connection];
         if state.generation != generation || state.is_open || !self.nodes[node].is_up {
             return Ok(());
         }
-        if still_until > self.now {
+        if stalled_until > self.now {
             return Ok(()); // It learns of it when it goes on.
         }
         if let Some(link) = state.links[side].take() {
@@ -466,7 +466,7 @@ impl World {
     }
 
     /// A node goes on after a pause, or ways are free again: what waited comes.
-    pub(super) fn deliver_what_waited(&mut self) {
+    pub(super) fn deliver_delayed(&mut self) {
         for connection in 0..self.connections.len() {
             let state = &self.connections[connection];
             let (generation, is_open) = (state.generation, state.is_open);
@@ -475,19 +475,19 @@ impl World {
                 let at = self.now + self.random.network.below(MILLISECOND);
                 let connection = connection as u32;
                 if is_open {
-                    self.queue.put(at, Event::Arrive { connection, generation, to: to as u8 });
+                    self.queue.put(at, WorldEvent::Arrive { connection, generation, to: to as u8 });
                 } else if hung[to] {
-                    self.queue.put(at, Event::Down { connection, generation, side: to as u8 });
+                    self.queue.put(at, WorldEvent::Down { connection, generation, side: to as u8 });
                 }
             }
         }
     }
 
     /// Connections over which nothing passes break.
-    pub(super) fn break_what_is_cut(&mut self) {
+    pub(super) fn reset_cut_connections(&mut self) {
         for connection in 0..self.connections.len() {
             let [a, b] = self.nodes_of(connection);
-            if self.way(a, b).is_cut || self.way(b, a).is_cut {
+            if self.route(a, b).is_cut || self.route(b, a).is_cut {
                 let notice = [(); 2].map(|()| self.random.network.below(50 * MILLISECOND));
                 self.reset(connection, notice);
             }
@@ -495,8 +495,8 @@ impl World {
     }
 
     /// A frame as its receiver will see it; frames of ours can always be read.
-    pub(super) fn read_own(frame: &[u8]) -> Result<FrameView<'_>, Box<Broken>> {
+    pub(super) fn read_own(frame: &[u8]) -> Result<FrameView<'_>, Box<Violation>> {
         FrameView::parse(frame, VERSION_MAX)
-            .map_err(|error| Broken::new("frames can be read by their sender", error.to_string()))
+            .map_err(|error| Violation::new("frames can be read by their sender", error.to_string()))
     }
 }

@@ -10,12 +10,12 @@ use logdrive::wire::BootNames;
 use logdrive_shard::{Moment, NodeId};
 use logdrive_wal::SimPlatter;
 
-use super::aside::Aside;
 use super::clock::{MILLISECOND, Nanos, NodeClock};
+use super::core_stall::CoreStall;
 use super::disk::{DiskEvents, WatchedDisk};
 use super::faults::{Stop, TurnPoint};
 use super::machine::{AppliedLog, Machine, Program};
-use super::mesh::SimLane;
+use super::mesh::SimMeshQueue;
 
 /// When the worlds begin, in milliseconds since 1970.
 const BEGINNING_MS: u64 = 1_767_225_600_000;
@@ -28,14 +28,14 @@ pub type SimCore = Core<WatchedDisk, Machine>;
 pub struct CoreAt(pub usize);
 
 /// A core that runs.
-pub(super) struct Live {
+pub(super) struct RunningCore {
     pub(super) core: SimCore,
     /// Of the embedding program: operators, and requests that come from no connection.
     pub(super) port: PortId,
     /// Its end of the mesh; clients are numbers of doors.
     pub(super) mesh: Mesh<u32>,
     /// The attempts that it works on for other cores, by what it knows them by.
-    pub(super) works: BTreeMap<(CoreId, u64), u64>,
+    pub(super) remote_attempts: BTreeMap<(CoreId, u64), u64>,
     /// What the mesh had no room for since the last turn: door, attempt.
     pub(super) refusals: Vec<(u32, u64, Error)>,
     /// The connection behind each link.
@@ -63,17 +63,17 @@ pub(super) struct CoreState {
     pub(super) groups: Vec<GroupSetup>,
     /// The names of its node's boots, with where its log ended when they began.
     pub(super) names: BootNames,
-    pub(super) live: Option<Live>,
+    pub(super) live: Option<RunningCore>,
     /// What the node's clock showed when the core read it last.
     pub(super) read_clock: Moment,
     /// When its loop turns next; never if it does not run.
     pub(super) turn_at: Nanos,
     /// Turns since something was put in from outside.
-    pub(super) turns_alone: u32,
+    pub(super) turns_without_input: u32,
     /// What a turn takes.
     pub(super) turn_takes: Nanos,
     /// What keeps it from its CPU while the other cores of the node go on.
-    pub(super) aside: Aside,
+    pub(super) stall: CoreStall,
     /// The last operation under way on the disk of its log ends then.
     pub(super) disk_busy_until: Nanos,
 }
@@ -87,12 +87,12 @@ pub(super) struct Backup {
 }
 
 /// A node, over all its lives.
-pub(super) struct Node {
+pub(super) struct SimNode {
     pub(super) id: NodeId,
     pub(super) cores: std::ops::Range<usize>,
     pub(super) clock: NodeClock,
     /// By the core that fills it and the core that takes from it; none while the node is down.
-    pub(super) lanes: Vec<SimLane>,
+    pub(super) lanes: Vec<SimMeshQueue>,
     pub(super) boot: u64,
     /// Of its data directory.
     pub(super) incarnation: u64,
@@ -103,20 +103,20 @@ pub(super) struct Node {
     /// The process gets no CPU until then.
     pub(super) paused_until: Nanos,
     /// It came back with less than it had: nobody talks to it any more.
-    pub(super) is_spoiled: bool,
+    pub(super) has_lost_data: bool,
     /// How often it has ended since.
-    pub(super) spoiled_lives: u32,
+    pub(super) refused_starts: u32,
     /// A fault hit its disks in this life or before it: its log may be poisoned, or full, or refuse to open.
     pub(super) disk_is_suspect: bool,
     /// It ends at this point of a turn, and comes back so long after it.
-    pub(super) doomed: Option<(TurnPoint, Stop, Nanos)>,
+    pub(super) pending_crash: Option<(TurnPoint, Stop, Nanos)>,
     /// While it starts, it ends after so many operations of a disk, so and so often.
-    pub(super) stumbles: Option<(u16, Stop, u8)>,
+    pub(super) startup_crash: Option<(u16, Stop, u8)>,
     pub(super) backup: Option<Backup>,
     /// What is wrong with the state machines of its program.
     pub(super) program: Program,
     /// Its times are so many thousandths of those of the others.
-    pub(super) times_permille: u16,
+    pub(super) timeouts_permille: u16,
     /// When it starts, if it is down and that is known; never otherwise.
     pub(super) starts_at: Nanos,
     /// How often its disks refused it in a row.
@@ -125,7 +125,7 @@ pub(super) struct Node {
     pub(super) stays_down: bool,
 }
 
-impl Node {
+impl SimNode {
     /// What the machine takes for the time, in milliseconds since 1970: of every three nodes one is an hour ahead, and one goes back to where it was
     /// every few seconds.
     pub(super) fn time(&self, now: Nanos) -> u64 {

@@ -13,7 +13,7 @@ use super::world::World;
 /// Something that must never be was seen.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{assertion}: {what}")]
-pub struct Broken {
+pub struct Violation {
     /// The assertion's name: stays the same when its text tells other numbers, so that a smaller run can be compared with a larger one.
     pub assertion: &'static str,
     /// What was seen.
@@ -27,30 +27,30 @@ pub struct Broken {
 }
 
 /// Whether all is well.
-pub type Verdict = Result<(), Box<Broken>>;
+pub type CheckResult = Result<(), Box<Violation>>;
 
-impl Broken {
+impl Violation {
     /// An assertion that does not hold.
-    pub fn new(assertion: &'static str, what: impl Into<String>) -> Box<Broken> {
-        Box::new(Broken { assertion, what: what.into(), group: None, node: None, at: 0 })
+    pub fn new(assertion: &'static str, what: impl Into<String>) -> Box<Violation> {
+        Box::new(Violation { assertion, what: what.into(), group: None, node: None, at: 0 })
     }
 
     /// In this group.
-    pub fn in_group(mut self: Box<Broken>, group: GroupId) -> Box<Broken> {
+    pub fn in_group(mut self: Box<Violation>, group: GroupId) -> Box<Violation> {
         self.group = Some(group);
         self
     }
 
     /// On this node.
-    pub fn on_node(mut self: Box<Broken>, node: NodeId) -> Box<Broken> {
+    pub fn on_node(mut self: Box<Violation>, node: NodeId) -> Box<Violation> {
         self.node = Some(node);
         self
     }
 }
 
 /// `Ok` if it holds; otherwise the assertion's name and what `what` says.
-pub fn ensure(holds: bool, assertion: &'static str, what: impl FnOnce() -> String) -> Verdict {
-    if holds { Ok(()) } else { Err(Broken::new(assertion, what())) }
+pub fn ensure(holds: bool, assertion: &'static str, what: impl FnOnce() -> String) -> CheckResult {
+    if holds { Ok(()) } else { Err(Violation::new(assertion, what())) }
 }
 
 /// A check. All hooks have access to the whole world: all cores, their state, their disks, the network, the history of all clients. A hook
@@ -66,63 +66,63 @@ pub trait Observer {
     }
 
     /// A fault strikes.
-    fn struck(&mut self, world: &World, fault: &Fault) -> Verdict {
+    fn struck(&mut self, world: &World, fault: &Fault) -> CheckResult {
         Ok(())
     }
 
     /// A core was opened: it shows what it recovered.
-    fn opened(&mut self, world: &World, core: CoreAt) -> Verdict {
+    fn opened(&mut self, world: &World, core: CoreAt) -> CheckResult {
         Ok(())
     }
 
     /// A node ended. Its cores are gone.
-    fn stopped(&mut self, world: &World, node: usize) -> Verdict {
+    fn stopped(&mut self, world: &World, node: usize) -> CheckResult {
         Ok(())
     }
 
     /// A core turned. `changed` are the slots whose state differs from what it was after the turn before; the state itself is in
     /// [`World::core`], in short form in [`World::summaries`] and `before`.
-    fn turned(&mut self, world: &World, core: CoreAt, changed: &[ChangedSlot]) -> Verdict {
+    fn turned(&mut self, world: &World, core: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
         Ok(())
     }
 
     /// A core applied an entry, in the turn that just ended.
-    fn applied(&mut self, world: &World, core: CoreAt, applied: &Applied) -> Verdict {
+    fn applied(&mut self, world: &World, core: CoreAt, applied: &Applied) -> CheckResult {
         Ok(())
     }
 
     /// A frame leaves a core for another one.
-    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> Verdict {
+    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
         Ok(())
     }
 
     /// A core is about to take a frame.
-    fn frame_comes(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &[u8]) -> Verdict {
+    fn frame_comes(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &[u8]) -> CheckResult {
         Ok(())
     }
 
     /// A core took a frame.
-    fn frame_taken(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &[u8]) -> Verdict {
+    fn frame_taken(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &[u8]) -> CheckResult {
         Ok(())
     }
 
     /// An attempt at an operation was handed to a core.
-    fn asked(&mut self, world: &World, attempt: u64) -> Verdict {
+    fn asked(&mut self, world: &World, attempt: u64) -> CheckResult {
         Ok(())
     }
 
     /// An attempt was answered; the answer is in the history.
-    fn answered(&mut self, world: &World, attempt: u64, reply: &[u8]) -> Verdict {
+    fn answered(&mut self, world: &World, attempt: u64, reply: &[u8]) -> CheckResult {
         Ok(())
     }
 
     /// Something happened on a core's disk, in the turn that just ended.
-    fn disk(&mut self, world: &World, core: CoreAt, event: &DiskEvent) -> Verdict {
+    fn disk(&mut self, world: &World, core: CoreAt, event: &DiskEvent) -> CheckResult {
         Ok(())
     }
 
     /// Everything is healed and at rest: the last word.
-    fn finished(&mut self, world: &World) -> Verdict {
+    fn finished(&mut self, world: &World) -> CheckResult {
         Ok(())
     }
 }
@@ -137,3 +137,11 @@ pub struct ChangedSlot {
     /// Its state now.
     pub now: logdrive::core::GroupSummary,
 }
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `Violation`")]
+pub type Broken = Violation;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `CheckResult`")]
+pub type Verdict = CheckResult;

@@ -8,7 +8,7 @@ use logdrive_shard::{GroupId, LogIndex};
 use super::clock::{MICROSECOND, Nanos};
 use super::faults::{Stop, TurnPoint};
 use super::node::CoreAt;
-use super::observer::{ChangedSlot, Verdict, ensure};
+use super::observer::{ChangedSlot, CheckResult, ensure};
 use super::turn::took_over;
 use super::world::World;
 
@@ -37,7 +37,7 @@ pub(super) struct Operators {
 }
 
 /// How an operator who does not wait gives the next order.
-enum Haste {
+enum FollowUp {
     /// He does.
     Patient,
     /// So soon after the first.
@@ -50,13 +50,13 @@ enum Haste {
     NextLeader,
 }
 
-fn haste(choice: u32) -> Haste {
+fn follow_up(choice: u32) -> FollowUp {
     match choice >> 24 & 7 {
-        0 | 1 => Haste::Again(MICROSECOND * Nanos::from(choice >> 27) * 20),
-        2 => Haste::Everywhere,
-        3 | 4 => Haste::NextLeader,
-        5 => Haste::Dies { frames: 1 + (choice >> 27 & 1) as u8 },
-        _ => Haste::Patient,
+        0 | 1 => FollowUp::Again(MICROSECOND * Nanos::from(choice >> 27) * 20),
+        2 => FollowUp::Everywhere,
+        3 | 4 => FollowUp::NextLeader,
+        5 => FollowUp::Dies { frames: 1 + (choice >> 27 & 1) as u8 },
+        _ => FollowUp::Patient,
     }
 }
 
@@ -64,10 +64,10 @@ impl World {
     /// A change of members is ordered. Returns when the operator comes again, if he does.
     pub(super) fn order_change(&mut self, group: GroupId, leader: usize, choice: u32) -> Option<Nanos> {
         self.change(group, leader, choice);
-        match haste(choice) {
-            Haste::Patient => {}
-            Haste::Again(after) => return Some(after),
-            Haste::Everywhere => {
+        match follow_up(choice) {
+            FollowUp::Patient => {}
+            FollowUp::Again(after) => return Some(after),
+            FollowUp::Everywhere => {
                 for node in (0..self.nodes.len()).filter(|&node| node != leader) {
                     let believes = self
                         .live_home(node, group)
@@ -78,14 +78,19 @@ impl World {
                     }
                 }
             }
-            Haste::Dies { frames } => {
+            FollowUp::Dies { frames } => {
                 self.reach("leaders lost with a change that few have");
-                self.doom(leader, TurnPoint::AfterFrames(frames), Stop::Kill, 4 * self.unit());
+                self.schedule_crash(
+                    leader,
+                    TurnPoint::AfterFrames(frames),
+                    Stop::Kill,
+                    4 * self.election_base(),
+                );
             }
-            Haste::NextLeader if self.operators.waiting.len() < WAITING_MAX => {
+            FollowUp::NextLeader if self.operators.waiting.len() < WAITING_MAX => {
                 self.operators.waiting.push((group, choice / 3));
             }
-            Haste::NextLeader => {}
+            FollowUp::NextLeader => {}
         }
         None
     }
@@ -123,7 +128,7 @@ impl World {
         at: CoreAt,
         token: u64,
         result: Result<LogIndex, Error>,
-    ) -> Verdict {
+    ) -> CheckResult {
         let group = GroupId(token & !CHANGE);
         if let Some(place) = self.operators.open.iter().position(|open| *open == (at, group)) {
             self.operators.open.swap_remove(place);
@@ -153,9 +158,9 @@ mod tests {
     fn an_order_is_known_by_its_token_and_operators_hurry_now_and_then() {
         let token = change_token(GroupId(7));
         assert!(is_change(token) && !is_change(12));
-        let hurried = |haste| !matches!(haste, Haste::Patient);
-        let count = (0..256_u32).filter(|drawn| hurried(haste(drawn << 24))).count();
+        let hurried = |follow_up| !matches!(follow_up, FollowUp::Patient);
+        let count = (0..256_u32).filter(|drawn| hurried(follow_up(drawn << 24))).count();
         assert_eq!(count, 192, "six of eight");
-        assert!(matches!(haste(3 << 27), Haste::Again(after) if after == 60 * MICROSECOND));
+        assert!(matches!(follow_up(3 << 27), FollowUp::Again(after) if after == 60 * MICROSECOND));
     }
 }

@@ -7,7 +7,7 @@ use super::clock::Nanos;
 
 /// What an operation is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OpKind {
+pub enum ClientOpKind {
     /// A command, executed at most once for each attempt.
     Propose,
     /// A command of a session: executed exactly once, however often it is repeated.
@@ -24,15 +24,15 @@ pub enum OpKind {
     ReadLocal,
 }
 
-impl OpKind {
+impl ClientOpKind {
     /// Changes the group's state.
     pub fn is_write(self) -> bool {
-        matches!(self, OpKind::Propose | OpKind::InSession)
+        matches!(self, ClientOpKind::Propose | ClientOpKind::InSession)
     }
 
     /// A read that must see all that was acknowledged before it.
     pub fn is_fresh_read(self) -> bool {
-        matches!(self, OpKind::ReadLinearizable | OpKind::ReadLease | OpKind::ReadFollower)
+        matches!(self, ClientOpKind::ReadLinearizable | ClientOpKind::ReadLease | ClientOpKind::ReadFollower)
     }
 }
 
@@ -53,11 +53,11 @@ pub enum KeyAction {
 
 /// An operation of a client.
 #[derive(Clone, Debug)]
-pub struct Op {
+pub struct ClientOp {
     /// The group.
     pub group: GroupId,
     /// Kind.
-    pub kind: OpKind,
+    pub kind: ClientOpKind,
     /// Who asked; `u32::MAX` for nobody in particular.
     pub client: u32,
     /// Of the key-value machine.
@@ -91,16 +91,16 @@ pub struct Attempt {
 
 /// Everything that clients did in a run.
 #[derive(Debug, Default)]
-pub struct History {
+pub struct ClientHistory {
     /// By number.
-    pub ops: Vec<Op>,
+    pub ops: Vec<ClientOp>,
     /// By number, which is also the token of the request and the head of the payload.
     pub attempts: Vec<Attempt>,
 }
 
-impl History {
+impl ClientHistory {
     /// The operation of an attempt.
-    pub fn op_of(&self, attempt: u64) -> &Op {
+    pub fn op_of(&self, attempt: u64) -> &ClientOp {
         &self.ops[self.attempts[attempt as usize].op as usize]
     }
 }
@@ -109,3 +109,15 @@ impl History {
 pub fn counter_of(reply: &[u8]) -> Option<u64> {
     reply.first_chunk().copied().map(u64::from_le_bytes)
 }
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `ClientHistory`")]
+pub type History = ClientHistory;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `ClientOp`")]
+pub type Op = ClientOp;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `ClientOpKind`")]
+pub use ClientOpKind as OpKind;

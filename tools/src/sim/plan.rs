@@ -5,8 +5,8 @@ use std::path::Path;
 use std::str::FromStr;
 
 use super::clock::{MILLISECOND, Nanos};
+use super::fault_file::FaultList;
 use super::faults::{Fault, FaultSet};
-use super::listing::FaultList;
 
 /// Nodes, at most.
 pub const NODES_MAX: u32 = 18;
@@ -147,7 +147,7 @@ fn is_extreme(seed: u64) -> bool {
 impl Plan {
     /// The run of a profile and a seed.
     pub fn new(profile: Profile, seed: u64) -> Plan {
-        let mut random = super::random::stream(seed, super::random::Purpose::Shape, 0);
+        let mut random = super::random::stream(seed, super::random::RandomPurpose::Shape, 0);
         let mut pick = |choices: &[u32]| choices[random.below(choices.len() as u64) as usize];
         let (nodes, cores, groups) = match profile {
             Profile::Disk if is_extreme(seed) => (3, 1, 8),

@@ -9,7 +9,7 @@ use super::clock::Nanos;
 
 /// Something that will happen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Event {
+pub(super) enum WorldEvent {
     /// Something may arrive at a side of a connection.
     Arrive { connection: u32, generation: u32, to: u8 },
     /// A side learns that its connection ended.
@@ -17,7 +17,7 @@ pub(super) enum Event {
     /// A connection is made.
     Connect { connection: u32 },
     /// A core looks into a lane of the mesh.
-    Lane { node: u32, lane: u32 },
+    PollMesh { node: u32, lane: u32 },
     /// A client acts.
     Client { client: u32 },
     /// A node starts.
@@ -25,27 +25,27 @@ pub(super) enum Event {
     /// A node learns that the level of its cluster has risen.
     Level { node: u32 },
     /// A fault of the list begins.
-    Strike { fault: u32 },
+    BeginFault { fault: u32 },
     /// One that is active ends.
-    Ends { active: u32 },
+    EndFault { active: u32 },
     /// The rest of a fault that has two parts.
-    Second { active: u32 },
+    ContinueFault { active: u32 },
 }
 
 /// Sorted by time, then by chance.
 #[derive(Debug)]
-pub(super) struct Queue {
-    heap: BinaryHeap<Reverse<(Nanos, u32, u64, Event)>>,
+pub(super) struct EventQueue {
+    heap: BinaryHeap<Reverse<(Nanos, u32, u64, WorldEvent)>>,
     number: u64,
     random: Random,
 }
 
-impl Queue {
-    pub(super) fn new(random: Random) -> Queue {
-        Queue { heap: BinaryHeap::new(), number: 0, random }
+impl EventQueue {
+    pub(super) fn new(random: Random) -> EventQueue {
+        EventQueue { heap: BinaryHeap::new(), number: 0, random }
     }
 
-    pub(super) fn put(&mut self, at: Nanos, event: Event) {
+    pub(super) fn put(&mut self, at: Nanos, event: WorldEvent) {
         self.number += 1;
         let chance = self.random.next_u64() as u32;
         self.heap.push(Reverse((at, chance, self.number, event)));
@@ -56,7 +56,7 @@ impl Queue {
         self.heap.peek().map_or(Nanos::MAX, |Reverse(first)| first.0)
     }
 
-    pub(super) fn pop(&mut self) -> Option<Event> {
+    pub(super) fn pop(&mut self) -> Option<WorldEvent> {
         self.heap.pop().map(|Reverse(first)| first.3)
     }
 

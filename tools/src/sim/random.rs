@@ -4,7 +4,7 @@ use logdrive_shard::Random;
 
 /// What random numbers are drawn for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum RandomPurpose {
     /// Settings and timing of the run.
     Shape = 1,
     /// Which groups live where.
@@ -34,7 +34,7 @@ pub enum Purpose {
 }
 
 /// The stream of a purpose (and of a thing, where each has its own).
-pub fn stream(seed: u64, purpose: Purpose, thing: u64) -> Random {
+pub fn stream(seed: u64, purpose: RandomPurpose, thing: u64) -> Random {
     let mut mixer = Random::new(seed ^ (purpose as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15));
     let first = mixer.next_u64();
     Random::new(first ^ thing.wrapping_mul(0xD1B5_4A32_D192_ED03))
@@ -49,3 +49,7 @@ pub fn within(random: &mut Random, range: std::ops::Range<u64>) -> u64 {
 pub fn chance(random: &mut Random, one_in: u64) -> bool {
     random.below(one_in) == 0
 }
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `RandomPurpose`")]
+pub use RandomPurpose as Purpose;

@@ -8,7 +8,7 @@ use logdrive_shard::GroupId;
 use super::clock::{MILLISECOND, SECOND};
 use super::minimise::Minimised;
 use super::run::Outcome;
-use super::story;
+use super::sequence_diagram;
 use super::world::World;
 
 /// The commit that the simulator, and what it simulates, was built from.
@@ -42,7 +42,7 @@ pub fn state_on(world: &World, node: usize, group: GroupId) -> String {
         snapshot.failure.as_ref().map_or(String::new(), |why| format!(" (the last one failed: {why})")),
         if raft.membership.is_joint() { " (joint)" } else { "" },
         if raft.lost.is_any() { format!(", its disk lost something: {}", raft.lost) } else { String::new() },
-        if world.is_spoiled(node) { ", came back with less than it had" } else { "" },
+        if world.has_lost_data(node) { ", came back with less than it had" } else { "" },
     )
 }
 
@@ -72,7 +72,7 @@ pub fn failure(outcome: &Outcome) -> String {
     }
     let of = broken.group.map_or(String::new(), |group| format!(" of group {group}"));
     let _ = writeln!(text, "  last events{of}:");
-    for line in story::sequence(&outcome.story, plan.nodes as usize) {
+    for line in sequence_diagram::sequence(&outcome.story, plan.nodes as usize) {
         let _ = writeln!(text, "    {line}");
     }
     let _ = writeln!(text, "  repeat with:   {}", plan.command());
@@ -93,7 +93,7 @@ pub fn json(outcome: &Outcome) -> serde_json::Value {
             "group": broken.group.map(|group| group.0),
             "node": broken.node.map(|node| node.0),
             "states": outcome.states,
-            "events": story::sequence(&outcome.story, plan.nodes as usize),
+            "events": sequence_diagram::sequence(&outcome.story, plan.nodes as usize),
         })
     });
     serde_json::json!({

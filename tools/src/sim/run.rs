@@ -8,10 +8,10 @@ use std::sync::Once;
 
 use super::clock::Nanos;
 use super::faults::Fault;
-use super::observer::{Broken, Observer, Verdict};
+use super::observer::{CheckResult, Observer, Violation};
 use super::oracle;
 use super::plan::{Plan, START};
-use super::trace::{Line, Trace};
+use super::trace::{Trace, TraceLine};
 use super::world::{Counts, World};
 
 /// Lines told of the group in which an assertion broke.
@@ -23,7 +23,7 @@ pub struct Outcome {
     /// The plan.
     pub plan: Plan,
     /// What broke first, if anything did.
-    pub broken: Option<Box<Broken>>,
+    pub broken: Option<Box<Violation>>,
     /// The same for the same plan, always.
     pub hash: u64,
     /// Time simulated.
@@ -37,7 +37,7 @@ pub struct Outcome {
     /// The list of faults.
     pub faults: Vec<Fault>,
     /// If it broke: the last events of the group.
-    pub story: Vec<Line>,
+    pub story: Vec<TraceLine>,
     /// If it broke: the state of the group on all nodes.
     pub states: Vec<String>,
 }
@@ -70,7 +70,7 @@ fn catch_panics() {
 }
 
 /// Runs `what` on a world; a panic becomes a broken assertion.
-pub fn guard(world: &mut World, what: impl FnOnce(&mut World) -> Verdict) -> Verdict {
+pub fn guard(world: &mut World, what: impl FnOnce(&mut World) -> CheckResult) -> CheckResult {
     catch_panics();
     RUNS.with_borrow_mut(|runs| *runs = true);
     let caught = catch_unwind(AssertUnwindSafe(|| what(world)));
@@ -79,7 +79,7 @@ pub fn guard(world: &mut World, what: impl FnOnce(&mut World) -> Verdict) -> Ver
         Ok(verdict) => verdict,
         Err(_) => {
             let text = PANIC.with_borrow_mut(Option::take).unwrap_or_default();
-            Err(Broken::new("production code keeps its assertions", text))
+            Err(Violation::new("production code keeps its assertions", text))
         }
     };
     if let Err(broken) = &mut verdict {
@@ -110,25 +110,25 @@ pub fn run_observed(plan: &Plan, file: Option<Box<dyn Write>>, more: Vec<Box<dyn
 }
 
 /// Troubles, a healed quorum, then everybody.
-fn phases(world: &mut World) -> Verdict {
+fn phases(world: &mut World) -> CheckResult {
     world.start()?;
     world.run_until(world.plan().faults_end())?;
     world.heal_a_quorum()?;
-    world.come_to_rest()?;
+    world.load_then_settle()?;
     world.heal_the_rest()?;
-    world.come_to_rest()?;
+    world.load_then_settle()?;
     world.orphan_a_group()?;
-    world.tell(|observer, world| observer.finished(world))
+    world.notify(|observer, world| observer.finished(world))
 }
 
 /// What is told of a world when it ended.
-pub fn outcome(mut world: World, verdict: Verdict) -> Outcome {
+pub fn outcome(mut world: World, verdict: CheckResult) -> Outcome {
     for at in world.cores() {
-        world.keep_counts(at);
+        world.collect_counters(at);
         world.count_disk_faults(at);
     }
-    let whims = std::rc::Rc::clone(&world.whims);
-    whims.count(&mut world.reached);
+    let buggify = std::rc::Rc::clone(&world.buggify);
+    buggify.count(&mut world.reached);
     let broken = verdict.err();
     let (mut story, mut states) = (Vec::new(), Vec::new());
     if let Some(broken) = &broken {

@@ -9,9 +9,9 @@ use logdrive_shard::Random;
 
 use super::clock::{MICROSECOND, MILLISECOND, Nanos};
 use super::plan::{Plan, Profile};
-use super::random::{Purpose, chance, stream};
-use super::snaps;
-use super::{heavy, mix};
+use super::random::{RandomPurpose, chance, stream};
+use super::snapshots;
+use super::{fault_schedule, heavy_load};
 
 /// Size of a core's disk.
 pub(super) const DISK_BYTES: u64 = 4 << 30;
@@ -89,7 +89,7 @@ pub struct Shape {
 impl Shape {
     /// Of a run.
     pub fn of(plan: &Plan) -> Shape {
-        let mut random = stream(plan.seed, Purpose::Shape, 1);
+        let mut random = stream(plan.seed, RandomPurpose::Shape, 1);
         let preset = match plan.profile {
             Profile::Default | Profile::Scale => TimingPreset::Default,
             _ if chance(&mut random, 2) || plan.is_heavy() => TimingPreset::Lan,
@@ -99,25 +99,26 @@ impl Shape {
             Profile::Default | Profile::Scale => 2_000,
             _ => [60, 300, 1_500][random.below(3) as usize],
         } * MILLISECOND;
-        let unit = match preset {
+        let election_base = match preset {
             TimingPreset::Lan => 150 * MILLISECOND,
             _ => 1_000 * MILLISECOND,
         };
         let calm = match plan.profile {
-            Profile::Scale => 4 * unit,
-            _ => [2 * unit, unit, unit / 3][random.below(3) as usize],
+            Profile::Scale => 4 * election_base,
+            _ => [2 * election_base, election_base, election_base / 3][random.below(3) as usize],
         };
         let mut tight = [false; 12];
         tight.iter_mut().for_each(|tight| *tight = chance(&mut random, 4));
-        let filler_bytes = snaps::filler_bytes(plan, &mut stream(plan.seed, Purpose::Shape, 3));
-        let mut snapshots = snaps::settings(&mut stream(plan.seed, Purpose::Shape, 2));
-        snaps::make_timely(&mut snapshots, plan, filler_bytes);
-        let mut more = stream(plan.seed, Purpose::Shape, 4);
+        let filler_bytes = snapshots::filler_bytes(plan, &mut stream(plan.seed, RandomPurpose::Shape, 3));
+        let mut snapshots = snapshots::settings(&mut stream(plan.seed, RandomPurpose::Shape, 2));
+        snapshots::ensure_minimum_rates(&mut snapshots, plan, filler_bytes);
+        let mut more = stream(plan.seed, RandomPurpose::Shape, 4);
         let socket_bytes = [4 << 10, 64 << 10, 256 << 10, 256 << 10][more.below(4) as usize];
         let scrubs = chance(&mut more, 2);
         let segment_bytes = [32 << 10, 64 << 10, 128 << 10, 128 << 10][more.below(4) as usize];
-        let log_bytes = log_bytes(plan, segment_bytes, &snapshots, &mut stream(plan.seed, Purpose::Shape, 6));
-        let mut mesh = stream(plan.seed, Purpose::Shape, 5);
+        let log_bytes =
+            log_bytes(plan, segment_bytes, &snapshots, &mut stream(plan.seed, RandomPurpose::Shape, 6));
+        let mut mesh = stream(plan.seed, RandomPurpose::Shape, 5);
         let mesh = Limits {
             requests_max: [2, 6, MESH.requests_max, MESH.requests_max][mesh.below(4) as usize],
             bytes_max: [128, 1 << 10, MESH.bytes_max, MESH.bytes_max][mesh.below(4) as usize],
@@ -129,12 +130,12 @@ impl Shape {
             frame_rarely: 30 * MILLISECOND,
             disk_takes: 50 * MICROSECOND..800 * MICROSECOND,
             think,
-            patience: 10 * unit,
+            patience: 10 * election_base,
             padding: 300,
             log_bytes,
             calm,
             everybody_votes: false,
-            leases_hold: !mix::clocks_jump(plan),
+            leases_hold: !fault_schedule::clocks_jump(plan),
             tight,
             socket_bytes,
             mesh,
@@ -148,7 +149,7 @@ impl Shape {
             snapshot_disk_bytes: DISK_BYTES,
         };
         if shape.is_heavy {
-            heavy::reshape(&mut shape, plan, &mut stream(plan.seed, Purpose::Shape, 7));
+            heavy_load::reshape(&mut shape, plan, &mut stream(plan.seed, RandomPurpose::Shape, 7));
         }
         shape
     }
@@ -208,7 +209,7 @@ impl Shape {
 
 impl Shape {
     /// The base of election timeouts: the measure of how long troubles last.
-    pub(super) fn unit(&self) -> Nanos {
+    pub(super) fn election_base(&self) -> Nanos {
         match self.preset {
             TimingPreset::Lan => 150 * MILLISECOND,
             TimingPreset::CrossZone => 500 * MILLISECOND,

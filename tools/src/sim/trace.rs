@@ -15,7 +15,7 @@ pub const RING: usize = 64;
 
 /// Something that happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum TraceEvent {
     /// A fault begins.
     Strikes(FaultId, &'static str),
     /// It ends.
@@ -42,7 +42,7 @@ pub enum What {
         /// To.
         to: NodeId,
         /// Kind.
-        message: Message,
+        message: TracedMessage,
         /// Its term.
         term: Term,
         /// Its index, of an append: before its entries.
@@ -76,7 +76,7 @@ pub enum What {
 /// Kinds of messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub enum Message {
+pub enum TracedMessage {
     Append,
     Matched,
     Rejected,
@@ -95,7 +95,7 @@ pub enum Message {
 
 /// An event with its time and place.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line {
+pub struct TraceLine {
     /// When.
     pub at: Nanos,
     /// In the order of all events.
@@ -105,10 +105,10 @@ pub struct Line {
     /// The group; `None` for what concerns all.
     pub group: Option<GroupId>,
     /// What.
-    pub what: What,
+    pub what: TraceEvent,
 }
 
-impl fmt::Display for Line {
+impl fmt::Display for TraceLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:>12.3} ms  ", self.at as f64 / MILLISECOND as f64)?;
         match self.node.is_some() {
@@ -122,23 +122,25 @@ impl fmt::Display for Line {
     }
 }
 
-impl fmt::Display for What {
+impl fmt::Display for TraceEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            What::Strikes(FaultId(id), name) => write!(f, "fault #{id}: {name}"),
-            What::Ends(FaultId(id), name) => write!(f, "fault #{id} ends: {name}"),
-            What::Note(text) => f.write_str(text),
-            What::State { role, term, leader, commit, applied, last } => write!(
+            TraceEvent::Strikes(FaultId(id), name) => write!(f, "fault #{id}: {name}"),
+            TraceEvent::Ends(FaultId(id), name) => write!(f, "fault #{id} ends: {name}"),
+            TraceEvent::Note(text) => f.write_str(text),
+            TraceEvent::State { role, term, leader, commit, applied, last } => write!(
                 f,
                 "{role:?} in term {term}, follows {leader}, commit {commit}, applied {applied}, last {last}"
             ),
-            What::Sends { to, message, term, index, count } => {
+            TraceEvent::Sends { to, message, term, index, count } => {
                 write!(f, "-> node {to}: {message:?} term {term} index {index} ({count})")
             }
-            What::Asks { attempt, kind } => write!(f, "attempt {attempt}: {kind}"),
-            What::Crosses { attempt, from } => write!(f, "attempt {attempt} comes from core {from}"),
-            What::Told { attempt, result: Ok(index) } => write!(f, "attempt {attempt} answered at {index}"),
-            What::Told { attempt, result: Err(error) } => write!(f, "attempt {attempt}: {error}"),
+            TraceEvent::Asks { attempt, kind } => write!(f, "attempt {attempt}: {kind}"),
+            TraceEvent::Crosses { attempt, from } => write!(f, "attempt {attempt} comes from core {from}"),
+            TraceEvent::Told { attempt, result: Ok(index) } => {
+                write!(f, "attempt {attempt} answered at {index}")
+            }
+            TraceEvent::Told { attempt, result: Err(error) } => write!(f, "attempt {attempt}: {error}"),
         }
     }
 }
@@ -147,8 +149,8 @@ impl fmt::Display for What {
 pub struct Trace {
     hash: u64,
     number: u64,
-    groups: Vec<VecDeque<Line>>,
-    world: VecDeque<Line>,
+    groups: Vec<VecDeque<TraceLine>>,
+    world: VecDeque<TraceLine>,
     file: Option<Box<dyn Write>>,
 }
 
@@ -174,11 +176,11 @@ impl Trace {
     }
 
     /// Something happened.
-    pub fn tell(&mut self, at: Nanos, node: NodeId, group: Option<GroupId>, what: What) {
+    pub fn record(&mut self, at: Nanos, node: NodeId, group: Option<GroupId>, what: TraceEvent) {
         self.number += 1;
         self.mix(at ^ u64::from(node.0) << 56 ^ group.map_or(0, |group| group.0 << 40));
         self.mix_what(&what);
-        let line = Line { at, number: self.number, node, group, what };
+        let line = TraceLine { at, number: self.number, node, group, what };
         if let Some(file) = &mut self.file {
             // What cannot be written is not worth a run; whoever asked for the file sees that it is short.
             let _ = writeln!(file, "{line}");
@@ -193,22 +195,22 @@ impl Trace {
         ring.push_back(line);
     }
 
-    fn mix_what(&mut self, what: &What) {
+    fn mix_what(&mut self, what: &TraceEvent) {
         match what {
-            What::Strikes(id, _) => self.mix(1 << 60 | u64::from(id.0)),
-            What::Ends(id, _) => self.mix(2 << 60 | u64::from(id.0)),
-            What::Note(text) => self.mix(3 << 60 | u64::from(crc32c::crc32c(text.as_bytes()))),
-            What::State { role, term, leader, commit, applied, last } => {
+            TraceEvent::Strikes(id, _) => self.mix(1 << 60 | u64::from(id.0)),
+            TraceEvent::Ends(id, _) => self.mix(2 << 60 | u64::from(id.0)),
+            TraceEvent::Note(text) => self.mix(3 << 60 | u64::from(crc32c::crc32c(text.as_bytes()))),
+            TraceEvent::State { role, term, leader, commit, applied, last } => {
                 self.mix(4 << 60 | (*role as u64) << 50 | u64::from(leader.0) << 40 | term.0);
                 self.mix(commit.0 ^ applied.0.rotate_left(20) ^ last.0.rotate_left(40));
             }
-            What::Sends { to, message, term, index, count } => {
+            TraceEvent::Sends { to, message, term, index, count } => {
                 self.mix(5 << 60 | (*message as u64) << 50 | u64::from(to.0) << 40 | term.0);
                 self.mix(index.0 ^ count.rotate_left(32));
             }
-            What::Asks { attempt, .. } => self.mix(6 << 60 | attempt),
-            What::Crosses { attempt, from } => self.mix(8 << 60 | u64::from(*from) << 50 | attempt),
-            What::Told { attempt, result } => {
+            TraceEvent::Asks { attempt, .. } => self.mix(6 << 60 | attempt),
+            TraceEvent::Crosses { attempt, from } => self.mix(8 << 60 | u64::from(*from) << 50 | attempt),
+            TraceEvent::Told { attempt, result } => {
                 self.mix(7 << 60 | attempt);
                 self.mix(result.map_or(0, |index| index.0));
             }
@@ -216,9 +218,10 @@ impl Trace {
     }
 
     /// The last events of a group and of what concerns all, merged; at most `count`.
-    pub fn last(&self, group: Option<GroupId>, count: usize) -> Vec<Line> {
+    pub fn last(&self, group: Option<GroupId>, count: usize) -> Vec<TraceLine> {
         let ring = group.and_then(|group| self.groups.get(group.0 as usize - 1));
-        let mut lines: Vec<Line> = self.world.iter().chain(ring.into_iter().flatten()).cloned().collect();
+        let mut lines: Vec<TraceLine> =
+            self.world.iter().chain(ring.into_iter().flatten()).cloned().collect();
         lines.sort_by_key(|line| line.number);
         lines.split_off(lines.len().saturating_sub(count))
     }
@@ -232,3 +235,15 @@ impl fmt::Debug for Trace {
             .finish_non_exhaustive()
     }
 }
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `TraceEvent`")]
+pub use TraceEvent as What;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `TraceLine`")]
+pub type Line = TraceLine;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `TracedMessage`")]
+pub use TracedMessage as Message;

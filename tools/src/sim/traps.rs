@@ -7,27 +7,27 @@ use logdrive::core::{Event as CoreEvent, TransferStep};
 use logdrive_shard::{GroupId, NodeId, Random};
 use serde::{Deserialize, Serialize};
 
+use super::apply_fault::ActiveFault;
 use super::clock::{MILLISECOND, Nanos};
 use super::disk_faults::Rot;
 use super::faults::{FaultKind, Stop, TurnPoint};
 use super::node::CoreAt;
-use super::observer::Verdict;
-use super::ops::OpKind;
-use super::queue::Event;
+use super::observer::CheckResult;
+use super::ops::ClientOpKind;
+use super::queue::WorldEvent;
 use super::random::within;
-use super::strike::Active;
 use super::world::World;
 
-mod doubt;
-pub(super) mod muted;
-mod slept;
-mod unheard;
-mod wounds;
+mod delayed_repair;
+pub(super) mod frame_filter;
+mod lost_vote;
+mod missed_removal;
+mod unheard_leader;
 
 /// Steps of a trap, equally long but where something is watched for.
 const STEPS: u64 = 24;
 /// Time between two looks at what is watched for.
-const LOOK: Nanos = MILLISECOND;
+const POLL_INTERVAL: Nanos = MILLISECOND;
 /// Times that a transfer is broken in one trap.
 const BREAKS_MAX: u32 = 3;
 
@@ -72,16 +72,16 @@ pub enum Trap {
 
 /// What a trap has done.
 #[derive(Debug, Default)]
-pub(super) struct Sprung {
+pub(super) struct TrapState {
     step: u64,
     /// Nothing passes from one node to another.
     pub(super) cuts: Vec<(usize, usize)>,
     /// The disks of a node take up to so long.
     pub(super) slow: Option<(usize, Nanos)>,
     /// These frames are lost.
-    pub(super) muted: Option<muted::Muted>,
+    pub(super) muted: Option<frame_filter::FrameFilter>,
     /// The caches of these cores keep nothing.
-    pub(super) forgets: Range<usize>,
+    pub(super) cacheless_cores: Range<usize>,
     /// The followers that it is about.
     pub(super) others: Vec<usize>,
     /// Parts of snapshots that each core has taken.
@@ -131,7 +131,7 @@ impl Trap {
     }
 
     /// How long it lasts, where an election timeout is `unit` at least.
-    pub(super) fn span(self, unit: Nanos, random: &mut Random) -> Nanos {
+    pub(super) fn span(self, election_base: Nanos, random: &mut Random) -> Nanos {
         let halves = match self {
             Trap::OldWrites => 9..14,
             Trap::SupporterRestarts | Trap::SupporterLeaves => 8..12,
@@ -148,7 +148,7 @@ impl Trap {
             // Removed members keep what they have for eight timeouts.
             Trap::Slept => 48..60,
         };
-        within(random, halves) * unit / 2
+        within(random, halves) * election_base / 2
     }
 }
 
@@ -159,7 +159,7 @@ fn is_segment(name: &str) -> bool {
 
 impl World {
     /// A trap is about a group that has a leader that runs, and that fits: the first one from the group of the list on.
-    pub(super) fn aim(&self, what: &mut FaultKind) {
+    pub(super) fn choose_trap_group(&self, what: &mut FaultKind) {
         let FaultKind::Trap { group, what, .. } = what else { return };
         let groups = || (0..self.plan.groups).map(|more| group.wrapping_add(more));
         let leader = |group: u32| {
@@ -177,15 +177,15 @@ impl World {
     }
 
     /// The next step of a trap.
-    pub(super) fn spring(&mut self, active: usize) -> Verdict {
-        let Active { fault, node, is_over, sprung } = &mut self.active[active];
+    pub(super) fn step_trap(&mut self, active: usize) -> CheckResult {
+        let ActiveFault { fault, node, is_over, trap } = &mut self.active[active];
         let (node, span) = (*node, fault.span);
         let FaultKind::Trap { group, what, choice } = fault.what else { return Ok(()) };
         if *is_over {
             return Ok(());
         }
-        let step = sprung.step;
-        sprung.step += 1;
+        let step = trap.step;
+        trap.step += 1;
         let group = self.group(group);
         let mut pause = span / STEPS;
         match what {
@@ -194,7 +194,7 @@ impl World {
                 let at = 8 + u64::from(choice % 8);
                 self.supporter(active, step, at, (group, node))?;
                 if step >= at {
-                    pause = self.unit() / 24;
+                    pause = self.election_base() / 24;
                 }
             }
             Trap::LeaderStalls => self.leader_stalls(active, step, group, node, choice)?,
@@ -203,51 +203,59 @@ impl World {
             Trap::Transfer => {
                 self.break_transfer(active, step, group, node, choice)?;
                 if step >= STEPS / 2 {
-                    pause = LOOK;
+                    pause = POLL_INTERVAL;
                 }
             }
             Trap::OnlyCopy => self.only_copy(active, step, group, node)?,
             Trap::LateWrites => self.late_writes(active, step, node, choice)?,
             Trap::Unread => self.unread(active, step, group, node, choice)?,
             Trap::Doubt => {
-                self.doubt(active, step, group, node, choice)?;
+                self.lost_vote(active, step, group, node, choice)?;
                 if step < 2 {
                     // The vote is to be among what is written last.
-                    pause = doubt::VOTES_WITHIN;
+                    pause = lost_vote::VOTES_WITHIN;
                 }
             }
-            Trap::Slept => self.slept(active, step, group, node, choice)?,
-            Trap::Unheard => self.unheard(active, step, group, node)?,
+            Trap::Slept => self.missed_removal(active, step, group, node, choice)?,
+            Trap::Unheard => self.unheard_leader(active, step, group, node)?,
             Trap::Wounds => {
-                self.wounds(active, step, group, node)?;
-                pause = self.wounds_pause(active, step);
+                self.delayed_repair(active, step, group, node)?;
+                pause = self.delayed_repair_pause(active, step);
             }
         }
-        self.queue.put(self.now + pause.max(LOOK), Event::Second { active: active as u32 });
+        self.queue
+            .put(self.now + pause.max(POLL_INTERVAL), WorldEvent::ContinueFault { active: active as u32 });
         Ok(())
     }
 
     /// The trap is over.
-    pub(super) fn release(&mut self, active: usize) -> Verdict {
+    pub(super) fn end_trap(&mut self, active: usize) -> CheckResult {
         let node = self.active[active].node;
-        self.work_out_ways();
+        self.recompute_routes();
         self.slow_disks();
-        self.deliver_what_waited();
+        self.deliver_delayed();
         self.empty_caches();
         match self.active[active].fault.what {
-            FaultKind::Trap { what: Trap::Unheard | Trap::Wounds, .. } => self.reset_what_went_astray(),
+            FaultKind::Trap { what: Trap::Unheard | Trap::Wounds, .. } => self.reset_disturbed_connections(),
             FaultKind::Trap { what: Trap::Sleeper, .. } if self.nodes[node].paused_until <= self.now => {
                 self.resume(node);
             }
             FaultKind::Trap { what: Trap::FullDisk, .. } => self.empty_disks(node),
             _ => {}
         }
-        self.active[active].sprung.retimed.map_or(Ok(()), |node| self.start_with_times(node, 1_000))
+        self.active[active].trap.retimed.map_or(Ok(()), |node| self.restart_with_timeouts(node, 1_000))
     }
 
     // -- the traps -----------------------------------------------------------------------------------------------------------
 
-    fn old_writes(&mut self, active: usize, step: u64, group: GroupId, node: usize, span: Nanos) -> Verdict {
+    fn old_writes(
+        &mut self,
+        active: usize,
+        step: u64,
+        group: GroupId,
+        node: usize,
+        span: Nanos,
+    ) -> CheckResult {
         match step {
             0 => {
                 let others: Vec<usize> = (0..self.nodes.len()).filter(|&other| other != node).collect();
@@ -256,28 +264,34 @@ impl World {
             }
             // Its disk stays slow, so that what replaces its writes is on its way when they end.
             16 => {
-                self.active[active].sprung.cuts.clear();
-                self.work_out_ways();
-                self.deliver_what_waited();
+                self.active[active].trap.cuts.clear();
+                self.recompute_routes();
+                self.deliver_delayed();
             }
             _ => {}
         }
         match step {
-            ..6 => self.ask_if_up(OpKind::Propose, group, node),
+            ..6 => self.ask_if_up(ClientOpKind::Propose, group, node),
             _ => Ok(()),
         }
     }
 
-    fn supporter(&mut self, active: usize, step: u64, at: u64, (group, leader): (GroupId, usize)) -> Verdict {
+    fn supporter(
+        &mut self,
+        active: usize,
+        step: u64,
+        at: u64,
+        (group, leader): (GroupId, usize),
+    ) -> CheckResult {
         if step == 0 {
             let others = self.other_voters(group, leader);
             self.cut_off(active, leader, &others[..others.len().min(1)]);
-            self.active[active].sprung.others = others;
+            self.active[active].trap.others = others;
         }
-        let [candidate, supporter, ..] = self.active[active].sprung.others[..] else { return Ok(()) };
+        let [candidate, supporter, ..] = self.active[active].trap.others[..] else { return Ok(()) };
         if step < at {
             // Rounds are what a lease begins with.
-            return self.ask_if_up(OpKind::ReadLinearizable, group, leader);
+            return self.ask_if_up(ClientOpKind::ReadLinearizable, group, leader);
         }
         let restarts =
             matches!(self.active[active].fault.what, FaultKind::Trap { what: Trap::SupporterRestarts, .. });
@@ -290,15 +304,15 @@ impl World {
             stopped?;
             if at.is_multiple_of(2) {
                 // What it promised under its former settings still binds it.
-                self.nodes[supporter].times_permille = 100;
-                self.active[active].sprung.retimed = Some(supporter);
+                self.nodes[supporter].timeouts_permille = 100;
+                self.active[active].trap.retimed = Some(supporter);
             }
             self.start_later(supporter, MILLISECOND);
         } else {
             self.cut_off(active, leader, &[supporter]);
             for connection in 0..self.connections.len() {
                 let nodes = self.nodes_of(connection);
-                let notice = nodes.map(|end| if end == leader { 3 * self.unit() } else { 0 });
+                let notice = nodes.map(|end| if end == leader { 3 * self.election_base() } else { 0 });
                 if nodes.contains(&leader) && nodes.contains(&supporter) {
                     self.reset(connection, notice);
                 }
@@ -314,53 +328,53 @@ impl World {
         group: GroupId,
         node: usize,
         choice: u32,
-    ) -> Verdict {
+    ) -> CheckResult {
         match step {
             2 => {
-                self.slow_down(active, node, self.unit() * Nanos::from(20 + choice % 30));
-                self.active[active].sprung.others = self.other_voters(group, node);
+                self.slow_down(active, node, self.election_base() * Nanos::from(20 + choice % 30));
+                self.active[active].trap.others = self.other_voters(group, node);
             }
             // All of them leave it; one after the other may be elected when its promise is over.
             10 => {
-                for other in self.active[active].sprung.others.clone() {
+                for other in self.active[active].trap.others.clone() {
                     self.order_campaign(group, other);
                 }
             }
             11.. => {
-                if let Some(&first) = self.active[active].sprung.others.first() {
+                if let Some(&first) = self.active[active].trap.others.first() {
                     self.order_campaign(group, first);
                 }
             }
             _ => {}
         }
-        self.ask_if_up(OpKind::ReadLinearizable, group, node)?;
-        self.ask_if_up(OpKind::Propose, group, node)
+        self.ask_if_up(ClientOpKind::ReadLinearizable, group, node)?;
+        self.ask_if_up(ClientOpKind::Propose, group, node)
     }
 
-    fn sleeper(&mut self, step: u64, group: GroupId, node: usize, span: Nanos) -> Verdict {
+    fn sleeper(&mut self, step: u64, group: GroupId, node: usize, span: Nanos) -> CheckResult {
         match step {
-            0 | 1 => self.ask_if_up(OpKind::ReadLinearizable, group, node),
+            0 | 1 => self.ask_if_up(ClientOpKind::ReadLinearizable, group, node),
             2 if self.nodes[node].responds(self.now) => {
                 self.pause(node, self.now + span - 2 * (span / STEPS));
                 Ok(())
             }
             16..23 => match self.leader_of(group).filter(|&leader| leader != node) {
-                Some(leader) => self.ask_if_up(OpKind::Propose, group, leader),
+                Some(leader) => self.ask_if_up(ClientOpKind::Propose, group, leader),
                 None => Ok(()),
             },
-            23 if self.shape.leases_hold => self.ask_if_up(OpKind::ReadLease, group, node),
+            23 if self.shape.leases_hold => self.ask_if_up(ClientOpKind::ReadLease, group, node),
             _ => Ok(()),
         }
     }
 
-    fn full_disk(&mut self, active: usize, step: u64, node: usize, choice: u32) -> Verdict {
+    fn full_disk(&mut self, active: usize, step: u64, node: usize, choice: u32) -> CheckResult {
         if step == 0 {
             self.fill_disks(node, u64::from(choice % 3) * 4096);
-            self.slow_down(active, node, self.unit() / 16);
+            self.slow_down(active, node, self.election_base() / 16);
         }
         if step % 2 == 1 && self.nodes[node].is_up {
             let operations = (choice >> (step % 16)) as u16 % 8;
-            self.doom(node, TurnPoint::InDisk(operations), Stop::PowerLoss, MILLISECOND);
+            self.schedule_crash(node, TurnPoint::InDisk(operations), Stop::PowerLoss, MILLISECOND);
         }
         self.write_everywhere(4, choice.wrapping_add(step as u32))
     }
@@ -372,11 +386,11 @@ impl World {
         group: GroupId,
         leader: usize,
         choice: u32,
-    ) -> Verdict {
+    ) -> CheckResult {
         if step == 0 {
-            self.catch_one(active, group, leader, choice);
+            self.choose_follower(active, group, leader, choice);
         }
-        let [away] = self.active[active].sprung.others[..] else { return Ok(()) };
+        let [away] = self.active[active].trap.others[..] else { return Ok(()) };
         if step == 0 {
             return self.stop_node(away, Stop::Kill);
         }
@@ -391,17 +405,17 @@ impl World {
             return Ok(());
         }
         if step == STEPS / 2 {
-            self.start_later(away, LOOK);
+            self.start_later(away, POLL_INTERVAL);
         }
-        match self.active[active].sprung.broken {
-            ..BREAKS_MAX => self.break_what_moves(active, away, choice),
+        match self.active[active].trap.broken {
+            ..BREAKS_MAX => self.interrupt_transfer(active, away, choice),
             _ => Ok(()),
         }
     }
 
     /// Breaks a transfer to the node, if one has just moved on.
-    fn break_what_moves(&mut self, active: usize, away: usize, choice: u32) -> Verdict {
-        let mut parts = std::mem::take(&mut self.active[active].sprung.parts);
+    fn interrupt_transfer(&mut self, active: usize, away: usize, choice: u32) -> CheckResult {
+        let mut parts = std::mem::take(&mut self.active[active].trap.parts);
         let cores = self.nodes[away].cores.clone();
         parts.resize(cores.len(), 0);
         let mut moving = None;
@@ -412,14 +426,14 @@ impl World {
                 moving = self.reception_of(CoreAt(at));
             }
         }
-        let sprung = &mut self.active[active].sprung;
-        sprung.parts = parts;
+        let trap = &mut self.active[active].trap;
+        trap.parts = parts;
         let Some((at, group, sender)) = moving else { return Ok(()) };
-        let how = (choice >> 8).wrapping_add(sprung.broken) % 3;
-        sprung.broken += 1;
+        let how = (choice >> 8).wrapping_add(trap.broken) % 3;
+        trap.broken += 1;
         match how {
             0 => {
-                let ends = |connection: &super::network::Connection| {
+                let ends = |connection: &super::network::SimConnection| {
                     connection.ends.contains(&at)
                         && connection.ends.iter().any(|end| self.cores[end.0].node == sender)
                 };
@@ -429,7 +443,7 @@ impl World {
             }
             1 => {
                 self.stop_node(away, Stop::Kill)?;
-                self.start_later(away, LOOK);
+                self.start_later(away, POLL_INTERVAL);
             }
             _ => {
                 let third = self.other_voters(group, sender).into_iter().find(|&node| node != away);
@@ -455,34 +469,34 @@ impl World {
         })
     }
 
-    fn only_copy(&mut self, active: usize, step: u64, group: GroupId, leader: usize) -> Verdict {
+    fn only_copy(&mut self, active: usize, step: u64, group: GroupId, leader: usize) -> CheckResult {
         match step {
             0 => {
                 let others = self.other_voters(group, leader);
                 self.cut_off(active, leader, &others);
-                self.active[active].sprung.others = others;
-                self.ask_if_up(OpKind::Propose, group, leader)
+                self.active[active].trap.others = others;
+                self.ask_if_up(ClientOpKind::Propose, group, leader)
             }
-            1 | 2 => self.ask_if_up(OpKind::Propose, group, leader),
+            1 | 2 => self.ask_if_up(ClientOpKind::Propose, group, leader),
             // The others are away, so that nobody is elected meanwhile; it comes back with what it has, and with nothing in memory.
             3 => {
-                for other in self.active[active].sprung.others.clone() {
+                for other in self.active[active].trap.others.clone() {
                     self.stop_node(other, Stop::Kill)?;
                 }
                 self.stop_node(leader, Stop::Kill)?;
-                self.start_later(leader, LOOK);
+                self.start_later(leader, POLL_INTERVAL);
                 Ok(())
             }
             5 => {
-                self.active[active].sprung.cuts.clear();
-                self.work_out_ways();
-                self.deliver_what_waited();
-                self.rot_last_life(leader, group);
+                self.active[active].trap.cuts.clear();
+                self.recompute_routes();
+                self.deliver_delayed();
+                self.damage_previous_boot(leader, group);
                 // What it has to send it has to read.
-                self.active[active].sprung.forgets = self.home_alone(leader, group);
+                self.active[active].trap.cacheless_cores = self.core_range_of(leader, group);
                 self.empty_caches();
-                for other in self.active[active].sprung.others.clone() {
-                    self.start_later(other, LOOK);
+                for other in self.active[active].trap.others.clone() {
+                    self.start_later(other, POLL_INTERVAL);
                 }
                 Ok(())
             }
@@ -497,7 +511,7 @@ impl World {
     /// The blocks that the life before the present one wrote to last cannot be read any more, if the atlas allows it. They are not too new if
     /// the header of the segment that this life began with says that they are there. A log that went on in its last segment, because the disk
     /// was full, has no such header, and the marks are what says it then: neither is touched.
-    fn rot_last_life(&mut self, node: usize, group: GroupId) {
+    fn damage_previous_boot(&mut self, node: usize, group: GroupId) {
         if !self.may_damage(node) {
             return self.reach("damage not allowed by the atlas");
         }
@@ -527,12 +541,12 @@ impl World {
     /// Nothing passes between a node and others; connections hang.
     fn cut_off(&mut self, active: usize, node: usize, others: &[usize]) {
         let both = others.iter().flat_map(|&other| [(node, other), (other, node)]);
-        self.active[active].sprung.cuts.extend(both);
-        self.work_out_ways();
+        self.active[active].trap.cuts.extend(both);
+        self.recompute_routes();
     }
 
     /// The core of a node that has the group.
-    fn home_alone(&self, node: usize, group: GroupId) -> Range<usize> {
+    fn core_range_of(&self, node: usize, group: GroupId) -> Range<usize> {
         let (at, _) = self.home(node, group);
         at.0..at.0 + 1
     }
@@ -540,11 +554,11 @@ impl World {
     /// Caches keep nothing as long as a trap wants that.
     pub(super) fn empty_caches(&self) {
         let trapped = self.active.iter().filter(|active| !active.is_over);
-        self.whims.empty_caches(trapped.flat_map(|active| active.sprung.forgets.clone()));
+        self.buggify.empty_caches(trapped.flat_map(|active| active.trap.cacheless_cores.clone()));
     }
 
     pub(super) fn slow_down(&mut self, active: usize, node: usize, up_to: Nanos) {
-        self.active[active].sprung.slow = Some((node, up_to));
+        self.active[active].trap.slow = Some((node, up_to));
         self.slow_disks();
     }
 
@@ -557,10 +571,10 @@ impl World {
     }
 
     /// One of the voters beside the leader that run is what the trap is about; none if there is none.
-    pub(super) fn catch_one(&mut self, active: usize, group: GroupId, leader: usize, choice: u32) {
+    pub(super) fn choose_follower(&mut self, active: usize, group: GroupId, leader: usize, choice: u32) {
         let others = self.other_voters(group, leader);
         let caught = others.get(choice as usize % others.len().max(1));
-        self.active[active].sprung.others = caught.copied().into_iter().collect();
+        self.active[active].trap.others = caught.copied().into_iter().collect();
     }
 
     fn order_campaign(&mut self, group: GroupId, node: usize) {
@@ -569,7 +583,7 @@ impl World {
         }
     }
 
-    fn ask_if_up(&mut self, kind: OpKind, group: GroupId, node: usize) -> Verdict {
+    fn ask_if_up(&mut self, kind: ClientOpKind, group: GroupId, node: usize) -> CheckResult {
         if self.nodes[node].is_up {
             self.ask(kind, group, NodeId(node as u32 + 1))?;
         }
@@ -577,13 +591,13 @@ impl World {
     }
 
     /// Some groups take a write at their leaders.
-    pub(super) fn write_everywhere(&mut self, count: u32, first: u32) -> Verdict {
+    pub(super) fn write_everywhere(&mut self, count: u32, first: u32) -> CheckResult {
         for group in 0..count.min(self.plan.groups) {
             let group = self.group(first.wrapping_add(group));
             if let Some(leader) =
                 self.leader_of(group).filter(|&leader| self.nodes[leader].responds(self.now))
             {
-                self.ask_if_up(OpKind::Propose, group, leader)?;
+                self.ask_if_up(ClientOpKind::Propose, group, leader)?;
             }
         }
         Ok(())

@@ -7,12 +7,12 @@ use logdrive_shard::{AppendOutcome, GroupId, LogIndex, Moment, NodeId, Role, Ter
 use super::clock::{MICROSECOND, MILLISECOND, Nanos, SECOND};
 use super::faults::{Stop, TurnPoint};
 use super::node::CoreAt;
-use super::observer::{Broken, ChangedSlot, Verdict, ensure};
-use super::trace::{Message, What};
+use super::observer::{ChangedSlot, CheckResult, Violation, ensure};
+use super::trace::{TraceEvent, TracedMessage};
 use super::world::World;
 
 /// The token of requests that no client waits for: transfers and changes.
-pub(super) const NOBODYS: u64 = u64::MAX;
+pub(super) const UNTRACKED_TOKEN: u64 = u64::MAX;
 
 /// Whether a slot became leader in a turn.
 pub(super) fn took_over(changed: &ChangedSlot) -> bool {
@@ -37,15 +37,15 @@ impl World {
     pub(super) fn wake(&mut self, at: CoreAt) {
         let delay = self.random.schedule.below(40 * MICROSECOND);
         let state = &mut self.cores[at.0];
-        state.turns_alone = 0;
+        state.turns_without_input = 0;
         state.turn_at = state.turn_at.min(self.now + delay + state.turn_takes);
     }
 
     /// Whether the node ends at this point; it does so then.
-    pub(super) fn ends_here(&mut self, node: usize, point: TurnPoint) -> Result<bool, Box<Broken>> {
-        match self.nodes[node].doomed {
-            Some((doom, how, down)) if doom == point => {
-                self.nodes[node].doomed = None;
+    pub(super) fn maybe_crash_at(&mut self, node: usize, point: TurnPoint) -> Result<bool, Box<Violation>> {
+        match self.nodes[node].pending_crash {
+            Some((planned, how, down)) if planned == point => {
+                self.nodes[node].pending_crash = None;
                 self.reach("crashes inside a turn");
                 self.stop_node(node, how)?;
                 self.start_later(node, down);
@@ -55,19 +55,19 @@ impl World {
         }
     }
 
-    pub(super) fn turn(&mut self, at: CoreAt) -> Verdict {
+    pub(super) fn turn(&mut self, at: CoreAt) -> CheckResult {
         let node = self.cores[at.0].node;
-        let still_until = self.stands_still_until(at);
-        if still_until > self.now {
-            self.cores[at.0].turn_at = still_until;
+        let stalled_until = self.stalled_until(at);
+        if stalled_until > self.now {
+            self.cores[at.0].turn_at = stalled_until;
             return Ok(());
         }
         self.trace.mix(self.now ^ 2 << 62 ^ at.0 as u64);
         self.count_turn(at)?;
-        if self.pays_what_it_owes(at)? {
+        if self.flush_stalled_output(at)? {
             return Ok(());
         }
-        if self.ends_here(node, TurnPoint::BeforeTurn)? {
+        if self.maybe_crash_at(node, TurnPoint::BeforeTurn)? {
             return Ok(());
         }
         let clock = &self.nodes[node].clock;
@@ -96,22 +96,22 @@ impl World {
         if let Err(fatal) = turned {
             return self.log_failed(node, &fatal.to_string());
         }
-        if self.ends_here(node, TurnPoint::AfterTurn)? || self.ends_in_snapshot(at)? {
+        if self.maybe_crash_at(node, TurnPoint::AfterTurn)? || self.maybe_crash_in_snapshot(at)? {
             return Ok(());
         }
-        if self.is_put_aside(at) {
+        if self.maybe_stall_after_turn(at) {
             return Ok(());
         }
-        self.send_what_a_turn_made(at)
+        self.send_turn_output(at)
     }
 
     /// A log that is poisoned ends the process, which is started again.
-    fn log_failed(&mut self, node: usize, fatal: &str) -> Verdict {
+    fn log_failed(&mut self, node: usize, fatal: &str) -> CheckResult {
         // A later order to crash elsewhere in a turn may have come in between.
         let is_halted = self.cores_of(node).any(|at| self.cores[at.0].platter.halted());
         if is_halted {
-            let doomed = self.nodes[node].doomed.take();
-            let (how, down) = doomed.map_or((Stop::Kill, SECOND), |(_, how, down)| (how, down));
+            let pending_crash = self.nodes[node].pending_crash.take();
+            let (how, down) = pending_crash.map_or((Stop::Kill, SECOND), |(_, how, down)| (how, down));
             self.reach("crashes inside a disk operation");
             self.stop_node(node, how)?;
             self.start_later(node, down);
@@ -119,7 +119,7 @@ impl World {
         }
         let id = self.nodes[node].id;
         if !self.nodes[node].disk_is_suspect {
-            return Err(Broken::new("a log fails for a reason", fatal).on_node(id));
+            return Err(Violation::new("a log fails for a reason", fatal).on_node(id));
         }
         self.reach("logs poisoned");
         self.note(Some(node), || fatal.to_owned());
@@ -137,7 +137,7 @@ impl World {
     }
 
     /// Tells the observers what a turn did.
-    fn show_turn(&mut self, at: CoreAt) -> Verdict {
+    fn show_turn(&mut self, at: CoreAt) -> CheckResult {
         self.show_disk(at)?;
         let applied = match &self.cores[at.0].live {
             Some(live) => std::mem::take(&mut *live.applied.borrow_mut()),
@@ -145,13 +145,13 @@ impl World {
         };
         for applied in &applied {
             self.trace.mix(applied.index.0 ^ u64::from(applied.crc) << 32);
-            self.tell(|observer, world| observer.applied(world, at, applied))?;
+            self.notify(|observer, world| observer.applied(world, at, applied))?;
         }
         let changed = self.find_changes(at);
         if !changed.is_empty() || self.log_moved(at) {
             self.trace_changes(at, &changed);
-            self.tell(|observer, world| observer.turned(world, at, &changed))?;
-            self.judge_leases(at, &changed)?;
+            self.notify(|observer, world| observer.turned(world, at, &changed))?;
+            self.check_leases(at, &changed)?;
             self.orders_for_new_leaders(at, &changed);
         }
         self.trace_leaders(at);
@@ -161,12 +161,12 @@ impl World {
     /// Whoever is elected is so after all leases of other leaders have ended, by the clocks of those. Otherwise they would serve reads that miss
     /// what is written from now on. A leader of a later term may have a lease: who is elected with votes that come that late gets nothing
     /// committed.
-    fn judge_leases(&mut self, at: CoreAt, changed: &[ChangedSlot]) -> Verdict {
+    fn check_leases(&mut self, at: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
         if !self.shape.leases_hold {
             return Ok(());
         }
         for now in changed.iter().filter(|changed| took_over(changed)).map(|changed| changed.now) {
-            for node in (0..self.nodes.len()).filter(|&node| !self.nodes[node].is_spoiled) {
+            for node in (0..self.nodes.len()).filter(|&node| !self.nodes[node].has_lost_data) {
                 let (other, slot) = self.home(node, now.id);
                 let is_later =
                     self.summaries(other).get(slot.0 as usize).is_some_and(|it| it.term > now.term);
@@ -183,12 +183,12 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn show_disk(&mut self, at: CoreAt) -> Verdict {
+    pub(super) fn show_disk(&mut self, at: CoreAt) -> CheckResult {
         let events = match self.cores[at.0].live.as_ref().and_then(|live| live.disk_events.as_ref()) {
             Some(events) if !events.borrow().is_empty() => std::mem::take(&mut *events.borrow_mut()),
             _ => return Ok(()),
         };
-        events.iter().try_for_each(|event| self.tell(|observer, world| observer.disk(world, at, event)))
+        events.iter().try_for_each(|event| self.notify(|observer, world| observer.disk(world, at, event)))
     }
 
     /// The slots whose state changed since this was asked last. Without a step of a group, and nothing applied or
@@ -217,7 +217,7 @@ impl World {
     fn trace_changes(&mut self, at: CoreAt, changed: &[ChangedSlot]) {
         let node = self.node_id(at);
         for ChangedSlot { now, .. } in changed {
-            let what = What::State {
+            let what = TraceEvent::State {
                 role: now.role,
                 term: now.term,
                 leader: now.leader,
@@ -225,7 +225,7 @@ impl World {
                 applied: now.applied,
                 last: now.last,
             };
-            self.trace.tell(self.now, node, Some(now.id), what);
+            self.trace.record(self.now, node, Some(now.id), what);
         }
     }
 
@@ -240,7 +240,7 @@ impl World {
     }
 
     /// Takes the frames of all links. True if the node ended in the middle of it.
-    pub(super) fn send_frames(&mut self, at: CoreAt) -> Result<bool, Box<Broken>> {
+    pub(super) fn send_frames(&mut self, at: CoreAt) -> Result<bool, Box<Violation>> {
         let mut links = Vec::new();
         let Some(live) = &mut self.cores[at.0].live else { return Ok(true) };
         live.core.links_with_frames(&mut links);
@@ -250,7 +250,7 @@ impl World {
         let node = self.cores[at.0].node;
         let mut frames = std::mem::take(&mut self.scratch.frames);
         for (sent, link) in links.into_iter().enumerate() {
-            if self.ends_here(node, TurnPoint::AfterFrames(sent as u8))? {
+            if self.maybe_crash_at(node, TurnPoint::AfterFrames(sent as u8))? {
                 return Ok(true);
             }
             let Some(live) = &mut self.cores[at.0].live else { return Ok(true) };
@@ -258,7 +258,7 @@ impl World {
             let ends = self.connections[connection].ends;
             let to = usize::from(ends[0] == at);
             let state = &self.connections[connection];
-            if state.is_open && state.is_stuffed(to, self.shape.socket_bytes) {
+            if state.is_open && state.is_socket_full(to, self.shape.socket_bytes) {
                 self.reach("sockets full");
                 continue;
             }
@@ -267,12 +267,12 @@ impl World {
             let mut rest = &frames[..];
             while !rest.is_empty() {
                 let len = frame_len(rest, VERSION_MAX)
-                    .map_err(|error| Broken::new("frames have a length", error.to_string()))?;
+                    .map_err(|error| Violation::new("frames have a length", error.to_string()))?;
                 let (frame, later) = rest.split_at(len);
                 rest = later;
                 let view = World::read_own(frame)?;
                 self.trace_frame(at, ends[to], &view);
-                self.tell(|observer, world| observer.frame_left(world, at, ends[to], &view))?;
+                self.notify(|observer, world| observer.frame_left(world, at, ends[to], &view))?;
                 if self.connections[connection].is_open {
                     self.send_frame(connection, to, frame);
                 }
@@ -291,50 +291,57 @@ impl World {
         let (node, peer) = (self.node_id(from), self.node_id(to));
         let (now, groups) = (self.now, &self.cores[to.0].groups);
         let trace = &mut self.trace;
-        let mut tell = |slot: u32, message: Message, term: Term, index: LogIndex, count: u64| {
+        let mut tell = |slot: u32, message: TracedMessage, term: Term, index: LogIndex, count: u64| {
             let Some(group) = groups.get(slot as usize).map(|setup| setup.id) else { return };
-            trace.tell(now, node, Some(group), What::Sends { to: peer, message, term, index, count });
+            trace.record(now, node, Some(group), TraceEvent::Sends { to: peer, message, term, index, count });
         };
         for (address, append, _) in frame.appends() {
-            tell(address.slot, Message::Append, append.term, append.prev_index, append.count.into());
+            tell(address.slot, TracedMessage::Append, append.term, append.prev_index, append.count.into());
         }
         for (address, reply) in frame.append_replies() {
             let (message, index) = match reply.outcome {
-                AppendOutcome::Matched(index) => (Message::Matched, index),
-                AppendOutcome::Rejected { prev_index, .. } => (Message::Rejected, prev_index),
+                AppendOutcome::Matched(index) => (TracedMessage::Matched, index),
+                AppendOutcome::Rejected { prev_index, .. } => (TracedMessage::Rejected, prev_index),
             };
             tell(address.slot, message, reply.term, index, 0);
         }
         for (address, beat) in frame.heartbeats() {
-            tell(address.slot, Message::Heartbeat, beat.term, beat.commit, beat.round);
+            tell(address.slot, TracedMessage::Heartbeat, beat.term, beat.commit, beat.round);
         }
         for (address, reply) in frame.heartbeat_replies() {
-            tell(address.slot, Message::HeartbeatReply, reply.term, LogIndex(0), reply.round);
+            tell(address.slot, TracedMessage::HeartbeatReply, reply.term, LogIndex(0), reply.round);
         }
         for (address, vote) in frame.vote_requests() {
-            let message = if vote.pre_vote { Message::PreVoteRequest } else { Message::VoteRequest };
+            let message =
+                if vote.pre_vote { TracedMessage::PreVoteRequest } else { TracedMessage::VoteRequest };
             tell(address.slot, message, vote.term, vote.last_index, 0);
         }
         for (address, vote) in frame.vote_replies() {
             let message = match (vote.granted, vote.pre_vote) {
-                (true, true) => Message::PreVoteGranted,
-                (true, false) => Message::VoteGranted,
-                (false, _) => Message::VoteRefused,
+                (true, true) => TracedMessage::PreVoteGranted,
+                (true, false) => TracedMessage::VoteGranted,
+                (false, _) => TracedMessage::VoteRefused,
             };
             tell(address.slot, message, vote.term, LogIndex(0), 0);
         }
         for (address, order) in frame.timeout_nows() {
-            tell(address.slot, Message::TimeoutNow, order.term, LogIndex(0), 0);
+            tell(address.slot, TracedMessage::TimeoutNow, order.term, LogIndex(0), 0);
         }
         for (address, offer, _) in frame.snapshot_offers() {
-            tell(address.slot, Message::SnapshotOffer, offer.term, LogIndex(0), offer.attempt.into());
+            tell(address.slot, TracedMessage::SnapshotOffer, offer.term, LogIndex(0), offer.attempt.into());
         }
         for (address, part, _) in frame.snapshot_parts() {
-            tell(address.slot, Message::SnapshotPart, part.term, LogIndex(part.offset.into()), part.number);
+            tell(
+                address.slot,
+                TracedMessage::SnapshotPart,
+                part.term,
+                LogIndex(part.offset.into()),
+                part.number,
+            );
         }
         for (address, answer) in frame.snapshot_answers() {
             let next = LogIndex(answer.offset.into());
-            tell(address.slot, Message::SnapshotAnswer, answer.term, next, answer.next);
+            tell(address.slot, TracedMessage::SnapshotAnswer, answer.term, next, answer.next);
         }
     }
 

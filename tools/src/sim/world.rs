@@ -8,40 +8,40 @@ use logdrive::core::{GroupSetup, GroupSummary, Slot};
 use logdrive::mesh::Batch;
 use logdrive_shard::{GroupId, NodeId, Random};
 
-use super::atlas::Atlas;
-use super::buggify::Whims;
-use super::clients::Client;
+use super::apply_fault::ActiveFault;
+use super::buggify::RunBuggify;
+use super::clients::SimClient;
 use super::clock::{MILLISECOND, Nanos, SECOND};
+use super::damage_tracker::DamageTracker;
+use super::fault_schedule;
 use super::faults::Fault;
-use super::mesh::Door;
-use super::mix;
-use super::network::{Connection, Way};
-use super::node::{CoreAt, CoreState, Node, SimCore};
-use super::observer::{Broken, Observer, Verdict, ensure};
+use super::mesh::ClientConnection;
+use super::network::{Route, SimConnection};
+use super::node::{CoreAt, CoreState, SimCore, SimNode};
+use super::observer::{CheckResult, Observer, Violation, ensure};
 use super::operators::Operators;
-use super::ops::History;
+use super::ops::ClientHistory;
 use super::plan::{Plan, START};
-use super::queue::{Event, Queue};
-use super::random::{Purpose, stream};
+use super::queue::{EventQueue, WorldEvent};
+use super::random::{RandomPurpose, stream};
 use super::shape::Shape;
-use super::strike::Active;
-use super::trace::{Trace, What};
-use super::traps::muted::Muted;
+use super::trace::{Trace, TraceEvent};
+use super::traps::frame_filter::FrameFilter;
 
 /// The cluster's number.
 pub(super) const CLUSTER: u64 = 0x5EED;
 /// Turns that a core may make in a row without anything from outside.
-const TURNS_ALONE_MAX: u32 = 20_000;
+const TURNS_WITHOUT_INPUT_MAX: u32 = 20_000;
 /// Events waiting, at most: more means that something is never taken.
 const EVENTS_MAX: usize = 4_000_000;
 
 /// The random numbers of a run, one stream per purpose.
-pub(super) struct Streams {
-    pub(super) strike: Random,
+pub(super) struct RandomStreams {
+    pub(super) fault_effects: Random,
     pub(super) network: Random,
     pub(super) schedule: Random,
     pub(super) clients: Random,
-    pub(super) lives: Random,
+    pub(super) lifecycle: Random,
     pub(super) heal: Random,
     pub(super) boots: Random,
     pub(super) mesh: Random,
@@ -56,32 +56,32 @@ pub struct World {
     pub(super) shape: Shape,
     pub(super) settings: CoreSettings,
     pub(super) now: Nanos,
-    pub(super) random: Streams,
-    pub(super) queue: Queue,
+    pub(super) random: RandomStreams,
+    pub(super) queue: EventQueue,
     pub(super) cores: Vec<CoreState>,
-    pub(super) nodes: Vec<Node>,
-    pub(super) connections: Vec<Connection>,
+    pub(super) nodes: Vec<SimNode>,
+    pub(super) connections: Vec<SimConnection>,
     /// What the network does from one node to another: `from * nodes + to`.
-    pub(super) ways: Vec<Way>,
+    pub(super) routes: Vec<Route>,
     /// Frames that traps want to be lost.
-    pub(super) muted: Vec<Muted>,
+    pub(super) muted: Vec<FrameFilter>,
     /// Where each group lives: `node * groups + group - 1`.
     pub(super) homes: Vec<(CoreAt, Slot)>,
     /// Of each group, in order.
     pub(super) founders: Vec<Vec<NodeId>>,
-    pub(super) clients: Vec<Client>,
+    pub(super) clients: Vec<SimClient>,
     pub(super) clients_run: bool,
     /// Connections of clients to cores, by number; and which one a client (`u32::MAX`: nobody in particular) has to a core.
-    pub(super) doors: BTreeMap<u32, Door>,
-    pub(super) doors_of: BTreeMap<(u32, CoreAt), u32>,
-    pub(super) doors_made: u32,
-    pub(super) history: History,
+    pub(super) client_connections: BTreeMap<u32, ClientConnection>,
+    pub(super) client_connection_ids: BTreeMap<(u32, CoreAt), u32>,
+    pub(super) next_client_connection: u32,
+    pub(super) client_history: ClientHistory,
     pub(super) faults: Vec<Fault>,
     /// Faults that are active, and those that were.
-    pub(super) active: Vec<Active>,
+    pub(super) active: Vec<ActiveFault>,
     pub(super) observers: Vec<Box<dyn Observer>>,
     pub(super) watch_disks: bool,
-    pub(super) atlas: Atlas,
+    pub(super) damage: DamageTracker,
     /// The trace of the run.
     pub trace: Trace,
     /// Faults that did strike, by name.
@@ -89,16 +89,16 @@ pub struct World {
     /// What was met on the way.
     pub reached: Counts,
     pub(super) operators: Operators,
-    pub(super) whims: Rc<Whims>,
+    pub(super) buggify: Rc<RunBuggify>,
     /// Of the nodes that a node has connections to when it ends, this one alone learns of it late.
     pub(super) slow_to_notice: Option<usize>,
     pub(super) turns: u64,
-    pub(super) scratch: Scratch,
+    pub(super) scratch: ScratchBuffers,
 }
 
 /// Buffers kept for their memory.
 #[derive(Default)]
-pub(super) struct Scratch {
+pub(super) struct ScratchBuffers {
     pub(super) frames: Vec<u8>,
     pub(super) answers: Completions,
     pub(super) batch: Batch,
@@ -116,48 +116,48 @@ impl World {
     /// The same with another shape than the seed gives.
     pub fn shaped(plan: Plan, shape: Shape, trace: Trace) -> World {
         let seed = plan.seed;
-        let faults = mix::faults(&plan, &shape);
+        let faults = fault_schedule::faults(&plan, &shape);
         let purpose = |purpose| stream(seed, purpose, 0);
         World {
             settings: shape.settings(),
             now: START,
-            random: Streams {
-                strike: purpose(Purpose::Strike),
-                network: purpose(Purpose::Network),
-                schedule: purpose(Purpose::Schedule),
-                clients: purpose(Purpose::Clients),
-                lives: purpose(Purpose::Lives),
-                heal: purpose(Purpose::Heal),
-                boots: purpose(Purpose::Boots),
-                mesh: purpose(Purpose::Mesh),
+            random: RandomStreams {
+                fault_effects: purpose(RandomPurpose::Strike),
+                network: purpose(RandomPurpose::Network),
+                schedule: purpose(RandomPurpose::Schedule),
+                clients: purpose(RandomPurpose::Clients),
+                lifecycle: purpose(RandomPurpose::Lives),
+                heal: purpose(RandomPurpose::Heal),
+                boots: purpose(RandomPurpose::Boots),
+                mesh: purpose(RandomPurpose::Mesh),
             },
-            queue: Queue::new(stream(seed, Purpose::Schedule, 1)),
+            queue: EventQueue::new(stream(seed, RandomPurpose::Schedule, 1)),
             cores: Vec::new(),
             nodes: Vec::new(),
             connections: Vec::new(),
             muted: Vec::new(),
-            ways: vec![Way::default(); (plan.nodes * plan.nodes) as usize],
+            routes: vec![Route::default(); (plan.nodes * plan.nodes) as usize],
             homes: Vec::new(),
             founders: Vec::new(),
             clients: Vec::new(),
             clients_run: true,
-            doors: BTreeMap::new(),
-            doors_of: BTreeMap::new(),
-            doors_made: 0,
-            history: History::default(),
+            client_connections: BTreeMap::new(),
+            client_connection_ids: BTreeMap::new(),
+            next_client_connection: 0,
+            client_history: ClientHistory::default(),
             faults,
             active: Vec::new(),
             observers: Vec::new(),
             watch_disks: false,
-            atlas: Atlas::default(),
+            damage: DamageTracker::default(),
             trace,
             injected: Counts::new(),
             reached: Counts::new(),
             operators: Operators::default(),
-            whims: Whims::of(&plan, shape.has_whims),
+            buggify: RunBuggify::of(&plan, shape.has_whims),
             slow_to_notice: None,
             turns: 0,
-            scratch: Scratch::default(),
+            scratch: ScratchBuffers::default(),
             shape,
             plan,
         }
@@ -170,7 +170,7 @@ impl World {
     }
 
     /// Starts all nodes, the clients and the list of faults.
-    pub fn start(&mut self) -> Verdict {
+    pub fn start(&mut self) -> CheckResult {
         self.place();
         self.make_connections();
         for node in 0..self.nodes.len() {
@@ -178,7 +178,7 @@ impl World {
         }
         self.start_clients();
         for at in 0..self.faults.len() {
-            self.queue.put(self.faults[at].at, Event::Strike { fault: at as u32 });
+            self.queue.put(self.faults[at].at, WorldEvent::BeginFault { fault: at as u32 });
         }
         Ok(())
     }
@@ -266,13 +266,13 @@ impl World {
     }
 
     /// Whether a node came back with less than it had, so that its peers must have nothing to do with it.
-    pub fn is_spoiled(&self, node: usize) -> bool {
-        self.nodes[node].is_spoiled
+    pub fn has_lost_data(&self, node: usize) -> bool {
+        self.nodes[node].has_lost_data
     }
 
     /// What clients did.
-    pub fn history(&self) -> &History {
-        &self.history
+    pub fn client_history(&self) -> &ClientHistory {
+        &self.client_history
     }
 
     /// The list of faults.
@@ -299,7 +299,7 @@ impl World {
 
     pub(super) fn note(&mut self, node: Option<usize>, text: impl FnOnce() -> String) {
         let node = node.map_or(NodeId::NONE, |node| self.nodes[node].id);
-        self.trace.tell(self.now, node, None, What::Note(text()));
+        self.trace.record(self.now, node, None, TraceEvent::Note(text()));
     }
 
     /// Counts something that was met.
@@ -314,12 +314,12 @@ impl World {
     }
 
     /// Runs for so long.
-    pub fn run_for(&mut self, nanos: Nanos) -> Verdict {
+    pub fn run_for(&mut self, nanos: Nanos) -> CheckResult {
         self.run_until(self.now + nanos)
     }
 
     /// Runs until the world's clock shows `end`. Nothing is looked at between two things that happen.
-    pub fn run_until(&mut self, end: Nanos) -> Verdict {
+    pub fn run_until(&mut self, end: Nanos) -> CheckResult {
         loop {
             let mut turn_at = Nanos::MAX;
             let mut turn = 0;
@@ -336,46 +336,46 @@ impl World {
             self.now = self.now.max(next.min(turn_at));
             if next <= turn_at {
                 let Some(event) = self.queue.pop() else { return Ok(()) };
-                self.happen(event)?;
+                self.dispatch(event)?;
             } else {
                 self.turn(CoreAt(turn))?;
             }
         }
     }
 
-    fn happen(&mut self, event: Event) -> Verdict {
+    fn dispatch(&mut self, event: WorldEvent) -> CheckResult {
         if self.queue.len() > EVENTS_MAX {
-            return Err(Broken::new("events are taken", format!("{} wait", self.queue.len())));
+            return Err(Violation::new("events are taken", format!("{} wait", self.queue.len())));
         }
         match event {
-            Event::Arrive { connection, generation, to } => {
+            WorldEvent::Arrive { connection, generation, to } => {
                 self.trace.mix(self.now ^ 1 << 62 ^ u64::from(connection) << 1 ^ u64::from(to));
                 self.arrive(connection as usize, generation, to.into())
             }
-            Event::Down { connection, generation, side } => {
+            WorldEvent::Down { connection, generation, side } => {
                 self.side_down(connection as usize, generation, side.into())
             }
-            Event::Connect { connection } => self.connect(connection as usize),
-            Event::Lane { node, lane } => self.serve_lane(node as usize, lane as usize),
-            Event::Client { client } => self.client_acts(client as usize),
-            Event::Start { node } => self.start_if_due(node as usize),
-            Event::Level { node } => {
+            WorldEvent::Connect { connection } => self.connect(connection as usize),
+            WorldEvent::PollMesh { node, lane } => self.serve_lane(node as usize, lane as usize),
+            WorldEvent::Client { client } => self.client_acts(client as usize),
+            WorldEvent::Start { node } => self.start_if_due(node as usize),
+            WorldEvent::Level { node } => {
                 self.raise_level(node as usize);
                 Ok(())
             }
-            Event::Strike { fault } => self.strike_listed(fault as usize),
-            Event::Ends { active } => self.end_fault(active as usize),
-            Event::Second { active } => self.second_part(active as usize),
+            WorldEvent::BeginFault { fault } => self.apply_listed_fault(fault as usize),
+            WorldEvent::EndFault { active } => self.end_fault(active as usize),
+            WorldEvent::ContinueFault { active } => self.continue_fault(active as usize),
         }
     }
 
     /// A core that turns for ever without anything from outside is a livelock.
-    pub(super) fn count_turn(&mut self, at: CoreAt) -> Verdict {
+    pub(super) fn count_turn(&mut self, at: CoreAt) -> CheckResult {
         self.turns += 1;
         let state = &mut self.cores[at.0];
-        state.turns_alone += 1;
-        let (alone, core, node) = (state.turns_alone, state.id.0, self.nodes[state.node].id);
-        ensure(alone < TURNS_ALONE_MAX, "a core comes to rest", || {
+        state.turns_without_input += 1;
+        let (alone, core, node) = (state.turns_without_input, state.id.0, self.nodes[state.node].id);
+        ensure(alone < TURNS_WITHOUT_INPUT_MAX, "a core comes to rest", || {
             let due = state.live.as_ref().map(|live| live.core.due());
             format!(
                 "core {core} of node {node} turned {alone} times without anything from outside; due: {due:?}"
@@ -384,7 +384,7 @@ impl World {
     }
 
     /// Tells all observers.
-    pub(super) fn tell(&mut self, tell: impl Fn(&mut dyn Observer, &World) -> Verdict) -> Verdict {
+    pub(super) fn notify(&mut self, tell: impl Fn(&mut dyn Observer, &World) -> CheckResult) -> CheckResult {
         let mut observers = std::mem::take(&mut self.observers);
         let verdict = observers.iter_mut().try_for_each(|observer| tell(observer.as_mut(), self));
         self.observers = observers;
@@ -399,7 +399,7 @@ impl World {
     }
 
     /// The time between two elections that fail, about.
-    pub(super) fn unit(&self) -> Nanos {
+    pub(super) fn election_base(&self) -> Nanos {
         (self.settings.shard.election_base.as_nanos() as Nanos).max(MILLISECOND)
     }
 }

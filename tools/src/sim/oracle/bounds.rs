@@ -3,7 +3,7 @@
 use logdrive::core::Held;
 
 use crate::sim::node::CoreAt;
-use crate::sim::observer::{ChangedSlot, Observer, Verdict, ensure};
+use crate::sim::observer::{ChangedSlot, CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
 /// One turn of so many is looked at; a bound that is passed stays so for a while.
@@ -15,7 +15,7 @@ pub struct Bounds {
     turns: u64,
 }
 
-fn judge(held: &[Held]) -> Verdict {
+fn check(held: &[Held]) -> CheckResult {
     held.iter().try_for_each(|held| {
         ensure(held.held <= held.at_most, "queues and budgets are within their bounds", || {
             format!("{}: {} of {}", held.what, held.held, held.at_most)
@@ -24,10 +24,10 @@ fn judge(held: &[Held]) -> Verdict {
 }
 
 impl Bounds {
-    fn look(&self, world: &World, at: CoreAt) -> Verdict {
+    fn look(&self, world: &World, at: CoreAt) -> CheckResult {
         let Some(core) = world.core(at) else { return Ok(()) };
-        judge(&core.held())
-            .and_then(|()| judge(&world.mesh_held(at)))
+        check(&core.held())
+            .and_then(|()| check(&world.mesh_held(at)))
             .map_err(|broken| broken.on_node(world.node_id(at)))
     }
 }
@@ -37,7 +37,7 @@ impl Observer for Bounds {
         "bounds"
     }
 
-    fn turned(&mut self, world: &World, core: CoreAt, _changed: &[ChangedSlot]) -> Verdict {
+    fn turned(&mut self, world: &World, core: CoreAt, _changed: &[ChangedSlot]) -> CheckResult {
         self.turns += 1;
         if !self.turns.is_multiple_of(ONE_IN) {
             return Ok(());
@@ -45,7 +45,7 @@ impl Observer for Bounds {
         self.look(world, core)
     }
 
-    fn finished(&mut self, world: &World) -> Verdict {
+    fn finished(&mut self, world: &World) -> CheckResult {
         world.cores().try_for_each(|at| self.look(world, at))
     }
 }
@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn what_passes_its_bound_is_seen() {
         let held = |held| [Held { what: "requests", held, at_most: 3 }];
-        judge(&held(3)).unwrap();
-        assert_eq!(judge(&held(4)).unwrap_err().what, "requests: 4 of 3");
+        check(&held(3)).unwrap();
+        assert_eq!(check(&held(4)).unwrap_err().what, "requests: 4 of 3");
     }
 }

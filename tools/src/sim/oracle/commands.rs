@@ -8,8 +8,8 @@ use logdrive_shard::{GroupId, LogIndex};
 
 use crate::sim::machine::{Applied, next_digest};
 use crate::sim::node::CoreAt;
-use crate::sim::observer::{Broken, Observer, Verdict, ensure};
-use crate::sim::ops::{OpKind, counter_of};
+use crate::sim::observer::{CheckResult, Observer, Violation, ensure};
+use crate::sim::ops::{ClientOpKind, counter_of};
 use crate::sim::world::World;
 
 /// One group.
@@ -23,7 +23,7 @@ struct Sequence {
 
 /// An operation, as far as it is known.
 #[derive(Clone, Copy, Default)]
-struct Known {
+struct TrackedOp {
     /// The counter that had been shown when it began.
     floor: u64,
     /// Its place in the group's sequence, once some node applied it.
@@ -35,15 +35,16 @@ struct Known {
 pub struct Commands {
     groups: BTreeMap<GroupId, Sequence>,
     /// By number of the operation.
-    ops: Vec<Known>,
+    ops: Vec<TrackedOp>,
 }
 
 impl Commands {
-    fn fits(&mut self, world: &World, applied: &Applied) -> Verdict {
+    fn fits(&mut self, world: &World, applied: &Applied) -> CheckResult {
         let Applied { group, place, index, attempt, crc, .. } = *applied;
-        let Some(attempt) = attempt.filter(|&attempt| (attempt as usize) < world.history().attempts.len())
+        let Some(attempt) =
+            attempt.filter(|&attempt| (attempt as usize) < world.client_history().attempts.len())
         else {
-            return Err(Broken::new(
+            return Err(Violation::new(
                 "only what was proposed is applied",
                 format!("index {index}: {attempt:?}"),
             ));
@@ -61,15 +62,15 @@ impl Commands {
             format!("{index} after {:?}", sequence.applied.last())
         })?;
         sequence.applied.push((index, attempt, crc));
-        let op = world.history().op_of(attempt);
+        let op = world.client_history().op_of(attempt);
         ensure(op.kind.is_write() && op.group == group, "a command is applied in its group", || {
             format!("attempt {attempt} is a {:?} in group {}", op.kind, op.group)
         })?;
-        let refused = world.history().attempts[attempt as usize]
+        let refused = world.client_history().attempts[attempt as usize]
             .answer
             .is_some_and(|answer| answer.is_err_and(|error| error != Error::Indeterminate));
         ensure(!refused, "what was refused is not applied", || format!("attempt {attempt}"))?;
-        let number = world.history().attempts[attempt as usize].op;
+        let number = world.client_history().attempts[attempt as usize].op;
         let known = &mut self.ops[number as usize];
         ensure(known.place.is_none(), "a command is executed once", || {
             format!("attempt {attempt} of operation {number}, which has place {:?}", known.place)
@@ -78,17 +79,17 @@ impl Commands {
         Ok(())
     }
 
-    fn answer_fits(&mut self, world: &World, attempt: u64, reply: &[u8]) -> Verdict {
-        let number = world.history().attempts[attempt as usize].op;
-        let op = world.history().op_of(attempt);
+    fn answer_fits(&mut self, world: &World, attempt: u64, reply: &[u8]) -> CheckResult {
+        let number = world.client_history().attempts[attempt as usize].op;
+        let op = world.client_history().op_of(attempt);
         let known = self.ops[number as usize];
-        let Some(answer) = world.history().attempts[attempt as usize].answer else { return Ok(()) };
+        let Some(answer) = world.client_history().attempts[attempt as usize].answer else { return Ok(()) };
         let sequence = self.groups.entry(op.group).or_default();
         let index = match answer {
             Ok(index) => index,
             Err(Error::Indeterminate) => {
                 return ensure(
-                    op.kind.is_write() || op.kind == OpKind::OpenSession,
+                    op.kind.is_write() || op.kind == ClientOpKind::OpenSession,
                     "reads are not indeterminate",
                     || format!("attempt {attempt}"),
                 );
@@ -102,15 +103,15 @@ impl Commands {
                 );
             }
         };
-        if op.kind == OpKind::OpenSession {
+        if op.kind == ClientOpKind::OpenSession {
             return Ok(());
         }
         let Some(counter) = counter_of(reply) else {
-            return Err(Broken::new("an answer has a counter", format!("attempt {attempt}")));
+            return Err(Violation::new("an answer has a counter", format!("attempt {attempt}")));
         };
         if op.kind.is_write() {
             let Some(place) = known.place else {
-                return Err(Broken::new("what is acknowledged was applied", format!("attempt {attempt}")));
+                return Err(Violation::new("what is acknowledged was applied", format!("attempt {attempt}")));
             };
             let applied_at = sequence.applied[place as usize].0;
             ensure(
@@ -132,7 +133,7 @@ impl Commands {
         ensure(counter <= sequence.applied.len() as u64, "no answer is ahead of the commands", || {
             format!("attempt {attempt} saw {counter} of {}", sequence.applied.len())
         })?;
-        if op.kind != OpKind::ReadLocal {
+        if op.kind != ClientOpKind::ReadLocal {
             sequence.floor = sequence.floor.max(counter);
         }
         Ok(())
@@ -144,34 +145,34 @@ impl Observer for Commands {
         "commands"
     }
 
-    fn asked(&mut self, world: &World, attempt: u64) -> Verdict {
-        let number = world.history().attempts[attempt as usize].op as usize;
+    fn asked(&mut self, world: &World, attempt: u64) -> CheckResult {
+        let number = world.client_history().attempts[attempt as usize].op as usize;
         if self.ops.len() <= number {
-            self.ops.resize(number + 1, Known::default());
-            let group = world.history().ops[number].group;
+            self.ops.resize(number + 1, TrackedOp::default());
+            let group = world.client_history().ops[number].group;
             self.ops[number].floor = self.groups.get(&group).map_or(0, |sequence| sequence.floor);
         }
         Ok(())
     }
 
-    fn applied(&mut self, world: &World, core: CoreAt, applied: &Applied) -> Verdict {
-        if world.is_spoiled(world.node_of(core)) {
+    fn applied(&mut self, world: &World, core: CoreAt, applied: &Applied) -> CheckResult {
+        if world.has_lost_data(world.node_of(core)) {
             return Ok(());
         }
         self.fits(world, applied)
             .map_err(|broken| broken.in_group(applied.group).on_node(world.node_id(core)))
     }
 
-    fn answered(&mut self, world: &World, attempt: u64, reply: &[u8]) -> Verdict {
-        let group = world.history().op_of(attempt).group;
+    fn answered(&mut self, world: &World, attempt: u64, reply: &[u8]) -> CheckResult {
+        let group = world.client_history().op_of(attempt).group;
         self.answer_fits(world, attempt, reply).map_err(|broken| broken.in_group(group))
     }
 
     /// Everything that was acknowledged or applied anywhere is applied everywhere, in one order.
-    fn finished(&mut self, world: &World) -> Verdict {
-        for (number, op) in (0..).zip(&world.history().ops) {
+    fn finished(&mut self, world: &World) -> CheckResult {
+        for (number, op) in (0..).zip(&world.client_history().ops) {
             let acknowledged = op.kind.is_write() && op.answer.is_some_and(|answer| answer.is_ok());
-            let known: Option<&Known> = self.ops.get::<usize>(number);
+            let known: Option<&TrackedOp> = self.ops.get::<usize>(number);
             let is_there = known.is_some_and(|known| known.place.is_some());
             ensure(!acknowledged || is_there, "acknowledged writes are there at the end", || {
                 format!("operation {number}: {:?}", op.answer)
@@ -186,7 +187,9 @@ impl Observer for Commands {
             let Some(core) = world.core(at) else { continue };
             let members = core.membership(slot).0.members().map(|node| node.0 as usize - 1);
             let is_whole = |node: &usize| {
-                world.is_up(*node) && !world.is_spoiled(*node) && !world.waits_for_the_spoiled(*node, *group)
+                world.is_up(*node)
+                    && !world.has_lost_data(*node)
+                    && !world.waits_for_lost_voter(*node, *group)
             };
             for node in members.filter(is_whole) {
                 let (at, slot) = world.home(node, *group);

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use logdrive_shard::GroupId;
 use logdrive_wal::{EntryHeader, Recovery, StreamId, Wal};
 
-use super::ledger::Ledger;
-use super::member::{Member, stream_of};
+use super::durability::Durability;
+use super::durable_member::{DurableMember, stream_of};
 use crate::sim::node::CoreAt;
-use crate::sim::observer::{Broken, Verdict, ensure};
+use crate::sim::observer::{CheckResult, Violation, ensure};
 use crate::sim::world::World;
 
 /// What recovery tells.
 #[derive(Default)]
-struct Recovered {
+struct RecoveredRecords {
     /// By stream and index: term and checksum.
     entries: BTreeMap<(u64, u64), (u64, u32)>,
     /// By stream: what was given up.
@@ -21,7 +21,7 @@ struct Recovered {
     damaged: bool,
 }
 
-impl Recovery for Recovered {
+impl Recovery for RecoveredRecords {
     fn entry(&mut self, stream: StreamId, header: EntryHeader, payload: &[u8]) {
         let from = (stream.0, header.index);
         let behind = self.entries.range(from..=(stream.0, u64::MAX)).map(|(at, _)| *at);
@@ -49,22 +49,22 @@ impl Recovery for Recovered {
 }
 
 /// All cores that can be judged.
-pub(super) fn judge_all(ledger: &mut Ledger, world: &World) -> Verdict {
+pub(super) fn check_all(ledger: &mut Durability, world: &World) -> CheckResult {
     for at in world.cores() {
         if ledger.catch_up(world, at)? {
-            judge(ledger, world, at).map_err(|broken| broken.on_node(world.node_id(at)))?;
+            check(ledger, world, at).map_err(|broken| broken.on_node(world.node_id(at)))?;
         }
     }
     Ok(())
 }
 
-fn judge(ledger: &Ledger, world: &World, at: CoreAt) -> Verdict {
+fn check(ledger: &Durability, world: &World, at: CoreAt) -> CheckResult {
     let platter = world.platter(at).copy(1);
     platter.calm();
     platter.power_loss();
-    let unreadable = |error: String| Broken::new("the log opens after a loss of power", error);
+    let unreadable = |error: String| Violation::new("the log opens after a loss of power", error);
     let disk = platter.open().map_err(|error| unreadable(error.to_string()))?;
-    let mut recovered = Recovered::default();
+    let mut recovered = RecoveredRecords::default();
     let options = logdrive_wal::Options { log_id: 0, ..world.settings().wal.clone() };
     let log = Wal::open(disk, options, world.now(), &mut recovered);
     drop(log.map_err(|error| unreadable(error.to_string()))?);
@@ -78,7 +78,7 @@ fn judge(ledger: &Ledger, world: &World, at: CoreAt) -> Verdict {
 }
 
 /// `cut`: up to here the log was cut, as far as its owner is concerned.
-fn compare(group: GroupId, member: &Member, recovered: &Recovered, cut: u64) -> Verdict {
+fn compare(group: GroupId, member: &DurableMember, recovered: &RecoveredRecords, cut: u64) -> CheckResult {
     let stream = stream_of(group, member.life());
     let cut = cut.min(recovered.compacted.get(&stream).copied().unwrap_or(0));
     for (index, entry) in member.entries().filter(|(index, _)| index.0 > cut) {
@@ -114,14 +114,14 @@ fn compare(group: GroupId, member: &Member, recovered: &Recovered, cut: u64) -> 
 
 #[cfg(test)]
 mod tests {
-    use super::super::agreed::Agreed;
-    use super::super::member::tests::member;
+    use super::super::durable_member::tests::member;
+    use super::super::log_agreement::AgreedLog;
     use super::*;
 
     #[test]
     fn what_is_missing_and_what_is_too_much_after_a_crash_is_seen() {
-        let member = member(&mut Agreed::default(), &[1, 1, 2]);
-        let mut recovered = Recovered::default();
+        let member = member(&mut AgreedLog::default(), &[1, 1, 2]);
+        let mut recovered = RecoveredRecords::default();
         for (index, term) in [(1, 1), (2, 1), (3, 2)] {
             recovered.entries.insert((5, index), (term, index as u32));
         }
@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     fn what_was_given_up_and_comes_back_or_is_not_known_to_be_gone_is_seen() {
-        let mut agreed = Agreed::default();
+        let mut agreed = AgreedLog::default();
         let mut member = member(&mut agreed, &[1, 1]);
         let compacted = |index| logdrive_wal::offline::Record {
             lsn: 900,
@@ -153,7 +153,7 @@ mod tests {
             payload: &[],
         };
         member.take(&mut agreed, 0, &compacted(1)).unwrap();
-        let mut recovered = Recovered::default();
+        let mut recovered = RecoveredRecords::default();
         recovered.entries.insert((5, 2), (1, 2));
         compare(GroupId(5), &member, &recovered, 0).unwrap();
         recovered.entries.insert((5, 1), (1, 1));

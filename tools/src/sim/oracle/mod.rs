@@ -22,40 +22,40 @@
 //! | `unreadable` | no commit rests on who cannot read its log; whoever leads and cannot send what others wait for makes way |
 //! | `crash` | what a loss of power leaves at the end is what was durable |
 
-mod agreed;
+mod availability;
 mod bounds;
-mod changes;
 mod commands;
+mod config_changes;
 mod crash;
-mod doubts;
-mod hand_overs;
-mod ledger;
-mod linear;
-mod member;
-mod own_bytes;
+mod durability;
+mod durable_member;
+mod group_isolation;
+mod leader_transfers;
+mod linearizability;
+mod log_agreement;
+mod lost_votes;
+mod pre_votes;
 mod promises;
 mod raft;
-mod refused;
-mod rehearsals;
 mod replicas;
-mod service;
 mod snapshot_answers;
+mod space_refusals;
 mod terms;
 mod unreadable;
 
+pub use availability::Availability;
 pub use bounds::Bounds;
 pub use commands::Commands;
-pub use doubts::Doubts;
-pub use hand_overs::HandOvers;
-pub use ledger::Ledger;
-pub use linear::Linear;
-pub use own_bytes::OwnBytes;
+pub use durability::Durability;
+pub use group_isolation::GroupIsolation;
+pub use leader_transfers::LeaderTransfers;
+pub use linearizability::Linearizability;
+pub use lost_votes::LostVotes;
+pub use pre_votes::PreVotes;
 pub use raft::Raft;
-pub use refused::Refused;
-pub use rehearsals::Rehearsals;
-pub use replicas::Replicas;
-pub use service::Served;
+pub use replicas::ReplicaLifecycle;
 pub use snapshot_answers::SnapshotAnswers;
+pub use space_refusals::SpaceRefusals;
 pub use terms::Terms;
 pub use unreadable::Unreadable;
 
@@ -71,21 +71,21 @@ use super::world::World;
 /// All checks that fit a plan.
 pub fn all(_plan: &Plan) -> Vec<Box<dyn Observer>> {
     vec![
-        Box::<Linear>::default(),
+        Box::<Linearizability>::default(),
         Box::<Commands>::default(),
         Box::<Terms>::default(),
-        Box::<Ledger>::default(),
+        Box::<Durability>::default(),
         Box::<Raft>::default(),
-        Box::<OwnBytes>::default(),
-        Box::<Rehearsals>::default(),
-        Box::<Doubts>::default(),
-        Box::<Replicas>::default(),
+        Box::<GroupIsolation>::default(),
+        Box::<PreVotes>::default(),
+        Box::<LostVotes>::default(),
+        Box::<ReplicaLifecycle>::default(),
         Box::<SnapshotAnswers>::default(),
         Box::<Unreadable>::default(),
         Box::<Bounds>::default(),
-        Box::<Served>::default(),
-        Box::<HandOvers>::default(),
-        Box::<Refused>::default(),
+        Box::<Availability>::default(),
+        Box::<LeaderTransfers>::default(),
+        Box::<SpaceRefusals>::default(),
     ]
 }
 
@@ -102,3 +102,23 @@ fn acknowledged(
         Some((group, slot, reply.term, index))
     })
 }
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `PreVotes`")]
+pub type Rehearsals = PreVotes;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `LostVotes`")]
+pub type Doubts = LostVotes;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `Durability`")]
+pub type Ledger = Durability;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `Linearizability`")]
+pub use Linearizability as Linear;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `GroupIsolation`")]
+pub use GroupIsolation as OwnBytes;

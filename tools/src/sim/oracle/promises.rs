@@ -2,11 +2,11 @@
 
 use logdrive_shard::{LogIndex, Membership, NodeId, Term};
 
-use super::member::Member;
-use crate::sim::observer::{Verdict, ensure};
+use super::durable_member::DurableMember;
+use crate::sim::observer::{CheckResult, ensure};
 
 /// A vote for `candidate` in `term` leaves the member, or its own candidacy.
-pub(super) fn vote(member: &Member, term: Term, candidate: NodeId) -> Verdict {
+pub(super) fn vote(member: &DurableMember, term: Term, candidate: NodeId) -> CheckResult {
     ensure(member.voted(term, candidate) || member.in_doubt, "no vote leaves before it is durable", || {
         format!("for node {candidate} in term {term}; durable: {:?} in {}", member, member.term())
     })
@@ -15,12 +15,12 @@ pub(super) fn vote(member: &Member, term: Term, candidate: NodeId) -> Verdict {
 /// An acknowledgement of everything up to `index` leaves the member in `term`. `own` is the term of that entry as the member has it in
 /// memory, `leaders` as the leader does that it goes to, if that still leads.
 pub(super) fn matched(
-    member: &Member,
+    member: &DurableMember,
     term: Term,
     index: LogIndex,
     own: Option<Term>,
     leaders: Option<Option<Term>>,
-) -> Verdict {
+) -> CheckResult {
     let last = member.last();
     ensure(last >= index, "no acknowledgement leaves before it is durable", || {
         format!("{index} is acknowledged, durable is {last}")
@@ -45,7 +45,7 @@ pub(super) fn matched(
 }
 
 /// The member counts its own log as durable up to `index`, an entry of this term as it has it in memory.
-pub(super) fn durable(member: &Member, index: LogIndex, term: Option<Term>) -> Verdict {
+pub(super) fn durable(member: &DurableMember, index: LogIndex, term: Option<Term>) -> CheckResult {
     let holds = index <= member.last() && term.is_none_or(|term| member.holds(index, term));
     ensure(holds, "what a member counts as durable is", || {
         format!("{index} of term {term:?}; on the disk it is {:?} of {}", member.entry(index), member.last())
@@ -62,23 +62,23 @@ pub(super) fn is_quorum(membership: &Membership, has: impl Fn(NodeId) -> bool) -
 
 #[cfg(test)]
 mod tests {
-    use super::super::agreed::Agreed;
-    use super::super::member::tests::member;
+    use super::super::durable_member::tests::member;
+    use super::super::log_agreement::AgreedLog;
     use super::*;
 
     #[test]
     fn votes_that_are_not_durable_are_seen() {
-        let broken = vote(&Member::default(), Term(1), NodeId(2)).unwrap_err();
+        let broken = vote(&DurableMember::default(), Term(1), NodeId(2)).unwrap_err();
         assert_eq!(broken.assertion, "no vote leaves before it is durable");
-        let later = member(&mut Agreed::default(), &[2]);
+        let later = member(&mut AgreedLog::default(), &[2]);
         vote(&later, Term(1), NodeId(2)).unwrap();
     }
 
     #[test]
     fn acknowledgements_that_rest_on_nothing_are_seen() {
-        let member = member(&mut Agreed::default(), &[1, 1, 2]);
+        let member = member(&mut AgreedLog::default(), &[1, 1, 2]);
         let (two, three, four) = (LogIndex(2), LogIndex(3), LogIndex(4));
-        let assertion = |verdict: Verdict| verdict.unwrap_err().assertion;
+        let assertion = |verdict: CheckResult| verdict.unwrap_err().assertion;
         matched(&member, Term(2), three, Some(Term(2)), Some(Some(Term(2)))).unwrap();
         matched(&member, Term(2), two, Some(Term(1)), None).unwrap();
         assert_eq!(
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn what_is_only_thought_to_be_durable_is_seen() {
-        let member = member(&mut Agreed::default(), &[1, 1, 2]);
+        let member = member(&mut AgreedLog::default(), &[1, 1, 2]);
         durable(&member, LogIndex(0), None).unwrap();
         durable(&member, LogIndex(3), Some(Term(2))).unwrap();
         for (index, term) in [(4, 2), (3, 3)] {

@@ -7,12 +7,12 @@ use logdrive::wire::FrameView;
 use logdrive_shard::{AppendOutcome, GroupId, LogIndex, Membership, NodeId, Role, Term};
 
 use crate::sim::node::CoreAt;
-use crate::sim::observer::{ChangedSlot, Observer, Verdict, ensure};
+use crate::sim::observer::{ChangedSlot, CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
 /// A member as it was seen last.
 #[derive(Clone, Debug, Default)]
-struct Seen {
+struct ObservedMember {
     durable: LogIndex,
     last: LogIndex,
     membership: Option<Membership>,
@@ -38,11 +38,11 @@ impl Promise {
 }
 
 #[derive(Default)]
-struct Group {
+struct ObservedGroup {
     leaders: BTreeMap<Term, NodeId>,
     /// The highest commit index of any leader.
     commit: LogIndex,
-    members: BTreeMap<NodeId, Seen>,
+    members: BTreeMap<NodeId, ObservedMember>,
     votes: BTreeMap<(NodeId, Term), NodeId>,
     promises: BTreeMap<NodeId, Promise>,
     /// Members whose last entry is of the term that they are in: term and index.
@@ -52,12 +52,12 @@ struct Group {
 /// The check.
 #[derive(Default)]
 pub struct Raft {
-    groups: BTreeMap<GroupId, Group>,
+    groups: BTreeMap<GroupId, ObservedGroup>,
 }
 
-impl Group {
+impl ObservedGroup {
     /// `lied`: nodes whose disks may have lost what they held.
-    fn see(&mut self, node: NodeId, status: &GroupStatus, lied: impl Fn(NodeId) -> bool) -> Verdict {
+    fn see(&mut self, node: NodeId, status: &GroupStatus, lied: impl Fn(NodeId) -> bool) -> CheckResult {
         let raft = &status.raft;
         ensure(status.applied <= raft.commit, "only what is committed is applied", || {
             format!("applied {}, commit {}", status.applied, raft.commit)
@@ -66,7 +66,7 @@ impl Group {
             format!("applied {}, durable {}", status.applied, raft.durable)
         })?;
         let before = self.members.entry(node).or_default().clone();
-        let mut seen = Seen {
+        let mut seen = ObservedMember {
             durable: raft.durable,
             last: raft.last,
             membership: Some(raft.membership.clone()),
@@ -113,7 +113,7 @@ impl Group {
         holds(membership.voters()) && holds(membership.outgoing())
     }
 
-    fn vote(&mut self, voter: NodeId, term: Term, candidate: NodeId) -> Verdict {
+    fn vote(&mut self, voter: NodeId, term: Term, candidate: NodeId) -> CheckResult {
         let first = *self.votes.entry((voter, term)).or_insert(candidate);
         self.promises.entry(voter).or_default().in_term(term);
         ensure(first == candidate, "one vote per term", || {
@@ -131,7 +131,7 @@ impl Group {
 
     /// A member's log ends with `last`, of the term `of`. What the leader of a term sent is in that leader's log, which only grows: it stays
     /// as long as the member is in that term, whatever else comes.
-    fn keeps(&mut self, node: NodeId, term: Term, last: LogIndex, of: Option<Term>) -> Verdict {
+    fn keeps(&mut self, node: NodeId, term: Term, last: LogIndex, of: Option<Term>) -> CheckResult {
         let before = self.in_term.remove(&node).filter(|before| before.0 == term);
         if of == Some(term) {
             self.in_term.insert(node, (term, last));
@@ -141,7 +141,7 @@ impl Group {
         })
     }
 
-    fn begins_anew(&mut self, node: NodeId) {
+    fn reset_log(&mut self, node: NodeId) {
         self.in_term.remove(&node);
         if let Some(promise) = self.promises.get_mut(&node) {
             promise.matched = LogIndex(0);
@@ -149,7 +149,7 @@ impl Group {
     }
 
     /// A node comes back with this state: whatever it has promised must be in it.
-    fn came_back(&mut self, node: NodeId, status: &GroupStatus) -> Verdict {
+    fn came_back(&mut self, node: NodeId, status: &GroupStatus) -> CheckResult {
         let Some(promise) = self.promises.get(&node) else { return Ok(()) };
         let (term, last) = (status.raft.term, status.raft.last);
         ensure(term >= promise.term, "terms are kept over a restart", || {
@@ -177,7 +177,7 @@ fn lied(world: &World, node: NodeId) -> bool {
 }
 
 /// A member that cannot know whom it voted for does not vote.
-fn gives_no_vote_in_doubt(world: &World, from: CoreAt, group: GroupId) -> Verdict {
+fn gives_no_vote_in_doubt(world: &World, from: CoreAt, group: GroupId) -> CheckResult {
     let (_, slot) = world.home(world.node_of(from), group);
     let in_doubt = world.core(from).is_some_and(|core| core.group_status(slot).raft.lost.state);
     ensure(!in_doubt, "who is in doubt about its vote gives none", || format!("group {group}"))
@@ -195,9 +195,9 @@ impl Observer for Raft {
         "raft"
     }
 
-    fn opened(&mut self, world: &World, core: CoreAt) -> Verdict {
+    fn opened(&mut self, world: &World, core: CoreAt) -> CheckResult {
         let (Some(live), node) = (world.core(core), world.node_id(core)) else { return Ok(()) };
-        if world.is_spoiled(world.node_of(core)) {
+        if world.has_lost_data(world.node_of(core)) {
             return Ok(());
         }
         if world.disk_lied(world.node_of(core)) {
@@ -217,15 +217,15 @@ impl Observer for Raft {
         Ok(())
     }
 
-    fn turned(&mut self, world: &World, core: CoreAt, changed: &[ChangedSlot]) -> Verdict {
+    fn turned(&mut self, world: &World, core: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
         let (Some(live), node) = (world.core(core), world.node_id(core)) else { return Ok(()) };
-        if world.is_spoiled(world.node_of(core)) {
+        if world.has_lost_data(world.node_of(core)) {
             return Ok(());
         }
         for changed in changed {
             if changed.now.last == LogIndex(0) && changed.before.last > LogIndex(0) {
                 // It was removed and is no member any more: the group begins anew here, with term and vote.
-                self.groups.entry(changed.now.id).or_default().begins_anew(node);
+                self.groups.entry(changed.now.id).or_default().reset_log(node);
             }
             let status = live.group_status(changed.slot);
             let group = self.groups.entry(status.id).or_default();
@@ -238,7 +238,7 @@ impl Observer for Raft {
         Ok(())
     }
 
-    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> Verdict {
+    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
         let (node, peer) = (world.node_id(from), world.node_id(to));
         let mut vote = |slot: u32, term, candidate| {
             let Some(id) = world.group_at(to, slot) else { return Ok(()) };
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn entries_of_the_term_that_go_are_seen() {
-        let (mut group, node) = (Group::default(), NodeId(1));
+        let (mut group, node) = (ObservedGroup::default(), NodeId(1));
         let mut keeps = |term, last, of| group.keeps(node, Term(term), LogIndex(last), Some(Term(of)));
         keeps(3, 7, 2).unwrap();
         keeps(3, 5, 3).unwrap();

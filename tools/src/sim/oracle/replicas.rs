@@ -7,12 +7,12 @@ use logdrive_shard::{GroupId, LogIndex, Membership, NodeId, ReplicaNumber, Role}
 use logdrive_wal::Ticket;
 
 use crate::sim::node::CoreAt;
-use crate::sim::observer::{ChangedSlot, Observer, Verdict, ensure};
+use crate::sim::observer::{ChangedSlot, CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
 /// What lived on one node.
 #[derive(Clone, Copy, Debug)]
-struct Lived {
+struct LastReplica {
     /// The last one that was a member.
     last: ReplicaNumber,
     /// It is gone for good.
@@ -21,16 +21,16 @@ struct Lived {
 
 /// The check.
 #[derive(Default)]
-pub struct Replicas {
+pub struct ReplicaLifecycle {
     /// The newest configuration of each group that some member knew to be committed.
     committed: BTreeMap<GroupId, (LogIndex, Membership)>,
-    lived: BTreeMap<(GroupId, NodeId), Lived>,
+    lived: BTreeMap<(GroupId, NodeId), LastReplica>,
     /// Tombstones that are not durable yet. A crash may bring their replicas back, with all they had.
     pending: Vec<(CoreAt, Slot, Ticket)>,
 }
 
 /// What a core tells of its replica.
-struct Seen {
+struct ObservedReplica {
     number: ReplicaNumber,
     /// Lower numbers never live there again.
     lowest: ReplicaNumber,
@@ -38,11 +38,11 @@ struct Seen {
     is_member: bool,
 }
 
-impl Replicas {
-    fn see(&mut self, group: GroupId, node: NodeId, seen: &Seen) -> Verdict {
+impl ReplicaLifecycle {
+    fn see(&mut self, group: GroupId, node: NodeId, seen: &ObservedReplica) -> CheckResult {
         let Some(lived) = self.lived.get_mut(&(group, node)) else {
             if seen.number.is_some() && seen.is_member {
-                self.lived.insert((group, node), Lived { last: seen.number, is_over: false });
+                self.lived.insert((group, node), LastReplica { last: seen.number, is_over: false });
             }
             return Ok(());
         };
@@ -63,7 +63,7 @@ impl Replicas {
             format!("{lived:?}, and {:?} may live", seen.lowest)
         })?;
         if seen.number.is_some() && seen.is_member {
-            *lived = Lived { last: seen.number, is_over: false };
+            *lived = LastReplica { last: seen.number, is_over: false };
         }
         Ok(())
     }
@@ -74,7 +74,7 @@ impl Replicas {
         at: CoreAt,
         slot: Slot,
         (role, commit): (Role, LogIndex),
-    ) -> Verdict {
+    ) -> CheckResult {
         let Some(core) = world.core(at) else { return Ok(()) };
         let (group, node) = (world.groups_of(at)[slot.0 as usize].id, world.node_id(at));
         let (membership, index) = core.membership(slot);
@@ -96,8 +96,8 @@ impl Replicas {
             self.lived.remove(&(group, node));
             return Ok(());
         }
-        let seen = Seen { number, lowest, is_member: !membership.is_empty() };
-        let ends = |lived: &Lived| !lived.is_over && lived.last != number;
+        let seen = ObservedReplica { number, lowest, is_member: !membership.is_empty() };
+        let ends = |lived: &LastReplica| !lived.is_over && lived.last != number;
         if self.lived.get(&(group, node)).is_some_and(ends) {
             self.pending.push((at, slot, core.log().last_ticket()));
         }
@@ -105,14 +105,14 @@ impl Replicas {
     }
 }
 
-impl Observer for Replicas {
+impl Observer for ReplicaLifecycle {
     fn name(&self) -> &'static str {
         "replicas"
     }
 
-    fn opened(&mut self, world: &World, core: CoreAt) -> Verdict {
+    fn opened(&mut self, world: &World, core: CoreAt) -> CheckResult {
         let node = world.node_of(core);
-        if world.is_spoiled(node) {
+        if world.has_lost_data(node) {
             return Ok(());
         }
         if world.disk_lied(node) {
@@ -127,8 +127,8 @@ impl Observer for Replicas {
         (0..groups).try_for_each(|slot| self.look_at(world, core, Slot(slot), (Role::Follower, LogIndex(0))))
     }
 
-    fn turned(&mut self, world: &World, core: CoreAt, changed: &[ChangedSlot]) -> Verdict {
-        if world.is_spoiled(world.node_of(core)) {
+    fn turned(&mut self, world: &World, core: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
+        if world.has_lost_data(world.node_of(core)) {
             return Ok(());
         }
         if let Some(live) = world.core(core) {
@@ -136,8 +136,8 @@ impl Observer for Replicas {
         }
         for ChangedSlot { slot, before, now } in changed {
             let Some(live) = world.core(core) else { return Ok(()) };
-            let is_anew = before.last > LogIndex(0) && now.last == LogIndex(0) && now.commit == LogIndex(0);
-            if is_anew && live.replica(*slot).0 == ReplicaNumber::FIRST {
+            let was_reset = before.last > LogIndex(0) && now.last == LogIndex(0) && now.commit == LogIndex(0);
+            if was_reset && live.replica(*slot).0 == ReplicaNumber::FIRST {
                 let lost = live.group_status(*slot).raft.lost;
                 ensure(
                     lost.log.is_some(),
@@ -158,9 +158,12 @@ mod tests {
 
     const GROUP: GroupId = GroupId(1);
 
-    fn see(check: &mut Replicas, number: u32, lowest: u32) -> Option<&'static str> {
-        let seen =
-            Seen { number: ReplicaNumber(number), lowest: ReplicaNumber(lowest), is_member: number > 0 };
+    fn see(check: &mut ReplicaLifecycle, number: u32, lowest: u32) -> Option<&'static str> {
+        let seen = ObservedReplica {
+            number: ReplicaNumber(number),
+            lowest: ReplicaNumber(lowest),
+            is_member: number > 0,
+        };
         check.see(GROUP, NodeId(3), &seen).err().map(|broken| broken.assertion)
     }
 
@@ -168,7 +171,7 @@ mod tests {
     fn replicas_that_come_back_or_end_too_early_are_seen() {
         let founding = Membership::founding(&[NodeId(1), NodeId(2), NodeId(3)]).unwrap().with_numbers();
         let removed = Membership::founding(&[NodeId(1), NodeId(2)]).unwrap().with_numbers();
-        let mut check = Replicas::default();
+        let mut check = ReplicaLifecycle::default();
         check.committed.insert(GROUP, (LogIndex(5), founding));
         assert_eq!(see(&mut check, 1, 1), None);
         assert_eq!(see(&mut check, 0, 2), Some("a replica ends by a removal that is committed"));

@@ -7,28 +7,30 @@ use logdrive::wire::FrameView;
 use logdrive_shard::{GroupId, LogIndex, NodeId, Term};
 
 use crate::sim::node::CoreAt;
-use crate::sim::observer::{ChangedSlot, Observer, Verdict, ensure};
+use crate::sim::observer::{ChangedSlot, CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
 /// The check.
 #[derive(Default)]
 pub struct Terms {
     /// Campaigns that were rehearsed.
-    rehearsed: BTreeSet<(GroupId, NodeId, Term)>,
+    pre_voted: BTreeSet<(GroupId, NodeId, Term)>,
 }
 
 /// From one turn of a life to the next.
-fn grows(before: &GroupSummary, now: &GroupSummary, panics: u64) -> Verdict {
+fn grows(before: &GroupSummary, now: &GroupSummary, panics: u64) -> CheckResult {
     ensure(now.term >= before.term, "terms never go back", || format!("{} after {}", now.term, before.term))?;
     // A member that was removed gives its log up, and begins anew in the same term.
-    let anew = now.last == LogIndex(0) && now.commit == LogIndex(0);
-    ensure(now.commit >= before.commit || anew, "commit indexes never go back", || {
+    let was_reset = now.last == LogIndex(0) && now.commit == LogIndex(0);
+    ensure(now.commit >= before.commit || was_reset, "commit indexes never go back", || {
         format!("{} after {}", now.commit, before.commit)
     })?;
     // A state machine that takes the place of one which panicked has everything applied again.
-    ensure(now.applied >= before.applied || anew || panics > 0, "what is applied stays applied", || {
-        format!("{} after {}", now.applied, before.applied)
-    })?;
+    ensure(
+        now.applied >= before.applied || was_reset || panics > 0,
+        "what is applied stays applied",
+        || format!("{} after {}", now.applied, before.applied),
+    )?;
     let ordered = now.applied <= now.commit && now.commit <= now.last && now.durable <= now.last;
     ensure(ordered, "applied, committed, written: in this order", || format!("{now:?}"))
 }
@@ -38,7 +40,7 @@ impl Observer for Terms {
         "terms"
     }
 
-    fn turned(&mut self, world: &World, core: CoreAt, changed: &[ChangedSlot]) -> Verdict {
+    fn turned(&mut self, world: &World, core: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
         let panics = world.core(core).map_or(0, |core| core.counters().panics);
         for ChangedSlot { before, now, .. } in changed {
             grows(before, now, panics)
@@ -47,7 +49,7 @@ impl Observer for Terms {
         Ok(())
     }
 
-    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> Verdict {
+    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
         let node = world.node_id(from);
         for (address, vote) in frame.vote_requests() {
             let Some(group) = world.group_at(to, address.slot) else { continue };
@@ -64,15 +66,15 @@ impl Terms {
         group: GroupId,
         node: NodeId,
         term: Term,
-        rehearses: bool,
+        is_pre_vote: bool,
         ordered: bool,
-    ) -> Verdict {
+    ) -> CheckResult {
         let campaign = (group, node, term);
-        if rehearses {
-            self.rehearsed.insert(campaign);
+        if is_pre_vote {
+            self.pre_voted.insert(campaign);
         }
         ensure(
-            ordered || self.rehearsed.contains(&campaign),
+            ordered || self.pre_voted.contains(&campaign),
             "nobody campaigns without a rehearsal or an order",
             || format!("in term {term}"),
         )
@@ -109,14 +111,14 @@ mod tests {
         assert_eq!(assertion(back), Some("what is applied stays applied"));
         let wrong = GroupSummary { commit: LogIndex(8), ..before };
         assert_eq!(assertion(wrong), Some("applied, committed, written: in this order"));
-        let anew = GroupSummary {
+        let was_reset = GroupSummary {
             commit: LogIndex(0),
             applied: LogIndex(0),
             last: LogIndex(0),
             durable: LogIndex(0),
             ..before
         };
-        assert_eq!(assertion(anew), None);
+        assert_eq!(assertion(was_reset), None);
     }
 
     #[test]

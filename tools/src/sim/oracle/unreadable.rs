@@ -11,11 +11,11 @@ use super::acknowledged;
 use super::promises::is_quorum;
 use crate::sim::clock::{MILLISECOND, Nanos};
 use crate::sim::node::{CoreAt, SimCore};
-use crate::sim::observer::{ChangedSlot, Observer, Verdict, ensure};
+use crate::sim::observer::{ChangedSlot, CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
 /// Time between two looks at a core.
-const LOOK: Nanos = 5 * MILLISECOND;
+const POLL_INTERVAL: Nanos = 5 * MILLISECOND;
 /// A core begins to hand over what it should not lead so long after it learned of it, at the latest.
 const HANDS_OVER_WITHIN: Nanos = 100 * MILLISECOND;
 /// A leader makes way when one transfer has come to nothing. It has the time of so many.
@@ -41,7 +41,7 @@ pub struct Unreadable {
 }
 
 /// Nothing that was acknowledged for the first time by a member that cannot read all of its log is behind what it knows to be committed.
-fn rests_on_nothing_new(last: LogIndex, commit: LogIndex, acknowledged: LogIndex) -> Verdict {
+fn rests_on_nothing_new(last: LogIndex, commit: LogIndex, acknowledged: LogIndex) -> CheckResult {
     ensure(acknowledged <= last.max(commit), "no commit rests on who cannot read its log", || {
         format!(
             "{acknowledged} is acknowledged; it had {last} when entries were lost, and {commit} is committed"
@@ -50,7 +50,7 @@ fn rests_on_nothing_new(last: LogIndex, commit: LogIndex, acknowledged: LogIndex
 }
 
 /// Whether others wait for entries that this leader cannot read, and could do without it.
-fn keeps_from_going_on(core: &SimCore, slot: Slot, me: NodeId) -> bool {
+fn blocks_followers(core: &SimCore, slot: Slot, me: NodeId) -> bool {
     let Some((_, last)) = core.unreadable(slot) else { return false };
     let raft = core.group_status(slot).raft;
     let is_alive = |node: NodeId| raft.peers.iter().any(|peer| peer.node == node && peer.alive);
@@ -74,7 +74,7 @@ impl Unreadable {
         }
     }
 
-    fn look_at_leaders(&mut self, world: &World, at: CoreAt) -> Verdict {
+    fn look_at_leaders(&mut self, world: &World, at: CoreAt) -> CheckResult {
         let (Some(core), now) = (world.core(at), world.now()) else { return Ok(()) };
         let before = self.looked_at.insert(at, now);
         let base = world.settings().shard.election_base.as_nanos() as Nanos;
@@ -82,7 +82,7 @@ impl Unreadable {
         let was_away = before.is_none_or(|before| now - before > base / 2);
         for (slot, summary) in (0..).map(Slot).zip(world.summaries(at)) {
             let leads = summary.role == Role::Leader && summary.commit < summary.last;
-            if was_away || !leads || !keeps_from_going_on(core, slot, world.node_id(at)) {
+            if was_away || !leads || !blocks_followers(core, slot, world.node_id(at)) {
                 self.standstills.remove(&(at, slot));
                 continue;
             }
@@ -113,7 +113,7 @@ impl Observer for Unreadable {
         "unreadable"
     }
 
-    fn opened(&mut self, world: &World, at: CoreAt) -> Verdict {
+    fn opened(&mut self, world: &World, at: CoreAt) -> CheckResult {
         self.unfit.retain(|(core, _), _| *core != at);
         self.since_start.retain(|(core, _)| *core != at);
         self.standstills.retain(|(core, _), _| *core != at);
@@ -125,16 +125,16 @@ impl Observer for Unreadable {
         Ok(())
     }
 
-    fn turned(&mut self, world: &World, at: CoreAt, changed: &[ChangedSlot]) -> Verdict {
+    fn turned(&mut self, world: &World, at: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
         if world.disk_lied(world.node_of(at)) {
             changed.iter().for_each(|changed| self.see(world, at, changed.slot, &changed.now));
         }
         Ok(())
     }
 
-    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> Verdict {
+    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
         let node = world.node_of(from);
-        if !world.disk_lied(node) || world.is_spoiled(node) {
+        if !world.disk_lied(node) || world.has_lost_data(node) {
             return Ok(());
         }
         for (group, slot, term, index) in acknowledged(world, (from, to), frame) {
@@ -150,7 +150,7 @@ impl Observer for Unreadable {
                     .map_err(|broken| broken.in_group(group).on_node(me))?;
             }
         }
-        if self.looked_at.get(&from).is_none_or(|&before| world.now() >= before + LOOK) {
+        if self.looked_at.get(&from).is_none_or(|&before| world.now() >= before + POLL_INTERVAL) {
             self.look_at_leaders(world, from)?;
         }
         Ok(())

@@ -5,12 +5,12 @@
 
 use logdrive_shard::GroupId;
 
-use super::LOOK;
-use super::muted::Muted;
+use super::POLL_INTERVAL;
+use super::frame_filter::FrameFilter;
 use crate::sim::clock::Nanos;
 use crate::sim::faults::Stop;
-use crate::sim::observer::Verdict;
-use crate::sim::ops::OpKind;
+use crate::sim::observer::CheckResult;
+use crate::sim::ops::ClientOpKind;
 use crate::sim::world::World;
 
 /// Writes before the follower ends.
@@ -19,50 +19,56 @@ const WRITES: u64 = 3;
 const WRITTEN_MAX: usize = 4;
 
 impl World {
-    pub(super) fn wounds(&mut self, active: usize, step: u64, group: GroupId, leader: usize) -> Verdict {
+    pub(super) fn delayed_repair(
+        &mut self,
+        active: usize,
+        step: u64,
+        group: GroupId,
+        leader: usize,
+    ) -> CheckResult {
         if step < WRITES {
-            return self.ask_if_up(OpKind::Propose, group, leader);
+            return self.ask_if_up(ClientOpKind::Propose, group, leader);
         }
         if step == WRITES {
             let others = self.other_voters(group, leader);
             let Some(&follower) = others.first() else { return Ok(()) };
-            self.active[active].sprung.others = vec![follower];
+            self.active[active].trap.others = vec![follower];
             // What it does not know to be committed it has not applied when it comes back, and has to read.
             self.stop_node(follower, Stop::Kill)?;
-            self.start_later(follower, LOOK);
+            self.start_later(follower, POLL_INTERVAL);
             return Ok(());
         }
-        let [follower] = self.active[active].sprung.others[..] else { return Ok(()) };
-        if self.active[active].sprung.muted.is_none() {
+        let [follower] = self.active[active].trap.others[..] else { return Ok(()) };
+        if self.active[active].trap.muted.is_none() {
             if self.nodes[follower].is_up {
-                self.rot_last_life(follower, group);
-                self.active[active].sprung.forgets = self.home_alone(follower, group);
+                self.damage_previous_boot(follower, group);
+                self.active[active].trap.cacheless_cores = self.core_range_of(follower, group);
                 self.empty_caches();
-                self.active[active].sprung.muted = Some(Muted::Repairs { to: follower });
-                self.work_out_ways();
+                self.active[active].trap.muted = Some(FrameFilter::Repairs { to: follower });
+                self.recompute_routes();
             }
             return Ok(());
         }
-        for group in self.wounded(follower) {
+        for group in self.unreadable_groups(follower) {
             let leader = self.leader_of(group).filter(|&leader| self.nodes[leader].responds(self.now));
             if let Some(leader) = leader {
-                self.ask_if_up(OpKind::Propose, group, leader)?;
+                self.ask_if_up(ClientOpKind::Propose, group, leader)?;
             }
         }
         Ok(())
     }
 
     /// Time to the step after this one.
-    pub(super) fn wounds_pause(&self, active: usize, step: u64) -> Nanos {
+    pub(super) fn delayed_repair_pause(&self, active: usize, step: u64) -> Nanos {
         match step {
-            WRITES.. if self.active[active].sprung.muted.is_none() => LOOK,
-            ..WRITES => 2 * LOOK,
-            _ => self.unit() / 8,
+            WRITES.. if self.active[active].trap.muted.is_none() => POLL_INTERVAL,
+            ..WRITES => 2 * POLL_INTERVAL,
+            _ => self.election_base() / 8,
         }
     }
 
     /// Some groups of which a node cannot read all that it has.
-    fn wounded(&self, node: usize) -> Vec<GroupId> {
+    fn unreadable_groups(&self, node: usize) -> Vec<GroupId> {
         let on_core = |at| {
             let cannot_read = move |slot| self.core(at).is_some_and(|core| core.unreadable(slot).is_some());
             let slots = (0..).map(logdrive::core::Slot).zip(self.groups_of(at));

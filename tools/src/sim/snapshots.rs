@@ -7,12 +7,12 @@ use logdrive_shard::{LogIndex, Random};
 use logdrive_wal::{ALIGNMENT, Fault, FaultKind, OpKind};
 
 use super::clock::{MICROSECOND, MILLISECOND, Nanos, SECOND};
-use super::disk_faults::{Rot, is_lie};
+use super::disk_faults::{Rot, is_corruption};
 use super::faults::TurnPoint;
 use super::node::CoreAt;
-use super::observer::Broken;
+use super::observer::Violation;
 use super::plan::Plan;
-use super::turn::NOBODYS;
+use super::turn::UNTRACKED_TOKEN;
 use super::world::World;
 
 /// Settings of a run: thresholds, logs and chunks so small that everything happens often. In one run of eight nothing but orders and
@@ -53,7 +53,7 @@ pub(super) fn settings(random: &mut Random) -> SnapshotSettings {
 const TIMELY: Nanos = 3 * SECOND;
 
 /// Raises what settings allow until snapshots of states of such a size are made, and travel, in time.
-pub(super) fn make_timely(settings: &mut SnapshotSettings, plan: &Plan, filler_bytes: u32) {
+pub(super) fn ensure_minimum_rates(settings: &mut SnapshotSettings, plan: &Plan, filler_bytes: u32) {
     let node_bytes = (u64::from(filler_bytes) + 4096) * u64::from(plan.groups);
     let interval = settings.slice_interval.as_nanos() as Nanos;
     let core_bytes = node_bytes / u64::from(plan.cores.max(1));
@@ -77,7 +77,7 @@ pub(super) fn filler_bytes(plan: &Plan, random: &mut Random) -> u32 {
 /// Whether a fault of an operation makes a file of snapshots look damaged: one that cannot be read is put aside for an older one.
 fn looks_damaged(fault: &Fault) -> bool {
     let fails = !matches!(fault.what, FaultKind::Delay(_) | FaultKind::Stall(_) | FaultKind::Short(_));
-    is_lie(fault) || fault.on == OpKind::Read && fails
+    is_corruption(fault) || fault.on == OpKind::Read && fails
 }
 
 impl World {
@@ -86,13 +86,13 @@ impl World {
         for after in 0..count.min(self.plan.groups) {
             let (at, slot) = self.home(node, self.group(first.wrapping_add(after)));
             if let Some(port) = self.cores[at.0].live.as_ref().map(|live| live.port) {
-                self.input(at, CoreEvent::Snapshot { port, token: NOBODYS, slot });
+                self.input(at, CoreEvent::Snapshot { port, token: UNTRACKED_TOKEN, slot });
             }
         }
     }
 
     /// An operation of a core's disk of snapshots goes wrong, if the atlas allows it.
-    pub(super) fn spoil_snapshot_operation(&mut self, node: usize, core: u32, fault: &Fault) {
+    pub(super) fn inject_snapshot_disk_fault(&mut self, node: usize, core: u32, fault: &Fault) {
         let lies = looks_damaged(fault);
         if lies && !self.may_damage(node) {
             return self.reach("damage not allowed by the atlas");
@@ -122,11 +122,11 @@ impl World {
     }
 
     /// Whether the node ends because a disk of its snapshots has come to the operation it was to end at; it does so then.
-    pub(super) fn ends_in_snapshot(&mut self, at: CoreAt) -> Result<bool, Box<Broken>> {
+    pub(super) fn maybe_crash_in_snapshot(&mut self, at: CoreAt) -> Result<bool, Box<Violation>> {
         let node = self.cores[at.0].node;
-        match self.nodes[node].doomed {
+        match self.nodes[node].pending_crash {
             Some((TurnPoint::InSnapshotDisk(_), how, down)) if self.cores[at.0].snapshots.halted() => {
-                self.nodes[node].doomed = None;
+                self.nodes[node].pending_crash = None;
                 self.reach("crashes between steps of a snapshot");
                 self.stop_node(node, how)?;
                 self.start_later(node, down);
@@ -159,7 +159,7 @@ impl World {
     }
 
     /// What the core's counters say of snapshots goes into the report.
-    pub(super) fn keep_snapshot_counts(&mut self, at: CoreAt) {
+    pub(super) fn collect_snapshot_counters(&mut self, at: CoreAt) {
         let Some(live) = &self.cores[at.0].live else { return };
         let (snapshots, transfers) = (live.core.snapshot_counters(), live.core.transfer_counters());
         let counts = [

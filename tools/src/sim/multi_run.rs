@@ -15,17 +15,17 @@ use super::run::{Outcome, run};
 use super::summary::Summary;
 
 /// Broken runs that are told in full, at most. The others are counted.
-const TOLD_MAX: u64 = 20;
+const REPORTS_MAX: u64 = 20;
 
 /// A run takes seconds. One that takes so long stands still within one call of production code, where no check of the run looks, unless
 /// its world is very large.
-const STANDS_STILL: Duration = Duration::from_secs(300);
+const HANG_AFTER: Duration = Duration::from_secs(300);
 /// How often that is looked for.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How many runs are made and told.
 #[derive(Clone, Copy, Debug)]
-pub struct Manner {
+pub struct MultiRunOptions {
     /// Runs at once.
     pub jobs: u32,
     /// Stop at the first one that breaks.
@@ -34,7 +34,7 @@ pub struct Manner {
     pub json: bool,
 }
 
-struct Told<'a> {
+struct Reporter<'a> {
     summary: Summary,
     /// Of the broken run with the lowest seed.
     first: Option<Outcome>,
@@ -44,7 +44,7 @@ struct Told<'a> {
 /// Runs the plans of all seeds. Broken runs are told to `out` as they come; returned are the sums, and the broken run with the lowest seed.
 pub fn run_many(
     seeds: std::ops::Range<u64>,
-    manner: Manner,
+    options: MultiRunOptions,
     plan: &(dyn Fn(u64) -> Plan + Sync),
     out: &mut (dyn Write + Send),
 ) -> (Summary, Option<Outcome>, Duration) {
@@ -52,18 +52,18 @@ pub fn run_many(
     let stop = AtomicBool::new(false);
     let took = stopwatch();
     let bar = bar(seeds.end - seeds.start);
-    let told = Mutex::new(Told { summary: Summary::default(), first: None, out });
-    let running = Mutex::new(Running::default());
+    let reporter = Mutex::new(Reporter { summary: Summary::default(), first: None, out });
+    let running = Mutex::new(RunningSeeds::default());
     // The watch ends when the last of the jobs has dropped its end.
     let (job, jobs) = channel::<()>();
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            watch(jobs, LOOK, &running, &took, &|seed| {
-                bar.suspend(|| eprintln!("{}", stands_still(&plan(seed))));
+            watch(jobs, POLL_INTERVAL, &running, &took, &|seed| {
+                bar.suspend(|| eprintln!("{}", hung(&plan(seed))));
             });
         });
-        for job in vec![job; manner.jobs as usize] {
-            let (running, told, next, stop, bar, took) = (&running, &told, &next, &stop, &bar, &took);
+        for job in vec![job; options.jobs as usize] {
+            let (running, reporter, next, stop, bar, took) = (&running, &reporter, &next, &stop, &bar, &took);
             scope.spawn(move || {
                 let _job = job;
                 while !stop.load(Ordering::Relaxed) {
@@ -74,38 +74,38 @@ pub fn run_many(
                     running.lock().unwrap_or_else(PoisonError::into_inner).begins(seed, took());
                     let outcome = run(&plan(seed));
                     running.lock().unwrap_or_else(PoisonError::into_inner).ends(seed);
-                    stop.fetch_or(manner.until_broken && outcome.broken.is_some(), Ordering::Relaxed);
-                    let mut told = told.lock().unwrap_or_else(PoisonError::into_inner);
-                    bar.suspend(|| told.take(outcome, manner.json));
-                    show(bar, &told.summary, took());
+                    stop.fetch_or(options.until_broken && outcome.broken.is_some(), Ordering::Relaxed);
+                    let mut reporter = reporter.lock().unwrap_or_else(PoisonError::into_inner);
+                    bar.suspend(|| reporter.take(outcome, options.json));
+                    show(bar, &reporter.summary, took());
                 }
             });
         }
     });
     bar.finish_and_clear();
-    let told = told.into_inner().unwrap_or_else(PoisonError::into_inner);
-    (told.summary, told.first, took())
+    let reporter = reporter.into_inner().unwrap_or_else(PoisonError::into_inner);
+    (reporter.summary, reporter.first, took())
 }
 
 /// Tells each seed that stands still, until nobody works any more.
 fn watch(
     jobs: Receiver<()>,
     look: Duration,
-    running: &Mutex<Running>,
+    running: &Mutex<RunningSeeds>,
     took: &dyn Fn() -> Duration,
-    tell: &dyn Fn(u64),
+    report: &dyn Fn(u64),
 ) {
     while jobs.recv_timeout(look) == Err(RecvTimeoutError::Timeout) {
-        let late = running.lock().unwrap_or_else(PoisonError::into_inner).stands_still(took());
-        late.into_iter().for_each(tell);
+        let late = running.lock().unwrap_or_else(PoisonError::into_inner).hung(took());
+        late.into_iter().for_each(report);
     }
 }
 
 /// The seeds that run, and since when; nothing of those that were told of.
 #[derive(Default)]
-struct Running(BTreeMap<u64, Duration>);
+struct RunningSeeds(BTreeMap<u64, Duration>);
 
-impl Running {
+impl RunningSeeds {
     fn begins(&mut self, seed: u64, now: Duration) {
         self.0.insert(seed, now);
     }
@@ -115,32 +115,32 @@ impl Running {
     }
 
     /// Those that have run for too long, once each.
-    fn stands_still(&mut self, now: Duration) -> Vec<u64> {
+    fn hung(&mut self, now: Duration) -> Vec<u64> {
         let late: Vec<u64> =
-            self.0.iter().filter(|(_, since)| now - **since >= STANDS_STILL).map(|(seed, _)| *seed).collect();
+            self.0.iter().filter(|(_, since)| now - **since >= HANG_AFTER).map(|(seed, _)| *seed).collect();
         late.iter().for_each(|seed| self.ends(*seed));
         late
     }
 }
 
-fn stands_still(plan: &Plan) -> String {
+fn hung(plan: &Plan) -> String {
     format!(
         "seed {} of profile {} has run for {} s: unless its world is very large it stands still, which is a failure. Look where (gdb -p {}), end it, and repeat with: {}",
         plan.seed,
         plan.profile,
-        STANDS_STILL.as_secs(),
+        HANG_AFTER.as_secs(),
         std::process::id(),
         plan.command()
     )
 }
 
-impl Told<'_> {
+impl Reporter<'_> {
     fn take(&mut self, outcome: Outcome, json: bool) {
         self.summary.add(&outcome);
         if outcome.broken.is_none() {
             return;
         }
-        if self.summary.broken <= TOLD_MAX {
+        if self.summary.broken <= REPORTS_MAX {
             // Whoever closed the output does not want to know.
             let _ = match json {
                 true => writeln!(self.out, "{}", report::json(&outcome)),
@@ -182,6 +182,10 @@ pub(super) fn stopwatch() -> impl Fn() -> Duration + Sync {
     move || start.elapsed()
 }
 
+#[doc(hidden)]
+#[deprecated(note = "renamed to `MultiRunOptions`")]
+pub type Manner = MultiRunOptions;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -189,29 +193,29 @@ mod tests {
     #[test]
     fn a_run_that_stands_still_is_told_of_once() {
         let at = Duration::from_secs;
-        let mut running = Running::default();
+        let mut running = RunningSeeds::default();
         running.begins(7, at(0));
         running.begins(8, at(200));
         running.begins(9, at(0));
         running.ends(9);
-        assert!(running.stands_still(at(299)).is_empty());
-        assert_eq!(running.stands_still(at(300)), [7]);
-        assert!(running.stands_still(at(499)).is_empty());
-        assert_eq!(running.stands_still(at(500)), [8]);
+        assert!(running.hung(at(299)).is_empty());
+        assert_eq!(running.hung(at(300)), [7]);
+        assert!(running.hung(at(499)).is_empty());
+        assert_eq!(running.hung(at(500)), [8]);
     }
 
     #[test]
     fn the_watch_tells_of_it_while_the_job_lasts_and_ends_with_it() {
-        let running = Mutex::new(Running::default());
+        let running = Mutex::new(RunningSeeds::default());
         running.lock().unwrap().begins(7, Duration::ZERO);
         let (job, jobs) = channel();
         // Ended by what it tells: if it told nothing it would not end.
         let job = Mutex::new(Some(job));
-        let told = Mutex::new(Vec::new());
-        watch(jobs, Duration::from_millis(1), &running, &|| STANDS_STILL, &|seed| {
-            told.lock().unwrap().push(seed);
+        let reporter = Mutex::new(Vec::new());
+        watch(jobs, Duration::from_millis(1), &running, &|| HANG_AFTER, &|seed| {
+            reporter.lock().unwrap().push(seed);
             job.lock().unwrap().take();
         });
-        assert_eq!(*told.lock().unwrap(), [7]);
+        assert_eq!(*reporter.lock().unwrap(), [7]);
     }
 }

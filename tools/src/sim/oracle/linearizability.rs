@@ -11,8 +11,8 @@ use todc_utils::linearizability::WGLChecker;
 use todc_utils::linearizability::history::{Action, History as Recorded};
 use todc_utils::specifications::Specification;
 
-use crate::sim::observer::{Observer, Verdict, ensure};
-use crate::sim::ops::{KeyAction, Op, OpKind};
+use crate::sim::observer::{CheckResult, Observer, ensure};
+use crate::sim::ops::{ClientOp, ClientOpKind, KeyAction};
 use crate::sim::world::World;
 
 /// Operations of a key that are looked at, at most: those that were begun first.
@@ -22,26 +22,26 @@ const UNKNOWN_MAX: usize = 6;
 
 /// An operation on a key and what it was answered; `None`: nobody knows.
 #[derive(Clone, Debug, PartialEq)]
-struct Step {
+struct KeyOp {
     action: KeyAction,
     reply: Option<Vec<u8>>,
 }
 
 /// One key: the bytes of its value.
-struct Key;
+struct KeyModel;
 
-impl Specification for Key {
+impl Specification for KeyModel {
     type State = Option<Vec<u8>>;
-    type Operation = Step;
+    type Operation = KeyOp;
 
     fn init() -> Self::State {
         None
     }
 
-    fn apply(step: &Step, state: &Self::State) -> (bool, Self::State) {
+    fn apply(key_op: &KeyOp, state: &Self::State) -> (bool, Self::State) {
         let mut expected = Vec::new();
-        let after = take(step.action, state, &mut expected);
-        (step.reply.as_ref().is_none_or(|reply| *reply == expected), after)
+        let after = take(key_op.action, state, &mut expected);
+        (key_op.reply.as_ref().is_none_or(|reply| *reply == expected), after)
     }
 }
 
@@ -71,24 +71,28 @@ fn take(action: KeyAction, state: &Option<Vec<u8>>, reply: &mut Vec<u8>) -> Opti
 }
 
 /// An operation of a key with its beginning and, if it was answered, its end, in the order of all things that happened.
-struct Timed {
-    step: Step,
+struct TimedKeyOp {
+    key_op: KeyOp,
     begun: u64,
     ended: Option<u64>,
 }
 
 /// What a history says of an operation; `None` if it says nothing, or the operation did nothing for certain.
-fn timed(op: &Op) -> Option<Timed> {
+fn timed(op: &ClientOp) -> Option<TimedKeyOp> {
     let (_, action) = op.key?;
     let begun = op.begun.1;
-    let unknown = Timed { step: Step { action, reply: None }, begun, ended: None };
+    let unknown = TimedKeyOp { key_op: KeyOp { action, reply: None }, begun, ended: None };
     match (op.kind, op.answer) {
-        (OpKind::ReadLocal | OpKind::OpenSession, _) => None,
+        (ClientOpKind::ReadLocal | ClientOpKind::OpenSession, _) => None,
         (_, Some(Ok(_))) => {
             let reply = op.reply.get(8..).map(<[u8]>::to_vec);
-            Some(Timed { step: Step { action, reply }, begun, ended: op.ended.map(|(_, place)| place) })
+            Some(TimedKeyOp {
+                key_op: KeyOp { action, reply },
+                begun,
+                ended: op.ended.map(|(_, place)| place),
+            })
         }
-        (OpKind::Propose, Some(Err(error))) if error != Error::Indeterminate => None,
+        (ClientOpKind::Propose, Some(Err(error))) if error != Error::Indeterminate => None,
         (kind, _) if kind.is_write() => Some(unknown),
         _ => None,
     }
@@ -96,7 +100,7 @@ fn timed(op: &Op) -> Option<Timed> {
 
 /// The longest beginning of a key's operations, sorted by when they began, that can be judged by itself: whatever comes behind it began
 /// after all of it that was answered. `None` if too much of it is unknown.
-fn window(ops: &[Timed]) -> Option<&[Timed]> {
+fn window(ops: &[TimedKeyOp]) -> Option<&[TimedKeyOp]> {
     let (mut end, mut latest) = (0, 0);
     for (count, op) in ops.iter().enumerate() {
         if op.begun > latest {
@@ -115,30 +119,30 @@ fn window(ops: &[Timed]) -> Option<&[Timed]> {
     (unknown <= UNKNOWN_MAX && !window.is_empty()).then_some(window)
 }
 
-fn is_linearizable(ops: &[Timed]) -> bool {
-    let mut events: Vec<(u64, usize, Action<Step>)> = Vec::new();
+fn is_linearizable(ops: &[TimedKeyOp]) -> bool {
+    let mut events: Vec<(u64, usize, Action<KeyOp>)> = Vec::new();
     for (process, op) in ops.iter().enumerate() {
-        events.push((op.begun, process, Action::Call(Step { reply: None, ..op.step.clone() })));
+        events.push((op.begun, process, Action::Call(KeyOp { reply: None, ..op.key_op.clone() })));
         // What was never answered ends at the very end, where it does no harm.
-        events.push((op.ended.unwrap_or(u64::MAX), process, Action::Response(op.step.clone())));
+        events.push((op.ended.unwrap_or(u64::MAX), process, Action::Response(op.key_op.clone())));
     }
     events.sort_by_key(|(place, process, action)| (*place, *process, matches!(action, Action::Response(_))));
     let actions = events.into_iter().map(|(_, process, action)| (process, action)).collect();
-    WGLChecker::<Key>::is_linearizable(Recorded::from_actions(actions))
+    WGLChecker::<KeyModel>::is_linearizable(Recorded::from_actions(actions))
 }
 
 /// The check.
 #[derive(Default)]
-pub struct Linear;
+pub struct Linearizability;
 
-impl Observer for Linear {
+impl Observer for Linearizability {
     fn name(&self) -> &'static str {
         "linear"
     }
 
-    fn finished(&mut self, world: &World) -> Verdict {
-        let mut keys: BTreeMap<(GroupId, u32), Vec<Timed>> = BTreeMap::new();
-        for op in &world.history().ops {
+    fn finished(&mut self, world: &World) -> CheckResult {
+        let mut keys: BTreeMap<(GroupId, u32), Vec<TimedKeyOp>> = BTreeMap::new();
+        for op in &world.client_history().ops {
             if let (Some((key, _)), Some(timed)) = (op.key, timed(op)) {
                 keys.entry((op.group, key)).or_default().push(timed);
             }
@@ -146,7 +150,7 @@ impl Observer for Linear {
         for ((group, key), ops) in keys {
             let Some(ops) = window(&ops) else { continue };
             ensure(is_linearizable(ops), "what clients saw of a key has an order", || {
-                let told = ops.iter().map(|op| format!("{}..{:?} {:?}", op.begun, op.ended, op.step));
+                let told = ops.iter().map(|op| format!("{}..{:?} {:?}", op.begun, op.ended, op.key_op));
                 format!("key {key}: {}", told.collect::<Vec<_>>().join("; "))
             })
             .map_err(|broken| broken.in_group(group))?;
@@ -159,14 +163,14 @@ impl Observer for Linear {
 mod tests {
     use super::*;
 
-    fn timed(action: KeyAction, value: Option<Reply<'_>>, begun: u64, ended: u64) -> Timed {
+    fn timed(action: KeyAction, value: Option<Reply<'_>>, begun: u64, ended: u64) -> TimedKeyOp {
         let reply = value.map(|value| {
             let mut bytes = Vec::new();
             value.encode(&mut bytes);
             bytes
         });
         let ended = reply.is_some().then_some(ended);
-        Timed { step: Step { action, reply }, begun, ended }
+        TimedKeyOp { key_op: KeyOp { action, reply }, begun, ended }
     }
 
     #[test]

@@ -11,16 +11,16 @@ use logdrive::wire::{BootName, BootNames};
 use logdrive_shard::{GroupId, Moment, NodeId};
 use logdrive_wal::{SimDisk, SimOptions, SimPlatter};
 
-use super::aside::Aside;
-use super::buggify::Whims;
+use super::buggify::RunBuggify;
 use super::clock::{MICROSECOND, MILLISECOND, NEVER, Nanos, NodeClock, SECOND};
+use super::core_stall::CoreStall;
 use super::disk::WatchedDisk;
 use super::faults::Stop;
 use super::machine::Machine;
-use super::node::{CoreAt, CoreState, Live, Node};
-use super::observer::{Broken, Verdict};
-use super::queue::Event;
-use super::random::{Purpose, chance, stream, within};
+use super::node::{CoreAt, CoreState, RunningCore, SimNode};
+use super::observer::{CheckResult, Violation};
+use super::queue::WorldEvent;
+use super::random::{RandomPurpose, chance, stream, within};
 use super::shape::DISK_BYTES;
 use super::world::{CLUSTER, World};
 
@@ -30,7 +30,7 @@ fn snapshot_platter(log: SimOptions) -> SimPlatter {
 }
 
 /// The settings of a node whose times are others.
-fn timed(settings: &CoreSettings, permille: u16) -> CoreSettings {
+fn with_scaled_timeouts(settings: &CoreSettings, permille: u16) -> CoreSettings {
     let mut settings = settings.clone();
     let shard = &mut settings.shard;
     for time in [&mut shard.election_base, &mut shard.election_spread, &mut shard.heartbeat_interval] {
@@ -47,7 +47,7 @@ const REFUSALS_MAX: u32 = 5;
 impl World {
     /// Makes the nodes and their cores; each group lives on a core of its own choice on each node, in a slot of its own choice.
     pub(super) fn place(&mut self) {
-        let mut random = stream(self.plan.seed, Purpose::Placement, 0);
+        let mut random = stream(self.plan.seed, RandomPurpose::Placement, 0);
         let nodes = self.plan.nodes as usize;
         for node in 0..nodes {
             let first = self.cores.len();
@@ -67,13 +67,13 @@ impl World {
                     live: None,
                     read_clock: Moment(0),
                     turn_at: NEVER,
-                    turns_alone: 0,
+                    turns_without_input: 0,
                     turn_takes: 0,
-                    aside: Aside::default(),
+                    stall: CoreStall::default(),
                     disk_busy_until: 0,
                 });
             }
-            self.nodes.push(Node {
+            self.nodes.push(SimNode {
                 id: NodeId(node as u32 + 1),
                 cores: first..self.cores.len(),
                 clock: NodeClock::new(self.now, within(&mut random, SECOND..1_000 * SECOND)),
@@ -84,14 +84,14 @@ impl World {
                 level: 1,
                 is_up: false,
                 paused_until: 0,
-                is_spoiled: false,
-                spoiled_lives: 0,
+                has_lost_data: false,
+                refused_starts: 0,
                 disk_is_suspect: false,
-                doomed: None,
-                stumbles: None,
+                pending_crash: None,
+                startup_crash: None,
                 backup: None,
                 program: Rc::default(),
-                times_permille: 1_000,
+                timeouts_permille: 1_000,
                 starts_at: NEVER,
                 refusals: 0,
                 stays_down: false,
@@ -127,7 +127,7 @@ impl World {
 
     /// Most clusters number their replicas from the start, others begin while they run, one node after the other, and some never do.
     fn choose_level(&mut self) {
-        let mut random = stream(self.plan.seed, Purpose::Level, 0);
+        let mut random = stream(self.plan.seed, RandomPurpose::Level, 0);
         match random.below(6) {
             // Streams are moved in parts from this level on.
             _ if self.shape.is_heavy => {
@@ -138,7 +138,7 @@ impl World {
                 let rises = within(&mut random, 0..self.plan.ticks * MILLISECOND);
                 for node in 0..self.nodes.len() as u32 {
                     let at = self.now + rises + within(&mut random, 0..SECOND);
-                    self.queue.put(at, Event::Level { node });
+                    self.queue.put(at, WorldEvent::Level { node });
                 }
             }
             _ => self.nodes.iter_mut().for_each(|node| node.level = LEVEL_WITH_REPLICAS),
@@ -181,12 +181,12 @@ impl World {
         let at = self.now + pause;
         if at < self.nodes[node].starts_at {
             self.nodes[node].starts_at = at;
-            self.queue.put(at, Event::Start { node: node as u32 });
+            self.queue.put(at, WorldEvent::Start { node: node as u32 });
         }
     }
 
     /// A start that was put off; void if there was another one meanwhile.
-    pub(super) fn start_if_due(&mut self, node: usize) -> Verdict {
+    pub(super) fn start_if_due(&mut self, node: usize) -> CheckResult {
         let state = &mut self.nodes[node];
         if state.starts_at != self.now {
             return Ok(());
@@ -199,7 +199,7 @@ impl World {
     }
 
     /// Starts a node's process on its directories.
-    pub fn start_node(&mut self, node: usize) -> Verdict {
+    pub fn start_node(&mut self, node: usize) -> CheckResult {
         self.note(Some(node), || "starts".to_owned());
         self.reach("starts");
         // The boot counter and the boot's name are durable before anything else.
@@ -209,14 +209,14 @@ impl World {
         state.is_up = true;
         state.starts_at = NEVER;
         state.paused_until = 0;
-        state.doomed = None;
+        state.pending_crash = None;
         let shown = state.clock.shows(self.now);
-        if chance(&mut self.random.lives, 4) {
+        if chance(&mut self.random.lifecycle, 4) {
             // The machine was started as well: its clock begins anew.
             state.clock =
-                NodeClock::new(self.now, within(&mut self.random.lives, SECOND..shown.max(2 * SECOND)));
+                NodeClock::new(self.now, within(&mut self.random.lifecycle, SECOND..shown.max(2 * SECOND)));
         }
-        let stumbles = self.stumbles_at(node);
+        let startup_crash = self.take_startup_crash(node);
         self.begin_mesh(node);
         for at in self.nodes[node].cores.clone() {
             self.cores[at].names = self.cores[at].names.begin(name);
@@ -224,15 +224,15 @@ impl World {
         for at in self.nodes[node].cores.clone() {
             self.cores[at].platter.revive();
             self.cores[at].snapshots.revive();
-            if let Some((_, operations, _)) = stumbles.filter(|(core, ..)| *core == at) {
+            if let Some((_, operations, _)) = startup_crash.filter(|(core, ..)| *core == at) {
                 self.cores[at].platter.halt_after(operations);
             }
-            match (self.open_core(CoreAt(at))?, stumbles) {
+            match (self.open_core(CoreAt(at))?, startup_crash) {
                 (Ok(()), _) => {}
                 (Err(_), Some((.., how))) if self.cores[at].platter.halted() => {
-                    return self.ends_while_it_starts(node, how);
+                    return self.crash_during_startup(node, how);
                 }
-                (Err(error), _) => return self.does_not_start(node, &error),
+                (Err(error), _) => return self.on_start_failed(node, &error),
             }
         }
         // Where the logs end is durable before anything is said to others.
@@ -246,16 +246,16 @@ impl World {
     }
 
     /// Which core's disk performs how many operations while the node starts, if it is to end meanwhile, and how it ends.
-    fn stumbles_at(&mut self, node: usize) -> Option<(usize, u64, Stop)> {
+    fn take_startup_crash(&mut self, node: usize) -> Option<(usize, u64, Stop)> {
         let state = &mut self.nodes[node];
-        let (operations, how, times) = state.stumbles.take()?;
-        state.stumbles = (times > 1).then(|| (operations + 3, how, times - 1));
+        let (operations, how, times) = state.startup_crash.take()?;
+        state.startup_crash = (times > 1).then(|| (operations + 3, how, times - 1));
         let core = state.cores.start + usize::from(operations) % state.cores.len();
         Some((core, operations.into(), how))
     }
 
     /// The process ends before it has started.
-    fn ends_while_it_starts(&mut self, node: usize, how: Stop) -> Verdict {
+    fn crash_during_startup(&mut self, node: usize, how: Stop) -> CheckResult {
         self.reach("crashes while starting");
         self.note(Some(node), || format!("ends while it starts: {how:?}"));
         self.nodes[node].is_up = false;
@@ -270,15 +270,15 @@ impl World {
                 state.snapshots.power_loss();
             }
         }
-        self.drop_lies(node);
+        self.clear_read_corruption(node);
         self.start_later(node, MILLISECOND);
-        self.tell(|observer, world| observer.stopped(world, node))
+        self.notify(|observer, world| observer.stopped(world, node))
     }
 
-    fn does_not_start(&mut self, node: usize, error: &OpenError) -> Verdict {
+    fn on_start_failed(&mut self, node: usize, error: &OpenError) -> CheckResult {
         let id = self.nodes[node].id;
         if !self.nodes[node].disk_is_suspect {
-            return Err(Broken::new("a node starts on its directories", error.to_string()).on_node(id));
+            return Err(Violation::new("a node starts on its directories", error.to_string()).on_node(id));
         }
         self.reach("starts refused by a disk");
         self.note(Some(node), || format!("does not start: {error}"));
@@ -296,21 +296,21 @@ impl World {
             // Its operator replaces it. That it is not there is what its peers see of it.
             self.reach("nodes given up for their disks");
             let state = &mut self.nodes[node];
-            (state.is_spoiled, state.stays_down) = (true, true);
+            (state.has_lost_data, state.stays_down) = (true, true);
             return Ok(());
         }
         self.start_later(node, 200 * MILLISECOND);
         Ok(())
     }
 
-    fn open_core(&mut self, at: CoreAt) -> Result<Result<(), OpenError>, Box<Broken>> {
-        let seed = self.random.lives.next_u64();
+    fn open_core(&mut self, at: CoreAt) -> Result<Result<(), OpenError>, Box<Violation>> {
+        let seed = self.random.lifecycle.next_u64();
         let state = &mut self.cores[at.0];
         let node = &self.nodes[state.node];
         let opened = state.platter.open().and_then(|log| Ok((log, state.snapshots.open()?)));
         let (disk, snapshots) = match opened {
             Ok(disks) => disks,
-            Err(error) => return Err(Broken::new("nobody else has the directories", error.to_string())),
+            Err(error) => return Err(Violation::new("nobody else has the directories", error.to_string())),
         };
         let options = CoreOptions {
             node: node.id,
@@ -319,15 +319,15 @@ impl World {
             boot: node.boot,
             seed,
             groups: state.groups.clone(),
-            settings: timed(&self.settings, node.times_permille),
+            settings: with_scaled_timeouts(&self.settings, node.timeouts_permille),
         };
         let applied = Rc::default();
         let disk_events = self.watch_disks.then(Rc::default);
         let (kind, filler_bytes) = (self.plan.machine, self.shape.filler_bytes);
         let (program, told) = (Rc::clone(&node.program), Rc::clone(&applied));
         let make = Box::new(move || Machine::new(kind, filler_bytes, Rc::clone(&told)).of(&program));
-        let whims = Whims::of_core(&self.whims, at.0, node.boot);
-        let log = WatchedDisk::new(disk, disk_events.clone()).with_whims(whims);
+        let buggify = RunBuggify::of_core(&self.buggify, at.0, node.boot);
+        let log = WatchedDisk::new(disk, disk_events.clone()).with_buggify(buggify);
         let disks = Disks { log, snapshots: WatchedDisk::new(snapshots, None) };
         let now = Moment(node.clock.shows(self.now));
         let mut core = match Core::open_with(now, options, disks, make, &mut |_, _| {}) {
@@ -345,12 +345,12 @@ impl World {
         core.group_list(&mut summaries);
         let (connections, steps) = (Vec::new(), [0; 3]);
         let durable_end = core.log().durable_end();
-        let (works, refusals) = (BTreeMap::new(), Vec::new());
-        let live = Live {
+        let (remote_attempts, refusals) = (BTreeMap::new(), Vec::new());
+        let live = RunningCore {
             core,
             port,
             mesh,
-            works,
+            remote_attempts,
             refusals,
             connections,
             applied,
@@ -363,22 +363,22 @@ impl World {
         state.live = Some(live);
         state.read_clock = now;
         state.turn_at = self.now;
-        state.turns_alone = 0;
+        state.turns_without_input = 0;
         self.show_disk(at)?;
         for applied in &replayed {
-            self.tell(|observer, world| observer.applied(world, at, applied))?;
+            self.notify(|observer, world| observer.applied(world, at, applied))?;
         }
         self.count_snapshot_start(at);
         self.count_losses(at);
-        self.tell(|observer, world| observer.opened(world, at))?;
-        self.slow_disks_again(self.cores[at.0].node);
+        self.notify(|observer, world| observer.opened(world, at))?;
+        self.update_disk_latency(self.cores[at.0].node);
         Ok(Ok(()))
     }
 
     // -- ends ------------------------------------------------------------------------------------------------------------
 
     /// Ends a node's process: in order, by a kill, or by a loss of power.
-    pub fn stop_node(&mut self, node: usize, how: Stop) -> Verdict {
+    pub fn stop_node(&mut self, node: usize, how: Stop) -> CheckResult {
         if !self.nodes[node].is_up {
             return Ok(());
         }
@@ -386,28 +386,28 @@ impl World {
         self.reach("stops");
         self.nodes[node].is_up = false;
         self.nodes[node].paused_until = 0;
-        self.nodes[node].doomed = None;
+        self.nodes[node].pending_crash = None;
         self.maybe_leave_down(node);
         for at in self.nodes[node].cores.clone() {
             self.stop_core(CoreAt(at), how)?;
         }
         self.node_is_gone(node, how == Stop::PowerLoss);
         self.end_mesh(node);
-        self.give_up_on(node);
-        self.drop_lies(node);
-        self.tell(|observer, world| observer.stopped(world, node))
+        self.abandon_requests_to(node);
+        self.clear_read_corruption(node);
+        self.notify(|observer, world| observer.stopped(world, node))
     }
 
-    fn stop_core(&mut self, at: CoreAt, how: Stop) -> Verdict {
+    fn stop_core(&mut self, at: CoreAt, how: Stop) -> CheckResult {
         self.show_disk(at)?;
-        self.keep_counts(at);
+        self.collect_counters(at);
         self.forget_changes(at);
         self.count_disk_faults(at);
         self.count_snapshot_faults(at);
         let state = &mut self.cores[at.0];
         let node = &self.nodes[state.node];
         state.turn_at = NEVER;
-        state.aside = Aside::default();
+        state.stall = CoreStall::default();
         state.disk_busy_until = 0;
         let Some(mut live) = state.live.take() else { return Ok(()) };
         state.last_blocks = live.core.wal().disk().newest_blocks(LAST_WRITES);
@@ -422,7 +422,7 @@ impl World {
         }
         match closed {
             Err(error) if !node.disk_is_suspect && !state.platter.halted() => {
-                Err(Broken::new("a log is closed in order", error.to_string()).on_node(node.id))
+                Err(Violation::new("a log is closed in order", error.to_string()).on_node(node.id))
             }
             _ => Ok(()),
         }
@@ -444,7 +444,7 @@ impl World {
     }
 
     /// What the core's counters say goes into the report.
-    pub(super) fn keep_counts(&mut self, at: CoreAt) {
+    pub(super) fn collect_counters(&mut self, at: CoreAt) {
         let Some(live) = &self.cores[at.0].live else { return };
         let counters = live.core.counters();
         let (evictions, read_errors) = live.core.cache_evictions_and_read_errors();
@@ -470,25 +470,25 @@ impl World {
         for (name, count) in counts.into_iter().filter(|(_, count)| *count > 0) {
             *self.reached.entry(name).or_default() += count;
         }
-        self.keep_snapshot_counts(at);
+        self.collect_snapshot_counters(at);
     }
 
     // -- other lives -----------------------------------------------------------------------------------------------------
 
     /// The node comes back with empty directories.
-    pub(super) fn wipe(&mut self, node: usize) -> Verdict {
+    pub(super) fn wipe(&mut self, node: usize) -> CheckResult {
         self.stop_node(node, Stop::Kill)?;
         self.forget_damage(node);
         for at in self.nodes[node].cores.clone() {
-            let options = SimOptions { seed: self.random.lives.next_u64(), capacity_bytes: DISK_BYTES };
+            let options = SimOptions { seed: self.random.lifecycle.next_u64(), capacity_bytes: DISK_BYTES };
             self.cores[at].platter = SimDisk::new(options.clone()).platter();
             self.cores[at].snapshots = snapshot_platter(options);
             self.cores[at].names = BootNames::default();
         }
-        let incarnation = self.random.lives.next_u64() | 1;
+        let incarnation = self.random.lifecycle.next_u64() | 1;
         let state = &mut self.nodes[node];
         (state.boot, state.memory, state.incarnation) = (0, PeersMemory::default(), incarnation);
-        state.is_spoiled = true;
+        state.has_lost_data = true;
         self.start_later(node, 20 * MILLISECOND);
         Ok(())
     }
@@ -507,8 +507,8 @@ impl World {
                 state.turn_at = self.now + self.random.schedule.below(40 * MICROSECOND);
             }
         }
-        self.call_again(node);
-        self.deliver_what_waited();
+        self.reschedule_lanes(node);
+        self.deliver_delayed();
     }
 }
 

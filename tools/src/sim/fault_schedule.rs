@@ -5,9 +5,11 @@ use logdrive_wal::OpKind;
 
 use super::clock::{MICROSECOND, MILLISECOND, Nanos, SECOND};
 use super::disk_faults::{draw_fault, draw_rot};
-use super::faults::{BugKind, Fault, FaultId, FaultKind, LinkTrouble, Stop, TurnPoint, Ways, Whom};
+use super::faults::{
+    BugKind, CutDirection, Fault, FaultId, FaultKind, FaultTarget, LinkTrouble, Stop, TurnPoint,
+};
 use super::plan::{Plan, Profile, START};
-use super::random::{Purpose, chance, stream, within};
+use super::random::{RandomPurpose, chance, stream, within};
 use super::shape::Shape;
 use super::traps::Trap;
 
@@ -16,14 +18,14 @@ pub(super) const FAULTS_MAX: usize = 100_000;
 
 /// Classes of faults, which a profile weighs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Class {
+enum FaultClass {
     Crash,
     CrashInTurn,
     CrashSlowLeader,
     Blackout,
     Pause,
     SlowCore,
-    Spoil,
+    DataLoss,
     Partition,
     Bridge,
     Cut,
@@ -51,39 +53,39 @@ enum Class {
     Straggle,
 }
 
-const CLASSES: [Class; 32] = [
-    Class::Crash,
-    Class::CrashInTurn,
-    Class::CrashSlowLeader,
-    Class::Blackout,
-    Class::Pause,
-    Class::SlowCore,
-    Class::Spoil,
-    Class::Partition,
-    Class::Bridge,
-    Class::Cut,
-    Class::Link,
-    Class::Clog,
-    Class::Reset,
-    Class::ClockStep,
-    Class::ClockDrift,
-    Class::Transfer,
-    Class::Change,
-    Class::DiskSlow,
-    Class::DiskFull,
-    Class::Disk,
-    Class::DiskGone,
-    Class::Rot,
-    Class::Snapshots,
-    Class::SnapshotRot,
-    Class::SnapshotDisk,
-    Class::CrashInStart,
-    Class::Trap,
-    Class::Bug,
-    Class::Retimed,
-    Class::Apart,
-    Class::Aside,
-    Class::Straggle,
+const CLASSES: [FaultClass; 32] = [
+    FaultClass::Crash,
+    FaultClass::CrashInTurn,
+    FaultClass::CrashSlowLeader,
+    FaultClass::Blackout,
+    FaultClass::Pause,
+    FaultClass::SlowCore,
+    FaultClass::DataLoss,
+    FaultClass::Partition,
+    FaultClass::Bridge,
+    FaultClass::Cut,
+    FaultClass::Link,
+    FaultClass::Clog,
+    FaultClass::Reset,
+    FaultClass::ClockStep,
+    FaultClass::ClockDrift,
+    FaultClass::Transfer,
+    FaultClass::Change,
+    FaultClass::DiskSlow,
+    FaultClass::DiskFull,
+    FaultClass::Disk,
+    FaultClass::DiskGone,
+    FaultClass::Rot,
+    FaultClass::Snapshots,
+    FaultClass::SnapshotRot,
+    FaultClass::SnapshotDisk,
+    FaultClass::CrashInStart,
+    FaultClass::Trap,
+    FaultClass::Bug,
+    FaultClass::Retimed,
+    FaultClass::Apart,
+    FaultClass::Aside,
+    FaultClass::Straggle,
 ];
 
 /// How often each class comes, by profile; the order is that of [`CLASSES`].
@@ -110,7 +112,7 @@ fn weights(plan: &Plan) -> [u64; CLASSES.len()] {
             [2, 1, 1, 0, 1, 1, 0, 1, 0, 1, 0, 0, 1, 0, 0, 2, 2, 0, 0, 0, 0, 0, 2, 0, 0, 1, 0, 1, 0, 1, 1, 0]
         }
         Profile::Swarm => {
-            let mut random = stream(plan.seed, Purpose::Faults, 1);
+            let mut random = stream(plan.seed, RandomPurpose::Faults, 1);
             let mut weights = [0; CLASSES.len()];
             weights.iter_mut().for_each(|weight| {
                 let drawn = 1 + random.below(5);
@@ -123,7 +125,7 @@ fn weights(plan: &Plan) -> [u64; CLASSES.len()] {
 
 /// Whether clocks may go wrong by more than leases stand.
 pub(super) fn clocks_jump(plan: &Plan) -> bool {
-    weights(plan)[CLASSES.iter().position(|class| *class == Class::ClockStep).unwrap_or(0)] > 0
+    weights(plan)[CLASSES.iter().position(|class| *class == FaultClass::ClockStep).unwrap_or(0)] > 0
 }
 
 /// The list of a plan.
@@ -142,17 +144,17 @@ pub fn faults(plan: &Plan, shape: &Shape) -> Vec<Fault> {
 fn draw(plan: &Plan, shape: &Shape) -> Vec<Fault> {
     let weights = weights(plan);
     let total: u64 = weights.iter().sum();
-    let mut times = stream(plan.seed, Purpose::Faults, 0);
+    let mut times = stream(plan.seed, RandomPurpose::Faults, 0);
     let mut faults = Vec::new();
     // Leaders are elected first, in most runs.
-    let mut at = START + if chance(&mut times, 4) { 0 } else { 2 * shape.unit() };
+    let mut at = START + if chance(&mut times, 4) { 0 } else { 2 * shape.election_base() };
     while total > 0 && faults.len() < FAULTS_MAX {
         at += times.below(2 * shape.calm).max(MICROSECOND);
         if at >= plan.faults_end() {
             break;
         }
         let id = FaultId(faults.len() as u32);
-        let mut random = stream(plan.seed, Purpose::Faults, 2 + u64::from(id.0));
+        let mut random = stream(plan.seed, RandomPurpose::Faults, 2 + u64::from(id.0));
         let mut draw = random.below(total);
         let class = CLASSES.iter().zip(weights).find(|(_, weight)| match draw.checked_sub(*weight) {
             Some(left) => {
@@ -169,17 +171,17 @@ fn draw(plan: &Plan, shape: &Shape) -> Vec<Fault> {
 }
 
 /// One fault of a class, with its span.
-fn make(class: Class, shape: &Shape, random: &mut Random) -> (Nanos, FaultKind) {
-    let unit = shape.unit();
-    let down = 20 * MILLISECOND + random.below(5 * unit);
-    let span = within(random, unit / 5..8 * unit);
+fn make(class: FaultClass, shape: &Shape, random: &mut Random) -> (Nanos, FaultKind) {
+    let election_base = shape.election_base();
+    let down = 20 * MILLISECOND + random.below(5 * election_base);
+    let span = within(random, election_base / 5..8 * election_base);
     let node = random.below(840) as u32;
     let other = random.below(840) as u32;
     let group = random.below(1_000_000) as u32;
     let core = random.below(12) as u32;
     match class {
-        Class::Crash => (down, FaultKind::Crash { whom: whom(random), how: how(random) }),
-        Class::CrashInTurn => {
+        FaultClass::Crash => (down, FaultKind::Crash { whom: whom(random), how: how(random) }),
+        FaultClass::CrashInTurn => {
             let point = match random.below(8) {
                 0 => TurnPoint::BeforeTurn,
                 1 => TurnPoint::AfterTurn,
@@ -191,52 +193,58 @@ fn make(class: Class, shape: &Shape, random: &mut Random) -> (Nanos, FaultKind) 
             let how = if chance(random, 2) { Stop::Kill } else { Stop::PowerLoss };
             (down, FaultKind::CrashInTurn { whom: whom(random), point, how })
         }
-        Class::CrashSlowLeader => {
-            let slow = MILLISECOND + random.below(unit / 4);
+        FaultClass::CrashSlowLeader => {
+            let slow = MILLISECOND + random.below(election_base / 4);
             let how = if chance(random, 4) { Stop::Kill } else { Stop::PowerLoss };
             let companion = chance(random, 2).then_some(node);
             (down, FaultKind::CrashSlowLeader { group, slow, how, companion })
         }
-        Class::Blackout => (down, FaultKind::Blackout),
-        Class::Pause => (random.below(4 * unit), FaultKind::Pause { whom: whom(random) }),
-        Class::SlowCore => {
+        FaultClass::Blackout => (down, FaultKind::Blackout),
+        FaultClass::Pause => (random.below(4 * election_base), FaultKind::Pause { whom: whom(random) }),
+        FaultClass::SlowCore => {
             let turn = [100 * MICROSECOND, MILLISECOND, 20 * MILLISECOND][random.below(3) as usize];
             (span, FaultKind::SlowCore { node, core, turn })
         }
-        Class::Spoil if chance(random, 2) => (span, FaultKind::Restore { node }),
-        Class::Spoil => (0, FaultKind::Wipe { node }),
-        Class::Partition => {
-            let ways = [Ways::Both, Ways::Both, Ways::Inward, Ways::Outward][random.below(4) as usize];
+        FaultClass::DataLoss if chance(random, 2) => (span, FaultKind::Restore { node }),
+        FaultClass::DataLoss => (0, FaultKind::Wipe { node }),
+        FaultClass::Partition => {
+            let ways = [CutDirection::Both, CutDirection::Both, CutDirection::Inward, CutDirection::Outward]
+                [random.below(4) as usize];
             let breaks = chance(random, 2);
             (span, FaultKind::Partition { inside: random.next_u64() as u16, ways, breaks })
         }
-        Class::Bridge => (span, FaultKind::Bridge { node, inside: random.next_u64() as u16 }),
-        Class::Apart => {
+        FaultClass::Bridge => (span, FaultKind::Bridge { node, inside: random.next_u64() as u16 }),
+        FaultClass::Apart => {
             // Two nodes may be apart for as long as it takes an operator to find the cable.
             let long = chance(random, 2);
-            let span = if long { within(random, 8 * unit..40 * unit) } else { span };
+            let span = if long { within(random, 8 * election_base..40 * election_base) } else { span };
             (span, FaultKind::Apart { one: node, other, breaks: chance(random, 2) })
         }
-        Class::Aside => {
+        FaultClass::Aside => {
             let after_turn = chance(random, 2);
-            (random.below(4 * unit), FaultKind::Aside { whom: whom(random), core, after_turn })
+            (random.below(4 * election_base), FaultKind::Aside { whom: whom(random), core, after_turn })
         }
-        Class::Straggle => {
+        FaultClass::Straggle => {
             let slow = within(random, 5 * MILLISECOND..100 * MILLISECOND);
-            (within(random, 4 * unit..24 * unit), FaultKind::Straggle { whom: whom(random), slow })
+            (
+                within(random, 4 * election_base..24 * election_base),
+                FaultKind::Straggle { whom: whom(random), slow },
+            )
         }
-        Class::Cut => (span, FaultKind::Cut { from: node, to: other }),
-        Class::Link => (span, FaultKind::Link { from: node, to: other, trouble: link_trouble(random, unit) }),
-        Class::Clog => (span, FaultKind::Clog { from: node, to: other }),
-        Class::Reset => (0, FaultKind::Reset { connection: random.next_u64() as u32 }),
-        Class::ClockStep => (0, FaultKind::ClockStep { node, ahead: random.below(10 * SECOND) }),
-        Class::ClockDrift => {
+        FaultClass::Cut => (span, FaultKind::Cut { from: node, to: other }),
+        FaultClass::Link => {
+            (span, FaultKind::Link { from: node, to: other, trouble: link_trouble(random, election_base) })
+        }
+        FaultClass::Clog => (span, FaultKind::Clog { from: node, to: other }),
+        FaultClass::Reset => (0, FaultKind::Reset { connection: random.next_u64() as u32 }),
+        FaultClass::ClockStep => (0, FaultKind::ClockStep { node, ahead: random.below(10 * SECOND) }),
+        FaultClass::ClockDrift => {
             // Two clocks may differ by the sum: within what leases rest on (5 %).
             (span, FaultKind::ClockDrift { node, ppm: random.below(40_000) as i32 - 20_000 })
         }
-        Class::Transfer => (0, FaultKind::Transfer { group, to: node }),
-        Class::Change => (0, FaultKind::Change { group, choice: random.next_u64() as u32 }),
-        Class::DiskSlow => {
+        FaultClass::Transfer => (0, FaultKind::Transfer { group, to: node }),
+        FaultClass::Change => (0, FaultKind::Change { group, choice: random.next_u64() as u32 }),
+        FaultClass::DiskSlow => {
             let up_to = match random.below(8) {
                 0 => within(random, SECOND..30 * SECOND),
                 1..4 => within(random, 50 * MILLISECOND..SECOND),
@@ -244,55 +252,55 @@ fn make(class: Class, shape: &Shape, random: &mut Random) -> (Nanos, FaultKind) 
             };
             (span, FaultKind::DiskSlow { node, up_to })
         }
-        Class::DiskFull if chance(random, 3) => {
-            (within(random, 8 * unit..40 * unit), FaultKind::DiskFull { node, left: 0 })
+        FaultClass::DiskFull if chance(random, 3) => {
+            (within(random, 8 * election_base..40 * election_base), FaultKind::DiskFull { node, left: 0 })
         }
-        Class::DiskFull => (span, FaultKind::DiskFull { node, left: random.below(64) as u32 * 4096 }),
-        Class::Disk => (0, FaultKind::Disk { node, core, fault: draw_fault(random) }),
-        Class::DiskGone => (0, FaultKind::DiskGone { node }),
-        Class::Rot => {
+        FaultClass::DiskFull => (span, FaultKind::DiskFull { node, left: random.below(64) as u32 * 4096 }),
+        FaultClass::Disk => (0, FaultKind::Disk { node, core, fault: draw_fault(random) }),
+        FaultClass::DiskGone => (0, FaultKind::DiskGone { node }),
+        FaultClass::Rot => {
             let place = random.next_u64() as u32;
             (0, FaultKind::Rot { node, core, place, what: draw_rot(random) })
         }
-        Class::Snapshots => {
+        FaultClass::Snapshots => {
             let count = [1, 4, 1_000][random.below(3) as usize];
             (0, FaultKind::Snapshots { node, group, count })
         }
-        Class::SnapshotRot => {
+        FaultClass::SnapshotRot => {
             let place = random.next_u64() as u32;
             (0, FaultKind::SnapshotRot { node, core, place, what: draw_rot(random) })
         }
-        Class::SnapshotDisk if shape.is_heavy => {
+        FaultClass::SnapshotDisk if shape.is_heavy => {
             let fails = logdrive_wal::Fault::next(OpKind::Write, logdrive_wal::FaultKind::Errno(libc::EIO));
             let fault = logdrive_wal::Fault { times: 1 + random.below(16) as u32, ..fails };
             (0, FaultKind::SnapshotDisk { node, core, fault })
         }
-        Class::SnapshotDisk => (0, FaultKind::SnapshotDisk { node, core, fault: draw_fault(random) }),
-        Class::CrashInStart => {
+        FaultClass::SnapshotDisk => (0, FaultKind::SnapshotDisk { node, core, fault: draw_fault(random) }),
+        FaultClass::CrashInStart => {
             let (operations, times) = (random.below(24) as u16, 1 + random.below(4) as u8);
             let down = 1 + random.below(100 * MILLISECOND);
             (down, FaultKind::CrashInStart { whom: whom(random), how: how(random), operations, times })
         }
-        Class::Bug => {
+        FaultClass::Bug => {
             let kind = [BugKind::Once, BugKind::Here, BugKind::Everywhere][random.below(3) as usize];
             (span, FaultKind::Bug { node, after: random.below(200) as u16, kind })
         }
-        Class::Retimed => {
+        FaultClass::Retimed => {
             let permille = [100, 250, 500][random.below(3) as usize];
             (span, FaultKind::Retimed { node, permille })
         }
-        Class::Trap => {
+        FaultClass::Trap => {
             let what = Trap::ALL[random.below(Trap::ALL.len() as u64) as usize];
             let choice = random.next_u64() as u32;
-            (what.span(unit, random), FaultKind::Trap { group, what, choice })
+            (what.span(election_base, random), FaultKind::Trap { group, what, choice })
         }
     }
 }
 
-fn whom(random: &mut Random) -> Whom {
+fn whom(random: &mut Random) -> FaultTarget {
     match random.below(2) {
-        0 => Whom::Node(random.below(840) as u32),
-        _ => Whom::LeaderOf(random.below(1_000_000) as u32),
+        0 => FaultTarget::Node(random.below(840) as u32),
+        _ => FaultTarget::LeaderOf(random.below(1_000_000) as u32),
     }
 }
 
@@ -300,13 +308,13 @@ fn how(random: &mut Random) -> Stop {
     [Stop::Kill, Stop::PowerLoss, Stop::Clean][random.below(3) as usize]
 }
 
-fn link_trouble(random: &mut Random, unit: Nanos) -> LinkTrouble {
+fn link_trouble(random: &mut Random, election_base: Nanos) -> LinkTrouble {
     let mut trouble = LinkTrouble::default();
     let mut rate = || [0, 0, 10, 100][random.below(4) as usize];
     trouble.lost_permille = rate();
     trouble.twice_permille = rate();
     trouble.overtakes_permille = rate();
     trouble.damaged_permille = rate() / 5;
-    trouble.delay = random.below(unit / 2);
+    trouble.delay = random.below(election_base / 2);
     trouble
 }

@@ -8,7 +8,7 @@ use crate::sim::world::World;
 
 /// Which frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::sim) enum Muted {
+pub(in crate::sim) enum FrameFilter {
     /// In which a node says to another one that it leads a group.
     Leader { from: usize, to: usize, group: GroupId },
     /// That bring a node entries which its disk has lost.
@@ -20,22 +20,22 @@ impl World {
     pub(in crate::sim) fn is_muted(&self, from: usize, to: CoreAt, frame: &[u8]) -> bool {
         self.muted.iter().any(|muted| {
             let is_meant = match *muted {
-                Muted::Leader { from: speaker, to: hearer, .. } => {
+                FrameFilter::Leader { from: speaker, to: hearer, .. } => {
                     (speaker, hearer) == (from, self.node_of(to))
                 }
-                Muted::Repairs { to: hearer } => hearer == self.node_of(to),
+                FrameFilter::Repairs { to: hearer } => hearer == self.node_of(to),
             };
             is_meant && World::read_own(frame).is_ok_and(|frame| self.says(muted, to, &frame))
         })
     }
 
-    fn says(&self, muted: &Muted, to: CoreAt, frame: &FrameView<'_>) -> bool {
+    fn says(&self, muted: &FrameFilter, to: CoreAt, frame: &FrameView<'_>) -> bool {
         match *muted {
-            Muted::Leader { group, .. } => {
+            FrameFilter::Leader { group, .. } => {
                 let (at, slot) = self.home(self.node_of(to), group);
                 at == to && speaks_for(frame, slot.0)
             }
-            Muted::Repairs { .. } => frame.fetched().next().is_some(),
+            FrameFilter::Repairs { .. } => frame.fetched().next().is_some(),
         }
     }
 }

@@ -13,37 +13,37 @@ use logdrive_shard::{GroupId, LogIndex, NodeId, Role, Term};
 use super::promises::is_quorum;
 use crate::sim::clock::Nanos;
 use crate::sim::node::CoreAt;
-use crate::sim::observer::{Broken, ChangedSlot, Observer, Verdict};
+use crate::sim::observer::{ChangedSlot, CheckResult, Observer, Violation};
 use crate::sim::world::World;
 
 /// A group is served again within so many election timeouts of the longest kind.
 const ELECTIONS: Nanos = 10;
 /// Looks at the world in an election timeout.
-const LOOKS: Nanos = 8;
+const POLLS_PER_TIMEOUT: Nanos = 8;
 
 /// What a leader had to get done at a look.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Task {
+struct ProgressTarget {
     term: Term,
     last: LogIndex,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Service {
+struct GroupAvailability {
     /// When it was served last.
     at: Nanos,
-    task: Option<Task>,
+    task: Option<ProgressTarget>,
 }
 
 /// The check.
 #[derive(Default)]
-pub struct Served {
-    looks_at: Nanos,
+pub struct Availability {
+    next_poll_at: Nanos,
     /// Since when each node has been able; `None` if it is not.
-    able: Vec<Option<Nanos>>,
+    healthy: Vec<Option<Nanos>>,
     /// Since when frames come from one node to another: `from * nodes + to`.
-    passes: Vec<Option<Nanos>>,
-    groups: BTreeMap<GroupId, Service>,
+    route_is_clear: Vec<Option<Nanos>>,
+    groups: BTreeMap<GroupId, GroupAvailability>,
     /// When a node was seen last that could not serve a group for want of what the group has; looked at only while it is not served.
     lacked: BTreeMap<(GroupId, usize), Nanos>,
     /// Whether the log of a core has room.
@@ -61,35 +61,35 @@ fn timeout(world: &World) -> Nanos {
     (shard.election_base + shard.election_spread).as_nanos() as Nanos
 }
 
-impl Observer for Served {
+impl Observer for Availability {
     fn name(&self) -> &'static str {
         "service"
     }
 
-    fn opened(&mut self, world: &World, at: CoreAt) -> Verdict {
+    fn opened(&mut self, world: &World, at: CoreAt) -> CheckResult {
         // Nobody may have looked while it was down.
-        if let Some(since) = self.able.get_mut(world.node_of(at)) {
+        if let Some(since) = self.healthy.get_mut(world.node_of(at)) {
             *since = None;
         }
         Ok(())
     }
 
-    fn turned(&mut self, world: &World, _: CoreAt, _: &[ChangedSlot]) -> Verdict {
-        self.look_when_due(world)
+    fn turned(&mut self, world: &World, _: CoreAt, _: &[ChangedSlot]) -> CheckResult {
+        self.maybe_poll(world)
     }
 
-    fn frame_left(&mut self, world: &World, _: CoreAt, _: CoreAt, _: &FrameView<'_>) -> Verdict {
-        self.look_when_due(world)
+    fn frame_left(&mut self, world: &World, _: CoreAt, _: CoreAt, _: &FrameView<'_>) -> CheckResult {
+        self.maybe_poll(world)
     }
 }
 
-impl Served {
-    fn look_when_due(&mut self, world: &World) -> Verdict {
-        if world.now() < self.looks_at {
+impl Availability {
+    fn maybe_poll(&mut self, world: &World) -> CheckResult {
+        if world.now() < self.next_poll_at {
             return Ok(());
         }
         let timeout = timeout(world);
-        self.looks_at = world.now() + timeout / LOOKS;
+        self.next_poll_at = world.now() + timeout / POLLS_PER_TIMEOUT;
         self.look_at_nodes(world, timeout);
         for group in world.groups() {
             self.look_at(world, group, ELECTIONS * timeout)?;
@@ -99,8 +99,8 @@ impl Served {
 
     fn look_at_nodes(&mut self, world: &World, timeout: Nanos) {
         let (nodes, now) = (world.nodes(), world.now());
-        self.able.resize(nodes, None);
-        self.passes.resize(nodes * nodes, None);
+        self.healthy.resize(nodes, None);
+        self.route_is_clear.resize(nodes * nodes, None);
         for node in 0..nodes {
             let mut can_write = true;
             for at in world.cores_of(node) {
@@ -109,18 +109,18 @@ impl Served {
                 self.takes_writes.insert(at, takes);
                 can_write &= takes && status.is_some_and(|it| !it.making_way && !it.disk_failing);
             }
-            let able = world.is_able(node, timeout / LOOKS) && can_write;
-            keep(&mut self.able[node], able, now);
+            let healthy = world.is_healthy(node, timeout / POLLS_PER_TIMEOUT) && can_write;
+            keep(&mut self.healthy[node], healthy, now);
             for to in (0..nodes).filter(|&to| to != node) {
-                keep(&mut self.passes[node * nodes + to], world.passes(node, to), now);
+                keep(&mut self.route_is_clear[node * nodes + to], world.route_is_clear(node, to), now);
             }
         }
     }
 
-    fn look_at(&mut self, world: &World, group: GroupId, limit: Nanos) -> Verdict {
+    fn look_at(&mut self, world: &World, group: GroupId, limit: Nanos) -> CheckResult {
         let now = world.now();
         let task = self.task_of(world, group);
-        let service = self.groups.entry(group).or_insert(Service { at: now, task: None });
+        let service = self.groups.entry(group).or_insert(GroupAvailability { at: now, task: None });
         if task.is_some_and(|(task, applied)| {
             service.task.is_some_and(|before| before.term == task.term && applied >= before.last)
         }) {
@@ -140,17 +140,18 @@ impl Served {
         let Some(quorum) = self.find_quorum(world, group, begin) else { return Ok(()) };
         let who: Vec<NodeId> = quorum.iter().map(|&node| NodeId(node as u32 + 1)).collect();
         let what = format!("nodes {who:?} could serve it for {} ms, and do not", limit / 1_000_000);
-        Err(Broken::new("a quorum in contact that can write has a leader that works", what).in_group(group))
+        Err(Violation::new("a quorum in contact that can write has a leader that works", what)
+            .in_group(group))
     }
 
     /// What the group's leader has to get done, and up to where it has applied; `None` if nobody leads who could answer.
-    fn task_of(&self, world: &World, group: GroupId) -> Option<(Task, LogIndex)> {
+    fn task_of(&self, world: &World, group: GroupId) -> Option<(ProgressTarget, LogIndex)> {
         let leader = world.leader_of(group)?;
         let (at, slot) = world.home(leader, group);
         let summary = world.summaries(at).get(slot.0 as usize)?;
         let takes_writes = self.takes_writes.get(&at).is_some_and(|takes| *takes);
         let works = summary.role == Role::Leader && takes_writes && world.responds(leader);
-        works.then_some((Task { term: summary.term, last: summary.last }, summary.applied))
+        works.then_some((ProgressTarget { term: summary.term, last: summary.last }, summary.applied))
     }
 
     /// Members that have been able, had all of the group, and have heard each other, since `begin`, and are a quorum of all configurations that
@@ -159,13 +160,14 @@ impl Served {
         let nodes = world.nodes();
         let is_old = |since: Option<Nanos>| since.is_some_and(|since| since <= begin);
         let is_whole = |node: usize| self.lacked.get(&(group, node)).is_none_or(|lacked| *lacked < begin);
-        let able: Vec<usize> = (0..nodes).filter(|&node| is_old(self.able[node]) && is_whole(node)).collect();
-        let is_voter = |node: &usize| able.iter().any(|&other| counts_on(world, group, other, *node));
-        let able: Vec<usize> = able.iter().copied().filter(is_voter).collect();
-        let hears = |from: usize, to: usize| from == to || is_old(self.passes[from * nodes + to]);
-        (1..1_u32 << able.len()).rev().find_map(|choice| {
+        let healthy: Vec<usize> =
+            (0..nodes).filter(|&node| is_old(self.healthy[node]) && is_whole(node)).collect();
+        let is_voter = |node: &usize| healthy.iter().any(|&other| counts_on(world, group, other, *node));
+        let healthy: Vec<usize> = healthy.iter().copied().filter(is_voter).collect();
+        let hears = |from: usize, to: usize| from == to || is_old(self.route_is_clear[from * nodes + to]);
+        (1..1_u32 << healthy.len()).rev().find_map(|choice| {
             let chosen: Vec<usize> =
-                (0..able.len()).filter(|at| choice >> at & 1 == 1).map(|at| able[at]).collect();
+                (0..healthy.len()).filter(|at| choice >> at & 1 == 1).map(|at| healthy[at]).collect();
             let in_contact = chosen.iter().all(|&from| chosen.iter().all(|&to| hears(from, to)));
             (in_contact && are_quorum(world, group, &chosen)).then_some(chosen)
         })

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use super::clock::MILLISECOND;
 use super::faults::{BugKind, Stop};
 use super::machine::Bug;
-use super::observer::Verdict;
+use super::observer::CheckResult;
 use super::world::World;
 
 impl World {
@@ -24,7 +24,7 @@ impl World {
     }
 
     /// A program without the bug is started, wherever it was.
-    pub(super) fn repair(&mut self, node: usize) -> Verdict {
+    pub(super) fn repair(&mut self, node: usize) -> CheckResult {
         let bug = Rc::clone(&self.nodes[node].program.borrow());
         let was_met = bug.has_struck();
         for of in 0..self.nodes.len() {
@@ -35,7 +35,7 @@ impl World {
             if was_met && self.nodes[of].is_up {
                 self.reach("programs repaired");
                 self.stop_node(of, Stop::Kill)?;
-                let pause = 20 * MILLISECOND + self.random.strike.below(100 * MILLISECOND);
+                let pause = 20 * MILLISECOND + self.random.fault_effects.below(100 * MILLISECOND);
                 self.start_later(of, pause);
             }
         }
@@ -43,10 +43,10 @@ impl World {
     }
 
     /// A node is started again, with times that are so many thousandths of those of the others.
-    pub(super) fn start_with_times(&mut self, node: usize, permille: u16) -> Verdict {
-        self.nodes[node].times_permille = permille;
-        if self.nodes[node].is_up && !self.nodes[node].is_spoiled {
-            let how = if self.random.strike.below(2) == 0 { Stop::Kill } else { Stop::Clean };
+    pub(super) fn restart_with_timeouts(&mut self, node: usize, permille: u16) -> CheckResult {
+        self.nodes[node].timeouts_permille = permille;
+        if self.nodes[node].is_up && !self.nodes[node].has_lost_data {
+            let how = if self.random.fault_effects.below(2) == 0 { Stop::Kill } else { Stop::Clean };
             self.stop_node(node, how)?;
             self.start_later(node, MILLISECOND);
         }

@@ -5,12 +5,12 @@ use logdrive::wire::{EntryKind, FrameView};
 use logdrive_shard::{GroupId, SessionEntry, SessionOp};
 
 use crate::sim::node::CoreAt;
-use crate::sim::observer::{Observer, Verdict, ensure};
+use crate::sim::observer::{CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
 /// The check of what travels.
 #[derive(Default)]
-pub struct OwnBytes;
+pub struct GroupIsolation;
 
 /// The attempt that a payload is of; `None` if it is of none, as a new session.
 fn attempt_of(kind: EntryKind, payload: &[u8]) -> Option<u64> {
@@ -26,12 +26,12 @@ fn attempt_of(kind: EntryKind, payload: &[u8]) -> Option<u64> {
 }
 
 /// Judges a payload in something that is of `group`; `group_of` knows the group of an attempt.
-pub(super) fn judge(
+pub(super) fn check(
     kind: EntryKind,
     payload: &[u8],
     group: GroupId,
     group_of: impl FnOnce(u64) -> Option<GroupId>,
-) -> Verdict {
+) -> CheckResult {
     let Some(attempt) = attempt_of(kind, payload) else { return Ok(()) };
     let proposed = group_of(attempt);
     ensure(proposed == Some(group), "no group reads another group's bytes", || {
@@ -41,20 +41,20 @@ pub(super) fn judge(
 
 /// The group that an attempt was made in.
 pub(super) fn group_of(world: &World, attempt: u64) -> Option<GroupId> {
-    let known = (attempt as usize) < world.history().attempts.len();
-    known.then(|| world.history().op_of(attempt).group)
+    let known = (attempt as usize) < world.client_history().attempts.len();
+    known.then(|| world.client_history().op_of(attempt).group)
 }
 
-impl Observer for OwnBytes {
+impl Observer for GroupIsolation {
     fn name(&self) -> &'static str {
         "own bytes"
     }
 
-    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> Verdict {
+    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
         for (address, _, entries) in frame.appends().chain(frame.fetched()) {
             let Some(group) = world.group_at(to, address.slot) else { continue };
             for (kind, payload) in entries {
-                judge(kind, payload, group, |attempt| group_of(world, attempt))
+                check(kind, payload, group, |attempt| group_of(world, attempt))
                     .map_err(|broken| broken.in_group(group).on_node(world.node_id(from)))?;
             }
         }
@@ -71,12 +71,12 @@ mod tests {
         let group_of = |attempt| (attempt == 7).then_some(GroupId(3));
         let mut payload = 7_u64.to_le_bytes().to_vec();
         payload.extend_from_slice(b"padding");
-        judge(EntryKind::Payload, &payload, GroupId(3), group_of).unwrap();
-        judge(EntryKind::Config, &payload, GroupId(4), group_of).unwrap();
-        let broken = judge(EntryKind::Payload, &payload, GroupId(4), group_of).unwrap_err();
+        check(EntryKind::Payload, &payload, GroupId(3), group_of).unwrap();
+        check(EntryKind::Config, &payload, GroupId(4), group_of).unwrap();
+        let broken = check(EntryKind::Payload, &payload, GroupId(4), group_of).unwrap_err();
         assert_eq!(broken.assertion, "no group reads another group's bytes");
         payload[0] = 8;
-        let broken = judge(EntryKind::Payload, &payload, GroupId(3), group_of).unwrap_err();
+        let broken = check(EntryKind::Payload, &payload, GroupId(3), group_of).unwrap_err();
         assert_eq!(broken.assertion, "no group reads another group's bytes");
     }
 }

@@ -12,7 +12,7 @@ use logdrive_shard::GroupId;
 use crate::sim::clock::{MILLISECOND, Nanos, SECOND};
 use crate::sim::faults::{Fault, FaultKind};
 use crate::sim::node::CoreAt;
-use crate::sim::observer::{ChangedSlot, Observer, Verdict, ensure};
+use crate::sim::observer::{ChangedSlot, CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
 /// Room is made within this time: snapshots are taken, files of them written, and leaders given away.
@@ -21,11 +21,11 @@ const PATIENCE: Nanos = 10 * SECOND;
 /// A trouble is over when there was room for so long, and nobody was refused.
 const CALM: Nanos = PATIENCE / 2;
 /// How often logs are looked at while groups are refused.
-const LOOK: Nanos = 100 * MILLISECOND;
+const POLL_INTERVAL: Nanos = 100 * MILLISECOND;
 
 /// A group of which every write was refused.
 #[derive(Clone, Copy, Debug)]
-struct Trouble {
+struct RefusalPeriod {
     since: Nanos,
     /// The logs are full, and not the group's part of them, which nothing tells of.
     is_of_logs: bool,
@@ -33,7 +33,7 @@ struct Trouble {
     room_since: Option<Nanos>,
 }
 
-impl Trouble {
+impl RefusalPeriod {
     /// Whether it is over, as far as a look at the logs tells.
     fn ends(&mut self, has_room: bool, now: Nanos) -> bool {
         self.room_since = (has_room && self.is_of_logs).then(|| self.room_since.unwrap_or(now));
@@ -43,9 +43,9 @@ impl Trouble {
 
 /// The check.
 #[derive(Default)]
-pub struct Refused {
-    troubles: BTreeMap<GroupId, Trouble>,
-    looks_at: Nanos,
+pub struct SpaceRefusals {
+    periods: BTreeMap<GroupId, RefusalPeriod>,
+    next_poll_at: Nanos,
     /// When disks are well again, as far as is known.
     disks_are_well_from: Nanos,
 }
@@ -66,19 +66,19 @@ fn has_room(world: &World, group: GroupId) -> bool {
         .all(|node| world.core(world.home(node, group).0).is_some_and(|core| !core.status().log_out_of_space))
 }
 
-fn judge(since: Nanos, well_from: Nanos, now: Nanos) -> Verdict {
+fn check(since: Nanos, well_from: Nanos, now: Nanos) -> CheckResult {
     let since = since.max(well_from);
     ensure(now < since.saturating_add(PATIENCE), "healthy groups are not refused for want of room", || {
         format!("no write was taken for {} s", now.saturating_sub(since) / SECOND)
     })
 }
 
-impl Observer for Refused {
+impl Observer for SpaceRefusals {
     fn name(&self) -> &'static str {
         "refused"
     }
 
-    fn struck(&mut self, world: &World, fault: &Fault) -> Verdict {
+    fn struck(&mut self, world: &World, fault: &Fault) -> CheckResult {
         let is_of_disks = matches!(
             fault.what,
             FaultKind::DiskSlow { .. }
@@ -98,28 +98,28 @@ impl Observer for Refused {
         Ok(())
     }
 
-    fn turned(&mut self, world: &World, _: CoreAt, _: &[ChangedSlot]) -> Verdict {
+    fn turned(&mut self, world: &World, _: CoreAt, _: &[ChangedSlot]) -> CheckResult {
         let now = world.now();
-        if now >= self.looks_at && !self.troubles.is_empty() {
-            self.looks_at = now + LOOK;
-            self.troubles.retain(|group, trouble| !trouble.ends(has_room(world, *group), now));
+        if now >= self.next_poll_at && !self.periods.is_empty() {
+            self.next_poll_at = now + POLL_INTERVAL;
+            self.periods.retain(|group, period| !period.ends(has_room(world, *group), now));
         }
         Ok(())
     }
 
-    fn answered(&mut self, world: &World, attempt: u64, _reply: &[u8]) -> Verdict {
-        let op = world.history().op_of(attempt);
+    fn answered(&mut self, world: &World, attempt: u64, _reply: &[u8]) -> CheckResult {
+        let op = world.client_history().op_of(attempt);
         let group = op.group;
-        match world.history().attempts[attempt as usize].answer {
+        match world.client_history().attempts[attempt as usize].answer {
             Some(Ok(_)) if op.kind.is_write() => {
-                self.troubles.remove(&group);
+                self.periods.remove(&group);
                 Ok(())
             }
             Some(Err(error)) if lacks_room(error) => {
                 let is_of_logs = matches!(error, Error::OutOfSpace { .. });
-                let since = self.troubles.get(&group).map_or(world.now(), |trouble| trouble.since);
-                self.troubles.insert(group, Trouble { since, is_of_logs, room_since: None });
-                judge(since, self.disks_are_well_from, world.now()).map_err(|broken| broken.in_group(group))
+                let since = self.periods.get(&group).map_or(world.now(), |period| period.since);
+                self.periods.insert(group, RefusalPeriod { since, is_of_logs, room_since: None });
+                check(since, self.disks_are_well_from, world.now()).map_err(|broken| broken.in_group(group))
             }
             _ => Ok(()),
         }
@@ -132,19 +132,19 @@ mod tests {
 
     #[test]
     fn whoever_is_refused_for_long_while_disks_are_well_is_seen() {
-        assert!(judge(0, 0, PATIENCE - 1).is_ok() && judge(0, 5, PATIENCE).is_ok());
-        assert_eq!(judge(0, 5, PATIENCE + 5).unwrap_err().what, "no write was taken for 10 s");
+        assert!(check(0, 0, PATIENCE - 1).is_ok() && check(0, 5, PATIENCE).is_ok());
+        assert_eq!(check(0, 5, PATIENCE + 5).unwrap_err().what, "no write was taken for 10 s");
         let why = |why| Error::Busy { why, retry_after: std::time::Duration::ZERO };
         assert!(lacks_room(why(Busy::GroupLog)) && !lacks_room(why(Busy::GroupUncommitted)));
     }
     #[test]
     fn a_trouble_is_over_after_long_with_room_and_not_when_room_comes_and_goes() {
-        let of_logs = Trouble { since: 0, is_of_logs: true, room_since: None };
-        let mut trouble = of_logs;
-        assert!(!trouble.ends(true, 1) && !trouble.ends(true, CALM) && trouble.ends(true, CALM + 1));
-        let mut trouble = of_logs;
-        assert!(!trouble.ends(true, 1) && !trouble.ends(false, CALM) && !trouble.ends(true, CALM + 1));
-        let mut trouble = Trouble { is_of_logs: false, ..of_logs };
-        assert!(!trouble.ends(true, 1) && !trouble.ends(true, 10 * CALM), "nothing tells of its own part");
+        let of_logs = RefusalPeriod { since: 0, is_of_logs: true, room_since: None };
+        let mut period = of_logs;
+        assert!(!period.ends(true, 1) && !period.ends(true, CALM) && period.ends(true, CALM + 1));
+        let mut period = of_logs;
+        assert!(!period.ends(true, 1) && !period.ends(false, CALM) && !period.ends(true, CALM + 1));
+        let mut period = RefusalPeriod { is_of_logs: false, ..of_logs };
+        assert!(!period.ends(true, 1) && !period.ends(true, 10 * CALM), "nothing tells of its own part");
     }
 }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::clock::{Nanos, SECOND};
+use super::fault_schedule::FAULTS_MAX;
 use super::faults::{Fault, FaultKind};
-use super::mix::FAULTS_MAX;
 
 /// Bytes of a file of faults, at most.
 const FILE_BYTES_MAX: u64 = 64 << 20;
@@ -185,7 +185,7 @@ pub(super) enum DiskFaultKindText {
 
 #[cfg(test)]
 mod tests {
-    use super::super::mix;
+    use super::super::fault_schedule;
     use super::super::plan::{Plan, Profile};
     use super::super::shape::Shape;
     use super::*;
@@ -196,7 +196,7 @@ mod tests {
         let path = directory.path().join("faults");
         for profile in Profile::ALL {
             let plan = Plan { ticks: 60_000, ..Plan::new(profile, 3) };
-            let faults = mix::faults(&plan, &Shape::of(&plan));
+            let faults = fault_schedule::faults(&plan, &Shape::of(&plan));
             assert!(!faults.is_empty());
             FaultList::write(&path, "two\nlines", &faults).unwrap();
             assert_eq!(*FaultList::read(&path).unwrap().faults, *faults);

@@ -6,12 +6,12 @@ use logdrive::wire::EntryKind;
 use logdrive_shard::{GroupId, LogIndex, NodeId, Term};
 use logdrive_wal::offline::{Record, RecordKind};
 
-use super::agreed::Agreed;
-use crate::sim::observer::{Verdict, ensure};
+use super::log_agreement::AgreedLog;
+use crate::sim::observer::{CheckResult, ensure};
 
 /// An entry, without its bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct EntryDigest {
     /// Its term.
     pub(super) term: Term,
     /// Its kind.
@@ -39,7 +39,7 @@ pub(super) fn kind_of(record: &Record<'_>) -> EntryKind {
 
 /// The durable part of a member.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Member {
+pub(super) struct DurableMember {
     /// How often the group began anew here.
     life: u32,
     /// Entries up to here are given up.
@@ -49,7 +49,7 @@ pub(super) struct Member {
     /// A snapshot that is durable stands for everything up to here. It may be ahead of the log: one that was installed.
     snapshot: u64,
     /// From the one after `compacted` on, each with its place in the log.
-    entries: VecDeque<(Entry, u64)>,
+    entries: VecDeque<(EntryDigest, u64)>,
     /// Places of entries that are being written again; they count all together.
     copies: Vec<(u64, u64)>,
     /// Term and vote, and where they are.
@@ -59,7 +59,7 @@ pub(super) struct Member {
     /// The member's disk lost something: what it promised before does not bind it, it has to ask.
     pub(super) in_doubt: bool,
     /// The entries of the log before this one in the same life, until it is known where this one begins.
-    left: Vec<(LogIndex, Entry)>,
+    left: Vec<(LogIndex, EntryDigest)>,
     /// The last entry of the replica that was here before, if that was buried.
     buried_last: LogIndex,
     /// Compared with what is committed up to here.
@@ -68,7 +68,7 @@ pub(super) struct Member {
     config: u64,
 }
 
-impl Member {
+impl DurableMember {
     /// How often the group began anew here.
     pub(super) fn life(&self) -> u32 {
         self.life
@@ -100,7 +100,7 @@ impl Member {
     }
 
     /// An entry.
-    pub(super) fn entry(&self, index: LogIndex) -> Option<Entry> {
+    pub(super) fn entry(&self, index: LogIndex) -> Option<EntryDigest> {
         let place = index.0.checked_sub(self.compacted + 1)?;
         self.entries.get(usize::try_from(place).ok()?).map(|(entry, _)| *entry)
     }
@@ -132,12 +132,12 @@ impl Member {
     }
 
     /// All entries.
-    pub(super) fn entries(&self) -> impl Iterator<Item = (LogIndex, Entry)> {
+    pub(super) fn entries(&self) -> impl Iterator<Item = (LogIndex, EntryDigest)> {
         (self.compacted + 1..).map(LogIndex).zip(self.entries.iter().map(|(entry, _)| *entry))
     }
 
     /// A record of the group became durable.
-    pub(super) fn take(&mut self, agreed: &mut Agreed, life: u32, record: &Record<'_>) -> Verdict {
+    pub(super) fn take(&mut self, agreed: &mut AgreedLog, life: u32, record: &Record<'_>) -> CheckResult {
         if life < self.life {
             return Ok(());
         }
@@ -146,14 +146,20 @@ impl Member {
             let is_new_log = life >> 16 == self.life >> 16;
             let left = if is_new_log { self.entries().collect() } else { Vec::new() };
             let buried_last = if is_new_log { self.buried_last } else { self.last() };
-            let Member { term, vote, snapshot, .. } = *self;
-            *self = Member { life, term, vote, snapshot, left, buried_last, ..Member::default() };
+            let DurableMember { term, vote, snapshot, .. } = *self;
+            *self =
+                DurableMember { life, term, vote, snapshot, left, buried_last, ..DurableMember::default() };
         }
         match record.kind {
             RecordKind::Entry => {
                 let kind = kind_of(record);
                 let crc = crc32c::crc32c(record.payload);
-                self.append(agreed, record.index, Entry { term: Term(record.tag), kind, crc }, record.lsn)
+                self.append(
+                    agreed,
+                    record.index,
+                    EntryDigest { term: Term(record.tag), kind, crc },
+                    record.lsn,
+                )
             }
             RecordKind::State => self.put_state(record.payload, record.lsn),
             RecordKind::StateCopy => {
@@ -206,7 +212,7 @@ impl Member {
         }
     }
 
-    fn append(&mut self, agreed: &mut Agreed, index: u64, entry: Entry, at: u64) -> Verdict {
+    fn append(&mut self, agreed: &mut AgreedLog, index: u64, entry: EntryDigest, at: u64) -> CheckResult {
         let last = self.log_last().0;
         if index > last + 1 {
             // Behind a snapshot.
@@ -242,7 +248,7 @@ impl Member {
     }
 
     /// The bytes that all versions begin with: history (4) at 4, term (8), commit (8), vote (4).
-    fn put_state(&mut self, blob: &[u8], at: u64) -> Verdict {
+    fn put_state(&mut self, blob: &[u8], at: u64) -> CheckResult {
         let term = blob.get(8..16).and_then(|bytes| Some(u64::from_le_bytes(bytes.try_into().ok()?)));
         let vote = blob.get(24..28).and_then(|bytes| Some(u32::from_le_bytes(bytes.try_into().ok()?)));
         let (Some(term), Some(vote)) = (term.map(Term), vote.map(NodeId)) else {
@@ -272,11 +278,11 @@ impl Member {
     /// entries or a snapshot.
     pub(super) fn commits(
         &mut self,
-        agreed: &mut Agreed,
+        agreed: &mut AgreedLog,
         commit: LogIndex,
         first: LogIndex,
         term_at: impl Fn(LogIndex) -> Option<Term>,
-    ) -> Verdict {
+    ) -> CheckResult {
         let end = commit.min(self.log_last()).0;
         // What a snapshot stands for may be something else than what is still in a log whose end is on its way to the disk.
         let from = self.compared.max(self.compacted).max(self.snapshot).max(first.0.saturating_sub(1));
@@ -296,13 +302,13 @@ impl Member {
 pub(super) mod tests {
     use super::*;
 
-    pub(in super::super) fn entry(term: u64, crc: u32) -> Entry {
-        Entry { term: Term(term), kind: EntryKind::Payload, crc }
+    pub(in super::super) fn entry(term: u64, crc: u32) -> EntryDigest {
+        EntryDigest { term: Term(term), kind: EntryKind::Payload, crc }
     }
 
     /// A member with entries of these terms, their checksums equal to their indexes.
-    pub(in super::super) fn member(agreed: &mut Agreed, terms: &[u64]) -> Member {
-        let mut member = Member::default();
+    pub(in super::super) fn member(agreed: &mut AgreedLog, terms: &[u64]) -> DurableMember {
+        let mut member = DurableMember::default();
         for (index, &term) in (1..).zip(terms) {
             member.append(agreed, index, entry(term, index as u32), index * 100).unwrap();
         }
@@ -319,7 +325,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_term_or_a_vote_that_goes_back_is_seen() {
-        let mut member = Member::default();
+        let mut member = DurableMember::default();
         for (term, vote) in [(1, 0), (1, 2), (1, 2), (3, 1)] {
             member.put_state(&state(term, vote), 0).unwrap();
         }
@@ -332,7 +338,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_committed_entry_that_is_replaced_is_seen() {
-        let mut agreed = Agreed::default();
+        let mut agreed = AgreedLog::default();
         let mut member = member(&mut agreed, &[1, 1, 1]);
         member.commits(&mut agreed, LogIndex(2), LogIndex(1), |_| None).unwrap();
         member.clone().append(&mut agreed, 3, entry(2, 9), 0).unwrap();
@@ -354,7 +360,7 @@ pub(super) mod tests {
 
     #[test]
     fn places_follow_entries_that_are_compacted_and_written_again() {
-        let mut agreed = Agreed::default();
+        let mut agreed = AgreedLog::default();
         let mut member = member(&mut agreed, &[1, 1, 2]);
         assert_eq!(member.needs_from(), Some(100));
         member.compact(1);

@@ -6,20 +6,20 @@ use logdrive::wire::FrameView;
 use logdrive_shard::{NodeId, Role, Term};
 
 use crate::sim::node::CoreAt;
-use crate::sim::observer::{Observer, Verdict, ensure};
+use crate::sim::observer::{CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
 /// A refusal that is about to be taken by somebody who rehearses in an earlier term.
 #[derive(Clone, Copy, Debug)]
-struct Refusal {
+struct PreVoteRejection {
     slot: Slot,
     term: Term,
 }
 
 /// The check.
 #[derive(Default)]
-pub struct Rehearsals {
-    refusals: Vec<Refusal>,
+pub struct PreVotes {
+    refusals: Vec<PreVoteRejection>,
 }
 
 /// Whether the frame has nothing else for the slot that could make the member a follower.
@@ -37,19 +37,19 @@ fn is_all_for(frame: &FrameView<'_>, slot: u32) -> bool {
         && frame.replica_news().next().is_none()
 }
 
-fn asks_again(role: Role, leader: NodeId, refusal: Term, before: Term) -> Verdict {
+fn asks_again(role: Role, leader: NodeId, refusal: Term, before: Term) -> CheckResult {
     let gave_up = role == Role::Follower && !leader.is_some();
     ensure(!gave_up, "whoever is refused for its term asks again at once", || {
         format!("rehearsed in {before}, was refused in {refusal}, and does nothing")
     })
 }
 
-impl Observer for Rehearsals {
+impl Observer for PreVotes {
     fn name(&self) -> &'static str {
         "rehearsals"
     }
 
-    fn frame_comes(&mut self, world: &World, _from: CoreAt, to: CoreAt, bytes: &[u8]) -> Verdict {
+    fn frame_comes(&mut self, world: &World, _from: CoreAt, to: CoreAt, bytes: &[u8]) -> CheckResult {
         self.refusals.clear();
         let (Some(core), Ok(frame)) = (world.core(to), World::read_own(bytes)) else { return Ok(()) };
         for (address, vote) in frame.vote_replies().filter(|(_, vote)| !vote.granted) {
@@ -57,16 +57,16 @@ impl Observer for Rehearsals {
             if (address.slot as usize) < world.groups_of(to).len() && is_all_for(&frame, address.slot) {
                 let raft = core.group_status(slot).raft;
                 if raft.role == Role::PreCandidate && raft.term < vote.term {
-                    self.refusals.push(Refusal { slot, term: raft.term });
+                    self.refusals.push(PreVoteRejection { slot, term: raft.term });
                 }
             }
         }
         Ok(())
     }
 
-    fn frame_taken(&mut self, world: &World, _from: CoreAt, to: CoreAt, _bytes: &[u8]) -> Verdict {
+    fn frame_taken(&mut self, world: &World, _from: CoreAt, to: CoreAt, _bytes: &[u8]) -> CheckResult {
         let Some(core) = world.core(to) else { return Ok(()) };
-        for Refusal { slot, term } in std::mem::take(&mut self.refusals) {
+        for PreVoteRejection { slot, term } in std::mem::take(&mut self.refusals) {
             let status = core.group_status(slot);
             if status.raft.term > term {
                 asks_again(status.raft.role, status.raft.leader, status.raft.term, term)

@@ -8,8 +8,8 @@ use logdrive::snapshot::SnapshotFileSettings;
 use logdrive_shard::{GroupId, LogIndex, NodeId, Random};
 
 use super::clock::{MILLISECOND, Nanos};
-use super::observer::{Broken, Verdict};
-use super::ops::OpKind;
+use super::observer::{CheckResult, Violation};
+use super::ops::ClientOpKind;
 use super::plan::Plan;
 use super::random::chance;
 use super::shape::Shape;
@@ -24,7 +24,7 @@ const LARGE_BYTES: u64 = 8_000;
 /// Writes that a group gets just after it has lost its quorum.
 const ORPHANED_WRITES: u32 = 400;
 /// How often the members that catch up are looked at.
-const LOOK: Nanos = 20 * MILLISECOND;
+const POLL_INTERVAL: Nanos = 20 * MILLISECOND;
 
 /// Turns the shape of an ordinary run into that of a heavy one.
 pub(super) fn reshape(shape: &mut Shape, plan: &Plan, random: &mut Random) {
@@ -54,9 +54,10 @@ impl World {
 
     /// Whether a group has two voters and one of them is lost. It owes no service.
     pub(super) fn is_orphaned(&self, group: GroupId) -> bool {
-        let is_lost = |voter: &NodeId| !self.is_well(voter.0 as usize - 1);
-        let homes =
-            (0..self.nodes.len()).filter(|&node| self.is_well(node)).map(|node| self.home(node, group));
+        let is_lost = |voter: &NodeId| !self.is_participating(voter.0 as usize - 1);
+        let homes = (0..self.nodes.len())
+            .filter(|&node| self.is_participating(node))
+            .map(|node| self.home(node, group));
         let known = homes.filter_map(|(at, slot)| Some(self.core(at)?.membership(slot)));
         let voters = known
             .max_by_key(|(membership, index)| (*index, !membership.is_empty()))
@@ -65,20 +66,21 @@ impl World {
     }
 
     /// Leaders that have just lost their quorum, and do not know yet, get as many writes as they take.
-    pub(super) fn flood_orphans(&mut self) -> Verdict {
+    pub(super) fn flood_orphans(&mut self) -> CheckResult {
         for group in self.groups() {
-            let leader = self.leader_of(group).filter(|&node| self.is_well(node) && self.is_orphaned(group));
+            let leader =
+                self.leader_of(group).filter(|&node| self.is_participating(node) && self.is_orphaned(group));
             let Some(leader) = leader else { continue };
             self.reach("groups orphaned with entries");
             for _ in 0..ORPHANED_WRITES {
-                self.ask(OpKind::Propose, group, self.nodes[leader].id)?;
+                self.ask(ClientOpKind::Propose, group, self.nodes[leader].id)?;
             }
         }
         Ok(())
     }
 
     /// With every group led, a group of two loses its follower and is flooded. The others must go on until that node comes back.
-    pub(super) fn orphan_a_group(&mut self) -> Verdict {
+    pub(super) fn orphan_a_group(&mut self) -> CheckResult {
         let pair = self.groups().find(|&group| self.shape.is_heavy && self.founders(group).len() == 2);
         let Some((group, leader)) = pair.and_then(|group| Some((group, self.leader_of(group)?))) else {
             return Ok(());
@@ -88,22 +90,22 @@ impl World {
         };
         self.pause(follower, Nanos::MAX);
         self.flood_orphans()?;
-        self.come_to_rest()?;
+        self.load_then_settle()?;
         self.heal_the_rest()?;
         self.settle(self.longest_heal())
     }
 
     /// Runs under load until every member that is well has applied what is committed now.
-    pub(super) fn catch_up_under_load(&mut self, limit: Nanos) -> Verdict {
+    pub(super) fn catch_up_under_load(&mut self, limit: Nanos) -> CheckResult {
         let end = self.now + limit;
         for group in self.groups() {
             let wanted = self.applied_by_members(group).max();
             while !self.is_orphaned(group) && self.applied_by_members(group).min() < wanted {
                 if self.now >= end {
                     let what = format!("not within {} ms", limit / MILLISECOND);
-                    return Err(Broken::new("members catch up under load", what).in_group(group));
+                    return Err(Violation::new("members catch up under load", what).in_group(group));
                 }
-                self.run_for(LOOK)?;
+                self.run_for(POLL_INTERVAL)?;
             }
         }
         Ok(())
@@ -112,7 +114,7 @@ impl World {
     /// The applied index of each member that is well. In heavy runs the members are the founders.
     fn applied_by_members(&self, group: GroupId) -> impl Iterator<Item = LogIndex> {
         let members = self.founders(group).iter().map(|node| node.0 as usize - 1);
-        members.filter(|&node| self.is_well(node)).filter_map(move |node| {
+        members.filter(|&node| self.is_participating(node)).filter_map(move |node| {
             let (at, slot) = self.home(node, group);
             Some(self.core(at)?.applied(slot))
         })

@@ -18,7 +18,7 @@ use super::world::World;
 
 /// A damaged block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Damage {
+pub(super) struct DamagedBlock {
     /// What was done to it.
     pub(super) what: &'static str,
     /// In this boot of its node.
@@ -27,9 +27,9 @@ pub(super) struct Damage {
 
 /// Where damage is.
 #[derive(Debug, Default)]
-pub(super) struct Atlas {
+pub(super) struct DamageTracker {
     /// By core (over all nodes), file, and block in it.
-    blocks: BTreeMap<(usize, String, u64), Damage>,
+    blocks: BTreeMap<(usize, String, u64), DamagedBlock>,
     /// Nodes that had damage at any time.
     lied: Vec<bool>,
 }
@@ -39,7 +39,7 @@ impl World {
     pub(super) fn may_damage(&self, node: usize) -> bool {
         let others_are_whole = (0..self.nodes.len())
             .filter(|&other| other != node)
-            .all(|other| !self.nodes[other].is_spoiled && !self.holds_damage(other));
+            .all(|other| !self.nodes[other].has_lost_data && !self.holds_damage(other));
         self.nodes.len() >= 3 && self.nodes[node].is_up && others_are_whole
     }
 
@@ -48,28 +48,28 @@ impl World {
         let node = self.cores[at.0].node;
         let boot = self.nodes[node].boot;
         self.nodes[node].disk_is_suspect = true;
-        self.atlas.lied.resize(self.nodes.len(), false);
-        self.atlas.lied[node] = true;
-        self.atlas.blocks.insert((at.0, file.to_owned(), block), Damage { what, boot });
+        self.damage.lied.resize(self.nodes.len(), false);
+        self.damage.lied[node] = true;
+        self.damage.blocks.insert((at.0, file.to_owned(), block), DamagedBlock { what, boot });
         self.note(Some(node), || format!("block {block} of {file} on core {}: {what}", at.0));
     }
 
     /// Strikes out the damage of nodes that have got over it.
-    pub(super) fn settle_damage(&mut self) {
+    pub(super) fn clear_repaired_damage(&mut self) {
         for node in 0..self.nodes.len() {
-            if self.holds_damage(node) && self.is_over_its_damage(node) {
+            if self.holds_damage(node) && self.has_repaired_damage(node) {
                 let cores = self.nodes[node].cores.clone();
-                self.atlas.blocks.retain(|(core, ..), _| !cores.contains(core));
+                self.damage.blocks.retain(|(core, ..), _| !cores.contains(core));
                 self.reach("damage settled");
             }
         }
     }
 
-    fn is_over_its_damage(&self, node: usize) -> bool {
+    fn has_repaired_damage(&self, node: usize) -> bool {
         let state = &self.nodes[node];
         let cores = state.cores.clone();
         let read_since = self
-            .atlas
+            .damage
             .blocks
             .iter()
             .all(|((core, ..), damage)| !cores.contains(core) || damage.boot < state.boot);
@@ -92,17 +92,17 @@ impl World {
     /// A node's directories are gone, and with them what was damaged in them.
     pub(super) fn forget_damage(&mut self, node: usize) {
         let cores = self.nodes[node].cores.clone();
-        self.atlas.blocks.retain(|(core, ..), _| !cores.contains(core));
+        self.damage.blocks.retain(|(core, ..), _| !cores.contains(core));
     }
 
     /// Whether a node's disks hold damage that it has not got over, as far as can be told.
     pub fn holds_damage(&self, node: usize) -> bool {
         let cores = &self.nodes[node].cores;
-        self.atlas.blocks.keys().any(|(core, ..)| cores.contains(core))
+        self.damage.blocks.keys().any(|(core, ..)| cores.contains(core))
     }
 
     /// Whether a node's disks ever held damage: what is on them is not what they were told.
     pub fn disk_lied(&self, node: usize) -> bool {
-        self.atlas.lied.get(node).copied().unwrap_or(false)
+        self.damage.lied.get(node).copied().unwrap_or(false)
     }
 }

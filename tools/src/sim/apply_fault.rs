@@ -7,62 +7,62 @@ use logdrive::core::Event as CoreEvent;
 use logdrive_shard::{GroupId, MemberStep, MembershipChange, NodeId};
 
 use super::clock::{MILLISECOND, Nanos};
-use super::faults::{Fault, FaultKind, Stop, TurnPoint, Ways, Whom};
-use super::network::Way;
+use super::faults::{CutDirection, Fault, FaultKind, FaultTarget, Stop, TurnPoint};
+use super::network::Route;
 use super::node::CoreAt;
-use super::observer::Verdict;
+use super::observer::CheckResult;
 use super::operators::change_token;
-use super::queue::Event;
+use super::queue::WorldEvent;
 use super::shape::DISK_BYTES;
-use super::trace::What;
-use super::traps::Sprung;
-use super::turn::NOBODYS;
+use super::trace::TraceEvent;
+use super::traps::TrapState;
+use super::turn::UNTRACKED_TOKEN;
 use super::world::World;
 
 /// A fault that has struck.
-pub(super) struct Active {
+pub(super) struct ActiveFault {
     pub(super) fault: Fault,
     pub(super) is_over: bool,
     /// The node it was found to be about.
     pub(super) node: usize,
     /// What a trap has done so far, and what of it lasts.
-    pub(super) sprung: Sprung,
+    pub(super) trap: TrapState,
 }
 
 impl World {
-    pub(super) fn strike_listed(&mut self, at: usize) -> Verdict {
+    pub(super) fn apply_listed_fault(&mut self, at: usize) -> CheckResult {
         let fault = self.faults[at].clone();
-        self.strike(fault)
+        self.apply_fault(fault)
     }
 
     /// A fault strikes now.
-    pub fn strike(&mut self, mut fault: Fault) -> Verdict {
-        self.aim(&mut fault.what);
-        let Some(node) = self.who_is_hit(&fault.what) else { return Ok(()) };
+    pub fn apply_fault(&mut self, mut fault: Fault) -> CheckResult {
+        self.choose_trap_group(&mut fault.what);
+        let Some(node) = self.resolve_target(&fault.what) else { return Ok(()) };
         let name = fault.what.name();
-        self.trace.tell(self.now, NodeId::NONE, None, What::Strikes(fault.id, name));
-        self.settle_damage();
-        if !fault.what.counts_when_it_is_met() {
+        self.trace.record(self.now, NodeId::NONE, None, TraceEvent::Strikes(fault.id, name));
+        self.clear_repaired_damage();
+        if !fault.what.counts_on_hit() {
             // Those count when an operation or a block is really hit.
             *self.injected.entry(name).or_default() += 1;
         }
-        self.tell(|observer, world| observer.struck(world, &fault))?;
+        self.notify(|observer, world| observer.struck(world, &fault))?;
         let (span, what) = (fault.span, fault.what.clone());
         let active = self.active.len();
         let is_over = span == 0;
-        self.active.push(Active { fault, is_over, node, sprung: Sprung::default() });
+        self.active.push(ActiveFault { fault, is_over, node, trap: TrapState::default() });
         if span > 0 {
-            self.queue.put(self.now + span, Event::Ends { active: active as u32 });
+            self.queue.put(self.now + span, WorldEvent::EndFault { active: active as u32 });
         }
         self.begin_fault(&what, node, span, active)
     }
 
     /// The node that a fault is about (0 if it is about none), or `None` if there is nothing to hit.
-    fn who_is_hit(&self, what: &FaultKind) -> Option<usize> {
+    fn resolve_target(&self, what: &FaultKind) -> Option<usize> {
         let nodes = self.nodes.len() as u32;
-        let resolve = |whom: &Whom| match *whom {
-            Whom::Node(node) => Some((node % nodes) as usize),
-            Whom::LeaderOf(group) => self.leader_of(self.group(group)),
+        let resolve = |whom: &FaultTarget| match *whom {
+            FaultTarget::Node(node) => Some((node % nodes) as usize),
+            FaultTarget::LeaderOf(group) => self.leader_of(self.group(group)),
         };
         match what {
             FaultKind::Crash { whom, .. }
@@ -79,7 +79,7 @@ impl World {
                 fits.then_some(node)
             }
             FaultKind::Bug { node, .. } | FaultKind::Retimed { node, .. } => Some((node % nodes) as usize)
-                .filter(|&node| self.nodes[node].is_up && !self.nodes[node].is_spoiled),
+                .filter(|&node| self.nodes[node].is_up && !self.nodes[node].has_lost_data),
             FaultKind::SlowCore { node, .. }
             | FaultKind::Bridge { node, .. }
             | FaultKind::ClockStep { node, .. }
@@ -111,33 +111,33 @@ impl World {
         GroupId(1 + u64::from(group % self.plan.groups))
     }
 
-    fn begin_fault(&mut self, what: &FaultKind, node: usize, span: Nanos, active: usize) -> Verdict {
+    fn begin_fault(&mut self, what: &FaultKind, node: usize, span: Nanos, active: usize) -> CheckResult {
         match *what {
             FaultKind::Crash { how, .. } => {
                 self.stop_node(node, how)?;
                 self.start_later(node, span);
             }
-            FaultKind::CrashInTurn { point, how, .. } => self.doom(node, point, how, span),
+            FaultKind::CrashInTurn { point, how, .. } => self.schedule_crash(node, point, how, span),
             FaultKind::CrashInStart { how, operations, times, .. } => {
-                self.nodes[node].stumbles = Some((operations, how, times));
+                self.nodes[node].startup_crash = Some((operations, how, times));
                 self.stop_node(node, how)?;
                 self.start_later(node, span);
             }
-            FaultKind::Trap { .. } => self.spring(active)?,
+            FaultKind::Trap { .. } => self.step_trap(active)?,
             FaultKind::CrashSlowLeader { slow, .. } => {
                 self.slow_disks();
-                let wait = self.random.strike.below(2 * slow);
-                self.queue.put(self.now + wait, Event::Second { active: active as u32 });
+                let wait = self.random.fault_effects.below(2 * slow);
+                self.queue.put(self.now + wait, WorldEvent::ContinueFault { active: active as u32 });
             }
             FaultKind::Blackout => {
                 for node in 0..self.nodes.len() {
                     self.stop_node(node, Stop::PowerLoss)?;
-                    let pause = self.random.strike.below(span.max(1));
+                    let pause = self.random.fault_effects.below(span.max(1));
                     self.start_later(node, pause);
                 }
             }
             FaultKind::Pause { .. } => self.pause(node, self.now + span),
-            FaultKind::Aside { core, after_turn, .. } => self.put_aside(node, core, span, after_turn),
+            FaultKind::Aside { core, after_turn, .. } => self.stall_core(node, core, span, after_turn),
             FaultKind::Straggle { .. } => {
                 self.stop_node(node, Stop::Kill)?;
                 self.start_later(node, span / 2);
@@ -146,21 +146,23 @@ impl World {
             FaultKind::Restore { .. } => self.back_up(node),
             FaultKind::Wipe { .. } => self.wipe(node)?,
             FaultKind::Bug { after, kind, .. } => self.begin_bug(node, after, kind),
-            FaultKind::Retimed { permille, .. } => self.start_with_times(node, permille)?,
+            FaultKind::Retimed { permille, .. } => self.restart_with_timeouts(node, permille)?,
             FaultKind::Partition { .. } | FaultKind::Bridge { .. } | FaultKind::Apart { .. } => {
-                self.work_out_ways();
+                self.recompute_routes();
                 let hangs = matches!(
                     what,
                     FaultKind::Partition { breaks: false, .. } | FaultKind::Apart { breaks: false, .. }
                 );
                 if !hangs {
-                    self.break_what_is_cut();
+                    self.reset_cut_connections();
                 }
             }
-            FaultKind::Cut { .. } | FaultKind::Link { .. } | FaultKind::Clog { .. } => self.work_out_ways(),
+            FaultKind::Cut { .. } | FaultKind::Link { .. } | FaultKind::Clog { .. } => {
+                self.recompute_routes()
+            }
             FaultKind::Reset { connection } => {
                 let connection = connection as usize % self.connections.len();
-                let notice = [(); 2].map(|()| self.random.strike.below(50 * MILLISECOND));
+                let notice = [(); 2].map(|()| self.random.fault_effects.below(50 * MILLISECOND));
                 self.reset(connection, notice);
             }
             FaultKind::ClockStep { ahead, .. } => {
@@ -174,18 +176,18 @@ impl World {
             FaultKind::Transfer { group, to } => self.transfer(self.group(group), node, to),
             FaultKind::Change { group, choice } => {
                 if let Some(after) = self.order_change(self.group(group), node, choice) {
-                    self.queue.put(self.now + after, Event::Second { active: active as u32 });
+                    self.queue.put(self.now + after, WorldEvent::ContinueFault { active: active as u32 });
                 }
             }
             FaultKind::DiskSlow { .. } => self.slow_disks(),
             FaultKind::DiskFull { left, .. } => self.fill_disks(node, left.into()),
             FaultKind::Disk { core, ref fault, .. } => {
-                self.spoil_operation(node, core, fault);
+                self.inject_disk_fault(node, core, fault);
             }
             FaultKind::DiskGone { .. } => self.lose_disk(node),
             FaultKind::Rot { core, place, what, .. } => self.rot(node, core, place, what),
             FaultKind::SnapshotDisk { core, ref fault, .. } => {
-                self.spoil_snapshot_operation(node, core, fault);
+                self.inject_snapshot_disk_fault(node, core, fault);
             }
             FaultKind::SnapshotRot { core, place, what, .. } => self.rot_snapshot(node, core, place, what),
             FaultKind::Snapshots { group, count, .. } => self.order_snapshots(node, group, count),
@@ -194,18 +196,18 @@ impl World {
     }
 
     /// The later half of a fault that has two.
-    pub(super) fn second_part(&mut self, active: usize) -> Verdict {
-        let Active { fault, node, is_over, .. } = &self.active[active];
+    pub(super) fn continue_fault(&mut self, active: usize) -> CheckResult {
+        let ActiveFault { fault, node, is_over, .. } = &self.active[active];
         let (node, span) = (*node, fault.span);
         if let FaultKind::Change { group, choice } = fault.what {
             self.change(self.group(group), node, choice / 3);
             return Ok(());
         }
         if let FaultKind::Trap { .. } = fault.what {
-            return self.spring(active);
+            return self.step_trap(active);
         }
         if let FaultKind::Restore { .. } = fault.what {
-            return self.start_spoiled_again(active, node);
+            return self.restart_refused_node(active, node);
         }
         let FaultKind::CrashSlowLeader { how, companion, .. } = fault.what else { return Ok(()) };
         if *is_over {
@@ -221,35 +223,37 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn end_fault(&mut self, active: usize) -> Verdict {
+    pub(super) fn end_fault(&mut self, active: usize) -> CheckResult {
         let ended = &mut self.active[active];
         if std::mem::replace(&mut ended.is_over, true) {
             return Ok(());
         }
         let (id, what, node) = (ended.fault.id, ended.fault.what.clone(), ended.node);
-        self.trace.tell(self.now, NodeId::NONE, None, What::Ends(id, what.name()));
+        self.trace.record(self.now, NodeId::NONE, None, TraceEvent::Ends(id, what.name()));
         match what {
             FaultKind::Pause { .. } if self.nodes[node].paused_until <= self.now => self.resume(node),
-            FaultKind::Aside { .. } => self.end_aside(node),
+            FaultKind::Aside { .. } => self.end_core_stalls(node),
             FaultKind::SlowCore { .. } => self.slow_cores(),
-            FaultKind::Restore { .. } if self.can_do_without(node) && self.all_would_know(node) => {
+            FaultKind::Restore { .. }
+                if self.can_do_without(node) && self.all_peers_detect_rollback(node) =>
+            {
                 self.restore(node)?;
-                self.come_again(active);
+                self.schedule_refused_restart(active);
             }
             FaultKind::Restore { .. } => self.nodes[node].backup = None,
             FaultKind::Bug { .. } => self.repair(node)?,
-            FaultKind::Retimed { .. } => self.start_with_times(node, 1_000)?,
+            FaultKind::Retimed { .. } => self.restart_with_timeouts(node, 1_000)?,
             FaultKind::Partition { .. }
             | FaultKind::Bridge { .. }
             | FaultKind::Apart { .. }
             | FaultKind::Cut { .. }
             | FaultKind::Clog { .. } => {
-                self.work_out_ways();
-                self.deliver_what_waited();
+                self.recompute_routes();
+                self.deliver_delayed();
             }
             FaultKind::Link { .. } => {
-                self.work_out_ways();
-                self.reset_what_went_astray();
+                self.recompute_routes();
+                self.reset_disturbed_connections();
             }
             FaultKind::ClockDrift { .. } => {
                 self.nodes[node].clock.drift(self.now, 0);
@@ -259,15 +263,15 @@ impl World {
                 self.slow_disks();
             }
             FaultKind::DiskFull { .. } => self.empty_disks(node),
-            FaultKind::Trap { .. } => self.release(active)?,
+            FaultKind::Trap { .. } => self.end_trap(active)?,
             _ => {}
         }
         Ok(())
     }
 
     /// The node ends when it comes to a point of a turn.
-    pub(super) fn doom(&mut self, node: usize, point: TurnPoint, how: Stop, span: Nanos) {
-        self.nodes[node].doomed = Some((point, how, span));
+    pub(super) fn schedule_crash(&mut self, node: usize, point: TurnPoint, how: Stop, span: Nanos) {
+        self.nodes[node].pending_crash = Some((point, how, span));
         let (TurnPoint::InDisk(operations) | TurnPoint::InSnapshotDisk(operations)) = point else { return };
         let cores = self.nodes[node].cores.clone();
         let at = cores.start + operations as usize % cores.len();
@@ -292,12 +296,12 @@ impl World {
         self.active.iter().filter(|active| !active.is_over).map(|active| (&active.fault.what, active.node))
     }
 
-    pub(super) fn work_out_ways(&mut self) {
+    pub(super) fn recompute_routes(&mut self) {
         let nodes = self.nodes.len();
-        let mut ways = vec![Way::default(); nodes * nodes];
+        let mut ways = vec![Route::default(); nodes * nodes];
         let is_inside = |inside: u16, node: usize| inside >> (node % 16) & 1 == 1;
         for (what, node) in self.active_kinds() {
-            for (at, way) in ways.iter_mut().enumerate() {
+            for (at, route) in ways.iter_mut().enumerate() {
                 let (from, to) = (at / nodes, at % nodes);
                 let is = |f: u32, t: u32| (f as usize % nodes, t as usize % nodes) == (from, to);
                 match *what {
@@ -307,36 +311,36 @@ impl World {
                             (false, true) => (false, true),
                             _ => (false, false),
                         };
-                        way.is_cut |= match ways {
-                            Ways::Both => out || inward,
-                            Ways::Outward => out,
-                            Ways::Inward => inward,
+                        route.is_cut |= match ways {
+                            CutDirection::Both => out || inward,
+                            CutDirection::Outward => out,
+                            CutDirection::Inward => inward,
                         };
                     }
                     FaultKind::Bridge { inside, .. } => {
                         let apart = is_inside(inside, from) != is_inside(inside, to);
-                        way.is_cut |= apart && from != node && to != node;
+                        route.is_cut |= apart && from != node && to != node;
                     }
-                    FaultKind::Apart { one, other, .. } => way.is_cut |= is(one, other) || is(other, one),
-                    FaultKind::Cut { from, to } => way.is_cut |= is(from, to),
-                    FaultKind::Clog { from, to } => way.is_clogged |= is(from, to),
-                    FaultKind::Link { from, to, trouble } if is(from, to) => way.trouble = trouble,
+                    FaultKind::Apart { one, other, .. } => route.is_cut |= is(one, other) || is(other, one),
+                    FaultKind::Cut { from, to } => route.is_cut |= is(from, to),
+                    FaultKind::Clog { from, to } => route.is_clogged |= is(from, to),
+                    FaultKind::Link { from, to, trouble } if is(from, to) => route.trouble = trouble,
                     _ => {}
                 }
             }
         }
-        for &(from, to) in self.active.iter().filter(|active| !active.is_over).flat_map(|a| &a.sprung.cuts) {
+        for &(from, to) in self.active.iter().filter(|active| !active.is_over).flat_map(|a| &a.trap.cuts) {
             ways[from * nodes + to].is_cut = true;
         }
-        self.ways = ways;
+        self.routes = ways;
         let trapped = self.active.iter().filter(|active| !active.is_over);
-        self.muted = trapped.filter_map(|active| active.sprung.muted).collect();
+        self.muted = trapped.filter_map(|active| active.trap.muted).collect();
     }
 
-    pub(super) fn reset_what_went_astray(&mut self) {
+    pub(super) fn reset_disturbed_connections(&mut self) {
         for connection in 0..self.connections.len() {
-            if self.connections[connection].is_astray {
-                let notice = [(); 2].map(|()| self.random.strike.below(50 * MILLISECOND));
+            if self.connections[connection].is_disturbed {
+                let notice = [(); 2].map(|()| self.random.fault_effects.below(50 * MILLISECOND));
                 self.reset(connection, notice);
             }
         }
@@ -358,18 +362,18 @@ impl World {
     }
 
     pub(super) fn slow_disks(&mut self) {
-        (0..self.nodes.len()).for_each(|node| self.slow_disks_again(node));
+        (0..self.nodes.len()).for_each(|node| self.update_disk_latency(node));
     }
 
     /// Sets the latency of a node's disks, from the faults that are active.
-    pub(super) fn slow_disks_again(&mut self, node: usize) {
+    pub(super) fn update_disk_latency(&mut self, node: usize) {
         let slowest =
             self.active_kinds().filter(|(_, hit)| *hit == node).filter_map(|(what, _)| match *what {
                 FaultKind::DiskSlow { up_to, .. } => Some(up_to),
                 FaultKind::CrashSlowLeader { slow, .. } | FaultKind::Straggle { slow, .. } => Some(slow),
                 _ => None,
             });
-        let trapped = self.active.iter().filter(|active| !active.is_over).filter_map(|a| a.sprung.slow);
+        let trapped = self.active.iter().filter(|active| !active.is_over).filter_map(|a| a.trap.slow);
         let trapped = trapped.filter(|(hit, _)| *hit == node).map(|(_, slow)| slow);
         let takes = match slowest.chain(trapped).max() {
             Some(slowest) => slowest / 10..slowest,
@@ -409,7 +413,7 @@ impl World {
         let to = self.nodes[to as usize % self.nodes.len()].id;
         let (at, slot) = self.home(leader, group);
         if let Some(port) = self.cores[at.0].live.as_ref().map(|live| live.port) {
-            self.input(at, CoreEvent::Transfer { port, token: NOBODYS, slot, to });
+            self.input(at, CoreEvent::Transfer { port, token: UNTRACKED_TOKEN, slot, to });
         }
     }
 
@@ -424,7 +428,7 @@ impl World {
             MembershipChange::leave()
         } else {
             let voters = membership.voters();
-            let outsiders = self.nodes.iter().filter(|node| !node.is_spoiled).map(|node| node.id);
+            let outsiders = self.nodes.iter().filter(|node| !node.has_lost_data).map(|node| node.id);
             let mut changes: Vec<Vec<MemberStep>> = Vec::new();
             for outsider in outsiders.filter(|&node| !membership.contains(node)) {
                 changes.push(vec![MemberStep::AddLearner(outsider)]);
@@ -465,10 +469,10 @@ impl World {
 
     /// Whether every group keeps a quorum of nodes that lost nothing if this one is lost for ever as well.
     fn can_do_without(&self, node: usize) -> bool {
-        let spoiled = self.nodes.iter().filter(|node| node.is_spoiled).count();
+        let spoiled = self.nodes.iter().filter(|node| node.has_lost_data).count();
         // Groups of three voters stand one loss, whoever their members are later.
         let others_are_whole = (0..self.nodes.len()).all(|other| other == node || !self.holds_damage(other));
-        self.nodes.len() >= 3 && spoiled == 0 && !self.nodes[node].is_spoiled && others_are_whole
+        self.nodes.len() >= 3 && spoiled == 0 && !self.nodes[node].has_lost_data && others_are_whole
     }
 
     /// Whether all others have met a node. Somebody who never did cannot know that it came back with less than it had.
@@ -478,7 +482,7 @@ impl World {
     }
 
     /// Ends all faults that are active, at once.
-    pub(super) fn end_all_faults(&mut self) -> Verdict {
+    pub(super) fn end_all_faults(&mut self) -> CheckResult {
         for active in 0..self.active.len() {
             match self.active[active].fault.what {
                 FaultKind::Restore { .. } => self.active[active].is_over = true,
@@ -486,7 +490,7 @@ impl World {
             }
         }
         for node in 0..self.nodes.len() {
-            (self.nodes[node].doomed, self.nodes[node].stumbles) = (None, None);
+            (self.nodes[node].pending_crash, self.nodes[node].startup_crash) = (None, None);
             for at in self.nodes[node].cores.clone() {
                 for platter in [&self.cores[at].platter, &self.cores[at].snapshots] {
                     platter.clear_faults();
@@ -502,7 +506,7 @@ impl World {
                 self.resume(node);
             }
         }
-        self.reset_what_went_astray();
+        self.reset_disturbed_connections();
         Ok(())
     }
 

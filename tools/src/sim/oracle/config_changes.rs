@@ -5,30 +5,30 @@ use logdrive::core::{GroupSummary, Slot};
 use logdrive::wire::EntryKind;
 use logdrive_shard::{LogIndex, Membership, Role, Term};
 
-use super::member::Member;
+use super::durable_member::DurableMember;
 use crate::sim::node::SimCore;
-use crate::sim::observer::{ChangedSlot, Verdict, ensure};
+use crate::sim::observer::{ChangedSlot, CheckResult, ensure};
 
 /// What a core tells of a group's entries.
-pub(super) trait Terms {
+pub(super) trait TermLookup {
     /// The term of an entry, if it is there.
     fn term_at(&self, slot: Slot, index: LogIndex) -> Option<Term>;
 }
 
-impl Terms for SimCore {
+impl TermLookup for SimCore {
     fn term_at(&self, slot: Slot, index: LogIndex) -> Option<Term> {
         SimCore::term_at(self, slot, index)
     }
 }
 
 /// Judges the configuration in force after a turn; `before` is the index of the one that was in force after the turn before.
-pub(super) fn judge(
-    member: &Member,
-    core: &impl Terms,
+pub(super) fn check(
+    member: &DurableMember,
+    core: &impl TermLookup,
     changed: &ChangedSlot,
     before: Option<LogIndex>,
     (membership, index): (&Membership, LogIndex),
-) -> Verdict {
+) -> CheckResult {
     let now = &changed.now;
     ensure(index <= now.last, "a configuration leaves with its entry", || {
         format!("that of {index} is in force, the log ends at {}", now.last)
@@ -52,13 +52,19 @@ pub(super) fn judge(
         })?;
     }
     match before {
-        Some(before) if before < index => step(core, changed.slot, now, before, index),
+        Some(before) if before < index => check_change(core, changed.slot, now, before, index),
         _ => Ok(()),
     }
 }
 
 /// A leader that changed the configuration.
-fn step(core: &impl Terms, slot: Slot, now: &GroupSummary, before: LogIndex, index: LogIndex) -> Verdict {
+fn check_change(
+    core: &impl TermLookup,
+    slot: Slot,
+    now: &GroupSummary,
+    before: LogIndex,
+    index: LogIndex,
+) -> CheckResult {
     if now.role != Role::Leader || core.term_at(slot, index) != Some(now.term) {
         return Ok(());
     }
@@ -73,14 +79,14 @@ fn step(core: &impl Terms, slot: Slot, now: &GroupSummary, before: LogIndex, ind
 
 #[cfg(test)]
 mod tests {
-    use super::super::agreed::Agreed;
-    use super::super::member::tests::member;
+    use super::super::durable_member::tests::member;
+    use super::super::log_agreement::AgreedLog;
     use super::*;
     use logdrive_shard::{GroupId, NodeId};
 
-    struct Log(Vec<u64>);
+    struct TermList(Vec<u64>);
 
-    impl Terms for Log {
+    impl TermLookup for TermList {
         fn term_at(&self, _: Slot, index: LogIndex) -> Option<Term> {
             self.0.get((index.0 as usize).checked_sub(1)?).copied().map(Term)
         }
@@ -102,11 +108,11 @@ mod tests {
 
     fn assertion(commit: u64, before: u64, index: u64) -> Option<&'static str> {
         let terms = [1, 1, 2, 2];
-        let member = member(&mut Agreed::default(), &terms[..2]);
+        let member = member(&mut AgreedLog::default(), &terms[..2]);
         let membership = Membership::founding(&[NodeId(1)]).unwrap();
-        let verdict = judge(
+        let verdict = check(
             &member,
-            &Log(terms.to_vec()),
+            &TermList(terms.to_vec()),
             &changed(commit),
             Some(LogIndex(before)),
             (&membership, LogIndex(index)),

@@ -12,11 +12,11 @@ use logdrive_shard::{GroupId, LogIndex, NodeId};
 use crate::sim::clock::Nanos;
 use crate::sim::faults::{Fault, FaultKind};
 use crate::sim::node::{CoreAt, SimCore};
-use crate::sim::observer::{Observer, Verdict, ensure};
+use crate::sim::observer::{CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
 /// Looks at the world in an election timeout.
-const LOOKS: Nanos = 8;
+const POLLS_PER_TIMEOUT: Nanos = 8;
 /// An operator's order counts for so many election timeouts.
 const ORDER_LASTS: Nanos = 4;
 /// Whoever is behind for so many is known to be: appends that show it have come, and pulses that tell it.
@@ -24,8 +24,8 @@ const IS_KNOWN_AFTER: Nanos = 4;
 
 /// The check.
 #[derive(Default)]
-pub struct HandOvers {
-    looks_at: Nanos,
+pub struct LeaderTransfers {
+    next_poll_at: Nanos,
     /// What was committed of each group at the last look.
     committed: BTreeMap<GroupId, LogIndex>,
     /// Since when a core lacks something that was committed a look ago, in a group that another core leads: by both.
@@ -38,12 +38,12 @@ fn timeout(world: &World) -> Nanos {
     world.settings().shard.election_base.as_nanos() as Nanos
 }
 
-impl Observer for HandOvers {
+impl Observer for LeaderTransfers {
     fn name(&self) -> &'static str {
         "hand_overs"
     }
 
-    fn struck(&mut self, world: &World, fault: &Fault) -> Verdict {
+    fn struck(&mut self, world: &World, fault: &Fault) -> CheckResult {
         if let FaultKind::Transfer { group, .. } = fault.what {
             let group = GroupId(1 + u64::from(group % world.plan().groups));
             self.ordered.insert(group, world.now());
@@ -52,9 +52,9 @@ impl Observer for HandOvers {
     }
 
     /// Pulses leave all the time, also when nothing else happens.
-    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> Verdict {
-        if world.now() >= self.looks_at || frame.timeout_nows().next().is_some() {
-            self.looks_at = world.now() + timeout(world) / LOOKS;
+    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
+        if world.now() >= self.next_poll_at || frame.timeout_nows().next().is_some() {
+            self.next_poll_at = world.now() + timeout(world) / POLLS_PER_TIMEOUT;
             self.look(world);
         }
         for (address, _) in frame.timeout_nows() {
@@ -75,14 +75,16 @@ impl Observer for HandOvers {
     }
 }
 
-impl HandOvers {
+impl LeaderTransfers {
     fn look(&mut self, world: &World) {
-        let patience = timeout(world) / LOOKS;
+        let patience = timeout(world) / POLLS_PER_TIMEOUT;
         for at in world.cores() {
             let node = world.node_of(at);
             // Whoever is not told what it lacks cannot know.
             let is_told_by = |leader: usize| {
-                world.is_able(leader, patience) && world.passes(leader, node) && world.passes(node, leader)
+                world.is_healthy(leader, patience)
+                    && world.route_is_clear(leader, node)
+                    && world.route_is_clear(node, leader)
             };
             let lacks = |summary: &&GroupSummary| {
                 let committed = self.committed.get(&summary.id).copied().unwrap_or_default();

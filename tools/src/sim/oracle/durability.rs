@@ -12,21 +12,21 @@ use logdrive_shard::{AppendOutcome, GroupId, LogIndex, Membership, NodeId, Role,
 use logdrive_wal::offline::{Record, RecordKind};
 use logdrive_wal::{DurableLog, Untrue};
 
-use super::agreed::Agreed;
-use super::changes;
-use super::member::{Member, kind_of, life_of};
-use super::own_bytes;
+use super::config_changes;
+use super::durable_member::{DurableMember, kind_of, life_of};
+use super::group_isolation;
+use super::log_agreement::AgreedLog;
 use super::promises::{self, is_quorum};
 use crate::sim::machine::Applied;
 use crate::sim::node::CoreAt;
-use crate::sim::observer::{Broken, ChangedSlot, Observer, Verdict, ensure};
+use crate::sim::observer::{ChangedSlot, CheckResult, Observer, Violation, ensure};
 use crate::sim::world::World;
 
 /// A core's log and the durable part of its members.
 #[derive(Default)]
-pub(super) struct CoreLedger {
+pub(super) struct DurableCore {
     log: DurableLog,
-    pub(super) members: BTreeMap<GroupId, Member>,
+    pub(super) members: BTreeMap<GroupId, DurableMember>,
     /// Told and not judged yet.
     applied: Vec<Applied>,
     /// By group: the configuration in force as it was seen last, and its index.
@@ -35,23 +35,23 @@ pub(super) struct CoreLedger {
 
 /// The check.
 #[derive(Default)]
-pub struct Ledger {
-    pub(super) cores: Vec<CoreLedger>,
-    groups: BTreeMap<GroupId, Agreed>,
+pub struct Durability {
+    pub(super) cores: Vec<DurableCore>,
+    groups: BTreeMap<GroupId, AgreedLog>,
     /// Who gave a vote, by group, term and candidate.
     votes: BTreeMap<(GroupId, Term, NodeId), Vec<NodeId>>,
 }
 
-impl Ledger {
+impl Durability {
     /// Reads what became durable on a core. True if it can be judged.
-    pub(super) fn catch_up(&mut self, world: &World, at: CoreAt) -> Result<bool, Box<Broken>> {
+    pub(super) fn catch_up(&mut self, world: &World, at: CoreAt) -> Result<bool, Box<Violation>> {
         if self.cores.len() <= at.0 {
-            self.cores.resize_with(at.0 + 1, CoreLedger::default);
+            self.cores.resize_with(at.0 + 1, DurableCore::default);
         }
         let Some(core) = world.core(at).filter(|_| sees(world, at)) else { return Ok(false) };
         let (said, node) = (core.log().durable_end(), world.node_id(at));
-        let Ledger { cores, groups, .. } = self;
-        let CoreLedger { log, members, .. } = &mut cores[at.0];
+        let Durability { cores, groups, .. } = self;
+        let DurableCore { log, members, .. } = &mut cores[at.0];
         let read = log.position();
         if read == said {
             return Ok(true);
@@ -76,16 +76,16 @@ impl Ledger {
                 Untrue::Unchained { .. } => "each batch of a log follows the one before it",
                 Untrue::CameBack { .. } => "the end that an open found is final",
             };
-            Broken::new(assertion, untrue.to_string()).on_node(node)
+            Violation::new(assertion, untrue.to_string()).on_node(node)
         })?;
         if moved_on {
-            self.judge_segments(world, at)?;
+            self.check_segments(world, at)?;
         }
         Ok(true)
     }
 
     /// Looked at whenever a segment is left behind: what is needed is in segments that are still there.
-    fn judge_segments(&self, world: &World, at: CoreAt) -> Verdict {
+    fn check_segments(&self, world: &World, at: CoreAt) -> CheckResult {
         let Some(oldest) = DurableLog::oldest(world.platter(at)) else { return Ok(()) };
         for (group, member) in &self.cores[at.0].members {
             let needs = member.needs_from();
@@ -100,11 +100,11 @@ impl Ledger {
     }
 
     /// The member of a group on a core.
-    fn member(&mut self, at: CoreAt, group: GroupId) -> &mut Member {
+    fn member(&mut self, at: CoreAt, group: GroupId) -> &mut DurableMember {
         self.cores[at.0].members.entry(group).or_default()
     }
 
-    fn judge(&mut self, world: &World, at: CoreAt, changed: &ChangedSlot) -> Verdict {
+    fn check(&mut self, world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
         let (group, now, node) = (changed.now.id, changed.now, world.node_id(at));
         let Some(core) = world.core(at) else { return Ok(()) };
         let agreed = self.groups.entry(group).or_default();
@@ -145,7 +145,7 @@ impl Ledger {
         self.groups.entry(group).or_default().in_force(index, now.commit)?;
         let member = &self.cores[at.0].members[&group];
         let before = self.cores[at.0].memberships.get(&group);
-        changes::judge(member, core, changed, before.map(|(_, index)| *index), (membership, index))?;
+        config_changes::check(member, core, changed, before.map(|(_, index)| *index), (membership, index))?;
         if before.is_none_or(|(_, before)| *before != index) {
             if let Some(term) = core.term_at(changed.slot, index).filter(|_| index > LogIndex(0)) {
                 let agreed = self.groups.entry(group).or_default();
@@ -166,7 +166,14 @@ impl Ledger {
     }
 
     /// A candidate counts no vote, its own neither, before that is given for good.
-    fn campaigns(&self, at: CoreAt, group: GroupId, node: NodeId, term: Term, votes: &[NodeId]) -> Verdict {
+    fn campaigns(
+        &self,
+        at: CoreAt,
+        group: GroupId,
+        node: NodeId,
+        term: Term,
+        votes: &[NodeId],
+    ) -> CheckResult {
         let early = votes.iter().find(|&&voter| !self.counts(at, group, node, term, voter));
         ensure(early.is_none(), "a candidate counts votes that are durable", || {
             format!("term {term}: that of node {early:?} is not, counted are {votes:?}")
@@ -181,7 +188,7 @@ impl Ledger {
         node: NodeId,
         term: Term,
         membership: &Membership,
-    ) -> Verdict {
+    ) -> CheckResult {
         let has = |voter: NodeId| self.counts(at, group, node, term, voter);
         ensure(is_quorum(membership, has), "a leader has the votes of a quorum, durably", || {
             let (own, given) = (has(node), self.votes.get(&(group, term, node)));
@@ -206,15 +213,15 @@ impl Ledger {
         })
     }
 
-    fn judge_applied_here(&mut self, at: CoreAt, applied: &Applied) -> Verdict {
+    fn check_applied_here(&mut self, at: CoreAt, applied: &Applied) -> CheckResult {
         let last = self.member(at, applied.group).last();
         ensure(last >= applied.index, "only what is durable here is applied", || {
             format!("index {} is applied, durable is {last}", applied.index)
         })?;
-        self.judge_applied(applied)
+        self.check_applied(applied)
     }
 
-    fn judge_applied(&mut self, applied: &Applied) -> Verdict {
+    fn check_applied(&mut self, applied: &Applied) -> CheckResult {
         let agreed = self.groups.entry(applied.group).or_default();
         let committed = agreed.committed(applied.index);
         let same = committed.is_some_and(|entry| match entry.kind {
@@ -237,7 +244,7 @@ impl Ledger {
         }
     }
 
-    fn judge_votes(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> Verdict {
+    fn check_votes(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
         let (node, peer) = (world.node_id(from), world.node_id(to));
         for (address, vote) in frame.vote_requests().filter(|(_, vote)| !vote.pre_vote) {
             let Some(group) = world.group_at(to, address.slot) else { continue };
@@ -252,7 +259,13 @@ impl Ledger {
         Ok(())
     }
 
-    fn judge_replies(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> Verdict {
+    fn check_replies(
+        &mut self,
+        world: &World,
+        from: CoreAt,
+        to: CoreAt,
+        frame: &FrameView<'_>,
+    ) -> CheckResult {
         for (address, reply) in frame.append_replies() {
             let (AppendOutcome::Matched(index), Some(group)) =
                 (reply.outcome, world.group_at(to, address.slot))
@@ -282,15 +295,17 @@ impl Ledger {
 /// Whether what is on a core's medium is what was written there.
 fn sees(world: &World, at: CoreAt) -> bool {
     let node = world.node_of(at);
-    !world.is_spoiled(node) && !world.disk_lied(node)
+    !world.has_lost_data(node) && !world.disk_lied(node)
 }
 
 /// An entry, in whatever record, is one of its group.
-fn own_bytes(world: &World, group: GroupId, record: &Record<'_>) -> Verdict {
+fn own_bytes(world: &World, group: GroupId, record: &Record<'_>) -> CheckResult {
     match record.kind {
         RecordKind::Entry | RecordKind::Copy | RecordKind::Moved | RecordKind::Repair => {
             let kind = kind_of(record);
-            own_bytes::judge(kind, record.payload, group, |attempt| own_bytes::group_of(world, attempt))
+            group_isolation::check(kind, record.payload, group, |attempt| {
+                group_isolation::group_of(world, attempt)
+            })
         }
         _ => Ok(()),
     }
@@ -303,7 +318,7 @@ fn leaders_term(world: &World, at: CoreAt, slot: Slot, term: Term, index: LogInd
     if !core.is_leader(slot)
         || leader.role != Role::Leader
         || leader.term != term
-        || world.is_spoiled(world.node_of(at))
+        || world.has_lost_data(world.node_of(at))
     {
         return None;
     }
@@ -313,13 +328,13 @@ fn leaders_term(world: &World, at: CoreAt, slot: Slot, term: Term, index: LogInd
     core.term_at(slot, index).map(Some)
 }
 
-impl Observer for Ledger {
+impl Observer for Durability {
     fn name(&self) -> &'static str {
         "ledger"
     }
 
     /// What comes back is what was durable, to the last entry.
-    fn opened(&mut self, world: &World, at: CoreAt) -> Verdict {
+    fn opened(&mut self, world: &World, at: CoreAt) -> CheckResult {
         if !self.catch_up(world, at)? {
             return Ok(());
         }
@@ -358,12 +373,12 @@ impl Observer for Ledger {
         }
         // What was replayed may be of a log that ends further on: the group began anew behind it.
         for applied in std::mem::take(&mut self.cores[at.0].applied) {
-            self.judge_applied(&applied).map_err(|broken| broken.in_group(applied.group).on_node(node))?;
+            self.check_applied(&applied).map_err(|broken| broken.in_group(applied.group).on_node(node))?;
         }
         Ok(())
     }
 
-    fn stopped(&mut self, world: &World, node: usize) -> Verdict {
+    fn stopped(&mut self, world: &World, node: usize) -> CheckResult {
         for at in world.cores_of(node) {
             if let Some(core) = self.cores.get_mut(at.0) {
                 core.applied.clear();
@@ -373,41 +388,41 @@ impl Observer for Ledger {
         Ok(())
     }
 
-    fn turned(&mut self, world: &World, at: CoreAt, changed: &[ChangedSlot]) -> Verdict {
+    fn turned(&mut self, world: &World, at: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
         if !self.catch_up(world, at)? {
             self.cores[at.0].applied.clear();
             return Ok(());
         }
         let node = world.node_id(at);
         for changed in changed {
-            self.judge(world, at, changed).map_err(|broken| broken.in_group(changed.now.id).on_node(node))?;
+            self.check(world, at, changed).map_err(|broken| broken.in_group(changed.now.id).on_node(node))?;
         }
         for applied in std::mem::take(&mut self.cores[at.0].applied) {
-            self.judge_applied_here(at, &applied)
+            self.check_applied_here(at, &applied)
                 .map_err(|broken| broken.in_group(applied.group).on_node(node))?;
         }
         Ok(())
     }
 
-    fn applied(&mut self, world: &World, at: CoreAt, applied: &Applied) -> Verdict {
+    fn applied(&mut self, world: &World, at: CoreAt, applied: &Applied) -> CheckResult {
         if self.catch_up(world, at)? {
             self.cores[at.0].applied.push(*applied);
         }
         Ok(())
     }
 
-    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> Verdict {
+    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
         self.count_votes(world, from, to, frame);
         if !self.catch_up(world, from)? {
             return Ok(());
         }
-        self.judge_votes(world, from, to, frame)?;
-        self.judge_replies(world, from, to, frame)
+        self.check_votes(world, from, to, frame)?;
+        self.check_replies(world, from, to, frame)
     }
 
-    fn answered(&mut self, world: &World, attempt: u64, _reply: &[u8]) -> Verdict {
-        let what = world.history().attempts[attempt as usize];
-        let op = world.history().op_of(attempt);
+    fn answered(&mut self, world: &World, attempt: u64, _reply: &[u8]) -> CheckResult {
+        let what = world.client_history().attempts[attempt as usize];
+        let op = world.client_history().op_of(attempt);
         let (Some(Ok(index)), true) = (what.answer, op.kind.is_write()) else { return Ok(()) };
         let (at, _) = world.home(what.node.0 as usize - 1, op.group);
         if !self.catch_up(world, at)? {
@@ -423,27 +438,27 @@ impl Observer for Ledger {
         .map_err(|broken| broken.in_group(op.group).on_node(what.node))
     }
 
-    fn finished(&mut self, world: &World) -> Verdict {
-        super::crash::judge_all(self, world)
+    fn finished(&mut self, world: &World) -> CheckResult {
+        super::crash::check_all(self, world)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::member::tests::member;
+    use super::super::durable_member::tests::member;
     use super::*;
 
     #[test]
     fn a_candidate_that_counts_votes_too_early_is_seen() {
         let (group, at, [one, two]) = (GroupId(1), CoreAt(0), [1, 2].map(NodeId));
-        let mut ledger = Ledger { cores: vec![CoreLedger::default()], ..Ledger::default() };
+        let mut ledger = Durability { cores: vec![DurableCore::default()], ..Durability::default() };
         ledger.campaigns(at, group, one, Term(2), &[]).unwrap();
         for voter in [one, two] {
             let broken = ledger.campaigns(at, group, one, Term(2), &[voter]).unwrap_err();
             assert_eq!(broken.assertion, "a candidate counts votes that are durable");
         }
         ledger.votes.insert((group, Term(2), one), vec![two]);
-        ledger.cores[0].members.insert(group, member(&mut Agreed::default(), &[3]));
+        ledger.cores[0].members.insert(group, member(&mut AgreedLog::default(), &[3]));
         ledger.campaigns(at, group, one, Term(2), &[one, two]).unwrap();
     }
 }

@@ -2,10 +2,10 @@
 
 use logdrive_shard::{GroupId, MemberKind, MemberStep};
 
-use super::LOOK;
+use super::POLL_INTERVAL;
 use crate::sim::clock::{MILLISECOND, Nanos};
 use crate::sim::faults::Stop;
-use crate::sim::observer::Verdict;
+use crate::sim::observer::CheckResult;
 use crate::sim::world::World;
 
 /// A follower has voted so long after the order to hand over; with few writes since.
@@ -15,24 +15,24 @@ const COMES_BACK_AT: u64 = 10;
 
 impl World {
     /// The leader hands over to another one, for whom a follower votes.
-    pub(super) fn doubt(
+    pub(super) fn lost_vote(
         &mut self,
         active: usize,
         step: u64,
         group: GroupId,
         leader: usize,
         choice: u32,
-    ) -> Verdict {
+    ) -> CheckResult {
         if step == 0 {
             let others = self.other_voters(group, leader);
             let outsider = self.outsider(group, leader).filter(|_| !choice.is_multiple_of(3));
             if let [member, heir, ..] = others[..] {
                 self.transfer(group, leader, heir as u32);
-                self.active[active].sprung.others = [member, heir].into_iter().chain(outsider).collect();
+                self.active[active].trap.others = [member, heir].into_iter().chain(outsider).collect();
             }
             return Ok(());
         }
-        let caught = self.active[active].sprung.others.clone();
+        let caught = self.active[active].trap.others.clone();
         let Some(&member) = caught.first() else { return Ok(()) };
         if step == 1 {
             return self.loses_its_vote(active, member, group);
@@ -42,7 +42,7 @@ impl World {
                 2 => {
                     // It cannot ask whom it voted for, and is asked for its vote by another one.
                     self.cut_off(active, heir, &[member, leader]);
-                    self.start_later(member, LOOK);
+                    self.start_later(member, POLL_INTERVAL);
                 }
                 3.. => self.order_campaign(group, leader),
                 _ => {}
@@ -60,7 +60,7 @@ impl World {
                     self.cut_off(active, outsider, &others);
                     for node in others {
                         self.stop_node(node, Stop::Kill)?;
-                        self.start_later(node, LOOK);
+                        self.start_later(node, POLL_INTERVAL);
                     }
                 }
                 _ => {}
@@ -72,16 +72,16 @@ impl World {
 
     /// A node ends, and what it wrote last cannot be read any more, if the atlas allows that. The segment that the next life begins with says that
     /// it was written. That life ends before it does anything else: it would write the newest states once more.
-    fn loses_its_vote(&mut self, active: usize, node: usize, group: GroupId) -> Verdict {
+    fn loses_its_vote(&mut self, active: usize, node: usize, group: GroupId) -> CheckResult {
         self.stop_node(node, Stop::Kill)?;
         if !self.nodes[node].stays_down {
             self.start_node(node)?;
         }
         if !self.may_damage(node) {
-            self.active[active].sprung.others.clear();
+            self.active[active].trap.others.clear();
             return Ok(());
         }
-        self.rot_last_life(node, group);
+        self.damage_previous_boot(node, group);
         self.stop_node(node, Stop::Kill)
     }
 
@@ -91,7 +91,7 @@ impl World {
         let membership = self.core(at)?.membership(slot).0;
         (0..self.nodes.len()).find(|&node| {
             let state = &self.nodes[node];
-            state.responds(self.now) && !state.is_spoiled && !membership.contains(state.id)
+            state.responds(self.now) && !state.has_lost_data && !membership.contains(state.id)
         })
     }
 

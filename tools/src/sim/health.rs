@@ -28,21 +28,21 @@ impl FaultKind {
 impl World {
     /// Whether a node could do all that its groups need, for what the world does to it: it runs, no fault is about it, and no operation of
     /// its disks takes longer than `patience`.
-    pub fn is_able(&self, node: usize, patience: Nanos) -> bool {
+    pub fn is_healthy(&self, node: usize, patience: Nanos) -> bool {
         let is_hit = self.active.iter().filter(|active| !active.is_over).any(|active| {
-            !active.fault.what.spares_nodes() && (active.node == node || active.sprung.others.contains(&node))
+            !active.fault.what.spares_nodes() && (active.node == node || active.trap.others.contains(&node))
         });
         let goes_on = |at: CoreAt| {
-            self.stands_still_until(at) <= self.now && self.cores[at.0].disk_busy_until <= self.now + patience
+            self.stalled_until(at) <= self.now && self.cores[at.0].disk_busy_until <= self.now + patience
         };
         self.nodes[node].responds(self.now)
-            && !self.nodes[node].is_spoiled
+            && !self.nodes[node].has_lost_data
             && !is_hit
             && self.cores_of(node).all(goes_on)
     }
 
     /// Whether frames come from one node to another whole, in order and in time.
-    pub fn passes(&self, from: usize, to: usize) -> bool {
-        *self.way(from, to) == Default::default()
+    pub fn route_is_clear(&self, from: usize, to: usize) -> bool {
+        *self.route(from, to) == Default::default()
     }
 }

@@ -5,24 +5,24 @@
 
 use logdrive_shard::{GroupId, MemberKind, MemberStep};
 
-use super::{LOOK, STEPS};
+use super::{POLL_INTERVAL, STEPS};
 use crate::sim::faults::Stop;
-use crate::sim::observer::Verdict;
-use crate::sim::ops::OpKind;
+use crate::sim::observer::CheckResult;
+use crate::sim::ops::ClientOpKind;
 use crate::sim::world::World;
 
 /// The step in which the sleeper wakes up. Before that a removed member has had the time to give up what it has.
 const WAKES_AT: u64 = STEPS - 6;
 
 impl World {
-    pub(super) fn slept(
+    pub(super) fn missed_removal(
         &mut self,
         active: usize,
         step: u64,
         group: GroupId,
         leader: usize,
         choice: u32,
-    ) -> Verdict {
+    ) -> CheckResult {
         if step == 0 {
             let mut others = self.other_voters(group, leader);
             let first = choice as usize % others.len().max(1);
@@ -30,22 +30,22 @@ impl World {
             let successor = self.outsider(group, leader);
             let [sleeper, gone, ..] = others[..] else { return Ok(()) };
             if others.len() > 2 || successor.is_some() {
-                self.active[active].sprung.others = [sleeper, gone].into_iter().chain(successor).collect();
+                self.active[active].trap.others = [sleeper, gone].into_iter().chain(successor).collect();
                 return self.stop_node(sleeper, Stop::Kill);
             }
         }
-        let [sleeper, gone, ref rest @ ..] = self.active[active].sprung.others[..] else { return Ok(()) };
+        let [sleeper, gone, ref rest @ ..] = self.active[active].trap.others[..] else { return Ok(()) };
         let successor = rest.first().copied();
         if step < WAKES_AT {
             let Some(leader) = self.leader_of(group) else { return Ok(()) };
             self.replace_in_steps(group, leader, gone, successor);
-            return self.ask_if_up(OpKind::Propose, group, leader);
+            return self.ask_if_up(ClientOpKind::Propose, group, leader);
         }
         if step == WAKES_AT {
             let rest: Vec<usize> =
                 (0..self.nodes.len()).filter(|&node| ![sleeper, gone].contains(&node)).collect();
             self.cut_off(active, sleeper, &rest);
-            self.start_later(sleeper, LOOK);
+            self.start_later(sleeper, POLL_INTERVAL);
         }
         self.order_campaign(group, sleeper);
         Ok(())

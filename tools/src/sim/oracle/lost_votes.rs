@@ -9,24 +9,24 @@ use logdrive_shard::{GroupId, Membership, NodeId, Term};
 
 use super::acknowledged;
 use crate::sim::node::CoreAt;
-use crate::sim::observer::{ChangedSlot, Observer, Verdict, ensure};
+use crate::sim::observer::{ChangedSlot, CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
 /// What a member in doubt was told.
 #[derive(Clone, Debug, Default)]
-struct Told {
+struct TermReports {
     reported: BTreeSet<NodeId>,
     named: BTreeSet<NodeId>,
 }
 
-impl Told {
+impl TermReports {
     fn take(&mut self, from: NodeId, voters: &[NodeId]) {
         self.reported.insert(from);
         self.named.extend(voters);
     }
 
     /// It takes part again.
-    fn settles(&self, me: NodeId) -> Verdict {
+    fn settles(&self, me: NodeId) -> CheckResult {
         let missing: Vec<NodeId> =
             self.named.difference(&self.reported).copied().filter(|&node| node != me).collect();
         ensure(missing.is_empty(), "who was in doubt has asked everybody who is named", || {
@@ -37,77 +37,77 @@ impl Told {
 
 /// The check.
 #[derive(Default)]
-pub struct Doubts {
+pub struct LostVotes {
     /// Members in doubt, since their node was started.
-    members: BTreeMap<(CoreAt, Slot), (GroupId, Told)>,
+    members: BTreeMap<(CoreAt, Slot), (GroupId, TermReports)>,
 }
 
-impl Doubts {
+impl LostVotes {
     fn is_in_doubt(&self, world: &World, at: CoreAt, slot: Slot) -> bool {
         self.members.contains_key(&(at, slot))
             && world.core(at).is_some_and(|core| core.group_status(slot).raft.lost.state)
     }
 }
 
-impl Observer for Doubts {
+impl Observer for LostVotes {
     fn name(&self) -> &'static str {
         "doubts"
     }
 
-    fn opened(&mut self, world: &World, at: CoreAt) -> Verdict {
+    fn opened(&mut self, world: &World, at: CoreAt) -> CheckResult {
         self.members.retain(|(core, _), _| *core != at);
-        let Some(core) = world.core(at).filter(|_| !world.is_spoiled(world.node_of(at))) else {
+        let Some(core) = world.core(at).filter(|_| !world.has_lost_data(world.node_of(at))) else {
             return Ok(());
         };
         for (slot, setup) in (0..).map(Slot).zip(world.groups_of(at)) {
             if core.group_status(slot).raft.lost.state {
-                self.members.insert((at, slot), (setup.id, Told::default()));
+                self.members.insert((at, slot), (setup.id, TermReports::default()));
             }
         }
         Ok(())
     }
 
-    fn frame_comes(&mut self, world: &World, from: CoreAt, to: CoreAt, bytes: &[u8]) -> Verdict {
+    fn frame_comes(&mut self, world: &World, from: CoreAt, to: CoreAt, bytes: &[u8]) -> CheckResult {
         if self.members.is_empty() {
             return Ok(());
         }
         let Ok(frame) = World::read_own(bytes) else { return Ok(()) };
         for (address, report) in frame.term_reports() {
-            if let Some((_, told)) = self.members.get_mut(&(to, Slot(address.slot))) {
-                told.take(world.node_id(from), &report.voters);
+            if let Some((_, reports)) = self.members.get_mut(&(to, Slot(address.slot))) {
+                reports.take(world.node_id(from), &report.voters);
             }
         }
         // Where no replica lives any more the node answers for the one that did.
         for news in frame.replica_news() {
             let ReplicaNews::Members { slot, term, membership, .. } = news else { continue };
-            if let Some((_, told)) = self.members.get_mut(&(to, Slot(slot)))
+            if let Some((_, reports)) = self.members.get_mut(&(to, Slot(slot)))
                 && term > Term(0)
                 && let Ok(membership) = Membership::decode(membership)
             {
                 let voters: Vec<NodeId> =
                     membership.members().filter(|&node| membership.is_voter(node)).collect();
-                told.take(world.node_id(from), &voters);
+                reports.take(world.node_id(from), &voters);
             }
         }
         Ok(())
     }
 
-    fn turned(&mut self, world: &World, at: CoreAt, changed: &[ChangedSlot]) -> Verdict {
+    fn turned(&mut self, world: &World, at: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
         for changed in changed {
             let place = (at, changed.slot);
             if !self.members.contains_key(&place) || self.is_in_doubt(world, at, changed.slot) {
                 continue;
             }
-            let Some((group, told)) = self.members.remove(&place) else { continue };
+            let Some((group, reports)) = self.members.remove(&place) else { continue };
             if changed.now.last.0 > 0 {
                 let me = world.node_id(at);
-                told.settles(me).map_err(|broken| broken.in_group(group).on_node(me))?;
+                reports.settles(me).map_err(|broken| broken.in_group(group).on_node(me))?;
             }
         }
         Ok(())
     }
 
-    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> Verdict {
+    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
         if self.members.is_empty() {
             return Ok(());
         }
@@ -129,11 +129,11 @@ mod tests {
 
     #[test]
     fn whoever_takes_part_again_before_all_who_are_named_have_reported_is_seen() {
-        let mut told = Told::default();
-        told.take(NodeId(2), &[NodeId(1), NodeId(2), NodeId(4)]);
-        let broken = told.settles(NodeId(1)).unwrap_err();
+        let mut reports = TermReports::default();
+        reports.take(NodeId(2), &[NodeId(1), NodeId(2), NodeId(4)]);
+        let broken = reports.settles(NodeId(1)).unwrap_err();
         assert_eq!(broken.assertion, "who was in doubt has asked everybody who is named");
-        told.take(NodeId(4), &[NodeId(1), NodeId(2), NodeId(4)]);
-        told.settles(NodeId(1)).unwrap();
+        reports.take(NodeId(4), &[NodeId(1), NodeId(2), NodeId(4)]);
+        reports.settles(NodeId(1)).unwrap();
     }
 }

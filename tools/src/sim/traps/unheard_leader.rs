@@ -5,16 +5,22 @@
 
 use logdrive_shard::GroupId;
 
-use super::muted::Muted;
-use crate::sim::observer::Verdict;
-use crate::sim::ops::OpKind;
+use super::frame_filter::FrameFilter;
+use crate::sim::observer::CheckResult;
+use crate::sim::ops::ClientOpKind;
 use crate::sim::world::World;
 
 /// The step in which the follower leaves.
 const LEAVES_AT: u64 = 8;
 
 impl World {
-    pub(super) fn unheard(&mut self, active: usize, step: u64, group: GroupId, leader: usize) -> Verdict {
+    pub(super) fn unheard_leader(
+        &mut self,
+        active: usize,
+        step: u64,
+        group: GroupId,
+        leader: usize,
+    ) -> CheckResult {
         if step == 0 {
             let mut others = self.other_voters(group, leader);
             if others.len() < 2 {
@@ -23,16 +29,16 @@ impl World {
             // With the one that leaves, those who do not hear the leader at all are a quorum, and without it the leader has one.
             let deaf: Vec<usize> = others.drain(..others.len() / 2).collect();
             self.cut_off(active, leader, &deaf);
-            self.active[active].sprung.others = others;
+            self.active[active].trap.others = others;
         }
-        let Some(&deserter) = self.active[active].sprung.others.first() else { return Ok(()) };
+        let Some(&deserter) = self.active[active].trap.others.first() else { return Ok(()) };
         if step < LEAVES_AT {
             // Rounds are what a lease begins with.
-            return self.ask_if_up(OpKind::ReadLinearizable, group, leader);
+            return self.ask_if_up(ClientOpKind::ReadLinearizable, group, leader);
         }
         if step == LEAVES_AT {
-            self.active[active].sprung.muted = Some(Muted::Leader { from: leader, to: deserter, group });
-            self.work_out_ways();
+            self.active[active].trap.muted = Some(FrameFilter::Leader { from: leader, to: deserter, group });
+            self.recompute_routes();
         }
         self.order_campaign(group, deserter);
         Ok(())
