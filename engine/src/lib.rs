@@ -37,6 +37,7 @@
 
 pub mod api;
 pub mod core;
+mod ids;
 pub mod kv;
 pub mod mesh;
 mod mutant;

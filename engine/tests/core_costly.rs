@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use logdrive::api::ReadPolicy;
 use logdrive::core::Event;
-use logdrive::kv::{AnyCommand, AnyQuery, Life, Query, Reply};
+use logdrive::kv::{AnyCommand, AnyQuery, Expiry, Query, Reply};
 
 use crate::common::{Cluster, Setup, ms};
 
@@ -38,7 +38,7 @@ fn a_pipeline_of_short_entries_that_answer_with_a_long_value_is_applied_a_few_at
     let mut cluster = cluster_with_a_long_value();
     let leader = cluster.leader(GROUP);
     let mut payload = Vec::new();
-    AnyCommand::GetExpire { key: b"k", life: Life::Endless }.encode(&mut payload);
+    AnyCommand::GetExpire { key: b"k", expiry: Expiry::Never }.encode(&mut payload);
     let tokens: Vec<u64> = (0..REQUESTS).map(|_| cluster.propose(leader, GROUP, &payload)).collect();
     check_replies(&mut cluster, leader, &tokens);
     cluster.settle();

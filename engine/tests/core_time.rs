@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use logdrive::api::{Busy, Error, ReadPolicy};
 use logdrive::core::Event;
-use logdrive::kv::{AnyCommand, AnyQuery, Condition, Life, Query, Reply};
+use logdrive::kv::{AnyCommand, AnyQuery, Condition, Expiry, Query, Reply};
 
 use crate::common::{Cluster, Setup, ms};
 
@@ -21,9 +21,9 @@ fn cluster(ahead: [i64; 3], level: u16) -> Cluster {
     cluster
 }
 
-fn set(key: &[u8], life: Life) -> Vec<u8> {
+fn set(key: &[u8], expiry: Expiry) -> Vec<u8> {
     let mut payload = Vec::new();
-    AnyCommand::SetFor { key, value: b"v", condition: Condition::Always, get: false, life }
+    AnyCommand::SetFor { key, value: b"v", condition: Condition::Always, get: false, expiry }
         .encode(&mut payload);
     payload
 }
@@ -47,12 +47,12 @@ fn last_index(cluster: &mut Cluster) -> u64 {
 
 #[test]
 fn a_key_that_a_leader_found_ended_does_not_come_back_with_a_slower_successor() {
-    for life in [200, 900] {
+    for expiry in [200, 900] {
         let mut cluster = cluster([0, 0, 0], 2);
         let old = cluster.leader(GROUP);
-        assert!(cluster.write(GROUP, &set(b"lock", Life::For(life))).result.is_ok());
+        assert!(cluster.write(GROUP, &set(b"lock", Expiry::After(expiry))).result.is_ok());
         assert!(has(&mut cluster, b"lock"));
-        cluster.run_for(Duration::from_millis(life as u64 + 5));
+        cluster.run_for(Duration::from_millis(expiry as u64 + 5));
         assert!(!has(&mut cluster, b"lock"), "it ends in time, although nothing else is written");
         cluster.kill(old);
         // Both that are left have gone back half a second, which is more than the key lived or less.
@@ -79,7 +79,7 @@ fn a_clock_that_is_an_hour_ahead_ends_no_lock_and_one_that_is_behind_keeps_none(
                 let token = cluster.transfer(now, GROUP, leader);
                 assert!(cluster.wait(now, token).result.is_ok());
             }
-            assert!(cluster.write(GROUP, &set(b"lock", Life::For(2_000))).result.is_ok());
+            assert!(cluster.write(GROUP, &set(b"lock", Expiry::After(2_000))).result.is_ok());
             cluster.run_for(ms(1_900));
             assert!(has(&mut cluster, b"lock"), "node {leader} of {ahead:?} ended it early");
             cluster.run_for(ms(150));
@@ -92,7 +92,7 @@ fn a_clock_that_is_an_hour_ahead_ends_no_lock_and_one_that_is_behind_keeps_none(
 fn an_idle_group_is_told_the_time_once_when_something_ends_and_never_otherwise() {
     let mut cluster = cluster([0, 0, 0], 2);
     for n in 0..100_u8 {
-        assert!(cluster.write(GROUP, &set(&[n], Life::For(3_000))).result.is_ok());
+        assert!(cluster.write(GROUP, &set(&[n], Expiry::After(3_000))).result.is_ok());
     }
     let last = last_index(&mut cluster);
     cluster.run_for(ms(2_500));
@@ -110,7 +110,7 @@ fn an_idle_group_is_told_the_time_once_when_something_ends_and_never_otherwise()
 #[test]
 fn entries_with_a_time_need_the_level_and_the_clocks_of_a_majority() {
     let mut old = cluster([0, 0, 0], 1);
-    let answer = old.write(GROUP, &set(b"k", Life::For(1)));
+    let answer = old.write(GROUP, &set(b"k", Expiry::After(1)));
     assert_eq!(answer.result, Err(Error::NeedsLevel { level: 2 }));
 
     let mut cluster = Cluster::new(Setup { groups: 1, ..Setup::default() });
@@ -118,11 +118,11 @@ fn entries_with_a_time_need_the_level_and_the_clocks_of_a_majority() {
     let leader = cluster.leader(GROUP);
     cluster.clocks.insert(leader, 0);
     cluster.run_for(ms(200));
-    let answer = cluster.write(GROUP, &set(b"k", Life::For(1)));
+    let answer = cluster.write(GROUP, &set(b"k", Expiry::After(1)));
     assert!(matches!(answer.result, Err(Error::Busy { why: Busy::Clocks, .. })), "{answer:?}");
     cluster.clocks.insert(leader % 3 + 1, 0);
     cluster.run_for(ms(200));
-    assert!(cluster.write(GROUP, &set(b"k", Life::For(1))).result.is_ok());
+    assert!(cluster.write(GROUP, &set(b"k", Expiry::After(1))).result.is_ok());
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn reads_of_keys_that_have_ended_are_answered_although_the_log_takes_no_writes()
     cluster.clocks = (1..=3).map(|node| (node, 0)).collect();
     cluster.elect();
     cluster.run_for(ms(200));
-    assert!(cluster.write(GROUP, &set(b"lock", Life::For(60_000))).result.is_ok());
+    assert!(cluster.write(GROUP, &set(b"lock", Expiry::After(60_000))).result.is_ok());
     let begun = cluster.now;
     // No snapshot can be written, so that the log comes to its bound.
     for node in 1..=3 {

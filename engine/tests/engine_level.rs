@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use crate::engine_common::{CLUSTER, Cluster, eventually};
 use logdrive::core::CoreId;
 use logdrive::node::LEVEL_MAX;
-use logdrive::runtime::{HeldBack, UpgradeError};
+use logdrive::runtime::{BlockingNode, UpgradeError};
 use logdrive::wire::{
     BootName, BootNames, HANDSHAKE_HEADER_LEN, Handshake, Hello, Reject, Remembered, VERSION_MAX, Versions,
     handshake_len,
@@ -56,7 +56,7 @@ fn a_node_with_the_released_program_is_let_in_at_the_first_level_only() {
         Handshake::Hello(hello) => assert_eq!(hello.versions, Versions { min: 2, max: VERSION_MAX }),
         other => panic!("{other:?}"),
     }
-    let held_back = UpgradeError::HeldBack { nodes: vec![HeldBack { node: NodeId(2), is_old: false }] };
+    let held_back = UpgradeError::Blocked { nodes: vec![BlockingNode { node: NodeId(2), is_old: false }] };
     assert_eq!(cluster.engine(1).upgrade(&[]), Err(held_back));
     assert_eq!(cluster.engine(1).upgrade(&[NodeId(7)]), Err(UpgradeError::NoSuchNode { node: NodeId(7) }));
     assert_eq!(cluster.engine(1).level(), 1);

@@ -3,23 +3,8 @@
 use logdrive_shard::{GroupId, LogIndex, NodeId, SessionOp};
 
 use crate::api::{CoreSettings, ReadPolicy};
+pub use crate::ids::{CoreId, LinkId, PortId, Slot};
 use crate::wire::PeerHello;
-
-/// A core of a node, counted from 0.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct CoreId(pub u16);
-
-/// A connection to a peer core, dense; reused for the same peer core.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LinkId(pub u16);
-
-/// A consumer of answers on a core (a client connection, another core, the bench's driver), dense.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PortId(pub u32);
-
-/// A group's dense slot on this core.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Slot(pub u32);
 
 /// A group that lives on this core.
 #[derive(Clone, Debug)]

@@ -1,55 +1,55 @@
 //! What each query is answered.
 
-use super::first::QueryView;
+use super::basic::QueryView;
 use super::glob::matches;
-use super::look::Look;
 use super::object::Kind;
 use super::operations;
 use super::query::AnyQueryView;
+use super::read_context::ReadContext;
 use super::record::{Content, Record};
 use super::reply::{Failure, Reply, put_scanned, put_values};
 
 /// Answers an encoded query about a group.
-pub(super) fn answer(look: &Look<'_>, request: &[u8], reply: &mut Vec<u8>) {
+pub(super) fn answer(context: &ReadContext<'_>, request: &[u8], reply: &mut Vec<u8>) {
     match AnyQueryView::decode(request) {
-        Ok(query) => answer_query(look, query, reply),
+        Ok(query) => answer_query(context, query, reply),
         Err(_) => Reply::Failed(Failure::Malformed).encode(reply),
     }
 }
 
-pub(super) fn answer_query(look: &Look<'_>, query: AnyQueryView<'_>, reply: &mut Vec<u8>) {
-    let end = |key| look.find(key).map_or(-2, |present| i64::try_from(present.end).unwrap_or(-1));
-    let record = |key| look.group.record(key).filter(|record| look.is_there(record.end()));
+pub(super) fn answer_query(context: &ReadContext<'_>, query: AnyQueryView<'_>, reply: &mut Vec<u8>) {
+    let end = |key| context.find(key).map_or(-2, |present| i64::try_from(present.end).unwrap_or(-1));
+    let record = |key| context.group.record(key).filter(|record| context.is_there(record.end()));
     let answer = match query {
         AnyQueryView::First(QueryView::Get { key }) => {
-            match look.find(key).map(|present| present.value.string()) {
+            match context.find(key).map(|present| present.value.string()) {
                 None => Reply::Nil,
                 Some(Ok(value)) => Reply::Value(value),
                 Some(Err(failure)) => Reply::Failed(failure),
             }
         }
         AnyQueryView::First(QueryView::GetMany { keys }) => {
-            return put_values(reply, keys.map(|key| look.find(key)?.value.string().ok()));
+            return put_values(reply, keys.map(|key| context.find(key)?.value.string().ok()));
         }
         AnyQueryView::First(QueryView::Exists { keys }) => {
-            Reply::Integer(keys.filter(|key| look.find(key).is_some()).count() as i64)
+            Reply::Integer(keys.filter(|key| context.find(key).is_some()).count() as i64)
         }
         AnyQueryView::End { key } => Reply::Integer(end(key)),
         AnyQueryView::TimeLeft { key } => match end(key) {
             end @ ..0 => Reply::Integer(end),
-            end => Reply::Integer(end.saturating_sub_unsigned(look.time)),
+            end => Reply::Integer(end.saturating_sub_unsigned(context.time)),
         },
         AnyQueryView::Scan { from, looks, pattern, type_name } => {
             let wanted = |record: &Record| {
                 (type_name.is_empty() || type_name == name_of(record.content()))
                     && (pattern.is_empty() || matches(pattern, record.key()))
-                    && look.is_there(record.end())
+                    && context.is_there(record.end())
             };
-            let (keys, next) = look.group.scan(from, looks as usize, pattern.len(), wanted);
+            let (keys, next) = context.group.scan(from, looks as usize, pattern.len(), wanted);
             return put_scanned(reply, next, &keys);
         }
         AnyQueryView::Type { key } => {
-            look.find(key).map_or(Reply::Nil, |present| Reply::Value(name_of(present.value)))
+            context.find(key).map_or(Reply::Nil, |present| Reply::Value(name_of(present.value)))
         }
         AnyQueryView::Versions { keys } => {
             let versions = keys.map(|key| record(key).map_or(0, Record::version));
@@ -59,10 +59,10 @@ pub(super) fn answer_query(look: &Look<'_>, query: AnyQueryView<'_>, reply: &mut
         AnyQueryView::Memory { key } => record(key)
             .map_or(Reply::Nil, |record| Reply::Integer((size_of::<Record>() + record.len()) as i64)),
         AnyQueryView::Call { operation, arguments } => {
-            return operations::answer(look, operation, &arguments.collect::<Vec<_>>(), reply);
+            return operations::answer(context, operation, &arguments.collect::<Vec<_>>(), reply);
         }
-        AnyQueryView::First(QueryView::Count) => Reply::Integer(look.group.len() as i64),
-        AnyQueryView::First(QueryView::Digest) => Reply::Integer(look.group.digest() as i64),
+        AnyQueryView::First(QueryView::Count) => Reply::Integer(context.group.len() as i64),
+        AnyQueryView::First(QueryView::Digest) => Reply::Integer(context.group.digest() as i64),
     };
     answer.encode(reply);
 }

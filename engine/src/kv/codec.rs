@@ -18,8 +18,9 @@
 //! A transaction (operation 0 of version 3) begins with a string that has pairs of strings: watched keys, and the version of each (u64). Then come its
 //! steps: encoded commands, and encoded queries, whose numbers are permanent for this reason.
 
-use super::first::{Command, CommandView};
-use super::life::{ExpireIf, Life};
+use super::basic::{Command, CommandView};
+use super::encoding::{Malformed, Pairs, Strings, number, put_pairs, put_string};
+use super::expiry::{ExpireIf, Expiry};
 use super::operations::Operation;
 
 const UNTIMED: u8 = 1;
@@ -54,11 +55,6 @@ const FLAG_IF_ABSENT: u8 = 1;
 const FLAG_IF_PRESENT: u8 = 2;
 const FLAG_GET: u8 = 4;
 
-/// The payload is not a command or query of a version this build knows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a command or query of a known version")]
-pub struct Malformed;
-
 /// When a SET takes effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Condition {
@@ -90,14 +86,14 @@ pub enum AnyCommand<'a> {
         /// Reply with the value before.
         get: bool,
         /// When the key ends.
-        life: Life,
+        expiry: Expiry,
     },
     /// PEXPIRE, PEXPIREAT and PERSIST. Replies 1 if the key's end is another one now, or the key has ended by it; 0 if not.
     Expire {
         /// Key.
         key: &'a [u8],
         /// When it ends.
-        life: Life,
+        expiry: Expiry,
         /// NX, XX, GT, LT.
         condition: ExpireIf,
     },
@@ -106,7 +102,7 @@ pub enum AnyCommand<'a> {
         /// Key.
         key: &'a [u8],
         /// When it ends.
-        life: Life,
+        expiry: Expiry,
     },
     /// GETDEL. Replies with the value, or `Nil`.
     GetDelete {
@@ -197,18 +193,18 @@ impl AnyCommand<'_> {
                 begin(out, SET_MANY, 0, &[]);
                 put_pairs(out, pairs);
             }
-            AnyCommand::SetFor { key, value, condition, get, life } => {
+            AnyCommand::SetFor { key, value, condition, get, expiry } => {
                 out.reserve(TIMED_STRINGS_AT + 24 + key.len() + value.len());
                 begin(out, SET_FOR, set_flags(condition, get), &[key, value]);
-                life.put(out);
+                expiry.put(out);
             }
-            AnyCommand::Expire { key, life, condition } => {
+            AnyCommand::Expire { key, expiry, condition } => {
                 begin(out, EXPIRE, condition.to_flags(), &[key]);
-                life.put(out);
+                expiry.put(out);
             }
-            AnyCommand::GetExpire { key, life } => {
+            AnyCommand::GetExpire { key, expiry } => {
                 begin(out, GET_EXPIRE, 0, &[key]);
-                life.put(out);
+                expiry.put(out);
             }
             AnyCommand::GetDelete { key } => begin(out, GET_DELETE, 0, &[key]),
             AnyCommand::Append { key, value } => begin(out, APPEND, 0, &[key, value]),
@@ -247,16 +243,16 @@ pub enum AnyCommandView<'a> {
         value: &'a [u8],
         condition: Condition,
         get: bool,
-        life: Life,
+        expiry: Expiry,
     },
     Expire {
         key: &'a [u8],
-        life: Life,
+        expiry: Expiry,
         condition: ExpireIf,
     },
     GetExpire {
         key: &'a [u8],
-        life: Life,
+        expiry: Expiry,
     },
     GetDelete {
         key: &'a [u8],
@@ -339,18 +335,18 @@ impl<'a> AnyCommandView<'a> {
             }
             SET_MANY => AnyCommandView::First(CommandView::SetMany { pairs: Pairs::checked(strings)? }),
             SET_FOR => {
-                let [key, value, life] = strings.exactly()?;
+                let [key, value, expiry] = strings.exactly()?;
                 let (condition, get) = read_set_flags(flags)?;
-                AnyCommandView::SetFor { key, value, condition, get, life: Life::read(life)? }
+                AnyCommandView::SetFor { key, value, condition, get, expiry: Expiry::read(expiry)? }
             }
             EXPIRE => {
-                let [key, life] = strings.exactly()?;
+                let [key, expiry] = strings.exactly()?;
                 let condition = ExpireIf::from_flags(flags)?;
-                AnyCommandView::Expire { key, life: Life::read(life)?, condition }
+                AnyCommandView::Expire { key, expiry: Expiry::read(expiry)?, condition }
             }
             GET_EXPIRE => {
-                let [key, life] = strings.exactly()?;
-                AnyCommandView::GetExpire { key, life: Life::read(life)? }
+                let [key, expiry] = strings.exactly()?;
+                AnyCommandView::GetExpire { key, expiry: Expiry::read(expiry)? }
             }
             GET_DELETE => {
                 let [key] = strings.exactly()?;
@@ -397,75 +393,15 @@ pub(super) fn time_at(payload: &[u8]) -> Option<usize> {
         .then_some(TIME_AT)
 }
 
-/// Strings of a decoded list, in order.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Strings<'a>(&'a [u8]);
-
-impl<'a> Strings<'a> {
-    pub(super) fn new(bytes: &'a [u8]) -> Strings<'a> {
-        Strings(bytes)
-    }
-
-    /// Itself and how many there are, if they fill the bytes exactly.
-    pub(super) fn checked(self) -> Result<(Strings<'a>, usize), Malformed> {
-        let mut rest = self.clone();
-        let count = rest.by_ref().count();
-        if rest.0.is_empty() { Ok((self, count)) } else { Err(Malformed) }
-    }
-
-    /// So many strings and nothing more.
-    pub(super) fn exactly<const N: usize>(&mut self) -> Result<[&'a [u8]; N], Malformed> {
-        let mut strings: [&[u8]; N] = [&[]; N];
-        for string in &mut strings {
-            *string = self.next().ok_or(Malformed)?;
-        }
-        if self.0.is_empty() { Ok(strings) } else { Err(Malformed) }
-    }
-}
-
-impl<'a> Iterator for Strings<'a> {
-    type Item = &'a [u8];
-
-    /// The next string; `None` at the end and before bytes that are not one.
-    fn next(&mut self) -> Option<&'a [u8]> {
-        let (len, rest) = self.0.split_first_chunk::<4>()?;
-        let (string, rest) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
-        self.0 = rest;
-        Some(string)
-    }
-}
-
-/// Keys and values of a decoded list, in order.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pairs<'a>(Strings<'a>);
-
-impl<'a> Pairs<'a> {
-    /// Keys and values that fill the bytes exactly.
-    fn checked(strings: Strings<'a>) -> Result<Pairs<'a>, Malformed> {
-        match strings.checked()? {
-            (strings, count) if count % 2 == 0 => Ok(Pairs(strings)),
-            _ => Err(Malformed),
-        }
-    }
-}
-
-impl<'a> Iterator for Pairs<'a> {
-    type Item = (&'a [u8], &'a [u8]);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        Some((self.0.next()?, self.0.next()?))
-    }
-}
-
 fn split_timed(payload: &[u8]) -> Result<(u64, u8, u8, Strings<'_>), Malformed> {
     let Some(([version, operation, flags], rest)) = payload.split_first_chunk::<3>() else {
         return Err(Malformed);
     };
     match (*version, rest.split_first_chunk::<8>()) {
         // To the first release the others were not commands.
-        (UNTIMED, _) if *operation <= UNTIMED_MAX => Ok((0, *operation, *flags, Strings(rest))),
+        (UNTIMED, _) if *operation <= UNTIMED_MAX => Ok((0, *operation, *flags, Strings::new(rest))),
         (TIMED | TYPED, Some((time, rest))) => {
-            Ok((u64::from_le_bytes(*time), *operation, *flags, Strings(rest)))
+            Ok((u64::from_le_bytes(*time), *operation, *flags, Strings::new(rest)))
         }
         _ => Err(Malformed),
     }
@@ -488,24 +424,6 @@ fn read_set_flags(flags: u8) -> Result<(Condition, bool), Malformed> {
         _ => return Err(Malformed),
     };
     Ok((condition, flags & FLAG_GET != 0))
-}
-
-/// The bytes of a number of 64 bits.
-pub(super) fn number(bytes: &[u8]) -> Result<[u8; 8], Malformed> {
-    bytes.try_into().map_err(|_| Malformed)
-}
-
-/// Strings are far below 4 GiB: a payload is bounded by `payload_bytes_max`, of 32 bits, before it is proposed.
-pub(super) fn put_string(out: &mut Vec<u8>, string: &[u8]) {
-    out.extend_from_slice(&(string.len() as u32).to_le_bytes());
-    out.extend_from_slice(string);
-}
-
-fn put_pairs(out: &mut Vec<u8>, pairs: &[(&[u8], &[u8])]) {
-    for (key, value) in pairs {
-        put_string(out, key);
-        put_string(out, value);
-    }
 }
 
 #[cfg(test)]

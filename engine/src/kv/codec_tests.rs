@@ -94,7 +94,7 @@ fn the_count_query_has_no_strings() {
 
 #[test]
 fn commands_with_room_for_the_time_are_read_back_and_the_first_release_knows_only_its_own() {
-    let (key, value, life) = (&b"k"[..], &b"value"[..], Life::For(-7));
+    let (key, value, expiry) = (&b"k"[..], &b"value"[..], Expiry::After(-7));
     let (condition, pairs) = (Condition::IfAbsent, &[(key, value)][..]);
     let if_later = ExpireIf { later: true, ends: true, ..ExpireIf::default() };
     let commands = [
@@ -102,9 +102,9 @@ fn commands_with_room_for_the_time_are_read_back_and_the_first_release_knows_onl
         AnyCommand::First(Command::Delete { keys: &[key] }),
         AnyCommand::First(Command::Increment { key, by: -1 }),
         AnyCommand::First(Command::SetMany { pairs }),
-        AnyCommand::SetFor { key, value, condition, get: false, life },
-        AnyCommand::Expire { key, life: Life::Until(i64::MAX), condition: if_later },
-        AnyCommand::GetExpire { key, life: Life::Endless },
+        AnyCommand::SetFor { key, value, condition, get: false, expiry },
+        AnyCommand::Expire { key, expiry: Expiry::At(i64::MAX), condition: if_later },
+        AnyCommand::GetExpire { key, expiry: Expiry::Never },
         AnyCommand::GetDelete { key },
         AnyCommand::Append { key, value },
         AnyCommand::SetRange { key, offset: u64::MAX, value },
@@ -126,10 +126,10 @@ fn commands_with_room_for_the_time_are_read_back_and_the_first_release_knows_onl
         assert_eq!(AnyCommandView::decode(&untimed).is_ok(), n < 4, "{command:?}");
         assert_eq!(AnyCommandView::decode(&bytes[..bytes.len() - 1]), Err(Malformed), "{command:?}");
     }
-    let expire = AnyCommand::Expire { key, life, condition: if_later };
+    let expire = AnyCommand::Expire { key, expiry, condition: if_later };
     assert_eq!(
         AnyCommandView::decode(&encoded(expire)),
-        Ok(AnyCommandView::Expire { key, life, condition: if_later })
+        Ok(AnyCommandView::Expire { key, expiry, condition: if_later })
     );
     assert_eq!(AnyCommandView::decode(TIME_ENTRY), Ok(AnyCommandView::Time));
 }

@@ -81,6 +81,34 @@ fn exponent(text: &[u8]) -> Option<i32> {
     text.parse::<i32>().ok().filter(|exponent| (-9_999..10_000).contains(exponent))
 }
 
+/// The longest text that INCRBYFLOAT takes for a number, as in Redis.
+pub(super) const DECIMAL_BYTES_MAX: usize = 5 << 10;
+
+/// Digits of an integer, and its sign.
+pub(super) type Digits = [u8; 20];
+
+/// An integer's decimal form, without an allocation.
+pub(super) fn decimal(number: i64, digits: &mut Digits) -> &[u8] {
+    let mut left = &mut digits[..];
+    write!(left, "{number}").expect("an integer of 64 bits has at most 19 digits and a sign");
+    let len = size_of::<Digits>() - left.len();
+    &digits[..len]
+}
+
+/// An integer as Redis reads it: the shortest decimal form and nothing else.
+pub(super) fn integer(text: &[u8]) -> Option<i64> {
+    if text.len() > size_of::<Digits>() {
+        return None;
+    }
+    let digits = text.strip_prefix(b"-").unwrap_or(text);
+    let shortest = match digits {
+        [b'0'] => text.len() == 1,
+        [first, ..] => *first != b'0' && digits.iter().all(u8::is_ascii_digit),
+        [] => false,
+    };
+    if shortest { std::str::from_utf8(text).ok()?.parse().ok() } else { None }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,7 +3,7 @@
 use super::answer::answer;
 use super::codec::AnyCommandView;
 use super::digest::mix;
-use super::look::Look;
+use super::read_context::ReadContext;
 use super::record::Record;
 use super::reply::{Failure, Reply};
 use super::table::Table;
@@ -18,7 +18,7 @@ pub struct Draft<'a> {
     copy: Table,
     /// Keys that were named, and their versions.
     watched: Vec<(Vec<u8>, u64)>,
-    has_met_end: bool,
+    saw_expired: bool,
     /// For random choices: another one for each query.
     seed: u64,
 }
@@ -28,7 +28,7 @@ impl<'a> Draft<'a> {
         let mut copy = Table::default();
         copy.begin(group.index() + 1);
         copy.come_to(time.max(group.clock()));
-        Draft { group, copy, watched: Vec::new(), has_met_end: false, seed: mix(seed) }
+        Draft { group, copy, watched: Vec::new(), saw_expired: false, seed: mix(seed) }
     }
 
     /// Carries out an encoded command about these keys, and appends the reply.
@@ -44,7 +44,7 @@ impl<'a> Draft<'a> {
     pub fn query(&mut self, keys: &[&[u8]], request: &[u8], reply: &mut Vec<u8>) {
         self.take(keys);
         self.seed = self.seed.wrapping_add(1);
-        answer(&Look::new(&self.copy, 0, self.seed), request, reply);
+        answer(&ReadContext::new(&self.copy, 0, self.seed), request, reply);
     }
 
     /// The time at which the commands take effect, in milliseconds since 1970.
@@ -58,8 +58,8 @@ impl<'a> Draft<'a> {
     }
 
     /// Whether a key was named that has ended since the time that entries have brought.
-    pub fn has_met_end(&self) -> bool {
-        self.has_met_end
+    pub fn saw_expired(&self) -> bool {
+        self.saw_expired
     }
 
     fn take(&mut self, keys: &[&[u8]]) {
@@ -70,7 +70,7 @@ impl<'a> Draft<'a> {
             let record = self.group.record(key);
             self.watched.push((key.to_vec(), record.map_or(0, Record::version)));
             if let Some(record) = record {
-                self.has_met_end |= !record.is_there(self.copy.clock());
+                self.saw_expired |= !record.is_there(self.copy.clock());
                 self.copy.insert_copy(record);
             }
         }

@@ -2,39 +2,34 @@
 
 use std::io::Write;
 
-use super::codec::{AnyCommandView, Condition, Pairs};
-use super::decimal::Decimal;
-use super::first::CommandView;
-use super::life::{ExpireIf, Life, NEVER};
+use super::basic::CommandView;
+use super::codec::{AnyCommandView, Condition};
+use super::decimal::{DECIMAL_BYTES_MAX, Decimal, Digits, decimal, integer};
+use super::encoding::Pairs;
+use super::expiry::{ExpireIf, Expiry, NEVER};
 use super::operations;
 use super::reply::{Failure, Reply};
-use super::table::{Change, Present, Table};
+use super::table::{Change, LiveValue, Table};
 use super::transaction::transact;
 
 /// The longest key with its value that a command may build out of a shorter one: about as long as one that a client may send, so that a short
 /// command costs no more than a long one. A constant: were it a setting, members could differ.
 pub const KEY_BYTES_MAX: usize = 8 << 20;
 
-/// The longest text that INCRBYFLOAT takes for a number, as in Redis.
-pub(super) const DECIMAL_BYTES_MAX: usize = 5 << 10;
-
-/// Digits of an integer, and its sign.
-pub(super) type Digits = [u8; 20];
-
 impl Table {
     /// Executes a command, all but FLUSHALL, and appends the reply.
     pub(super) fn execute(&mut self, command: AnyCommandView<'_>, reply: &mut Vec<u8>) {
         let answer = match command {
             AnyCommandView::First(CommandView::Set { key, value, condition, get }) => {
-                return self.set((key, value), condition, get, Life::Endless, reply);
+                return self.set((key, value), condition, get, Expiry::Never, reply);
             }
-            AnyCommandView::SetFor { key, value, condition, get, life } => {
-                return self.set((key, value), condition, get, life, reply);
+            AnyCommandView::SetFor { key, value, condition, get, expiry } => {
+                return self.set((key, value), condition, get, expiry, reply);
             }
-            AnyCommandView::GetExpire { key, life } => return self.get_expire(key, life, reply),
+            AnyCommandView::GetExpire { key, expiry } => return self.get_expire(key, expiry, reply),
             AnyCommandView::GetDelete { key } => {
                 return self.change(key, |before| {
-                    let is_string = tell(before, reply);
+                    let is_string = reply_previous(before, reply);
                     (if is_string { Change::Remove } else { Change::Nothing }, ())
                 });
             }
@@ -54,7 +49,7 @@ impl Table {
                 }
                 Reply::Integer(i64::from(is_free))
             }
-            AnyCommandView::Expire { key, life, condition } => self.expire(key, life, condition),
+            AnyCommandView::Expire { key, expiry, condition } => self.expire(key, expiry, condition),
             AnyCommandView::Append { key, value } => self.write(key, None, value),
             AnyCommandView::SetRange { key, offset, value } => self.write(key, Some(offset), value),
             AnyCommandView::Call { operation, arguments } => {
@@ -71,12 +66,12 @@ impl Table {
         (key, value): (&[u8], &[u8]),
         condition: Condition,
         get: bool,
-        life: Life,
+        expiry: Expiry,
         reply: &mut Vec<u8>,
     ) {
         let clock = self.clock();
         let set = self.change(key, |before| {
-            if get && !tell(before, reply) {
+            if get && !reply_previous(before, reply) {
                 return (Change::Nothing, true);
             }
             let set = match condition {
@@ -84,7 +79,7 @@ impl Table {
                 Condition::IfAbsent => before.is_none(),
                 Condition::IfPresent => before.is_some(),
             };
-            let end = life.end(clock, before.map_or(NEVER, |before| before.end));
+            let end = expiry.end(clock, before.map_or(NEVER, |before| before.end));
             let change = if end > clock { Change::Set(value, end) } else { Change::Remove };
             (if set { change } else { Change::Nothing }, set)
         });
@@ -94,24 +89,24 @@ impl Table {
         }
     }
 
-    fn get_expire(&mut self, key: &[u8], life: Life, reply: &mut Vec<u8>) {
+    fn get_expire(&mut self, key: &[u8], expiry: Expiry, reply: &mut Vec<u8>) {
         let clock = self.clock();
         self.change(key, |before| {
-            if !tell(before, reply) {
+            if !reply_previous(before, reply) {
                 return (Change::Nothing, ());
             }
-            let end = life.end(clock, before.map_or(NEVER, |before| before.end));
+            let end = expiry.end(clock, before.map_or(NEVER, |before| before.end));
             (if end > clock { Change::End(end) } else { Change::Remove }, ())
         });
     }
 
-    fn expire(&mut self, key: &[u8], life: Life, condition: ExpireIf) -> Reply<'static> {
+    fn expire(&mut self, key: &[u8], expiry: Expiry, condition: ExpireIf) -> Reply<'static> {
         let clock = self.clock();
         self.change(key, |before| {
-            let Some(Present { end: before, .. }) = before else {
+            let Some(LiveValue { end: before, .. }) = before else {
                 return (Change::Nothing, Reply::Integer(0));
             };
-            let end = life.end(clock, before);
+            let end = expiry.end(clock, before);
             let has_effect = condition.allows(before, end) && (end, before) != (NEVER, NEVER);
             let change = match has_effect {
                 false => Change::Nothing,
@@ -191,7 +186,7 @@ impl Table {
 }
 
 /// Answers with the string of a key. False if it holds something else: then that is the answer.
-fn tell(before: Option<Present<'_>>, reply: &mut Vec<u8>) -> bool {
+fn reply_previous(before: Option<LiveValue<'_>>, reply: &mut Vec<u8>) -> bool {
     let value = before.map(|before| before.value.string());
     match value {
         None => Reply::Nil.encode(reply),
@@ -199,26 +194,4 @@ fn tell(before: Option<Present<'_>>, reply: &mut Vec<u8>) -> bool {
         Some(Err(failure)) => Reply::Failed(failure).encode(reply),
     }
     !matches!(value, Some(Err(_)))
-}
-
-/// An integer's decimal form, without an allocation.
-pub(super) fn decimal(number: i64, digits: &mut Digits) -> &[u8] {
-    let mut left = &mut digits[..];
-    write!(left, "{number}").expect("an integer of 64 bits has at most 19 digits and a sign");
-    let len = size_of::<Digits>() - left.len();
-    &digits[..len]
-}
-
-/// An integer as Redis reads it: the shortest decimal form and nothing else.
-pub(super) fn integer(text: &[u8]) -> Option<i64> {
-    if text.len() > size_of::<Digits>() {
-        return None;
-    }
-    let digits = text.strip_prefix(b"-").unwrap_or(text);
-    let shortest = match digits {
-        [b'0'] => text.len() == 1,
-        [first, ..] => *first != b'0' && digits.iter().all(u8::is_ascii_digit),
-        [] => false,
-    };
-    if shortest { std::str::from_utf8(text).ok()?.parse().ok() } else { None }
 }

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use super::saved::Saved;
-use super::table::{Chunk, Ends, Table};
+use super::table::{Chunk, Expiries, Table};
 use super::view::Overlay;
 
 /// Records freed per call, about.
@@ -20,7 +20,7 @@ const BYTES_PER_RECORD: usize = 64 << 10;
 #[derive(Default)]
 pub(super) struct Garbage {
     chunks: Vec<Chunk>,
-    ends: Vec<Ends>,
+    ends: Vec<Expiries>,
     saved: Vec<Saved>,
 }
 

@@ -1,6 +1,6 @@
 //! A group that is being built from a snapshot.
 
-use super::life::NEVER;
+use super::expiry::NEVER;
 use super::object::{Kind, Object, Value};
 use super::pack::{Unpacked, unpack};
 use super::record::ObjectDigest;

@@ -5,13 +5,13 @@ use std::rc::Rc;
 
 use logdrive_shard::{GroupId, LogIndex};
 
-use super::agenda::Agenda;
 use super::answer::answer;
 use super::codec::{AnyCommandView, TIME_ENTRY, is_costly, time_at};
 use super::draft::Draft;
+use super::expiry_schedule::ExpirySchedule;
 use super::garbage::Garbage;
 use super::load::KvLoading;
-use super::look::Look;
+use super::read_context::ReadContext;
 use super::reply::{Failure, Reply};
 use super::table::{PREFETCH_BATCH, Table, prefetch_keys};
 use super::view::KvView;
@@ -27,7 +27,7 @@ use crate::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
 pub struct KvMachine {
     /// By slot.
     groups: Vec<Table>,
-    agenda: Agenda,
+    schedule: ExpirySchedule,
     garbage: Garbage,
     /// Reads so far, for random choices.
     reads: Cell<u64>,
@@ -79,13 +79,13 @@ impl KvMachine {
         }
         let group = &mut self.groups[slot as usize];
         group.execute(command, reply);
-        self.agenda.note(slot, group);
+        self.schedule.note(slot, group);
     }
 
     /// Gives a group another state; views of the one before keep it.
     fn replace(&mut self, slot: u32, table: Table) {
         let before = std::mem::replace(&mut self.groups[slot as usize], table);
-        self.agenda.note(slot, &self.groups[slot as usize]);
+        self.schedule.note(slot, &self.groups[slot as usize]);
         if let Some(table) = before.retire() {
             self.garbage.add_table(table);
         }
@@ -99,7 +99,7 @@ impl StateMachine for KvMachine {
     fn open(&mut self, groups: &[GroupId]) {
         self.groups.clear();
         self.groups.resize_with(groups.len(), Table::default);
-        self.agenda = Agenda::new(groups.len());
+        self.schedule = ExpirySchedule::new(groups.len());
     }
 
     fn forget(&mut self, slot: u32) {
@@ -184,20 +184,20 @@ impl StateMachine for KvMachine {
         let none = Table::default();
         let group = self.groups.get(slot as usize).unwrap_or(&none);
         self.reads.set(self.reads.get().wrapping_add(1));
-        let look = Look::new(group, time, self.reads.get());
-        answer(&look, request, reply);
-        look.has_met_end()
+        let context = ReadContext::new(group, time, self.reads.get());
+        answer(&context, request, reply);
+        context.saw_expired()
     }
 
     fn next_end(&self, behind: Option<(u64, u32)>) -> Option<(u64, u32)> {
-        self.agenda.next_end(behind)
+        self.schedule.next_end(behind)
     }
 
     fn tidy(&mut self) -> bool {
         if !self.garbage.is_empty() {
             self.garbage.sweep();
         }
-        self.agenda.sweep(&mut self.groups) || !self.garbage.is_empty()
+        self.schedule.sweep(&mut self.groups) || !self.garbage.is_empty()
     }
 }
 

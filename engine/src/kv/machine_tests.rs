@@ -151,7 +151,7 @@ fn a_value_of_the_same_length_is_replaced_in_place() {
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum MachineAction {
     Set(u8, Vec<u8>, u8, bool),
     Delete(Vec<u8>),
     Increment(u8, i64),
@@ -159,24 +159,24 @@ enum Step {
     Garbage(Vec<u8>),
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = MachineAction> {
     let text = || prop_oneof![vec(any::<u8>(), 0..4), (-20..20_i64).prop_map(|n| n.to_string().into_bytes())];
     prop_oneof![
-        3 => (0..6_u8, text(), 0..3_u8, any::<bool>()).prop_map(|(k, v, c, g)| Step::Set(k, v, c, g)),
-        1 => vec(0..6_u8, 0..4).prop_map(Step::Delete),
-        2 => (0..6_u8, prop_oneof![-9..9_i64, any::<i64>()]).prop_map(|(k, by)| Step::Increment(k, by)),
-        1 => vec((0..6_u8, text()), 0..4).prop_map(Step::SetMany),
+        3 => (0..6_u8, text(), 0..3_u8, any::<bool>()).prop_map(|(k, v, c, g)| MachineAction::Set(k, v, c, g)),
+        1 => vec(0..6_u8, 0..4).prop_map(MachineAction::Delete),
+        2 => (0..6_u8, prop_oneof![-9..9_i64, any::<i64>()]).prop_map(|(k, by)| MachineAction::Increment(k, by)),
+        1 => vec((0..6_u8, text()), 0..4).prop_map(MachineAction::SetMany),
         1 => vec(any::<u8>(), 0..12).prop_map(|mut bytes| {
             bytes.insert(0, 0); // No version: never a command by accident.
-            Step::Garbage(bytes)
+            MachineAction::Garbage(bytes)
         }),
     ]
 }
 
 /// What the commands mean, without encoding and without hashing.
-fn model(state: &mut BTreeMap<Vec<u8>, Vec<u8>>, step: &Step) -> Option<Answer> {
+fn model(state: &mut BTreeMap<Vec<u8>, Vec<u8>>, step: &MachineAction) -> Option<Answer> {
     Some(match step {
-        Step::Set(key, value, condition, get) => {
+        MachineAction::Set(key, value, condition, get) => {
             let old = state.get(&vec![*key]).cloned();
             let set = *condition == 0 || (*condition == 1) == old.is_none();
             if set {
@@ -188,10 +188,10 @@ fn model(state: &mut BTreeMap<Vec<u8>, Vec<u8>>, step: &Step) -> Option<Answer> 
                 (false, false) => Answer::Nil,
             }
         }
-        Step::Delete(keys) => {
+        MachineAction::Delete(keys) => {
             Answer::Integer(keys.iter().filter(|key| state.remove(&vec![**key]).is_some()).count() as i64)
         }
-        Step::Increment(key, by) => {
+        MachineAction::Increment(key, by) => {
             let old = state.get(&vec![*key]).map_or(Some(0), |text| {
                 let number: i64 = std::str::from_utf8(text).ok()?.parse().ok()?;
                 (number.to_string().as_bytes() == text).then_some(number)
@@ -205,33 +205,33 @@ fn model(state: &mut BTreeMap<Vec<u8>, Vec<u8>>, step: &Step) -> Option<Answer> 
                 }
             }
         }
-        Step::SetMany(pairs) => {
+        MachineAction::SetMany(pairs) => {
             state.extend(pairs.iter().map(|(key, value)| (vec![*key], value.clone())));
             Answer::Ok
         }
-        Step::Garbage(_) => return None,
+        MachineAction::Garbage(_) => return None,
     })
 }
 
-fn encode(step: &Step) -> Vec<u8> {
+fn encode(step: &MachineAction) -> Vec<u8> {
     let mut out = Vec::new();
     match step {
-        Step::Set(key, value, condition, get) => {
+        MachineAction::Set(key, value, condition, get) => {
             let condition =
                 [Condition::Always, Condition::IfAbsent, Condition::IfPresent][*condition as usize];
             Command::Set { key: &[*key], value, condition, get: *get }.encode(&mut out);
         }
-        Step::Delete(keys) => {
+        MachineAction::Delete(keys) => {
             let keys: Vec<&[u8]> = keys.iter().map(std::slice::from_ref).collect();
             Command::Delete { keys: &keys }.encode(&mut out);
         }
-        Step::Increment(key, by) => Command::Increment { key: &[*key], by: *by }.encode(&mut out),
-        Step::SetMany(pairs) => {
+        MachineAction::Increment(key, by) => Command::Increment { key: &[*key], by: *by }.encode(&mut out),
+        MachineAction::SetMany(pairs) => {
             let pairs: Vec<(&[u8], &[u8])> =
                 pairs.iter().map(|(key, value)| (std::slice::from_ref(key), &value[..])).collect();
             Command::SetMany { pairs: &pairs }.encode(&mut out);
         }
-        Step::Garbage(bytes) => out.extend_from_slice(bytes),
+        MachineAction::Garbage(bytes) => out.extend_from_slice(bytes),
     }
     out
 }

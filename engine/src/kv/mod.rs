@@ -15,24 +15,25 @@
 //!
 //! Deliberately absent: routing of keys to groups, and the texts of the protocol (the front door's).
 
-mod agenda;
 mod answer;
+mod basic;
 mod codec;
 mod decimal;
 mod digest;
 mod draft;
+mod encoding;
 mod execute;
-mod first;
+mod expiry;
+mod expiry_schedule;
 mod garbage;
 mod glob;
-mod life;
 mod load;
-mod look;
 mod machine;
 mod object;
 mod operations;
 mod pack;
 mod query;
+mod read_context;
 mod record;
 mod reply;
 mod saved;
@@ -40,13 +41,14 @@ mod table;
 mod transaction;
 mod view;
 
-pub use codec::{AnyCommand, AnyCommandView, Condition, Malformed, Pairs, Strings};
+pub use basic::{Command, CommandView, Query, QueryView};
+pub use codec::{AnyCommand, AnyCommandView, Condition};
 pub use digest::DigestMachine;
 pub use draft::Draft;
+pub use encoding::{Malformed, Pairs, Strings};
 pub use execute::KEY_BYTES_MAX;
-pub use first::{Command, CommandView, Query, QueryView};
+pub use expiry::{ExpireIf, Expiry};
 pub use glob::PATTERN_BYTES_MAX;
-pub use life::{ExpireIf, Life};
 pub use load::KvLoading;
 pub use machine::KvMachine;
 pub use operations::{OBJECT_BYTES_MAX, Operation};

@@ -21,7 +21,7 @@ fn check(pack: &Pack, model: &Model) {
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum PackAction {
     Insert(prop::sample::Index, Vec<u8>, usize),
     Replace(prop::sample::Index, usize),
     Remove(prop::sample::Index),
@@ -29,14 +29,14 @@ enum Step {
     Copy,
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = PackAction> {
     let len = prop_oneof![8 => 0..40_usize, 2 => 100..900_usize, 1 => 3_000..9_000_usize];
     prop_oneof![
-        12 => (any::<prop::sample::Index>(), vec(any::<u8>(), 0..12), len.clone()).prop_map(|(at, name, len)| Step::Insert(at, name, len)),
-        2 => (any::<prop::sample::Index>(), len).prop_map(|(at, len)| Step::Replace(at, len)),
-        4 => any::<prop::sample::Index>().prop_map(Step::Remove),
-        1 => (any::<prop::sample::Index>(), 0..60_usize).prop_map(|(at, count)| Step::RemoveRange(at, count)),
-        1 => Just(Step::Copy),
+        12 => (any::<prop::sample::Index>(), vec(any::<u8>(), 0..12), len.clone()).prop_map(|(at, name, len)| PackAction::Insert(at, name, len)),
+        2 => (any::<prop::sample::Index>(), len).prop_map(|(at, len)| PackAction::Replace(at, len)),
+        4 => any::<prop::sample::Index>().prop_map(PackAction::Remove),
+        1 => (any::<prop::sample::Index>(), 0..60_usize).prop_map(|(at, count)| PackAction::RemoveRange(at, count)),
+        1 => Just(PackAction::Copy),
     ]
 }
 
@@ -47,30 +47,30 @@ proptest! {
         let mut copy = (pack.clone(), model.clone());
         for step in steps {
             match step {
-                Step::Insert(at, name, len) => {
+                PackAction::Insert(at, name, len) => {
                     let at = at.index(model.len() + 1);
                     let value = vec![at as u8; len];
                     let (head, tail) = name.split_at(name.len() / 2);
                     pack.insert(pack.place(at), [head, tail], &value);
                     model.insert(at, (name, value));
                 }
-                Step::Replace(at, len) if !model.is_empty() => {
+                PackAction::Replace(at, len) if !model.is_empty() => {
                     let at = at.index(model.len());
                     pack.replace(pack.place(at), [b"new", b""], &vec![1; len]);
                     model[at] = (b"new".to_vec(), vec![1; len]);
                 }
-                Step::Remove(at) if !model.is_empty() => {
+                PackAction::Remove(at) if !model.is_empty() => {
                     let at = at.index(model.len());
                     pack.remove(pack.place(at));
                     model.remove(at);
                 }
-                Step::RemoveRange(at, count) if !model.is_empty() => {
+                PackAction::RemoveRange(at, count) if !model.is_empty() => {
                     let at = at.index(model.len());
                     let end = (at + count).min(model.len());
                     pack.remove_range(at..at + count);
                     model.drain(at..end);
                 }
-                Step::Copy => copy = (pack.clone(), model.clone()),
+                PackAction::Copy => copy = (pack.clone(), model.clone()),
                 _ => {}
             }
             check(&pack, &model);

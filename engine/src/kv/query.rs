@@ -1,9 +1,8 @@
 //! Questions about one group's state, and how they are encoded: version, operation, a byte that is 0, strings as in commands. Transactions store them, so
 //! that numbers are never used for something else.
 
-use super::Malformed;
-use super::codec::{Strings, number, put_string};
-use super::first::{Query, QueryView};
+use super::basic::{Query, QueryView};
+use super::encoding::{Malformed, Strings, number, put_string};
 use super::operations::Operation;
 
 const VERSION: u8 = 1;
@@ -115,7 +114,7 @@ impl AnyQuery<'_> {
 }
 
 /// What a look of a scan counts for in a turn of the core, beside its reply: with a long pattern it takes a microsecond or more.
-const LOOK_COST_BYTES: u64 = 1 << 10;
+const LOOKUP_COST_BYTES: u64 = 1 << 10;
 
 /// What a read counts for that may look at all that its keys hold, whatever it answers.
 const LONG_READ_COST_BYTES: u64 = 256 << 10;
@@ -126,7 +125,7 @@ pub(super) fn cost(request: &[u8]) -> u64 {
         return 0;
     }
     match AnyQueryView::decode(request) {
-        Ok(AnyQueryView::Scan { looks, .. }) => u64::from(looks) * LOOK_COST_BYTES,
+        Ok(AnyQueryView::Scan { looks, .. }) => u64::from(looks) * LOOKUP_COST_BYTES,
         Ok(AnyQueryView::Call { operation, .. }) if operation.is_long_read() => LONG_READ_COST_BYTES,
         _ => 0,
     }

@@ -6,7 +6,7 @@ use logdrive_wal::crc32c_append;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
 use super::digest::mix;
-use super::life::NEVER;
+use super::expiry::NEVER;
 use super::object::Object;
 use super::reply::Failure;
 use crate::core::prefetch_bytes;

@@ -1,7 +1,7 @@
 //! How replies are encoded: a tag byte, then what the tag says. They are not stored, so that they have no version: both sides are
 //! the same program.
 
-use super::Malformed;
+use super::encoding::Malformed;
 
 const OK: u8 = 0;
 const NIL: u8 = 1;

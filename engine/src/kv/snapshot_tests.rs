@@ -67,7 +67,7 @@ fn holds(machine: &KvMachine, slot: u32, model: &Model) {
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum SnapshotAction {
     Set(u16, u8),
     Increment(u16),
     Delete(u16),
@@ -84,19 +84,19 @@ enum Step {
     Load(usize),
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps() -> impl Strategy<Value = Vec<SnapshotAction>> {
     let key = 0..2000_u16;
     let step = prop_oneof![
-        12 => (key.clone(), any::<u8>()).prop_map(|(key, len)| Step::Set(key, len)),
-        4 => key.clone().prop_map(Step::Increment),
-        6 => key.clone().prop_map(Step::Delete),
-        2 => (key.clone(), 0..700_u16).prop_map(|(key, count)| Step::Grow(key, count)),
-        1 => (key, 0..700_u16).prop_map(|(key, count)| Step::Shrink(key, count)),
-        3 => Just(Step::Freeze),
-        12 => (any::<usize>(), 1..9000_usize).prop_map(|(view, bytes)| Step::Write(view, bytes)),
-        1 => any::<usize>().prop_map(Step::GiveUp),
-        1 => Just(Step::Forget),
-        1 => (1..5000_usize).prop_map(Step::Load),
+        12 => (key.clone(), any::<u8>()).prop_map(|(key, len)| SnapshotAction::Set(key, len)),
+        4 => key.clone().prop_map(SnapshotAction::Increment),
+        6 => key.clone().prop_map(SnapshotAction::Delete),
+        2 => (key.clone(), 0..700_u16).prop_map(|(key, count)| SnapshotAction::Grow(key, count)),
+        1 => (key, 0..700_u16).prop_map(|(key, count)| SnapshotAction::Shrink(key, count)),
+        3 => Just(SnapshotAction::Freeze),
+        12 => (any::<usize>(), 1..9000_usize).prop_map(|(view, bytes)| SnapshotAction::Write(view, bytes)),
+        1 => any::<usize>().prop_map(SnapshotAction::GiveUp),
+        1 => Just(SnapshotAction::Forget),
+        1 => (1..5000_usize).prop_map(SnapshotAction::Load),
     ];
     vec(step, 1..120)
 }
@@ -136,27 +136,27 @@ struct Run {
 }
 
 impl Run {
-    fn step(&mut self, step: &Step) {
+    fn step(&mut self, step: &SnapshotAction) {
         match *step {
-            Step::Set(number, len) => self.set(&key(number), &vec![len; usize::from(len)]),
-            Step::Increment(number) => self.increment(&key(number)),
-            Step::Delete(number) => self.delete(number..number + 1),
-            Step::Grow(from, count) => {
+            SnapshotAction::Set(number, len) => self.set(&key(number), &vec![len; usize::from(len)]),
+            SnapshotAction::Increment(number) => self.increment(&key(number)),
+            SnapshotAction::Delete(number) => self.delete(number..number + 1),
+            SnapshotAction::Grow(from, count) => {
                 (from..from + count).for_each(|number| self.set(&key(number), &number.to_le_bytes()));
             }
-            Step::Shrink(from, count) => self.delete(from..from + count),
-            Step::Freeze => self.freeze(),
-            Step::Write(view, bytes_max) => self.write(view, bytes_max),
-            Step::GiveUp(view) if !self.open.is_empty() => {
+            SnapshotAction::Shrink(from, count) => self.delete(from..from + count),
+            SnapshotAction::Freeze => self.freeze(),
+            SnapshotAction::Write(view, bytes_max) => self.write(view, bytes_max),
+            SnapshotAction::GiveUp(view) if !self.open.is_empty() => {
                 let open = self.open.swap_remove(view % self.open.len());
                 self.machine.release(open.view);
             }
-            Step::GiveUp(_) => (),
-            Step::Forget => {
+            SnapshotAction::GiveUp(_) => (),
+            SnapshotAction::Forget => {
                 self.machine.forget(0);
                 self.model.clear();
             }
-            Step::Load(cut) => {
+            SnapshotAction::Load(cut) => {
                 if let Some((bytes, model)) = &self.last {
                     load(&mut self.machine, 0, bytes, cut).unwrap();
                     self.model.clone_from(model);

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::life::NEVER;
+use super::expiry::NEVER;
 use super::record::{Content, Record};
 use super::view::{Overlay, RECORD_HEADER_BYTES, clock_digest};
 use crate::api::VIEWS_PER_GROUP_MAX;
@@ -43,11 +43,11 @@ pub(super) use prefetch::{PREFETCH_BATCH, prefetch_keys};
 pub(super) type Chunk = HashTable<Record>;
 
 /// Keys that end, in the order in which they do: when, and the key's hash.
-pub(super) type Ends = BTreeSet<(u64, u64)>;
+pub(super) type Expiries = BTreeSet<(u64, u64)>;
 
 /// A key that is there.
 #[derive(Clone, Copy)]
-pub(super) struct Present<'a> {
+pub(super) struct LiveValue<'a> {
     pub(super) value: Content<'a>,
     /// When it ends, or [`NEVER`].
     pub(super) end: u64,
@@ -118,7 +118,7 @@ pub(super) struct Table {
     is_long: bool,
     /// There was a key that held no string. Equal on all members, also where no such key is left.
     is_typed: bool,
-    ends: Ends,
+    ends: Expiries,
     /// Bytes of records that were copied or built by commands that did not bring them, since somebody asked.
     copied: u64,
 }
@@ -234,8 +234,8 @@ impl Table {
         self.find(key).and_then(|present| present.value.string().ok())
     }
 
-    pub(super) fn find(&self, key: &[u8]) -> Option<Present<'_>> {
-        self.record(key).map(|record| Present { value: record.content(), end: record.end() })
+    pub(super) fn find(&self, key: &[u8]) -> Option<LiveValue<'_>> {
+        self.record(key).map(|record| LiveValue { value: record.content(), end: record.end() })
     }
 
     /// The record of a key that is there.
@@ -250,7 +250,7 @@ impl Table {
     pub(super) fn change<'v, R>(
         &mut self,
         key: &[u8],
-        decide: impl FnOnce(Option<Present<'_>>) -> (Change<'v>, R),
+        decide: impl FnOnce(Option<LiveValue<'_>>) -> (Change<'v>, R),
     ) -> R {
         let hash = hash_of(key);
         let place = place(address(hash), self.mask, self.chunks());
@@ -269,7 +269,7 @@ impl Table {
             }
             return result;
         }
-        let (change, result) = decide(Some(Present { value: record.content(), end }));
+        let (change, result) = decide(Some(LiveValue { value: record.content(), end }));
         let bytes = record.len() as u64;
         let is_seen = !self.views.is_empty() && seen(&self.views, record);
         match change {
@@ -505,7 +505,7 @@ impl Table {
     }
 
     /// What it is made of, for whoever takes it down piece by piece.
-    pub(super) fn into_parts(mut self) -> (Vec<Chunk>, Ends) {
+    pub(super) fn into_parts(mut self) -> (Vec<Chunk>, Expiries) {
         self.rest.push(self.first);
         (self.rest, self.ends)
     }

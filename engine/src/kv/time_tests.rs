@@ -6,7 +6,7 @@ use logdrive_shard::{GroupId, LogIndex};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::life::NEVER;
+use super::expiry::NEVER;
 use super::*;
 use crate::api::{ApplyEntry, Replies, StateMachine};
 
@@ -57,8 +57,8 @@ fn ask(machine: &KvMachine, time: u64, query: AnyQuery<'_>) -> (i64, bool) {
     }
 }
 
-fn set<'a>(key: &'a [u8], value: &'a [u8], life: Life) -> AnyCommand<'a> {
-    AnyCommand::SetFor { key, value, condition: Condition::Always, get: false, life }
+fn set<'a>(key: &'a [u8], value: &'a [u8], expiry: Expiry) -> AnyCommand<'a> {
+    AnyCommand::SetFor { key, value, condition: Condition::Always, get: false, expiry }
 }
 
 fn snapshot(machine: &mut KvMachine) -> Vec<u8> {
@@ -79,7 +79,7 @@ fn loaded(bytes: &[u8], cut: usize) -> KvMachine {
 #[test]
 fn a_key_is_gone_once_an_entry_has_brought_its_end() {
     let mut m = machine();
-    check(&mut m, 1_000, set(b"lock", b"a", Life::For(500)), OK);
+    check(&mut m, 1_000, set(b"lock", b"a", Expiry::After(500)), OK);
     assert_eq!(ask(&m, 1_200, AnyQuery::TimeLeft { key: b"lock" }), (300, false));
     assert_eq!(ask(&m, 1_200, AnyQuery::End { key: b"lock" }), (1_500, false));
     // Somebody whose clock is ahead asks: the answer needs the time to be brought.
@@ -102,32 +102,37 @@ fn a_key_is_gone_once_an_entry_has_brought_its_end() {
     assert_eq!(ask(&m, 1_100, AnyQuery::First(Query::Exists { keys: &[b"lock"] })), (0, false));
     assert_eq!(m.next_end(None), None);
     // Relative times count from the latest.
-    check(&mut m, 1_100, set(b"lock", b"c", Life::For(10)), OK);
+    check(&mut m, 1_100, set(b"lock", b"c", Expiry::After(10)), OK);
     assert_eq!(ask(&m, 0, AnyQuery::End { key: b"lock" }), (1_510, false));
 }
 
 #[test]
 fn commands_keep_set_and_remove_ends_as_in_redis() {
     let mut m = machine();
-    let expire = |life, condition| AnyCommand::Expire { key: b"k", life, condition };
+    let expire = |expiry, condition| AnyCommand::Expire { key: b"k", expiry, condition };
     let (always, number) = (ExpireIf::default(), Reply::Integer);
     let end = |m: &KvMachine| ask(m, 0, AnyQuery::End { key: b"k" }).0;
-    check(&mut m, 100, expire(Life::For(5), always), number(0));
-    check(&mut m, 100, set(b"k", b"1", Life::Until(900)), OK);
+    check(&mut m, 100, expire(Expiry::After(5), always), number(0));
+    check(&mut m, 100, set(b"k", b"1", Expiry::At(900)), OK);
     check(&mut m, 100, AnyCommand::First(Command::Increment { key: b"k", by: 4 }), number(5));
     check(&mut m, 100, AnyCommand::Append { key: b"k", value: b"0" }, number(2));
     check(&mut m, 100, AnyCommand::SetRange { key: b"k", offset: 3, value: b"x" }, number(4));
-    check(&mut m, 100, set(b"k", b"2.5", Life::Keep), OK);
+    check(&mut m, 100, set(b"k", b"2.5", Expiry::Keep), OK);
     check(&mut m, 100, AnyCommand::IncrementDecimal { key: b"k", by: b"0.5" }, Reply::Value(b"3"));
     assert_eq!(end(&m), 900);
-    check(&mut m, 100, expire(Life::For(700), ExpireIf { later: true, ..always }), number(0));
-    check(&mut m, 100, expire(Life::For(700), ExpireIf { endless: true, ..always }), number(0));
-    check(&mut m, 100, expire(Life::For(700), ExpireIf { ends: true, earlier: true, ..always }), number(1));
+    check(&mut m, 100, expire(Expiry::After(700), ExpireIf { later: true, ..always }), number(0));
+    check(&mut m, 100, expire(Expiry::After(700), ExpireIf { endless: true, ..always }), number(0));
+    check(
+        &mut m,
+        100,
+        expire(Expiry::After(700), ExpireIf { ends: true, earlier: true, ..always }),
+        number(1),
+    );
     assert_eq!(end(&m), 800);
-    check(&mut m, 100, expire(Life::Endless, always), number(1));
-    check(&mut m, 100, expire(Life::Endless, always), number(0));
+    check(&mut m, 100, expire(Expiry::Never, always), number(1));
+    check(&mut m, 100, expire(Expiry::Never, always), number(0));
     assert_eq!(end(&m), -1);
-    check(&mut m, 100, AnyCommand::GetExpire { key: b"k", life: Life::For(1) }, Reply::Value(b"3"));
+    check(&mut m, 100, AnyCommand::GetExpire { key: b"k", expiry: Expiry::After(1) }, Reply::Value(b"3"));
     check(
         &mut m,
         100,
@@ -135,9 +140,9 @@ fn commands_keep_set_and_remove_ends_as_in_redis() {
         OK,
     );
     assert_eq!(end(&m), -1);
-    check(&mut m, 100, expire(Life::For(-1), always), number(1));
+    check(&mut m, 100, expire(Expiry::After(-1), always), number(1));
     assert_eq!(end(&m), -2);
-    check(&mut m, 100, set(b"k", b"v", Life::Until(100)), OK);
+    check(&mut m, 100, set(b"k", b"v", Expiry::At(100)), OK);
     assert_eq!((end(&m), m.len(0)), (-2, 0));
     check(&mut m, 100, AnyCommand::GetDelete { key: b"k" }, Reply::Nil);
 }
@@ -166,7 +171,7 @@ fn strings_are_built_within_a_limit_that_their_snapshot_can_be_loaded_with() {
 fn a_hundred_thousand_keys_that_end_at_once_are_freed_bit_by_bit() {
     let mut m = machine();
     for n in 0..100_000_u32 {
-        check(&mut m, 1, set(&n.to_le_bytes(), b"session", Life::Until(50)), OK);
+        check(&mut m, 1, set(&n.to_le_bytes(), b"session", Expiry::At(50)), OK);
     }
     let digest_of_nothing = {
         let mut empty = machine();
@@ -198,7 +203,7 @@ fn a_scan_with_a_long_pattern_looks_at_few_long_keys_at_once() {
         calls
     };
     for n in 0..50_u8 {
-        check(&mut m, 1, set(&[n; 10_000], b"", Life::Endless), OK);
+        check(&mut m, 1, set(&[n; 10_000], b"", Expiry::Never), OK);
     }
     assert_eq!(calls(&m, b"*"), 1);
     assert!(calls(&m, &[b'?'; 1_000]) >= 50, "one key takes ten million steps");
@@ -207,15 +212,15 @@ fn a_scan_with_a_long_pattern_looks_at_few_long_keys_at_once() {
 #[test]
 fn a_cleared_group_keeps_its_time() {
     let mut m = machine();
-    check(&mut m, 70, set(b"k", b"v", Life::For(5)), OK);
+    check(&mut m, 70, set(b"k", b"v", Expiry::After(5)), OK);
     check(&mut m, 60, AnyCommand::Clear, OK);
     assert_eq!((m.len(0), m.next_end(None)), (0, None));
-    check(&mut m, 60, set(b"k", b"v", Life::For(5)), OK);
+    check(&mut m, 60, set(b"k", b"v", Expiry::After(5)), OK);
     assert_eq!(ask(&m, 0, AnyQuery::End { key: b"k" }), (75, false));
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum TimeAction {
     Set(u8, u8, Option<u8>),
     Expire(u8, i8),
     Persist(u8),
@@ -229,19 +234,19 @@ enum Step {
     Restart(usize),
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps() -> impl Strategy<Value = Vec<TimeAction>> {
     let key = 0..12_u8;
     let step = prop_oneof![
-        8 => (key.clone(), any::<u8>(), prop::option::of(any::<u8>())).prop_map(|(k, v, end)| Step::Set(k, v, end)),
-        4 => (key.clone(), any::<i8>()).prop_map(|(k, end)| Step::Expire(k, end)),
-        1 => key.clone().prop_map(Step::Persist),
-        3 => (key.clone(), any::<u8>()).prop_map(|(k, len)| Step::Append(k, len)),
-        2 => key.clone().prop_map(Step::Delete),
-        2 => key.prop_map(Step::Increment),
-        5 => any::<u8>().prop_map(Step::Pass),
-        1 => Just(Step::Clear),
-        3 => Just(Step::Tidy),
-        2 => (1..300_usize).prop_map(Step::Restart),
+        8 => (key.clone(), any::<u8>(), prop::option::of(any::<u8>())).prop_map(|(k, v, end)| TimeAction::Set(k, v, end)),
+        4 => (key.clone(), any::<i8>()).prop_map(|(k, end)| TimeAction::Expire(k, end)),
+        1 => key.clone().prop_map(TimeAction::Persist),
+        3 => (key.clone(), any::<u8>()).prop_map(|(k, len)| TimeAction::Append(k, len)),
+        2 => key.clone().prop_map(TimeAction::Delete),
+        2 => key.prop_map(TimeAction::Increment),
+        5 => any::<u8>().prop_map(TimeAction::Pass),
+        1 => Just(TimeAction::Clear),
+        3 => Just(TimeAction::Tidy),
+        2 => (1..300_usize).prop_map(TimeAction::Restart),
     ];
     vec(step, 1..80)
 }
@@ -260,42 +265,44 @@ impl Model {
     }
 
     /// Executes a step and returns the command.
-    fn step(&mut self, machine: &mut [KvMachine; 2], step: &Step) {
+    fn step(&mut self, machine: &mut [KvMachine; 2], step: &TimeAction) {
         let time = self.time;
         let mut run = |key: u8, command: &dyn Fn(&[u8], &mut KvMachine)| {
             machine.iter_mut().for_each(|machine| command(&[key], machine));
         };
         match *step {
-            Step::Set(key, len, end) => {
-                let (value, life) =
-                    (vec![b'v'; len.into()], end.map_or(Life::Endless, |end| Life::For(i64::from(end) + 1)));
-                run(key, &|key, m| check(m, time, set(key, &value, life), OK));
+            TimeAction::Set(key, len, end) => {
+                let (value, expiry) = (
+                    vec![b'v'; len.into()],
+                    end.map_or(Expiry::Never, |end| Expiry::After(i64::from(end) + 1)),
+                );
+                run(key, &|key, m| check(m, time, set(key, &value, expiry), OK));
                 self.keys.insert(key, (value, end.map_or(NEVER, |end| time + u64::from(end) + 1)));
             }
-            Step::Expire(key, by) => {
+            TimeAction::Expire(key, by) => {
                 let end = time.saturating_add_signed(by.into());
                 let expected = Reply::Integer(i64::from(self.keys.contains_key(&key)));
                 run(key, &|key, m| {
-                    let (life, condition) = (Life::For(by.into()), ExpireIf::default());
-                    check(m, time, AnyCommand::Expire { key, life, condition }, expected.clone());
+                    let (expiry, condition) = (Expiry::After(by.into()), ExpireIf::default());
+                    check(m, time, AnyCommand::Expire { key, expiry, condition }, expected.clone());
                 });
                 self.keys.entry(key).and_modify(|value| value.1 = end);
                 self.pass(time);
             }
-            Step::Persist(key) => {
+            TimeAction::Persist(key) => {
                 let had_end = self.keys.get(&key).is_some_and(|value| value.1 != NEVER);
                 run(key, &|key, m| {
-                    let (life, condition) = (Life::Endless, ExpireIf::default());
+                    let (expiry, condition) = (Expiry::Never, ExpireIf::default());
                     check(
                         m,
                         time,
-                        AnyCommand::Expire { key, life, condition },
+                        AnyCommand::Expire { key, expiry, condition },
                         Reply::Integer(had_end.into()),
                     );
                 });
                 self.keys.entry(key).and_modify(|value| value.1 = NEVER);
             }
-            Step::Append(key, len) => {
+            TimeAction::Append(key, len) => {
                 let value = &mut self.keys.entry(key).or_insert((Vec::new(), NEVER)).0;
                 value.extend(std::iter::repeat_n(b'a', len.into()));
                 let whole = value.len() as i64;
@@ -308,7 +315,7 @@ impl Model {
                     );
                 });
             }
-            Step::Delete(key) => {
+            TimeAction::Delete(key) => {
                 let was_there = self.keys.remove(&key).is_some();
                 run(key, &|key, m| {
                     check(
@@ -319,7 +326,7 @@ impl Model {
                     )
                 });
             }
-            Step::Increment(key) => {
+            TimeAction::Increment(key) => {
                 let is_new = !self.keys.contains_key(&key);
                 let expected = if is_new { Reply::Integer(1) } else { Reply::Failed(Failure::NotAnInteger) };
                 if is_new {
@@ -327,7 +334,7 @@ impl Model {
                         check(m, time, AnyCommand::First(Command::Increment { key, by: 1 }), expected.clone())
                     });
                     // No number stays, so that each is new.
-                    run(key, &|key, m| check(m, time, set(key, b"v", Life::Endless), OK));
+                    run(key, &|key, m| check(m, time, set(key, b"v", Expiry::Never), OK));
                     self.keys.insert(key, (b"v".to_vec(), NEVER));
                 } else {
                     run(key, &|key, m| {
@@ -335,17 +342,17 @@ impl Model {
                     });
                 }
             }
-            Step::Pass(by) => {
+            TimeAction::Pass(by) => {
                 self.pass(time + u64::from(by));
                 let time = self.time;
                 machine.iter_mut().for_each(|machine| come_to(machine, time));
             }
-            Step::Clear => {
+            TimeAction::Clear => {
                 machine.iter_mut().for_each(|machine| check(machine, time, AnyCommand::Clear, OK));
                 self.keys.clear();
             }
-            Step::Tidy => while machine[0].tidy() {},
-            Step::Restart(cut) => {
+            TimeAction::Tidy => while machine[0].tidy() {},
+            TimeAction::Restart(cut) => {
                 let bytes = snapshot(&mut machine[1]);
                 machine[0] = loaded(&bytes, cut);
             }
@@ -386,7 +393,7 @@ proptest! {
     ) {
         let mut m = machine();
         let name = |n: u32| format!("stays:{n}").into_bytes();
-        (0..before).for_each(|n| check(&mut m, 1, set(&name(n), b"", Life::Endless), OK));
+        (0..before).for_each(|n| check(&mut m, 1, set(&name(n), b"", Expiry::Never), OK));
         let (mut found, mut next, mut added) = (Vec::new(), Some(0), added.into_iter());
         while let Some(from) = next {
             let (mut request, mut reply) = (Vec::new(), Vec::new());
@@ -398,7 +405,7 @@ proptest! {
             next = then;
             // The table grows, which cuts its chunks.
             for n in 0..added.next().unwrap_or(0) {
-                check(&mut m, 1, set(format!("new:{from}:{n}").as_bytes(), b"", Life::Endless), OK);
+                check(&mut m, 1, set(format!("new:{from}:{n}").as_bytes(), b"", Expiry::Never), OK);
             }
         }
         found.sort();

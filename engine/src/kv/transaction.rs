@@ -1,11 +1,12 @@
 //! Several commands that take effect together.
 
 use super::answer::answer_query;
-use super::codec::{AnyCommandView, Pairs, Strings};
+use super::basic::QueryView;
+use super::codec::AnyCommandView;
 use super::digest::mix;
-use super::first::QueryView;
-use super::look::Look;
+use super::encoding::{Pairs, Strings};
 use super::query::AnyQueryView;
+use super::read_context::ReadContext;
 use super::record::Record;
 use super::reply::{Failure, Reply, VALUES_BYTES_MAX, put_values};
 use super::table::Table;
@@ -49,7 +50,7 @@ pub(super) fn transact(group: &mut Table, watched: Pairs<'_>, steps: Strings<'_>
             (_, Ok(_)) if is_full => Reply::Failed(Failure::ReplyTooLarge).encode(&mut answer),
             (_, Ok(query)) => {
                 let seed = mix(group.index()) ^ replies.len() as u64;
-                answer_query(&Look::new(group, 0, seed), query, &mut answer);
+                answer_query(&ReadContext::new(group, 0, seed), query, &mut answer);
             }
         }
         if bytes + answer.len() + REPLY_OVERHEAD_BYTES > REPLIES_BYTES_MAX {

@@ -36,7 +36,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use super::digest::mix;
-use super::life::NEVER;
+use super::expiry::NEVER;
 use super::record::{Content, ObjectDigest, Record};
 use super::saved::Saved;
 use super::table::{Chunk, Table};
@@ -72,7 +72,7 @@ const AHEAD: usize = 6;
 const PREFETCHED_MAX: usize = 16;
 
 /// What looking at a record that the view does not write costs the part's budget.
-const LOOK_BYTES: usize = 16;
+const VISIT_COST_BYTES: usize = 16;
 
 /// What a table and a view of it share: how far the view is written, and what changed before it was.
 ///
@@ -231,7 +231,7 @@ impl KvView {
             if !self.put_unfinished(start + bytes_max, out) {
                 return false;
             }
-            if next < end || out.len() - start + looked * LOOK_BYTES >= bytes_max {
+            if next < end || out.len() - start + looked * VISIT_COST_BYTES >= bytes_max {
                 break;
             }
         }

@@ -3,7 +3,8 @@
 use logdrive_shard::SessionOp;
 
 use crate::api::{ReadPolicy, SessionCall};
-use crate::core::{Event, PortId, Slot};
+use crate::core::Event;
+use crate::ids::{PortId, Slot};
 
 /// What a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

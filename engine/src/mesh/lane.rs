@@ -4,10 +4,11 @@ use std::sync::{Mutex, PoisonError};
 
 use logdrive_shard::LogIndex;
 
-use super::{Kind, PortKey};
 use crate::api::Error;
-use crate::core::Slot;
+use crate::ids::Slot;
 use crate::mutant;
+
+use super::{Kind, PortKey};
 
 /// A request on its way to the core that has the group. Its payload is beside it in the [`Batch`].
 #[derive(Clone, Copy, Debug)]

@@ -27,21 +27,15 @@ mod ports;
 
 pub use kind::{Kind, SessionKind};
 pub use lane::{Answer, Batch, Lane, Request};
+pub use pair::Limits;
 pub use ports::{Owner, PortKey};
 
-use crate::api::{Completions, Error};
-use crate::core::{CoreId, Event, Held, PortId, Slot};
 use pair::{Asked, Outgoing};
 use ports::Ports;
 
-/// Bounds of what one core may have asked another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
-    /// Requests that are not answered.
-    pub requests_max: u32,
-    /// Bytes of their payloads. A larger request is let in alone.
-    pub bytes_max: u64,
-}
+use crate::api::{Completions, Error};
+use crate::core::{Event, Held};
+use crate::ids::{CoreId, PortId, Slot};
 
 /// One core's end of the way to another core.
 #[derive(Debug)]

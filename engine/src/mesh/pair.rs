@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use logdrive_shard::LogIndex;
 
-use super::lane::{Answer, Batch};
-use super::{Kind, Limits, PortKey};
 use crate::api::{Busy, Error};
-use crate::core::Slot;
+use crate::ids::Slot;
 use crate::mutant;
+
+use super::lane::{Answer, Batch};
+use super::{Kind, PortKey};
 
 /// The asking side: the batch of this turn, and what is not answered.
 #[derive(Debug, Default)]
@@ -100,6 +101,15 @@ impl Asked {
     pub(super) fn len(&self) -> usize {
         self.slots.len() - self.free.len()
     }
+}
+
+/// Bounds of what one core may have asked another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// Requests that are not answered.
+    pub requests_max: u32,
+    /// Bytes of their payloads. A larger request is let in alone.
+    pub bytes_max: u64,
 }
 
 #[cfg(test)]

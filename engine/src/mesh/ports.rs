@@ -1,6 +1,6 @@
 //! Who waits at the ports of a core.
 
-use crate::core::{CoreId, PortId};
+use crate::ids::{CoreId, PortId};
 use crate::mutant;
 
 /// A port of a core in one of its lives: numbers of ports are used again, and an answer to an earlier life is dropped.

@@ -3,13 +3,15 @@
 use logdrive_shard::NodeId;
 use logdrive_wal::Disk;
 
-use super::ends::LogEnds;
-use super::files::{Files, Format};
-use super::level::{LEVEL_MAX, LEVEL_MIN, LEVEL_WITH_REMOVALS};
-use super::roster::{WITH_DOORS, WITH_REMOVED};
-use super::{NodeError, PeersMemory, Placement, Roster};
 use crate::wire::bytes::{Put, Reader};
+use crate::wire::gossip::LEVEL_WITH_REMOVALS;
 use crate::wire::{BootName, BootNames};
+
+use super::files::{Files, Format};
+use super::level::{LEVEL_MAX, LEVEL_MIN};
+use super::log_ends::LogEnds;
+use super::saved_nodes::{WITH_HINTS, WITH_REMOVED};
+use super::{NodeError, PeersMemory, Placement, SavedNodes};
 
 /// From version 2 on with the names of the last boots, from version 3 on with the cluster's level. The first level is written in
 /// version 2, so that the program of that level opens the directory, and no other.
@@ -98,7 +100,7 @@ pub struct NodeDirectory<D: Disk> {
     identity: Identity,
     level: u16,
     placement: Placement,
-    roster: Roster,
+    saved_nodes: SavedNodes,
     peers: PeersMemory,
     ends: LogEnds,
 }
@@ -117,7 +119,7 @@ impl<D: Disk> NodeDirectory<D> {
         let (mut identity, level) = read_identity(&mut files)?;
         check_identity(&files, start, &identity)?;
         let placement = read_placement(&mut files, start)?;
-        let roster = read_roster(&mut files, start, &names)?;
+        let saved_nodes = read_roster(&mut files, start, &names)?;
         let (version, peers) = files.read(&PEERS)?;
         let peers = PeersMemory::decode(&peers, version >= WITH_NAMES)
             .ok_or_else(|| files.damaged(&PEERS, "contradictory"))?;
@@ -132,7 +134,7 @@ impl<D: Disk> NodeDirectory<D> {
         write_identity(&mut files, &identity, level)?;
         // What the rest of this start writes, and the next one.
         [&NODES, &PEERS, &ENDS].into_iter().for_each(|format| files.keep_spare(format));
-        Ok(NodeDirectory { files, identity, level, placement, roster, peers, ends })
+        Ok(NodeDirectory { files, identity, level, placement, saved_nodes, peers, ends })
     }
 
     /// The level of the cluster, as far as this node knows: see [`LEVEL_MAX`].
@@ -168,20 +170,32 @@ impl<D: Disk> NodeDirectory<D> {
     }
 
     /// Who founded the groups, and which nodes were added.
-    pub fn roster(&self) -> &Roster {
-        &self.roster
+    pub fn saved_nodes(&self) -> &SavedNodes {
+        &self.saved_nodes
     }
 
     /// Makes another roster durable.
-    pub fn save_roster(&mut self, roster: &Roster) -> Result<(), NodeError> {
+    pub fn save_nodes(&mut self, saved_nodes: &SavedNodes) -> Result<(), NodeError> {
         let version = nodes_version(self.level);
-        let body = roster.encode(version);
+        let body = saved_nodes.encode(version);
         // What this version leaves out is known until the process ends.
-        if body != self.roster.encode(version) {
+        if body != self.saved_nodes.encode(version) {
             self.files.write(&NODES.of_version(version), &body)?;
         }
-        self.roster = roster.clone();
+        self.saved_nodes = saved_nodes.clone();
         Ok(())
+    }
+
+    /// Another name for [`NodeDirectory::saved_nodes`].
+    #[deprecated(note = "use `saved_nodes`")]
+    pub fn roster(&self) -> &SavedNodes {
+        self.saved_nodes()
+    }
+
+    /// Another name for [`NodeDirectory::save_nodes`].
+    #[deprecated(note = "use `save_nodes`")]
+    pub fn save_roster(&mut self, nodes: &SavedNodes) -> Result<(), NodeError> {
+        self.save_nodes(nodes)
     }
 
     /// What is remembered of the peers, as of the start and the last [`NodeDirectory::save_peers`].
@@ -219,7 +233,7 @@ fn bootstrap<D: Disk>(files: &mut Files<D>, start: &Start<'_>, names: &[String])
     files.write(&PLACEMENT, &Placement::round_robin(start.groups, start.cores).encode())?;
     // Whoever has others takes the level from those it meets: a founder may be started late, in a cluster that older programs run as well.
     let level = if start.founders == [start.node] { LEVEL_MAX } else { LEVEL_MIN };
-    write_roster(files, &Roster::founded_by(start.founders), level)?;
+    write_roster(files, &SavedNodes::founded_by(start.founders), level)?;
     files.write(&PEERS, &PeersMemory::default().encode())?;
     let Start { cluster, node, incarnation, .. } = *start;
     let names = BootNames::default();
@@ -247,13 +261,17 @@ fn nodes_version(level: u16) -> u16 {
     match level {
         LEVEL_MIN => 1,
         LEVEL_WITH_REMOVALS.. => WITH_REMOVED,
-        _ => WITH_DOORS,
+        _ => WITH_HINTS,
     }
 }
 
-fn write_roster<D: Disk>(files: &mut Files<D>, roster: &Roster, level: u16) -> Result<(), NodeError> {
+fn write_roster<D: Disk>(
+    files: &mut Files<D>,
+    saved_nodes: &SavedNodes,
+    level: u16,
+) -> Result<(), NodeError> {
     let version = nodes_version(level);
-    files.write(&NODES.of_version(version), &roster.encode(version))
+    files.write(&NODES.of_version(version), &saved_nodes.encode(version))
 }
 
 fn check_identity<D: Disk>(files: &Files<D>, start: &Start<'_>, found: &Identity) -> Result<(), NodeError> {
@@ -285,14 +303,14 @@ fn read_roster<D: Disk>(
     files: &mut Files<D>,
     start: &Start<'_>,
     names: &[String],
-) -> Result<Roster, NodeError> {
+) -> Result<SavedNodes, NodeError> {
     if !names.iter().any(|name| name == NODES.name) {
-        let roster = Roster::founded_by(start.founders);
-        write_roster(files, &roster, LEVEL_MIN)?;
-        return Ok(roster);
+        let saved_nodes = SavedNodes::founded_by(start.founders);
+        write_roster(files, &saved_nodes, LEVEL_MIN)?;
+        return Ok(saved_nodes);
     }
     let (version, body) = files.read(&NODES)?;
-    Roster::decode(&body, version).ok_or_else(|| files.damaged(&NODES, "contradictory"))
+    SavedNodes::decode(&body, version).ok_or_else(|| files.damaged(&NODES, "contradictory"))
 }
 
 /// The first level goes without saying.

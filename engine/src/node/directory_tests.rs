@@ -1,10 +1,11 @@
 use logdrive_shard::GroupId;
 use logdrive_wal::{Fault, FaultKind, OpKind, SimDisk, SimOptions, SimPlatter};
 
-use super::*;
-use crate::core::CoreId;
+use crate::ids::CoreId;
 use crate::node::Remember;
 use crate::wire::{BootName, BootNames, Hello, Remembered, Versions};
+
+use super::*;
 
 pub(super) const START: Start<'static> = Start {
     cluster: 0xC1,
@@ -326,14 +327,14 @@ fn start_on_a_full_disk(platter: &SimPlatter, boot: u64) {
     let mut peers = node.peers().clone();
     assert_eq!(peers.remember(&hello(boot)), Remember::Now);
     node.save_peers(&peers).unwrap();
-    let mut roster = node.roster().clone();
+    let mut saved_nodes = node.saved_nodes().clone();
     let (peer, client) = (format!("a:{boot}"), "a:1".to_owned());
-    assert!(roster.add(crate::runtime::PeerAddress { node: NodeId(4), peer, client }));
-    node.save_roster(&roster).unwrap();
+    assert!(saved_nodes.add(crate::runtime::PeerAddress { node: NodeId(4), peer, client }));
+    node.save_nodes(&saved_nodes).unwrap();
     drop(node);
     platter.power_loss();
     let found = NodeDirectory::open(platter.open().unwrap(), &start).unwrap();
-    assert_eq!((found.peers(), &found.roster().added), (&peers, &roster.added));
+    assert_eq!((found.peers(), &found.saved_nodes().added), (&peers, &saved_nodes.added));
 }
 
 #[test]
@@ -364,16 +365,16 @@ fn the_founders_are_those_of_the_first_start_and_added_nodes_stay() {
     let platter = bootstrapped();
     let others = Start { founders: &[NodeId(2), NodeId(9)], ..AGAIN };
     let mut node = NodeDirectory::open(platter.open().unwrap(), &others).unwrap();
-    assert_eq!(node.roster().founders, START.founders);
-    let mut roster = node.roster().clone();
+    assert_eq!(node.saved_nodes().founders, START.founders);
+    let mut saved_nodes = node.saved_nodes().clone();
     let new =
         crate::runtime::PeerAddress { node: NodeId(4), peer: "a:1".to_owned(), client: "a:2".to_owned() };
-    assert!(roster.add(new));
-    node.save_roster(&roster).unwrap();
+    assert!(saved_nodes.add(new));
+    node.save_nodes(&saved_nodes).unwrap();
     drop(node);
     platter.power_loss();
     let node = NodeDirectory::open(platter.open().unwrap(), &others).unwrap();
-    assert_eq!(*node.roster(), roster);
+    assert_eq!(*node.saved_nodes(), saved_nodes);
 }
 
 #[test]
@@ -381,9 +382,9 @@ fn a_directory_of_an_earlier_version_gets_the_founders_of_its_configuration() {
     let platter = bootstrapped();
     platter.remove("nodes");
     let node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
-    assert_eq!(node.roster().founders, START.founders);
+    assert_eq!(node.saved_nodes().founders, START.founders);
     drop(node);
     let others = Start { founders: &[NodeId(2), NodeId(9)], ..AGAIN };
     let node = NodeDirectory::open(platter.open().unwrap(), &others).unwrap();
-    assert_eq!(node.roster().founders, START.founders);
+    assert_eq!(node.saved_nodes().founders, START.founders);
 }

@@ -18,9 +18,6 @@ pub const LEVEL_MAX: u16 = VERSION_MAX - 1;
 /// From this level on keys may hold more than strings, and several commands may take effect together.
 pub const LEVEL_WITH_TYPES: u16 = 3;
 
-/// From this level on nodes can be removed: who does not know of removals would bring them back.
-pub const LEVEL_WITH_REMOVALS: u16 = 3;
-
 /// The versions of frames that are spoken at a level: each level needs frames of a version of its own.
 pub fn versions_at(level: u16) -> Versions {
     Versions { min: VERSION_MIN.max(level + 1), max: VERSION_MAX }

@@ -2,11 +2,12 @@
 
 use logdrive_wal::SimPlatter;
 
+use crate::ids::PeerAddress;
+use crate::wire::gossip::GossipNode;
+
 use super::super::files::seal;
 use super::tests::{AGAIN, START, bootstrapped, dies_at, empty, refused};
 use super::*;
-use crate::runtime::PeerAddress;
-use crate::wire::news::ToldNode;
 
 /// As the released program reads these files.
 const RELEASED_IDENTITY: Format = Format { version: 2, ..IDENTITY };
@@ -28,8 +29,8 @@ fn the_first_level_is_written_as_the_released_program_wrote_it() {
     let written = seal(&RELEASED_IDENTITY, &encode_identity(&identity, LEVEL_MIN));
     assert_eq!(hex(&written), IDENTITY_OF_251487C);
     assert_eq!(decode_identity(&written[16..], 2), Some((identity, LEVEL_MIN)));
-    let roster = Roster::founded_by(&[NodeId(1), NodeId(2), NodeId(3)]);
-    assert_eq!(hex(&seal(&RELEASED_NODES, &roster.encode(1))), NODES_OF_251487C);
+    let saved_nodes = SavedNodes::founded_by(&[NodeId(1), NodeId(2), NodeId(3)]);
+    assert_eq!(hex(&seal(&RELEASED_NODES, &saved_nodes.encode(1))), NODES_OF_251487C);
 }
 
 /// A node that joined, and was started once.
@@ -64,16 +65,16 @@ fn the_released_program_opens_a_directory_until_the_level_rises_and_refuses_it_t
         peer: format!("{host}:1"),
         client: String::new(),
     };
-    let mut roster = node.roster().clone();
-    assert!(roster.add(address(4, "a")) && roster.add(address(4, "b")));
-    assert!(roster.learn(&ToldNode { address: address(5, "c"), version: 0 }, NodeId(1)));
-    node.save_roster(&roster).unwrap();
+    let mut saved_nodes = node.saved_nodes().clone();
+    assert!(saved_nodes.add(address(4, "a")) && saved_nodes.add(address(4, "b")));
+    assert!(saved_nodes.learn(&GossipNode { address: address(5, "c"), version: 0 }, NodeId(1)));
+    node.save_nodes(&saved_nodes).unwrap();
     drop(node);
     released_reads(&platter).unwrap();
     let mut node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
-    assert_eq!((&node.roster().added, node.roster().version()), (&roster.added, 1));
+    assert_eq!((&node.saved_nodes().added, node.saved_nodes().version()), (&saved_nodes.added, 1));
     node.raise_level(LEVEL_MAX).unwrap();
-    node.save_roster(&roster).unwrap();
+    node.save_nodes(&saved_nodes).unwrap();
     drop(node);
     match released_reads(&platter) {
         Err(NodeError::Version { supported: 1, found: 3, .. }) => {}
@@ -84,7 +85,7 @@ fn the_released_program_opens_a_directory_until_the_level_rises_and_refuses_it_t
         other => panic!("{other:?}"),
     }
     let node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
-    assert_eq!((node.level(), node.roster()), (LEVEL_MAX, &roster));
+    assert_eq!((node.level(), node.saved_nodes()), (LEVEL_MAX, &saved_nodes));
 }
 
 /// The `nodes` file at each level: founders 1 and 2, node 4 added at its second address, the door of node 5, node 3 removed.
@@ -98,15 +99,19 @@ const NODES_BY_LEVEL: [&str; 3] = [
 fn the_nodes_of_each_level_are_written_and_read_as_they_were_first() {
     let address =
         |node, peer: &str| PeerAddress { node: NodeId(node), peer: peer.to_owned(), client: String::new() };
-    let mut roster = Roster::founded_by(&[NodeId(1), NodeId(2)]);
-    assert!(roster.add(address(4, "k:1")) && roster.add(address(4, "l:1")) && roster.remove(NodeId(3)));
-    assert!(roster.learn(&ToldNode { address: address(5, "d:1"), version: 0 }, NodeId(1)));
+    let mut saved_nodes = SavedNodes::founded_by(&[NodeId(1), NodeId(2)]);
+    assert!(
+        saved_nodes.add(address(4, "k:1"))
+            && saved_nodes.add(address(4, "l:1"))
+            && saved_nodes.remove(NodeId(3))
+    );
+    assert!(saved_nodes.learn(&GossipNode { address: address(5, "d:1"), version: 0 }, NodeId(1)));
     for (level, expected) in (LEVEL_MIN..).zip(NODES_BY_LEVEL) {
         let version = nodes_version(level);
-        let body = roster.encode(version);
+        let body = saved_nodes.encode(version);
         assert_eq!(hex(&body), expected, "level {level}");
-        let read = Roster::decode(&body, version).unwrap();
-        assert_eq!((read.founders.len(), &read.added), (2, &roster.added), "level {level}");
+        let read = SavedNodes::decode(&body, version).unwrap();
+        assert_eq!((read.founders.len(), &read.added), (2, &saved_nodes.added), "level {level}");
         assert_eq!(read.removed().len(), usize::from(level >= LEVEL_WITH_REMOVALS), "level {level}");
     }
 }

@@ -35,23 +35,28 @@
 //!
 //! Deliberately absent: entropy (the incarnation of a new directory and the name of a boot are arguments) and clocks.
 
+mod admission;
 mod directory;
-mod ends;
 mod error;
 mod files;
 mod level;
 mod lock;
+mod log_ends;
 mod peers;
 mod placement;
-mod roster;
-mod rules;
+mod saved_nodes;
 
+pub use crate::wire::gossip::LEVEL_WITH_REMOVALS;
+pub use admission::{Accepted, Own, judge};
 pub use directory::{Identity, NodeDirectory, Start};
 pub use error::NodeError;
-pub use level::{LEVEL_MAX, LEVEL_MIN, LEVEL_WITH_REMOVALS, LEVEL_WITH_TYPES, versions_at};
+pub use level::{LEVEL_MAX, LEVEL_MIN, LEVEL_WITH_TYPES, versions_at};
 pub use lock::{DirectoryLock, has_subdirectories};
 pub use peers::{PeerMemory, PeersMemory, Remember};
 pub use placement::Placement;
-pub use roster::{ADDED_MAX, Roster};
-pub(crate) use roster::{REMOVED_MAX, is_address};
-pub use rules::{Accepted, Own, judge};
+pub(crate) use saved_nodes::is_address;
+pub use saved_nodes::{ADDED_MAX, SavedNodes};
+
+/// Another name for [`SavedNodes`].
+#[deprecated(note = "use `SavedNodes`")]
+pub type Roster = SavedNodes;

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 use logdrive_shard::NodeId;
 
-use crate::core::CoreId;
+use crate::ids::CoreId;
 use crate::wire::bytes::{Put, Reader};
 use crate::wire::{BootName, Hello, Remembered};
 

@@ -2,7 +2,7 @@
 
 use logdrive_shard::GroupId;
 
-use crate::core::CoreId;
+use crate::ids::CoreId;
 use crate::wire::bytes::{Put, Reader};
 
 /// The core of every group of the cluster on this node. Groups are `1 ..= groups`.

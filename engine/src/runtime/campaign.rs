@@ -4,15 +4,16 @@ use logdrive_shard::{Moment, NodeId};
 use logdrive_wal::Disk;
 
 use crate::api::{Busy, Error, StateMachine};
-use crate::core::{Core, Event, Slot};
+use crate::core::{Core, Event};
+use crate::ids::Slot;
 
-use super::reply::Reply;
+use super::reply::ReplySender;
 
 struct Campaign {
     slot: Slot,
     me: NodeId,
     give_up: Moment,
-    reply: Reply<Result<(), Error>>,
+    reply: ReplySender<Result<(), Error>>,
 }
 
 /// Campaigns under way on one core.
@@ -32,7 +33,7 @@ impl Campaigns {
         core: &mut Core<D, M>,
         give_up: Moment,
         (slot, me): (Slot, NodeId),
-        reply: Reply<Result<(), Error>>,
+        reply: ReplySender<Result<(), Error>>,
     ) {
         if self.waiting.len() >= CAMPAIGNS_MAX {
             return reply.send(Err(Error::Busy {

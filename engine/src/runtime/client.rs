@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,19 +12,19 @@ use std::time::Duration;
 use logdrive_shard::{GroupId, LogIndex, MembershipChange, NodeId};
 
 use crate::api::{Completions, Error, ReadPolicy, SessionCall};
-use crate::core::{CoreId, CoreStatus, GroupDigest, GroupStatus, GroupSummary};
+use crate::core::{CoreStatus, GroupDigest, GroupStatus, GroupSummary};
+use crate::ids::{CoreId, GroupLocation, PeerAddress};
 use crate::mesh::{Kind, SessionKind};
 
-use super::cell::{Base, LocalCore};
+use super::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
 use super::clock;
-use super::inbox::Item;
-use super::nodes::{AddNodeError, LedGroups, RemoveNodeError};
+use super::core_task::{CoreContext, LocalCore};
+use super::inbox::InboxItem;
+use super::meter::Reading;
 use super::port::PortState;
 use super::reply::reply;
-use super::settings::PeerAddress;
-use super::shared::Place;
-use super::upgrade::UpgradeError;
-use super::{ANSWER_MAX, PeerStatus, Reading, RuntimeCounters, Scope};
+use super::settings::ANSWER_MAX;
+use super::status::{LedGroups, PeerStatus, RuntimeCounters, Scope};
 
 /// The batched API of one core, for what runs on its executor (not `Send`; cheap to clone).
 ///
@@ -45,7 +46,7 @@ impl CoreClient {
         CoreClient { core }
     }
 
-    fn base(&self) -> &Base {
+    fn base(&self) -> &CoreContext {
         self.core.base()
     }
 
@@ -71,23 +72,23 @@ impl CoreClient {
 
     /// All nodes with their addresses, as they are known at present.
     pub fn nodes(&self) -> Arc<[PeerAddress]> {
-        self.base().node.roll.nodes()
+        self.base().node.known_nodes.nodes()
     }
 
     /// Counts the changes of [`CoreClient::nodes`].
     pub fn nodes_epoch(&self) -> u64 {
-        self.base().node.roll.epoch()
+        self.base().node.known_nodes.epoch()
     }
 
     /// Whether a node is known here, connected or not.
     pub fn knows(&self, node: NodeId) -> bool {
-        self.base().node.roll.known().contains(&node)
+        self.base().node.known_nodes.ids().contains(&node)
     }
 
     /// As [`super::Engine::add_node`].
     pub async fn add_node(&self, node: PeerAddress) -> Result<(), AddNodeError> {
         let (sender, waiting) = reply();
-        let item = Item::AddNode(node, sender);
+        let item = InboxItem::AddNode(node, sender);
         self.base().node.inbox(self.base().id).put(item).map_err(|_| AddNodeError::Stopped)?;
         waiting.await.unwrap_or(Err(AddNodeError::Stopped))
     }
@@ -95,7 +96,7 @@ impl CoreClient {
     /// As [`super::Engine::remove_node`].
     pub async fn remove_node(&self, node: NodeId) -> Result<(), RemoveNodeError> {
         let (sender, waiting) = reply();
-        let item = Item::RemoveNode(node, sender);
+        let item = InboxItem::RemoveNode(node, sender);
         self.base().node.inbox(self.base().id).put(item).map_err(|_| RemoveNodeError::Stopped)?;
         waiting.await.unwrap_or(Err(RemoveNodeError::Stopped))
     }
@@ -104,7 +105,7 @@ impl CoreClient {
     /// [`ANSWER_MAX`], are left out.
     pub async fn led_groups(&self, member: NodeId) -> LedGroups {
         let mut all = LedGroups::default();
-        for groups in self.ask_cores(|reply| Item::LedGroups(member, reply)).await {
+        for groups in self.ask_cores(|reply| InboxItem::LedGroups(member, reply)).await {
             all.add(groups);
         }
         all
@@ -118,7 +119,7 @@ impl CoreClient {
     /// As [`super::Engine::upgrade`].
     pub async fn upgrade(&self, without: &[NodeId]) -> Result<u16, UpgradeError> {
         let (sender, waiting) = reply();
-        let item = Item::Upgrade(without.to_vec(), sender);
+        let item = InboxItem::Upgrade(without.to_vec(), sender);
         self.base().node.inbox(self.base().id).put(item).map_err(|_| UpgradeError::Stopped)?;
         waiting.await.unwrap_or(Err(UpgradeError::Stopped))
     }
@@ -126,7 +127,7 @@ impl CoreClient {
     /// The core of this node that a group lives on; `None` if this node does not host it. Requests from another core work too, at
     /// the price of the mesh.
     pub fn core_of(&self, group: GroupId) -> Option<CoreId> {
-        self.base().node.place(group).map(|place| place.core)
+        self.base().node.location(group).map(|location| location.core)
     }
 
     /// The leader of any group of this node, as last known here (shared table, no mesh round trip). `NONE` if unknown.
@@ -165,45 +166,52 @@ impl CoreClient {
     /// Status of this node's cores, by core (through the mesh). Cores that ended meanwhile, or do not answer within
     /// [`ANSWER_MAX`], are left out.
     pub async fn node_status(&self) -> Vec<CoreStatus> {
-        self.ask_cores(Item::Status).await
+        self.ask_cores(InboxItem::Status).await
     }
 
     /// As [`super::Meter::measure`], with a timeout of [`ANSWER_MAX`].
     pub async fn measure(&self, scope: Scope) -> Reading {
-        Reading::new(&self.base().node, self.ask_cores(|reply| Item::Measure(scope, reply)).await)
+        Reading::new(&self.base().node, self.ask_cores(|reply| InboxItem::Measure(scope, reply)).await)
     }
 
     /// The state of one group on this node.
     pub async fn group_status(&self, group: GroupId) -> Result<GroupStatus, Error> {
-        let place = self.base().node.hosted(group)?;
+        let location = self.base().node.hosted(group)?;
         let (sender, waiting) = reply();
-        self.base().node.inbox(place.core).put(Item::GroupStatus(place.slot, sender))?;
+        self.base().node.inbox(location.core).put(InboxItem::GroupStatus(location.slot, sender))?;
         waiting.await.ok_or(Error::Stopped)
     }
 
     /// As [`super::Group::digest`].
     pub async fn group_digest(&self, group: GroupId) -> Result<GroupDigest, Error> {
-        let place = self.base().node.hosted(group)?;
+        let location = self.base().node.hosted(group)?;
         let (sender, waiting) = reply();
-        self.base().node.inbox(place.core).put(Item::GroupDigest(place.slot, sender))?;
+        self.base().node.inbox(location.core).put(InboxItem::GroupDigest(location.slot, sender))?;
         waiting.await.ok_or(Error::Stopped)
     }
 
     /// Moves a group's leadership from this node to another voter, or with `NONE` to the best; see
     /// [`super::Group::transfer_leadership`]. The node that leads then.
     pub async fn transfer_leadership(&self, group: GroupId, to: NodeId) -> Result<NodeId, Error> {
-        let place = self.base().node.hosted(group)?;
+        let location = self.base().node.hosted(group)?;
         let (sender, waiting) = reply();
-        self.base().node.inbox(place.core).put(Item::Transfer { slot: place.slot, to, reply: sender })?;
-        super::group::led(waiting).await
+        self.base().node.inbox(location.core).put(InboxItem::Transfer {
+            slot: location.slot,
+            to,
+            reply: sender,
+        })?;
+        super::group::node_reply(waiting).await
     }
 
     /// As [`super::Group::cancel_transfer`].
     pub async fn cancel_transfer(&self, group: GroupId) -> Result<Option<NodeId>, Error> {
-        let place = self.base().node.hosted(group)?;
+        let location = self.base().node.hosted(group)?;
         let (sender, waiting) = reply();
-        self.base().node.inbox(place.core).put(Item::CancelTransfer { slot: place.slot, reply: sender })?;
-        super::group::led(waiting).await.map(|to| to.is_some().then_some(to))
+        self.base()
+            .node
+            .inbox(location.core)
+            .put(InboxItem::CancelTransfer { slot: location.slot, reply: sender })?;
+        super::group::node_reply(waiting).await.map(|to| to.is_some().then_some(to))
     }
 
     /// As [`super::Group::change_membership`].
@@ -212,33 +220,39 @@ impl CoreClient {
         group: GroupId,
         change: MembershipChange,
     ) -> Result<LogIndex, Error> {
-        let place = self.base().node.hosted(group)?;
+        let location = self.base().node.hosted(group)?;
         let (sender, waiting) = reply();
-        let item = Item::Change { slot: place.slot, change, reply: sender };
-        self.base().node.inbox(place.core).put(item)?;
-        super::group::changed(waiting).await
+        let item = InboxItem::Change { slot: location.slot, change, reply: sender };
+        self.base().node.inbox(location.core).put(item)?;
+        super::group::index_reply(waiting).await
     }
 
     /// As [`super::Group::snapshot`].
     pub async fn snapshot(&self, group: GroupId) -> Result<LogIndex, Error> {
-        let place = self.base().node.hosted(group)?;
+        let location = self.base().node.hosted(group)?;
         let (sender, waiting) = reply();
-        self.base().node.inbox(place.core).put(Item::Snapshot { slot: place.slot, reply: sender })?;
-        super::group::changed(waiting).await
+        self.base()
+            .node
+            .inbox(location.core)
+            .put(InboxItem::Snapshot { slot: location.slot, reply: sender })?;
+        super::group::index_reply(waiting).await
     }
 
     /// As [`super::Group::campaign`].
     pub async fn campaign(&self, group: GroupId) -> Result<(), Error> {
-        let place = self.base().node.hosted(group)?;
+        let location = self.base().node.hosted(group)?;
         let (sender, waiting) = reply();
-        self.base().node.inbox(place.core).put(Item::Campaign { slot: place.slot, reply: sender })?;
+        self.base()
+            .node
+            .inbox(location.core)
+            .put(InboxItem::Campaign { slot: location.slot, reply: sender })?;
         waiting.await.ok_or(Error::Stopped)?
     }
 
     /// All groups of this node, by id. Cores that ended meanwhile, or do not answer within [`ANSWER_MAX`], are left out.
     pub async fn group_list(&self) -> Vec<GroupSummary> {
         let mut list: Vec<GroupSummary> =
-            self.ask_cores(Item::GroupList).await.into_iter().flatten().collect();
+            self.ask_cores(InboxItem::GroupList).await.into_iter().flatten().collect();
         list.sort_unstable_by_key(|group| group.id);
         list
     }
@@ -246,10 +260,10 @@ impl CoreClient {
     /// Moves all leaders off this node and keeps them off, or with `false` lets them come back. It ends with the process at
     /// the latest: a node that starts is not drained.
     pub async fn drain(&self, draining: bool) {
-        self.ask_cores(|reply| Item::Drain(draining, reply)).await;
+        self.ask_cores(|reply| InboxItem::Drain(draining, reply)).await;
     }
 
-    async fn ask_cores<T>(&self, item: impl Fn(super::reply::Reply<T>) -> Item) -> Vec<T> {
+    async fn ask_cores<T>(&self, item: impl Fn(super::reply::ReplySender<T>) -> InboxItem) -> Vec<T> {
         let asked: Vec<_> = self
             .base()
             .node
@@ -349,12 +363,12 @@ impl Port {
 
     fn ask(&self, token: u64, group: GroupId, kind: Kind, bytes: &[u8]) {
         let base = self.core.base();
-        let taken = match base.node.place(group) {
+        let taken = match base.node.location(group) {
             None => Err(Error::NoSuchGroup),
-            Some(Place { core, slot }) if core == base.id => {
+            Some(GroupLocation { core, slot }) if core == base.id => {
                 self.core.request(kind.event(self.state.id(), token, slot, bytes))
             }
-            Some(Place { core, slot }) => {
+            Some(GroupLocation { core, slot }) => {
                 base.turn.notify();
                 base.mesh.borrow_mut().ask(core, slot, self.state.key, token, kind, bytes)
             }
@@ -407,3 +421,6 @@ impl Drop for Port {
         }
     }
 }
+
+/// What runs beside the groups on every core: the Redis front door, the bench's clients. Called once on each core's executor.
+pub type Service = dyn Fn(CoreClient) -> Pin<Box<dyn Future<Output = ()>>> + Send + Sync;

@@ -13,7 +13,6 @@ use logdrive_shard::NodeId;
 use rustix::net::{Shutdown, shutdown};
 
 use super::fd;
-use super::links::OUT_KEEP_BYTES;
 use super::settings::RuntimeSettings;
 use super::tls::{PeerTls, TlsSession};
 
@@ -199,3 +198,6 @@ impl Encryption {
         count
     }
 }
+
+/// A write buffer that grew beyond this gives the memory back.
+pub(super) const OUT_KEEP_BYTES: usize = 4 << 20;

@@ -17,50 +17,50 @@ use glommio::net::TcpStream;
 use logdrive_shard::Moment;
 
 use crate::api::StateMachine;
-use crate::core::CoreId;
+use crate::ids::CoreId;
+use crate::wire::gossip::Greeting;
 use crate::wire::handshake::Handshake;
 
-use super::cell::CoreCell;
-use super::clock;
-use super::connect::{
-    Connector, Greeting, HandshakeFailed, greet_back, link_up, live, note_failure, our_groups, receive,
-    receive_greeting, refuse, send, take, within,
-};
+use super::connect::{admit_peer, link_up, note_failure, our_groups, send_greeting, serve_link};
 use super::connection::Connection;
-use super::fd;
+use super::connector::Connector;
+use super::core_task::CoreTask;
+use super::handshake_io::{HandshakeFailed, receive, receive_greeting, refuse, send, within};
 use super::links::Link;
-use super::lookup::look_up;
 use super::notify::Notify;
+use super::peer::Peer;
+use super::resolve::look_up;
 use super::settings::RuntimeSettings;
-use super::shared::{Peer, count};
+use super::shared::count;
 use super::tls::TlsMode;
+use super::{clock, fd};
 
 /// Begins to dial a node, or to visit it, as is this node's part.
-pub(crate) fn dial<M: StateMachine>(cell: &Rc<CoreCell<M>>, connector: &Arc<Connector>, peer: Arc<Peer>) {
-    let mut dialled = cell.dialled.borrow_mut();
+pub(crate) fn dial<M: StateMachine>(task: &Rc<CoreTask<M>>, connector: &Arc<Connector>, peer: Arc<Peer>) {
+    let mut dialled = task.dialled.borrow_mut();
     // A node that is learned of while this core starts is asked for twice.
     if dialled.contains(&peer.node) {
         return;
     }
     dialled.push(peer.node);
-    let is_lower = peer.node > cell.base.node.settings.node;
+    let is_lower = peer.node > task.base.node.settings.node;
     let dialler = Dialler {
-        cell: cell.clone(),
+        task: task.clone(),
         connector: connector.clone(),
         peer,
         attempt: Cell::new(0),
         connect_time: Cell::new(None),
     };
     if is_lower {
-        cell.base.tasks.spawn(dialler.dial_node());
-    } else if cell.base.id == CoreId(0) {
-        cell.base.tasks.spawn(dialler.visit_node());
+        task.base.tasks.spawn(dialler.dial_node());
+    } else if task.base.id == CoreId(0) {
+        task.base.tasks.spawn(dialler.keep_announcing());
     }
 }
 
 /// Keeps the connections of this core to the cores of one node.
 struct Dialler<M: StateMachine> {
-    cell: Rc<CoreCell<M>>,
+    task: Rc<CoreTask<M>>,
     connector: Arc<Connector>,
     peer: Arc<Peer>,
     /// Counts failed dials. Each failure moves on to the next address of the peer's name.
@@ -72,7 +72,7 @@ struct Dialler<M: StateMachine> {
 impl<M: StateMachine> Clone for Dialler<M> {
     fn clone(&self) -> Dialler<M> {
         Dialler {
-            cell: self.cell.clone(),
+            task: self.task.clone(),
             connector: self.connector.clone(),
             peer: self.peer.clone(),
             attempt: self.attempt.clone(),
@@ -92,7 +92,7 @@ impl<M: StateMachine> Dialler<M> {
         let others = self.clone();
         self.dial_core(CoreId(0), move |cores| {
             for core in dialled.get()..cores {
-                others.cell.base.tasks.spawn(others.clone().dial_core(CoreId(core), |_| {}));
+                others.task.base.tasks.spawn(others.clone().dial_core(CoreId(core), |_| {}));
             }
             dialled.set(dialled.get().max(cores));
         })
@@ -100,17 +100,17 @@ impl<M: StateMachine> Dialler<M> {
     }
 
     async fn dial_core(self, core: CoreId, on_cores: impl Fn(u16)) {
-        let runtime = &self.cell.base.node.settings.runtime;
+        let runtime = &self.task.base.node.settings.runtime;
         let mut backoff = Backoff::new(runtime.dial_backoff_min, runtime.dial_backoff_max);
         let mut lost_at = None;
         while !self.is_removed() {
             // An attempt that was lost on the way is repeated by the kernel after a second: another one is quicker.
             let is_urgent = lost_at.is_some_and(|lost: Moment| clock::now().since(lost) < URGENT_FOR);
             // Later as well the groups wait for no more than a few timeouts when the other node can be reached again.
-            let patience = self.patience() * if is_urgent { 1 } else { LATER };
+            let wait_max = self.urgent_timeout() * if is_urgent { 1 } else { RELAXED_FACTOR };
             // The other node may come back with fewer cores.
             if core.0 == 0 || core.0 < self.peer().cores.load(Ordering::Relaxed) {
-                let timeout = connect_timeout(patience, self.connect_time.get(), runtime.connect_timeout);
+                let timeout = connect_timeout(wait_max, self.connect_time.get(), runtime.connect_timeout);
                 match self.dial(core, timeout).await {
                     Ok((link, greeting)) => {
                         backoff.reset();
@@ -121,7 +121,7 @@ impl<M: StateMachine> Dialler<M> {
                     Err(error) => self.failed(core, &error, false),
                 }
             }
-            glommio::timer::sleep(backoff.next().min(patience)).await;
+            glommio::timer::sleep(backoff.next().min(wait_max)).await;
         }
     }
 
@@ -131,7 +131,7 @@ impl<M: StateMachine> Dialler<M> {
         while let Some((link, greeting)) = next {
             let ended = Notify::default();
             let run = async {
-                live(&self.cell, &self.connector, &link, self.peer(), &greeting.hello).await;
+                serve_link(&self.task, &self.connector, &link, self.peer(), &greeting.hello).await;
                 ended.notify();
             };
             ((), next) = futures_lite::future::zip(run, self.move_to_tls(core, &link, &ended)).await;
@@ -167,16 +167,16 @@ impl<M: StateMachine> Dialler<M> {
 
     /// Its number is never used again: there is nobody to reach.
     fn is_removed(&self) -> bool {
-        self.cell.base.node.roll.is_removed(self.peer().node)
+        self.task.base.node.known_nodes.is_removed(self.peer().node)
     }
 
-    fn failed(&self, core: CoreId, error: &HandshakeFailed, is_visit: bool) {
-        count(&self.cell.base.node.counters.dials_failed);
+    fn failed(&self, core: CoreId, error: &HandshakeFailed, is_announcement: bool) {
+        count(&self.task.base.node.counters.dials_failed);
         let is_refusal = matches!(error, HandshakeFailed::Refused(_) | HandshakeFailed::RefusedByPeer(_));
         self.peer().set_dial_error((!is_refusal).then(|| error.to_string()));
         self.attempt.set(self.attempt.get().wrapping_add(1));
         let from = format!("node {} core {}", self.peer().node, core.0);
-        note_failure(&self.connector, Some(self.peer()), &from, error, is_visit);
+        note_failure(&self.connector, Some(self.peer()), &from, error, is_announcement);
     }
 
     async fn dial(
@@ -185,11 +185,11 @@ impl<M: StateMachine> Dialler<M> {
         connect_timeout: Duration,
     ) -> Result<(Rc<Link>, Greeting), HandshakeFailed> {
         let connection = self.connect(connect_timeout).await?;
-        within(self.runtime().handshake_timeout, self.ask(connection, core)).await
+        within(self.runtime().handshake_timeout, self.handshake(connection, core)).await
     }
 
     fn runtime(&self) -> &RuntimeSettings {
-        &self.cell.base.node.settings.runtime
+        &self.task.base.node.settings.runtime
     }
 
     async fn connect(&self, timeout: Duration) -> Result<Connection, HandshakeFailed> {
@@ -201,68 +201,68 @@ impl<M: StateMachine> Dialler<M> {
         Ok(Connection::new(socket, self.runtime())?)
     }
 
-    async fn ask(
+    async fn handshake(
         &self,
         mut connection: Connection,
         core: CoreId,
     ) -> Result<(Rc<Link>, Greeting), HandshakeFailed> {
-        let (cell, connector, node) = (&self.cell, &self.connector, self.peer().node);
+        let (task, connector, node) = (&self.task, &self.connector, self.peer().node);
         connector.secure_dialled(&mut connection, node).await?;
-        greet_back(cell, connector, &connection, (node, core), false).await?;
+        send_greeting(task, connector, &connection, (node, core), false).await?;
         let greeting = receive_greeting(&connection).await?;
-        let version = take(cell, connector, &connection, &greeting, Some((node, core))).await?;
-        send(&connection, &Handshake::Groups(our_groups(cell)?)).await?;
+        let version = admit_peer(task, connector, &connection, &greeting, Some((node, core))).await?;
+        send(&connection, &Handshake::Groups(our_groups(task)?)).await?;
         let Handshake::Groups(theirs) = receive(&connection).await? else {
             return Err(HandshakeFailed::Unexpected);
         };
         if let Err(reject) = theirs.check(&greeting.hello) {
             return Err(refuse(&connection, reject).await);
         }
-        Ok((link_up(cell, connector, connection, (version, &greeting), &theirs)?, greeting))
+        Ok((link_up(task, connector, connection, (version, &greeting), &theirs)?, greeting))
     }
 
     /// Makes this node known to one that should dial it and does not.
-    async fn visit_node(self) {
+    async fn keep_announcing(self) {
         let max = self.runtime().dial_backoff_max;
-        let mut backoff = Backoff::new(max, max * VISIT_BACKOFF);
+        let mut backoff = Backoff::new(max, max * ANNOUNCE_BACKOFF);
         while !self.is_removed() {
             glommio::timer::sleep(backoff.next()).await;
             if self.peer().links.load(Ordering::Relaxed) > 0 {
                 backoff.reset();
-            } else if let Err(error) = self.visit().await {
+            } else if let Err(error) = self.announce().await {
                 self.failed(CoreId(0), &error, true);
             }
         }
     }
 
-    async fn visit(&self) -> Result<(), HandshakeFailed> {
+    async fn announce(&self) -> Result<(), HandshakeFailed> {
         let mut connection = self.connect(self.runtime().connect_timeout).await?;
         let core_0 = (self.peer().node, CoreId(0));
         let met = async {
             self.connector.secure_dialled(&mut connection, core_0.0).await?;
-            greet_back(&self.cell, &self.connector, &connection, core_0, true).await?;
+            send_greeting(&self.task, &self.connector, &connection, core_0, true).await?;
             let greeting = receive_greeting(&connection).await?;
-            take(&self.cell, &self.connector, &connection, &greeting, Some(core_0)).await
+            admit_peer(&self.task, &self.connector, &connection, &greeting, Some(core_0)).await
         };
         within(self.runtime().handshake_timeout, met).await.map(|_| ())
     }
 
     async fn resolve(&self) -> io::Result<SocketAddr> {
-        let base = &self.cell.base;
-        let name = base.node.roll.peer_address(self.peer().node).unwrap_or_default();
-        let addresses = look_up(&base.tasks, &self.peer().place, name, self.patience()).await?;
+        let base = &self.task.base;
+        let name = base.node.known_nodes.peer_address(self.peer().node).unwrap_or_default();
+        let addresses = look_up(&base.tasks, &self.peer().addresses, name, self.urgent_timeout()).await?;
         Ok(addresses[self.attempt.get() % addresses.len()])
     }
 
     /// What an answer may take where groups may wait for it.
-    fn patience(&self) -> Duration {
-        (self.cell.base.node.settings.core.shard.election_base / 2).max(URGENT_MIN)
+    fn urgent_timeout(&self) -> Duration {
+        (self.task.base.node.settings.core.shard.election_base / 2).max(URGENT_MIN)
     }
 }
 
 /// A connect takes a round trip, however short the election timeout is. Until one has succeeded, the round trip is unknown.
-fn connect_timeout(patience: Duration, last: Option<Duration>, max: Duration) -> Duration {
-    last.map_or(max, |last| patience.max(last * 2).min(max))
+fn connect_timeout(wait_max: Duration, last: Option<Duration>, max: Duration) -> Duration {
+    last.map_or(max, |last| wait_max.max(last * 2).min(max))
 }
 
 /// So long after a connection ended the other node is dialled often: most interruptions are short, and the groups here may wait for it.
@@ -270,13 +270,13 @@ const URGENT_FOR: Duration = Duration::from_secs(60);
 /// The shortest time that such a dial is given.
 const URGENT_MIN: Duration = Duration::from_millis(100);
 /// So many times longer are dials, and the pauses between them, after that.
-const LATER: u32 = 4;
+const RELAXED_FACTOR: u32 = 4;
 
 /// How often a plain link checks whether it should move to TLS.
 const TLS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The longest pause between visits, in longest pauses between dials.
-const VISIT_BACKOFF: u32 = 4;
+const ANNOUNCE_BACKOFF: u32 = 4;
 
 /// The pause between dials: doubles with each failure, between half and all of it by chance, so that nodes that failed
 /// together do not dial together.

@@ -3,25 +3,25 @@
 use crate::api::{Completion, Error};
 
 use super::inbox::Outcome;
-use super::reply::Reply;
+use super::reply::ReplySender;
 
-struct Batch {
+struct PendingBatch {
     outcomes: Vec<Option<Outcome>>,
     missing: usize,
-    reply: Reply<Vec<Outcome>>,
+    reply: ReplySender<Vec<Outcome>>,
 }
 
 /// Batches that are not answered completely, by the upper half of the token.
 #[derive(Default)]
 pub(crate) struct Batches {
-    batches: Vec<Option<Batch>>,
+    batches: Vec<Option<PendingBatch>>,
     free: Vec<u32>,
 }
 
 impl Batches {
     /// Begins a batch of `count` requests (at least one) and returns the token of the first; those of the others follow it.
-    pub(crate) fn begin(&mut self, count: usize, reply: Reply<Vec<Outcome>>) -> u64 {
-        let batch = Batch { outcomes: vec![None; count], missing: count, reply };
+    pub(crate) fn begin(&mut self, count: usize, reply: ReplySender<Vec<Outcome>>) -> u64 {
+        let batch = PendingBatch { outcomes: vec![None; count], missing: count, reply };
         let index = match self.free.pop() {
             Some(index) => {
                 self.batches[index as usize] = Some(batch);
@@ -60,7 +60,7 @@ impl Batches {
     }
 }
 
-fn finish(batch: Batch) {
+fn finish(batch: PendingBatch) {
     let outcomes = batch.outcomes.into_iter().map(|o| o.unwrap_or(Err(Error::Indeterminate))).collect();
     batch.reply.send(outcomes);
 }

@@ -11,38 +11,37 @@ use std::time::Duration;
 use logdrive_shard::{GroupId, NodeId, VOTERS_MAX};
 
 use crate::api::{Error, StateMachine};
-use crate::core::{CoreId, CoreOptions, CoreStatus, Fatal};
+use crate::core::{CoreOptions, CoreStatus, Fatal};
+use crate::ids::{CoreId, PeerAddress};
 
-use super::clock;
-use super::connect::Connector;
+use super::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
+use super::client::Service;
+use super::connector::Connector;
 use super::group::Group;
-use super::identity::{self, Keeper, Opened};
-use super::inbox::Item;
-use super::nodes::{AddNodeError, RemoveNodeError};
-use super::reply::{Reply, Waiting, reply};
-use super::settings::{NodeSettings, PeerAddress};
+use super::identity::{DirectoryWriter, OpenedNode};
+use super::inbox::InboxItem;
+use super::meter::Meter;
+use super::reply::{ReplyReceiver, ReplySender, reply};
+use super::settings::{ANSWER_MAX, NodeSettings};
 use super::shared::Node;
 use super::start_error::{SettingsError, StartError};
-use super::thread::{self, CoreStart, LogEnd};
+use super::status::{PeerStatus, RuntimeCounters};
+use super::thread::{CoreStart, LogEnd};
 use super::tls::PeerTls;
-use super::upgrade::UpgradeError;
-use super::watch::Watch;
-use super::{Meter, PeerStatus, RuntimeCounters, Service};
+use super::watchdog::Watchdog;
+use super::{clock, identity, thread};
 
 /// Groups of one cluster, at most: what one handshake can list for one core.
 pub const GROUPS_MAX: u64 = crate::wire::handshake::HELLO_GROUPS_MAX as u64;
-
-/// So long a core is waited for that has nothing to do but to answer.
-pub const ANSWER_MAX: Duration = Duration::from_secs(5);
 
 /// A running node. Dropped without [`Engine::shutdown`], it stops at once, as if the process had crashed.
 pub struct Engine {
     node: Arc<Node>,
     address: SocketAddr,
     threads: Vec<JoinHandle<()>>,
-    _watch: Watch,
+    _watchdog: Watchdog,
     /// Dropped last: it holds the lock of the directory.
-    _keeper: Keeper,
+    _writer: DirectoryWriter,
 }
 
 impl fmt::Debug for Engine {
@@ -79,16 +78,16 @@ impl Engine {
         check_memlock(&settings)?;
         // Before the directory is touched, and before glommio panics about it.
         logdrive_wal::RingDisk::check_available().map_err(|error| StartError::ring(0, error))?;
-        let Opened { identity, memory, keeper, places, mut groups, dirs, roll, level } =
+        let OpenedNode { identity, memory, writer, locations, mut groups, dirs, known_nodes, level } =
             identity::open(&settings)?;
         let listener = listen(&settings)?;
         let address =
             listener.local_addr().map_err(|error| StartError::Listen { address: settings.listen, error })?;
-        let mut is_rightful = vec![false; places.len()];
+        let mut is_preferred = vec![false; locations.len()];
         for group in groups.iter().flatten() {
-            is_rightful[(group.id.0 - 1) as usize] = group.preferred_leader == settings.node;
+            is_preferred[(group.id.0 - 1) as usize] = group.preferred_leader == settings.node;
         }
-        let node = Arc::new(Node::new(settings, places, &is_rightful, roll, level));
+        let node = Arc::new(Node::new(settings, locations, &is_preferred, known_nodes, level));
         let connector = Arc::new(Connector::new(memory, tls));
         let (services, machine) = (Arc::new(services), Arc::new(machine));
         let mut listener = Some(listener);
@@ -118,12 +117,13 @@ impl Engine {
             let machine = machine.clone();
             starting.spawn(core, go_sender, move || thread::run(start, move |id| machine(id)))?;
         }
-        let watch = Watch::start(node.clone()).map_err(|error| StartError::Executor { core: 0, error })?;
+        let watchdog =
+            Watchdog::start(node.clone()).map_err(|error| StartError::Executor { core: 0, error })?;
         let ends = starting.await_open()?;
         // Before anything of this boot is written, or said to anybody.
-        connector.memory.begin(keeper.begin_logs(ends)?);
+        connector.identity.begin(writer.begin_logs(ends)?);
         let threads = starting.go();
-        let engine = Engine { node, address, threads, _keeper: keeper, _watch: watch };
+        let engine = Engine { node, address, threads, _writer: writer, _watchdog: watchdog };
         engine.await_turns();
         Ok(engine)
     }
@@ -134,7 +134,7 @@ impl Engine {
             loop {
                 let (sender, waiting) = reply();
                 let until = clock::now().after(ANSWER_MAX);
-                if inbox.put(Item::Answer(sender)).is_err()
+                if inbox.put(InboxItem::Ping(sender)).is_err()
                     || waiting.wait_until(until).is_some()
                     || self.node.fatal().is_some()
                 {
@@ -166,7 +166,7 @@ impl Engine {
     /// Counts of the cores, by core. Blocks until they answer; not on an executor's thread (see
     /// [`super::CoreClient::node_status`]). Cores that ended, or do not answer within [`ANSWER_MAX`], are left out.
     pub fn status(&self) -> Vec<CoreStatus> {
-        let asked = self.ask_all(Item::Status).into_iter().flatten();
+        let asked = self.ask_all(InboxItem::Status).into_iter().flatten();
         let until = clock::now().after(ANSWER_MAX);
         asked.filter_map(|waiting| waiting.wait_until(until)).collect()
     }
@@ -174,7 +174,7 @@ impl Engine {
     /// Moves all leaders off this node and keeps them off, or with `false` lets them come back; as
     /// [`super::CoreClient::drain`]. Blocks until the cores know; not on an executor's thread.
     pub fn drain(&self, draining: bool) {
-        for waiting in self.ask_all(|reply| Item::Drain(draining, reply)).into_iter().flatten() {
+        for waiting in self.ask_all(|reply| InboxItem::Drain(draining, reply)).into_iter().flatten() {
             waiting.wait();
         }
     }
@@ -183,7 +183,7 @@ impl Engine {
     /// already gets this address. Every node of the cluster has to be told. Blocks; not on an executor's thread.
     pub fn add_node(&self, node: PeerAddress) -> Result<(), AddNodeError> {
         let (sender, waiting) = reply();
-        let item = Item::AddNode(node, sender);
+        let item = InboxItem::AddNode(node, sender);
         self.node.inboxes[0].put(item).map_err(|_| AddNodeError::Stopped)?;
         waiting.wait().unwrap_or(Err(AddNodeError::Stopped))
     }
@@ -193,14 +193,14 @@ impl Engine {
     /// follow as soon as they hear of it. Repeated, it does nothing. Blocks; not on an executor's thread.
     pub fn remove_node(&self, node: NodeId) -> Result<(), RemoveNodeError> {
         let (sender, waiting) = reply();
-        let item = Item::RemoveNode(node, sender);
+        let item = InboxItem::RemoveNode(node, sender);
         self.node.inboxes[0].put(item).map_err(|_| RemoveNodeError::Stopped)?;
         waiting.wait().unwrap_or(Err(RemoveNodeError::Stopped))
     }
 
     /// Nodes that were removed, as far as this node knows. Those that its settings list are left out all the same.
     pub fn removed_nodes(&self) -> Vec<NodeId> {
-        self.node.roll.removed()
+        self.node.known_nodes.removed()
     }
 
     /// The level of the cluster, as far as this node knows: see [`crate::node::LEVEL_MAX`].
@@ -213,7 +213,7 @@ impl Engine {
     /// follow as soon as they hear of it. Blocks; not on an executor's thread.
     pub fn upgrade(&self, without: &[NodeId]) -> Result<u16, UpgradeError> {
         let (sender, waiting) = reply();
-        let item = Item::Upgrade(without.to_vec(), sender);
+        let item = InboxItem::Upgrade(without.to_vec(), sender);
         self.node.inboxes[0].put(item).map_err(|_| UpgradeError::Stopped)?;
         waiting.wait().unwrap_or(Err(UpgradeError::Stopped))
     }
@@ -247,13 +247,13 @@ impl Engine {
     /// no longer than its bound in [`super::RuntimeSettings`]. Not on an executor's thread.
     pub fn shutdown(mut self) -> Result<(), Fatal> {
         let runtime = &self.node.settings.runtime;
-        for waiting in self.ask_all(Item::HandOver).into_iter().flatten() {
+        for waiting in self.ask_all(InboxItem::HandOver).into_iter().flatten() {
             waiting.wait_until(clock::now().after(runtime.hand_over_max + ANSWER_MAX));
         }
-        for waiting in self.ask_all(Item::StopServices).into_iter().flatten() {
+        for waiting in self.ask_all(InboxItem::StopServices).into_iter().flatten() {
             waiting.wait_until(clock::now().after(runtime.services_stop_max + ANSWER_MAX));
         }
-        let closing = self.ask_all(Item::Close);
+        let closing = self.ask_all(InboxItem::Close);
         let mut result = self.node.fatal().map_or(Ok(()), Err);
         for waiting in closing.into_iter().flatten() {
             if let Some(Err(fatal)) = waiting.wait() {
@@ -264,7 +264,7 @@ impl Engine {
         result
     }
 
-    fn ask_all<T>(&self, item: impl Fn(Reply<T>) -> Item) -> Vec<Option<Waiting<T>>> {
+    fn ask_all<T>(&self, item: impl Fn(ReplySender<T>) -> InboxItem) -> Vec<Option<ReplyReceiver<T>>> {
         let ask = |inbox: &super::inbox::Inbox| {
             let (sender, waiting) = reply();
             inbox.put(item(sender)).is_ok().then_some(waiting)
@@ -290,7 +290,7 @@ impl Drop for Engine {
 fn abandon(node: &Node) {
     for inbox in &node.inboxes {
         // A core that ended already has nothing to abandon.
-        let _ = inbox.put(Item::Abandon);
+        let _ = inbox.put(InboxItem::Abandon);
     }
 }
 
@@ -416,11 +416,11 @@ fn check_memlock(settings: &NodeSettings) -> Result<(), StartError> {
 }
 
 /// How long an address may stay in use: the kernel needs a moment to end the operations of an engine that just stopped here.
-const LISTEN_PATIENCE: Duration = Duration::from_secs(1);
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(1);
 const LISTEN_RETRY: Duration = Duration::from_millis(20);
 
 fn listen(settings: &NodeSettings) -> Result<TcpListener, StartError> {
-    let mut tries = LISTEN_PATIENCE.as_millis() / LISTEN_RETRY.as_millis();
+    let mut tries = LISTEN_TIMEOUT.as_millis() / LISTEN_RETRY.as_millis();
     let listener = loop {
         let bound = match &settings.listener {
             Some(listener) => listener.try_clone(),

@@ -7,12 +7,13 @@ use logdrive_shard::{GroupId, LogIndex, MembershipChange, NodeId};
 
 use crate::api::{Error, ReadPolicy, Session, SessionCall};
 use crate::core::{GroupDigest, GroupStatus};
+use crate::ids::GroupLocation;
 use crate::mesh::SessionKind;
 
-use super::inbox::{Item, Outcome};
-use super::reply::{Waiting, reply};
+use super::inbox::{InboxItem, Outcome};
+use super::reply::{ReplyReceiver, reply};
 use super::session::SessionRequest;
-use super::shared::{Node, Place};
+use super::shared::Node;
 
 /// One group, from any thread and under any async runtime; cheap to clone. The futures are `Send` and borrow nothing; what they ask
 /// for is sent when they are first polled. Every method fails with `Stopped` once the engine has
@@ -21,13 +22,13 @@ use super::shared::{Node, Place};
 pub struct Group {
     node: Arc<Node>,
     id: GroupId,
-    place: Place,
+    location: GroupLocation,
 }
 
 impl Group {
     pub(crate) fn new(node: Arc<Node>, id: GroupId) -> Result<Group, Error> {
-        let place = node.hosted(id)?;
-        Ok(Group { node, id, place })
+        let location = node.hosted(id)?;
+        Ok(Group { node, id, location })
     }
 
     /// Its id.
@@ -56,7 +57,7 @@ impl Group {
         async move {
             let count = payloads.len();
             let (sender, waiting) = reply();
-            let item = Item::Propose { slot: group.place.slot, payloads, reply: sender };
+            let item = InboxItem::Propose { slot: group.location.slot, payloads, reply: sender };
             let refusal = match group.put(item) {
                 Err(error) => error,
                 Ok(()) => match waiting.await {
@@ -107,8 +108,8 @@ impl Group {
     fn session(&self, op: SessionRequest) -> impl Future<Output = Outcome> + Send + use<> {
         let group = self.clone();
         async move {
-            let (sender, waiting): (_, Waiting<Vec<Outcome>>) = reply();
-            group.put(Item::Session { slot: group.place.slot, op, reply: sender })?;
+            let (sender, waiting): (_, ReplyReceiver<Vec<Outcome>>) = reply();
+            group.put(InboxItem::Session { slot: group.location.slot, op, reply: sender })?;
             waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped))
         }
     }
@@ -121,8 +122,8 @@ impl Group {
     ) -> impl Future<Output = Result<Vec<u8>, Error>> + Send + use<> {
         let group = self.clone();
         async move {
-            let (sender, waiting): (_, Waiting<Vec<Outcome>>) = reply();
-            group.put(Item::Read { slot: group.place.slot, policy, request, reply: sender })?;
+            let (sender, waiting): (_, ReplyReceiver<Vec<Outcome>>) = reply();
+            group.put(InboxItem::Read { slot: group.location.slot, policy, request, reply: sender })?;
             waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped))
         }
     }
@@ -132,7 +133,7 @@ impl Group {
         let group = self.clone();
         async move {
             let (sender, waiting) = reply();
-            group.put(Item::GroupStatus(group.place.slot, sender))?;
+            group.put(InboxItem::GroupStatus(group.location.slot, sender))?;
             waiting.await.ok_or(Error::Stopped)
         }
     }
@@ -144,7 +145,7 @@ impl Group {
         let group = self.clone();
         async move {
             let (sender, waiting) = reply();
-            group.put(Item::GroupDigest(group.place.slot, sender))?;
+            group.put(InboxItem::GroupDigest(group.location.slot, sender))?;
             waiting.await.ok_or(Error::Stopped)
         }
     }
@@ -159,8 +160,8 @@ impl Group {
         let group = self.clone();
         async move {
             let (sender, waiting) = reply();
-            group.put(Item::Transfer { slot: group.place.slot, to, reply: sender })?;
-            led(waiting).await.map(drop)
+            group.put(InboxItem::Transfer { slot: group.location.slot, to, reply: sender })?;
+            node_reply(waiting).await.map(drop)
         }
     }
 
@@ -178,8 +179,8 @@ impl Group {
         let group = self.clone();
         async move {
             let (sender, waiting) = reply();
-            group.put(Item::Change { slot: group.place.slot, change, reply: sender })?;
-            changed(waiting).await
+            group.put(InboxItem::Change { slot: group.location.slot, change, reply: sender })?;
+            index_reply(waiting).await
         }
     }
 
@@ -190,8 +191,8 @@ impl Group {
         let group = self.clone();
         async move {
             let (sender, waiting) = reply();
-            group.put(Item::Transfer { slot: group.place.slot, to: NodeId::NONE, reply: sender })?;
-            led(waiting).await
+            group.put(InboxItem::Transfer { slot: group.location.slot, to: NodeId::NONE, reply: sender })?;
+            node_reply(waiting).await
         }
     }
 
@@ -205,8 +206,8 @@ impl Group {
         let group = self.clone();
         async move {
             let (sender, waiting) = reply();
-            group.put(Item::CancelTransfer { slot: group.place.slot, reply: sender })?;
-            led(waiting).await.map(|to| to.is_some().then_some(to))
+            group.put(InboxItem::CancelTransfer { slot: group.location.slot, reply: sender })?;
+            node_reply(waiting).await.map(|to| to.is_some().then_some(to))
         }
     }
 
@@ -219,8 +220,8 @@ impl Group {
         let group = self.clone();
         async move {
             let (sender, waiting) = reply();
-            group.put(Item::Snapshot { slot: group.place.slot, reply: sender })?;
-            changed(waiting).await
+            group.put(InboxItem::Snapshot { slot: group.location.slot, reply: sender })?;
+            index_reply(waiting).await
         }
     }
 
@@ -230,25 +231,25 @@ impl Group {
         let group = self.clone();
         async move {
             let (sender, waiting) = reply();
-            group.put(Item::Campaign { slot: group.place.slot, reply: sender })?;
+            group.put(InboxItem::Campaign { slot: group.location.slot, reply: sender })?;
             waiting.await.ok_or(Error::Stopped)?
         }
     }
 
-    fn put(&self, item: Item) -> Result<(), Error> {
-        self.node.inbox(self.place.core).put(item)
+    fn put(&self, item: InboxItem) -> Result<(), Error> {
+        self.node.inbox(self.location.core).put(item)
     }
 }
 
 /// The index of a configuration, or of a snapshot, that was asked for.
-pub(crate) async fn changed(waiting: Waiting<Vec<Outcome>>) -> Result<LogIndex, Error> {
+pub(crate) async fn index_reply(waiting: ReplyReceiver<Vec<Outcome>>) -> Result<LogIndex, Error> {
     let reply = waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped))?;
     let index = reply.try_into().map(u64::from_le_bytes);
     Ok(LogIndex(index.expect("the core answers changes and snapshots with an index")))
 }
 
 /// The node that leads after a transfer.
-pub(crate) async fn led(waiting: Waiting<Vec<Outcome>>) -> Result<NodeId, Error> {
+pub(crate) async fn node_reply(waiting: ReplyReceiver<Vec<Outcome>>) -> Result<NodeId, Error> {
     let reply = waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped))?;
     let node = reply.try_into().map(u32::from_le_bytes);
     Ok(NodeId(node.expect("the core answers transfers with a node")))
@@ -256,6 +257,6 @@ pub(crate) async fn led(waiting: Waiting<Vec<Outcome>>) -> Result<NodeId, Error>
 
 impl fmt::Debug for Group {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Group").field("id", &self.id).field("place", &self.place).finish()
+        f.debug_struct("Group").field("id", &self.id).field("place", &self.location).finish()
     }
 }

@@ -17,34 +17,33 @@ use logdrive_shard::NodeId;
 use logdrive_wal::{RingDisk, RingOptions};
 
 use crate::api::CoreSettings;
-use crate::core::{CoreId, Disks, GroupSetup, Slot};
+use crate::core::{Disks, GroupSetup};
+use crate::ids::{CoreId, GroupLocation, PeerAddress, Slot};
 use crate::node::{
     ADDED_MAX, DirectoryLock, Identity, LEVEL_MAX, NodeDirectory, NodeError, Own, PeersMemory, Placement,
-    REMOVED_MAX, Remember, Roster, Start, has_subdirectories, judge, versions_at,
+    Remember, SavedNodes, Start, has_subdirectories, judge, versions_at,
 };
-use crate::wire::news::{Introduction, News, ToldNode};
+use crate::wire::gossip::{Gossip, GossipNode, Greeting, Introduction, REMOVED_MAX};
 use crate::wire::{BootName, BootNames, Hello, Reject};
 
-use super::connect::Greeting;
-use super::nodes::{AddNodeError, RemoveNodeError};
-use super::reply::{Reply, reply};
-use super::roll::Roll;
-use super::settings::{NodeSettings, PeerAddress};
-use super::shared::Place;
+use super::admin_error::{AddNodeError, RemoveNodeError};
+use super::known_nodes::KnownNodes;
+use super::reply::{ReplySender, reply};
+use super::settings::NodeSettings;
 use super::start_error::StartError;
 
 /// What the data directory says.
-pub(crate) struct Opened {
+pub(crate) struct OpenedNode {
     pub(crate) identity: Identity,
-    pub(crate) memory: Memory,
-    pub(crate) keeper: Keeper,
+    pub(crate) memory: NodeIdentity,
+    pub(crate) writer: DirectoryWriter,
     /// By group id, from 1 on.
-    pub(crate) places: Vec<Option<Place>>,
+    pub(crate) locations: Vec<Option<GroupLocation>>,
     /// By core, by slot.
     pub(crate) groups: Vec<Vec<GroupSetup>>,
     /// By core.
     pub(crate) dirs: Vec<Disks<PathBuf>>,
-    pub(crate) roll: Arc<Roll>,
+    pub(crate) known_nodes: Arc<KnownNodes>,
     pub(crate) level: Arc<AtomicU16>,
 }
 
@@ -54,29 +53,30 @@ pub(crate) fn random(salt: u64) -> u64 {
 }
 
 /// Locks and opens the data directory (or makes it, at a first start), and counts this boot. Blocks.
-pub(crate) fn open(settings: &NodeSettings) -> Result<Opened, StartError> {
-    let (peers, known) = (Arc::new(Peers::default()), Arc::new(Known::default()));
-    let (orders, inbox) = channel();
+pub(crate) fn open(settings: &NodeSettings) -> Result<OpenedNode, StartError> {
+    let (peers, known) = (Arc::new(SharedPeers::default()), Arc::new(ClusterState::default()));
+    let (requests, inbox) = channel();
     let (sender, opened) = channel();
     let (thread_settings, thread_peers, thread_known) = (settings.clone(), peers.clone(), known.clone());
     let thread = std::thread::Builder::new()
         .name(format!("logdrive-{}-keeper", settings.node))
-        .spawn(move || keep(&thread_settings, (&thread_peers, &thread_known), &sender, &inbox))
+        .spawn(move || run_writer(&thread_settings, (&thread_peers, &thread_known), &sender, &inbox))
         .map_err(|error| StartError::Directory { dir: settings.dir.clone(), error })?;
-    let keeper = Keeper { orders: orders.clone(), thread: Some(thread) };
+    let writer = DirectoryWriter { requests: requests.clone(), thread: Some(thread) };
     // The thread answers once, or it panicked.
     let Ok(opened) = opened.recv() else {
         let error = io::Error::other("the thread that opens the directory panicked");
         return Err(StartError::Directory { dir: settings.dir.clone(), error });
     };
-    let (identity, placement, roster) = opened?;
+    let (identity, placement, saved_nodes) = opened?;
     let dirs = core_dirs(settings, &identity)?;
-    let (places, groups) = groups(&placement, &roster.founders, &settings.core);
-    let roll = Arc::new(Roll::new(&settings.nodes, &roster));
+    let (locations, groups) = groups(&placement, &saved_nodes.founders, &settings.core);
+    let known_nodes = Arc::new(KnownNodes::new(&settings.nodes, &saved_nodes));
     let level = known.level.clone();
     let (cores, names) = (settings.cores, OnceLock::new());
-    let memory = Memory { identity, names, cores, roll: roll.clone(), peers, known, orders };
-    Ok(Opened { identity, memory, keeper, places, groups, dirs, roll, level })
+    let memory =
+        NodeIdentity { identity, names, cores, known_nodes: known_nodes.clone(), peers, known, requests };
+    Ok(OpenedNode { identity, memory, writer, locations, groups, dirs, known_nodes, level })
 }
 
 /// Where each group lives, and the groups of each core. Every group has a place on every node, member or not, so that a node can be
@@ -85,12 +85,12 @@ fn groups(
     placement: &Placement,
     founders: &[NodeId],
     settings: &CoreSettings,
-) -> (Vec<Option<Place>>, Vec<Vec<GroupSetup>>) {
+) -> (Vec<Option<GroupLocation>>, Vec<Vec<GroupSetup>>) {
     let leaders = settings.most_wanted(founders);
-    let mut places = vec![None; placement.groups() as usize];
+    let mut locations = vec![None; placement.groups() as usize];
     let of_core = |core: u16| {
         let setups = placement.groups_of(CoreId(core)).zip(0..).map(|(id, slot)| {
-            places[(id.0 - 1) as usize] = Some(Place { core: CoreId(core), slot: Slot(slot) });
+            locations[(id.0 - 1) as usize] = Some(GroupLocation { core: CoreId(core), slot: Slot(slot) });
             let turn = (id.0 - 1).checked_rem(leaders.len() as u64);
             let preferred_leader = turn.map_or(NodeId::NONE, |turn| leaders[turn as usize]);
             GroupSetup { id, founders: founders.to_vec(), preferred_leader }
@@ -98,7 +98,7 @@ fn groups(
         setups.collect()
     };
     let groups = (0..placement.cores()).map(of_core).collect();
-    (places, groups)
+    (locations, groups)
 }
 
 /// The directories of the cores. Those of the logs are made at the first start, never again: a log that is gone must be noticed.
@@ -130,7 +130,7 @@ fn core_dirs(settings: &NodeSettings, identity: &Identity) -> Result<Vec<Disks<P
 
 /// The memory of the peers, as the cores and the keeper share it.
 #[derive(Default)]
-struct Peers {
+struct SharedPeers {
     memory: Mutex<PeersMemory>,
     /// There is something to save when convenient.
     changed: AtomicBool,
@@ -139,7 +139,7 @@ struct Peers {
     urgent_saved: AtomicU64,
 }
 
-impl Peers {
+impl SharedPeers {
     fn lock(&self) -> MutexGuard<'_, PeersMemory> {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -147,44 +147,44 @@ impl Peers {
 
 /// What this node knows of the cluster, as it is in the directory.
 #[derive(Default)]
-struct Known {
+struct ClusterState {
     level: Arc<AtomicU16>,
-    roster: Mutex<Roster>,
+    saved_nodes: Mutex<SavedNodes>,
 }
 
-impl Known {
-    fn roster(&self) -> MutexGuard<'_, Roster> {
-        self.roster.lock().unwrap_or_else(PoisonError::into_inner)
+impl ClusterState {
+    fn saved_nodes(&self) -> MutexGuard<'_, SavedNodes> {
+        self.saved_nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn take(&self, directory: &NodeDirectory<RingDisk>) {
+    fn refresh(&self, directory: &NodeDirectory<RingDisk>) {
         self.level.store(directory.level(), Ordering::Release);
-        *self.roster() = directory.roster().clone();
+        *self.saved_nodes() = directory.saved_nodes().clone();
     }
 }
 
-enum Order {
-    BeginLogs(Vec<u64>, Reply<Result<Vec<BootNames>, NodeError>>),
-    Save(Reply<bool>),
-    AddNode(PeerAddress, Reply<Result<(), AddNodeError>>),
-    RemoveNode(NodeId, Reply<Result<(), RemoveNodeError>>),
+enum WriterRequest {
+    BeginLogs(Vec<u64>, ReplySender<Result<Vec<BootNames>, NodeError>>),
+    Save(ReplySender<bool>),
+    AddNode(PeerAddress, ReplySender<Result<(), AddNodeError>>),
+    RemoveNode(NodeId, ReplySender<Result<(), RemoveNodeError>>),
     /// What a peer told; answered whether it is durable.
-    Learn(NodeId, News, Reply<bool>),
+    Learn(NodeId, Gossip, ReplySender<bool>),
     Stop,
 }
 
 /// The keeper's thread; ended when this is dropped. It holds the lock of the directory.
-pub(crate) struct Keeper {
-    orders: Sender<Order>,
+pub(crate) struct DirectoryWriter {
+    requests: Sender<WriterRequest>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Keeper {
+impl DirectoryWriter {
     /// Makes it durable where the logs of the cores ended when this boot began; by core, the names of the boots with that. Blocks.
     pub(crate) fn begin_logs(&self, ends: Vec<u64>) -> Result<Vec<BootNames>, StartError> {
         let (sender, begun) = reply();
         // The thread lives as long as this; if it panicked, nobody answers.
-        let _ = self.orders.send(Order::BeginLogs(ends, sender));
+        let _ = self.requests.send(WriterRequest::BeginLogs(ends, sender));
         match begun.wait() {
             Some(names) => Ok(names?),
             None => Err(StartError::Executor {
@@ -195,10 +195,10 @@ impl Keeper {
     }
 }
 
-impl Drop for Keeper {
+impl Drop for DirectoryWriter {
     fn drop(&mut self) {
         // It may have ended by itself: the directory did not open.
-        let _ = self.orders.send(Order::Stop);
+        let _ = self.requests.send(WriterRequest::Stop);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -206,17 +206,17 @@ impl Drop for Keeper {
 }
 
 /// How long to wait for a process that was just killed to let go of the directory.
-const LOCK_PATIENCE: Duration = Duration::from_secs(2);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// What merely changed is saved this often.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-type OpenedDirectory = Result<(Identity, Placement, Roster), StartError>;
+type OpenedDirectory = Result<(Identity, Placement, SavedNodes), StartError>;
 
-fn keep(
+fn run_writer(
     settings: &NodeSettings,
-    (peers, known): (&Peers, &Known),
+    (peers, known): (&SharedPeers, &ClusterState),
     opened: &Sender<OpenedDirectory>,
-    orders: &Receiver<Order>,
+    requests: &Receiver<WriterRequest>,
 ) {
     let (_lock, mut directory) = match open_directory(settings) {
         Ok(open) => open,
@@ -226,15 +226,15 @@ fn keep(
         }
     };
     *peers.lock() = directory.peers().clone();
-    known.take(&directory);
-    let found = (directory.identity(), directory.placement().clone(), directory.roster().clone());
+    known.refresh(&directory);
+    let found = (directory.identity(), directory.placement().clone(), directory.saved_nodes().clone());
     if opened.send(Ok(found)).is_err() {
         return;
     }
     loop {
-        let order = orders.recv_timeout(SAVE_INTERVAL);
+        let request = requests.recv_timeout(SAVE_INTERVAL);
         let mut saved = true;
-        if peers.changed.swap(false, Ordering::AcqRel) || matches!(order, Ok(Order::Save(_))) {
+        if peers.changed.swap(false, Ordering::AcqRel) || matches!(request, Ok(WriterRequest::Save(_))) {
             let urgent = peers.urgent.load(Ordering::Acquire);
             let memory = peers.lock().clone();
             match directory.save_peers(&memory) {
@@ -245,78 +245,78 @@ fn keep(
                 }
             }
         }
-        match order {
-            Ok(Order::Save(reply)) => reply.send(saved),
-            Ok(Order::BeginLogs(ends, reply)) => reply.send(directory.begin_logs(&ends)),
-            Ok(Order::AddNode(node, reply)) => {
+        match request {
+            Ok(WriterRequest::Save(reply)) => reply.send(saved),
+            Ok(WriterRequest::BeginLogs(ends, reply)) => reply.send(directory.begin_logs(&ends)),
+            Ok(WriterRequest::AddNode(node, reply)) => {
                 let added = add_node(&mut directory, node);
-                known.take(&directory);
+                known.refresh(&directory);
                 reply.send(added);
             }
-            Ok(Order::RemoveNode(node, reply)) => {
+            Ok(WriterRequest::RemoveNode(node, reply)) => {
                 let removed = remove_node(&mut directory, node);
-                known.take(&directory);
+                known.refresh(&directory);
                 reply.send(removed);
             }
-            Ok(Order::Learn(by, news, reply)) => {
-                let learned = learn(&mut directory, by, &news);
-                known.take(&directory);
+            Ok(WriterRequest::Learn(by, gossip, reply)) => {
+                let learned = learn(&mut directory, by, &gossip);
+                known.refresh(&directory);
                 let saved =
                     learned.inspect_err(|error| tracing::error!(%error, "news of peers could not be saved"));
                 reply.send(saved.is_ok());
             }
             Err(RecvTimeoutError::Timeout) => {}
-            Ok(Order::Stop) | Err(RecvTimeoutError::Disconnected) => return,
+            Ok(WriterRequest::Stop) | Err(RecvTimeoutError::Disconnected) => return,
         }
     }
 }
 
 fn add_node(directory: &mut NodeDirectory<RingDisk>, node: PeerAddress) -> Result<(), AddNodeError> {
-    let mut roster = directory.roster().clone();
-    if roster.removed().contains(&node.node) {
+    let mut saved_nodes = directory.saved_nodes().clone();
+    if saved_nodes.removed().contains(&node.node) {
         return Err(AddNodeError::Removed { node: node.node });
     }
-    if !roster.add(node) {
+    if !saved_nodes.add(node) {
         return Err(AddNodeError::TooMany { max: ADDED_MAX });
     }
-    directory.save_roster(&roster).map_err(|error| {
+    directory.save_nodes(&saved_nodes).map_err(|error| {
         tracing::error!(%error, "a node that was added could not be saved");
         AddNodeError::NotSaved
     })
 }
 
 fn remove_node(directory: &mut NodeDirectory<RingDisk>, node: NodeId) -> Result<(), RemoveNodeError> {
-    let mut roster = directory.roster().clone();
-    if !roster.remove(node) {
+    let mut saved_nodes = directory.saved_nodes().clone();
+    if !saved_nodes.remove(node) {
         return Err(RemoveNodeError::TooMany { max: REMOVED_MAX });
     }
-    directory.save_roster(&roster).map_err(|error| {
+    directory.save_nodes(&saved_nodes).map_err(|error| {
         tracing::error!(%error, "the removal of a node could not be saved");
         RemoveNodeError::NotSaved
     })
 }
 
-fn learn(directory: &mut NodeDirectory<RingDisk>, by: NodeId, news: &News) -> Result<(), NodeError> {
-    if news.level > directory.level() {
-        directory.raise_level(news.level)?;
-        tracing::info!(level = news.level, "the cluster was upgraded");
+fn learn(directory: &mut NodeDirectory<RingDisk>, by: NodeId, gossip: &Gossip) -> Result<(), NodeError> {
+    if gossip.level > directory.level() {
+        directory.raise_level(gossip.level)?;
+        tracing::info!(level = gossip.level, "the cluster was upgraded");
     }
-    let mut roster = directory.roster().clone();
-    take_news(&mut roster, by, news);
-    directory.save_roster(&roster)
+    let mut saved_nodes = directory.saved_nodes().clone();
+    merge_gossip(&mut saved_nodes, by, gossip);
+    directory.save_nodes(&saved_nodes)
 }
 
 /// Whether any of it was new.
-fn take_news(roster: &mut Roster, by: NodeId, news: &News) -> bool {
-    let before = roster.version();
+fn merge_gossip(saved_nodes: &mut SavedNodes, by: NodeId, gossip: &Gossip) -> bool {
+    let before = saved_nodes.version();
     // More than a list has room for stay known by those who removed them.
-    news.removed.iter().for_each(|node| _ = roster.remove(*node));
-    let learned = news.nodes.iter().filter(|node| roster.learn(node, by)).count();
-    learned > 0 || roster.version() != before
+    gossip.removed.iter().for_each(|node| _ = saved_nodes.remove(*node));
+    let learned = gossip.nodes.iter().filter(|node| saved_nodes.learn(node, by)).count();
+    learned > 0 || saved_nodes.version() != before
 }
 
 fn open_directory(settings: &NodeSettings) -> Result<(DirectoryLock, NodeDirectory<RingDisk>), StartError> {
-    let lock = DirectoryLock::acquire(&settings.dir, LOCK_PATIENCE)?;
+    let lock = DirectoryLock::acquire(&settings.dir, LOCK_TIMEOUT)?;
     let occupied = has_subdirectories(&settings.dir)?;
     // A few small files at start and now and then: no registered memory, and nothing that a probe would be worth.
     let durable_writes = logdrive_wal::DurableWrites::Dsync;
@@ -343,15 +343,15 @@ fn open_directory(settings: &NodeSettings) -> Result<(DirectoryLock, NodeDirecto
 // -- the handshakes' side ---------------------------------------------------------------------------------------------
 
 /// Who this node is and what it remembers of others, for the handshakes of all cores.
-pub(crate) struct Memory {
+pub(crate) struct NodeIdentity {
     identity: Identity,
     /// By core: the names of the boots, with where its log ended when they began. Set before the first handshake.
     names: OnceLock<Vec<BootNames>>,
     cores: u16,
-    roll: Arc<Roll>,
-    peers: Arc<Peers>,
-    known: Arc<Known>,
-    orders: Sender<Order>,
+    known_nodes: Arc<KnownNodes>,
+    peers: Arc<SharedPeers>,
+    known: Arc<ClusterState>,
+    requests: Sender<WriterRequest>,
 }
 
 /// What is known of the peers could not be made durable: nobody can be accepted.
@@ -372,7 +372,7 @@ pub(crate) enum LearnError {
     LaterLevel { level: u16 },
 }
 
-impl Memory {
+impl NodeIdentity {
     /// All logs are open.
     pub(crate) fn begin(&self, names: Vec<BootNames>) {
         // Once, when the node starts.
@@ -403,13 +403,13 @@ impl Memory {
     }
 
     /// What this node says of itself behind a `Hello`.
-    pub(crate) fn introduction(&self, is_visit: bool) -> Introduction {
-        let own = self.roll.configured().into_iter().find(|node| node.node == self.identity.node);
+    pub(crate) fn introduction(&self, is_announcement: bool) -> Introduction {
+        let own = self.known_nodes.configured().into_iter().find(|node| node.node == self.identity.node);
         let (peer, client) = own.map_or_else(Default::default, |own| (own.peer, own.client));
-        let list_version = self.known.roster().version();
+        let list_version = self.known.saved_nodes().version();
         Introduction {
             level: self.level(),
-            is_visit,
+            is_announcement,
             is_new: self.is_new(),
             wants_echo_delay: true,
             list_version,
@@ -420,7 +420,7 @@ impl Memory {
 
     /// Whether this node is a founder that has met nobody.
     pub(crate) fn is_new(&self) -> bool {
-        !self.known.roster().founders.is_empty() && self.peers.lock().is_empty()
+        !self.known.saved_nodes().founders.is_empty() && self.peers.lock().is_empty()
     }
 
     /// The cluster's level, as it is in the directory.
@@ -429,34 +429,36 @@ impl Memory {
     }
 
     /// All nodes that this one knows, and those that were removed, for its peers.
-    pub(crate) fn told(&self) -> News {
-        let configured = self.roll.configured();
-        let roster = self.known.roster();
-        News {
+    pub(crate) fn to_gossip(&self) -> Gossip {
+        let configured = self.known_nodes.configured();
+        let saved_nodes = self.known.saved_nodes();
+        Gossip {
             level: self.level(),
-            nodes: roster.told(&configured),
-            removed: roster.removed().iter().copied().collect(),
+            nodes: saved_nodes.to_gossip(&configured),
+            removed: saved_nodes.removed().iter().copied().collect(),
         }
     }
 
     /// Makes durable what a peer tells, and puts it on the roll. Whether any of it was new.
-    pub(crate) async fn learn(&self, by: NodeId, mut news: News) -> Result<bool, LearnError> {
-        if news.level > LEVEL_MAX {
-            return Err(LearnError::LaterLevel { level: news.level });
+    pub(crate) async fn learn(&self, by: NodeId, mut gossip: Gossip) -> Result<bool, LearnError> {
+        if gossip.level > LEVEL_MAX {
+            return Err(LearnError::LaterLevel { level: gossip.level });
         }
-        let configured = self.roll.configured();
-        let is_configured = |node: &ToldNode| configured.iter().any(|known| known.node == node.address.node);
-        news.nodes.retain(|node| node.version > 0 || !is_configured(node));
+        let configured = self.known_nodes.configured();
+        let is_configured =
+            |node: &GossipNode| configured.iter().any(|known| known.node == node.address.node);
+        gossip.nodes.retain(|node| node.version > 0 || !is_configured(node));
         // A node that was removed learns it at the doors of the others. It goes on to know itself.
-        news.removed.retain(|node| *node != self.identity.node);
-        let is_new = news.level > self.level() || take_news(&mut self.known.roster().clone(), by, &news);
+        gossip.removed.retain(|node| *node != self.identity.node);
+        let is_new =
+            gossip.level > self.level() || merge_gossip(&mut self.known.saved_nodes().clone(), by, &gossip);
         if is_new {
             let (sender, saved) = reply();
-            self.orders.send(Order::Learn(by, news, sender)).map_err(|_| LearnError::NotSaved)?;
+            self.requests.send(WriterRequest::Learn(by, gossip, sender)).map_err(|_| LearnError::NotSaved)?;
             if saved.await != Some(true) {
                 return Err(LearnError::NotSaved);
             }
-            self.roll.take(&self.known.roster());
+            self.known_nodes.merge(&self.known.saved_nodes());
         }
         Ok(is_new)
     }
@@ -464,16 +466,16 @@ impl Memory {
     /// Makes it durable that a node was added.
     pub(crate) async fn add_node(&self, node: PeerAddress) -> Result<(), AddNodeError> {
         let (sender, saved) = reply();
-        self.orders.send(Order::AddNode(node, sender)).map_err(|_| AddNodeError::NotSaved)?;
+        self.requests.send(WriterRequest::AddNode(node, sender)).map_err(|_| AddNodeError::NotSaved)?;
         saved.await.unwrap_or(Err(AddNodeError::NotSaved))
     }
 
     /// Makes it durable that a node was removed, and takes it off the roll.
     pub(crate) async fn remove_node(&self, node: NodeId) -> Result<(), RemoveNodeError> {
         let (sender, saved) = reply();
-        self.orders.send(Order::RemoveNode(node, sender)).map_err(|_| RemoveNodeError::NotSaved)?;
+        self.requests.send(WriterRequest::RemoveNode(node, sender)).map_err(|_| RemoveNodeError::NotSaved)?;
         saved.await.unwrap_or(Err(RemoveNodeError::NotSaved))?;
-        self.roll.take(&self.known.roster());
+        self.known_nodes.merge(&self.known.saved_nodes());
         Ok(())
     }
 
@@ -488,11 +490,11 @@ impl Memory {
         dialled: Option<(NodeId, CoreId)>,
     ) -> Result<u16, Reject> {
         let Greeting { hello, introduction } = greeting;
-        if hello.cluster == self.identity.cluster && self.roll.is_removed(hello.node) {
+        if hello.cluster == self.identity.cluster && self.known_nodes.is_removed(hello.node) {
             return Err(Reject::Removed { node: hello.node });
         }
-        let mut members = self.roll.known();
-        let own_list = self.known.roster().version().max(1);
+        let mut members = self.known_nodes.ids();
+        let own_list = self.known.saved_nodes().version().max(1);
         if introduction.as_ref().is_some_and(|introduction| introduction.list_version >= own_list) {
             members.push(hello.node);
         }
@@ -540,7 +542,7 @@ impl Memory {
             return Ok(());
         }
         let (sender, saved) = reply();
-        self.orders.send(Order::Save(sender)).map_err(|_| NotSaved)?;
+        self.requests.send(WriterRequest::Save(sender)).map_err(|_| NotSaved)?;
         if saved.await == Some(true) { Ok(()) } else { Err(NotSaved) }
     }
 

@@ -8,97 +8,97 @@ use std::time::Duration;
 use logdrive_shard::{MembershipChange, Moment, NodeId};
 
 use crate::api::{Busy, Error, ReadPolicy};
-use crate::core::{CoreStatus, Fatal, GroupDigest, GroupStatus, GroupSummary, Slot};
+use crate::core::{CoreStatus, Fatal, GroupDigest, GroupStatus, GroupSummary};
+use crate::ids::{PeerAddress, Slot};
 use crate::mesh::Lane;
+use crate::wire::gossip::Greeting;
 
-use super::connect::{Greeting, Permit};
+use super::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
 use super::connection::Detached;
-use super::meter::{CoreReading, Scope};
-use super::nodes::{AddNodeError, LedGroups, RemoveNodeError};
-use super::reply::Reply;
+use super::connector::Permit;
+use super::peer::Peer;
+use super::reply::ReplySender;
 use super::session::SessionRequest;
-use super::settings::PeerAddress;
-use super::shared::Peer;
-use super::upgrade::UpgradeError;
+use super::status::{CoreReading, LedGroups, Scope};
 
 /// The reply of a state machine, or why there is none.
 pub(crate) type Outcome = Result<Vec<u8>, Error>;
 
 /// A message to a core from any thread.
-pub(crate) enum Item {
+pub(crate) enum InboxItem {
     /// Proposals to one group, answered together.
-    Propose { slot: Slot, payloads: Vec<Vec<u8>>, reply: Reply<Vec<Outcome>> },
+    Propose { slot: Slot, payloads: Vec<Vec<u8>>, reply: ReplySender<Vec<Outcome>> },
     /// An operation on a session of one group.
-    Session { slot: Slot, op: SessionRequest, reply: Reply<Vec<Outcome>> },
+    Session { slot: Slot, op: SessionRequest, reply: ReplySender<Vec<Outcome>> },
     /// A read.
-    Read { slot: Slot, policy: ReadPolicy, request: Vec<u8>, reply: Reply<Vec<Outcome>> },
+    Read { slot: Slot, policy: ReadPolicy, request: Vec<u8>, reply: ReplySender<Vec<Outcome>> },
     /// A leader transfer; answered as a proposal is, with the node that leads.
-    Transfer { slot: Slot, to: NodeId, reply: Reply<Vec<Outcome>> },
+    Transfer { slot: Slot, to: NodeId, reply: ReplySender<Vec<Outcome>> },
     /// The end of one; answered with the node that it went to.
-    CancelTransfer { slot: Slot, reply: Reply<Vec<Outcome>> },
+    CancelTransfer { slot: Slot, reply: ReplySender<Vec<Outcome>> },
     /// Another configuration; answered as a proposal is, with the index.
-    Change { slot: Slot, change: MembershipChange, reply: Reply<Vec<Outcome>> },
+    Change { slot: Slot, change: MembershipChange, reply: ReplySender<Vec<Outcome>> },
     /// A snapshot; answered as a proposal is, with the index, when it is durable.
-    Snapshot { slot: Slot, reply: Reply<Vec<Outcome>> },
+    Snapshot { slot: Slot, reply: ReplySender<Vec<Outcome>> },
     /// A campaign; answered when this member leads, or when it was not elected in time.
-    Campaign { slot: Slot, reply: Reply<Result<(), Error>> },
+    Campaign { slot: Slot, reply: ReplySender<Result<(), Error>> },
     /// Make a node known, durably, to all cores.
-    AddNode(PeerAddress, Reply<Result<(), AddNodeError>>),
+    AddNode(PeerAddress, ReplySender<Result<(), AddNodeError>>),
     /// Forget a node, durably, on all cores.
-    RemoveNode(NodeId, Reply<Result<(), RemoveNodeError>>),
+    RemoveNode(NodeId, ReplySender<Result<(), RemoveNodeError>>),
     /// The groups that the core leads, as far as a node is concerned.
-    LedGroups(NodeId, Reply<LedGroups>),
+    LedGroups(NodeId, ReplySender<LedGroups>),
     /// A node was made known: it is to be dialled, if that is this node's part.
     Dial(Arc<Peer>),
     /// Raise the cluster's level, whatever becomes of these nodes.
-    Upgrade(Vec<NodeId>, Reply<Result<u16, UpgradeError>>),
+    Upgrade(Vec<NodeId>, ReplySender<Result<u16, UpgradeError>>),
     /// The cluster has another level, or other nodes: peers are to be told.
-    Tell,
+    SendGossip,
     /// Move leaders off and keep them off, or let them come back.
-    Drain(bool, Reply<()>),
+    Drain(bool, ReplySender<()>),
     /// All groups of the core.
-    GroupList(Reply<Vec<GroupSummary>>),
+    GroupList(ReplySender<Vec<GroupSummary>>),
     /// Nothing but an answer: the core turns.
-    Answer(Reply<()>),
+    Ping(ReplySender<()>),
     /// Counts of the core.
-    Status(Reply<CoreStatus>),
+    Status(ReplySender<CoreStatus>),
     /// Measurements for monitoring.
-    Measure(Scope, Reply<CoreReading>),
+    Measure(Scope, ReplySender<CoreReading>),
     /// State of a group.
-    GroupStatus(Slot, Reply<GroupStatus>),
+    GroupStatus(Slot, ReplySender<GroupStatus>),
     /// Digest of a group's state.
-    GroupDigest(Slot, Reply<GroupDigest>),
+    GroupDigest(Slot, ReplySender<GroupDigest>),
     /// A connection of a peer that asked for this core, accepted by core 0, with the first message of its handshake.
     Accepted { socket: Detached, greeting: Box<Greeting>, permit: Permit },
     /// Hand leadership over; answered when that is done or takes too long.
-    HandOver(Reply<()>),
+    HandOver(ReplySender<()>),
     /// Tell services to stop; answered when they returned or take too long.
-    StopServices(Reply<()>),
+    StopServices(ReplySender<()>),
     /// Answer what is under way, close the log, end.
-    Close(Reply<Result<(), Fatal>>),
+    Close(ReplySender<Result<(), Fatal>>),
     /// End at once, as a crash would.
     Abandon,
 }
 
-impl Item {
+impl InboxItem {
     fn payload_bytes(&self) -> u64 {
         match self {
-            Item::Propose { payloads, .. } => payloads.iter().map(|p| p.len() as u64).sum(),
-            Item::Session { op, .. } => op.command.len() as u64,
-            Item::Read { request, .. } => request.len() as u64,
+            InboxItem::Propose { payloads, .. } => payloads.iter().map(|p| p.len() as u64).sum(),
+            InboxItem::Session { op, .. } => op.command.len() as u64,
+            InboxItem::Read { request, .. } => request.len() as u64,
             _ => 0,
         }
     }
 
     fn requests(&self) -> u32 {
         match self {
-            Item::Propose { payloads, .. } => payloads.len() as u32,
-            Item::Session { .. }
-            | Item::Read { .. }
-            | Item::Change { .. }
-            | Item::Transfer { .. }
-            | Item::CancelTransfer { .. }
-            | Item::Snapshot { .. } => 1,
+            InboxItem::Propose { payloads, .. } => payloads.len() as u32,
+            InboxItem::Session { .. }
+            | InboxItem::Read { .. }
+            | InboxItem::Change { .. }
+            | InboxItem::Transfer { .. }
+            | InboxItem::CancelTransfer { .. }
+            | InboxItem::Snapshot { .. } => 1,
             _ => 0,
         }
     }
@@ -106,7 +106,7 @@ impl Item {
 
 #[derive(Default)]
 struct Queue {
-    items: Vec<Item>,
+    items: Vec<InboxItem>,
     requests: u32,
     bytes: u64,
     closed: bool,
@@ -147,7 +147,7 @@ impl Inbox {
     }
 
     /// Adds an item. Requests are refused over the bound, and everything once the core has ended.
-    pub(crate) fn put(&self, item: Item) -> Result<(), Error> {
+    pub(crate) fn put(&self, item: InboxItem) -> Result<(), Error> {
         {
             let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
             if queue.closed {
@@ -171,7 +171,7 @@ impl Inbox {
     }
 
     /// Takes all items into `items`, which must be empty.
-    pub(crate) fn take(&self, items: &mut Vec<Item>) {
+    pub(crate) fn take(&self, items: &mut Vec<InboxItem>) {
         debug_assert!(items.is_empty());
         let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
         std::mem::swap(&mut queue.items, items);
@@ -241,9 +241,12 @@ mod tests {
     use super::*;
     use crate::runtime::reply::reply;
 
-    fn proposal(bytes: usize, count: usize) -> (Item, crate::runtime::reply::Waiting<Vec<Outcome>>) {
+    fn proposal(
+        bytes: usize,
+        count: usize,
+    ) -> (InboxItem, crate::runtime::reply::ReplyReceiver<Vec<Outcome>>) {
         let (sender, waiting) = reply();
-        (Item::Propose { slot: Slot(0), payloads: vec![vec![0; bytes]; count], reply: sender }, waiting)
+        (InboxItem::Propose { slot: Slot(0), payloads: vec![vec![0; bytes]; count], reply: sender }, waiting)
     }
 
     #[derive(Default)]

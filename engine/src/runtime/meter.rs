@@ -8,38 +8,18 @@ use std::time::Duration;
 
 use logdrive_shard::NodeId;
 
-use super::cell::CoreCell;
-use super::inbox::Item;
-use super::reply::{Reply, reply};
-use super::shared::Node;
-use super::{PeerAddress, PeerStatus, RuntimeCounters, clock};
 use crate::api::StateMachine;
-use crate::core::{CoreMetrics, Survey};
+use crate::ids::PeerAddress;
+
+use super::clock;
+use super::core_task::CoreTask;
+use super::inbox::InboxItem;
+use super::reply::{ReplySender, reply};
+use super::shared::Node;
+use super::status::{CoreReading, PeerStatus, RuntimeCounters, Scope};
 
 /// The pause between two slices of a survey. Merely yielding would not let the executor poll its sockets.
 const SURVEY_PAUSE: Duration = Duration::from_micros(100);
-
-/// How much to measure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Scope {
-    /// Elections, links and disks: no work per group. Surveys are empty.
-    Cores,
-    /// A survey of all groups as well.
-    Groups,
-}
-
-/// Measurements of one core.
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct CoreReading {
-    /// Elections, links and the disk.
-    pub metrics: CoreMetrics,
-    /// Its groups.
-    pub survey: Survey,
-    /// The longest that the survey kept the core from other work.
-    pub longest_slice: Duration,
-}
 
 /// Measurements of a node.
 #[derive(Clone, Debug, Default)]
@@ -63,7 +43,7 @@ impl Reading {
     pub(super) fn new(node: &Node, cores: Vec<CoreReading>) -> Reading {
         Reading {
             cores,
-            nodes: node.roll.nodes().to_vec(),
+            nodes: node.known_nodes.nodes().to_vec(),
             peers: node.peer_status(),
             dial_errors: node
                 .peers()
@@ -93,7 +73,7 @@ impl Meter {
     pub fn measure(&self, scope: Scope, timeout: Duration) -> Reading {
         let asked = self.node.inboxes.iter().filter_map(|inbox| {
             let (sender, waiting) = reply();
-            inbox.put(Item::Measure(scope, sender)).is_ok().then_some(waiting)
+            inbox.put(InboxItem::Measure(scope, sender)).is_ok().then_some(waiting)
         });
         let asked: Vec<_> = asked.collect();
         let until = clock::now().after(timeout);
@@ -101,18 +81,22 @@ impl Meter {
     }
 }
 
-/// The task that answers [`Item::Measure`].
-pub(super) async fn answer<M: StateMachine>(cell: Rc<CoreCell<M>>, scope: Scope, reply: Reply<CoreReading>) {
-    if let Some(reading) = measure(&cell, scope).await {
+/// The task that answers [`InboxItem::Measure`].
+pub(super) async fn answer<M: StateMachine>(
+    task: Rc<CoreTask<M>>,
+    scope: Scope,
+    reply: ReplySender<CoreReading>,
+) {
+    if let Some(reading) = measure(&task, scope).await {
         reply.send(reading);
     }
 }
 
-async fn measure<M: StateMachine>(cell: &CoreCell<M>, scope: Scope) -> Option<CoreReading> {
-    let metrics = cell.with_core(|core| core.metrics(clock::now()))?;
+async fn measure<M: StateMachine>(task: &CoreTask<M>, scope: Scope) -> Option<CoreReading> {
+    let metrics = task.with_core(|core| core.metrics(clock::now()))?;
     let mut reading = CoreReading { metrics, ..CoreReading::default() };
     for metrics in &mut reading.metrics.links {
-        if let Some(info) = cell.links.get(metrics.link).and_then(|link| tcp_info(link.connection.fd())) {
+        if let Some(info) = task.links.get(metrics.link).and_then(|link| tcp_info(link.connection.fd())) {
             metrics.segments_sent = info.tcpi_data_segs_out.into();
             // A segment that the receiver reports as a duplicate was not lost, only acknowledged late.
             metrics.segments_retransmitted =
@@ -123,9 +107,9 @@ async fn measure<M: StateMachine>(cell: &CoreCell<M>, scope: Scope) -> Option<Co
         return Some(reading);
     }
     let mut began = clock::now();
-    reading.survey = cell.with_core(|core| core.begin_survey())?;
+    reading.survey = task.with_core(|core| core.begin_survey())?;
     loop {
-        let has_more = cell.with_core(|core| core.continue_survey(&mut reading.survey))?;
+        let has_more = task.with_core(|core| core.continue_survey(&mut reading.survey))?;
         reading.longest_slice = reading.longest_slice.max(clock::now().since(began));
         if !has_more {
             return Some(reading);

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use logdrive_shard::LogIndex;
 
 use crate::api::{Completions, Error};
-use crate::core::PortId;
+use crate::ids::PortId;
 use crate::mesh::PortKey;
 
 use super::notify::Notify;

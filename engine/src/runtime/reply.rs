@@ -28,28 +28,28 @@ impl<T> Shared<T> {
 }
 
 /// Gives the value. Dropped without, the receiver learns that none will come.
-pub(crate) struct Reply<T> {
+pub(crate) struct ReplySender<T> {
     shared: Arc<Shared<T>>,
 }
 
 /// Waits for the value; `None` if the core went away. May be dropped at any time.
-pub(crate) struct Waiting<T> {
+pub(crate) struct ReplyReceiver<T> {
     shared: Arc<Shared<T>>,
 }
 
-pub(crate) fn reply<T>() -> (Reply<T>, Waiting<T>) {
+pub(crate) fn reply<T>() -> (ReplySender<T>, ReplyReceiver<T>) {
     let shared = Arc::new(Shared { state: Mutex::new(State { value: None, closed: false, waker: None }) });
-    (Reply { shared: shared.clone() }, Waiting { shared })
+    (ReplySender { shared: shared.clone() }, ReplyReceiver { shared })
 }
 
-impl<T> Reply<T> {
+impl<T> ReplySender<T> {
     pub(crate) fn send(self, value: T) {
         self.shared.with(|state| state.value = Some(value));
         // Dropping wakes.
     }
 }
 
-impl<T> Drop for Reply<T> {
+impl<T> Drop for ReplySender<T> {
     fn drop(&mut self) {
         let waker = self.shared.with(|state| {
             state.closed = true;
@@ -61,7 +61,7 @@ impl<T> Drop for Reply<T> {
     }
 }
 
-impl<T> Waiting<T> {
+impl<T> ReplyReceiver<T> {
     /// Blocks this thread until the value is there. Not on an executor's thread.
     pub(crate) fn wait(self) -> Option<T> {
         futures_lite::future::block_on(self)
@@ -92,7 +92,7 @@ impl Wake for Unpark {
     }
 }
 
-impl<T> Future for Waiting<T> {
+impl<T> Future for ReplyReceiver<T> {
     type Output = Option<T>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {

@@ -10,18 +10,8 @@ use std::time::Duration;
 use logdrive_shard::NodeId;
 
 use crate::api::CoreSettings;
-use crate::core::{CoreId, Fatal};
-
-/// Another node of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerAddress {
-    /// Its id.
-    pub node: NodeId,
-    /// Where its cores are reached, `host:port`.
-    pub peer: String,
-    /// Where its clients are sent, `host:port` (for redirects).
-    pub client: String,
-}
+use crate::core::Fatal;
+use crate::ids::{CoreId, PeerAddress};
 
 /// What a node is started with. Begin with [`NodeSettings::new`]: fields may be added.
 #[derive(Clone, Debug)]
@@ -174,7 +164,7 @@ impl Default for Hooks {
     fn default() -> Hooks {
         Hooks {
             on_fatal: Arc::new(|fatal| {
-                say_last(&format!("logdrive: {fatal}"));
+                print_before_exit(&format!("logdrive: {fatal}"));
                 std::process::exit(EXIT_FATAL);
             }),
             on_progress: Arc::new(|_, _, _| {}),
@@ -183,7 +173,7 @@ impl Default for Hooks {
 }
 
 /// Writes a line before the process ends. Not with `eprintln`: what a test prints is kept for its end, which does not come.
-pub(crate) fn say_last(line: &str) {
+pub(crate) fn print_before_exit(line: &str) {
     // Where nobody can be told, ending is all that is left.
     let _ = writeln!(std::io::stderr(), "{line}");
 }
@@ -193,3 +183,6 @@ impl fmt::Debug for Hooks {
         f.write_str("Hooks")
     }
 }
+
+/// So long a core is waited for that has nothing to do but to answer.
+pub const ANSWER_MAX: Duration = Duration::from_secs(5);

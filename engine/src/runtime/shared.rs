@@ -7,14 +7,16 @@ use std::time::Duration;
 use logdrive_shard::{GroupId, Moment, NodeId};
 
 use crate::api::Error;
-use crate::core::{CoreId, Fatal, Slot};
+use crate::core::Fatal;
+use crate::ids::{CoreId, GroupLocation};
 
+use super::clock;
 use super::inbox::Inbox;
-use super::lookup::Whereabouts;
-use super::roll::Roll;
+use super::interrupt::ExecutorThread;
+use super::known_nodes::KnownNodes;
+use super::peer::Peer;
 use super::settings::NodeSettings;
-use super::watch::Sleeper;
-use super::{PeerStatus, RuntimeCounters, clock};
+use super::status::{PeerStatus, RuntimeCounters};
 
 /// From 1 on.
 fn seconds(now: Moment) -> u32 {
@@ -22,13 +24,13 @@ fn seconds(now: Moment) -> u32 {
 }
 
 /// When this node ceased to lead each of its groups, by group id, in seconds of [`Moment`] and from 1 on; 0: it never did.
-struct Ceased(Vec<AtomicU32>);
+struct LastLed(Vec<AtomicU32>);
 
-impl Ceased {
+impl LastLed {
     /// What was led in the life before nobody knows: the groups that this node should lead, most likely, until now.
-    fn new(now: Moment, is_rightful: &[bool]) -> Ceased {
-        let ceased = |is_rightful: &bool| if *is_rightful { seconds(now) } else { 0 };
-        Ceased(is_rightful.iter().map(|it| AtomicU32::new(ceased(it))).collect())
+    fn new(now: Moment, is_preferred: &[bool]) -> LastLed {
+        let last_led = |is_preferred: &bool| if *is_preferred { seconds(now) } else { 0 };
+        LastLed(is_preferred.iter().map(|it| AtomicU32::new(last_led(it))).collect())
     }
 
     fn note(&self, at: usize, now: Moment) {
@@ -36,88 +38,13 @@ impl Ceased {
     }
 
     fn is_within(&self, at: usize, now: Moment, time: Duration) -> bool {
-        let ceased = self.0.get(at).map_or(0, |ceased| ceased.load(Ordering::Acquire));
-        ceased > 0 && u64::from(seconds(now).saturating_sub(ceased)) <= time.as_secs()
+        let last_led = self.0.get(at).map_or(0, |last_led| last_led.load(Ordering::Acquire));
+        last_led > 0 && u64::from(seconds(now).saturating_sub(last_led)) <= time.as_secs()
     }
-}
-
-/// Where a group lives on this node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
-    pub(crate) core: CoreId,
-    pub(crate) slot: Slot,
 }
 
 /// Nodes that are dialled in the life of a process, at most: far more than a cluster has.
 const PEERS_MAX: usize = 1024;
-
-/// Another node.
-pub(crate) struct Peer {
-    pub(crate) node: NodeId,
-    pub(crate) cores: AtomicU16,
-    pub(crate) links: AtomicU32,
-    /// The highest version of frames that it speaks, as it said in the last handshake; 0 before the first.
-    pub(crate) speaks: AtomicU16,
-    pub(crate) place: Arc<Whereabouts>,
-    refused: Mutex<Option<String>>,
-    dial_error: Mutex<Option<String>>,
-    /// The reason in `refused` has not reached the log yet.
-    pub(crate) is_refusal_unlogged: AtomicBool,
-}
-
-impl Peer {
-    fn new(node: NodeId) -> Peer {
-        Peer {
-            node,
-            cores: AtomicU16::new(0),
-            links: AtomicU32::new(0),
-            speaks: AtomicU16::new(0),
-            place: Arc::default(),
-            refused: Mutex::new(None),
-            dial_error: Mutex::new(None),
-            is_refusal_unlogged: AtomicBool::new(false),
-        }
-    }
-
-    /// Notes why a handshake was refused. True if that is news.
-    pub(crate) fn refuse(&self, reason: &str) -> bool {
-        let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
-        if refused.as_deref() == Some(reason) {
-            return false;
-        }
-        *refused = Some(reason.to_owned());
-        true
-    }
-
-    /// Whether the last handshake was refused.
-    pub(crate) fn is_refused(&self) -> bool {
-        self.refused.lock().unwrap_or_else(PoisonError::into_inner).is_some()
-    }
-
-    /// A handshake succeeded. True if the last one did not.
-    pub(crate) fn accept(&self) -> bool {
-        self.set_dial_error(None);
-        self.refused.lock().unwrap_or_else(PoisonError::into_inner).take().is_some()
-    }
-
-    /// Why the last dial failed, unless a handshake has succeeded since.
-    pub(crate) fn dial_error(&self) -> Option<String> {
-        self.dial_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    pub(crate) fn set_dial_error(&self, error: Option<String>) {
-        *self.dial_error.lock().unwrap_or_else(PoisonError::into_inner) = error;
-    }
-
-    fn status(&self) -> PeerStatus {
-        PeerStatus {
-            node: self.node.0,
-            cores: self.cores.load(Ordering::Relaxed),
-            links: self.links.load(Ordering::Relaxed),
-            refused: self.refused.lock().unwrap_or_else(PoisonError::into_inner).clone(),
-        }
-    }
-}
 
 #[derive(Default)]
 pub(crate) struct Counters {
@@ -141,16 +68,16 @@ pub(crate) fn count(counter: &AtomicU64) {
 pub(crate) struct Node {
     pub(crate) settings: NodeSettings,
     /// By group id, from 1 on; `None`: not on this node.
-    places: Vec<Option<Place>>,
+    locations: Vec<Option<GroupLocation>>,
     /// Leader of each group as last seen here, by group id. Written only by the core that hosts the group.
     leaders: Vec<AtomicU32>,
-    ceased: Ceased,
+    last_led: LastLed,
     leadership_epoch: AtomicU64,
     /// By core.
     pub(crate) inboxes: Vec<Inbox>,
-    pub(crate) sleepers: Vec<Sleeper>,
+    pub(crate) executor_threads: Vec<ExecutorThread>,
     /// All nodes with their addresses.
-    pub(crate) roll: Arc<Roll>,
+    pub(crate) known_nodes: Arc<KnownNodes>,
     peers: RwLock<Vec<Arc<Peer>>>,
     /// The cluster's, as it is in the directory.
     pub(crate) level: Arc<AtomicU16>,
@@ -161,29 +88,29 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// `is_rightful`, by group id from 1 on: whether this node should lead the group.
+    /// `is_preferred`, by group id from 1 on: whether this node should lead the group.
     pub(crate) fn new(
         settings: NodeSettings,
-        places: Vec<Option<Place>>,
-        is_rightful: &[bool],
-        roll: Arc<Roll>,
+        locations: Vec<Option<GroupLocation>>,
+        is_preferred: &[bool],
+        known_nodes: Arc<KnownNodes>,
         level: Arc<AtomicU16>,
     ) -> Node {
         let runtime = &settings.runtime;
         let inboxes = (0..settings.cores)
             .map(|_| Inbox::new(settings.cores, runtime.queue_requests_max, runtime.queue_bytes_max))
             .collect();
-        let sleepers = (0..settings.cores).map(|_| Sleeper::default()).collect();
-        let others = roll.known().into_iter().filter(|node| *node != settings.node);
+        let executor_threads = (0..settings.cores).map(|_| ExecutorThread::default()).collect();
+        let others = known_nodes.ids().into_iter().filter(|node| *node != settings.node);
         let peers = RwLock::new(others.map(|node| Arc::new(Peer::new(node))).collect());
         Node {
-            leaders: (0..places.len()).map(|_| AtomicU32::new(0)).collect(),
-            ceased: Ceased::new(clock::now(), is_rightful),
-            places,
+            leaders: (0..locations.len()).map(|_| AtomicU32::new(0)).collect(),
+            last_led: LastLed::new(clock::now(), is_preferred),
+            locations,
             leadership_epoch: AtomicU64::new(0),
             inboxes,
-            sleepers,
-            roll,
+            executor_threads,
+            known_nodes,
             peers,
             level,
             counters: Counters::default(),
@@ -193,8 +120,8 @@ impl Node {
         }
     }
 
-    pub(crate) fn place(&self, group: GroupId) -> Option<Place> {
-        *self.places.get(usize::try_from(group.0.checked_sub(1)?).ok()?)?
+    pub(crate) fn location(&self, group: GroupId) -> Option<GroupLocation> {
+        *self.locations.get(usize::try_from(group.0.checked_sub(1)?).ok()?)?
     }
 
     pub(crate) fn leader_of(&self, group: GroupId) -> NodeId {
@@ -207,7 +134,7 @@ impl Node {
     pub(crate) fn set_leader(&self, now: Moment, group: GroupId, leader: NodeId) {
         let (at, me) = ((group.0 - 1) as usize, self.settings.node);
         if self.leaders[at].load(Ordering::Relaxed) == me.0 && leader != me {
-            self.ceased.note(at, now);
+            self.last_led.note(at, now);
         }
         self.leaders[at].store(leader.0, Ordering::Release);
     }
@@ -215,7 +142,7 @@ impl Node {
     /// Whether this node leads a group or did so within a time, or may have before it was started.
     pub(crate) fn led_within(&self, now: Moment, group: GroupId, time: Duration) -> bool {
         let at = group.0.checked_sub(1).and_then(|at| usize::try_from(at).ok());
-        at.is_some_and(|at| self.ceased.is_within(at, now, time))
+        at.is_some_and(|at| self.last_led.is_within(at, now, time))
             || self.leader_of(group) == self.settings.node
     }
 
@@ -251,7 +178,7 @@ impl Node {
         let is_new =
             |node: &NodeId| *node != self.settings.node && !peers.iter().any(|peer| peer.node == *node);
         let room = PEERS_MAX.saturating_sub(peers.len());
-        let nodes = self.roll.known().into_iter().filter(is_new).take(room);
+        let nodes = self.known_nodes.ids().into_iter().filter(is_new).take(room);
         let new: Vec<Arc<Peer>> = nodes.map(|node| Arc::new(Peer::new(node))).collect();
         peers.extend(new.iter().cloned());
         new
@@ -259,7 +186,7 @@ impl Node {
 
     /// Of the nodes that count at present.
     pub(crate) fn peer_status(&self) -> Vec<PeerStatus> {
-        let nodes = self.roll.nodes();
+        let nodes = self.known_nodes.nodes();
         let peers = self.peers();
         let counts = |peer: &&Arc<Peer>| nodes.iter().any(|node| node.node == peer.node);
         peers.iter().filter(counts).map(|peer| peer.status()).collect()
@@ -298,8 +225,8 @@ impl Node {
     }
 
     /// Where an error must be one of the caller's doing: the group is not here.
-    pub(crate) fn hosted(&self, group: GroupId) -> Result<Place, Error> {
-        self.place(group).ok_or(Error::NoSuchGroup)
+    pub(crate) fn hosted(&self, group: GroupId) -> Result<GroupLocation, Error> {
+        self.location(group).ok_or(Error::NoSuchGroup)
     }
 }
 
@@ -310,11 +237,11 @@ mod tests {
     #[test]
     fn a_node_that_was_started_again_may_have_led_what_it_should_lead_until_then() {
         let (start, hour) = (Moment(7_000_000_000_000), Duration::from_secs(3_600));
-        let ceased = Ceased::new(start, &[true, false]);
-        assert!(ceased.is_within(0, start.after(hour), hour));
-        assert!(!ceased.is_within(0, start.after(hour * 2), hour));
-        assert!(!ceased.is_within(1, start, hour), "others should lead it");
-        ceased.note(0, start.after(hour * 2));
-        assert!(ceased.is_within(0, start.after(hour * 3), hour));
+        let last_led = LastLed::new(start, &[true, false]);
+        assert!(last_led.is_within(0, start.after(hour), hour));
+        assert!(!last_led.is_within(0, start.after(hour * 2), hour));
+        assert!(!last_led.is_within(1, start, hour), "others should lead it");
+        last_led.note(0, start.after(hour * 2));
+        assert!(last_led.is_within(0, start.after(hour * 3), hour));
     }
 }

@@ -12,23 +12,22 @@ use glommio::{LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement};
 use logdrive_wal::{DurableWrites, RingDisk, RingOptions};
 
 use crate::api::StateMachine;
-use crate::core::{Core, CoreId, CoreOptions, Disks, Event, Fatal, OpenError};
+use crate::core::{Core, CoreOptions, Disks, Event, Fatal, OpenError};
+use crate::ids::CoreId;
 use crate::panics::message_of;
 
-use super::cell::{CoreCell, Scratch, Turned};
-use super::client::CoreClient;
-use super::connect::{self, Connector};
+use super::client::{CoreClient, Service};
+use super::connector::Connector;
+use super::core_task::{CoreTask, TurnBuffers, TurnOutcome};
 use super::dial::dial;
-use super::fd;
-use super::inbox::Item;
-use super::news;
-use super::nodes::{self, LedGroups};
+use super::inbox::InboxItem;
 use super::notify::Notify;
-use super::reply::Reply;
-use super::settings::say_last;
+use super::reply::ReplySender;
+use super::settings::print_before_exit;
 use super::shared::Node;
 use super::start_error::StartError;
-use super::{Service, clock, meter, upgrade};
+use super::status::LedGroups;
+use super::{accept, clock, fd, gossip, meter, node_admin, upgrade};
 
 /// What a core's thread starts with.
 pub(crate) struct CoreStart {
@@ -59,7 +58,9 @@ pub(crate) fn run<M: StateMachine>(start: CoreStart, machine: impl Fn(CoreId) ->
     let result = catch_unwind(AssertUnwindSafe(|| open_and_run(start, machine)));
     if let Err(payload) = result {
         let why = message_of(payload.as_ref());
-        say_last(&format!("logdrive: core {core} panicked: {why}. The process ends; restart is recovery"));
+        print_before_exit(&format!(
+            "logdrive: core {core} panicked: {why}. The process ends; restart is recovery"
+        ));
         std::process::abort();
     }
 }
@@ -75,14 +76,14 @@ fn open_and_run<M: StateMachine>(start: CoreStart, machine: impl Fn(CoreId) -> M
         // Large files now and then: no registered memory, nothing that a probe would be worth, for files are synced as a whole, and
         // nobody waits for a chunk.
         let (durable_writes, background) = (DurableWrites::Dsync, true);
-        let few = RingOptions {
+        let snapshot_ring = RingOptions {
             buffers: 0,
             queue_entries: 64,
             durable_writes,
             background,
             ..RingOptions::default()
         };
-        let disks = Disks { log, snapshots: open(&dirs.snapshots, few)? };
+        let disks = Disks { log, snapshots: open(&dirs.snapshots, snapshot_ring)? };
         let progress = &mut |done, total| (node.settings.hooks.on_progress)(id, done, total);
         // Called again if the state machine panics.
         let make = Box::new(move || machine(id));
@@ -103,18 +104,18 @@ fn open_and_run<M: StateMachine>(start: CoreStart, machine: impl Fn(CoreId) -> M
             return;
         }
     };
-    let told = opened.send(Ok(LogEnd { core: id, end: core.log().durable_end() }));
+    let sent = opened.send(Ok(LogEnd { core: id, end: core.log().durable_end() }));
     drop(opened);
-    if told.is_err() || go.recv().is_err() {
+    if sent.is_err() || go.recv().is_err() {
         return;
     }
     let watched = node.clone();
-    let _asleep = watched.sleepers[usize::from(id.0)].begin();
+    let _registration = watched.executor_threads[usize::from(id.0)].begin();
     watched.inbox(id).awake_by(clock::now());
     executor.run(async move {
-        let cell = CoreCell::new(node, id, core, groups);
-        let life = Rc::new(Life::default());
-        life.clone().run(cell, connector, services, listener).await;
+        let task = CoreTask::new(node, id, core, groups);
+        let lifecycle = Rc::new(Lifecycle::default());
+        lifecycle.clone().run(task, connector, services, listener).await;
     });
 }
 
@@ -140,63 +141,63 @@ fn executor(node: &Node, id: CoreId, log_dir: &std::path::Path) -> Result<LocalE
 
 /// Orders that end a core, and what they wait for.
 #[derive(Default)]
-pub(crate) struct Life {
+pub(crate) struct Lifecycle {
     services: Cell<usize>,
     service_ended: Notify,
-    order: RefCell<Option<Order>>,
-    ordered: Notify,
+    stop: RefCell<Option<StopRequest>>,
+    stop_requested: Notify,
 }
 
-enum Order {
-    Close(Reply<Result<(), Fatal>>),
+enum StopRequest {
+    Close(ReplySender<Result<(), Fatal>>),
     Abandon,
 }
 
-impl Life {
+impl Lifecycle {
     async fn run<M: StateMachine>(
-        self: Rc<Life>,
-        cell: Rc<CoreCell<M>>,
+        self: Rc<Lifecycle>,
+        task: Rc<CoreTask<M>>,
         connector: Arc<Connector>,
         services: Arc<Vec<Box<Service>>>,
         listener: Option<std::net::TcpListener>,
     ) {
-        let tasks = cell.base.tasks.clone();
-        tasks.spawn(turns(cell.clone(), self.clone()));
-        tasks.spawn(deadlines(cell.clone()));
+        let tasks = task.base.tasks.clone();
+        tasks.spawn(turns(task.clone(), self.clone()));
+        tasks.spawn(deadlines(task.clone()));
         for of_snapshots in [false, true] {
-            tasks.spawn(completions(cell.clone(), self.clone(), of_snapshots));
+            tasks.spawn(completions(task.clone(), self.clone(), of_snapshots));
         }
-        tasks.spawn(inbox(cell.clone(), connector.clone(), self.clone()));
+        tasks.spawn(inbox(task.clone(), connector.clone(), self.clone()));
         // Another core may have learned of a higher level while this one opened.
-        news::tell_all(&cell, &connector);
-        connect::start(&cell, &connector, listener);
-        let client = CoreClient::new(cell.clone());
+        gossip::send_to_all(&task, &connector);
+        accept::start(&task, &connector, listener);
+        let client = CoreClient::new(task.clone());
         for service in services.iter() {
             self.services.set(self.services.get() + 1);
-            let (service, life) = (service(client.clone()), self.clone());
+            let (service, lifecycle) = (service(client.clone()), self.clone());
             tasks.spawn(async move {
                 service.await;
-                life.services.set(life.services.get() - 1);
-                life.service_ended.notify();
+                lifecycle.services.set(lifecycle.services.get() - 1);
+                lifecycle.service_ended.notify();
             });
         }
-        cell.base.turn.notify();
-        let order = loop {
-            self.ordered.notified().await;
-            if let Some(order) = self.order.take() {
-                break order;
+        task.base.turn.notify();
+        let stop = loop {
+            self.stop_requested.notified().await;
+            if let Some(stop) = self.stop.take() {
+                break stop;
             }
         };
-        if matches!(order, Order::Close(_)) {
-            drain(&cell).await;
+        if matches!(stop, StopRequest::Close(_)) {
+            drain(&task).await;
         }
-        cell.base.node.inbox(cell.base.id).close();
-        cell.links.close_all();
+        task.base.node.inbox(task.base.id).close();
+        task.links.close_all();
         drop(client);
         tasks.cancel_all().await;
-        let core = cell.take_core();
-        cell.batches.borrow_mut().abandon();
-        if let Order::Close(reply) = order {
+        let core = task.take_core();
+        task.batches.borrow_mut().abandon();
+        if let StopRequest::Close(reply) = stop {
             let closed = match core {
                 Some(core) => core.close(clock::now()),
                 None => Ok(()),
@@ -205,26 +206,26 @@ impl Life {
         }
     }
 
-    fn end(&self, order: Order) {
-        self.order.borrow_mut().get_or_insert(order);
-        self.ordered.notify();
+    fn end(&self, stop: StopRequest) {
+        self.stop.borrow_mut().get_or_insert(stop);
+        self.stop_requested.notify();
     }
 }
 
 /// The turn task.
-async fn turns<M: StateMachine>(cell: Rc<CoreCell<M>>, life: Rc<Life>) {
-    let mut scratch = Scratch::default();
+async fn turns<M: StateMachine>(task: Rc<CoreTask<M>>, lifecycle: Rc<Lifecycle>) {
+    let mut scratch = TurnBuffers::default();
     loop {
-        cell.base.turn.notified().await;
-        match cell.turn(&mut scratch) {
-            Turned::Done => {}
-            Turned::BeforeSlice => {
+        task.base.turn.notified().await;
+        match task.turn(&mut scratch) {
+            TurnOutcome::Done => {}
+            TurnOutcome::SliceDue => {
                 // Behind all that is ready: connections write what the turn answered, peers get their frames.
                 futures_lite::future::yield_now().await;
-                cell.slice();
+                task.slice();
             }
-            Turned::Over => {
-                life.end(Order::Abandon);
+            TurnOutcome::Failed => {
+                lifecycle.end(StopRequest::Abandon);
                 return;
             }
         }
@@ -233,11 +234,11 @@ async fn turns<M: StateMachine>(cell: Rc<CoreCell<M>>, life: Rc<Life>) {
 
 /// Wakes the turn when the core's next deadline comes, and the executor every few milliseconds whatever happens (glommio can
 /// park with runnable tasks).
-async fn deadlines<M: StateMachine>(cell: Rc<CoreCell<M>>) {
+async fn deadlines<M: StateMachine>(task: Rc<CoreTask<M>>) {
     loop {
-        let mut timer = glommio::timer::Timer::new(cell.arm());
+        let mut timer = glommio::timer::Timer::new(task.arm());
         std::future::poll_fn(|context| {
-            if cell.rearm.poll(context).is_ready() {
+            if task.rearm.poll(context).is_ready() {
                 return std::task::Poll::Ready(());
             }
             std::pin::Pin::new(&mut timer).poll(context).map(|_| ())
@@ -247,8 +248,8 @@ async fn deadlines<M: StateMachine>(cell: Rc<CoreCell<M>>) {
 }
 
 /// Tells the core when one of its disks, that of the log or that of the snapshots, has completions.
-async fn completions<M: StateMachine>(cell: Rc<CoreCell<M>>, life: Rc<Life>, of_snapshots: bool) {
-    let event_fd = cell.with_core(|core| match of_snapshots {
+async fn completions<M: StateMachine>(task: Rc<CoreTask<M>>, lifecycle: Rc<Lifecycle>, of_snapshots: bool) {
+    let event_fd = task.with_core(|core| match of_snapshots {
         false => core.wal().disk().event_fd(),
         true => core.snapshot_disk().event_fd(),
     });
@@ -257,67 +258,67 @@ async fn completions<M: StateMachine>(cell: Rc<CoreCell<M>>, life: Rc<Life>, of_
         Ok(event) => event,
         Err(error) => {
             tracing::error!(%error, of_snapshots, "a disk's eventfd cannot be awaited");
-            life.end(Order::Abandon);
+            lifecycle.end(StopRequest::Abandon);
             return;
         }
     };
     loop {
         if let Err(error) = event.readable().await {
             tracing::error!(%error, of_snapshots, "a disk's eventfd cannot be read");
-            life.end(Order::Abandon);
+            lifecycle.end(StopRequest::Abandon);
             return;
         }
         // Only frames are refused.
-        let _ = cell.input(if of_snapshots { Event::SnapshotDisk } else { Event::Disk });
+        let _ = task.input(if of_snapshots { Event::SnapshotDisk } else { Event::Disk });
     }
 }
 
 /// Takes what other threads bring.
-async fn inbox<M: StateMachine>(cell: Rc<CoreCell<M>>, connector: Arc<Connector>, life: Rc<Life>) {
-    let mut scratch = Scratch::default();
+async fn inbox<M: StateMachine>(task: Rc<CoreTask<M>>, connector: Arc<Connector>, lifecycle: Rc<Lifecycle>) {
+    let mut scratch = TurnBuffers::default();
     let mut items = Vec::new();
-    let node = cell.base.node.clone();
+    let node = task.base.node.clone();
     loop {
-        let inbox = node.inbox(cell.base.id);
+        let inbox = node.inbox(task.base.id);
         std::future::poll_fn(|context| inbox.poll_signal(context)).await;
-        cell.take_lanes(&mut scratch);
+        task.take_lanes(&mut scratch);
         inbox.take(&mut items);
         for item in items.drain(..) {
-            take_item(&cell, &connector, &life, item);
+            take_item(&task, &connector, &lifecycle, item);
         }
     }
 }
 
 fn take_item<M: StateMachine>(
-    cell: &Rc<CoreCell<M>>,
+    task: &Rc<CoreTask<M>>,
     connector: &Arc<Connector>,
-    life: &Rc<Life>,
-    item: Item,
+    lifecycle: &Rc<Lifecycle>,
+    item: InboxItem,
 ) {
     match item {
-        Item::Propose { slot, payloads, reply } => cell.propose_batch(slot, &payloads, reply),
-        Item::Session { slot, op, reply } => cell.session_one(slot, &op, reply),
-        Item::Read { slot, policy, request, reply } => cell.read_one(slot, policy, &request, reply),
-        Item::Transfer { slot, to, reply } => cell.transfer_one(slot, to, reply),
-        Item::CancelTransfer { slot, reply } => cell.cancel_transfer(slot, reply),
-        Item::Change { slot, change, reply } => cell.change_one(slot, &change, reply),
-        Item::Snapshot { slot, reply } => cell.snapshot_one(slot, reply),
-        Item::Campaign { slot, reply } => {
-            let (now, give_up) = (cell.now(), give_up_at(cell));
-            let mut campaigns = cell.campaigns.borrow_mut();
-            let me = cell.base.node.settings.node;
-            cell.with_core(|core| campaigns.begin(now, core, give_up, (slot, me), reply));
-            cell.base.turn.notify();
+        InboxItem::Propose { slot, payloads, reply } => task.propose_batch(slot, &payloads, reply),
+        InboxItem::Session { slot, op, reply } => task.session_one(slot, &op, reply),
+        InboxItem::Read { slot, policy, request, reply } => task.read_one(slot, policy, &request, reply),
+        InboxItem::Transfer { slot, to, reply } => task.transfer_one(slot, to, reply),
+        InboxItem::CancelTransfer { slot, reply } => task.cancel_transfer(slot, reply),
+        InboxItem::Change { slot, change, reply } => task.change_one(slot, &change, reply),
+        InboxItem::Snapshot { slot, reply } => task.snapshot_one(slot, reply),
+        InboxItem::Campaign { slot, reply } => {
+            let (now, give_up) = (task.now(), give_up_at(task));
+            let mut campaigns = task.campaigns.borrow_mut();
+            let me = task.base.node.settings.node;
+            task.with_core(|core| campaigns.begin(now, core, give_up, (slot, me), reply));
+            task.base.turn.notify();
         }
-        Item::AddNode(node, reply) => {
-            cell.base.tasks.spawn(nodes::add(cell.base.node.clone(), connector.clone(), node, reply));
+        InboxItem::AddNode(node, reply) => {
+            task.base.tasks.spawn(node_admin::add(task.base.node.clone(), connector.clone(), node, reply));
         }
-        Item::RemoveNode(node, reply) => {
-            cell.base.tasks.spawn(nodes::remove(cell.base.node.clone(), connector.clone(), node, reply));
+        InboxItem::RemoveNode(node, reply) => {
+            task.base.tasks.spawn(node_admin::remove(task.base.node.clone(), connector.clone(), node, reply));
         }
-        Item::LedGroups(member, reply) => {
+        InboxItem::LedGroups(member, reply) => {
             let mut groups = LedGroups::default();
-            let asked = cell.with_core(|core| {
+            let asked = task.with_core(|core| {
                 core.led_groups(member, &mut groups.led, &mut groups.with_member);
                 groups.shared.extend(core.groups_with_member(member));
             });
@@ -325,65 +326,67 @@ fn take_item<M: StateMachine>(
                 reply.send(groups);
             }
         }
-        Item::Dial(peer) => dial(cell, connector, peer),
-        Item::Upgrade(without, reply) => {
-            let (node, connector) = (cell.base.node.clone(), connector.clone());
-            cell.base.tasks.spawn(upgrade::upgrade(node, connector, without, reply));
+        InboxItem::Dial(peer) => dial(task, connector, peer),
+        InboxItem::Upgrade(without, reply) => {
+            let (node, connector) = (task.base.node.clone(), connector.clone());
+            task.base.tasks.spawn(upgrade::upgrade(node, connector, without, reply));
         }
-        Item::Tell => news::tell_all(cell, connector),
-        Item::Drain(draining, reply) => {
-            let _ = cell.input(Event::Drain(draining));
+        InboxItem::SendGossip => gossip::send_to_all(task, connector),
+        InboxItem::Drain(draining, reply) => {
+            let _ = task.input(Event::Drain(draining));
             reply.send(());
         }
-        Item::GroupList(reply) => {
+        InboxItem::GroupList(reply) => {
             let mut list = Vec::new();
-            if cell.with_core(|core| core.group_list(&mut list)).is_some() {
+            if task.with_core(|core| core.group_list(&mut list)).is_some() {
                 reply.send(list);
             }
         }
-        Item::Measure(scope, reply) => cell.base.tasks.spawn(meter::answer(cell.clone(), scope, reply)),
-        Item::Answer(reply) => reply.send(()),
-        Item::Status(reply) => {
-            if let Some(status) = cell.with_core(|core| core.status()) {
+        InboxItem::Measure(scope, reply) => task.base.tasks.spawn(meter::answer(task.clone(), scope, reply)),
+        InboxItem::Ping(reply) => reply.send(()),
+        InboxItem::Status(reply) => {
+            if let Some(status) = task.with_core(|core| core.status()) {
                 reply.send(status);
             }
         }
-        Item::GroupStatus(slot, reply) => {
-            if let Some(status) = cell.with_core(|core| core.group_status(slot)) {
+        InboxItem::GroupStatus(slot, reply) => {
+            if let Some(status) = task.with_core(|core| core.group_status(slot)) {
                 reply.send(status);
             }
         }
-        Item::GroupDigest(slot, reply) => {
-            if let Some(digest) = cell.with_core(|core| core.group_digest(slot)) {
+        InboxItem::GroupDigest(slot, reply) => {
+            if let Some(digest) = task.with_core(|core| core.group_digest(slot)) {
                 reply.send(digest);
             }
         }
-        Item::Accepted { socket, greeting, permit } => {
-            connect::adopt(cell, connector, socket, *greeting, permit);
+        InboxItem::Accepted { socket, greeting, permit } => {
+            accept::adopt(task, connector, socket, *greeting, permit);
         }
-        Item::HandOver(reply) => cell.base.tasks.spawn(hand_over(cell.clone(), reply)),
-        Item::StopServices(reply) => cell.base.tasks.spawn(stop_services(cell.clone(), life.clone(), reply)),
-        Item::Close(reply) => life.end(Order::Close(reply)),
-        Item::Abandon => life.end(Order::Abandon),
+        InboxItem::HandOver(reply) => task.base.tasks.spawn(hand_over(task.clone(), reply)),
+        InboxItem::StopServices(reply) => {
+            task.base.tasks.spawn(stop_services(task.clone(), lifecycle.clone(), reply))
+        }
+        InboxItem::Close(reply) => lifecycle.end(StopRequest::Close(reply)),
+        InboxItem::Abandon => lifecycle.end(StopRequest::Abandon),
     }
 }
 
 /// When whoever waits for a campaign is told that it was in vain.
-fn give_up_at<M: StateMachine>(cell: &CoreCell<M>) -> logdrive_shard::Moment {
-    let shard = &cell.base.node.settings.core.shard;
-    cell.now().after(shard.election_base * 2 + shard.election_spread)
+fn give_up_at<M: StateMachine>(task: &CoreTask<M>) -> logdrive_shard::Moment {
+    let shard = &task.base.node.settings.core.shard;
+    task.now().after(shard.election_base * 2 + shard.election_spread)
 }
 
 /// How often a stopping core looks whether it may go on.
 const STOP_POLL: Duration = Duration::from_millis(2);
 
 /// Gives leadership away and waits until it is gone, or nobody is there to take it, or it takes too long.
-async fn hand_over<M: StateMachine>(cell: Rc<CoreCell<M>>, reply: Reply<()>) {
-    let _ = cell.input(Event::HandOver);
-    let give_up = clock::now().after(cell.base.node.settings.runtime.hand_over_max);
+async fn hand_over<M: StateMachine>(task: Rc<CoreTask<M>>, reply: ReplySender<()>) {
+    let _ = task.input(Event::HandOver);
+    let give_up = clock::now().after(task.base.node.settings.runtime.hand_over_max);
     while clock::now() < give_up {
         glommio::timer::sleep(STOP_POLL).await;
-        let status = cell.with_core(|core| core.status());
+        let status = task.with_core(|core| core.status());
         if status.is_none_or(|status| status.leaders == 0 || status.links_alive == 0) {
             break;
         }
@@ -391,34 +394,38 @@ async fn hand_over<M: StateMachine>(cell: Rc<CoreCell<M>>, reply: Reply<()>) {
     reply.send(());
 }
 
-async fn stop_services<M: StateMachine>(cell: Rc<CoreCell<M>>, life: Rc<Life>, reply: Reply<()>) {
-    cell.base.node.stop_services();
-    cell.base.stopping.open();
+async fn stop_services<M: StateMachine>(
+    task: Rc<CoreTask<M>>,
+    lifecycle: Rc<Lifecycle>,
+    reply: ReplySender<()>,
+) {
+    task.base.node.stop_services();
+    task.base.stopping.open();
     let ended = async {
-        while life.services.get() > 0 {
-            life.service_ended.notified().await;
+        while lifecycle.services.get() > 0 {
+            lifecycle.service_ended.notified().await;
         }
     };
     let too_long = async {
-        glommio::timer::sleep(cell.base.node.settings.runtime.services_stop_max).await;
-        tracing::warn!(core = cell.base.id.0, "services did not return in time; they are cancelled");
+        glommio::timer::sleep(task.base.node.settings.runtime.services_stop_max).await;
+        tracing::warn!(core = task.base.id.0, "services did not return in time; they are cancelled");
     };
     futures_lite::future::or(ended, too_long).await;
     reply.send(());
 }
 
 /// Waits until all requests are answered, or it takes too long.
-async fn drain<M: StateMachine>(cell: &Rc<CoreCell<M>>) {
-    let give_up = clock::now().after(cell.base.node.settings.runtime.drain_max);
+async fn drain<M: StateMachine>(task: &Rc<CoreTask<M>>) {
+    let give_up = clock::now().after(task.base.node.settings.runtime.drain_max);
     while clock::now() < give_up {
-        let waiting = cell.with_core(|core| core.requests_waiting()).unwrap_or(0);
-        if waiting == 0 && cell.mesh_unanswered() == 0 {
+        let waiting = task.with_core(|core| core.requests_waiting()).unwrap_or(0);
+        if waiting == 0 && task.mesh_unanswered() == 0 {
             return;
         }
         glommio::timer::sleep(STOP_POLL).await;
     }
     tracing::warn!(
-        core = cell.base.id.0,
+        core = task.base.id.0,
         "requests were not answered in time; they may or may not take effect"
     );
 }

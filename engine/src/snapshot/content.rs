@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 
 use logdrive_wal::{ALIGNMENT, Buffer};
 
+use super::crc_combine::CrcCombiner;
 use super::error::DamageKind;
 use super::format::{CHUNK_HEAD, ChunkPlace, HEADER_BYTES, SnapshotHeader, open, seal_head};
-use super::join::Join;
-use super::types::{Compression, SnapshotId};
+use super::names::SnapshotId;
+use super::types::Compression;
 
 /// Bytes of content in a compressed block, at most: as far as LZ4 looks back.
 pub(super) const BLOCK_BYTES: usize = 64 << 10;
@@ -47,7 +48,7 @@ pub(super) struct Encoder {
     number: u64,
     totals: Totals,
     /// What is behind the head of a full chunk.
-    full: Join,
+    full: CrcCombiner,
 }
 
 /// A chunk that is being filled.
@@ -63,7 +64,7 @@ impl Encoder {
     pub(super) fn new(id: SnapshotId, chunk_bytes: u32, compression: Compression) -> Encoder {
         let totals = Totals { content_bytes: 0, content_crc: 0, stored_bytes: 0, chunks_crc: 0 };
         let (block, packed) = (Vec::new(), Vec::new());
-        let full = Join::new(chunk_bytes as usize - CHUNK_HEAD);
+        let full = CrcCombiner::new(chunk_bytes as usize - CHUNK_HEAD);
         Encoder { id, chunk_bytes, compression, block, packed, open: None, number: 0, totals, full }
     }
 
@@ -169,14 +170,14 @@ impl Encoder {
         let chunk = &mut buffer.as_mut_slice()[..len];
         chunk[end..].fill(0);
         let behind = crc32c::crc32c_append(crc, &chunk[end..]);
-        let join = if is_full { self.full } else { Join::new(len - CHUNK_HEAD) };
+        let join = if is_full { self.full } else { CrcCombiner::new(len - CHUNK_HEAD) };
         let head = seal_head(chunk, payload as u32, place);
         chunk[..CRC_BYTES].copy_from_slice(&join.join(head, behind).to_le_bytes());
         let totals = &mut self.totals;
         let front = crc32c::crc32c_append(totals.chunks_crc, &chunk[..CHUNK_HEAD]);
         totals.chunks_crc = join.join(front, behind);
         if self.compression == Compression::Off {
-            let join = if is_full { self.full } else { Join::new(payload) };
+            let join = if is_full { self.full } else { CrcCombiner::new(payload) };
             totals.content_crc = join.join(totals.content_crc, crc);
         }
         self.number += 1;
@@ -214,7 +215,7 @@ impl Decoder {
         let (stored, others) = chunk.split_at(CRC_BYTES);
         let sum = stored.first_chunk().map_or(0, |stored| u32::from_le_bytes(*stored));
         let front = crc32c::crc32c_append(self.totals.chunks_crc, stored);
-        self.totals.chunks_crc = Join::new(others.len()).join(front, sum);
+        self.totals.chunks_crc = CrcCombiner::new(others.len()).join(front, sum);
         self.totals.stored_bytes += payload as u64;
         self.next += 1;
         Ok(CHUNK_HEAD..CHUNK_HEAD + payload)

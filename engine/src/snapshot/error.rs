@@ -3,7 +3,7 @@
 use logdrive_shard::{GroupId, InvalidMembership, LogIndex, SessionFormatError};
 use logdrive_wal::DiskError;
 
-use super::types::SnapshotId;
+use super::names::SnapshotId;
 
 /// A file that is not what it should be.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -4,8 +4,8 @@ use logdrive_shard::{GroupId, LogIndex, MEMBERSHIP_BYTES_MAX, Term};
 use logdrive_wal::ALIGNMENT;
 
 use super::error::DamageKind;
-use super::names::Key;
-use super::types::{Compression, SnapshotId};
+use super::names::{FileKey, SnapshotId};
+use super::types::Compression;
 
 /// The version that is written, and the only one that is read.
 pub(super) const VERSION: u32 = 1;
@@ -101,8 +101,8 @@ impl SnapshotHeader {
         (CHUNK_HEAD as u32 + self.payload_of(chunk)).next_multiple_of(ALIGNMENT as u32)
     }
 
-    pub(super) fn key(&self) -> Key {
-        Key { group: self.group, life: self.life, index: self.index, id: self.id }
+    pub(super) fn key(&self) -> FileKey {
+        FileKey { group: self.group, life: self.life, index: self.index, id: self.id }
     }
 
     /// The header as it is in the file.

@@ -13,7 +13,7 @@ pub(super) struct Place {
 
 /// What an operation was for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum For {
+pub(super) enum Purpose {
     /// A file that is being written.
     Output { output: u64, place: Place },
     /// A chunk of a file that is being written, for its verification.
@@ -32,7 +32,7 @@ pub(super) enum For {
 
 pub(super) struct Io<D: Disk> {
     pub(super) disk: D,
-    under_way: BTreeMap<u64, For>,
+    under_way: BTreeMap<u64, Purpose>,
     next: u64,
     /// Something was submitted since the disk was last polled.
     pub(super) fresh: bool,
@@ -43,7 +43,7 @@ impl<D: Disk> Io<D> {
         Io { disk, under_way: BTreeMap::new(), next: 0, fresh: false }
     }
 
-    pub(super) fn submit(&mut self, what: For, op: Op) {
+    pub(super) fn submit(&mut self, what: Purpose, op: Op) {
         let token = self.next;
         self.next += 1;
         self.under_way.insert(token, what);
@@ -53,11 +53,11 @@ impl<D: Disk> Io<D> {
 
     /// Closes a file that nobody waits for.
     pub(super) fn close(&mut self, file: FileId) {
-        self.submit(For::Close, Op::Close { file });
+        self.submit(Purpose::Close, Op::Close { file });
     }
 
     /// What the operation that ended was for.
-    pub(super) fn ended(&mut self, completion: &Completion) -> For {
+    pub(super) fn ended(&mut self, completion: &Completion) -> Purpose {
         let what = self.under_way.remove(&completion.token.0);
         what.expect("a disk completes each operation once, and no other")
     }

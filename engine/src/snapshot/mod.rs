@@ -51,10 +51,10 @@
 //! the process ended: it begins again.
 
 mod content;
+mod crc_combine;
 mod error;
 mod format;
 mod io;
-mod join;
 mod names;
 pub mod offline;
 mod open;
@@ -62,8 +62,8 @@ mod output;
 pub(crate) mod pace;
 mod read;
 mod receive;
-mod share;
 mod store;
+mod time_share;
 mod types;
 mod write;
 
@@ -72,9 +72,10 @@ pub use self::error::{
     WriteFailure,
 };
 pub use self::format::{HEADER_BYTES, SnapshotHeader};
-pub use self::share::Share;
+pub use self::names::SnapshotId;
 pub use self::store::SnapshotStore;
+pub use self::time_share::Share;
 pub use self::types::{
-    Compression, Opened, Progress, ReadId, ReadPart, Received, SnapshotFileSettings, SnapshotId,
-    SnapshotMeta, StoreEvent, StoreStats, WriteId,
+    Compression, Opened, Progress, ReadId, ReadPart, Received, SnapshotFileSettings, SnapshotMeta,
+    StoreEvent, StoreStats, WriteId,
 };

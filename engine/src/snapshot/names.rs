@@ -2,8 +2,6 @@
 
 use logdrive_shard::{GroupId, LogIndex};
 
-use super::types::SnapshotId;
-
 const SUFFIX: &str = ".snapshot";
 const TEMPORARY: &str = ".snapshot-tmp";
 const PARTIAL: &str = ".snapshot-part";
@@ -12,14 +10,14 @@ const WIDTHS: [usize; 4] = [16, 8, 16, 16];
 
 /// What the name of a file says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Key {
+pub(super) struct FileKey {
     pub(super) group: GroupId,
     pub(super) life: u32,
     pub(super) index: LogIndex,
     pub(super) id: SnapshotId,
 }
 
-impl Key {
+impl FileKey {
     fn stem(self) -> String {
         format!("{:016x}-{:08x}-{:016x}-{:016x}", self.group.0, self.life, self.index.0, self.id.0)
     }
@@ -40,16 +38,16 @@ impl Key {
     }
 
     /// What the name of a complete file says; nothing if it is not one.
-    pub(super) fn parse(name: &str) -> Option<Key> {
-        Key::parse_stem(name.strip_suffix(SUFFIX)?)
+    pub(super) fn parse(name: &str) -> Option<FileKey> {
+        FileKey::parse_stem(name.strip_suffix(SUFFIX)?)
     }
 
     /// The same of a file that was being received.
-    pub(super) fn parse_partial(name: &str) -> Option<Key> {
-        Key::parse_stem(name.strip_suffix(PARTIAL)?)
+    pub(super) fn parse_partial(name: &str) -> Option<FileKey> {
+        FileKey::parse_stem(name.strip_suffix(PARTIAL)?)
     }
 
-    fn parse_stem(stem: &str) -> Option<Key> {
+    fn parse_stem(stem: &str) -> Option<FileKey> {
         let mut numbers = [0; 4];
         let mut fields = stem.split('-');
         for (number, width) in numbers.iter_mut().zip(WIDTHS) {
@@ -59,7 +57,7 @@ impl Key {
         }
         let [group, life, index, id] = numbers;
         let life = u32::try_from(life).ok()?;
-        let key = Key { group: GroupId(group), life, index: LogIndex(index), id: SnapshotId(id) };
+        let key = FileKey { group: GroupId(group), life, index: LogIndex(index), id: SnapshotId(id) };
         fields.next().is_none().then_some(key)
     }
 }
@@ -74,18 +72,26 @@ pub(super) fn is_partial(name: &str) -> bool {
     name.ends_with(PARTIAL)
 }
 
+/// Names one snapshot file among all that were ever written, on all nodes: chosen when it is begun, the same in the file, its name
+/// and every chunk, and kept when it is copied to another node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SnapshotId(pub u64);
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn names_say_what_they_were_made_of_and_others_say_nothing() {
-        let key = Key { group: GroupId(7), life: 2, index: LogIndex(u64::MAX), id: SnapshotId(0xabc) };
+        let key = FileKey { group: GroupId(7), life: 2, index: LogIndex(u64::MAX), id: SnapshotId(0xabc) };
         assert_eq!(key.name(), "0000000000000007-00000002-ffffffffffffffff-0000000000000abc.snapshot");
-        assert_eq!(Key::parse(&key.name()), Some(key));
+        assert_eq!(FileKey::parse(&key.name()), Some(key));
         assert!(is_temporary(&key.temporary()) && !is_temporary(&key.name()));
         assert!(is_partial(&key.partial()) && !is_partial(&key.name()) && !is_temporary(&key.partial()));
-        assert_eq!((Key::parse_partial(&key.partial()), Key::parse_partial(&key.name())), (Some(key), None));
+        assert_eq!(
+            (FileKey::parse_partial(&key.partial()), FileKey::parse_partial(&key.name())),
+            (Some(key), None)
+        );
         let upper = key.name().to_uppercase().replace(".SNAPSHOT", ".snapshot");
         for other in [
             &key.temporary(),
@@ -95,7 +101,7 @@ mod tests {
             &upper,
             &format!("x{}", key.name()),
         ] {
-            assert_eq!(Key::parse(other), None, "{other}");
+            assert_eq!(FileKey::parse(other), None, "{other}");
         }
     }
 }

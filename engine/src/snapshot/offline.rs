@@ -10,7 +10,7 @@ use logdrive_shard::{Membership, SessionTable};
 use super::content::Decoder;
 use super::error::{Damage, DamageKind};
 use super::format::{HEADER_BYTES, SnapshotHeader, open};
-use super::names::{Key, is_partial, is_temporary};
+use super::names::{FileKey, is_partial, is_temporary};
 
 /// How deep directories are searched for snapshots: a node's, a core's, the snapshots'.
 const DEPTH_MAX: u32 = 4;
@@ -69,7 +69,7 @@ fn search(dir: &Path, depth: u32, found: &mut Found) -> io::Result<()> {
     paths.sort();
     for path in paths {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        if Key::parse(name).is_some() {
+        if FileKey::parse(name).is_some() {
             found.files.push(path);
         } else if is_temporary(name) || is_partial(name) {
             found.half_written.push(path);
@@ -120,7 +120,7 @@ impl Examined {
     fn check_header(&mut self, header: &SnapshotHeader) {
         let name = self.path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         // A copy may be called otherwise.
-        if Key::parse(name).is_some_and(|key| key != header.key()) {
+        if FileKey::parse(name).is_some_and(|key| key != header.key()) {
             self.damaged(0, DamageKind::Name);
         }
         match Membership::decode(&header.membership) {

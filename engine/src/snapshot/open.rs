@@ -6,7 +6,7 @@ use logdrive_wal::{Buffer, Completion, Disk, DiskError, Done, FileId, Op, OpenMo
 
 use super::error::{Damage, DamageKind, ReadFailure, SnapshotOpenError};
 use super::format::{HEADER_BYTES, SnapshotHeader};
-use super::names::{Key, is_partial, is_temporary};
+use super::names::{FileKey, is_partial, is_temporary};
 use super::store::{Entry, Partial};
 use super::types::Opened;
 
@@ -14,7 +14,7 @@ use super::types::Opened;
 const AT_ONCE: usize = 64;
 
 /// What a directory has: complete files, and those that were being received.
-type Scanned = (BTreeMap<Key, Entry>, BTreeMap<Key, Partial>, Opened);
+type Scanned = (BTreeMap<FileKey, Entry>, BTreeMap<FileKey, Partial>, Opened);
 
 /// Removes temporary files, and reads the headers of the others. Of files that were being received no more than `partials_max` stay.
 pub(super) fn scan<D: Disk>(disk: &mut D, partials_max: u32) -> Result<Scanned, SnapshotOpenError> {
@@ -32,17 +32,17 @@ pub(super) fn scan<D: Disk>(disk: &mut D, partials_max: u32) -> Result<Scanned, 
         if is_temporary(&name) {
             opened.half_written.push(name);
         } else if is_partial(&name) {
-            match Key::parse_partial(&name).filter(|_| part_keys.len() < partials_max as usize) {
+            match FileKey::parse_partial(&name).filter(|_| part_keys.len() < partials_max as usize) {
                 Some(key) => part_keys.push((key, bytes)),
                 None => opened.half_written.push(name),
             }
-        } else if let Some(key) = Key::parse(&name) {
+        } else if let Some(key) = FileKey::parse(&name) {
             keys.push((key, bytes));
         }
     }
     let mut partials = BTreeMap::new();
     let mut parts = BTreeMap::new();
-    read_headers(disk, &part_keys, Key::partial, &mut parts);
+    read_headers(disk, &part_keys, FileKey::partial, &mut parts);
     for (key, Entry { bytes, header, .. }) in parts {
         match header {
             Ok(header) => {
@@ -63,7 +63,7 @@ pub(super) fn scan<D: Disk>(disk: &mut D, partials_max: u32) -> Result<Scanned, 
     }
     let mut files = BTreeMap::new();
     for some in keys.chunks(AT_ONCE) {
-        read_headers(disk, some, Key::name, &mut files);
+        read_headers(disk, some, FileKey::name, &mut files);
     }
     for entry in files.values() {
         match &entry.header {
@@ -76,12 +76,12 @@ pub(super) fn scan<D: Disk>(disk: &mut D, partials_max: u32) -> Result<Scanned, 
 
 fn read_headers<D: Disk>(
     disk: &mut D,
-    keys: &[(Key, u64)],
-    name_of: fn(Key) -> String,
-    files: &mut BTreeMap<Key, Entry>,
+    keys: &[(FileKey, u64)],
+    name_of: fn(FileKey) -> String,
+    files: &mut BTreeMap<FileKey, Entry>,
 ) {
     let opens = keys.iter().map(|(key, _)| Op::Open { name: name_of(*key), mode: OpenMode::ReadOnly });
-    let mut open: Vec<(Key, u64, FileId)> = Vec::new();
+    let mut open: Vec<(FileKey, u64, FileId)> = Vec::new();
     for (completion, (key, bytes)) in run(disk, opens.collect()).into_iter().zip(keys) {
         match completion.result {
             Ok(Done::Opened { file, .. }) => open.push((*key, *bytes, file)),
@@ -110,7 +110,7 @@ fn read_headers<D: Disk>(
 
 /// The header of a file of so many bytes, if it is that of the snapshot that the name says.
 fn header_of(
-    (key, name): (Key, String),
+    (key, name): (FileKey, String),
     bytes: u64,
     result: &Result<Done, DiskError>,
     buffer: Option<&Buffer>,

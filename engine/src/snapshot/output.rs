@@ -8,8 +8,8 @@ use logdrive_wal::{Buffer, Completion, Disk, Done, FileId, Op, OpenMode};
 use super::content::{Decoder, Encoder, Piece};
 use super::error::{Damage, DamageKind, WriteFailure};
 use super::format::{HEADER_BYTES, SnapshotHeader, open};
-use super::io::{For, Io, Place};
-use super::names::Key;
+use super::io::{Io, Place, Purpose};
+use super::names::FileKey;
 use super::receive::Reception;
 
 /// Chunks of one file that are full and not on disk, at most; one block of compressed content may come on top.
@@ -62,7 +62,7 @@ pub(super) enum Stage {
 
 pub(super) struct Output {
     pub(super) number: u64,
-    pub(super) key: Key,
+    pub(super) key: FileKey,
     pub(super) source: Source,
     pub(super) stage: Stage,
     pub(super) file: Option<FileId>,
@@ -82,7 +82,7 @@ pub(super) struct Output {
 }
 
 impl Output {
-    pub(super) fn new(number: u64, key: Key, source: Source) -> Output {
+    pub(super) fn new(number: u64, key: FileKey, source: Source) -> Output {
         Output {
             number,
             key,
@@ -125,7 +125,7 @@ impl Output {
             _ => Place::default(),
         };
         self.in_flight += 1;
-        io.submit(For::Output { output: self.number, place }, op);
+        io.submit(Purpose::Output { output: self.number, place }, op);
     }
 
     /// Whether it takes more chunks.
@@ -322,7 +322,7 @@ impl Output {
         let (offset, len) = (reception.header.offset_of(number), reception.header.len_of(number));
         let buffer = io.disk.buffer(len as usize);
         self.in_flight += 1;
-        io.submit(For::Verify { output: self.number }, Op::Read { file, offset, buffer, len });
+        io.submit(Purpose::Verify { output: self.number }, Op::Read { file, offset, buffer, len });
     }
 
     /// Reads the next chunk back, or goes on if that was all and all was well.
@@ -335,7 +335,8 @@ impl Output {
             let (offset, len) = (header.offset_of(number), header.len_of(number));
             let buffer = io.disk.buffer(len as usize);
             self.in_flight += 1;
-            return io.submit(For::Verify { output: self.number }, Op::Read { file, offset, buffer, len });
+            return io
+                .submit(Purpose::Verify { output: self.number }, Op::Read { file, offset, buffer, len });
         }
         match self.decoder.finish(header) {
             Ok(()) => self.on_file(io, Stage::Closing, |file| Op::Close { file }),

@@ -7,15 +7,15 @@ use logdrive_wal::{Buffer, Completion, Disk, Done, FileId, Op, OpenMode};
 use super::content::Decoder;
 use super::error::{BeginError, Damage, DamageKind, ReadFailure, UnknownId};
 use super::format::{SnapshotHeader, open};
-use super::io::{For, Io};
-use super::names::Key;
+use super::io::{Io, Purpose};
+use super::names::{FileKey, SnapshotId};
 use super::store::SnapshotStore;
-use super::types::{ReadId, ReadPart, SnapshotId, StoreEvent};
+use super::types::{ReadId, ReadPart, StoreEvent};
 
 /// Chunks of one file that are read ahead, or asked for and not yet delivered, at most.
 const CHUNKS_AHEAD_MAX: usize = 2;
 
-pub(super) struct Reading {
+pub(super) struct ActiveRead {
     snapshot: SnapshotId,
     name: String,
     header: SnapshotHeader,
@@ -80,8 +80,8 @@ impl<D: Disk> SnapshotStore<D> {
         let read = self.next_number();
         let name = header.key().name();
         let op = Op::Open { name: name.clone(), mode: OpenMode::ReadOnly };
-        self.io.submit(For::Read { read }, op);
-        let reading = Reading { snapshot, name, header, file: None, in_flight: 1, mode, ending: false };
+        self.io.submit(Purpose::Read { read }, op);
+        let reading = ActiveRead { snapshot, name, header, file: None, in_flight: 1, mode, ending: false };
         self.reads.insert(read, reading);
         Ok(ReadId(read))
     }
@@ -228,7 +228,7 @@ impl<D: Disk> SnapshotStore<D> {
     }
 
     fn maybe_forget_read(&mut self, read: u64) {
-        let over = |reading: &Reading| reading.ending && reading.in_flight == 0;
+        let over = |reading: &ActiveRead| reading.ending && reading.in_flight == 0;
         if self.reads.get(&read).is_some_and(over)
             && let Some(reading) = self.reads.remove(&read)
         {
@@ -239,8 +239,8 @@ impl<D: Disk> SnapshotStore<D> {
     }
 }
 
-impl Reading {
-    pub(super) fn key(&self) -> Key {
+impl ActiveRead {
+    pub(super) fn key(&self) -> FileKey {
         self.header.key()
     }
 
@@ -266,7 +266,7 @@ impl Reading {
             let (offset, len) = (self.header.offset_of(number), self.header.len_of(number));
             let buffer = io.disk.buffer(len as usize);
             self.in_flight += 1;
-            io.submit(For::Chunk { read, number }, Op::Read { file, offset, buffer, len });
+            io.submit(Purpose::Chunk { read, number }, Op::Read { file, offset, buffer, len });
         }
     }
 

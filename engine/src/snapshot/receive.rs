@@ -6,9 +6,10 @@ use logdrive_wal::Disk;
 use super::content::Piece;
 use super::error::{BeginError, ReceiveError};
 use super::format::{SnapshotHeader, open};
+use super::names::SnapshotId;
 use super::output::{Output, Source};
 use super::store::SnapshotStore;
-use super::types::{Progress, Received, SnapshotId, WriteId};
+use super::types::{Progress, Received, WriteId};
 
 /// Chunks of a file that can be received, at most: one bit each is kept.
 const CHUNKS_MAX: u64 = 1 << 26;

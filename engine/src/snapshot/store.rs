@@ -7,12 +7,12 @@ use logdrive_wal::{Completion, Disk, Op};
 
 use super::error::{BeginError, NoGoodSnapshot, ReadFailure, SnapshotOpenError, WriteFailure};
 use super::format::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, SnapshotHeader, is_chunk_bytes};
-use super::io::{For, Io};
-use super::names::Key;
+use super::io::{Io, Purpose};
+use super::names::{FileKey, SnapshotId};
 use super::output::{Output, Source, Stage};
 use super::pace::Pace;
-use super::read::Reading;
-use super::types::{Opened, SnapshotFileSettings, SnapshotId, StoreEvent, StoreStats, WriteId};
+use super::read::ActiveRead;
+use super::types::{Opened, SnapshotFileSettings, StoreEvent, StoreStats, WriteId};
 use super::write::pump;
 
 /// Rounds of submitting and collecting in one poll, at most.
@@ -37,10 +37,10 @@ pub(super) struct Partial {
 pub struct SnapshotStore<D: Disk> {
     pub(super) io: Io<D>,
     pub(super) settings: SnapshotFileSettings,
-    files: BTreeMap<Key, Entry>,
-    pub(super) partials: BTreeMap<Key, Partial>,
+    files: BTreeMap<FileKey, Entry>,
+    pub(super) partials: BTreeMap<FileKey, Partial>,
     pub(super) outputs: BTreeMap<u64, Output>,
-    pub(super) reads: BTreeMap<u64, Reading>,
+    pub(super) reads: BTreeMap<u64, ActiveRead>,
     pub(super) events: Vec<StoreEvent>,
     pub(super) stats: StoreStats,
     /// Something was asked for since the last poll.
@@ -139,7 +139,7 @@ impl<D: Disk> SnapshotStore<D> {
     /// that has its file open comes to its end all the same.
     pub fn forget(&mut self, group: GroupId, life: u32) {
         self.forget_partials(|key| key.group == group && key.life <= life);
-        let keys: Vec<Key> =
+        let keys: Vec<FileKey> =
             self.files.keys().filter(|k| k.group == group && k.life <= life).copied().collect();
         for key in keys {
             self.remove_file(key);
@@ -246,27 +246,27 @@ impl<D: Disk> SnapshotStore<D> {
 
     fn on_completion(&mut self, completion: Completion) {
         match self.io.ended(&completion) {
-            For::Output { output, place } => {
+            Purpose::Output { output, place } => {
                 if let Some(output) = self.outputs.get_mut(&output) {
                     self.stats.written_bytes += u64::from(place.len);
                     output.on_completion(&mut self.io, completion, place);
                 }
             }
-            For::Verify { output } => {
+            Purpose::Verify { output } => {
                 if let Some(output) = self.outputs.get_mut(&output) {
                     output.on_verified(&mut self.io, completion);
                 }
             }
-            For::Read { read } => self.on_read_opened(read, completion),
-            For::Chunk { read, number } => self.on_chunk_read(read, number, completion),
-            For::Removal { name } => {
+            Purpose::Read { read } => self.on_read_opened(read, completion),
+            Purpose::Chunk { read, number } => self.on_chunk_read(read, number, completion),
+            Purpose::Removal { name } => {
                 if let Err(error) = completion.result {
                     tracing::warn!(name, %error, "an old snapshot was not removed; it is tried again at the next start");
                 }
-                self.io.submit(For::Removed, Op::SyncDir);
+                self.io.submit(Purpose::Removed, Op::SyncDir);
             }
             // A close or a sync of removals that failed changes nothing that anybody counts on.
-            For::Removed | For::Close => {}
+            Purpose::Removed | Purpose::Close => {}
         }
     }
 
@@ -366,21 +366,21 @@ impl<D: Disk> SnapshotStore<D> {
     }
 
     /// What an earlier process received and nobody will go on with.
-    pub(super) fn forget_partials(&mut self, which: impl Fn(Key) -> bool) {
-        let keys: Vec<Key> = self.partials.keys().copied().filter(|key| which(*key)).collect();
+    pub(super) fn forget_partials(&mut self, which: impl Fn(FileKey) -> bool) {
+        let keys: Vec<FileKey> = self.partials.keys().copied().filter(|key| which(*key)).collect();
         for key in keys {
             self.partials.remove(&key);
             let name = key.partial();
-            self.io.submit(For::Removal { name: name.clone() }, Op::Unlink { name });
+            self.io.submit(Purpose::Removal { name: name.clone() }, Op::Unlink { name });
             self.moved = true;
         }
     }
 
-    fn remove_file(&mut self, key: Key) -> bool {
+    fn remove_file(&mut self, key: FileKey) -> bool {
         let removed = self.files.remove(&key).is_some();
         if removed {
             let name = key.name();
-            self.io.submit(For::Removal { name: name.clone() }, Op::Unlink { name });
+            self.io.submit(Purpose::Removal { name: name.clone() }, Op::Unlink { name });
             self.moved = true;
         }
         removed
@@ -395,16 +395,16 @@ impl<D: Disk> SnapshotStore<D> {
         }
     }
 
-    fn of(&self, group: GroupId, life: u32) -> impl DoubleEndedIterator<Item = (&Key, &Entry)> {
-        let key = |index, id| Key { group, life, index: LogIndex(index), id: SnapshotId(id) };
+    fn of(&self, group: GroupId, life: u32) -> impl DoubleEndedIterator<Item = (&FileKey, &Entry)> {
+        let key = |index, id| FileKey { group, life, index: LogIndex(index), id: SnapshotId(id) };
         self.files.range(key(0, 0)..=key(u64::MAX, u64::MAX))
     }
 
-    pub(super) fn is_good(&self, key: Key) -> bool {
+    pub(super) fn is_good(&self, key: FileKey) -> bool {
         self.files.get(&key).is_some_and(|entry| entry.header.is_ok())
     }
 
-    fn is_read(&self, key: Key) -> bool {
+    fn is_read(&self, key: FileKey) -> bool {
         self.reads.values().any(|reading| reading.key() == key)
     }
 
@@ -413,7 +413,7 @@ impl<D: Disk> SnapshotStore<D> {
         self.next
     }
 
-    pub(super) fn begin_output(&mut self, key: Key, source: Source) -> WriteId {
+    pub(super) fn begin_output(&mut self, key: FileKey, source: Source) -> WriteId {
         let number = self.next_number();
         let mut output = Output::new(number, key, source);
         output.open(&mut self.io);

@@ -3,11 +3,7 @@
 use logdrive_shard::{GroupId, LogIndex, Term};
 
 use super::error::{ReadFailure, WriteFailure};
-
-/// Names one snapshot file among all that were ever written, on all nodes: chosen when it is begun, the same in the file, its name
-/// and every chunk, and kept when it is copied to another node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SnapshotId(pub u64);
+use super::names::SnapshotId;
 
 /// A file that is being written or received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

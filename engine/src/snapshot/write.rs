@@ -6,9 +6,10 @@ use super::content::Encoder;
 use super::error::{BeginError, UnknownId, WriteFailure};
 use super::format::{HEADER_BYTES, MEMBERSHIP_MAX, SESSIONS_MAX, SnapshotHeader};
 use super::io::Io;
+use super::names::SnapshotId;
 use super::output::{Output, Source, Stage, Writing};
 use super::store::SnapshotStore;
-use super::types::{SnapshotId, SnapshotMeta, WriteId};
+use super::types::{SnapshotMeta, WriteId};
 
 impl<D: Disk> SnapshotStore<D> {
     /// Begins a file. `state_bytes`: how long the state is about, as far as the caller knows (the last snapshot's length is a

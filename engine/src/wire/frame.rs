@@ -26,14 +26,15 @@ use rkyv::rancor::Failure;
 use rkyv::ser::allocator::SubAllocator;
 
 use super::records::{
-    Body, TERM_ELSEWHERE, WireAppend, WireAppendReply, WireHeartbeat, WireHeartbeatReply, WireHint,
-    WirePulse, WireReadIndex, WireSnapshotAnswer, WireSnapshotOffer, WireSnapshotPart, WireTerm,
+    Body, ECHO_DELAY_STEP_US, TERM_ELSEWHERE, WireAppend, WireAppendReply, WireHeartbeat, WireHeartbeatReply,
+    WireHint, WirePulse, WireReadIndex, WireSnapshotAnswer, WireSnapshotOffer, WireSnapshotPart, WireTerm,
     WireTermReport, WireTimeoutNow, WireVoteReply, WireVoteRequest,
 };
+use super::replicas::ReplicaNews;
 use super::snapshots::{
     OFFER_BYTES_MAX, PART_BYTES_MAX, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay,
 };
-use super::{ReplicaNews, VERSION_MAX, VERSION_MIN, VERSION_WITH_NEWS};
+use super::version::{VERSION_MAX, VERSION_MIN, VERSION_WITH_NEWS};
 
 /// Bytes of the header.
 pub const HEADER_LEN: usize = 32;
@@ -49,8 +50,6 @@ pub(super) const OUTCOME_FETCH: u64 = 2;
 pub(super) const COUNT_FETCHED: u32 = 1 << 31;
 pub(super) const KIND_SHIFT: u32 = 28;
 pub(super) const LENGTH_MASK: u32 = (1 << KIND_SHIFT) - 1;
-/// Terms, indexes and rounds from the wire are below this, so that sums of them cannot overflow.
-pub(super) const NUMBER_LIMIT: u64 = 1 << 62;
 
 /// What an entry is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -359,7 +358,7 @@ impl FrameBuilder {
 
     /// Adds to the pulse how long ago the pulse that it echoes arrived, if that fits. Only for peers that ask for it.
     pub(crate) fn pulse_echo_delay(&mut self, delay: std::time::Duration) {
-        let steps = delay.as_micros() as u64 / super::ECHO_DELAY_STEP_US + 1;
+        let steps = delay.as_micros() as u64 / ECHO_DELAY_STEP_US + 1;
         if let Some(pulse) = self.body.pulses.first_mut().filter(|_| steps <= 0xfff) {
             pulse.flags |= steps << 4;
         }

@@ -306,3 +306,9 @@ impl Body {
             + size_of_val(&self.snapshot_answers[..])
     }
 }
+
+/// The unit of the echo delay in a pulse.
+pub(super) const ECHO_DELAY_STEP_US: u64 = 32;
+
+/// Terms, indexes and rounds from the wire are below this, so that sums of them cannot overflow.
+pub(super) const NUMBER_LIMIT: u64 = 1 << 62;

@@ -91,7 +91,7 @@ fn take<'a>(area: &mut &'a [u8]) -> Option<ReplicaNews<'a>> {
         }
         _ => {
             let mut numbers = Reader::new(body);
-            let mut next = || numbers.u64().filter(|number| *number < super::frame::NUMBER_LIMIT);
+            let mut next = || numbers.u64().filter(|number| *number < super::records::NUMBER_LIMIT);
             let (index, term) = (LogIndex(next()?), Term(next()?));
             Some(ReplicaNews::Members { slot, wanted: number, index, term, membership: &body[16..] })
         }

@@ -1,25 +1,24 @@
 //! A frame as it is received: validated once, then read in place.
 
 use logdrive_shard::{
-    Append, AppendOutcome, AppendReply, Heartbeat, HeartbeatReply, LogIndex, NodeId, ReadIndexReply,
-    ReadIndexRequest, Term, TermQuery, TermReport, TimeoutNow, VoteReply, VoteRequest,
+    Heartbeat, HeartbeatReply, LogIndex, NodeId, ReadIndexReply, ReadIndexRequest, Term, TermQuery,
+    TermReport, TimeoutNow, VoteReply, VoteRequest,
 };
-use rkyv::primitive::{ArchivedU32, ArchivedU64};
 use rkyv::rancor::Failure;
 
-use super::frame::{
-    Address, COUNT_FETCHED, EntryKind, FRAME_BYTES_MAX, HEADER_LEN, KIND_SHIFT, LENGTH_MASK, MAGIC,
-    NUMBER_LIMIT, OUTCOME_FETCH, OUTCOME_MATCHED, OUTCOME_REJECTED, Pulse,
-};
-use super::records::{
-    ArchivedBody, ArchivedWireAppend, ArchivedWireAppendReply, ArchivedWireHint, TERM_ELSEWHERE,
-};
-use super::snapshots::{
-    OFFER_BYTES_MAX, OFFSET_MAX, PART_BYTES_MAX, RelayWord, SnapshotAnswer, SnapshotOffer, SnapshotPart,
-    SnapshotRelay, SnapshotVerdict,
-};
-use super::{FrameError, ReplicaNews, VERSION_MAX, VERSION_MIN, VERSION_WITH_NEWS, replicas};
 use crate::snapshot::SnapshotId;
+
+use super::appends::{AppendReplies, Appends, address};
+use super::error::FrameError;
+use super::frame::{Address, FRAME_BYTES_MAX, HEADER_LEN, MAGIC, OUTCOME_FETCH, OUTCOME_MATCHED, Pulse};
+use super::records::{ArchivedBody, ECHO_DELAY_STEP_US};
+use super::replicas;
+use super::replicas::ReplicaNews;
+use super::snapshots::{
+    RelayWord, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay, SnapshotVerdict,
+};
+use super::validate::{check, check_snapshots};
+use super::version::{VERSION_MAX, VERSION_MIN, VERSION_WITH_NEWS};
 
 /// A field of the header.
 fn field<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
@@ -137,7 +136,7 @@ impl<'a> FrameView<'a> {
     /// How long the sender held the pulse that it echoes, if it says so.
     pub(crate) fn pulse_echo_delay(&self) -> Option<std::time::Duration> {
         let steps = (self.body.pulses.first()?.flags.to_native() >> 4 & 0xfff).checked_sub(1)?;
-        Some(std::time::Duration::from_micros(steps * super::ECHO_DELAY_STEP_US))
+        Some(std::time::Duration::from_micros(steps * ECHO_DELAY_STEP_US))
     }
 
     /// Whether the frame has a pulse that says that the sender is behind.
@@ -337,269 +336,5 @@ impl<'a> FrameView<'a> {
             };
             Some((address(m.slot, m.history), answer))
         })
-    }
-}
-
-fn address(slot: ArchivedU32, history: ArchivedU32) -> Address {
-    Address { slot: slot.to_native(), history: history.to_native() }
-}
-
-/// Voters of a configuration, outgoing ones included, at most.
-const REPORT_VOTERS_MAX: u64 = 2 * logdrive_shard::VOTERS_MAX as u64;
-
-/// Whether the arrays of a validated archive fit each other and the payload area, and every number is in its range.
-fn check(body: &ArchivedBody, payload_bytes: u64) -> Result<(), &'static str> {
-    let mut numbers = 0;
-    let (mut count, mut elsewhere) = (0_u64, 0);
-    for m in body.appends.iter() {
-        numbers |= m.term.to_native() | m.prev_index.to_native() | m.prev_term.to_native();
-        numbers |= m.commit.to_native();
-        count += u64::from(m.count.to_native() & !COUNT_FETCHED);
-        let gap = m.entry_term_gap.to_native();
-        elsewhere += usize::from(gap == TERM_ELSEWHERE);
-        if gap != TERM_ELSEWHERE && u64::from(gap) > m.term.to_native() {
-            return Err("a term below zero");
-        }
-    }
-    numbers = body.entry_terms.iter().fold(numbers, |all, term| all | term.to_native());
-    if count != body.entries.len() as u64 || elsewhere != body.entry_terms.len() {
-        return Err("appends and entries do not fit each other");
-    }
-    let mut bytes = 0_u64;
-    for word in body.entries.iter() {
-        let word = word.to_native();
-        bytes += u64::from(word & LENGTH_MASK);
-        if EntryKind::from_number((word >> KIND_SHIFT) as u8).is_none() {
-            return Err("an entry of an unknown kind");
-        }
-    }
-    if bytes != payload_bytes {
-        return Err("entries and payload area do not fit each other");
-    }
-    numbers |= check_replies(body)?;
-    for m in body.heartbeats.iter() {
-        numbers |= m.term.to_native() | m.commit.to_native() | m.round.to_native();
-    }
-    for m in body.heartbeat_replies.iter() {
-        numbers |= m.term.to_native() | m.round.to_native();
-    }
-    numbers |= check_votes(body)?;
-    numbers = body.timeouts.iter().fold(numbers, |all, m| all | m.term.to_native());
-    for m in body.read_requests.iter().chain(body.read_replies.iter()) {
-        numbers |= m.term.to_native() | m.index.to_native();
-    }
-    numbers = body.term_queries.iter().fold(numbers, |all, m| all | m.term.to_native());
-    let mut voters = 0_u64;
-    for m in body.term_reports.iter() {
-        numbers |= m.term.to_native();
-        if m.voters.to_native() > REPORT_VOTERS_MAX {
-            return Err("a report that names more voters than there can be");
-        }
-        voters += m.voters.to_native();
-    }
-    if voters != body.report_voters.len() as u64 {
-        return Err("reports and voters do not fit each other");
-    }
-    if body.pulses.len() > 1 {
-        return Err("more than one pulse");
-    }
-    if numbers >= NUMBER_LIMIT {
-        return Err("a term, index or round beyond all bounds");
-    }
-    Ok(())
-}
-
-/// Checks what is about snapshots; returns the bytes of headers and of parts.
-fn check_snapshots(body: &ArchivedBody) -> Result<(u64, u64), &'static str> {
-    let (mut numbers, mut offer_bytes, mut part_bytes) = (0, 0_u64, 0_u64);
-    for m in body.snapshot_offers.iter() {
-        numbers |= m.term.to_native();
-        if m.bytes.to_native() > OFFER_BYTES_MAX {
-            return Err("an offer with a header longer than headers are");
-        }
-        offer_bytes += u64::from(m.bytes.to_native());
-    }
-    for m in body.snapshot_parts.iter() {
-        numbers |= m.term.to_native() | m.number.to_native();
-        if m.bytes.to_native() > PART_BYTES_MAX || m.offset.to_native() > OFFSET_MAX {
-            return Err("a part of a chunk beyond all bounds");
-        }
-        part_bytes += u64::from(m.bytes.to_native());
-    }
-    for m in body.snapshot_answers.iter() {
-        numbers |= m.term.to_native() | m.next.to_native();
-        let verdict = m.verdict.to_native();
-        let is_known =
-            SnapshotVerdict::from_number(verdict).is_some() || RelayWord::from_number(verdict).is_some();
-        if !is_known || m.offset.to_native() > OFFSET_MAX {
-            return Err("an answer about a snapshot of an unknown form");
-        }
-    }
-    if numbers >= NUMBER_LIMIT {
-        return Err("a term or chunk of a snapshot beyond all bounds");
-    }
-    Ok((offer_bytes, part_bytes))
-}
-
-/// Checks the append replies; returns all their numbers or-ed together.
-fn check_replies(body: &ArchivedBody) -> Result<u64, &'static str> {
-    let (mut numbers, mut rejected) = (0, 0);
-    for m in body.append_replies.iter() {
-        numbers |= m.term.to_native() | m.index.to_native();
-        match m.outcome.to_native() {
-            OUTCOME_MATCHED => {}
-            OUTCOME_REJECTED | OUTCOME_FETCH => rejected += 1,
-            _ => return Err("an append reply of an unknown kind"),
-        }
-    }
-    if rejected != body.hints.len() {
-        return Err("rejections and hints do not fit each other");
-    }
-    Ok(body.hints.iter().fold(numbers, |all, hint| all | hint.index.to_native() | hint.term.to_native()))
-}
-
-/// Checks vote requests and replies; returns all their numbers or-ed together.
-fn check_votes(body: &ArchivedBody) -> Result<u64, &'static str> {
-    let (mut numbers, mut flags) = (0, 0);
-    for m in body.vote_requests.iter() {
-        numbers |= m.term.to_native() | m.last_index.to_native() | m.last_term.to_native();
-        flags |= m.flags.to_native();
-    }
-    for m in body.vote_replies.iter() {
-        numbers |= m.term.to_native();
-        flags |= m.flags.to_native();
-    }
-    if flags > 3 {
-        return Err("a vote with unknown flags");
-    }
-    Ok(numbers)
-}
-
-/// See [`FrameView::appends`].
-#[derive(Clone, Debug)]
-pub struct Appends<'a> {
-    /// Entries that were asked for, instead of appends.
-    fetched: bool,
-    appends: std::slice::Iter<'a, ArchivedWireAppend>,
-    /// What the appends to come have.
-    entries: &'a [ArchivedU32],
-    terms: std::slice::Iter<'a, ArchivedU64>,
-    payloads: &'a [u8],
-}
-
-impl<'a> Iterator for Appends<'a> {
-    type Item = (Address, Append, Entries<'a>);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            let (is_fetched, item) = self.step()?;
-            if is_fetched == self.fetched {
-                return Some(item);
-            }
-        }
-    }
-}
-
-impl<'a> Appends<'a> {
-    /// The next record with its entries, and whether they were asked for.
-    fn step(&mut self) -> Option<(bool, (Address, Append, Entries<'a>))> {
-        let m = self.appends.next()?;
-        let term = m.term.to_native();
-        let entry_term = match m.entry_term_gap.to_native() {
-            TERM_ELSEWHERE => self.terms.next().map_or(0, |term| term.to_native()),
-            gap => term - u64::from(gap),
-        };
-        let append = Append {
-            term: Term(term),
-            prev_index: LogIndex(m.prev_index.to_native()),
-            prev_term: Term(m.prev_term.to_native()),
-            entry_term: Term(entry_term),
-            count: m.count.to_native() & !COUNT_FETCHED,
-            commit: LogIndex(m.commit.to_native()),
-        };
-        let (words, later) = self.entries.split_at(append.count as usize);
-        let bytes = words.iter().map(|word| (word.to_native() & LENGTH_MASK) as usize).sum();
-        let (payloads, later_payloads) = self.payloads.split_at(bytes);
-        (self.entries, self.payloads) = (later, later_payloads);
-        let is_fetched = m.count.to_native() & COUNT_FETCHED != 0;
-        Some((is_fetched, (address(m.slot, m.history), append, Entries { words: words.iter(), payloads })))
-    }
-}
-
-/// The entries of one append, in order.
-#[derive(Clone, Debug)]
-pub struct Entries<'a> {
-    words: std::slice::Iter<'a, ArchivedU32>,
-    payloads: &'a [u8],
-}
-
-impl Entries<'_> {
-    /// The first `count` of the entries that are left.
-    pub fn first(&self, count: usize) -> Self {
-        let words = self.words.as_slice();
-        let words = &words[..count.min(words.len())];
-        let bytes = words.iter().map(|word| (word.to_native() & LENGTH_MASK) as usize).sum::<usize>();
-        Entries { words: words.iter(), payloads: &self.payloads[..bytes] }
-    }
-
-    /// Payload bytes of the entries that are left.
-    pub fn payload_bytes(&self) -> usize {
-        self.payloads.len()
-    }
-
-    /// Whether one of the entries that are left is of this kind.
-    pub fn has(&self, kind: EntryKind) -> bool {
-        self.words.clone().any(|word| word.to_native() >> KIND_SHIFT == kind as u32)
-    }
-}
-
-impl<'a> Iterator for Entries<'a> {
-    type Item = (EntryKind, &'a [u8]);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let word = self.words.next()?.to_native();
-        let (payload, later) = self.payloads.split_at((word & LENGTH_MASK) as usize);
-        self.payloads = later;
-        let kind = EntryKind::from_number((word >> KIND_SHIFT) as u8);
-        Some((kind.expect("checked when the frame was parsed"), payload))
-    }
-
-    fn size_hint(&self) -> (usize, Option<usize>) {
-        self.words.size_hint()
-    }
-}
-
-impl ExactSizeIterator for Entries<'_> {}
-
-/// See [`FrameView::append_replies`].
-#[derive(Clone, Debug)]
-pub struct AppendReplies<'a> {
-    replies: std::slice::Iter<'a, ArchivedWireAppendReply>,
-    hints: std::slice::Iter<'a, ArchivedWireHint>,
-}
-
-impl Iterator for AppendReplies<'_> {
-    type Item = (Address, AppendReply);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let m = loop {
-            let m = self.replies.next()?;
-            if m.outcome.to_native() != OUTCOME_FETCH {
-                break m;
-            }
-            self.hints.next()?;
-        };
-        let index = LogIndex(m.index.to_native());
-        let outcome = if m.outcome.to_native() == OUTCOME_MATCHED {
-            AppendOutcome::Matched(index)
-        } else {
-            let hint = self.hints.next()?;
-            AppendOutcome::Rejected {
-                prev_index: index,
-                hint_index: LogIndex(hint.index.to_native()),
-                hint_term: Term(hint.term.to_native()),
-            }
-        };
-        Some((address(m.slot, m.history), AppendReply { term: Term(m.term.to_native()), outcome }))
     }
 }

@@ -2,7 +2,7 @@
 
 use logdrive::api::{Error, ReadPolicy, Session, SessionCall};
 use logdrive::core::LEVEL_WITH_TIME;
-use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, Life, Query};
+use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, Expiry, Query};
 use logdrive::mesh::{Kind, SessionKind};
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 use std::time::Duration;
@@ -196,10 +196,10 @@ impl World {
         let command = match action {
             // Far away, so that it only has to be kept.
             KeyAction::Set(number) if has_time && number.is_multiple_of(4) => {
-                AnyCommand::SetFor { key, value, condition, get, life: Life::For(LONG_MS) }
+                AnyCommand::SetFor { key, value, condition, get, expiry: Expiry::After(LONG_MS) }
             }
-            KeyAction::Lock(life) if has_time => {
-                AnyCommand::SetFor { key, value, condition, get, life: Life::For(life) }
+            KeyAction::Lock(expiry) if has_time => {
+                AnyCommand::SetFor { key, value, condition, get, expiry: Expiry::After(expiry) }
             }
             KeyAction::Set(_) | KeyAction::Lock(_) => {
                 AnyCommand::First(Command::Set { key, value, condition, get })

@@ -1,17 +1,17 @@
 //! Hashes.
 
-use super::options::{Scan, Wanted, check_room, choose, is, number};
-use super::{Outcome, reply_integer, reply_value, reply_values};
-use crate::kv::decimal::Decimal;
-use crate::kv::execute::{DECIMAL_BYTES_MAX, Digits, decimal, integer};
-use crate::kv::look::{Look, draw};
+use crate::kv::decimal::{DECIMAL_BYTES_MAX, Decimal, Digits, decimal, integer};
 use crate::kv::object::{Kind, Named, Value};
+use crate::kv::read_context::{ReadContext, draw};
 use crate::kv::reply::{Failure, Reply, put_values};
 use crate::kv::table::Table;
 
+use super::options::{SampleOptions, Scan, check_room, choose, is, number};
+use super::outcome::{Outcome, reply_integer, reply_value, reply_values};
+
 /// The hash of a key; nothing if there is none.
-fn hash<'a>(look: &Look<'a>, key: &[u8]) -> Result<Option<&'a Named>, Failure> {
-    Ok(look.object(key, Kind::Hash)?.and_then(|value| match value {
+fn hash<'a>(context: &ReadContext<'a>, key: &[u8]) -> Result<Option<&'a Named>, Failure> {
+    Ok(context.object(key, Kind::Hash)?.and_then(|value| match value {
         Value::Hash(hash) => Some(hash),
         _ => None,
     }))
@@ -48,27 +48,27 @@ pub(super) fn set_if_absent(group: &mut Table, arguments: &[&[u8]], reply: &mut 
     reply_integer(reply, usize::from(is_new))
 }
 
-pub(super) fn get(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    reply_value(reply, hash(look, arguments[0])?.and_then(|hash| hash.get(arguments[1])))
+pub(super) fn get(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    reply_value(reply, hash(context, arguments[0])?.and_then(|hash| hash.get(arguments[1])))
 }
 
-pub(super) fn get_many(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let hash = hash(look, arguments[0])?;
+pub(super) fn get_many(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    let hash = hash(context, arguments[0])?;
     put_values(reply, arguments[1..].iter().map(|field| hash.and_then(|hash| hash.get(field))));
     Ok(())
 }
 
-pub(super) fn get_all(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let items = hash(look, arguments[0])?.into_iter().flat_map(Named::iter);
+pub(super) fn get_all(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    let items = hash(context, arguments[0])?.into_iter().flat_map(Named::iter);
     reply_values(reply, items.flat_map(|(field, value)| [field, value]))
 }
 
-pub(super) fn fields(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    reply_values(reply, hash(look, arguments[0])?.into_iter().flat_map(Named::iter).map(|item| item.0))
+pub(super) fn fields(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    reply_values(reply, hash(context, arguments[0])?.into_iter().flat_map(Named::iter).map(|item| item.0))
 }
 
-pub(super) fn values(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    reply_values(reply, hash(look, arguments[0])?.into_iter().flat_map(Named::iter).map(|item| item.1))
+pub(super) fn values(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    reply_values(reply, hash(context, arguments[0])?.into_iter().flat_map(Named::iter).map(|item| item.1))
 }
 
 pub(super) fn delete(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
@@ -80,17 +80,17 @@ pub(super) fn delete(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>
     reply_integer(reply, removed)
 }
 
-pub(super) fn len(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    reply_integer(reply, hash(look, arguments[0])?.map_or(0, Named::len))
+pub(super) fn len(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    reply_integer(reply, hash(context, arguments[0])?.map_or(0, Named::len))
 }
 
-pub(super) fn exists(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let is_there = hash(look, arguments[0])?.is_some_and(|hash| hash.contains(arguments[1]));
+pub(super) fn exists(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    let is_there = hash(context, arguments[0])?.is_some_and(|hash| hash.contains(arguments[1]));
     reply_integer(reply, usize::from(is_there))
 }
 
-pub(super) fn value_len(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let value = hash(look, arguments[0])?.and_then(|hash| hash.get(arguments[1]));
+pub(super) fn value_len(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    let value = hash(context, arguments[0])?.and_then(|hash| hash.get(arguments[1]));
     reply_integer(reply, value.map_or(0, <[u8]>::len))
 }
 
@@ -126,30 +126,32 @@ pub(super) fn increment_decimal(group: &mut Table, arguments: &[&[u8]], reply: &
     Ok(())
 }
 
-pub(super) fn random(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let hash = hash(look, arguments[0])?;
+pub(super) fn random(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    let hash = hash(context, arguments[0])?;
     let (count, with_values) = match arguments[1..] {
         [] => {
-            let field = hash.and_then(|hash| hash.at(draw(&look.random, hash.len())));
+            let field = hash.and_then(|hash| hash.at(draw(&context.random, hash.len())));
             return reply_value(reply, field.map(|(field, _)| field));
         }
         [count] => (count, false),
         [count, option] if is(option, "withvalues") => (count, true),
         _ => return Err(Failure::Syntax),
     };
-    let wanted = Wanted::read(count)?;
+    let wanted = SampleOptions::read(count)?;
     let Some(hash) = hash else { return reply_values(reply, std::iter::empty()) };
     let picked = match wanted {
-        Wanted::Different(count) => hash.pick(&choose(&look.random, count, hash.len())),
-        Wanted::Any(count) => (0..count).filter_map(|_| hash.at(draw(&look.random, hash.len()))).collect(),
+        SampleOptions::Different(count) => hash.pick(&choose(&context.random, count, hash.len())),
+        SampleOptions::Any(count) => {
+            (0..count).filter_map(|_| hash.at(draw(&context.random, hash.len()))).collect()
+        }
     };
     let parts = if with_values { 2 } else { 1 };
     reply_values(reply, picked.iter().flat_map(|(field, value)| [*field, *value].into_iter().take(parts)))
 }
 
-pub(super) fn scan(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+pub(super) fn scan(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let scan = Scan::read(&arguments[1..])?;
-    let hash = hash(look, arguments[0])?;
+    let hash = hash(context, arguments[0])?;
     let (next, found) = scan.find(hash.into_iter().flat_map(|hash| hash.iter_from(scan.from)))?;
     let next = next.to_string();
     let found = found.iter().flat_map(|(field, value)| [*field, *value]);

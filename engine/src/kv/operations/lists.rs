@@ -1,16 +1,17 @@
 //! Lists, but for what takes elements from their ends.
 
-use super::options::{check_room, is, number, positions as range_of};
-use super::{Outcome, reply_integer, reply_value, reply_values};
-use crate::kv::look::Look;
 use crate::kv::object::{Kind, Value, elements};
 use crate::kv::pack::Pack;
+use crate::kv::read_context::ReadContext;
 use crate::kv::reply::{Failure, Reply};
 use crate::kv::table::Table;
 
+use super::options::{check_room, is, number, positions as range_of};
+use super::outcome::{Outcome, reply_integer, reply_value, reply_values};
+
 /// The list of a key; nothing if there is none.
-pub(super) fn list<'a>(look: &Look<'a>, key: &[u8]) -> Result<Option<&'a Pack>, Failure> {
-    Ok(look.object(key, Kind::List)?.and_then(|value| match value {
+pub(super) fn list<'a>(context: &ReadContext<'a>, key: &[u8]) -> Result<Option<&'a Pack>, Failure> {
+    Ok(context.object(key, Kind::List)?.and_then(|value| match value {
         Value::List(list) => Some(list),
         _ => None,
     }))
@@ -66,8 +67,8 @@ pub(super) fn push_last_if_present(group: &mut Table, arguments: &[&[u8]], reply
     add(group, arguments, Side::Last, false, reply)
 }
 
-pub(super) fn len(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    reply_integer(reply, list(look, arguments[0])?.map_or(0, Pack::len))
+pub(super) fn len(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    reply_integer(reply, list(context, arguments[0])?.map_or(0, Pack::len))
 }
 
 /// The position that an index means; negative ones count from the end.
@@ -76,15 +77,15 @@ fn position(index: i64, len: usize) -> Option<usize> {
     usize::try_from(position).ok().filter(|position| *position < len)
 }
 
-pub(super) fn index(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let Some(list) = list(look, arguments[0])? else { return reply_value(reply, None) };
+pub(super) fn index(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    let Some(list) = list(context, arguments[0])? else { return reply_value(reply, None) };
     let element = position(number(arguments[1])?, list.len()).and_then(|position| list.get(position));
     reply_value(reply, element.map(|item| item.value))
 }
 
-pub(super) fn range(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+pub(super) fn range(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let (start, stop) = (number(arguments[1])?, number(arguments[2])?);
-    let list = list(look, arguments[0])?;
+    let list = list(context, arguments[0])?;
     let range = range_of(start, stop, list.map_or(0, Pack::len));
     let found = list.into_iter().flat_map(|list| elements(list, range.start)).take(range.len());
     reply_values(reply, found)
@@ -182,7 +183,7 @@ pub(super) fn trim(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) 
     Ok(())
 }
 
-pub(super) fn positions(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+pub(super) fn positions(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let (mut rank, mut count, mut looks) = (1, None, usize::MAX);
     for option in arguments[2..].chunks(2) {
         match *option {
@@ -204,7 +205,7 @@ pub(super) fn positions(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8
             _ => return Err(Failure::Syntax),
         }
     }
-    let list = list(look, arguments[0])?;
+    let list = list(context, arguments[0])?;
     let len = list.map_or(0, Pack::len);
     let wanted = match count {
         None => 1,

@@ -3,35 +3,28 @@
 //! An operation takes its arguments as Redis does, from the key on. Its number lives in the log: it is never used for another one, and none ever
 //! changes what it does, mistakes included; what is corrected gets a new number.
 
-use super::look::Look;
-use super::reply::{Failure, Reply, put_values};
+use super::read_context::ReadContext;
+use super::reply::{Failure, Reply};
 use super::table::Table;
 
 mod hashes;
+mod limits;
 mod lists;
 mod options;
+mod outcome;
 mod popping;
 mod sets;
 mod sorted;
 mod sorted_algebra;
 mod sorted_ranges;
 
-/// What a key may hold, in its packed form, beside a string.
-pub const OBJECT_BYTES_MAX: usize = 64 << 20;
-
-/// What the keys of one operation may hold together: it looks at all of that in one go.
-const KEYS_BYTES_MAX: usize = 4 * OBJECT_BYTES_MAX;
-
-/// Members that one operation looks up in other keys: some seconds of them would stop the core.
-const LOOKUPS_MAX: usize = 8 << 20;
-
-/// What an operation answers; a failure has changed nothing.
-type Outcome = Result<(), Failure>;
+pub use limits::OBJECT_BYTES_MAX;
+use outcome::Outcome;
 
 /// How an operation is carried out.
 #[derive(Clone, Copy)]
-pub(super) enum Act {
-    Read(fn(&Look<'_>, &[&[u8]], &mut Vec<u8>) -> Outcome),
+pub(super) enum Handler {
+    Read(fn(&ReadContext<'_>, &[&[u8]], &mut Vec<u8>) -> Outcome),
     Write(fn(&mut Table, &[&[u8]], &mut Vec<u8>) -> Outcome),
     /// A write that may answer with much, or remove it.
     Take(fn(&mut Table, &[&[u8]], &mut Vec<u8>) -> Outcome),
@@ -69,8 +62,8 @@ macro_rules! operations {
                 match number { $($number => Some(Operation::$variant),)* _ => None }
             }
 
-            pub(super) const fn act(self) -> Act {
-                match self { $(Operation::$variant => Act::$act($handler),)* }
+            pub(super) const fn handler(self) -> Handler {
+                match self { $(Operation::$variant => Handler::$act($handler),)* }
             }
         }
     };
@@ -166,12 +159,12 @@ operations! {
 impl Operation {
     /// Whether it may change something.
     pub const fn is_write(self) -> bool {
-        !matches!(self.act(), Act::Read(_))
+        !matches!(self.handler(), Handler::Read(_))
     }
 
     /// Whether it may take far more than its own bytes.
     pub(super) fn is_long(self) -> bool {
-        matches!(self.act(), Act::LongWrite(_) | Act::Take(_))
+        matches!(self.handler(), Handler::LongWrite(_) | Handler::Take(_))
     }
 
     /// Whether it may look at far more than it answers.
@@ -203,11 +196,11 @@ impl Operation {
 /// Carries out an operation and appends its reply.
 pub(super) fn execute(group: &mut Table, operation: Operation, arguments: &[&[u8]], reply: &mut Vec<u8>) {
     let start = reply.len();
-    let outcome = match operation.act() {
+    let outcome = match operation.handler() {
         _ if !operation.takes(arguments.len()) => Err(Failure::Malformed),
-        Act::Read(read) => read(&Look::new(group, 0, group.index()), arguments, reply),
-        Act::Write(write) | Act::Take(write) => write(group, arguments, reply),
-        Act::LongWrite(write) => {
+        Handler::Read(read) => read(&ReadContext::new(group, 0, group.index()), arguments, reply),
+        Handler::Write(write) | Handler::Take(write) => write(group, arguments, reply),
+        Handler::LongWrite(write) => {
             group.set_long(true);
             let outcome = write(group, arguments, reply);
             group.set_long(false);
@@ -218,10 +211,15 @@ pub(super) fn execute(group: &mut Table, operation: Operation, arguments: &[&[u8
 }
 
 /// Answers an operation that changes nothing.
-pub(super) fn answer(look: &Look<'_>, operation: Operation, arguments: &[&[u8]], reply: &mut Vec<u8>) {
+pub(super) fn answer(
+    context: &ReadContext<'_>,
+    operation: Operation,
+    arguments: &[&[u8]],
+    reply: &mut Vec<u8>,
+) {
     let start = reply.len();
-    let outcome = match operation.act() {
-        Act::Read(read) if operation.takes(arguments.len()) => read(look, arguments, reply),
+    let outcome = match operation.handler() {
+        Handler::Read(read) if operation.takes(arguments.len()) => read(context, arguments, reply),
         _ => Err(Failure::Malformed),
     };
     end(outcome, start, reply);
@@ -232,22 +230,6 @@ fn end(outcome: Outcome, start: usize, reply: &mut Vec<u8>) {
         reply.truncate(start);
         Reply::Failed(failure).encode(reply);
     }
-}
-
-fn reply_integer(reply: &mut Vec<u8>, number: usize) -> Outcome {
-    Reply::Integer(number as i64).encode(reply);
-    Ok(())
-}
-
-fn reply_value(reply: &mut Vec<u8>, value: Option<&[u8]>) -> Outcome {
-    value.map_or(Reply::Nil, Reply::Value).encode(reply);
-    Ok(())
-}
-
-/// All of these are there.
-fn reply_values<'v>(reply: &mut Vec<u8>, values: impl Iterator<Item = &'v [u8]>) -> Outcome {
-    put_values(reply, values.map(Some));
-    Ok(())
 }
 
 #[cfg(test)]

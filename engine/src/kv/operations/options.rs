@@ -4,12 +4,13 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::OBJECT_BYTES_MAX;
-use crate::kv::execute::integer;
+use crate::kv::decimal::integer;
 use crate::kv::glob::{PATTERN_BYTES_MAX, matches};
-use crate::kv::look::draw;
 use crate::kv::object::Value;
+use crate::kv::read_context::draw;
 use crate::kv::reply::Failure;
+
+use super::limits::OBJECT_BYTES_MAX;
 
 /// Items that a scan looks at if it does not say how many.
 const SCAN_COUNT: usize = 10;
@@ -141,19 +142,19 @@ impl<'a> Scan<'a> {
 
 /// How many random items are wanted.
 #[derive(Clone, Copy)]
-pub(super) enum Wanted {
+pub(super) enum SampleOptions {
     /// So many different ones at most.
     Different(usize),
     /// So many, some perhaps more than once.
     Any(usize),
 }
 
-impl Wanted {
-    pub(super) fn read(text: &[u8]) -> Result<Wanted, Failure> {
+impl SampleOptions {
+    pub(super) fn read(text: &[u8]) -> Result<SampleOptions, Failure> {
         Ok(match number(text)? {
-            count @ 0.. => Wanted::Different(count as usize),
+            count @ 0.. => SampleOptions::Different(count as usize),
             count => match count.unsigned_abs() as usize {
-                ..=REPEATED_MAX => Wanted::Any(count.unsigned_abs() as usize),
+                ..=REPEATED_MAX => SampleOptions::Any(count.unsigned_abs() as usize),
                 _ => return Err(Failure::ReplyTooLarge),
             },
         })

@@ -1,14 +1,15 @@
 //! What takes elements from the ends of lists and sorted sets.
 
-use super::lists::{Side, list, list_mut, push};
-use super::options::{check_room, count, counted_keys, is};
-use super::sorted::{sorted, sorted_mut};
-use super::{Outcome, reply_value, reply_values};
-use crate::kv::look::Look;
 use crate::kv::object::{Kind, Sorted, elements};
 use crate::kv::pack::Pack;
+use crate::kv::read_context::ReadContext;
 use crate::kv::reply::{Failure, Reply, VALUES_BYTES_MAX};
 use crate::kv::table::Table;
+
+use super::lists::{Side, list, list_mut, push};
+use super::options::{check_room, count, counted_keys, is};
+use super::outcome::{Outcome, reply_value, reply_values};
+use super::sorted::{sorted, sorted_mut};
 
 /// The positions of `count` elements at an end.
 fn at_end(side: Side, count: usize, len: usize) -> std::ops::Range<usize> {
@@ -110,13 +111,13 @@ fn move_between(
     (destination, to): (&[u8], Side),
     reply: &mut Vec<u8>,
 ) -> Outcome {
-    let look = Look::new(group, 0, 0);
-    let element = list(&look, source)?.and_then(|list| {
+    let context = ReadContext::new(group, 0, 0);
+    let element = list(&context, source)?.and_then(|list| {
         let position = if from == Side::First { 0 } else { list.len() - 1 };
         list.get(position).map(|item| item.value.to_vec())
     });
     let Some(element) = element else { return reply_value(reply, None) };
-    let there = look.object(destination, Kind::List)?;
+    let there = context.object(destination, Kind::List)?;
     if let Some(value) = there.filter(|_| source != destination) {
         check_room(value, 1, element.len())?;
     }
@@ -156,7 +157,7 @@ fn read_many<'a, 'b>(
 pub(super) fn first_of_lists(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let (keys, side, count) = read_many(arguments, ("left", "right"))?;
     for key in keys {
-        if list(&Look::new(group, 0, 0), key)?.is_some() {
+        if list(&ReadContext::new(group, 0, 0), key)?.is_some() {
             let taken =
                 group.edit(key, Kind::List, |value| Ok((take(list_mut(value)?, side, count)?, true)))?;
             return reply_values(reply, std::iter::once(*key).chain(taken.iter().map(Vec::as_slice)));
@@ -168,7 +169,7 @@ pub(super) fn first_of_lists(group: &mut Table, arguments: &[&[u8]], reply: &mut
 pub(super) fn first_of_sorted(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let (keys, side, count) = read_many(arguments, ("min", "max"))?;
     for key in keys {
-        if sorted(&Look::new(group, 0, 0), key)?.is_some() {
+        if sorted(&ReadContext::new(group, 0, 0), key)?.is_some() {
             let taken = group
                 .edit(key, Kind::Sorted, |value| Ok((take_scored(sorted_mut(value)?, side, count)?, true)))?;
             return reply_values(reply, std::iter::once(*key).chain(taken.iter().map(Vec::as_slice)));

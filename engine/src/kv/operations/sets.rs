@@ -2,18 +2,18 @@
 
 use std::cell::Cell;
 
-use super::options::{Scan, Wanted, check_room, choose, count, counted_keys, is};
-use super::{
-    KEYS_BYTES_MAX, LOOKUPS_MAX, OBJECT_BYTES_MAX, Outcome, reply_integer, reply_value, reply_values,
-};
-use crate::kv::look::{Look, draw};
 use crate::kv::object::{Kind, Named, Value};
+use crate::kv::read_context::{ReadContext, draw};
 use crate::kv::reply::Failure;
 use crate::kv::table::Table;
 
+use super::limits::{KEYS_BYTES_MAX, LOOKUPS_MAX, OBJECT_BYTES_MAX};
+use super::options::{SampleOptions, Scan, check_room, choose, count, counted_keys, is};
+use super::outcome::{Outcome, reply_integer, reply_value, reply_values};
+
 /// The set of a key; nothing if there is none.
-fn set<'a>(look: &Look<'a>, key: &[u8]) -> Result<Option<&'a Named>, Failure> {
-    Ok(look.object(key, Kind::Set)?.and_then(|value| match value {
+fn set<'a>(context: &ReadContext<'a>, key: &[u8]) -> Result<Option<&'a Named>, Failure> {
+    Ok(context.object(key, Kind::Set)?.and_then(|value| match value {
         Value::Set(set) => Some(set),
         _ => None,
     }))
@@ -50,23 +50,23 @@ pub(super) fn remove(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>
     reply_integer(reply, removed)
 }
 
-pub(super) fn members(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    reply_values(reply, names(set(look, arguments[0])?))
+pub(super) fn members(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    reply_values(reply, names(set(context, arguments[0])?))
 }
 
-pub(super) fn is_member(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let is_there = set(look, arguments[0])?.is_some_and(|set| set.contains(arguments[1]));
+pub(super) fn is_member(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    let is_there = set(context, arguments[0])?.is_some_and(|set| set.contains(arguments[1]));
     reply_integer(reply, usize::from(is_there))
 }
 
-pub(super) fn are_members(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let set = set(look, arguments[0])?;
+pub(super) fn are_members(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    let set = set(context, arguments[0])?;
     let is_there = |member: &&[u8]| set.is_some_and(|set| set.contains(member));
     reply_values(reply, arguments[1..].iter().map(|member| if is_there(member) { &b"1"[..] } else { b"0" }))
 }
 
-pub(super) fn len(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    reply_integer(reply, set(look, arguments[0])?.map_or(0, Named::len))
+pub(super) fn len(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    reply_integer(reply, set(context, arguments[0])?.map_or(0, Named::len))
 }
 
 /// The choice follows from the entry, so that all members make the same one.
@@ -90,30 +90,32 @@ pub(super) fn pop(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -
     })
 }
 
-pub(super) fn random(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let set = set(look, arguments[0])?;
+pub(super) fn random(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    let set = set(context, arguments[0])?;
     let wanted = match arguments[1..] {
         [] => {
-            let member = set.and_then(|set| set.at(draw(&look.random, set.len())));
+            let member = set.and_then(|set| set.at(draw(&context.random, set.len())));
             return reply_value(reply, member.map(|(member, _)| member));
         }
-        [wanted] => Wanted::read(wanted)?,
+        [wanted] => SampleOptions::read(wanted)?,
         _ => return Err(Failure::Syntax),
     };
     let Some(set) = set else { return reply_values(reply, std::iter::empty()) };
     let picked = match wanted {
-        Wanted::Different(count) => set.pick(&choose(&look.random, count, set.len())),
-        Wanted::Any(count) => (0..count).filter_map(|_| set.at(draw(&look.random, set.len()))).collect(),
+        SampleOptions::Different(count) => set.pick(&choose(&context.random, count, set.len())),
+        SampleOptions::Any(count) => {
+            (0..count).filter_map(|_| set.at(draw(&context.random, set.len()))).collect()
+        }
     };
     reply_values(reply, picked.iter().map(|(member, _)| *member))
 }
 
 pub(super) fn move_member(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let [source, destination, member] = *arguments else { return Err(Failure::Syntax) };
-    let look = Look::new(group, 0, 0);
-    let is_there = set(&look, source)?.is_some_and(|set| set.contains(member));
-    let has_source = look.find(source).is_some();
-    let there = if has_source { look.object(destination, Kind::Set)? } else { None };
+    let context = ReadContext::new(group, 0, 0);
+    let is_there = set(&context, source)?.is_some_and(|set| set.contains(member));
+    let has_source = context.find(source).is_some();
+    let there = if has_source { context.object(destination, Kind::Set)? } else { None };
     if is_there && source != destination {
         there.map_or(Ok(()), |value| check_room(value, 1, member.len()))?;
         group.edit(source, Kind::Set, |value| Ok((set_mut(value)?.remove(member), true)))?;
@@ -135,7 +137,7 @@ enum Algebra {
 
 /// Calls `take` for each member of the result until it says that it has enough. The bytes that were looked at.
 fn combine<'a>(
-    look: &Look<'a>,
+    context: &ReadContext<'a>,
     algebra: Algebra,
     keys: &[&[u8]],
     mut take: impl FnMut(&'a [u8]) -> Result<bool, Failure>,
@@ -143,7 +145,7 @@ fn combine<'a>(
     // A key that is named again changes nothing, unless it is taken away from itself.
     let is_first = |n: usize| n == 0 || !keys[1..n].contains(&keys[n]);
     let distinct = keys.iter().enumerate().filter(|(n, _)| is_first(*n)).map(|(_, key)| key);
-    let sets: Vec<Option<&Named>> = distinct.map(|key| set(look, key)).collect::<Result<_, _>>()?;
+    let sets: Vec<Option<&Named>> = distinct.map(|key| set(context, key)).collect::<Result<_, _>>()?;
     let bytes = sets.iter().flatten().map(|set| set.0.bytes()).fold(0, usize::saturating_add);
     let members: usize = sets.iter().flatten().map(|set| set.len()).sum();
     if bytes > KEYS_BYTES_MAX || members.saturating_mul(sets.len() - 1) > LOOKUPS_MAX {
@@ -179,9 +181,9 @@ fn combine<'a>(
     Ok(bytes)
 }
 
-fn tell(look: &Look<'_>, algebra: Algebra, keys: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+fn tell(context: &ReadContext<'_>, algebra: Algebra, keys: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let mut members = Vec::new();
-    combine(look, algebra, keys, |member| {
+    combine(context, algebra, keys, |member| {
         members.push(member);
         Ok(true)
     })?;
@@ -191,7 +193,7 @@ fn tell(look: &Look<'_>, algebra: Algebra, keys: &[&[u8]], reply: &mut Vec<u8>) 
 fn store(group: &mut Table, algebra: Algebra, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let (destination, keys) = arguments.split_first().ok_or(Failure::Syntax)?;
     let mut result = Named::default();
-    let looked = combine(&Look::new(group, 0, 0), algebra, keys, |member| {
+    let looked = combine(&ReadContext::new(group, 0, 0), algebra, keys, |member| {
         result.set(member, &[]);
         if result.0.bytes() > OBJECT_BYTES_MAX { Err(Failure::KeyFull) } else { Ok(true) }
     })?;
@@ -201,16 +203,16 @@ fn store(group: &mut Table, algebra: Algebra, arguments: &[&[u8]], reply: &mut V
     reply_integer(reply, len)
 }
 
-pub(super) fn intersection(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    tell(look, Algebra::Intersection, arguments, reply)
+pub(super) fn intersection(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    tell(context, Algebra::Intersection, arguments, reply)
 }
 
-pub(super) fn union(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    tell(look, Algebra::Union, arguments, reply)
+pub(super) fn union(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    tell(context, Algebra::Union, arguments, reply)
 }
 
-pub(super) fn difference(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    tell(look, Algebra::Difference, arguments, reply)
+pub(super) fn difference(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    tell(context, Algebra::Difference, arguments, reply)
 }
 
 pub(super) fn store_intersection(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
@@ -225,7 +227,11 @@ pub(super) fn store_difference(group: &mut Table, arguments: &[&[u8]], reply: &m
     store(group, Algebra::Difference, arguments, reply)
 }
 
-pub(super) fn intersection_len(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+pub(super) fn intersection_len(
+    context: &ReadContext<'_>,
+    arguments: &[&[u8]],
+    reply: &mut Vec<u8>,
+) -> Outcome {
     let (keys, options) = counted_keys(arguments)?;
     let limit = match *options {
         [] => 0,
@@ -233,16 +239,16 @@ pub(super) fn intersection_len(look: &Look<'_>, arguments: &[&[u8]], reply: &mut
         _ => return Err(Failure::Syntax),
     };
     let mut len = 0;
-    combine(look, Algebra::Intersection, keys, |_| {
+    combine(context, Algebra::Intersection, keys, |_| {
         len += 1;
         Ok(len != limit)
     })?;
     reply_integer(reply, len)
 }
 
-pub(super) fn scan(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+pub(super) fn scan(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let scan = Scan::read(&arguments[1..])?;
-    let set = set(look, arguments[0])?;
+    let set = set(context, arguments[0])?;
     let (next, found) = scan.find(set.into_iter().flat_map(|set| set.iter_from(scan.from)))?;
     let next = next.to_string();
     reply_values(reply, std::iter::once(next.as_bytes()).chain(found.iter().map(|(member, _)| *member)))

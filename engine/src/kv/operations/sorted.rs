@@ -1,15 +1,16 @@
 //! Sorted sets, but for ranges of them.
 
-use super::options::{Scan, Wanted, check_room, choose, is, score as read_score};
-use super::{Outcome, reply_integer, reply_value, reply_values};
-use crate::kv::look::{Look, draw};
 use crate::kv::object::{Kind, SCORE_BYTES, Sorted, Value};
+use crate::kv::read_context::{ReadContext, draw};
 use crate::kv::reply::{Failure, put_values};
 use crate::kv::table::Table;
 
+use super::options::{SampleOptions, Scan, check_room, choose, is, score as read_score};
+use super::outcome::{Outcome, reply_integer, reply_value, reply_values};
+
 /// The sorted set of a key; nothing if there is none.
-pub(super) fn sorted<'a>(look: &Look<'a>, key: &[u8]) -> Result<Option<&'a Sorted>, Failure> {
-    Ok(look.object(key, Kind::Sorted)?.and_then(|value| match value {
+pub(super) fn sorted<'a>(context: &ReadContext<'a>, key: &[u8]) -> Result<Option<&'a Sorted>, Failure> {
+    Ok(context.object(key, Kind::Sorted)?.and_then(|value| match value {
         Value::Sorted(sorted) => Some(&**sorted),
         _ => None,
     }))
@@ -134,31 +135,31 @@ pub(super) fn remove(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>
     reply_integer(reply, removed)
 }
 
-pub(super) fn score(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let score = sorted(look, arguments[0])?.and_then(|sorted| sorted.score(arguments[1]));
+pub(super) fn score(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    let score = sorted(context, arguments[0])?.and_then(|sorted| sorted.score(arguments[1]));
     reply_value(reply, score.map(f64::to_le_bytes).as_ref().map(|score| &score[..]))
 }
 
-pub(super) fn scores(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let sorted = sorted(look, arguments[0])?;
+pub(super) fn scores(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    let sorted = sorted(context, arguments[0])?;
     let score = |member: &&[u8]| sorted.and_then(|sorted| sorted.score(member)).map(f64::to_le_bytes);
     let scores: Vec<_> = arguments[1..].iter().map(score).collect();
     put_values(reply, scores.iter().map(|score| score.as_ref().map(|score| &score[..])));
     Ok(())
 }
 
-pub(super) fn len(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    reply_integer(reply, sorted(look, arguments[0])?.map_or(0, Sorted::len))
+pub(super) fn len(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    reply_integer(reply, sorted(context, arguments[0])?.map_or(0, Sorted::len))
 }
 
 /// How many members are before a member, seen from an end.
-fn rank_from(look: &Look<'_>, arguments: &[&[u8]], from_end: bool, reply: &mut Vec<u8>) -> Outcome {
+fn rank_from(context: &ReadContext<'_>, arguments: &[&[u8]], from_end: bool, reply: &mut Vec<u8>) -> Outcome {
     let with_score = match arguments[2..] {
         [] => false,
         [option] if is(option, "withscore") => true,
         _ => return Err(Failure::Syntax),
     };
-    let found = sorted(look, arguments[0])?.and_then(|sorted| {
+    let found = sorted(context, arguments[0])?.and_then(|sorted| {
         sorted.rank(arguments[1]).map(|(rank, score)| (rank, sorted.len() - 1 - rank, score))
     });
     match found {
@@ -176,35 +177,35 @@ fn rank_from(look: &Look<'_>, arguments: &[&[u8]], from_end: bool, reply: &mut V
     }
 }
 
-pub(super) fn rank(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    rank_from(look, arguments, false, reply)
+pub(super) fn rank(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    rank_from(context, arguments, false, reply)
 }
 
-pub(super) fn rank_from_end(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    rank_from(look, arguments, true, reply)
+pub(super) fn rank_from_end(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    rank_from(context, arguments, true, reply)
 }
 
-pub(super) fn random(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let sorted = sorted(look, arguments[0])?;
+pub(super) fn random(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    let sorted = sorted(context, arguments[0])?;
     let len = sorted.map_or(0, Sorted::len);
-    let one = || sorted.and_then(|sorted| sorted.iter_from(draw(&look.random, len)).next());
+    let one = || sorted.and_then(|sorted| sorted.iter_from(draw(&context.random, len)).next());
     let (count, with_scores) = match arguments[1..] {
         [] => return reply_value(reply, one().map(|(member, _)| member)),
         [count] => (count, false),
         [count, option] if is(option, "withscores") => (count, true),
         _ => return Err(Failure::Syntax),
     };
-    let picked: Vec<(&[u8], f64)> = match (Wanted::read(count)?, sorted) {
+    let picked: Vec<(&[u8], f64)> = match (SampleOptions::read(count)?, sorted) {
         (_, None) => Vec::new(),
-        (Wanted::Different(count), Some(sorted)) => sorted.pick(&choose(&look.random, count, len)),
-        (Wanted::Any(count), Some(_)) => (0..count).filter_map(|_| one()).collect(),
+        (SampleOptions::Different(count), Some(sorted)) => sorted.pick(&choose(&context.random, count, len)),
+        (SampleOptions::Any(count), Some(_)) => (0..count).filter_map(|_| one()).collect(),
     };
     reply_members(reply, picked.into_iter(), with_scores)
 }
 
-pub(super) fn scan(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+pub(super) fn scan(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let scan = Scan::read(&arguments[1..])?;
-    let sorted = sorted(look, arguments[0])?;
+    let sorted = sorted(context, arguments[0])?;
     let (next, found) = scan.find(sorted.into_iter().flat_map(|sorted| sorted.scan_from(scan.from)))?;
     let next = next.to_string();
     let found: Vec<_> = found.into_iter().map(|(member, score)| (member, score.to_le_bytes())).collect();

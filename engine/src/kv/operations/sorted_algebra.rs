@@ -1,12 +1,14 @@
 //! Unions, intersections and differences of sorted sets. Sets take part as if each member had the score 1.
 
-use super::options::{count, counted_keys, is, score as read_score};
-use super::sorted::reply_members;
-use super::{KEYS_BYTES_MAX, LOOKUPS_MAX, OBJECT_BYTES_MAX, Outcome, reply_integer};
-use crate::kv::look::Look;
 use crate::kv::object::{Named, Sorted, Value};
+use crate::kv::read_context::ReadContext;
 use crate::kv::reply::Failure;
 use crate::kv::table::Table;
+
+use super::limits::{KEYS_BYTES_MAX, LOOKUPS_MAX, OBJECT_BYTES_MAX};
+use super::options::{count, counted_keys, is, score as read_score};
+use super::outcome::{Outcome, reply_integer};
+use super::sorted::reply_members;
 
 /// What takes part.
 #[derive(Clone, Copy)]
@@ -17,8 +19,8 @@ enum Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    fn of(look: &Look<'a>, key: &[u8]) -> Result<Source<'a>, Failure> {
-        match look.value(key)? {
+    fn of(context: &ReadContext<'a>, key: &[u8]) -> Result<Source<'a>, Failure> {
+        match context.value(key)? {
             None => Ok(Source::Nothing),
             Some(Value::Set(set)) => Ok(Source::Set(set)),
             Some(Value::Sorted(sorted)) => Ok(Source::Sorted(sorted)),
@@ -86,23 +88,27 @@ enum Algebra {
 }
 
 /// What a command wants done.
-struct Wanted<'a> {
+struct AlgebraOptions<'a> {
     sources: Vec<(Source<'a>, f64)>,
     aggregate: Aggregate,
     with_scores: bool,
 }
 
-impl<'a> Wanted<'a> {
-    fn read(look: &Look<'a>, algebra: Algebra, arguments: &[&[u8]]) -> Result<Wanted<'a>, Failure> {
+impl<'a> AlgebraOptions<'a> {
+    fn read(
+        context: &ReadContext<'a>,
+        algebra: Algebra,
+        arguments: &[&[u8]],
+    ) -> Result<AlgebraOptions<'a>, Failure> {
         let (keys, mut options) = counted_keys(arguments)?;
-        let sources = keys.iter().map(|key| Ok((Source::of(look, key)?, 1.0)));
+        let sources = keys.iter().map(|key| Ok((Source::of(context, key)?, 1.0)));
         let sources = sources.collect::<Result<Vec<_>, Failure>>()?;
         let bytes = sources.iter().map(|(source, _)| source.bytes()).fold(0, usize::saturating_add);
         let members: usize = sources.iter().map(|(source, _)| source.len()).sum();
         if bytes > KEYS_BYTES_MAX || members.saturating_mul(sources.len() - 1) > LOOKUPS_MAX {
             return Err(Failure::KeysTooLarge);
         }
-        let mut wanted = Wanted { sources, aggregate: Aggregate::Sum, with_scores: false };
+        let mut wanted = AlgebraOptions { sources, aggregate: Aggregate::Sum, with_scores: false };
         while let [option, rest @ ..] = options {
             options = match option.to_ascii_uppercase().as_slice() {
                 b"WITHSCORES" => {
@@ -184,14 +190,14 @@ impl<'a> Wanted<'a> {
     }
 }
 
-fn tell(look: &Look<'_>, algebra: Algebra, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let wanted = Wanted::read(look, algebra, arguments)?;
+fn tell(context: &ReadContext<'_>, algebra: Algebra, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    let wanted = AlgebraOptions::read(context, algebra, arguments)?;
     reply_members(reply, wanted.result(algebra)?.iter_from(0), wanted.with_scores)
 }
 
 fn store(group: &mut Table, algebra: Algebra, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let look = Look::new(group, 0, 0);
-    let wanted = Wanted::read(&look, algebra, &arguments[1..])?;
+    let context = ReadContext::new(group, 0, 0);
+    let wanted = AlgebraOptions::read(&context, algebra, &arguments[1..])?;
     if wanted.with_scores {
         return Err(Failure::Syntax);
     }
@@ -203,16 +209,16 @@ fn store(group: &mut Table, algebra: Algebra, arguments: &[&[u8]], reply: &mut V
     reply_integer(reply, len)
 }
 
-pub(super) fn union(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    tell(look, Algebra::Union, arguments, reply)
+pub(super) fn union(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    tell(context, Algebra::Union, arguments, reply)
 }
 
-pub(super) fn intersection(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    tell(look, Algebra::Intersection, arguments, reply)
+pub(super) fn intersection(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    tell(context, Algebra::Intersection, arguments, reply)
 }
 
-pub(super) fn difference(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    tell(look, Algebra::Difference, arguments, reply)
+pub(super) fn difference(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    tell(context, Algebra::Difference, arguments, reply)
 }
 
 pub(super) fn store_union(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
@@ -227,9 +233,13 @@ pub(super) fn store_difference(group: &mut Table, arguments: &[&[u8]], reply: &m
     store(group, Algebra::Difference, arguments, reply)
 }
 
-pub(super) fn intersection_len(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+pub(super) fn intersection_len(
+    context: &ReadContext<'_>,
+    arguments: &[&[u8]],
+    reply: &mut Vec<u8>,
+) -> Outcome {
     let (keys, options) = counted_keys(arguments)?;
-    let wanted = Wanted::read(look, Algebra::Intersection, &arguments[..=keys.len()])?;
+    let wanted = AlgebraOptions::read(context, Algebra::Intersection, &arguments[..=keys.len()])?;
     let limit = match *options {
         [] => 0,
         [word, limit] if is(word, "limit") => count(limit).map_err(|_| Failure::NegativeLimit)?,

@@ -2,13 +2,14 @@
 
 use std::ops::Range;
 
-use super::options::{number, positions, score as read_score};
-use super::sorted::{reply_members, sorted, sorted_mut};
-use super::{Outcome, reply_integer};
-use crate::kv::look::Look;
 use crate::kv::object::{Kind, Sorted, Value};
+use crate::kv::read_context::ReadContext;
 use crate::kv::reply::Failure;
 use crate::kv::table::Table;
+
+use super::options::{number, positions, score as read_score};
+use super::outcome::{Outcome, reply_integer};
+use super::sorted::{reply_members, sorted, sorted_mut};
 
 /// What the ends of a range are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,34 +21,34 @@ enum By {
 
 /// An end of a range of scores.
 #[derive(Clone, Copy)]
-struct ScoreEnd {
+struct ScoreBound {
     score: f64,
     is_open: bool,
 }
 
-impl ScoreEnd {
-    fn read(text: &[u8]) -> Result<ScoreEnd, Failure> {
+impl ScoreBound {
+    fn read(text: &[u8]) -> Result<ScoreBound, Failure> {
         let (is_open, text) = text.strip_prefix(b"(").map_or((false, text), |text| (true, text));
-        Ok(ScoreEnd { score: read_score(text).ok_or(Failure::NotAScoreRange)?, is_open })
+        Ok(ScoreBound { score: read_score(text).ok_or(Failure::NotAScoreRange)?, is_open })
     }
 }
 
 /// An end of a range of names.
 #[derive(Clone, Copy)]
-enum NameEnd<'a> {
+enum NameBound<'a> {
     Lowest,
     Highest,
     Closed(&'a [u8]),
     Open(&'a [u8]),
 }
 
-impl<'a> NameEnd<'a> {
-    fn read(text: &'a [u8]) -> Result<NameEnd<'a>, Failure> {
+impl<'a> NameBound<'a> {
+    fn read(text: &'a [u8]) -> Result<NameBound<'a>, Failure> {
         match *text {
-            [b'-'] => Ok(NameEnd::Lowest),
-            [b'+'] => Ok(NameEnd::Highest),
-            [b'[', ref name @ ..] => Ok(NameEnd::Closed(name)),
-            [b'(', ref name @ ..] => Ok(NameEnd::Open(name)),
+            [b'-'] => Ok(NameBound::Lowest),
+            [b'+'] => Ok(NameBound::Highest),
+            [b'[', ref name @ ..] => Ok(NameBound::Closed(name)),
+            [b'(', ref name @ ..] => Ok(NameBound::Open(name)),
             _ => Err(Failure::NotANameRange),
         }
     }
@@ -55,38 +56,38 @@ impl<'a> NameEnd<'a> {
     /// Whether a range that begins here leaves a name out.
     fn is_behind(self, name: &[u8]) -> bool {
         match self {
-            NameEnd::Lowest => false,
-            NameEnd::Highest => true,
-            NameEnd::Closed(end) => name < end,
-            NameEnd::Open(end) => name <= end,
+            NameBound::Lowest => false,
+            NameBound::Highest => true,
+            NameBound::Closed(end) => name < end,
+            NameBound::Open(end) => name <= end,
         }
     }
 
     /// Whether a range that ends here has a name, as far as this end is concerned.
     fn reaches(self, name: &[u8]) -> bool {
         match self {
-            NameEnd::Lowest => false,
-            NameEnd::Highest => true,
-            NameEnd::Closed(end) => name <= end,
-            NameEnd::Open(end) => name < end,
+            NameBound::Lowest => false,
+            NameBound::Highest => true,
+            NameBound::Closed(end) => name <= end,
+            NameBound::Open(end) => name < end,
         }
     }
 }
 
 /// The two ends of a range.
 #[derive(Clone, Copy)]
-enum Ends<'a> {
+enum Bounds<'a> {
     Positions(i64, i64),
-    Scores(ScoreEnd, ScoreEnd),
-    Names(NameEnd<'a>, NameEnd<'a>),
+    Scores(ScoreBound, ScoreBound),
+    Names(NameBound<'a>, NameBound<'a>),
 }
 
-impl<'a> Ends<'a> {
-    fn read(by: By, low: &'a [u8], high: &'a [u8]) -> Result<Ends<'a>, Failure> {
+impl<'a> Bounds<'a> {
+    fn read(by: By, low: &'a [u8], high: &'a [u8]) -> Result<Bounds<'a>, Failure> {
         Ok(match by {
-            By::Position => Ends::Positions(number(low)?, number(high)?),
-            By::Score => Ends::Scores(ScoreEnd::read(low)?, ScoreEnd::read(high)?),
-            By::Name => Ends::Names(NameEnd::read(low)?, NameEnd::read(high)?),
+            By::Position => Bounds::Positions(number(low)?, number(high)?),
+            By::Score => Bounds::Scores(ScoreBound::read(low)?, ScoreBound::read(high)?),
+            By::Name => Bounds::Names(NameBound::read(low)?, NameBound::read(high)?),
         })
     }
 
@@ -94,12 +95,12 @@ impl<'a> Ends<'a> {
     fn positions(self, sorted: Option<&Sorted>) -> Range<usize> {
         let Some(sorted) = sorted else { return 0..0 };
         let (start, end) = match self {
-            Ends::Positions(start, stop) => return positions(start, stop, sorted.len()),
-            Ends::Scores(low, high) => (
+            Bounds::Positions(start, stop) => return positions(start, stop, sorted.len()),
+            Bounds::Scores(low, high) => (
                 sorted.count_while(|score, _| score < low.score || low.is_open && score == low.score),
                 sorted.count_while(|score, _| score < high.score || !high.is_open && score == high.score),
             ),
-            Ends::Names(low, high) => (
+            Bounds::Names(low, high) => (
                 sorted.count_while(|_, name| low.is_behind(name)),
                 sorted.count_while(|_, name| high.reaches(name)),
             ),
@@ -109,17 +110,17 @@ impl<'a> Ends<'a> {
 }
 
 /// What a command for a range says.
-struct Wanted<'a> {
-    ends: Ends<'a>,
+struct RangeOptions<'a> {
+    ends: Bounds<'a>,
     from_end: bool,
     /// Members that are left out, and how many are wanted at most.
     limit: Option<(i64, i64)>,
     with_scores: bool,
 }
 
-impl<'a> Wanted<'a> {
+impl<'a> RangeOptions<'a> {
     /// Reads the two ends and what follows. Commands of a kind of their own have no options for that kind.
-    fn read(arguments: &[&'a [u8]], kind: Option<(By, bool)>) -> Result<Wanted<'a>, Failure> {
+    fn read(arguments: &[&'a [u8]], kind: Option<(By, bool)>) -> Result<RangeOptions<'a>, Failure> {
         let [start, stop, ref options @ ..] = *arguments else { return Err(Failure::Syntax) };
         let (mut by, mut from_end) = kind.unwrap_or((By::Position, false));
         let (mut limit, mut with_scores) = (None, false);
@@ -146,13 +147,13 @@ impl<'a> Wanted<'a> {
         }
         // Seen from the end, the higher score or name comes first.
         let (low, high) = if from_end && by != By::Position { (stop, start) } else { (start, stop) };
-        Ok(Wanted { ends: Ends::read(by, low, high)?, from_end, limit, with_scores })
+        Ok(RangeOptions { ends: Bounds::read(by, low, high)?, from_end, limit, with_scores })
     }
 
     /// The positions that are wanted; seen from the end, they are told backwards.
     fn positions(&self, sorted: Option<&Sorted>) -> Range<usize> {
         let Range { start, end } = match (self.ends, self.ends.positions(sorted)) {
-            (Ends::Positions(..), range) if self.from_end && !range.is_empty() => {
+            (Bounds::Positions(..), range) if self.from_end && !range.is_empty() => {
                 let len = sorted.map_or(0, Sorted::len);
                 len - range.end..len - range.start
             }
@@ -182,43 +183,56 @@ impl<'a> Wanted<'a> {
     }
 }
 
-fn tell(look: &Look<'_>, arguments: &[&[u8]], kind: Option<(By, bool)>, reply: &mut Vec<u8>) -> Outcome {
-    let wanted = Wanted::read(&arguments[1..], kind)?;
-    let members = wanted.members(sorted(look, arguments[0])?);
+fn tell(
+    context: &ReadContext<'_>,
+    arguments: &[&[u8]],
+    kind: Option<(By, bool)>,
+    reply: &mut Vec<u8>,
+) -> Outcome {
+    let wanted = RangeOptions::read(&arguments[1..], kind)?;
+    let members = wanted.members(sorted(context, arguments[0])?);
     reply_members(reply, members.into_iter(), wanted.with_scores)
 }
 
-pub(super) fn range(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    tell(look, arguments, None, reply)
+pub(super) fn range(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    tell(context, arguments, None, reply)
 }
 
-pub(super) fn range_from_end(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    tell(look, arguments, Some((By::Position, true)), reply)
+pub(super) fn range_from_end(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    tell(context, arguments, Some((By::Position, true)), reply)
 }
 
-pub(super) fn by_score(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    tell(look, arguments, Some((By::Score, false)), reply)
+pub(super) fn by_score(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    tell(context, arguments, Some((By::Score, false)), reply)
 }
 
-pub(super) fn by_score_from_end(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    tell(look, arguments, Some((By::Score, true)), reply)
+pub(super) fn by_score_from_end(
+    context: &ReadContext<'_>,
+    arguments: &[&[u8]],
+    reply: &mut Vec<u8>,
+) -> Outcome {
+    tell(context, arguments, Some((By::Score, true)), reply)
 }
 
-pub(super) fn by_name(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    tell(look, arguments, Some((By::Name, false)), reply)
+pub(super) fn by_name(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    tell(context, arguments, Some((By::Name, false)), reply)
 }
 
-pub(super) fn by_name_from_end(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    tell(look, arguments, Some((By::Name, true)), reply)
+pub(super) fn by_name_from_end(
+    context: &ReadContext<'_>,
+    arguments: &[&[u8]],
+    reply: &mut Vec<u8>,
+) -> Outcome {
+    tell(context, arguments, Some((By::Name, true)), reply)
 }
 
 pub(super) fn store(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let wanted = Wanted::read(&arguments[2..], None)?;
+    let wanted = RangeOptions::read(&arguments[2..], None)?;
     if wanted.with_scores {
         return Err(Failure::Syntax);
     }
     let mut result = Sorted::default();
-    for (member, score) in wanted.members(sorted(&Look::new(group, 0, 0), arguments[1])?) {
+    for (member, score) in wanted.members(sorted(&ReadContext::new(group, 0, 0), arguments[1])?) {
         result.set(member, score);
     }
     let len = result.len();
@@ -226,19 +240,19 @@ pub(super) fn store(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>)
     reply_integer(reply, len)
 }
 
-pub(super) fn count(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let ends = Ends::read(By::Score, arguments[1], arguments[2])?;
-    reply_integer(reply, ends.positions(sorted(look, arguments[0])?).len())
+pub(super) fn count(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    let ends = Bounds::read(By::Score, arguments[1], arguments[2])?;
+    reply_integer(reply, ends.positions(sorted(context, arguments[0])?).len())
 }
 
-pub(super) fn count_names(look: &Look<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let ends = Ends::read(By::Name, arguments[1], arguments[2])?;
-    reply_integer(reply, ends.positions(sorted(look, arguments[0])?).len())
+pub(super) fn count_names(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
+    let ends = Bounds::read(By::Name, arguments[1], arguments[2])?;
+    reply_integer(reply, ends.positions(sorted(context, arguments[0])?).len())
 }
 
 fn remove_between(group: &mut Table, arguments: &[&[u8]], by: By, reply: &mut Vec<u8>) -> Outcome {
     let [key, low, high] = *arguments else { return Err(Failure::Syntax) };
-    let ends = Ends::read(by, low, high)?;
+    let ends = Bounds::read(by, low, high)?;
     let removed = group.edit(key, Kind::Sorted, |value| {
         let sorted = sorted_mut(value)?;
         let range = ends.positions(Some(sorted));

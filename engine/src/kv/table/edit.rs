@@ -1,7 +1,7 @@
 //! Changing keys that hold more than strings.
 
 use super::{Table, address, chunk_mut, hash_of, order, place, save, seen};
-use crate::kv::life::NEVER;
+use crate::kv::expiry::NEVER;
 use crate::kv::object::{Kind, Object, Value};
 use crate::kv::record::Record;
 use crate::kv::reply::Failure;

@@ -6,8 +6,8 @@
 use super::{Table, address, hash_of, place};
 use crate::api::ApplyEntry;
 use crate::core::prefetch;
+use crate::kv::basic::CommandView;
 use crate::kv::codec::AnyCommandView;
-use crate::kv::first::CommandView;
 
 /// Commands whose records are fetched together: about the misses that a processor keeps in flight.
 pub(in crate::kv) const PREFETCH_BATCH: usize = 16;

@@ -1,6 +1,6 @@
 //! LOGDRIVE CLUSTER UPGRADE: one node raises the level of the cluster.
 
-use logdrive::runtime::{CoreClient, HeldBack, UpgradeError};
+use logdrive::runtime::{CoreClient, BlockingNode, UpgradeError};
 use logdrive_shard::NodeId;
 use serde::Serialize;
 
@@ -46,9 +46,9 @@ pub(crate) async fn perform(client: &CoreClient, without: &[NodeId]) -> AdminRes
 }
 
 fn refusal(error: &UpgradeError) -> String {
-    let holder = |held: &HeldBack| Holder { node: held.node.0, reason: held.to_string() };
+    let holder = |held: &BlockingNode| Holder { node: held.node.0, reason: held.to_string() };
     let (code, held_back_by) = match error {
-        UpgradeError::HeldBack { nodes } => ("HELDBACK", nodes.iter().map(holder).collect()),
+        UpgradeError::Blocked { nodes } => ("HELDBACK", nodes.iter().map(holder).collect()),
         UpgradeError::NoSuchNode { .. } => ("NONODE", Vec::new()),
         _ => ("ERR", Vec::new()),
     };

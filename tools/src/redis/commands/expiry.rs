@@ -1,6 +1,6 @@
 //! Commands that say when a key ends, or ask.
 
-use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, ExpireIf, Life, Query};
+use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, ExpireIf, Expiry, Query};
 use logdrive_shard::Moment;
 
 use crate::redis::backend::Backend;
@@ -28,12 +28,12 @@ pub(crate) enum Unit {
 
 impl Unit {
     /// `None` if it is more than there are milliseconds.
-    fn life(self, number: i64) -> Option<Life> {
+    fn expiry(self, number: i64) -> Option<Expiry> {
         let factor = if matches!(self, Unit::Seconds | Unit::SecondsAt) { 1_000 } else { 1 };
         let millis = number.checked_mul(factor)?;
         match self {
-            Unit::Seconds | Unit::Millis => (millis <= i64::MAX - CLOCK_MAX).then_some(Life::For(millis)),
-            Unit::SecondsAt | Unit::MillisAt => Some(Life::Until(millis)),
+            Unit::Seconds | Unit::Millis => (millis <= i64::MAX - CLOCK_MAX).then_some(Expiry::After(millis)),
+            Unit::SecondsAt | Unit::MillisAt => Some(Expiry::At(millis)),
         }
     }
 
@@ -53,19 +53,19 @@ impl Unit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ExpiryOption<'a> {
     /// KEEPTTL, PERSIST.
-    Plain(Life),
+    Plain(Expiry),
     In(Unit, &'a [u8]),
 }
 
 impl ExpiryOption<'_> {
     /// The life, or the error for a command.
-    fn life(self, command: &str) -> Result<Life, String> {
+    fn expiry(self, command: &str) -> Result<Expiry, String> {
         match self {
-            ExpiryOption::Plain(life) => Ok(life),
+            ExpiryOption::Plain(expiry) => Ok(expiry),
             ExpiryOption::In(unit, number) => {
                 let number = decimal(number).ok_or(NOT_AN_INTEGER)?;
-                let life = if number > 0 { unit.life(number) } else { None };
-                life.ok_or_else(|| invalid_time(command))
+                let expiry = if number > 0 { unit.expiry(number) } else { None };
+                expiry.ok_or_else(|| invalid_time(command))
             }
         }
     }
@@ -79,7 +79,7 @@ fn invalid_time(command: &str) -> String {
 fn take_end<'a>(
     ends: &mut Option<ExpiryOption<'a>>,
     option: &[u8],
-    plain: (&str, Life),
+    plain: (&str, Expiry),
     rest: &mut impl Iterator<Item = &'a [u8]>,
 ) -> bool {
     let found = match Unit::of_option(option) {
@@ -114,23 +114,23 @@ impl Connection {
                 (b"NX", Condition::Always | Condition::IfAbsent) => condition = Condition::IfAbsent,
                 (b"XX", Condition::Always | Condition::IfPresent) => condition = Condition::IfPresent,
                 (b"GET", _) => get = true,
-                _ if take_end(&mut ends, option, ("KEEPTTL", Life::Keep), &mut options) => {}
+                _ if take_end(&mut ends, option, ("KEEPTTL", Expiry::Keep), &mut options) => {}
                 _ => return self.error(context, SYNTAX),
             }
         }
-        let life = match ends.map(|ends| ends.life("set")) {
-            None => Life::Endless,
-            Some(Ok(life)) => life,
+        let expiry = match ends.map(|ends| ends.expiry("set")) {
+            None => Expiry::Never,
+            Some(Ok(expiry)) => expiry,
             Some(Err(text)) => return self.error(context, text),
         };
-        let command = match life {
+        let command = match expiry {
             // Nothing ends in a cluster of a lower level, so that there is nothing to keep.
-            Life::Keep if !context.has_time() => {
+            Expiry::Keep if !context.has_time() => {
                 AnyCommand::First(Command::Set { key, value, condition, get })
             }
-            Life::Endless => AnyCommand::First(Command::Set { key, value, condition, get }),
+            Expiry::Never => AnyCommand::First(Command::Set { key, value, condition, get }),
             _ if !context.has_time() => return self.needs_upgrade(context, "set with an expire time"),
-            _ => AnyCommand::SetFor { key, value, condition, get, life },
+            _ => AnyCommand::SetFor { key, value, condition, get, expiry },
         };
         self.submit(context, now, slot_of(key), EngineRequest::Write(command));
     }
@@ -145,10 +145,10 @@ impl Connection {
     ) {
         let name = if unit == Unit::Seconds { "setex" } else { "psetex" };
         let (key, value) = (arguments.get(1), arguments.get(3));
-        match ExpiryOption::In(unit, arguments.get(2)).life(name) {
-            Ok(life) => {
+        match ExpiryOption::In(unit, arguments.get(2)).expiry(name) {
+            Ok(expiry) => {
                 let (condition, get) = (Condition::Always, false);
-                let command = AnyCommand::SetFor { key, value, condition, get, life };
+                let command = AnyCommand::SetFor { key, value, condition, get, expiry };
                 self.submit(context, now, slot_of(key), EngineRequest::Write(command));
             }
             Err(text) => self.error(context, text),
@@ -164,13 +164,13 @@ impl Connection {
         let (key, mut ends) = (arguments.get(1), None);
         let mut options = arguments.from(2);
         while let Some(option) = options.next() {
-            if !take_end(&mut ends, option, ("PERSIST", Life::Endless), &mut options) {
+            if !take_end(&mut ends, option, ("PERSIST", Expiry::Never), &mut options) {
                 return self.error(context, SYNTAX);
             }
         }
-        let operation = match ends.map(|ends| ends.life("getex")) {
+        let operation = match ends.map(|ends| ends.expiry("getex")) {
             None => EngineRequest::Read(AnyQuery::First(Query::Get { key })),
-            Some(Ok(life)) => EngineRequest::Write(AnyCommand::GetExpire { key, life }),
+            Some(Ok(expiry)) => EngineRequest::Write(AnyCommand::GetExpire { key, expiry }),
             Some(Err(text)) => return self.error(context, text),
         };
         self.submit(context, now, slot_of(key), operation);
@@ -195,24 +195,24 @@ impl Connection {
             Err(text) => return self.error(context, text),
         };
         let Some(number) = decimal(arguments.get(2)) else { return self.error(context, NOT_AN_INTEGER) };
-        let Some(life) = unit.life(number) else { return self.error(context, invalid_time(name)) };
+        let Some(expiry) = unit.expiry(number) else { return self.error(context, invalid_time(name)) };
         let key = arguments.get(1);
         self.submit(
             context,
             now,
             slot_of(key),
-            EngineRequest::Write(AnyCommand::Expire { key, life, condition }),
+            EngineRequest::Write(AnyCommand::Expire { key, expiry, condition }),
         );
     }
 
     pub(crate) fn persist<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment, key: &[u8]) {
-        let (life, condition) = (Life::Endless, ExpireIf::default());
+        let (expiry, condition) = (Expiry::Never, ExpireIf::default());
         match context.has_time() {
             true => self.submit(
                 context,
                 now,
                 slot_of(key),
-                EngineRequest::Write(AnyCommand::Expire { key, life, condition }),
+                EngineRequest::Write(AnyCommand::Expire { key, expiry, condition }),
             ),
             // Nothing ends in a cluster of a lower level.
             false => self.submit_exists(context, now, key, ReplyShape::EndRemoved),

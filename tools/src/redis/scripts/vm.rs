@@ -115,7 +115,7 @@ impl Vm {
         let mut reply = Vec::new();
         let mut writer = Writer::new(&mut reply, request.protocol);
         let told = returned.and_then(|value| values::write(&mut writer, &self.clock, &value));
-        let has_met_end = calls.draft.has_met_end();
+        let saw_expired = calls.draft.saw_expired();
         let mut payload = Vec::new();
         match told {
             Ok(()) if !calls.steps.is_empty() => {
@@ -134,7 +134,7 @@ impl Vm {
             // Lua itself would wait until there is twice as much, which it never gets.
             let _ = self.lua.gc_collect();
         }
-        (Outcome { payload, reply }, has_met_end)
+        (Outcome { payload, reply }, saw_expired)
     }
 }
 

@@ -14,80 +14,80 @@ use super::clock;
 use super::tasks::TaskSet;
 
 /// How often it is looked whether the service has answered.
-const LOOK: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// What is known of the address of one peer.
 #[derive(Debug, Default)]
-pub(crate) struct Whereabouts(Mutex<Found>);
+pub(crate) struct AddressCache(Mutex<Resolved>);
 
 #[derive(Debug, Default)]
-struct Found {
+struct Resolved {
     name: String,
     addresses: Option<Vec<SocketAddr>>,
-    is_asking: bool,
+    is_resolving: bool,
 }
 
-impl Whereabouts {
-    fn found(&self) -> MutexGuard<'_, Found> {
+impl AddressCache {
+    fn resolved(&self) -> MutexGuard<'_, Resolved> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The addresses that were found last, if they are those of `name`.
     fn known(&self, name: &str) -> Option<Vec<SocketAddr>> {
-        let found = self.found();
-        found.addresses.clone().filter(|_| found.name == name)
+        let resolved = self.resolved();
+        resolved.addresses.clone().filter(|_| resolved.name == name)
     }
 
     /// Whether the service is to be asked: one question is under way at most, for each takes a thread.
     fn begin(&self) -> bool {
-        !std::mem::replace(&mut self.found().is_asking, true)
+        !std::mem::replace(&mut self.resolved().is_resolving, true)
     }
 
     fn end(&self, name: &str, answer: Option<Vec<SocketAddr>>) {
-        let mut found = self.found();
-        found.is_asking = false;
+        let mut resolved = self.resolved();
+        resolved.is_resolving = false;
         if answer.is_some() {
-            (found.name, found.addresses) = (name.to_owned(), answer);
+            (resolved.name, resolved.addresses) = (name.to_owned(), answer);
         }
     }
 }
 
-/// The addresses of `host:port`, at least one. If they were known before, the service has `patience` to say something else.
+/// The addresses of `host:port`, at least one. If they were known before, the service has `timeout` to say something else.
 pub(crate) async fn look_up(
     tasks: &Rc<TaskSet>,
-    place: &Arc<Whereabouts>,
+    cache: &Arc<AddressCache>,
     name: String,
-    patience: Duration,
+    timeout: Duration,
 ) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = name.parse() {
         return Ok(vec![address]);
     }
-    if place.known(&name).is_none() {
-        let answer = ask(name.clone()).await;
-        place.end(&name, answer.as_ref().ok().cloned());
+    if cache.known(&name).is_none() {
+        let answer = resolve(name.clone()).await;
+        cache.end(&name, answer.as_ref().ok().cloned());
         return answer;
     }
-    if place.begin() {
-        let (place, name) = (place.clone(), name.clone());
+    if cache.begin() {
+        let (cache, name) = (cache.clone(), name.clone());
         tasks.spawn(async move {
-            let answer = ask(name.clone()).await;
-            place.end(&name, answer.ok());
+            let answer = resolve(name.clone()).await;
+            cache.end(&name, answer.ok());
         });
     }
-    let until = clock::now().after(patience);
-    while place.found().is_asking && clock::now() < until {
-        glommio::timer::sleep(LOOK).await;
+    let until = clock::now().after(timeout);
+    while cache.resolved().is_resolving && clock::now() < until {
+        glommio::timer::sleep(POLL_INTERVAL).await;
     }
-    place.known(&name).ok_or_else(|| nobody(&name))
+    cache.known(&name).ok_or_else(|| not_found(&name))
 }
 
-async fn ask(name: String) -> io::Result<Vec<SocketAddr>> {
+async fn resolve(name: String) -> io::Result<Vec<SocketAddr>> {
     let asked = name.clone();
     // A panic in the pool would leave this task waiting for ever.
-    let found = glommio::executor()
+    let resolved = glommio::executor()
         .spawn_blocking(move || catch_unwind(|| asked.to_socket_addrs().map(Vec::from_iter)))
         .await;
-    match found {
+    match resolved {
         Ok(Ok(mut addresses)) if !addresses.is_empty() => {
             // A name service that rotates its answers must not undo the dialler's own rotation.
             addresses.sort_unstable();
@@ -95,11 +95,11 @@ async fn ask(name: String) -> io::Result<Vec<SocketAddr>> {
             Ok(addresses)
         }
         Ok(Err(error)) => Err(io::Error::new(error.kind(), format!("cannot look up {name}: {error}"))),
-        _ => Err(nobody(&name)),
+        _ => Err(not_found(&name)),
     }
 }
 
-fn nobody(name: &str) -> io::Error {
+fn not_found(name: &str) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("no address is known for {name}"))
 }
 
@@ -109,18 +109,18 @@ mod tests {
 
     #[test]
     fn an_address_is_kept_while_the_service_does_not_answer_or_knows_nothing() {
-        let (place, old, new) = (Whereabouts::default(), "10.0.0.1:9000", "10.0.0.2:9000");
-        let found = |address: &str| Some(vec![address.parse().unwrap()]);
-        assert!(place.begin() && !place.begin(), "one question at a time");
-        place.end("a:9000", found(old));
-        assert_eq!(place.known("a:9000"), found(old));
-        assert_eq!(place.known("b:9000"), None, "the node has moved to another name");
-        assert!(place.begin());
-        assert_eq!(place.known("a:9000"), found(old));
-        place.end("a:9000", None);
-        assert_eq!(place.known("a:9000"), found(old));
-        assert!(place.begin());
-        place.end("a:9000", found(new));
-        assert_eq!(place.known("a:9000"), found(new));
+        let (cache, old, new) = (AddressCache::default(), "10.0.0.1:9000", "10.0.0.2:9000");
+        let resolved = |address: &str| Some(vec![address.parse().unwrap()]);
+        assert!(cache.begin() && !cache.begin(), "one question at a time");
+        cache.end("a:9000", resolved(old));
+        assert_eq!(cache.known("a:9000"), resolved(old));
+        assert_eq!(cache.known("b:9000"), None, "the node has moved to another name");
+        assert!(cache.begin());
+        assert_eq!(cache.known("a:9000"), resolved(old));
+        cache.end("a:9000", None);
+        assert_eq!(cache.known("a:9000"), resolved(old));
+        assert!(cache.begin());
+        cache.end("a:9000", resolved(new));
+        assert_eq!(cache.known("a:9000"), resolved(new));
     }
 }

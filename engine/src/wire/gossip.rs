@@ -2,7 +2,7 @@
 //!
 //! - An [`Introduction`] stands behind the fields of a `Hello`, where earlier programs skip it: level, version of the sender's list of
 //!   nodes, and where the sender is reached.
-//! - [`News`] come on connections whose both ends introduced themselves, between frames: first of all, and whenever something has changed.
+//! - [`Gossip`] come on connections whose both ends introduced themselves, between frames: first of all, and whenever something has changed.
 //!   They have the form of a handshake message.
 //!
 //! ```text
@@ -15,20 +15,22 @@
 
 use logdrive_shard::NodeId;
 
+use crate::ids::PeerAddress;
+
 use super::bytes::{Put, Reader};
-use super::handshake::{HANDSHAKE_HEADER_LEN, HandshakeError, KIND_NEWS, SMALL_BODY_MAX, malformed};
-use super::handshake::{is_handshake, open_message, read_hello, seal_message, start_message};
-use crate::node::{LEVEL_WITH_REMOVALS, REMOVED_MAX};
-use crate::runtime::PeerAddress;
+use super::handshake::{
+    HANDSHAKE_HEADER_LEN, HandshakeError, Hello, KIND_GOSSIP, SMALL_BODY_MAX, is_handshake, malformed,
+    open_message, read_hello, seal_message, start_message,
+};
 
 /// Nodes in one message, at most.
-pub(crate) const NEWS_NODES_MAX: usize = 256;
+pub(crate) const GOSSIP_NODES_MAX: usize = 256;
 /// A message of that many, at most.
-const NEWS_BYTES_MAX: usize = 1 << 20;
+const GOSSIP_BYTES_MAX: usize = 1 << 20;
 /// An address in an introduction, at most: a name of 253 bytes (RFC 1035) and a port.
 const INTRODUCED_BYTES_MAX: usize = 259;
-/// See [`Introduction::is_visit`].
-const FLAG_VISIT: u16 = 1;
+/// See [`Introduction::is_announcement`].
+const FLAG_ANNOUNCEMENT: u16 = 1;
 /// See [`Introduction::is_new`].
 const FLAG_NEW: u16 = 2;
 /// See [`Introduction::wants_echo_delay`].
@@ -40,7 +42,7 @@ pub(crate) struct Introduction {
     /// Of its data directory.
     pub(crate) level: u16,
     /// It only wants to be known: the connection ends with the answer.
-    pub(crate) is_visit: bool,
+    pub(crate) is_announcement: bool,
     /// It is a founder that has met nobody. Two of these begin a cluster, at the highest level that both know.
     pub(crate) is_new: bool,
     /// It measures round trips, and understands pulses with an echo delay.
@@ -55,7 +57,7 @@ pub(crate) struct Introduction {
 
 /// A node in a list that nodes exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ToldNode {
+pub(crate) struct GossipNode {
     /// It and its addresses.
     pub(crate) address: PeerAddress,
     /// Counts how often an operator gave it an address with `node add`; 0 if nobody did, and it is known from a configuration.
@@ -64,11 +66,11 @@ pub(crate) struct ToldNode {
 
 /// What is told on a connection that is up.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct News {
+pub(crate) struct Gossip {
     /// The sender's level.
     pub(crate) level: u16,
     /// Nodes that the sender knows.
-    pub(crate) nodes: Vec<ToldNode>,
+    pub(crate) nodes: Vec<GossipNode>,
     /// Nodes that were removed, as far as the sender knows.
     pub(crate) removed: Vec<NodeId>,
 }
@@ -78,7 +80,7 @@ impl Introduction {
     pub(crate) fn append_to(&self, message: &mut Vec<u8>) {
         message.put_u16(self.level);
         message.put_u16(
-            (u16::from(self.is_visit) * FLAG_VISIT)
+            (u16::from(self.is_announcement) * FLAG_ANNOUNCEMENT)
                 | (u16::from(self.is_new) * FLAG_NEW)
                 | (u16::from(self.wants_echo_delay) * FLAG_ECHO_DELAY),
         );
@@ -97,13 +99,13 @@ impl Introduction {
     }
 
     /// That behind the `Hello` in `message`, which was decoded before; `None` if its sender does not introduce itself.
-    pub(crate) fn behind(message: &[u8]) -> Option<Introduction> {
+    pub(crate) fn after_hello(message: &[u8]) -> Option<Introduction> {
         let mut body = Reader::new(message.get(HANDSHAKE_HEADER_LEN..)?);
         read_hello(&mut body)?;
         let (level, flags) = (body.u16()?, body.u16()?);
         Some(Introduction {
             level,
-            is_visit: flags & FLAG_VISIT != 0,
+            is_announcement: flags & FLAG_ANNOUNCEMENT != 0,
             is_new: flags & FLAG_NEW != 0,
             wants_echo_delay: flags & FLAG_ECHO_DELAY != 0,
             list_version: body.u64()?,
@@ -113,12 +115,12 @@ impl Introduction {
     }
 }
 
-impl News {
+impl Gossip {
     /// Appends the encoded message to `out`.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        let start = start_message(out, KIND_NEWS);
+        let start = start_message(out, KIND_GOSSIP);
         out.put_u16(self.level);
-        let nodes = &self.nodes[..self.nodes.len().min(NEWS_NODES_MAX)];
+        let nodes = &self.nodes[..self.nodes.len().min(GOSSIP_NODES_MAX)];
         out.put_u16(nodes.len() as u16);
         for node in nodes {
             out.put_u32(node.address.node.0);
@@ -143,29 +145,31 @@ impl News {
         header.u16()?;
         let len = header.u32()? as usize;
         Some(match (kind, len) {
-            (KIND_NEWS, 0..=NEWS_BYTES_MAX) => Ok(HANDSHAKE_HEADER_LEN + len),
-            (KIND_NEWS, _) => Err(HandshakeError::TooLong { len: len as u64, limit: NEWS_BYTES_MAX as u64 }),
+            (KIND_GOSSIP, 0..=GOSSIP_BYTES_MAX) => Ok(HANDSHAKE_HEADER_LEN + len),
+            (KIND_GOSSIP, _) => {
+                Err(HandshakeError::TooLong { len: len as u64, limit: GOSSIP_BYTES_MAX as u64 })
+            }
             _ => Err(malformed("an unknown kind of message between frames")),
         })
     }
 
     /// Reads a whole message, header included. Ignores what later versions append.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<News, HandshakeError> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Gossip, HandshakeError> {
         let (_, body) = open_message(bytes)?;
-        news(&mut Reader::new(body)).ok_or(malformed("the news do not have their form"))
+        gossip(&mut Reader::new(body)).ok_or(malformed("the news do not have their form"))
     }
 }
 
-fn news(body: &mut Reader<'_>) -> Option<News> {
+fn gossip(body: &mut Reader<'_>) -> Option<Gossip> {
     let (level, count) = (body.u16()?, usize::from(body.u16()?));
-    if count > NEWS_NODES_MAX {
+    if count > GOSSIP_NODES_MAX {
         return None;
     }
     let mut nodes = Vec::with_capacity(count);
     for _ in 0..count {
         let (node, version) = (NodeId(body.u32()?), body.u32()?);
         let address = PeerAddress { node, peer: text(body)?, client: text(body)? };
-        nodes.push(ToldNode { address, version });
+        nodes.push(GossipNode { address, version });
     }
     let mut removed = Vec::new();
     if level >= LEVEL_WITH_REMOVALS {
@@ -177,7 +181,7 @@ fn news(body: &mut Reader<'_>) -> Option<News> {
             removed.push(NodeId(body.u32()?));
         }
     }
-    Some(News { level, nodes, removed })
+    Some(Gossip { level, nodes, removed })
 }
 
 fn put_text(out: &mut Vec<u8>, text: &str) {
@@ -190,6 +194,19 @@ fn text(body: &mut Reader<'_>) -> Option<String> {
     String::from_utf8(body.bytes(len)?.to_vec()).ok()
 }
 
+/// The first message of each side.
+pub(crate) struct Greeting {
+    pub(crate) hello: Hello,
+    /// `None` from programs that do not know it.
+    pub(crate) introduction: Option<Introduction>,
+}
+
+/// From this level on nodes can be removed: who does not know of removals would bring them back.
+pub const LEVEL_WITH_REMOVALS: u16 = 3;
+
+/// Nodes that are known to be removed, at most: a number each.
+pub(crate) const REMOVED_MAX: usize = 4096;
+
 #[cfg(test)]
-#[path = "news_tests.rs"]
+#[path = "gossip_tests.rs"]
 mod tests;

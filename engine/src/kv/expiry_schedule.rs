@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::life::NEVER;
+use super::expiry::NEVER;
 use super::table::Table;
 
 /// Keys whose memory is freed in one go.
@@ -10,7 +10,7 @@ const KEYS_PER_SWEEP: usize = 128;
 
 /// What is to be done for groups when time passes.
 #[derive(Default)]
-pub(super) struct Agenda {
+pub(super) struct ExpirySchedule {
     /// By slot: when the next key ends, as it is in `ends`.
     next: Vec<u64>,
     ends: BTreeSet<(u64, u32)>,
@@ -18,9 +18,9 @@ pub(super) struct Agenda {
     ended: BTreeSet<u32>,
 }
 
-impl Agenda {
-    pub(super) fn new(slots: usize) -> Agenda {
-        Agenda { next: vec![NEVER; slots], ..Agenda::default() }
+impl ExpirySchedule {
+    pub(super) fn new(slots: usize) -> ExpirySchedule {
+        ExpirySchedule { next: vec![NEVER; slots], ..ExpirySchedule::default() }
     }
 
     /// The state of a group has changed.

@@ -12,21 +12,25 @@ use logdrive_shard::{GroupId, MembershipChange, Moment, NodeId};
 use logdrive_wal::RingDisk;
 
 use crate::api::{Completions, Error, ReadPolicy, StateMachine};
-use crate::core::{Core, CoreId, Event, LinkId, PortId, Slot};
+use crate::core::{Core, Event};
+use crate::ids::{CoreId, LinkId, PortId, Slot};
 use crate::mesh::{Batch, Kind, Limits, Mesh, Owner};
 use crate::wire::FrameError;
 
 use super::campaign::Campaigns;
 use super::clock;
 use super::embedded::Batches;
+use super::inbox::{InboxItem, Outcome};
 use super::links::Links;
 use super::notify::{Gate, Notify};
 use super::port::PortState;
+use super::reply::ReplySender;
+use super::session::SessionRequest;
 use super::shared::{Node, count};
 use super::tasks::TaskSet;
 
 /// The part of a core's surroundings that does not depend on the state machine.
-pub(crate) struct Base {
+pub(crate) struct CoreContext {
     pub(crate) node: Arc<Node>,
     pub(crate) id: CoreId,
     pub(crate) tasks: Rc<TaskSet>,
@@ -40,7 +44,7 @@ pub(crate) struct Base {
 
 /// What a [`super::CoreClient`] sees of its core.
 pub(crate) trait LocalCore {
-    fn base(&self) -> &Base;
+    fn base(&self) -> &CoreContext;
     /// A request to a group of this core.
     fn request(&self, event: Event<'_>) -> Result<(), Error>;
     /// `None` if the core is gone.
@@ -51,8 +55,8 @@ pub(crate) trait LocalCore {
     fn hears(&self, node: NodeId) -> bool;
 }
 
-pub(crate) struct CoreCell<M: StateMachine> {
-    pub(crate) base: Base,
+pub(crate) struct CoreTask<M: StateMachine> {
+    pub(crate) base: CoreContext,
     /// `None` once the core is closed or gave up.
     core: RefCell<Option<Core<RingDisk, M>>>,
     now: Cell<Moment>,
@@ -78,7 +82,7 @@ pub(crate) struct CoreCell<M: StateMachine> {
 
 /// Buffers of the turn task, reused.
 #[derive(Default)]
-pub(crate) struct Scratch {
+pub(crate) struct TurnBuffers {
     links: Vec<LinkId>,
     ports: Vec<PortId>,
     leaders: Vec<(Slot, NodeId)>,
@@ -88,22 +92,22 @@ pub(crate) struct Scratch {
 
 /// How a turn ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Turned {
+pub(crate) enum TurnOutcome {
     /// The core waits for input, or for its next deadline.
     Done,
     /// A slice of the work on snapshots is due, once all that the turn has brought about has left.
-    BeforeSlice,
+    SliceDue,
     /// The core cannot go on.
-    Over,
+    Failed,
 }
 
-impl<M: StateMachine> CoreCell<M> {
+impl<M: StateMachine> CoreTask<M> {
     pub(crate) fn new(
         node: Arc<Node>,
         id: CoreId,
         mut core: Core<RingDisk, M>,
         groups: Vec<GroupId>,
-    ) -> Rc<CoreCell<M>> {
+    ) -> Rc<CoreTask<M>> {
         core.time_slices(clock::now);
         core.set_clock(clock::now(), clock::time());
         let embedded_port = core.add_port();
@@ -112,8 +116,8 @@ impl<M: StateMachine> CoreCell<M> {
             bytes_max: node.settings.runtime.mesh_bytes_max,
         };
         let mesh = Mesh::new(node.settings.cores, limits, embedded_port, || core.add_port());
-        Rc::new(CoreCell {
-            base: Base {
+        Rc::new(CoreTask {
+            base: CoreContext {
                 node,
                 id,
                 tasks: Rc::default(),
@@ -179,16 +183,16 @@ impl<M: StateMachine> CoreCell<M> {
     }
 
     /// One turn: takes the core's outputs to where they belong.
-    pub(crate) fn turn(&self, scratch: &mut Scratch) -> Turned {
+    pub(crate) fn turn(&self, scratch: &mut TurnBuffers) -> TurnOutcome {
         let mut guard = self.core.borrow_mut();
-        let Some(core) = guard.as_mut() else { return Turned::Over };
+        let Some(core) = guard.as_mut() else { return TurnOutcome::Failed };
         let now = clock::now();
         self.now_is_fresh.set(false);
         core.set_clock(now, clock::time());
         if let Err(fatal) = core.turn(now) {
             drop(guard);
             self.fail(&fatal);
-            return Turned::Over;
+            return TurnOutcome::Failed;
         }
         core.links_with_frames(&mut scratch.links);
         for link in scratch.links.drain(..) {
@@ -212,8 +216,8 @@ impl<M: StateMachine> CoreCell<M> {
             self.saturated.set(false);
             self.unsaturated.open();
         }
-        let turned = if core.wants_slice(now) { Turned::BeforeSlice } else { Turned::Done };
-        if turned == Turned::Done {
+        let turned = if core.wants_slice(now) { TurnOutcome::SliceDue } else { TurnOutcome::Done };
+        if turned == TurnOutcome::Done {
             self.set_deadline(now, core.next_deadline());
         }
         drop(guard);
@@ -266,7 +270,7 @@ impl<M: StateMachine> CoreCell<M> {
     }
 
     /// Takes what the other cores sent.
-    pub(crate) fn take_lanes(&self, scratch: &mut Scratch) {
+    pub(crate) fn take_lanes(&self, scratch: &mut TurnBuffers) {
         let inbox = self.base.node.inbox(self.base.id);
         for other in 0..inbox.lanes() {
             if inbox.lane(other).take(&mut scratch.batch) {
@@ -293,12 +297,7 @@ impl<M: StateMachine> CoreCell<M> {
     }
 
     /// Proposals of the embedding program.
-    pub(crate) fn propose_batch(
-        &self,
-        slot: Slot,
-        payloads: &[Vec<u8>],
-        reply: super::reply::Reply<Vec<super::inbox::Outcome>>,
-    ) {
+    pub(crate) fn propose_batch(&self, slot: Slot, payloads: &[Vec<u8>], reply: ReplySender<Vec<Outcome>>) {
         if payloads.is_empty() {
             reply.send(Vec::new());
             return;
@@ -311,12 +310,7 @@ impl<M: StateMachine> CoreCell<M> {
     }
 
     /// A session's request of the embedding program.
-    pub(crate) fn session_one(
-        &self,
-        slot: Slot,
-        op: &super::session::SessionRequest,
-        reply: super::reply::Reply<Vec<super::inbox::Outcome>>,
-    ) {
+    pub(crate) fn session_one(&self, slot: Slot, op: &SessionRequest, reply: ReplySender<Vec<Outcome>>) {
         let token = self.batches.borrow_mut().begin(1, reply);
         let kind = Kind::Session(op.kind);
         let _ = self.request(kind.event(self.embedded_port.get(), token, slot, &op.command));
@@ -328,45 +322,35 @@ impl<M: StateMachine> CoreCell<M> {
         slot: Slot,
         policy: ReadPolicy,
         request: &[u8],
-        reply: super::reply::Reply<Vec<super::inbox::Outcome>>,
+        reply: ReplySender<Vec<Outcome>>,
     ) {
         let token = self.batches.borrow_mut().begin(1, reply);
         let _ = self.request(Kind::Read(policy).event(self.embedded_port.get(), token, slot, request));
     }
 
     /// A change of a group's configuration.
-    pub(crate) fn change_one(
-        &self,
-        slot: Slot,
-        change: &MembershipChange,
-        reply: super::reply::Reply<Vec<super::inbox::Outcome>>,
-    ) {
+    pub(crate) fn change_one(&self, slot: Slot, change: &MembershipChange, reply: ReplySender<Vec<Outcome>>) {
         let (port, token) = (self.embedded_port.get(), self.batches.borrow_mut().begin(1, reply));
         // Without a core nothing is inserted here: the inbox is closed before the core is taken out.
         let _ = self.input(Event::Change { port, token, slot, change });
     }
 
     /// A transfer of a group's leadership.
-    pub(crate) fn transfer_one(
-        &self,
-        slot: Slot,
-        to: NodeId,
-        reply: super::reply::Reply<Vec<super::inbox::Outcome>>,
-    ) {
+    pub(crate) fn transfer_one(&self, slot: Slot, to: NodeId, reply: ReplySender<Vec<Outcome>>) {
         let (port, token) = (self.embedded_port.get(), self.batches.borrow_mut().begin(1, reply));
         // As for changes.
         let _ = self.input(Event::Transfer { port, token, slot, to });
     }
 
     /// The end of a transfer.
-    pub(crate) fn cancel_transfer(&self, slot: Slot, reply: super::reply::Reply<Vec<super::inbox::Outcome>>) {
+    pub(crate) fn cancel_transfer(&self, slot: Slot, reply: ReplySender<Vec<Outcome>>) {
         let (port, token) = (self.embedded_port.get(), self.batches.borrow_mut().begin(1, reply));
         // As for changes.
         let _ = self.input(Event::CancelTransfer { port, token, slot });
     }
 
     /// A snapshot of a group.
-    pub(crate) fn snapshot_one(&self, slot: Slot, reply: super::reply::Reply<Vec<super::inbox::Outcome>>) {
+    pub(crate) fn snapshot_one(&self, slot: Slot, reply: ReplySender<Vec<Outcome>>) {
         let (port, token) = (self.embedded_port.get(), self.batches.borrow_mut().begin(1, reply));
         // As for changes.
         let _ = self.input(Event::Snapshot { port, token, slot });
@@ -403,7 +387,7 @@ impl<M: StateMachine> CoreCell<M> {
         (node.settings.hooks.on_fatal)(fatal);
         for inbox in &node.inboxes {
             // A core that ended already has nothing to abandon.
-            let _ = inbox.put(super::inbox::Item::Abandon);
+            let _ = inbox.put(InboxItem::Abandon);
         }
     }
 
@@ -413,8 +397,8 @@ impl<M: StateMachine> CoreCell<M> {
     }
 }
 
-impl<M: StateMachine> LocalCore for CoreCell<M> {
-    fn base(&self) -> &Base {
+impl<M: StateMachine> LocalCore for CoreTask<M> {
+    fn base(&self) -> &CoreContext {
         &self.base
     }
 

@@ -1,60 +1,60 @@
 //! When keys end. All times are milliseconds, those of moments since 1970.
 
-use super::codec::{Malformed, number, put_string};
+use super::encoding::{Malformed, number, put_string};
 
 /// The end of a key that never ends.
 pub(super) const NEVER: u64 = u64::MAX;
 
 const KEEP: u8 = 1;
-const FOR: u8 = 2;
-const UNTIL: u8 = 3;
+const AFTER: u8 = 2;
+const AT: u8 = 3;
 
 /// When a key ends, as a command says it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Life {
+pub enum Expiry {
     /// Never.
-    Endless,
+    Never,
     /// When it would have ended anyway.
     Keep,
     /// So many milliseconds after the command took effect, by the time that its entry brought.
-    For(i64),
+    After(i64),
     /// At this moment.
-    Until(i64),
+    At(i64),
 }
 
-impl Life {
+impl Expiry {
     /// The end that follows for a key that ended at `before`, at the time `clock`. What is not after `clock` has ended already.
     pub(super) fn end(self, clock: u64, before: u64) -> u64 {
         // The end of time is not `NEVER`.
         let moment = |millis: i64| u64::try_from(millis).unwrap_or(0);
         match self {
-            Life::Endless => NEVER,
-            Life::Keep => before,
-            Life::For(millis) => moment(i64::try_from(clock).unwrap_or(i64::MAX).saturating_add(millis)),
-            Life::Until(millis) => moment(millis),
+            Expiry::Never => NEVER,
+            Expiry::Keep => before,
+            Expiry::After(millis) => moment(i64::try_from(clock).unwrap_or(i64::MAX).saturating_add(millis)),
+            Expiry::At(millis) => moment(millis),
         }
     }
 
     /// As a string: nothing, or the kind and a number.
     pub(super) fn put(self, out: &mut Vec<u8>) {
         let (kind, millis) = match self {
-            Life::Endless => return put_string(out, &[]),
-            Life::Keep => (KEEP, 0),
-            Life::For(millis) => (FOR, millis),
-            Life::Until(millis) => (UNTIL, millis),
+            Expiry::Never => return put_string(out, &[]),
+            Expiry::Keep => (KEEP, 0),
+            Expiry::After(millis) => (AFTER, millis),
+            Expiry::At(millis) => (AT, millis),
         };
         let mut bytes = [kind; 9];
         bytes[1..].copy_from_slice(&millis.to_le_bytes());
         put_string(out, &bytes);
     }
 
-    pub(super) fn read(bytes: &[u8]) -> Result<Life, Malformed> {
-        let Some((kind, millis)) = bytes.split_first() else { return Ok(Life::Endless) };
+    pub(super) fn read(bytes: &[u8]) -> Result<Expiry, Malformed> {
+        let Some((kind, millis)) = bytes.split_first() else { return Ok(Expiry::Never) };
         let millis = i64::from_le_bytes(number(millis)?);
         match (*kind, millis) {
-            (KEEP, 0) => Ok(Life::Keep),
-            (FOR, _) => Ok(Life::For(millis)),
-            (UNTIL, _) => Ok(Life::Until(millis)),
+            (KEEP, 0) => Ok(Expiry::Keep),
+            (AFTER, _) => Ok(Expiry::After(millis)),
+            (AT, _) => Ok(Expiry::At(millis)),
             _ => Err(Malformed),
         }
     }
@@ -100,12 +100,12 @@ mod tests {
 
     #[test]
     fn ends_that_overflow_are_far_away_or_past() {
-        assert_eq!(Life::For(i64::MAX).end(5, NEVER), i64::MAX as u64);
-        assert_eq!(Life::For(i64::MIN).end(5, NEVER), 0);
-        assert_eq!(Life::For(-3).end(5, NEVER), 2);
-        assert_eq!(Life::Until(-1).end(5, NEVER), 0);
-        assert_eq!((Life::Keep.end(5, 9), Life::Endless.end(5, 9)), (9, NEVER));
-        assert_eq!(Life::For(1).end(u64::MAX, NEVER), i64::MAX as u64);
+        assert_eq!(Expiry::After(i64::MAX).end(5, NEVER), i64::MAX as u64);
+        assert_eq!(Expiry::After(i64::MIN).end(5, NEVER), 0);
+        assert_eq!(Expiry::After(-3).end(5, NEVER), 2);
+        assert_eq!(Expiry::At(-1).end(5, NEVER), 0);
+        assert_eq!((Expiry::Keep.end(5, 9), Expiry::Never.end(5, 9)), (9, NEVER));
+        assert_eq!(Expiry::After(1).end(u64::MAX, NEVER), i64::MAX as u64);
     }
 
     #[test]

@@ -1,9 +1,10 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::*;
-use crate::core::CoreId;
+use crate::ids::CoreId;
 use crate::wire::{BootName, BootNames, HELLO_BYTES_MAX, Handshake, Hello, Remembered, Versions};
+
+use super::*;
 
 fn a_hello() -> Hello {
     Hello {
@@ -29,9 +30,9 @@ fn introduced(introduction: &Introduction) -> Vec<u8> {
     bytes
 }
 
-fn node() -> impl Strategy<Value = ToldNode> {
+fn node() -> impl Strategy<Value = GossipNode> {
     (any::<u32>(), any::<u32>(), "[a-z.]{0,40}:1", "[a-z.]{0,40}").prop_map(
-        |(node, version, peer, client)| ToldNode {
+        |(node, version, peer, client)| GossipNode {
             address: PeerAddress { node: NodeId(node), peer, client },
             version,
         },
@@ -41,15 +42,15 @@ fn node() -> impl Strategy<Value = ToldNode> {
 proptest! {
     #[test]
     fn an_introduction_is_read_back_and_skipped_by_who_does_not_know_it(
-        level in any::<u16>(), is_visit in any::<bool>(), is_new in any::<bool>(), list_version in any::<u64>(),
+        level in any::<u16>(), is_announcement in any::<bool>(), is_new in any::<bool>(), list_version in any::<u64>(),
         wants_echo_delay in any::<bool>(),
         peer in "[a-z.]{0,250}:17001", client in "[a-z.]{0,250}:7001",
     ) {
-        let introduction = Introduction { level, is_visit, is_new, wants_echo_delay, list_version, peer, client };
+        let introduction = Introduction { level, is_announcement, is_new, wants_echo_delay, list_version, peer, client };
         let bytes = introduced(&introduction);
         prop_assert!(bytes.len() <= HELLO_BYTES_MAX);
         prop_assert_eq!(Handshake::decode(&bytes), Ok(Handshake::Hello(a_hello())));
-        prop_assert_eq!(Introduction::behind(&bytes), Some(introduction));
+        prop_assert_eq!(Introduction::after_hello(&bytes), Some(introduction));
     }
 
     #[test]
@@ -57,14 +58,14 @@ proptest! {
         level in 1..6_u16, nodes in vec(node(), 0..20), removed in vec(any::<u32>(), 0..20),
     ) {
         let removed = if level >= 3 { removed.into_iter().map(NodeId).collect() } else { Vec::new() };
-        let news = News { level, nodes, removed };
+        let gossip = Gossip { level, nodes, removed };
         let mut bytes = Vec::new();
-        news.encode(&mut bytes);
+        gossip.encode(&mut bytes);
         let len = bytes.len();
         bytes.extend_from_slice(b"a frame");
-        prop_assert_eq!(News::len(&bytes), Some(Ok(len)));
-        prop_assert_eq!(News::decode(&bytes[..len]), Ok(news));
-        prop_assert_eq!(News::len(&bytes[..HANDSHAKE_HEADER_LEN - 1]), None);
+        prop_assert_eq!(Gossip::len(&bytes), Some(Ok(len)));
+        prop_assert_eq!(Gossip::decode(&bytes[..len]), Ok(gossip));
+        prop_assert_eq!(Gossip::len(&bytes[..HANDSHAKE_HEADER_LEN - 1]), None);
     }
 
     #[test]
@@ -72,14 +73,14 @@ proptest! {
         nodes in vec(node(), 1..4), at in any::<prop::sample::Index>(), flip in 1..=255_u8,
     ) {
         let mut bytes = Vec::new();
-        News { level: 1, nodes, removed: Vec::new() }.encode(&mut bytes);
+        Gossip { level: 1, nodes, removed: Vec::new() }.encode(&mut bytes);
         let at = at.index(bytes.len());
         bytes[at] ^= flip;
         let crc_or_later = at >= 4;
-        prop_assert!(!crc_or_later || News::decode(&bytes).is_err());
+        prop_assert!(!crc_or_later || Gossip::decode(&bytes).is_err());
         if at >= HANDSHAKE_HEADER_LEN {
             seal_message(&mut bytes, 0);
-            let _ = News::decode(&bytes);
+            let _ = Gossip::decode(&bytes);
         }
     }
 }
@@ -88,7 +89,7 @@ proptest! {
 fn a_hello_without_an_introduction_has_none() {
     let mut bytes = Vec::new();
     Handshake::Hello(a_hello()).encode(&mut bytes);
-    assert_eq!(Introduction::behind(&bytes), None);
+    assert_eq!(Introduction::after_hello(&bytes), None);
 }
 
 #[test]
@@ -101,22 +102,22 @@ fn an_address_too_long_for_a_hello_is_left_out() {
     };
     let bytes = introduced(&long);
     assert!(bytes.len() <= HELLO_BYTES_MAX);
-    let read = Introduction::behind(&bytes).unwrap();
+    let read = Introduction::after_hello(&bytes).unwrap();
     assert_eq!((read.level, read.peer.as_str(), read.client.as_str()), (2, "", ""));
 }
 
 #[test]
 fn a_list_longer_than_the_limit_is_refused_and_never_sent() {
     let address = PeerAddress { node: NodeId(7), peer: "h:1".to_owned(), client: "h:2".to_owned() };
-    let nodes = vec![ToldNode { address, version: 1 }; NEWS_NODES_MAX + 5];
+    let nodes = vec![GossipNode { address, version: 1 }; GOSSIP_NODES_MAX + 5];
     let mut bytes = Vec::new();
-    News { level: 1, nodes, removed: Vec::new() }.encode(&mut bytes);
-    assert_eq!(News::decode(&bytes).unwrap().nodes.len(), NEWS_NODES_MAX);
+    Gossip { level: 1, nodes, removed: Vec::new() }.encode(&mut bytes);
+    assert_eq!(Gossip::decode(&bytes).unwrap().nodes.len(), GOSSIP_NODES_MAX);
     bytes[HANDSHAKE_HEADER_LEN + 2..][..2].copy_from_slice(&u16::MAX.to_le_bytes());
     seal_message(&mut bytes, 0);
-    assert!(News::decode(&bytes).is_err());
+    assert!(Gossip::decode(&bytes).is_err());
     bytes[12..16].copy_from_slice(&u32::MAX.to_le_bytes());
-    assert!(matches!(News::len(&bytes), Some(Err(HandshakeError::TooLong { .. }))));
+    assert!(matches!(Gossip::len(&bytes), Some(Err(HandshakeError::TooLong { .. }))));
 }
 
 /// What node 1 of the program of commit 251487c says to node 2 in its first boot.
@@ -142,7 +143,7 @@ fn the_released_program_is_understood_and_finds_its_own_fields_where_they_were()
         ..a_hello()
     };
     assert_eq!(hello, expected);
-    assert_eq!(Introduction::behind(&bytes), None);
+    assert_eq!(Introduction::after_hello(&bytes), None);
     let mut ours = Vec::new();
     Handshake::Hello(hello).encode(&mut ours);
     Introduction { level: 1, ..Introduction::default() }.append_to(&mut ours);

@@ -13,14 +13,14 @@ const BYTE: u32 = 1 << 23;
 
 /// Joins pieces to others that are so many bytes long.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Join {
+pub(super) struct CrcCombiner {
     /// What these bytes multiply the sum of whatever is in front of them by.
     factor: u32,
 }
 
-impl Join {
+impl CrcCombiner {
     /// For a piece of so many bytes behind another.
-    pub(super) fn new(bytes: usize) -> Join {
+    pub(super) fn new(bytes: usize) -> CrcCombiner {
         let (mut bytes, mut power, mut factor) = (bytes, BYTE, ONE);
         while bytes > 0 {
             if bytes & 1 == 1 {
@@ -29,7 +29,7 @@ impl Join {
             power = multiply(power, power);
             bytes >>= 1;
         }
-        Join { factor }
+        CrcCombiner { factor }
     }
 
     /// The sum of both.
@@ -58,7 +58,7 @@ mod tests {
     fn sums_of_pieces_make_the_sum_of_the_whole() {
         let bytes: Vec<u8> = (0..70_000_u32).map(|n| (n * 131 % 251) as u8).collect();
         for len in [0, 1, 2, 7, 31, 32, 4096, 65_535, 65_536, 70_000] {
-            let join = Join::new(len);
+            let join = CrcCombiner::new(len);
             for front in [0, 1, 4, 100, 4096] {
                 let Some((whole, _)) = bytes.split_at_checked(front + len) else { continue };
                 let (front, back) = whole.split_at(front);

@@ -1,6 +1,7 @@
 //! The commands and queries of the first release, for programs that match all of them: these enums never get another variant.
 
-use super::codec::{AnyCommand, AnyCommandView, Condition, Malformed, Pairs, Strings};
+use super::codec::{AnyCommand, AnyCommandView, Condition};
+use super::encoding::{Malformed, Pairs, Strings};
 use super::query::{AnyQuery, AnyQueryView};
 
 /// A change of one group's state, with the semantics of the Redis command named. All keys belong to the same group. [`AnyCommand`] has more.

@@ -1,6 +1,6 @@
 //! Which nodes there are beside the configured ones, and who founded the groups.
 //!
-//! Nodes exchange their lists ([`crate::wire`], `news`) and keep the union. A node that an operator added has a version, which rises with each
+//! Nodes exchange their lists ([`crate::wire`], `gossip`) and keep the union. A node that an operator added has a version, which rises with each
 //! address that it is given: the highest wins. Beside them are **doors**: where nodes were told to be that nobody added here, because
 //! they stand in somebody's configuration. A member that slept while its group moved on to other nodes is found by them, and nothing else is
 //! done with them: configurations change, and who is in none any more should not come back through others.
@@ -12,28 +12,26 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use logdrive_shard::{NodeId, VOTERS_MAX};
 
-use crate::runtime::PeerAddress;
+use crate::ids::PeerAddress;
 use crate::wire::bytes::{Put, Reader};
-use crate::wire::news::ToldNode;
+use crate::wire::gossip::{GossipNode, REMOVED_MAX};
 
 /// Nodes that were added while the cluster ran, at most.
 pub const ADDED_MAX: usize = 64;
 /// Doors, at most; beyond it the nodes with the lowest ids, the oldest, are forgotten.
-const DOORS_MAX: usize = 64;
-/// Nodes that are known to be removed, at most: a number each.
-pub(crate) const REMOVED_MAX: usize = 4096;
+const HINTS_MAX: usize = 64;
 /// What a removal adds to the version of the list: more than all the addresses that the node may have been given.
 const REMOVAL_VERSIONS: u64 = 1 << 32;
 /// An address, at most; names of hosts are shorter.
 const ADDRESS_BYTES_MAX: usize = 1024;
 /// The first version of the file with versions and doors.
-pub(super) const WITH_DOORS: u16 = 2;
+pub(super) const WITH_HINTS: u16 = 2;
 /// The first version of the file with nodes that were removed.
 pub(super) const WITH_REMOVED: u16 = 3;
 
 /// Written at the first start and whenever a node is added, so that neither depends on what the configuration lists later.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Roster {
+pub struct SavedNodes {
     /// The voters that every group was founded with, ascending. Empty: this node joined a cluster that was there already, and
     /// learns from the groups' leaders who their members are.
     pub founders: Vec<NodeId>,
@@ -41,7 +39,7 @@ pub struct Roster {
     pub added: Vec<PeerAddress>,
     /// The versions of those that were given more than one address.
     versions: BTreeMap<NodeId, u32>,
-    doors: Vec<PeerAddress>,
+    hints: Vec<PeerAddress>,
     removed: BTreeSet<NodeId>,
 }
 
@@ -52,12 +50,12 @@ pub(crate) fn is_address(text: &str) -> bool {
     text.rsplit_once(':').is_some_and(|(host, port)| is_plain(host) && port.parse::<u16>().is_ok())
 }
 
-impl Roster {
+impl SavedNodes {
     /// The roster of a first start.
-    pub fn founded_by(founders: &[NodeId]) -> Roster {
+    pub fn founded_by(founders: &[NodeId]) -> SavedNodes {
         let mut founders = founders.to_vec();
         founders.sort_unstable();
-        Roster { founders, ..Roster::default() }
+        SavedNodes { founders, ..SavedNodes::default() }
     }
 
     /// Adds a node, or gives it another address. False if there are too many, the address is too long, or the node was removed.
@@ -78,7 +76,7 @@ impl Roster {
         }
         self.removed.insert(node);
         self.added.retain(|known| known.node != node);
-        self.doors.retain(|door| door.node != node);
+        self.hints.retain(|hint| hint.node != node);
         self.versions.remove(&node);
         true
     }
@@ -100,7 +98,7 @@ impl Roster {
             None if is_full => return false,
             None => self.added.push(node),
         }
-        self.doors.retain(|door| door.node != id);
+        self.hints.retain(|hint| hint.node != id);
         if version > 1 {
             self.versions.insert(id, version);
         }
@@ -120,17 +118,17 @@ impl Roster {
     }
 
     /// Where nodes are that nobody added here and the configuration may not list.
-    pub(crate) fn doors(&self) -> &[PeerAddress] {
-        &self.doors
+    pub(crate) fn hints(&self) -> &[PeerAddress] {
+        &self.hints
     }
 
     /// What others are told: all that are known here, with those of the configuration that were not removed.
-    pub(crate) fn told(&self, configured: &[PeerAddress]) -> Vec<ToldNode> {
-        let told = |address: &PeerAddress, version| ToldNode { address: address.clone(), version };
-        let mut all: Vec<ToldNode> =
+    pub(crate) fn to_gossip(&self, configured: &[PeerAddress]) -> Vec<GossipNode> {
+        let told = |address: &PeerAddress, version| GossipNode { address: address.clone(), version };
+        let mut all: Vec<GossipNode> =
             self.added.iter().map(|address| told(address, self.version_of(address.node))).collect();
         let configured = configured.iter().filter(|node| !self.removed.contains(&node.node));
-        for address in configured.chain(&self.doors) {
+        for address in configured.chain(&self.hints) {
             if !all.iter().any(|known| known.address.node == address.node) {
                 all.push(told(address, 0));
             }
@@ -139,8 +137,8 @@ impl Roster {
     }
 
     /// Takes what `by` tells of a node, if it is newer. Whether it was.
-    pub(crate) fn learn(&mut self, node: &ToldNode, by: NodeId) -> bool {
-        let ToldNode { address, version } = node;
+    pub(crate) fn learn(&mut self, node: &GossipNode, by: NodeId) -> bool {
+        let GossipNode { address, version } = node;
         let has_clients = address.client.is_empty() || is_address(&address.client);
         let is_removed = self.removed.contains(&address.node);
         if !address.node.is_some() || is_removed || !is_address(&address.peer) || !has_clients {
@@ -153,15 +151,15 @@ impl Roster {
         if address.peer.len() > ADDRESS_BYTES_MAX || address.client.len() > ADDRESS_BYTES_MAX {
             return false;
         }
-        match self.doors.iter_mut().find(|door| door.node == address.node) {
+        match self.hints.iter_mut().find(|hint| hint.node == address.node) {
             // A node knows best where it is.
-            Some(door) if *door != *address && by == address.node => *door = address.clone(),
+            Some(hint) if *hint != *address && by == address.node => *hint = address.clone(),
             Some(_) => return false,
             None => {
-                self.doors.push(address.clone());
-                self.doors.sort_unstable_by_key(|door| door.node);
-                if self.doors.len() > DOORS_MAX {
-                    return self.doors.remove(0).node != address.node;
+                self.hints.push(address.clone());
+                self.hints.sort_unstable_by_key(|hint| hint.node);
+                if self.hints.len() > HINTS_MAX {
+                    return self.hints.remove(0).node != address.node;
                 }
             }
         }
@@ -176,13 +174,13 @@ impl Roster {
         out.put_u16(self.added.len() as u16);
         for node in &self.added {
             put_address(&mut out, node);
-            if version >= WITH_DOORS {
+            if version >= WITH_HINTS {
                 out.put_u32(self.version_of(node.node));
             }
         }
-        if version >= WITH_DOORS {
-            out.put_u16(self.doors.len() as u16);
-            self.doors.iter().for_each(|door| put_address(&mut out, door));
+        if version >= WITH_HINTS {
+            out.put_u16(self.hints.len() as u16);
+            self.hints.iter().for_each(|hint| put_address(&mut out, hint));
         }
         if version >= WITH_REMOVED {
             out.put_u16(self.removed.len() as u16);
@@ -191,7 +189,7 @@ impl Roster {
         out
     }
 
-    pub(super) fn decode(body: &[u8], version: u16) -> Option<Roster> {
+    pub(super) fn decode(body: &[u8], version: u16) -> Option<SavedNodes> {
         let mut body = Reader::new(body);
         let count = usize::from(body.u16()?);
         let mut founders = Vec::new();
@@ -202,29 +200,29 @@ impl Roster {
         if count > VOTERS_MAX || !is_ascending || founders.first() == Some(&NodeId::NONE) {
             return None;
         }
-        let mut roster = Roster { founders, ..Roster::default() };
+        let mut saved_nodes = SavedNodes { founders, ..SavedNodes::default() };
         let count = usize::from(body.u16()?);
         for _ in 0..count {
             let node = address(&mut body)?;
-            let version = if version >= WITH_DOORS { body.u32()?.max(1) } else { 1 };
-            if !roster.set(node, version) {
+            let version = if version >= WITH_HINTS { body.u32()?.max(1) } else { 1 };
+            if !saved_nodes.set(node, version) {
                 return None;
             }
         }
-        if version >= WITH_DOORS {
+        if version >= WITH_HINTS {
             for _ in 0..body.u16()? {
-                roster.doors.push(address(&mut body)?);
+                saved_nodes.hints.push(address(&mut body)?);
             }
         }
         if version >= WITH_REMOVED {
             for _ in 0..body.u16()? {
-                if !roster.remove(NodeId(body.u32()?)) {
+                if !saved_nodes.remove(NodeId(body.u32()?)) {
                     return None;
                 }
             }
         }
-        let is_whole = roster.added.len() == count && roster.doors.len() <= DOORS_MAX;
-        (body.left() == 0 && is_whole).then_some(roster)
+        let is_whole = saved_nodes.added.len() == count && saved_nodes.hints.len() <= HINTS_MAX;
+        (body.left() == 0 && is_whole).then_some(saved_nodes)
     }
 }
 
@@ -255,35 +253,35 @@ mod tests {
         PeerAddress { node: NodeId(node), peer: format!("{host}:1"), client: format!("{host}:2") }
     }
 
-    fn told(node: u32, host: &str, version: u32) -> ToldNode {
-        ToldNode { address: address(node, host), version }
+    fn told(node: u32, host: &str, version: u32) -> GossipNode {
+        GossipNode { address: address(node, host), version }
     }
 
     #[test]
     fn a_node_is_added_once_and_may_move() {
-        let mut roster = Roster::founded_by(&[NodeId(3), NodeId(1)]);
-        assert_eq!(roster.founders, [NodeId(1), NodeId(3)]);
-        assert!(roster.add(address(4, "here")) && roster.add(address(4, "there")));
-        assert_eq!(roster.added, [address(4, "there")]);
-        assert!(!roster.add(address(5, &"x".repeat(2000))));
+        let mut saved_nodes = SavedNodes::founded_by(&[NodeId(3), NodeId(1)]);
+        assert_eq!(saved_nodes.founders, [NodeId(1), NodeId(3)]);
+        assert!(saved_nodes.add(address(4, "here")) && saved_nodes.add(address(4, "there")));
+        assert_eq!(saved_nodes.added, [address(4, "there")]);
+        assert!(!saved_nodes.add(address(5, &"x".repeat(2000))));
         for node in 5..200 {
             assert_eq!(
-                roster.add(address(node, "h")),
-                roster.added.len() < ADDED_MAX || node < 4 + ADDED_MAX as u32
+                saved_nodes.add(address(node, "h")),
+                saved_nodes.added.len() < ADDED_MAX || node < 4 + ADDED_MAX as u32
             );
         }
-        assert_eq!(roster.added.len(), ADDED_MAX);
+        assert_eq!(saved_nodes.added.len(), ADDED_MAX);
     }
 
     #[test]
     fn who_missed_a_move_learns_the_newer_address_and_nobody_an_older_one() {
-        let (mut awake, mut asleep) = (Roster::default(), Roster::default());
+        let (mut awake, mut asleep) = (SavedNodes::default(), SavedNodes::default());
         assert!(awake.add(address(4, "here")) && asleep.add(address(4, "here")));
         assert_eq!(awake.version(), asleep.version());
         assert!(awake.add(address(4, "there")) && awake.add(address(5, "h")));
         assert!(awake.version() > asleep.version());
-        let old = asleep.told(&[]);
-        for node in awake.told(&[]) {
+        let old = asleep.to_gossip(&[]);
+        for node in awake.to_gossip(&[]) {
             assert!(asleep.learn(&node, NodeId(1)), "{node:?}");
             assert!(!asleep.learn(&node, NodeId(1)), "again: {node:?}");
         }
@@ -293,13 +291,13 @@ mod tests {
 
     #[test]
     fn lists_that_were_added_to_apart_become_the_same() {
-        let (mut left, mut right) = (Roster::default(), Roster::default());
+        let (mut left, mut right) = (SavedNodes::default(), SavedNodes::default());
         assert!(left.add(address(4, "l")) && right.add(address(5, "r")));
-        let (of_left, of_right) = (left.told(&[]), right.told(&[]));
+        let (of_left, of_right) = (left.to_gossip(&[]), right.to_gossip(&[]));
         of_right.iter().for_each(|node| assert!(left.learn(node, NodeId(2))));
         of_left.iter().for_each(|node| assert!(right.learn(node, NodeId(1))));
-        let sorted = |roster: &Roster| {
-            let mut told = roster.told(&[]);
+        let sorted = |saved_nodes: &SavedNodes| {
+            let mut told = saved_nodes.to_gossip(&[]);
             told.sort_by_key(|node| node.address.node);
             told
         };
@@ -308,57 +306,57 @@ mod tests {
 
     #[test]
     fn doors_are_told_on_and_moved_only_by_who_lives_there() {
-        let mut roster = Roster::default();
-        assert!(roster.learn(&told(3, "a", 0), NodeId(1)));
-        assert!(!roster.learn(&told(3, "b", 0), NodeId(1)));
-        assert!(roster.learn(&told(3, "c", 0), NodeId(3)));
-        assert_eq!((roster.doors(), roster.version()), (&[address(3, "c")][..], 0));
+        let mut saved_nodes = SavedNodes::default();
+        assert!(saved_nodes.learn(&told(3, "a", 0), NodeId(1)));
+        assert!(!saved_nodes.learn(&told(3, "b", 0), NodeId(1)));
+        assert!(saved_nodes.learn(&told(3, "c", 0), NodeId(3)));
+        assert_eq!((saved_nodes.hints(), saved_nodes.version()), (&[address(3, "c")][..], 0));
         let configured = [address(1, "x"), address(3, "y")];
-        assert_eq!(roster.told(&configured), [told(1, "x", 0), told(3, "y", 0)]);
+        assert_eq!(saved_nodes.to_gossip(&configured), [told(1, "x", 0), told(3, "y", 0)]);
         // An operator's word counts more, whoever repeats it.
-        assert!(roster.learn(&told(3, "d", 1), NodeId(1)));
-        assert!(!roster.learn(&told(3, "c", 0), NodeId(3)));
-        assert_eq!((roster.doors(), &roster.added), (&[][..], &vec![address(3, "d")]));
+        assert!(saved_nodes.learn(&told(3, "d", 1), NodeId(1)));
+        assert!(!saved_nodes.learn(&told(3, "c", 0), NodeId(3)));
+        assert_eq!((saved_nodes.hints(), &saved_nodes.added), (&[][..], &vec![address(3, "d")]));
         for bad in ["", "no port", "a b:1", "a\n:1", ":1"] {
             let address = PeerAddress { node: NodeId(9), peer: bad.to_owned(), client: String::new() };
-            assert!(!roster.learn(&ToldNode { address, version: 0 }, NodeId(9)), "{bad:?}");
+            assert!(!saved_nodes.learn(&GossipNode { address, version: 0 }, NodeId(9)), "{bad:?}");
         }
     }
 
     #[test]
     fn who_was_removed_comes_back_through_nobody() {
-        let (mut awake, mut asleep) = (Roster::default(), Roster::default());
-        for roster in [&mut awake, &mut asleep] {
-            assert!(roster.add(address(4, "here")) && roster.add(address(4, "there")));
-            assert!(roster.learn(&told(5, "door", 0), NodeId(1)));
+        let (mut awake, mut asleep) = (SavedNodes::default(), SavedNodes::default());
+        for saved_nodes in [&mut awake, &mut asleep] {
+            assert!(saved_nodes.add(address(4, "here")) && saved_nodes.add(address(4, "there")));
+            assert!(saved_nodes.learn(&told(5, "door", 0), NodeId(1)));
         }
         let known = asleep.version();
         assert!(awake.remove(NodeId(4)) && awake.remove(NodeId(5)) && awake.remove(NodeId(3)));
         assert!(awake.version() > known, "who was not told yet has the older list");
-        assert!(!asleep.told(&[]).iter().any(|node| awake.learn(node, NodeId(2))));
+        assert!(!asleep.to_gossip(&[]).iter().any(|node| awake.learn(node, NodeId(2))));
         assert!(!awake.learn(&told(4, "again", 9), NodeId(4)) && !awake.add(address(4, "again")));
-        assert_eq!(awake.told(&[address(3, "file"), address(1, "file")]), [told(1, "file", 0)]);
+        assert_eq!(awake.to_gossip(&[address(3, "file"), address(1, "file")]), [told(1, "file", 0)]);
         awake.removed().iter().for_each(|node| assert!(asleep.remove(*node)));
         assert_eq!((&awake, awake.version()), (&asleep, asleep.version()));
         for node in 0..REMOVED_MAX as u32 * 2 {
             assert_eq!(awake.remove(NodeId(100 + node)), node < REMOVED_MAX as u32 - 3);
         }
         assert!(awake.remove(NodeId(4)), "again");
-        assert_eq!(Roster::decode(&awake.encode(WITH_REMOVED), WITH_REMOVED), Some(awake));
+        assert_eq!(SavedNodes::decode(&awake.encode(WITH_REMOVED), WITH_REMOVED), Some(awake));
     }
 
     #[test]
     fn the_oldest_doors_are_forgotten_first_in_whatever_order_they_come() {
-        let mut roster = Roster::default();
-        let many = DOORS_MAX as u32 + 10;
-        let mut other = Roster::default();
+        let mut saved_nodes = SavedNodes::default();
+        let many = HINTS_MAX as u32 + 10;
+        let mut other = SavedNodes::default();
         for node in 1..=many {
             other.learn(&told(node, "h", 0), NodeId(1));
-            roster.learn(&told(many + 1 - node, "h", 0), NodeId(1));
+            saved_nodes.learn(&told(many + 1 - node, "h", 0), NodeId(1));
         }
-        assert_eq!(roster, other);
-        assert_eq!((roster.doors().len(), roster.doors()[0].node), (DOORS_MAX, NodeId(11)));
-        assert!(!roster.learn(&told(5, "h", 0), NodeId(1)), "no news, or it would be told for ever");
+        assert_eq!(saved_nodes, other);
+        assert_eq!((saved_nodes.hints().len(), saved_nodes.hints()[0].node), (HINTS_MAX, NodeId(11)));
+        assert!(!saved_nodes.learn(&told(5, "h", 0), NodeId(1)), "no news, or it would be told for ever");
     }
 
     proptest! {
@@ -366,38 +364,38 @@ mod tests {
         fn rosters_are_read_back(
             founders in prop::collection::btree_set(1..99_u32, 0..VOTERS_MAX),
             added in prop::collection::vec((1..9_u32, "[a-z.]{0,20}"), 0..6),
-            doors in prop::collection::vec((9..20_u32, "[a-z.]{1,20}"), 0..6),
+            hints in prop::collection::vec((9..20_u32, "[a-z.]{1,20}"), 0..6),
             removed in prop::collection::vec(1..20_u32, 0..6),
         ) {
             let founders: Vec<NodeId> = founders.into_iter().map(NodeId).collect();
-            let mut roster = Roster::founded_by(&founders);
+            let mut saved_nodes = SavedNodes::founded_by(&founders);
             for (node, host) in added {
-                prop_assert!(roster.add(address(node, &host)));
+                prop_assert!(saved_nodes.add(address(node, &host)));
             }
-            let first = roster.encode(1);
-            let unversioned = Roster { versions: BTreeMap::new(), ..roster.clone() };
-            prop_assert_eq!(Roster::decode(&first, 1), Some(unversioned));
-            for (node, host) in doors {
-                roster.learn(&told(node, &host, 0), NodeId(1));
+            let first = saved_nodes.encode(1);
+            let unversioned = SavedNodes { versions: BTreeMap::new(), ..saved_nodes.clone() };
+            prop_assert_eq!(SavedNodes::decode(&first, 1), Some(unversioned));
+            for (node, host) in hints {
+                saved_nodes.learn(&told(node, &host, 0), NodeId(1));
             }
-            prop_assert_eq!(roster.encode(1), first, "the first version says nothing of doors");
-            let second = roster.encode(2);
-            prop_assert_eq!(Roster::decode(&second, 2), Some(roster.clone()));
-            prop_assert!(removed.into_iter().all(|node| roster.remove(NodeId(node))));
+            prop_assert_eq!(saved_nodes.encode(1), first, "the first version says nothing of doors");
+            let second = saved_nodes.encode(2);
+            prop_assert_eq!(SavedNodes::decode(&second, 2), Some(saved_nodes.clone()));
+            prop_assert!(removed.into_iter().all(|node| saved_nodes.remove(NodeId(node))));
             for version in [2, 3] {
-                let mut bytes = roster.encode(version);
-                let read = Roster::decode(&bytes, version).unwrap();
-                let lost = if version == 2 { &roster.removed } else { &BTreeSet::new() };
-                prop_assert_eq!(&Roster { removed: &read.removed | lost, ..read }, &roster);
+                let mut bytes = saved_nodes.encode(version);
+                let read = SavedNodes::decode(&bytes, version).unwrap();
+                let lost = if version == 2 { &saved_nodes.removed } else { &BTreeSet::new() };
+                prop_assert_eq!(&SavedNodes { removed: &read.removed | lost, ..read }, &saved_nodes);
                 bytes.push(0);
-                prop_assert_eq!(Roster::decode(&bytes, version), None);
+                prop_assert_eq!(SavedNodes::decode(&bytes, version), None);
             }
         }
 
         #[test]
         fn arbitrary_bytes_are_no_roster_or_one(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             for version in 1..=WITH_REMOVED {
-                let _ = Roster::decode(&bytes, version);
+                let _ = SavedNodes::decode(&bytes, version);
             }
         }
     }

@@ -11,30 +11,30 @@ use super::notify::Notify;
 /// A connection that has sent something keeps its place this long. Otherwise many cores that dial at once would evict each other.
 const GRACE: Duration = Duration::from_secs(1);
 
-pub(super) struct Stranger {
+pub(super) struct Unidentified {
     since: Moment,
-    pub(super) has_spoken: Cell<bool>,
+    pub(super) has_sent: Cell<bool>,
     pub(super) evicted: Notify,
 }
 
 /// The oldest first.
 #[derive(Default)]
-pub(super) struct Strangers(Vec<Weak<Stranger>>);
+pub(super) struct UnidentifiedList(Vec<Weak<Unidentified>>);
 
-impl Strangers {
+impl UnidentifiedList {
     /// Lists a connection until the result is dropped.
-    pub(super) fn add(&mut self, now: Moment) -> Rc<Stranger> {
-        let stranger =
-            Rc::new(Stranger { since: now, has_spoken: Cell::new(false), evicted: Notify::default() });
-        self.0.retain(|stranger| stranger.strong_count() > 0);
-        self.0.push(Rc::downgrade(&stranger));
-        stranger
+    pub(super) fn add(&mut self, now: Moment) -> Rc<Unidentified> {
+        let connection =
+            Rc::new(Unidentified { since: now, has_sent: Cell::new(false), evicted: Notify::default() });
+        self.0.retain(|connection| connection.strong_count() > 0);
+        self.0.push(Rc::downgrade(&connection));
+        connection
     }
 
     /// Tells the oldest idle connection, if any, to close.
     pub(super) fn evict_one(&self, now: Moment) {
         let mut all = self.0.iter().filter_map(Weak::upgrade);
-        if let Some(idle) = all.find(|it| !it.has_spoken.get() || now.since(it.since) >= GRACE) {
+        if let Some(idle) = all.find(|it| !it.has_sent.get() || now.since(it.since) >= GRACE) {
             idle.evicted.notify();
         }
     }

@@ -5,36 +5,36 @@ use std::cell::Cell;
 use super::digest::mix;
 use super::object::{Kind, Value};
 use super::reply::Failure;
-use super::table::{Present, Table};
+use super::table::{LiveValue, Table};
 
 /// A group at a moment that its entries may not have brought yet.
-pub(super) struct Look<'a> {
+pub(super) struct ReadContext<'a> {
     pub(super) group: &'a Table,
     pub(super) time: u64,
     /// Something was met that has ended since the group's own time.
-    has_met_end: Cell<bool>,
+    saw_expired: Cell<bool>,
     /// The state of random choices.
     pub(super) random: Cell<u64>,
 }
 
-impl<'a> Look<'a> {
+impl<'a> ReadContext<'a> {
     /// `seed` is for commands that answer with a random choice.
-    pub(super) fn new(group: &'a Table, time: u64, seed: u64) -> Look<'a> {
+    pub(super) fn new(group: &'a Table, time: u64, seed: u64) -> ReadContext<'a> {
         let time = time.max(group.clock());
-        Look { group, time, has_met_end: Cell::new(false), random: Cell::new(mix(seed ^ time)) }
+        ReadContext { group, time, saw_expired: Cell::new(false), random: Cell::new(mix(seed ^ time)) }
     }
 
-    pub(super) fn has_met_end(&self) -> bool {
-        self.has_met_end.get()
+    pub(super) fn saw_expired(&self) -> bool {
+        self.saw_expired.get()
     }
 
     pub(super) fn is_there(&self, end: u64) -> bool {
         let is_there = end > self.time;
-        self.has_met_end.set(self.has_met_end.get() || !is_there);
+        self.saw_expired.set(self.saw_expired.get() || !is_there);
         is_there
     }
 
-    pub(super) fn find(&self, key: &[u8]) -> Option<Present<'a>> {
+    pub(super) fn find(&self, key: &[u8]) -> Option<LiveValue<'a>> {
         self.group.find(key).filter(|present| self.is_there(present.end))
     }
 

@@ -8,30 +8,30 @@ use std::rc::Rc;
 use logdrive_shard::NodeId;
 
 use crate::api::StateMachine;
-use crate::core::CoreId;
+use crate::ids::CoreId;
 use crate::node::versions_at;
-use crate::wire::news::News;
+use crate::wire::gossip::Gossip;
 
-use super::cell::CoreCell;
-use super::connect::Connector;
+use super::connector::Connector;
+use super::core_task::CoreTask;
 use super::identity::LearnError;
-use super::inbox::Item;
+use super::inbox::InboxItem;
 use super::links::Link;
 use super::shared::Node;
 
 /// Takes what a peer tells. When this returns, what follows on the connection may need the level that was told.
 pub(crate) async fn learn<M: StateMachine>(
-    cell: &CoreCell<M>,
+    task: &CoreTask<M>,
     connector: &Connector,
     by: NodeId,
-    news: News,
+    gossip: Gossip,
 ) -> Result<(), LearnError> {
-    if connector.memory.learn(by, news).await? {
-        spread(&cell.base.node);
+    if connector.identity.learn(by, gossip).await? {
+        spread(&task.base.node);
     }
     // The word of another core that learned it may not have come here yet.
-    if cell.level.get() < connector.memory.level() {
-        tell_all(cell, connector);
+    if task.level.get() < connector.identity.level() {
+        send_to_all(task, connector);
     }
     Ok(())
 }
@@ -41,38 +41,38 @@ pub(crate) fn spread(node: &Node) {
     let peers = node.new_peers();
     for inbox in &node.inboxes {
         // A core that ended tells nobody.
-        let _ = inbox.put(Item::Tell);
+        let _ = inbox.put(InboxItem::SendGossip);
         for peer in &peers {
-            let _ = inbox.put(Item::Dial(peer.clone()));
+            let _ = inbox.put(InboxItem::Dial(peer.clone()));
         }
     }
 }
 
 /// Tells all peers of this core what is known now, and lets the core write what the level allows.
-pub(crate) fn tell_all<M: StateMachine>(cell: &CoreCell<M>, connector: &Connector) {
-    for link in cell.links.all() {
-        tell(cell, connector, &link);
+pub(crate) fn send_to_all<M: StateMachine>(task: &CoreTask<M>, connector: &Connector) {
+    for link in task.links.all() {
+        send_to(task, connector, &link);
     }
-    let level = connector.memory.level();
-    cell.level.set(level);
-    cell.with_core(|core| core.set_level(level));
-    cell.base.turn.notify();
+    let level = connector.identity.level();
+    task.level.set(level);
+    task.with_core(|core| core.set_level(level));
+    task.base.turn.notify();
 }
 
 /// Tells one peer, unless it does not speak the frames of the level, or was removed: then the connection ends, and it is refused from now on.
-pub(crate) fn tell<M: StateMachine>(cell: &CoreCell<M>, connector: &Connector, link: &Link) {
-    let level = connector.memory.level();
-    if link.version < versions_at(level).min || cell.base.node.roll.is_removed(link.peer.0) {
+pub(crate) fn send_to<M: StateMachine>(task: &CoreTask<M>, connector: &Connector, link: &Link) {
+    let level = connector.identity.level();
+    if link.version < versions_at(level).min || task.base.node.known_nodes.is_removed(link.peer.0) {
         link.close();
         return;
     }
-    if !link.hears_news {
+    if !link.accepts_gossip {
         return;
     }
     // One connection of each pair of nodes is enough for the list.
-    let with_nodes = (cell.base.id, link.peer.1) == (CoreId(0), CoreId(0));
-    let news = if with_nodes { connector.memory.told() } else { News::default() };
+    let with_nodes = (task.base.id, link.peer.1) == (CoreId(0), CoreId(0));
+    let gossip = if with_nodes { connector.identity.to_gossip() } else { Gossip::default() };
     let mut bytes = Vec::new();
-    News { level, ..news }.encode(&mut bytes);
-    link.tell(Rc::from(bytes));
+    Gossip { level, ..gossip }.encode(&mut bytes);
+    link.send_gossip(Rc::from(bytes));
 }

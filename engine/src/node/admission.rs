@@ -2,10 +2,11 @@
 
 use logdrive_shard::NodeId;
 
-use super::PeersMemory;
-use crate::core::CoreId;
+use crate::ids::CoreId;
 use crate::mutant;
 use crate::wire::{BootNames, Hello, Reject, Remembered, Versions};
+
+use super::PeersMemory;
 
 /// The judging side.
 #[derive(Clone, Copy, Debug)]

@@ -8,7 +8,7 @@ use crate::wire::{BOOT_NAMES_MAX, BootName, BootNames};
 
 /// One boot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Began {
+struct BootEnds {
     name: BootName,
     /// By core.
     ends: Vec<u64>,
@@ -16,12 +16,12 @@ struct Began {
 
 /// The last boots, the newest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct LogEnds(Vec<Began>);
+pub(super) struct LogEnds(Vec<BootEnds>);
 
 impl LogEnds {
     /// A boot began with logs that end there.
     pub(super) fn begin(&mut self, name: BootName, ends: &[u64]) {
-        self.0.insert(0, Began { name, ends: ends.to_vec() });
+        self.0.insert(0, BootEnds { name, ends: ends.to_vec() });
         self.0.truncate(BOOT_NAMES_MAX);
     }
 
@@ -55,7 +55,7 @@ impl LogEnds {
         for _ in 0..body.u16()? {
             let (name, cores) = (BootName(body.u64()?), body.u16()?);
             let ends = (0..cores).map(|_| body.u64()).collect::<Option<Vec<u64>>>()?;
-            boots.push(Began { name, ends });
+            boots.push(BootEnds { name, ends });
         }
         (body.left() == 0).then_some(LogEnds(boots))
     }

@@ -1,0 +1,84 @@
+//! The length-prefixed strings that commands and queries are made of.
+
+/// The payload is not a command or query of a version this build knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("not a command or query of a known version")]
+pub struct Malformed;
+
+/// Strings of a decoded list, in order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Strings<'a>(&'a [u8]);
+
+impl<'a> Strings<'a> {
+    pub(super) fn new(bytes: &'a [u8]) -> Strings<'a> {
+        Strings(bytes)
+    }
+
+    /// Itself and how many there are, if they fill the bytes exactly.
+    pub(super) fn checked(self) -> Result<(Strings<'a>, usize), Malformed> {
+        let mut rest = self.clone();
+        let count = rest.by_ref().count();
+        if rest.0.is_empty() { Ok((self, count)) } else { Err(Malformed) }
+    }
+
+    /// So many strings and nothing more.
+    pub(super) fn exactly<const N: usize>(&mut self) -> Result<[&'a [u8]; N], Malformed> {
+        let mut strings: [&[u8]; N] = [&[]; N];
+        for string in &mut strings {
+            *string = self.next().ok_or(Malformed)?;
+        }
+        if self.0.is_empty() { Ok(strings) } else { Err(Malformed) }
+    }
+}
+
+impl<'a> Iterator for Strings<'a> {
+    type Item = &'a [u8];
+
+    /// The next string; `None` at the end and before bytes that are not one.
+    fn next(&mut self) -> Option<&'a [u8]> {
+        let (len, rest) = self.0.split_first_chunk::<4>()?;
+        let (string, rest) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
+        self.0 = rest;
+        Some(string)
+    }
+}
+
+/// Keys and values of a decoded list, in order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pairs<'a>(Strings<'a>);
+
+impl<'a> Pairs<'a> {
+    /// Keys and values that fill the bytes exactly.
+    pub(super) fn checked(strings: Strings<'a>) -> Result<Pairs<'a>, Malformed> {
+        match strings.checked()? {
+            (strings, count) if count % 2 == 0 => Ok(Pairs(strings)),
+            _ => Err(Malformed),
+        }
+    }
+}
+
+impl<'a> Iterator for Pairs<'a> {
+    type Item = (&'a [u8], &'a [u8]);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        Some((self.0.next()?, self.0.next()?))
+    }
+}
+
+/// The bytes of a number of 64 bits.
+pub(super) fn number(bytes: &[u8]) -> Result<[u8; 8], Malformed> {
+    bytes.try_into().map_err(|_| Malformed)
+}
+
+/// Strings are far below 4 GiB: a payload is bounded by `payload_bytes_max`, of 32 bits, before it is proposed.
+pub(super) fn put_string(out: &mut Vec<u8>, string: &[u8]) {
+    out.extend_from_slice(&(string.len() as u32).to_le_bytes());
+    out.extend_from_slice(string);
+}
+
+pub(super) fn put_pairs(out: &mut Vec<u8>, pairs: &[(&[u8], &[u8])]) {
+    for (key, value) in pairs {
+        put_string(out, key);
+        put_string(out, value);
+    }
+}

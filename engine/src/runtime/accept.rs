@@ -1,0 +1,196 @@
+//! Accepting connections from peers.
+//!
+//! Core 0 accepts for the whole node, reads which core the peer wants, and hands the socket to that core.
+
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use glommio::net::TcpListener;
+
+use crate::api::StateMachine;
+use crate::wire::gossip::Greeting;
+use crate::wire::handshake::{Handshake, Reject};
+
+use super::connect::{admit_peer, link_up, note_failure, our_groups, send_greeting, serve_link};
+use super::connection::{Connection, Detached};
+use super::connector::{Connector, Permit};
+use super::core_task::CoreTask;
+use super::dial::dial;
+use super::handshake_io::{HandshakeFailed, read_header, receive, refuse, send, within};
+use super::inbox::InboxItem;
+use super::links::Link;
+use super::notify::yield_once;
+use super::peer::Peer;
+use super::shared::count;
+use super::unidentified::{Unidentified, UnidentifiedList};
+use super::{clock, fd};
+
+/// Begins to accept and to dial.
+pub(crate) fn start<M: StateMachine>(
+    task: &Rc<CoreTask<M>>,
+    connector: &Arc<Connector>,
+    listener: Option<std::net::TcpListener>,
+) {
+    if let Some(listener) = listener {
+        let listener = fd::listener(listener);
+        task.base.tasks.spawn(accept(task.clone(), connector.clone(), listener));
+    }
+    for peer in task.base.node.peers() {
+        dial(task, connector, peer);
+    }
+}
+
+/// A pause after accept failed (out of descriptors, most likely).
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+async fn accept<M: StateMachine>(task: Rc<CoreTask<M>>, connector: Arc<Connector>, listener: TcpListener) {
+    let counters = &task.base.node.counters;
+    let mut unidentified = UnidentifiedList::default();
+    loop {
+        let socket = match listener.accept().await {
+            Ok(stream) => fd::socket_of(&stream),
+            Err(error) => Err(error.into()),
+        };
+        let socket = match socket {
+            Ok(socket) => socket,
+            Err(error) => {
+                if connector.refusals.admit(clock::now()).is_some() {
+                    tracing::warn!(%error, "cannot accept connections of peers");
+                }
+                glommio::timer::sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+        count(&counters.accepted);
+        let take = || Permit::take(&connector, task.base.node.settings.runtime.handshakes_max);
+        let mut permit = take();
+        if permit.is_none() {
+            count(&counters.handshakes_over_limit);
+            if let Some(suppressed) = connector.refusals.admit(clock::now()) {
+                tracing::warn!(
+                    suppressed,
+                    "too many handshakes at the peer address: one connection is closed"
+                );
+            }
+            unidentified.evict_one(clock::now());
+            yield_once().await;
+            permit = take();
+        }
+        if let Some(permit) = permit {
+            task.base.tasks.spawn(greet(task.clone(), socket, permit, unidentified.add(clock::now())));
+        }
+        // A flood of connections must not keep the turn from running.
+        yield_once().await;
+    }
+}
+
+/// Reads who is meant and hands the connection to that core.
+async fn greet<M: StateMachine>(
+    task: Rc<CoreTask<M>>,
+    socket: OwnedFd,
+    permit: Permit,
+    pending: Rc<Unidentified>,
+) {
+    let node = &task.base.node;
+    let from = peer_name(&socket);
+    let greeted = async {
+        let mut connection = Connection::new(socket, &node.settings.runtime)?;
+        let header = read_header(&connection).await?;
+        pending.has_sent.set(true);
+        let greeting = permit.connector.receive_first(&mut connection, header).await?;
+        // Here already, so that a stranger leaves no trace in the status of the node that it names.
+        if let Err(reject) = permit.connector.authenticate(&connection, greeting.hello.node) {
+            return Err(refuse(&connection, reject).await);
+        }
+        let (cores, to_core) = (node.settings.cores, greeting.hello.to_core);
+        if to_core.0 >= cores {
+            let reject = Reject::NoSuchCore { core: to_core.0, cores };
+            return Err(refuse(&connection, reject).await);
+        }
+        Ok((connection.detach(), greeting))
+    };
+    let evicted = async {
+        pending.evicted.notified().await;
+        Err(HandshakeFailed::TimedOut)
+    };
+    match within(node.settings.runtime.handshake_timeout, futures_lite::future::or(greeted, evicted)).await {
+        Ok((socket, greeting)) => {
+            let to_core = greeting.hello.to_core;
+            let item = InboxItem::Accepted { socket, greeting: Box::new(greeting), permit };
+            // A core that ended drops the connection.
+            let _ = node.inbox(to_core).put(item);
+        }
+        Err(error) => {
+            count(&node.counters.handshakes_failed);
+            if let Some(suppressed) = permit.connector.refusals.admit(clock::now()) {
+                tracing::info!(%from, %error, suppressed, "a connection to the peer address was closed");
+            }
+        }
+    }
+}
+
+/// Goes on with a handshake that core 0 began.
+pub(crate) fn adopt<M: StateMachine>(
+    task: &Rc<CoreTask<M>>,
+    connector: &Arc<Connector>,
+    socket: Detached,
+    greeting: Greeting,
+    permit: Permit,
+) {
+    let (core_task, connector) = (task.clone(), connector.clone());
+    task.base.tasks.spawn(async move {
+        let task = core_task;
+        let timeout = task.base.node.settings.runtime.handshake_timeout;
+        let from = peer_name(&socket.socket);
+        let shaken = within(timeout, answer(&task, &connector, socket, &greeting)).await;
+        drop(permit);
+        match shaken {
+            Ok(Some((link, peer))) => serve_link(&task, &connector, &link, &peer, &greeting.hello).await,
+            Ok(None) => {}
+            Err(error) => {
+                count(&task.base.node.counters.handshakes_failed);
+                let is_announcement =
+                    greeting.introduction.as_ref().is_some_and(|introduction| introduction.is_announcement);
+                let peer = task.base.node.peer(greeting.hello.node);
+                note_failure(&connector, peer.as_deref(), &from, &error, is_announcement);
+            }
+        }
+    });
+}
+
+/// The link; `None` if the other side only wanted to be known.
+async fn answer<M: StateMachine>(
+    task: &Rc<CoreTask<M>>,
+    connector: &Connector,
+    socket: Detached,
+    greeting: &Greeting,
+) -> Result<Option<(Rc<Link>, Arc<Peer>)>, HandshakeFailed> {
+    let connection = socket.attach(&task.base.node.settings.runtime)?;
+    let hello = &greeting.hello;
+    let version = admit_peer(task, connector, &connection, greeting, None).await?;
+    let Some(peer) = task.base.node.peer(hello.node) else {
+        return Err(refuse(&connection, Reject::UnknownNode { node: hello.node }).await);
+    };
+    send_greeting(task, connector, &connection, (hello.node, hello.core), false).await?;
+    if greeting.introduction.as_ref().is_some_and(|introduction| introduction.is_announcement) {
+        return Ok(None);
+    }
+    let Handshake::Groups(theirs) = receive(&connection).await? else {
+        return Err(HandshakeFailed::Unexpected);
+    };
+    if let Err(reject) = theirs.check(hello) {
+        return Err(refuse(&connection, reject).await);
+    }
+    send(&connection, &Handshake::Groups(our_groups(task)?)).await?;
+    Ok(Some((link_up(task, connector, connection, (version, greeting), &theirs)?, peer)))
+}
+
+fn peer_name(socket: &OwnedFd) -> String {
+    socket2::SockRef::from(socket)
+        .peer_addr()
+        .ok()
+        .and_then(|address| address.as_socket())
+        .map_or_else(|| "unknown".to_owned(), |address| address.to_string())
+}

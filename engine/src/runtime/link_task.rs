@@ -1,0 +1,128 @@
+//! The task that runs a link: it reads frames, finishes blocked writes and detects silence.
+
+use std::io;
+use std::time::Duration;
+
+use crate::api::StateMachine;
+use crate::core::Event;
+
+use super::connector::Connector;
+use super::core_task::CoreTask;
+use super::gossip;
+use super::identity::LearnError;
+use super::links::Link;
+use super::notify::yield_once;
+use super::read_buffer::{InvalidMessage, Message, ReadBuffer};
+
+/// Runs a link until its connection ends.
+pub(crate) async fn run_link<M: StateMachine>(
+    task: &CoreTask<M>,
+    connector: &Connector,
+    link: &Link,
+) -> LinkEnd {
+    let run = futures_lite::future::or(read_link(task, connector, link), write_link(task, link));
+    let election_base = task.base.node.settings.core.shard.election_base;
+    super::retransmit::shorten_timeout(std::os::fd::AsFd::as_fd(&link.connection.socket), election_base);
+    let silence = election_base.max(SILENCE_MIN);
+    futures_lite::future::or(run, watch_silence(link, silence)).await
+}
+
+/// A silence counts when so many looks in a row found one. A process that stood still itself has looked once.
+const SILENCE_CHECKS: u32 = 4;
+
+/// The shortest silence that ends a connection.
+const SILENCE_MIN: Duration = Duration::from_millis(500);
+
+/// Ends a connection on which nothing came for an election timeout, although the peer sends pulses all the time. After an interruption TCP
+/// waits as long again as it took, up to minutes, before it tries the connection; a new one is there at once.
+async fn watch_silence(link: &Link, silence: Duration) -> LinkEnd {
+    let (mut before, mut silent) = (0, 0);
+    while silent < SILENCE_CHECKS {
+        glommio::timer::sleep(silence / SILENCE_CHECKS).await;
+        // Bytes, not pulses: a large frame takes its time on a slow way.
+        let received = link.connection.received_bytes();
+        silent = if received == before && link.is_listening.get() { silent + 1 } else { 0 };
+        before = received;
+    }
+    LinkEnd::Silent { silence }
+}
+
+/// Finishes writes that did not fit into the socket at once.
+async fn write_link<M: StateMachine>(task: &CoreTask<M>, link: &Link) -> LinkEnd {
+    loop {
+        link.write_wanted.notified().await;
+        if !link.blocked.get() {
+            continue;
+        }
+        if let Err(error) = link.send_rest().await {
+            return LinkEnd::Io(error);
+        }
+        link.blocked.set(false);
+        // What the core's builder collected meanwhile goes out with a turn.
+        task.base.turn.notify();
+    }
+}
+
+/// Why a link ended.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LinkEnd {
+    #[error("the peer closed the connection")]
+    Closed,
+    #[error("the connection is plain, and TLS is required now")]
+    TlsRequired,
+    #[error("the connection failed: {0}")]
+    Io(#[from] io::Error),
+    #[error("nothing was heard for {} ms", silence.as_millis())]
+    Silent { silence: Duration },
+    #[error("the peer sent garbage: {0}")]
+    InvalidMessage(#[from] InvalidMessage),
+    #[error("{0}")]
+    NotLearned(#[from] LearnError),
+}
+
+/// Reads frames and gives them to the core, until the connection ends.
+async fn read_link<M: StateMachine>(task: &CoreTask<M>, connector: &Connector, link: &Link) -> LinkEnd {
+    let mut buffer = ReadBuffer::new();
+    let mut without_pause = 0;
+    loop {
+        task.admitted().await;
+        link.is_listening.set(true);
+        let read = link.connection.read(buffer.free()).await;
+        link.is_listening.set(false);
+        let read = match read {
+            Ok(0) => return LinkEnd::Closed,
+            Ok(read) => read,
+            Err(error) => return LinkEnd::Io(error),
+        };
+        if link.closed.get() {
+            return LinkEnd::Closed;
+        }
+        buffer.filled(read);
+        loop {
+            let gossip = match buffer.message(link.version) {
+                Ok(Some(Message::Frame(bytes))) => {
+                    if let Err(error) = task.input(Event::Frame { link: link.id, bytes }) {
+                        return LinkEnd::InvalidMessage(error.into());
+                    }
+                    continue;
+                }
+                Ok(Some(Message::Gossip(gossip))) => gossip,
+                Ok(None) => break,
+                Err(error) => return LinkEnd::InvalidMessage(error),
+            };
+            // What follows may need the level that was told.
+            if let Err(error) = gossip::learn(task, connector, link.peer.0, gossip).await {
+                return LinkEnd::NotLearned(error);
+            }
+        }
+        // A sender faster than this core must not keep the turn from running.
+        without_pause += read;
+        if without_pause >= READ_AT_ONCE {
+            without_pause = 0;
+            yield_once().await;
+        }
+    }
+}
+
+/// Bytes read from one link before others get their turn.
+const READ_AT_ONCE: usize = 1 << 20;

@@ -1,0 +1,106 @@
+//! Nodes that an operator adds and removes while the cluster runs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use logdrive_shard::NodeId;
+
+use crate::ids::PeerAddress;
+use crate::node::{LEVEL_WITH_REMOVALS, is_address};
+
+use super::admin_error::{AddNodeError, RemoveNodeError};
+use super::connector::Connector;
+use super::gossip::spread;
+use super::reply::{ReplySender, reply};
+use super::shared::Node;
+use super::status::LedGroups;
+
+/// How often the groups here are asked whether they are rid of a node, and how long after one another.
+const ASKS_MAX: u32 = 20;
+const ASK_PAUSE: Duration = Duration::from_millis(100);
+
+/// Makes a node known: durably first, then to those who judge handshakes, then to those who dial, and to the other nodes.
+pub(crate) async fn add(
+    node: Arc<Node>,
+    connector: Arc<Connector>,
+    address: PeerAddress,
+    reply: ReplySender<Result<(), AddNodeError>>,
+) {
+    reply.send(try_add(&node, &connector, address).await);
+}
+
+async fn try_add(node: &Node, connector: &Connector, address: PeerAddress) -> Result<(), AddNodeError> {
+    let id = address.node;
+    // An embedding program need not have clients.
+    let has_clients = address.client.is_empty() || is_address(&address.client);
+    if !id.is_some() || !is_address(&address.peer) || !has_clients {
+        return Err(AddNodeError::Invalid { node: id });
+    }
+    if let Some(owner) = node.known_nodes.owner_of(&address) {
+        return Err(AddNodeError::Taken { node: id, owner });
+    }
+    connector.identity.add_node(address.clone()).await?;
+    tracing::info!(peer = id.0, "a node was added");
+    node.known_nodes.add(address);
+    spread(node);
+    Ok(())
+}
+
+/// Forgets a node for good: durably first, then its connections end, and the other nodes are told.
+pub(crate) async fn remove(
+    node: Arc<Node>,
+    connector: Arc<Connector>,
+    gone: NodeId,
+    reply: ReplySender<Result<(), RemoveNodeError>>,
+) {
+    reply.send(try_remove(&node, &connector, gone).await);
+}
+
+async fn try_remove(node: &Node, connector: &Connector, gone: NodeId) -> Result<(), RemoveNodeError> {
+    let level = connector.identity.level();
+    if level < LEVEL_WITH_REMOVALS {
+        return Err(RemoveNodeError::Level { level });
+    }
+    if gone == node.settings.node {
+        return Err(RemoveNodeError::Itself { node: gone });
+    }
+    if node.known_nodes.is_removed(gone) {
+        return Ok(());
+    }
+    if !node.known_nodes.ids().contains(&gone) {
+        return Err(RemoveNodeError::NoSuchNode { node: gone });
+    }
+    check_groups(node, gone).await?;
+    connector.identity.remove_node(gone).await?;
+    tracing::info!(peer = gone.0, "a node was removed");
+    spread(node);
+    Ok(())
+}
+
+/// Refuses if a group has the node as a member, as far as this node knows. What others lead it may have heard late.
+async fn check_groups(node: &Node, member: NodeId) -> Result<(), RemoveNodeError> {
+    for ask in 1.. {
+        let groups = groups_with(node, member).await?;
+        if groups.shared.is_empty() {
+            break;
+        }
+        if !groups.with_member.is_empty() || ask == ASKS_MAX {
+            return Err(RemoveNodeError::Member { node: member, groups: groups.shared });
+        }
+        glommio::timer::sleep(ASK_PAUSE).await;
+    }
+    Ok(())
+}
+
+/// The groups that have a replica here and the node as a member. A core that does not answer may have some.
+async fn groups_with(node: &Node, member: NodeId) -> Result<LedGroups, RemoveNodeError> {
+    let mut all = LedGroups::default();
+    for inbox in &node.inboxes {
+        let (sender, waiting) = reply();
+        inbox
+            .put(super::inbox::InboxItem::LedGroups(member, sender))
+            .map_err(|_| RemoveNodeError::Stopped)?;
+        all.add(waiting.await.ok_or(RemoveNodeError::Stopped)?);
+    }
+    Ok(all)
+}

@@ -1,0 +1,238 @@
+//! Why a handshake is refused.
+
+use logdrive_shard::NodeId;
+
+use super::boots::BootName;
+use super::bytes::{Put, Reader};
+
+/// Why a connection is refused: told to the other side, then the connection is closed. The text says what to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Reject {
+    /// Two clusters.
+    #[error(
+        "cluster {theirs} spoke to a node of cluster {ours}: correct the addresses of the peers in one of the two configurations"
+    )]
+    ForeignCluster {
+        /// Of the one that refuses.
+        ours: u64,
+        /// Of the other.
+        theirs: u64,
+    },
+    /// Another node answers at this address.
+    #[error(
+        "node {wanted} was called, but node {here} answers here: correct the address of node {wanted} in the caller's configuration, or with `logdrive node add`"
+    )]
+    WrongNode {
+        /// The one that refuses.
+        here: NodeId,
+        /// The one that was meant.
+        wanted: NodeId,
+    },
+    /// Not in the configuration.
+    #[error("node {node} is not a member in this node's configuration: add it on every node, or stop it")]
+    UnknownNode {
+        /// The stranger.
+        node: NodeId,
+    },
+    /// An operator removed the node.
+    #[error(
+        "node {node} was removed from this cluster and is not let in any more: stop it. To use its machine again, start a new node there, \
+         with a number that no node had and an empty data directory (`logdrive node add`, then `logdrive serve --join`)"
+    )]
+    Removed {
+        /// It.
+        node: NodeId,
+    },
+    /// Two nodes under one id.
+    #[error(
+        "node {node} was called by a node that says it is node {node} as well: give one of them another id"
+    )]
+    SameNode {
+        /// The id.
+        node: NodeId,
+    },
+    /// The core does not exist.
+    #[error(
+        "core {core} was called, but this node has {cores}: the caller learns the number from the first answer"
+    )]
+    NoSuchCore {
+        /// Asked for.
+        core: u16,
+        /// There are.
+        cores: u16,
+    },
+    /// No common version.
+    #[error(
+        "versions {theirs_min} to {theirs_max} and {ours_min} to {ours_max} have none in common: install the newer node's program on the \
+         older one and start it with its data, which it opens"
+    )]
+    VersionMismatch {
+        /// Lowest of the one that refuses.
+        ours_min: u16,
+        /// Highest of it.
+        ours_max: u16,
+        /// Lowest of the other.
+        theirs_min: u16,
+        /// Highest of it.
+        theirs_max: u16,
+    },
+    /// The boot counter went back: an older copy of the data directory.
+    #[error(
+        "node {node} is in boot {found}, but was met in boot {remembered}: its data directory is an older copy (a restored backup?), \
+         which may have lost votes and acknowledged entries. Give it back its newest directory, or replace it by a new member \
+         with a new id"
+    )]
+    OlderBoot {
+        /// Whose directory.
+        node: NodeId,
+        /// Met before.
+        remembered: u64,
+        /// Now.
+        found: u64,
+    },
+    /// A boot with the same number was met, and it was another one: an older copy of the data directory was started again.
+    #[error(
+        "boot {boot} of node {node} was met as {remembered}, and now its history has {found} there: its data directory is an older copy \
+         (a restored backup?) that was started anew, which may have lost votes and acknowledged entries. Give it back its newest \
+         directory, or replace it by a new member with a new id"
+    )]
+    OtherBoot {
+        /// Whose directory.
+        node: NodeId,
+        /// The boot.
+        boot: u64,
+        /// Its name when it was met.
+        remembered: BootName,
+        /// Its name in the history that is there now.
+        found: BootName,
+    },
+    /// Another data directory under a known identity: the old one was wiped.
+    #[error(
+        "node {node} was known with data directory {remembered:#x} and now has {found:#x}: the old one was wiped or swapped, and with it \
+         votes and acknowledged entries. Give it back its old directory, or replace it by a new member with a new id"
+    )]
+    OtherIncarnation {
+        /// Whose directory.
+        node: NodeId,
+        /// Known.
+        remembered: u64,
+        /// Now.
+        found: u64,
+    },
+    /// The log ends before what it once reported as durable.
+    #[error(
+        "the log of core {core} of node {node} came back with its end at {found}, but {acknowledged} was durable: it has lost acknowledged entries (a \
+         restored backup, or a disk that lies). Give it back its newest directory, or replace it by a new member with a new id"
+    )]
+    LostData {
+        /// Whose log.
+        node: NodeId,
+        /// Which core's.
+        core: u16,
+        /// Reported as durable once.
+        acknowledged: u64,
+        /// The end now.
+        found: u64,
+    },
+    /// The table of groups contradicts itself or the `Hello` before it.
+    #[error(
+        "the groups announced by node {node} are contradictory (group {group}): a fault of its software, report it"
+    )]
+    BadGroups {
+        /// The sender.
+        node: NodeId,
+        /// The first bad group; 0 if it is not one group's fault.
+        group: u64,
+    },
+    /// The node is about to stop.
+    #[error("the node is stopping: try again when it runs")]
+    Stopping,
+    /// A plain connection to a node that requires TLS.
+    #[error(
+        "TLS is required, but the caller dialled without it: set tls to \"dial\" or \"require\" on the caller"
+    )]
+    TlsRequired,
+    /// A TLS connection to a node without TLS.
+    #[error("the caller dialled with TLS, which is off here: set tls to \"accept\" on all nodes first")]
+    TlsOff,
+    /// The certificate belongs to another node.
+    #[error("node {node} presented the certificate of another node: give it its own")]
+    WrongCertificate {
+        /// Who it claims to be.
+        node: NodeId,
+    },
+    /// A reason that a later version knows.
+    #[error("refused for reason {code}, which this version does not know: look at the other node's log")]
+    Unknown {
+        /// Its number.
+        code: u16,
+    },
+}
+
+/// Code, node, and two or three numbers: the same form for all reasons, so that an unknown one can be skipped. What a reason has beside
+/// them comes behind them.
+pub(super) fn put_reject(out: &mut Vec<u8>, reject: Reject) {
+    let (code, node, core, a, b) = match reject {
+        Reject::ForeignCluster { ours, theirs } => (1, 0, 0, ours, theirs),
+        Reject::WrongNode { here, wanted } => (2, 0, 0, here.0.into(), wanted.0.into()),
+        Reject::UnknownNode { node } => (3, node.0, 0, 0, 0),
+        Reject::SameNode { node } => (4, node.0, 0, 0, 0),
+        Reject::NoSuchCore { core, cores } => (5, 0, core, cores.into(), 0),
+        Reject::VersionMismatch { ours_min, ours_max, theirs_min, theirs_max } => {
+            let range = |min: u16, max: u16| u64::from(min) << 16 | u64::from(max);
+            (6, 0, 0, range(ours_min, ours_max), range(theirs_min, theirs_max))
+        }
+        Reject::OlderBoot { node, remembered, found } => (7, node.0, 0, remembered, found),
+        Reject::OtherIncarnation { node, remembered, found } => (8, node.0, 0, remembered, found),
+        Reject::LostData { node, core, acknowledged, found } => (9, node.0, core, acknowledged, found),
+        Reject::BadGroups { node, group } => (10, node.0, 0, group, 0),
+        Reject::Stopping => (11, 0, 0, 0, 0),
+        Reject::OtherBoot { node, remembered, found, .. } => (12, node.0, 0, remembered.0, found.0),
+        Reject::Removed { node } => (13, node.0, 0, 0, 0),
+        Reject::TlsRequired => (14, 0, 0, 0, 0),
+        Reject::TlsOff => (15, 0, 0, 0, 0),
+        Reject::WrongCertificate { node } => (16, node.0, 0, 0, 0),
+        Reject::Unknown { code } => (code, 0, 0, 0, 0),
+    };
+    out.put_u16(code);
+    out.put_u32(node);
+    out.put_u16(core);
+    out.put_u64(a);
+    out.put_u64(b);
+    if let Reject::OtherBoot { boot, .. } = reject {
+        out.put_u64(boot);
+    }
+}
+
+pub(super) fn reject(body: &mut Reader<'_>) -> Option<Reject> {
+    let code = body.u16()?;
+    let (node, core) = (NodeId(body.u32()?), body.u16()?);
+    let (a, b) = (body.u64()?, body.u64()?);
+    let range = |both: u64| ((both >> 16) as u16, both as u16);
+    Some(match code {
+        1 => Reject::ForeignCluster { ours: a, theirs: b },
+        2 => Reject::WrongNode { here: NodeId(a as u32), wanted: NodeId(b as u32) },
+        3 => Reject::UnknownNode { node },
+        4 => Reject::SameNode { node },
+        5 => Reject::NoSuchCore { core, cores: a as u16 },
+        6 => {
+            let ((ours_min, ours_max), (theirs_min, theirs_max)) = (range(a), range(b));
+            Reject::VersionMismatch { ours_min, ours_max, theirs_min, theirs_max }
+        }
+        7 => Reject::OlderBoot { node, remembered: a, found: b },
+        8 => Reject::OtherIncarnation { node, remembered: a, found: b },
+        9 => Reject::LostData { node, core, acknowledged: a, found: b },
+        10 => Reject::BadGroups { node, group: a },
+        11 => Reject::Stopping,
+        12 => {
+            let (remembered, found) = (BootName(a), BootName(b));
+            Reject::OtherBoot { node, boot: body.u64()?, remembered, found }
+        }
+        13 => Reject::Removed { node },
+        14 => Reject::TlsRequired,
+        15 => Reject::TlsOff,
+        16 => Reject::WrongCertificate { node },
+        code => Reject::Unknown { code },
+    })
+}
