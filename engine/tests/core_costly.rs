@@ -63,7 +63,7 @@ fn a_pipeline_of_reads_of_a_long_value_takes_several_turns() {
     let mut cluster = cluster_with_a_long_value();
     let leader = cluster.leader(GROUP);
     let mut request = Vec::new();
-    AnyQuery::First(Query::Get { key: b"k" }).encode(&mut request);
+    AnyQuery::Basic(Query::Get { key: b"k" }).encode(&mut request);
     let (slot, policy) = (Cluster::slot(GROUP), ReadPolicy::Linearizable);
     let tokens: Vec<u64> = (0..REQUESTS)
         .map(|_| {

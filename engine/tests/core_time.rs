@@ -31,7 +31,7 @@ fn set(key: &[u8], expiry: Expiry) -> Vec<u8> {
 /// Whether the leader has the key.
 fn has(cluster: &mut Cluster, key: &[u8]) -> bool {
     let (mut request, leader) = (Vec::new(), cluster.leader(GROUP));
-    AnyQuery::First(Query::Exists { keys: &[key] }).encode(&mut request);
+    AnyQuery::Basic(Query::Exists { keys: &[key] }).encode(&mut request);
     let (slot, policy) = (Cluster::slot(GROUP), ReadPolicy::Linearizable);
     let token =
         cluster.ask(leader, |port, token| Event::Read { port, token, slot, policy, request: &request });

@@ -21,17 +21,17 @@ pub(super) fn answer_query(context: &ReadContext<'_>, query: AnyQueryView<'_>, r
     let end = |key| context.find(key).map_or(-2, |present| i64::try_from(present.end).unwrap_or(-1));
     let record = |key| context.group.record(key).filter(|record| context.is_there(record.end()));
     let answer = match query {
-        AnyQueryView::First(QueryView::Get { key }) => {
+        AnyQueryView::Basic(QueryView::Get { key }) => {
             match context.find(key).map(|present| present.value.string()) {
                 None => Reply::Nil,
                 Some(Ok(value)) => Reply::Value(value),
                 Some(Err(failure)) => Reply::Failed(failure),
             }
         }
-        AnyQueryView::First(QueryView::GetMany { keys }) => {
+        AnyQueryView::Basic(QueryView::GetMany { keys }) => {
             return put_values(reply, keys.map(|key| context.find(key)?.value.string().ok()));
         }
-        AnyQueryView::First(QueryView::Exists { keys }) => {
+        AnyQueryView::Basic(QueryView::Exists { keys }) => {
             Reply::Integer(keys.filter(|key| context.find(key).is_some()).count() as i64)
         }
         AnyQueryView::End { key } => Reply::Integer(end(key)),
@@ -61,8 +61,8 @@ pub(super) fn answer_query(context: &ReadContext<'_>, query: AnyQueryView<'_>, r
         AnyQueryView::Call { operation, arguments } => {
             return operations::answer(context, operation, &arguments.collect::<Vec<_>>(), reply);
         }
-        AnyQueryView::First(QueryView::Count) => Reply::Integer(context.group.len() as i64),
-        AnyQueryView::First(QueryView::Digest) => Reply::Integer(context.group.digest() as i64),
+        AnyQueryView::Basic(QueryView::Count) => Reply::Integer(context.group.len() as i64),
+        AnyQueryView::Basic(QueryView::Digest) => Reply::Integer(context.group.digest() as i64),
     };
     answer.encode(reply);
 }

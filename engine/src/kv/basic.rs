@@ -41,14 +41,14 @@ pub enum Command<'a> {
 
 impl<'a> From<Command<'a>> for AnyCommand<'a> {
     fn from(command: Command<'a>) -> AnyCommand<'a> {
-        AnyCommand::First(command)
+        AnyCommand::Basic(command)
     }
 }
 
 impl Command<'_> {
     /// Appends the encoded command to `out`; see [`AnyCommand::encode`].
     pub fn encode(&self, out: &mut Vec<u8>) {
-        AnyCommand::First(*self).encode(out);
+        AnyCommand::Basic(*self).encode(out);
     }
 }
 
@@ -78,14 +78,14 @@ pub enum Query<'a> {
 
 impl<'a> From<Query<'a>> for AnyQuery<'a> {
     fn from(query: Query<'a>) -> AnyQuery<'a> {
-        AnyQuery::First(query)
+        AnyQuery::Basic(query)
     }
 }
 
 impl Query<'_> {
     /// Appends the encoded query to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        AnyQuery::First(*self).encode(out);
+        AnyQuery::Basic(*self).encode(out);
     }
 }
 
@@ -126,7 +126,7 @@ impl<'a> CommandView<'a> {
     /// Reads an encoded command. Any bytes give a command or an error, the same on every node; later commands are errors.
     pub fn decode(payload: &'a [u8]) -> Result<CommandView<'a>, Malformed> {
         match AnyCommandView::decode(payload)? {
-            AnyCommandView::First(command) => Ok(command),
+            AnyCommandView::Basic(command) => Ok(command),
             _ => Err(Malformed),
         }
     }
@@ -160,7 +160,7 @@ impl<'a> QueryView<'a> {
     /// Reads an encoded query; later ones are errors.
     pub fn decode(request: &'a [u8]) -> Result<QueryView<'a>, Malformed> {
         match AnyQueryView::decode(request)? {
-            AnyQueryView::First(query) => Ok(query),
+            AnyQueryView::Basic(query) => Ok(query),
             _ => Err(Malformed),
         }
     }

@@ -69,12 +69,12 @@ pub enum Condition {
 
 /// A change of one group's state, with the semantics of the Redis command named. All keys belong to the same group.
 ///
-/// All but [`AnyCommand::First`] need level 2 of the cluster, and so does whatever [`AnyCommand::encode_timed`] encodes.
+/// All but [`AnyCommand::Basic`] need level 2 of the cluster, and so does whatever [`AnyCommand::encode_timed`] encodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum AnyCommand<'a> {
     /// What the first release had.
-    First(Command<'a>),
+    Basic(Command<'a>),
     /// `SET key value` with EX, PX, EXAT, PXAT or KEEPTTL. Replies as [`Command::Set`].
     SetFor {
         /// Key.
@@ -160,7 +160,7 @@ impl AnyCommand<'_> {
     /// Appends the encoded command to `out`. The first four commands are encoded as the first release knew them: they take effect at the time
     /// that the group has come to, however long ago that was.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        self.put(if matches!(self, AnyCommand::First(_)) { UNTIMED } else { TIMED }, out);
+        self.put(if matches!(self, AnyCommand::Basic(_)) { UNTIMED } else { TIMED }, out);
     }
 
     /// Appends the encoded command to `out`, with room for the time at which it takes effect: keys that have ended by then are gone. Needs
@@ -181,15 +181,15 @@ impl AnyCommand<'_> {
             strings.iter().for_each(|string| put_string(out, string));
         };
         match *self {
-            AnyCommand::First(Command::Set { key, value, condition, get }) => {
+            AnyCommand::Basic(Command::Set { key, value, condition, get }) => {
                 out.reserve(TIMED_STRINGS_AT + 8 + key.len() + value.len());
                 begin(out, SET, set_flags(condition, get), &[key, value]);
             }
-            AnyCommand::First(Command::Delete { keys }) => begin(out, DELETE, 0, keys),
-            AnyCommand::First(Command::Increment { key, by }) => {
+            AnyCommand::Basic(Command::Delete { keys }) => begin(out, DELETE, 0, keys),
+            AnyCommand::Basic(Command::Increment { key, by }) => {
                 begin(out, INCREMENT, 0, &[key, &by.to_le_bytes()])
             }
-            AnyCommand::First(Command::SetMany { pairs }) => {
+            AnyCommand::Basic(Command::SetMany { pairs }) => {
                 begin(out, SET_MANY, 0, &[]);
                 put_pairs(out, pairs);
             }
@@ -237,7 +237,7 @@ impl AnyCommand<'_> {
 #[non_exhaustive]
 pub enum AnyCommandView<'a> {
     /// What the first release had.
-    First(CommandView<'a>),
+    Basic(CommandView<'a>),
     SetFor {
         key: &'a [u8],
         value: &'a [u8],
@@ -311,7 +311,7 @@ impl<'a> AnyCommandView<'a> {
             return Err(Malformed);
         }
         if operation == TRANSACTION {
-            let watched = Pairs::checked(Strings(strings.next().ok_or(Malformed)?))?;
+            let watched = Pairs::checked(Strings::new(strings.next().ok_or(Malformed)?))?;
             return Ok(AnyCommandView::Transaction { watched, steps: strings.checked()?.0 });
         }
         let operation = Operation::numbered(operation).ok_or(Malformed)?;
@@ -326,14 +326,14 @@ impl<'a> AnyCommandView<'a> {
             SET => {
                 let [key, value] = strings.exactly()?;
                 let (condition, get) = read_set_flags(flags)?;
-                AnyCommandView::First(CommandView::Set { key, value, condition, get })
+                AnyCommandView::Basic(CommandView::Set { key, value, condition, get })
             }
-            DELETE => AnyCommandView::First(CommandView::Delete { keys: strings.checked()?.0 }),
+            DELETE => AnyCommandView::Basic(CommandView::Delete { keys: strings.checked()?.0 }),
             INCREMENT => {
                 let [key, by] = strings.exactly()?;
-                AnyCommandView::First(CommandView::Increment { key, by: i64::from_le_bytes(number(by)?) })
+                AnyCommandView::Basic(CommandView::Increment { key, by: i64::from_le_bytes(number(by)?) })
             }
-            SET_MANY => AnyCommandView::First(CommandView::SetMany { pairs: Pairs::checked(strings)? }),
+            SET_MANY => AnyCommandView::Basic(CommandView::SetMany { pairs: Pairs::checked(strings)? }),
             SET_FOR => {
                 let [key, value, expiry] = strings.exactly()?;
                 let (condition, get) = read_set_flags(flags)?;

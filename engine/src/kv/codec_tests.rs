@@ -26,32 +26,32 @@ proptest! {
         key in string(), value in string(), condition in 0..3, get in any::<bool>(), by in any::<i64>(),
     ) {
         let condition = [Condition::Always, Condition::IfAbsent, Condition::IfPresent][condition as usize];
-        let bytes = encoded(AnyCommand::First(Command::Set { key: &key, value: &value, condition, get }));
-        let set = AnyCommandView::First(CommandView::Set { key: &key, value: &value, condition, get });
+        let bytes = encoded(AnyCommand::Basic(Command::Set { key: &key, value: &value, condition, get }));
+        let set = AnyCommandView::Basic(CommandView::Set { key: &key, value: &value, condition, get });
         prop_assert_eq!(AnyCommandView::decode(&bytes), Ok(set));
-        let bytes = encoded(AnyCommand::First(Command::Increment { key: &key, by }));
-        prop_assert_eq!(AnyCommandView::decode(&bytes), Ok(AnyCommandView::First(CommandView::Increment { key: &key, by })));
-        let bytes = asked(AnyQuery::First(Query::Get { key: &key }));
-        prop_assert_eq!(AnyQueryView::decode(&bytes), Ok(AnyQueryView::First(QueryView::Get { key: &key })));
+        let bytes = encoded(AnyCommand::Basic(Command::Increment { key: &key, by }));
+        prop_assert_eq!(AnyCommandView::decode(&bytes), Ok(AnyCommandView::Basic(CommandView::Increment { key: &key, by })));
+        let bytes = asked(AnyQuery::Basic(Query::Get { key: &key }));
+        prop_assert_eq!(AnyQueryView::decode(&bytes), Ok(AnyQueryView::Basic(QueryView::Get { key: &key })));
     }
 
     #[test]
     fn lists_are_read_back(strings in vec(string(), 0..6)) {
         let keys: Vec<&[u8]> = strings.iter().map(|s| &s[..]).collect();
-        let bytes = encoded(AnyCommand::First(Command::Delete { keys: &keys }));
+        let bytes = encoded(AnyCommand::Basic(Command::Delete { keys: &keys }));
         match AnyCommandView::decode(&bytes) {
-            Ok(AnyCommandView::First(CommandView::Delete { keys: read })) => prop_assert_eq!(&read.collect::<Vec<_>>(), &keys),
+            Ok(AnyCommandView::Basic(CommandView::Delete { keys: read })) => prop_assert_eq!(&read.collect::<Vec<_>>(), &keys),
             other => prop_assert!(false, "{other:?}"),
         }
         let pairs: Vec<(&[u8], &[u8])> = keys.iter().map(|key| (*key, &b"v"[..])).collect();
-        let bytes = encoded(AnyCommand::First(Command::SetMany { pairs: &pairs }));
+        let bytes = encoded(AnyCommand::Basic(Command::SetMany { pairs: &pairs }));
         match AnyCommandView::decode(&bytes) {
-            Ok(AnyCommandView::First(CommandView::SetMany { pairs: read })) => prop_assert_eq!(&read.collect::<Vec<_>>(), &pairs),
+            Ok(AnyCommandView::Basic(CommandView::SetMany { pairs: read })) => prop_assert_eq!(&read.collect::<Vec<_>>(), &pairs),
             other => prop_assert!(false, "{other:?}"),
         }
-        for query in [AnyQuery::First(Query::GetMany { keys: &keys }), AnyQuery::First(Query::Exists { keys: &keys })] {
+        for query in [AnyQuery::Basic(Query::GetMany { keys: &keys }), AnyQuery::Basic(Query::Exists { keys: &keys })] {
             match AnyQueryView::decode(&asked(query)) {
-                Ok(AnyQueryView::First(QueryView::GetMany { keys: read }) | AnyQueryView::First(QueryView::Exists { keys: read })) => {
+                Ok(AnyQueryView::Basic(QueryView::GetMany { keys: read }) | AnyQueryView::Basic(QueryView::Exists { keys: read })) => {
                     prop_assert_eq!(&read.collect::<Vec<_>>(), &keys);
                 }
                 other => prop_assert!(false, "{other:?}"),
@@ -71,7 +71,7 @@ proptest! {
     #[test]
     fn cut_and_padded_commands_are_errors(key in string(), value in string(), cut in 0..10_usize) {
         let (condition, get) = (Condition::Always, false);
-        let mut bytes = encoded(AnyCommand::First(Command::Set { key: &key, value: &value, condition, get }));
+        let mut bytes = encoded(AnyCommand::Basic(Command::Set { key: &key, value: &value, condition, get }));
         bytes.push(0);
         prop_assert_eq!(AnyCommandView::decode(&bytes), Err(Malformed));
         bytes.truncate(bytes.len() - 2 - cut);
@@ -82,12 +82,12 @@ proptest! {
 #[test]
 fn the_count_query_has_no_strings() {
     assert_eq!(
-        AnyQueryView::decode(&asked(AnyQuery::First(Query::Count))),
-        Ok(AnyQueryView::First(QueryView::Count))
+        AnyQueryView::decode(&asked(AnyQuery::Basic(Query::Count))),
+        Ok(AnyQueryView::Basic(QueryView::Count))
     );
     assert_eq!(
-        AnyQueryView::decode(&asked(AnyQuery::First(Query::Digest))),
-        Ok(AnyQueryView::First(QueryView::Digest))
+        AnyQueryView::decode(&asked(AnyQuery::Basic(Query::Digest))),
+        Ok(AnyQueryView::Basic(QueryView::Digest))
     );
     assert_eq!(AnyQueryView::decode(&[1, 35, 0, 0]), Err(Malformed));
 }
@@ -98,10 +98,10 @@ fn commands_with_room_for_the_time_are_read_back_and_the_first_release_knows_onl
     let (condition, pairs) = (Condition::IfAbsent, &[(key, value)][..]);
     let if_later = ExpireIf { later: true, ends: true, ..ExpireIf::default() };
     let commands = [
-        AnyCommand::First(Command::Set { key, value, condition, get: true }),
-        AnyCommand::First(Command::Delete { keys: &[key] }),
-        AnyCommand::First(Command::Increment { key, by: -1 }),
-        AnyCommand::First(Command::SetMany { pairs }),
+        AnyCommand::Basic(Command::Set { key, value, condition, get: true }),
+        AnyCommand::Basic(Command::Delete { keys: &[key] }),
+        AnyCommand::Basic(Command::Increment { key, by: -1 }),
+        AnyCommand::Basic(Command::SetMany { pairs }),
         AnyCommand::SetFor { key, value, condition, get: false, expiry },
         AnyCommand::Expire { key, expiry: Expiry::At(i64::MAX), condition: if_later },
         AnyCommand::GetExpire { key, expiry: Expiry::Never },

@@ -113,7 +113,7 @@ mod tests {
         draft.command(&[b"list"], &steps[0], &mut reply);
         assert_eq!(Reply::decode(&reply), Ok(Reply::Integer(2)));
         draft.command(&[b"text"], &steps[1], &mut Vec::new());
-        AnyQuery::First(Query::Get { key: b"text" }).encode(&mut request);
+        AnyQuery::Basic(Query::Get { key: b"text" }).encode(&mut request);
         reply.clear();
         draft.query(&[b"text"], &request, &mut reply);
         assert_eq!(Reply::decode(&reply), Ok(Reply::Value(b"v")));

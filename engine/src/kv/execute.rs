@@ -1,7 +1,5 @@
 //! What each command does to the keys of a group.
 
-use std::io::Write;
-
 use super::basic::CommandView;
 use super::codec::{AnyCommandView, Condition};
 use super::decimal::{DECIMAL_BYTES_MAX, Decimal, Digits, decimal, integer};
@@ -20,7 +18,7 @@ impl Table {
     /// Executes a command, all but FLUSHALL, and appends the reply.
     pub(super) fn execute(&mut self, command: AnyCommandView<'_>, reply: &mut Vec<u8>) {
         let answer = match command {
-            AnyCommandView::First(CommandView::Set { key, value, condition, get }) => {
+            AnyCommandView::Basic(CommandView::Set { key, value, condition, get }) => {
                 return self.set((key, value), condition, get, Expiry::Never, reply);
             }
             AnyCommandView::SetFor { key, value, condition, get, expiry } => {
@@ -37,11 +35,11 @@ impl Table {
                 let sum = &mut Vec::new();
                 return self.increment_decimal(key, by, sum).encode(reply);
             }
-            AnyCommandView::First(CommandView::Delete { keys }) => {
+            AnyCommandView::Basic(CommandView::Delete { keys }) => {
                 Reply::Integer(keys.filter(|key| self.remove(key)).count() as i64)
             }
-            AnyCommandView::First(CommandView::Increment { key, by }) => self.increment(key, by),
-            AnyCommandView::First(CommandView::SetMany { pairs }) => self.set_many(pairs),
+            AnyCommandView::Basic(CommandView::Increment { key, by }) => self.increment(key, by),
+            AnyCommandView::Basic(CommandView::SetMany { pairs }) => self.set_many(pairs),
             AnyCommandView::SetManyIfAbsent { pairs } => {
                 let is_free = pairs.clone().all(|(key, _)| self.find(key).is_none());
                 if is_free {

@@ -25,7 +25,7 @@ const CALL: u8 = 43;
 #[non_exhaustive]
 pub enum AnyQuery<'a> {
     /// What the first release had.
-    First(Query<'a>),
+    Basic(Query<'a>),
     /// PEXPIRETIME key. Replies with the moment, in milliseconds since 1970; -1 if the key never ends, -2 if there is none.
     End {
         /// Key.
@@ -75,9 +75,9 @@ impl AnyQuery<'_> {
     /// Appends the encoded query to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let operation = match self {
-            AnyQuery::First(Query::Get { .. }) => GET,
-            AnyQuery::First(Query::GetMany { .. }) => GET_MANY,
-            AnyQuery::First(Query::Exists { .. }) => EXISTS,
+            AnyQuery::Basic(Query::Get { .. }) => GET,
+            AnyQuery::Basic(Query::GetMany { .. }) => GET_MANY,
+            AnyQuery::Basic(Query::Exists { .. }) => EXISTS,
             AnyQuery::End { .. } => END,
             AnyQuery::TimeLeft { .. } => TIME_LEFT,
             AnyQuery::Scan { .. } => SCAN,
@@ -85,17 +85,17 @@ impl AnyQuery<'_> {
             AnyQuery::Versions { .. } => VERSIONS,
             AnyQuery::Memory { .. } => MEMORY,
             AnyQuery::Call { .. } => CALL,
-            AnyQuery::First(Query::Count) => COUNT,
-            AnyQuery::First(Query::Digest) => DIGEST,
+            AnyQuery::Basic(Query::Count) => COUNT,
+            AnyQuery::Basic(Query::Digest) => DIGEST,
         };
         out.extend_from_slice(&[VERSION, operation, 0]);
         match *self {
-            AnyQuery::First(Query::Get { key })
+            AnyQuery::Basic(Query::Get { key })
             | AnyQuery::End { key }
             | AnyQuery::TimeLeft { key }
             | AnyQuery::Type { key }
             | AnyQuery::Memory { key } => put_string(out, key),
-            AnyQuery::First(Query::GetMany { keys } | Query::Exists { keys })
+            AnyQuery::Basic(Query::GetMany { keys } | Query::Exists { keys })
             | AnyQuery::Versions { keys } => {
                 keys.iter().for_each(|key| put_string(out, key));
             }
@@ -108,7 +108,7 @@ impl AnyQuery<'_> {
                 put_string(out, pattern);
                 put_string(out, type_name);
             }
-            AnyQuery::First(Query::Count) | AnyQuery::First(Query::Digest) => {}
+            AnyQuery::Basic(Query::Count) | AnyQuery::Basic(Query::Digest) => {}
         }
     }
 }
@@ -137,7 +137,7 @@ pub(super) fn cost(request: &[u8]) -> u64 {
 #[non_exhaustive]
 pub enum AnyQueryView<'a> {
     /// What the first release had.
-    First(QueryView<'a>),
+    Basic(QueryView<'a>),
     End {
         key: &'a [u8],
     },
@@ -176,7 +176,7 @@ impl<'a> AnyQueryView<'a> {
             GET | END | TIME_LEFT | TYPE | MEMORY => {
                 let [key] = strings.exactly()?;
                 match *operation {
-                    GET => AnyQueryView::First(QueryView::Get { key }),
+                    GET => AnyQueryView::Basic(QueryView::Get { key }),
                     END => AnyQueryView::End { key },
                     TYPE => AnyQueryView::Type { key },
                     MEMORY => AnyQueryView::Memory { key },
@@ -189,8 +189,8 @@ impl<'a> AnyQueryView<'a> {
                 let operation = Operation::numbered(number).filter(|operation| !operation.is_write());
                 AnyQueryView::Call { operation: operation.ok_or(Malformed)?, arguments: strings.checked()?.0 }
             }
-            GET_MANY => AnyQueryView::First(QueryView::GetMany { keys: strings.checked()?.0 }),
-            EXISTS => AnyQueryView::First(QueryView::Exists { keys: strings.checked()?.0 }),
+            GET_MANY => AnyQueryView::Basic(QueryView::GetMany { keys: strings.checked()?.0 }),
+            EXISTS => AnyQueryView::Basic(QueryView::Exists { keys: strings.checked()?.0 }),
             SCAN => {
                 let [place, pattern, type_name] = strings.exactly()?;
                 let place = u64::from_le_bytes(number(place)?);
@@ -199,9 +199,9 @@ impl<'a> AnyQueryView<'a> {
             COUNT | DIGEST => {
                 let [] = strings.exactly()?;
                 if *operation == COUNT {
-                    AnyQueryView::First(QueryView::Count)
+                    AnyQueryView::Basic(QueryView::Count)
                 } else {
-                    AnyQueryView::First(QueryView::Digest)
+                    AnyQueryView::Basic(QueryView::Digest)
                 }
             }
             _ => return Err(Malformed),

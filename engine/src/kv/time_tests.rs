@@ -83,15 +83,15 @@ fn a_key_is_gone_once_an_entry_has_brought_its_end() {
     assert_eq!(ask(&m, 1_200, AnyQuery::TimeLeft { key: b"lock" }), (300, false));
     assert_eq!(ask(&m, 1_200, AnyQuery::End { key: b"lock" }), (1_500, false));
     // Somebody whose clock is ahead asks: the answer needs the time to be brought.
-    assert_eq!(ask(&m, 1_500, AnyQuery::First(Query::Exists { keys: &[b"lock"] })), (0, true));
-    assert_eq!(ask(&m, 0, AnyQuery::First(Query::Exists { keys: &[b"lock"] })), (1, false));
+    assert_eq!(ask(&m, 1_500, AnyQuery::Basic(Query::Exists { keys: &[b"lock"] })), (0, true));
+    assert_eq!(ask(&m, 0, AnyQuery::Basic(Query::Exists { keys: &[b"lock"] })), (1, false));
     assert_eq!(m.next_end(None), Some((1_500, 0)));
     // A slower leader goes back in time, and the state does not.
-    check(&mut m, 1_500, AnyCommand::First(Command::Increment { key: b"n", by: 1 }), Reply::Integer(1));
+    check(&mut m, 1_500, AnyCommand::Basic(Command::Increment { key: b"n", by: 1 }), Reply::Integer(1));
     check(
         &mut m,
         1_100,
-        AnyCommand::First(Command::Set {
+        AnyCommand::Basic(Command::Set {
             key: b"lock",
             value: b"b",
             condition: Condition::IfPresent,
@@ -99,7 +99,7 @@ fn a_key_is_gone_once_an_entry_has_brought_its_end() {
         }),
         Reply::Nil,
     );
-    assert_eq!(ask(&m, 1_100, AnyQuery::First(Query::Exists { keys: &[b"lock"] })), (0, false));
+    assert_eq!(ask(&m, 1_100, AnyQuery::Basic(Query::Exists { keys: &[b"lock"] })), (0, false));
     assert_eq!(m.next_end(None), None);
     // Relative times count from the latest.
     check(&mut m, 1_100, set(b"lock", b"c", Expiry::After(10)), OK);
@@ -114,7 +114,7 @@ fn commands_keep_set_and_remove_ends_as_in_redis() {
     let end = |m: &KvMachine| ask(m, 0, AnyQuery::End { key: b"k" }).0;
     check(&mut m, 100, expire(Expiry::After(5), always), number(0));
     check(&mut m, 100, set(b"k", b"1", Expiry::At(900)), OK);
-    check(&mut m, 100, AnyCommand::First(Command::Increment { key: b"k", by: 4 }), number(5));
+    check(&mut m, 100, AnyCommand::Basic(Command::Increment { key: b"k", by: 4 }), number(5));
     check(&mut m, 100, AnyCommand::Append { key: b"k", value: b"0" }, number(2));
     check(&mut m, 100, AnyCommand::SetRange { key: b"k", offset: 3, value: b"x" }, number(4));
     check(&mut m, 100, set(b"k", b"2.5", Expiry::Keep), OK);
@@ -136,7 +136,7 @@ fn commands_keep_set_and_remove_ends_as_in_redis() {
     check(
         &mut m,
         100,
-        AnyCommand::First(Command::Set { key: b"k", value: b"v", condition: Condition::Always, get: false }),
+        AnyCommand::Basic(Command::Set { key: b"k", value: b"v", condition: Condition::Always, get: false }),
         OK,
     );
     assert_eq!(end(&m), -1);
@@ -321,7 +321,7 @@ impl Model {
                     check(
                         m,
                         time,
-                        AnyCommand::First(Command::Delete { keys: &[key] }),
+                        AnyCommand::Basic(Command::Delete { keys: &[key] }),
                         Reply::Integer(was_there.into()),
                     )
                 });
@@ -331,14 +331,14 @@ impl Model {
                 let expected = if is_new { Reply::Integer(1) } else { Reply::Failed(Failure::NotAnInteger) };
                 if is_new {
                     run(key, &|key, m| {
-                        check(m, time, AnyCommand::First(Command::Increment { key, by: 1 }), expected.clone())
+                        check(m, time, AnyCommand::Basic(Command::Increment { key, by: 1 }), expected.clone())
                     });
                     // No number stays, so that each is new.
                     run(key, &|key, m| check(m, time, set(key, b"v", Expiry::Never), OK));
                     self.keys.insert(key, (b"v".to_vec(), NEVER));
                 } else {
                     run(key, &|key, m| {
-                        check(m, time, AnyCommand::First(Command::Increment { key, by: 1 }), expected.clone())
+                        check(m, time, AnyCommand::Basic(Command::Increment { key, by: 1 }), expected.clone())
                     });
                 }
             }

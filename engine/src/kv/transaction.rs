@@ -23,7 +23,7 @@ fn is_the_same_everywhere(query: &AnyQueryView<'_>) -> bool {
         query,
         AnyQueryView::Memory { .. }
             | AnyQueryView::Scan { .. }
-            | AnyQueryView::First(QueryView::Count | QueryView::Digest)
+            | AnyQueryView::Basic(QueryView::Count | QueryView::Digest)
     );
     !is_local
 }

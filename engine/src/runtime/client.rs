@@ -18,7 +18,7 @@ use crate::mesh::{Kind, SessionKind};
 
 use super::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
 use super::clock;
-use super::core_task::{CoreContext, LocalCore};
+use super::core_task::{LocalCore, TaskContext};
 use super::inbox::InboxItem;
 use super::meter::Reading;
 use super::port::PortState;
@@ -46,7 +46,7 @@ impl CoreClient {
         CoreClient { core }
     }
 
-    fn base(&self) -> &CoreContext {
+    fn base(&self) -> &TaskContext {
         self.core.base()
     }
 

@@ -30,7 +30,7 @@ use super::shared::{Node, count};
 use super::tasks::TaskSet;
 
 /// The part of a core's surroundings that does not depend on the state machine.
-pub(crate) struct CoreContext {
+pub(crate) struct TaskContext {
     pub(crate) node: Arc<Node>,
     pub(crate) id: CoreId,
     pub(crate) tasks: Rc<TaskSet>,
@@ -44,7 +44,7 @@ pub(crate) struct CoreContext {
 
 /// What a [`super::CoreClient`] sees of its core.
 pub(crate) trait LocalCore {
-    fn base(&self) -> &CoreContext;
+    fn base(&self) -> &TaskContext;
     /// A request to a group of this core.
     fn request(&self, event: Event<'_>) -> Result<(), Error>;
     /// `None` if the core is gone.
@@ -56,7 +56,7 @@ pub(crate) trait LocalCore {
 }
 
 pub(crate) struct CoreTask<M: StateMachine> {
-    pub(crate) base: CoreContext,
+    pub(crate) base: TaskContext,
     /// `None` once the core is closed or gave up.
     core: RefCell<Option<Core<RingDisk, M>>>,
     now: Cell<Moment>,
@@ -117,7 +117,7 @@ impl<M: StateMachine> CoreTask<M> {
         };
         let mesh = Mesh::new(node.settings.cores, limits, embedded_port, || core.add_port());
         Rc::new(CoreTask {
-            base: CoreContext {
+            base: TaskContext {
                 node,
                 id,
                 tasks: Rc::default(),
@@ -398,7 +398,7 @@ impl<M: StateMachine> CoreTask<M> {
 }
 
 impl<M: StateMachine> LocalCore for CoreTask<M> {
-    fn base(&self) -> &CoreContext {
+    fn base(&self) -> &TaskContext {
         &self.base
     }
 

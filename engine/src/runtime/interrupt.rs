@@ -61,3 +61,27 @@ fn handle_signal() {
         }
     });
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn a_thread_that_sleeps_in_a_system_call_with_nothing_to_wait_for_is_woken() {
+        let sleeper = Arc::new(ExecutorThread::default());
+        let asleep = Arc::clone(&sleeper);
+        let thread = std::thread::spawn(move || {
+            let _asleep = asleep.begin();
+            rustix::event::poll(&mut [], None).map(|_| ())
+        });
+        // It may be hit before it sleeps.
+        while !thread.is_finished() {
+            sleeper.interrupt();
+            std::thread::yield_now();
+        }
+        assert_eq!(thread.join().ok(), Some(Err(rustix::io::Errno::INTR)));
+        assert!(!sleeper.interrupt(), "nobody is there any more");
+    }
+}

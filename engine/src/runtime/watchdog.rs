@@ -68,25 +68,3 @@ impl Drop for Watchdog {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_thread_that_sleeps_in_a_system_call_with_nothing_to_wait_for_is_woken() {
-        let thread = Arc::new(ExecutorThread::default());
-        let asleep = Arc::clone(&thread);
-        let thread = std::thread::spawn(move || {
-            let _registration = asleep.begin();
-            rustix::event::poll(&mut [], None).map(|_| ())
-        });
-        // It may be hit before it sleeps.
-        while !thread.is_finished() {
-            thread.interrupt();
-            std::thread::yield_now();
-        }
-        assert_eq!(thread.join().ok(), Some(Err(rustix::io::Errno::INTR)));
-        assert!(!thread.interrupt(), "nobody is there any more");
-    }
-}

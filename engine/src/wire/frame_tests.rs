@@ -2,9 +2,11 @@ use logdrive_shard::{LogIndex, NodeId, Term};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::*;
 use crate::snapshot::SnapshotId;
+use crate::wire::records::NUMBER_LIMIT;
 use crate::wire::{FrameError, FrameView, RelayWord, SnapshotRelay, SnapshotVerdict, VERSION_MAX, frame_len};
+
+use super::*;
 
 /// Any message of a frame.
 #[derive(Clone, Debug, PartialEq)]
@@ -376,6 +378,52 @@ fn the_last_pulse_counts() {
     let mut out = Vec::new();
     builder.finish(1, VERSION_MAX, &mut out);
     assert_eq!(FrameView::parse(&out, VERSION_MAX).unwrap().pulse(), Some(pulse(2)));
+}
+
+const FLAGGED_PULSE: Pulse = Pulse {
+    seq: 2,
+    echo: 1,
+    healthy: true,
+    full: true,
+    drained: true,
+    support_epoch: 1,
+    promise_ms: 7,
+    durable_end: 4096,
+};
+const PULSE_TIME: u64 = 1_700_000_000_000;
+const ECHO_DELAY: std::time::Duration = std::time::Duration::from_micros(10 * ECHO_DELAY_STEP_US);
+
+/// A frame whose pulse was given everything that the flags word can carry.
+fn frame_with_all_pulse_flags(version: u16) -> Vec<u8> {
+    let mut builder = FrameBuilder::new();
+    builder.pulse(FLAGGED_PULSE);
+    builder.pulse_is_behind(true);
+    builder.pulse_time(PULSE_TIME);
+    builder.pulse_echo_delay(ECHO_DELAY);
+    let mut out = Vec::new();
+    builder.finish(1, version, &mut out);
+    out
+}
+
+#[test]
+fn newer_pulse_flags_are_masked_only_for_version_2_peers() {
+    for version in 2..=VERSION_MAX {
+        let bytes = frame_with_all_pulse_flags(version);
+        let frame = FrameView::parse(&bytes, version).unwrap();
+        assert_eq!(frame.pulse(), Some(FLAGGED_PULSE), "version {version}");
+        let found = (frame.pulse_is_behind(), frame.pulse_time(), frame.pulse_echo_delay());
+        let expected = if version == 2 { (false, 0, None) } else { (true, PULSE_TIME, Some(ECHO_DELAY)) };
+        assert_eq!(found, expected, "version {version}");
+    }
+}
+
+#[test]
+fn a_version_2_frame_with_newer_pulse_flags_is_refused() {
+    let mut bytes = frame_with_all_pulse_flags(3);
+    bytes[8..10].copy_from_slice(&2_u16.to_le_bytes());
+    reseal(&mut bytes);
+    let error = FrameView::parse(&bytes, 2).unwrap_err();
+    assert!(matches!(error, FrameError::Malformed { what } if what.contains("pulse")), "{error}");
 }
 
 #[test]

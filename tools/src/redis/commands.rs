@@ -83,7 +83,7 @@ impl Connection {
                     context,
                     now,
                     slot_of(key),
-                    EngineRequest::Read(AnyQuery::First(Query::Get { key })),
+                    EngineRequest::Read(AnyQuery::Basic(Query::Get { key })),
                 );
             }
             Id::Set => self.set(context, now, arguments),
@@ -98,7 +98,7 @@ impl Connection {
                     context,
                     now,
                     slot_of(key),
-                    EngineRequest::Read(AnyQuery::First(Query::Get { key })),
+                    EngineRequest::Read(AnyQuery::Basic(Query::Get { key })),
                     ReplyShape::Length,
                 );
             }

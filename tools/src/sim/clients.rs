@@ -202,12 +202,12 @@ impl World {
                 AnyCommand::SetFor { key, value, condition, get, expiry: Expiry::After(expiry) }
             }
             KeyAction::Set(_) | KeyAction::Lock(_) => {
-                AnyCommand::First(Command::Set { key, value, condition, get })
+                AnyCommand::Basic(Command::Set { key, value, condition, get })
             }
-            KeyAction::Increment(by) => AnyCommand::First(Command::Increment { key, by }),
-            KeyAction::Delete => AnyCommand::First(Command::Delete { keys: &[key] }),
+            KeyAction::Increment(by) => AnyCommand::Basic(Command::Increment { key, by }),
+            KeyAction::Delete => AnyCommand::Basic(Command::Delete { keys: &[key] }),
             KeyAction::Get => {
-                AnyQuery::First(Query::Get { key }).encode(&mut out);
+                AnyQuery::Basic(Query::Get { key }).encode(&mut out);
                 return out;
             }
         };

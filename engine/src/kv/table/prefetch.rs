@@ -32,7 +32,7 @@ pub(in crate::kv) fn prefetch_keys(groups: &[Table], entries: &[ApplyEntry<'_>])
 /// The key of the commands that are short enough for the lookup to be most of their cost.
 fn key_of(payload: &[u8]) -> Option<&[u8]> {
     match AnyCommandView::decode_timed(payload).ok()?.1 {
-        AnyCommandView::First(CommandView::Set { key, .. } | CommandView::Increment { key, .. })
+        AnyCommandView::Basic(CommandView::Set { key, .. } | CommandView::Increment { key, .. })
         | AnyCommandView::SetFor { key, .. }
         | AnyCommandView::Expire { key, .. } => Some(key),
         _ => None,

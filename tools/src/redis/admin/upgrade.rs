@@ -1,6 +1,6 @@
 //! LOGDRIVE CLUSTER UPGRADE: one node raises the level of the cluster.
 
-use logdrive::runtime::{CoreClient, BlockingNode, UpgradeError};
+use logdrive::runtime::{BlockingNode, CoreClient, UpgradeError};
 use logdrive_shard::NodeId;
 use serde::Serialize;
 

@@ -126,9 +126,9 @@ impl Connection {
         let command = match expiry {
             // Nothing ends in a cluster of a lower level, so that there is nothing to keep.
             Expiry::Keep if !context.has_time() => {
-                AnyCommand::First(Command::Set { key, value, condition, get })
+                AnyCommand::Basic(Command::Set { key, value, condition, get })
             }
-            Expiry::Never => AnyCommand::First(Command::Set { key, value, condition, get }),
+            Expiry::Never => AnyCommand::Basic(Command::Set { key, value, condition, get }),
             _ if !context.has_time() => return self.needs_upgrade(context, "set with an expire time"),
             _ => AnyCommand::SetFor { key, value, condition, get, expiry },
         };
@@ -169,7 +169,7 @@ impl Connection {
             }
         }
         let operation = match ends.map(|ends| ends.expiry("getex")) {
-            None => EngineRequest::Read(AnyQuery::First(Query::Get { key })),
+            None => EngineRequest::Read(AnyQuery::Basic(Query::Get { key })),
             Some(Ok(expiry)) => EngineRequest::Write(AnyCommand::GetExpire { key, expiry }),
             Some(Err(text)) => return self.error(context, text),
         };

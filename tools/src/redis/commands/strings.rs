@@ -30,7 +30,7 @@ impl Connection {
             Id::SetNx => (Condition::IfAbsent, false, ReplyShape::WasSet),
             _ => (Condition::Always, true, ReplyShape::Plain),
         };
-        let operation = EngineRequest::Write(AnyCommand::First(Command::Set { key, value, condition, get }));
+        let operation = EngineRequest::Write(AnyCommand::Basic(Command::Set { key, value, condition, get }));
         self.submit_as(context, now, slot_of(key), operation, shape);
     }
 
@@ -48,7 +48,7 @@ impl Connection {
             context,
             now,
             slot_of(key),
-            EngineRequest::Read(AnyQuery::First(Query::Get { key })),
+            EngineRequest::Read(AnyQuery::Basic(Query::Get { key })),
             ReplyShape::Range(from, to),
         );
     }
@@ -86,7 +86,7 @@ impl Connection {
             context,
             now,
             slot_of(key),
-            EngineRequest::Read(AnyQuery::First(Query::Exists { keys: &[key] })),
+            EngineRequest::Read(AnyQuery::Basic(Query::Exists { keys: &[key] })),
             shape,
         );
     }
@@ -116,7 +116,7 @@ impl Connection {
                 context,
                 now,
                 slot_of(key),
-                EngineRequest::Write(AnyCommand::First(Command::Increment { key, by })),
+                EngineRequest::Write(AnyCommand::Basic(Command::Increment { key, by })),
             ),
             None => self.error(context, NOT_AN_INTEGER),
         }
@@ -142,9 +142,9 @@ impl Connection {
             &heap
         };
         let operation = match id {
-            Id::Del => EngineRequest::Write(AnyCommand::First(Command::Delete { keys })),
-            Id::Exists => EngineRequest::Read(AnyQuery::First(Query::Exists { keys })),
-            _ => EngineRequest::Read(AnyQuery::First(Query::GetMany { keys })),
+            Id::Del => EngineRequest::Write(AnyCommand::Basic(Command::Delete { keys })),
+            Id::Exists => EngineRequest::Read(AnyQuery::Basic(Query::Exists { keys })),
+            _ => EngineRequest::Read(AnyQuery::Basic(Query::GetMany { keys })),
         };
         self.submit(context, now, slot, operation);
     }
@@ -164,7 +164,7 @@ impl Connection {
         let keys = arguments.from(1).step_by(2);
         let pairs: Vec<(&[u8], &[u8])> = keys.zip(arguments.from(2).step_by(2)).collect();
         let command = match command.id {
-            Id::MSet => AnyCommand::First(Command::SetMany { pairs: &pairs }),
+            Id::MSet => AnyCommand::Basic(Command::SetMany { pairs: &pairs }),
             _ => AnyCommand::SetManyIfAbsent { pairs: &pairs },
         };
         self.submit(context, now, slot, EngineRequest::Write(command));

@@ -103,7 +103,7 @@ impl Connection {
                 self.await_groups(context, groups);
             }
             BarrierKind::Digest(group) => {
-                self.start_counting(context, seq, AnyQuery::First(Query::Digest), [group].into_iter())
+                self.start_counting(context, seq, AnyQuery::Basic(Query::Digest), [group].into_iter())
             }
             BarrierKind::Info(sections) if sections.need_keys() => self.count_keys(context, seq),
             BarrierKind::Info(_) => self.want_status(context, seq),
@@ -187,7 +187,7 @@ impl Connection {
     /// Asks every group led here how many keys it has.
     fn count_keys<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq) {
         let led: Vec<GroupId> = context.topology.groups().filter(|group| context.leads(*group)).collect();
-        self.start_counting(context, seq, AnyQuery::First(Query::Count), led.into_iter());
+        self.start_counting(context, seq, AnyQuery::Basic(Query::Count), led.into_iter());
     }
 
     /// Asks these groups for a number, from the state as it is here.

@@ -53,12 +53,12 @@ impl EngineRequest<'_> {
     /// Values the reply will have.
     fn values(&self) -> u32 {
         match self {
-            EngineRequest::Read(AnyQuery::First(Query::Get { .. })) => 1,
-            EngineRequest::Read(AnyQuery::First(Query::GetMany { keys })) => keys.len() as u32,
+            EngineRequest::Read(AnyQuery::Basic(Query::Get { .. })) => 1,
+            EngineRequest::Read(AnyQuery::Basic(Query::GetMany { keys })) => keys.len() as u32,
             EngineRequest::Write(
                 AnyCommand::GetExpire { .. }
                 | AnyCommand::GetDelete { .. }
-                | AnyCommand::First(Command::Set { get: true, .. })
+                | AnyCommand::Basic(Command::Set { get: true, .. })
                 | AnyCommand::SetFor { get: true, .. },
             ) => 1,
             EngineRequest::Read(AnyQuery::Call { .. }) | EngineRequest::Write(AnyCommand::Call { .. }) => 1,
