@@ -1,4 +1,4 @@
-//! Seeds are run until they have reached what a test is about.
+//! A helper that runs seeds until the required faults and paths are covered.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! The fault atlas at work: blocks of one node may be damaged in any way, and nothing is lost by it.
+//! Any damage confined to one node's blocks loses no data.
 
 #![allow(clippy::unwrap_used, reason = "the helpers of tests fail the test")]
 
@@ -14,7 +14,7 @@ use logdrive_tools::sim::trace::Trace;
 use logdrive_tools::sim::traps::Trap;
 use logdrive_tools::sim::world::World;
 
-/// Three nodes with two cores and a few groups, busy clients, no faults but those that a test strikes. What `play` does is checked as any run.
+/// Runs `play` with all checks on three busy two-core nodes, with no faults except those that it applies.
 fn play(seed: u64, play: impl FnOnce(&mut World) -> CheckResult) {
     let mut plan = Plan { only: Some("none".parse().unwrap()), ..Plan::new(Profile::Disk, seed) };
     for (size, value) in [(Size::Groups, 6), (Size::Clients, 40)] {
@@ -40,7 +40,7 @@ fn rot(world: &mut World, node: u32, place: u32, what: Rot) -> CheckResult {
     Ok(())
 }
 
-/// Runs until the logs of all nodes are long enough to be damaged, and until a node holds damage.
+/// Keeps trying to damage a node until its log is long enough for that to succeed.
 fn damage(world: &mut World, node: u32, what: Rot) -> CheckResult {
     for place in 1..400 {
         world.run_for(100 * MILLISECOND)?;
@@ -65,7 +65,7 @@ fn start_again(world: &mut World, node: usize, how: Stop) -> CheckResult {
 fn blocks_of_one_node_are_damaged_at_a_time_and_of_another_one_when_that_is_settled() {
     play(5, |world| {
         damage(world, 0, Rot::Garbage { sector: 1, seed: 7 })?;
-        // Its neighbours keep their copies, whatever strikes.
+        // The other nodes are now protected from damage.
         for place in 0..40 {
             rot(world, 1, place, Rot::Unreadable)?;
             world.apply_fault(Fault {
@@ -95,7 +95,7 @@ fn every_kind_of_damage_is_made_up_for_by_the_other_members() {
         Rot::Unreadable,
     ];
     for (seed, what) in kinds.into_iter().enumerate() {
-        // Not those of heavy runs, in which nothing may be damaged.
+        // Avoid heavy seeds, which allow no damage.
         play([28, 21, 22, 23, 24, 25, 26][seed], |world| {
             damage(world, 2, what)?;
             world.run_for(SECOND)?;
@@ -118,8 +118,8 @@ fn a_disk_that_is_gone_ends_its_node_and_comes_back() {
     });
 }
 
-/// Reads fail while the scrubber repairs a header and looks at it again: it gives the disk up, and rightly so. Nobody can demand that such a node
-/// comes to rest, until its operator has done what it says.
+/// Reads fail while the scrubber verifies a repaired header, so it rightly declares the disk failing. The
+/// node need not converge until its operator restarts it.
 #[test]
 fn a_node_that_gave_up_its_disk_is_started_anew_when_troubles_end() {
     let has_given_up =

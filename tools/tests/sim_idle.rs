@@ -1,4 +1,4 @@
-//! A cluster that nobody asks anything does not grow: what is allocated after a while of simulated time is all that is ever allocated.
+//! An idle cluster's memory use stops growing after warm-up.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -40,7 +40,7 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static COUNTING: Counting = Counting;
 
-/// Bytes of a run that may come and go: buffers that are kept for their size.
+/// Tolerance for buffers that keep their capacity.
 const SLACK: i64 = 64 << 10;
 
 #[test]

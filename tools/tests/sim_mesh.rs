@@ -12,7 +12,7 @@ use logdrive_tools::sim::shape::Shape;
 use logdrive_tools::sim::trace::Trace;
 use logdrive_tools::sim::world::World;
 
-/// What must be met; a run of which one is missing tests less than it seems to.
+/// Paths that the seeds below must reach.
 const PATHS: [&str; 6] = [
     "mesh: requests",
     "mesh: answers",
@@ -31,7 +31,7 @@ fn requests_cross_the_mesh_whatever_strikes_and_every_path_of_it_is_reached() {
     cover(40..64, plan, &PATHS);
 }
 
-/// A world of three nodes with three cores each under load, in which nothing goes wrong by itself.
+/// Three three-core nodes under load, with no scheduled faults.
 fn world(seed: u64, mesh: Limits) -> World {
     let plan = Plan {
         nodes: 3,

@@ -1,4 +1,4 @@
-//! What the simulator tells of a run that breaks, and how it makes it smaller: with bugs that are planted here.
+//! Failure reports and minimisation, tested with planted bugs.
 
 #![allow(clippy::unwrap_used, reason = "the helpers of tests fail the test")]
 
@@ -18,10 +18,10 @@ use logdrive_tools::sim::run::{Outcome, run_observed};
 use logdrive_tools::sim::summary::Summary;
 use logdrive_tools::sim::world::World;
 
-/// Faults that struck.
+/// The faults applied so far.
 type Struck = Rc<RefCell<Vec<Fault>>>;
 
-/// Breaks when two faults have struck, in whatever order.
+/// Fails once two given faults have been applied, in either order.
 struct Planted {
     struck: Struck,
     both: Option<[FaultId; 2]>,
@@ -50,7 +50,7 @@ impl Observer for Planted {
     }
 }
 
-/// A small run. Production code has its own tests: here only what is planted breaks.
+/// A small run in which only the planted check fails.
 fn plan() -> Plan {
     let mut plan = Plan { ticks: 6_000, ..Plan::new(Profile::Network, 11) };
     for (size, value) in [(Size::Nodes, 3), (Size::Cores, 2), (Size::Groups, 4), (Size::Clients, 3)] {
@@ -66,7 +66,7 @@ fn run_planted(plan: &Plan, both: Option<[FaultId; 2]>) -> (Outcome, Vec<Fault>)
     (outcome, struck.take())
 }
 
-/// Two faults that strike in any world, one early and one late.
+/// Two faults that apply at any cluster size, one early and one late.
 fn two_faults(plan: &Plan) -> [FaultId; 2] {
     let (_, struck) = run_planted(plan, None);
     let sure: Vec<FaultId> = struck
@@ -87,7 +87,7 @@ struct Cli {
     sim: Args,
 }
 
-/// The plan of a command line as reports print it.
+/// Parses a replay command from a report.
 fn read_command(command: &str) -> Plan {
     let words = command.split(' ').skip(1);
     let args = Cli::try_parse_from(words).unwrap_or_else(|error| panic!("{command}: {error}")).sim;
@@ -110,10 +110,10 @@ fn a_planted_bug_is_reduced_to_the_two_faults_that_it_takes() {
     assert!(steps >= 2 && small.is_complete);
     let smaller = &small.outcome.plan;
     assert!(smaller.ticks < plan.ticks, "cut to the tick that breaks");
-    // Nothing of the bug needs more than the least.
+    // The planted bug reproduces at the minimum of every size.
     assert_eq!((smaller.nodes, smaller.cores, smaller.groups, smaller.clients), (1, 1, 1, 0));
 
-    // Both commands that are printed are this run: with the numbers of the faults, and with their list in a file.
+    // Both printed commands replay this run: one by fault numbers, one from a file.
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("two.faults");
     FaultList::write(&path, "two faults", &small.outcome.faults).unwrap();
@@ -176,7 +176,7 @@ fn a_summary_marks_what_never_struck_and_what_was_never_reached() {
     let line = |name: &str| table.lines().find(|line| line.trim_start().starts_with(name)).unwrap();
     assert!(line("blackout").ends_with("1 of 1"), "{table}");
     assert!(line("disk wiped").contains("0 of 1   <- NEVER STRUCK"), "{table}");
-    assert!(line("in no list:").contains("partition"), "{table}");
+    assert!(line("not scheduled:").contains("partition"), "{table}");
     assert!(line("logs poisoned").contains("<- NEVER REACHED"), "{table}");
     assert!(!line("starts").contains("NEVER"), "{table}");
     let json = summary.json(1.0);

@@ -1,4 +1,4 @@
-//! Seeds of all profiles run clean, and what they are made of is not nothing.
+//! Seeds of all profiles pass and inject a variety of faults.
 
 use std::collections::BTreeSet;
 
@@ -7,18 +7,19 @@ use logdrive_tools::sim::plan::{Plan, Profile};
 
 fn number(name: &str, default: u64) -> u64 {
     match std::env::var(name) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name} is no number: {text}")),
+        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text}")),
         Err(_) => default,
     }
 }
 
-/// `LOGDRIVE_SIM_ALL_SEEDS` says how many seeds, `LOGDRIVE_SIM_FROM` the first one, `LOGDRIVE_SIM_TICKS` how long troubles go on in each.
+/// `LOGDRIVE_SIM_ALL_SEEDS` sets the number of seeds, `LOGDRIVE_SIM_FROM` the first, and `LOGDRIVE_SIM_TICKS`
+/// the fault phase.
 #[test]
 fn seeds_of_all_profiles_run_clean() {
     let (from, seeds) = (number("LOGDRIVE_SIM_FROM", 0), number("LOGDRIVE_SIM_ALL_SEEDS", 8));
     let ticks = number("LOGDRIVE_SIM_TICKS", 3_000);
     let profile = |seed: u64| match Profile::ALL[(seed % Profile::ALL.len() as u64) as usize] {
-        // A thousand groups take longer than a test may.
+        // A thousand groups are too slow for a quick test.
         Profile::Scale if seeds < 100 => Profile::Disk,
         profile => profile,
     };

@@ -1,9 +1,9 @@
-//! Snapshots happen in simulated runs, all of their steps, and nothing is lost by it.
+//! Simulated runs reach every step of snapshotting and lose no data.
 
 use crate::sim_coverage::cover;
 use logdrive_tools::sim::plan::{Plan, Profile};
 
-/// What must be met in the seeds below; a run of which one is missing tests less than it seems to.
+/// Paths that the seeds below must reach.
 const PATHS: [&str; 8] = [
     "snapshots written",
     "logs cut",

@@ -1,5 +1,5 @@
-//! Single troubles with a known end in the simulator, over a few seeds each. When one fails it prints the seed; `LOGDRIVE_SIM_SEED`
-//! runs that one.
+//! Single-fault scenarios with known outcomes, over a few seeds each. A failure prints its seed;
+//! `LOGDRIVE_SIM_SEED` replays it.
 
 use crate::sweep::sweep;
 use logdrive::api::Error;
@@ -21,7 +21,7 @@ const PATIENCE: Nanos = 900 * MILLISECOND;
 
 type Answer = Result<LogIndex, Error>;
 
-/// Prints how to repeat a story if it ends in a panic.
+/// Prints how to replay a scenario that panics.
 struct Replay(u64);
 
 impl Drop for Replay {
@@ -64,18 +64,18 @@ fn world(plan: Plan, change: impl FnOnce(&mut Shape)) -> World {
     let checks = oracle::all(&plan);
     let mut world = World::shaped(plan, shape, Trace::new(5, None));
     checks.into_iter().for_each(|check| world.observe(check));
-    world.start().expect("all is well");
+    world.start().expect("no violation");
     world
 }
 
-/// A world at rest in which group 1 is led by the node that is returned, and no client interferes.
+/// An idle world without clients, and the leader of group 1.
 fn calm(plan: Plan) -> (World, NodeId) {
     let mut world = world(plan, |_| {});
-    world.run_for(800 * MILLISECOND).expect("all is well");
+    world.run_for(800 * MILLISECOND).expect("no violation");
     world.stop_clients();
-    world.settle(5 * SECOND).expect("all is well");
-    // Leaders that are being moved to where they belong arrive there.
-    world.run_for(500 * MILLISECOND).expect("all is well");
+    world.settle(5 * SECOND).expect("no violation");
+    // Let leader balancing finish.
+    world.run_for(500 * MILLISECOND).expect("no violation");
     let leader = world.leader_seen_by(NodeId(1), GROUP);
     (world, leader)
 }
@@ -87,7 +87,7 @@ fn place(node: NodeId) -> u32 {
 fn apply_fault(world: &mut World, what: FaultKind) {
     world
         .apply_fault(Fault { id: FaultId(u32::MAX), at: world.now(), span: 3_600 * SECOND, what })
-        .expect("all is well");
+        .expect("no violation");
 }
 
 fn ask(world: &mut World, kind: ClientOpKind, node: NodeId, limit: Nanos) -> Option<Answer> {
@@ -101,15 +101,15 @@ fn ask_group(
     node: NodeId,
     limit: Nanos,
 ) -> Option<Answer> {
-    let attempt = world.ask(kind, group, node).expect("all is well");
+    let attempt = world.ask(kind, group, node).expect("no violation");
     let end = world.now() + limit;
     while world.answer(attempt).is_none() && world.now() < end {
-        world.run_for(MILLISECOND).expect("all is well");
+        world.run_for(MILLISECOND).expect("no violation");
     }
     world.answer(attempt)
 }
 
-/// Writes at whoever is the leader, until one is acknowledged. Returns the leader and how long it took.
+/// Retries a write at the current leader until it is acknowledged. Returns the leader and the time taken.
 fn write_somewhere(world: &mut World, asking: &[NodeId], limit: Nanos) -> (NodeId, Nanos) {
     let start = world.now();
     loop {
@@ -122,17 +122,17 @@ fn write_somewhere(world: &mut World, asking: &[NodeId], limit: Nanos) -> (NodeI
             }
         }
         assert!(world.now() - start < limit, "nodes {asking:?} took no write within {limit} ns");
-        world.run_for(10 * MILLISECOND).expect("all is well");
+        world.run_for(10 * MILLISECOND).expect("no violation");
     }
 }
 
-/// Everything heals, comes to rest and takes writes.
+/// Ends all faults and checks that the groups converge and accept writes.
 fn heal(world: &mut World) {
-    world.heal().expect("all is well");
+    world.heal().expect("no violation");
     world.stop_clients();
-    world.settle(10 * SECOND).expect("all is well");
-    world.every_group_takes_a_write(5 * SECOND).expect("all is well");
-    world.settle(SECOND).expect("all is well");
+    world.settle(10 * SECOND).expect("no violation");
+    world.every_group_takes_a_write(5 * SECOND).expect("no violation");
+    world.settle(SECOND).expect("no violation");
 }
 
 fn all_but(world: &World, out: NodeId) -> Vec<NodeId> {
@@ -150,12 +150,12 @@ fn the_leader_of_a_minority_steps_down_and_the_majority_goes_on() {
             &mut world,
             FaultKind::Partition { inside, ways: CutDirection::Both, breaks: seed % 2 == 0 },
         );
-        let stranded = world.ask(ClientOpKind::Propose, GROUP, leader).expect("all is well");
-        let read = world.ask(ClientOpKind::ReadLinearizable, GROUP, leader).expect("all is well");
+        let stranded = world.ask(ClientOpKind::Propose, GROUP, leader).expect("no violation");
+        let read = world.ask(ClientOpKind::ReadLinearizable, GROUP, leader).expect("no violation");
         let (new_leader, _) = write_somewhere(&mut world, majority, PATIENCE * 4);
         assert!(majority.contains(&new_leader));
-        // The old one steps down, and waits a while for what becomes of its entries.
-        world.run_for(PATIENCE * 2).expect("all is well");
+        // The old leader steps down, then waits a while to learn the outcome of its entries.
+        world.run_for(PATIENCE * 2).expect("no violation");
 
         let ended = world.answer(stranded).expect("it was answered when the leader stepped down");
         assert!(matches!(ended, Err(Error::Indeterminate | Error::NotLeader { .. })), "{ended:?}");
@@ -178,10 +178,10 @@ fn a_power_loss_of_all_nodes_under_load_loses_nothing_acknowledged() {
     for_seeds(8, |seed| {
         let mut world = world(plan(seed, 3), |_| {});
         for round in 0..4 {
-            world.run_for((300 + (seed * 97 + round * 211) % 900) * MILLISECOND).expect("all is well");
-            // What was promised is checked against what each node comes back with.
-            (0..3).for_each(|node| world.stop_node(node, Stop::PowerLoss).expect("all is well"));
-            (0..3).for_each(|node| world.start_node(node).expect("all is well"));
+            world.run_for((300 + (seed * 97 + round * 211) % 900) * MILLISECOND).expect("no violation");
+            // The checks compare each node's recovered state with its promises.
+            (0..3).for_each(|node| world.stop_node(node, Stop::PowerLoss).expect("no violation"));
+            (0..3).for_each(|node| world.start_node(node).expect("no violation"));
         }
         heal(&mut world);
         assert!(world.reached["commands acknowledged"] > 100);
@@ -196,10 +196,10 @@ fn a_one_way_partition_does_not_stop_the_group() {
         let other = all_but(&world, leader)[0];
         let (from, to) = if seed % 2 == 0 { (leader, other) } else { (other, leader) };
         apply_fault(&mut world, FaultKind::Cut { from: place(from), to: place(to) });
-        world.run_for(PATIENCE).expect("all is well");
+        world.run_for(PATIENCE).expect("no violation");
         let leaders: Vec<NodeId> = (0..20)
             .map(|_| {
-                world.run_for(100 * MILLISECOND).expect("all is well");
+                world.run_for(100 * MILLISECOND).expect("no violation");
                 write_somewhere(&mut world, &voters, PATIENCE * 4).0
             })
             .collect();
@@ -214,11 +214,11 @@ fn a_leader_whose_disk_is_stuck_is_replaced() {
     for_seeds(8, |seed| {
         let (mut world, leader) = calm(plan(seed, 3));
         apply_fault(&mut world, FaultKind::DiskSlow { node: place(leader), up_to: 600 * SECOND });
-        let stuck = world.ask(ClientOpKind::Propose, GROUP, leader).expect("all is well");
+        let stuck = world.ask(ClientOpKind::Propose, GROUP, leader).expect("no violation");
         let others = all_but(&world, leader);
         let (new_leader, _) = write_somewhere(&mut world, &others, PATIENCE * 5);
         assert_ne!(new_leader, leader);
-        world.run_for(PATIENCE).expect("all is well");
+        world.run_for(PATIENCE).expect("no violation");
         assert!(!matches!(world.answer(stuck), Some(Ok(_))), "its own copy is not durable");
     });
 }
@@ -241,19 +241,19 @@ fn a_log_at_its_budget_refuses_writes_and_goes_on_reading() {
         let groups: Vec<GroupId> = world.groups().collect();
         let mut rounds = 0;
         while !groups.iter().all(|&group| full(&mut world, group)) {
-            world.run_for(200 * MILLISECOND).expect("all is well");
+            world.run_for(200 * MILLISECOND).expect("no violation");
             rounds += 1;
             assert!(rounds < 300, "the logs never fill");
         }
         world.stop_clients();
-        world.run_for(300 * MILLISECOND).expect("all is well");
+        world.run_for(300 * MILLISECOND).expect("no violation");
         everything_can_be_read(&mut world);
-        // Room for votes and for the first entry of a term is held in reserve. (Reads need a quorum of voters that have
-        // everything: while one node is away that is not certain, as another one may have been full before.)
+        // Space is reserved for votes and a term's first entry. Reads need a quorum of up-to-date voters,
+        // which is not guaranteed while one node is down, since another may have filled up earlier.
         for node in 0..3 {
-            world.stop_node(node, Stop::Kill).expect("all is well");
-            world.run_for(20 * MILLISECOND).expect("all is well");
-            world.start_node(node).expect("all is well");
+            world.stop_node(node, Stop::Kill).expect("no violation");
+            world.run_for(20 * MILLISECOND).expect("no violation");
+            world.start_node(node).expect("no violation");
             everything_can_be_read(&mut world);
         }
     });
@@ -275,7 +275,7 @@ fn everything_can_be_read(world: &mut World) {
                 break;
             }
             assert!(world.now() < end, "group {group}: no reads");
-            world.run_for(10 * MILLISECOND).expect("all is well");
+            world.run_for(10 * MILLISECOND).expect("no violation");
         }
     }
 }
@@ -290,15 +290,15 @@ fn a_new_leader_finds_a_follower_whose_disk_is_full() {
         // Every start takes a fresh segment, until there is none.
         for _ in 0..4 {
             let node = place(full) as usize;
-            world.stop_node(node, Stop::Kill).expect("all is well");
+            world.stop_node(node, Stop::Kill).expect("no violation");
             if !world.is_up(node) {
-                world.start_node(node).expect("all is well");
+                world.start_node(node).expect("no violation");
             }
-            world.run_for(300 * MILLISECOND).expect("all is well");
+            world.run_for(300 * MILLISECOND).expect("no violation");
         }
         // The first entry of the new term finds no room at all on the full disk, not even the reserve's.
         apply_fault(&mut world, FaultKind::Transfer { group: 0, to: place(next) });
-        world.run_for(PATIENCE).expect("all is well");
+        world.run_for(PATIENCE).expect("no violation");
         write_somewhere(&mut world, &[leader, next], PATIENCE);
         heal(&mut world);
     });
@@ -309,7 +309,7 @@ fn who_comes_back_with_less_than_it_had_is_refused() {
     for_seeds(10, |seed| {
         let (mut world, _) = calm(plan(seed, 3));
         apply_fault(&mut world, FaultKind::Wipe { node: 1 });
-        world.run_for(SECOND).expect("all is well");
+        world.run_for(SECOND).expect("no violation");
         assert!(world.has_lost_data(1) && world.reached["handshakes refused"] > 0);
         assert_eq!(world.leader_seen_by(NodeId(2), GROUP), NodeId::NONE, "nobody talks to it");
         let (leader, _) = write_somewhere(&mut world, &[NodeId(1), NodeId(3)], PATIENCE * 4);
@@ -317,21 +317,21 @@ fn who_comes_back_with_less_than_it_had_is_refused() {
     });
 }
 
-/// The boot that begins on the copy has the number of one that all others have met, and not its name.
+/// The copy's next boot reuses a boot number that all peers have seen, but under a different name.
 #[test]
 fn a_backup_that_begins_a_boot_again_is_refused() {
     for_seeds(10, |seed| {
         let (mut world, _) = calm(plan(seed, 3));
         let what = FaultKind::Restore { node: 1 };
         let restored = Fault { id: FaultId(u32::MAX), at: world.now(), span: 3 * SECOND, what };
-        world.apply_fault(restored).expect("all is well");
-        world.run_for(200 * MILLISECOND).expect("all is well");
-        world.stop_node(1, Stop::Kill).expect("all is well");
-        world.start_node(1).expect("all is well");
-        world.run_for(PATIENCE).expect("all is well");
+        world.apply_fault(restored).expect("no violation");
+        world.run_for(200 * MILLISECOND).expect("no violation");
+        world.stop_node(1, Stop::Kill).expect("no violation");
+        world.start_node(1).expect("no violation");
+        world.run_for(PATIENCE).expect("no violation");
         write_somewhere(&mut world, &[NodeId(1), NodeId(2), NodeId(3)], PATIENCE);
         assert!(!world.has_lost_data(1));
-        world.run_for(4 * SECOND).expect("nobody takes it");
+        world.run_for(4 * SECOND).expect("no peer accepts it");
         assert!(world.has_lost_data(1) && world.reached["handshakes refused"] > 0);
         assert_eq!(world.leader_seen_by(NodeId(2), GROUP), NodeId::NONE, "nobody talks to it");
         let (leader, _) = write_somewhere(&mut world, &[NodeId(1), NodeId(3)], PATIENCE * 4);
@@ -339,7 +339,7 @@ fn a_backup_that_begins_a_boot_again_is_refused() {
     });
 }
 
-/// Removes a follower from the group of four, and runs until it has given up its log, which is looked at so often.
+/// Removes a follower from a group of four, and polls every `look` until it has discarded its log.
 fn remove(world: &mut World, leader: NodeId, out: NodeId, look: Nanos) {
     let membership = |world: &World| {
         let (at, slot) = world.home(place(leader) as usize, GROUP);
@@ -348,7 +348,7 @@ fn remove(world: &mut World, leader: NodeId, out: NodeId, look: Nanos) {
     let removal = membership(world).voters().iter().position(|&voter| voter == out).expect("a voter");
     // Eight changes are possible: removals, then demotions. The operator waits for the answer.
     apply_fault(world, FaultKind::Change { group: 0, choice: 7 << 24 | removal as u32 });
-    world.run_for(PATIENCE).expect("all is well");
+    world.run_for(PATIENCE).expect("no violation");
     assert!(!membership(world).contains(out), "{:?}", membership(world));
     let log_end = |world: &World| {
         let (at, slot) = world.home(place(out) as usize, GROUP);
@@ -356,12 +356,13 @@ fn remove(world: &mut World, leader: NodeId, out: NodeId, look: Nanos) {
     };
     let end = world.now() + 10 * SECOND;
     while log_end(world) > LogIndex(0) && world.now() < end {
-        world.run_for(look).expect("all is well");
+        world.run_for(look).expect("no violation");
     }
-    assert_eq!(log_end(world), LogIndex(0), "it was given up, and that was told");
+    assert_eq!(log_end(world), LogIndex(0), "the log is reported as discarded");
 }
 
-/// The files of snapshots go when the log says durably that the group was given up.
+/// Snapshot files are deleted only once the removal is durable in the log. Otherwise a crash in between would
+/// look like data loss.
 #[test]
 fn a_node_that_ends_while_it_gives_up_a_group_has_lost_nothing() {
     for_seeds(6, |seed| {
@@ -369,40 +370,40 @@ fn a_node_that_ends_while_it_gives_up_a_group_has_lost_nothing() {
             shape.snapshots.every_entries = 4;
             shape.snapshots.keep_trailing_entries = 0;
         });
-        world.run_for(3 * SECOND).expect("all is well");
+        world.run_for(3 * SECOND).expect("no violation");
         world.stop_clients();
-        world.settle(5 * SECOND).expect("all is well");
-        world.run_for(500 * MILLISECOND).expect("all is well");
+        world.settle(5 * SECOND).expect("no violation");
+        world.run_for(500 * MILLISECOND).expect("no violation");
         let leader = world.leader_seen_by(NodeId(1), GROUP);
         let out = all_but(&world, leader)[0];
         apply_fault(&mut world, FaultKind::DiskSlow { node: place(out), up_to: 50 * MILLISECOND });
         remove(&mut world, leader, out, 100 * MILLISECOND / 1_000);
-        world.run_for(5 * MILLISECOND).expect("all is well");
-        world.stop_node(place(out) as usize, Stop::Kill).expect("all is well");
+        world.run_for(5 * MILLISECOND).expect("no violation");
+        world.stop_node(place(out) as usize, Stop::Kill).expect("no violation");
         world.start_node(place(out) as usize).expect("what was durable is there");
         let (at, slot) = world.home(place(out) as usize, GROUP);
         let raft = world.core(at).expect("it runs").group_status(slot).raft;
-        // Without numbers of replicas, who gave up its log keeps how far that went.
+        // Without replica numbers, a removed member remembers where its log ended.
         let keeps_floor = raft.membership.is_empty() && !raft.lost.state;
         assert!(!raft.lost.is_any() || keeps_floor, "{raft:?}");
         heal(&mut world);
     });
 }
 
-/// A group that gave up its log kept term and vote, and nothing else was promised any more.
+/// A removed member keeps its term and vote; its other promises no longer apply.
 #[test]
 fn a_node_that_a_group_left_may_come_back_without_its_log() {
     for_seeds(6, |seed| {
         let (mut world, leader) = calm(plan(seed, 4));
         let out = all_but(&world, leader)[0];
         remove(&mut world, leader, out, 100 * MILLISECOND);
-        world.stop_node(place(out) as usize, Stop::PowerLoss).expect("all is well");
-        world.start_node(place(out) as usize).expect("what it has not is not asked for");
+        world.stop_node(place(out) as usize, Stop::PowerLoss).expect("no violation");
+        world.start_node(place(out) as usize).expect("the discarded log is not required");
         heal(&mut world);
     });
 }
 
-/// A disk that halts in the middle of an operation is that crash, also if a crash elsewhere was ordered since.
+/// A disk that halts mid-operation counts as the planned crash, even if another crash point was set since.
 #[test]
 fn a_disk_that_halts_is_a_crash_whatever_was_ordered_since() {
     for_seeds(6, |seed| {
@@ -427,7 +428,7 @@ fn a_node_whose_log_has_no_room_for_a_snapshot_that_arrived_waits_without_turnin
             shape.snapshots.keep_trailing_entries = 0;
             shape.filler_bytes = 0;
         });
-        world.run_for(800 * MILLISECOND).expect("all is well");
+        world.run_for(800 * MILLISECOND).expect("no violation");
         let leader = world.leader_seen_by(NodeId(1), GROUP);
         let full = all_but(&world, leader)[0];
         apply_fault(&mut world, FaultKind::DiskFull { node: place(full), left: 0 });
@@ -442,7 +443,7 @@ fn a_node_whose_log_has_no_room_for_a_snapshot_that_arrived_waits_without_turnin
     assert!(installed > 0, "no node fell behind the logs of the others");
 }
 
-/// Longer than the ten election timeouts within which the check `service` demands a leader that works.
+/// Longer than the ten election timeouts that the availability check allows.
 const SERVICE: Nanos = 4 * SECOND;
 
 #[test]
@@ -454,13 +455,13 @@ fn service_returns_when_a_follower_still_hears_the_removed_leader_and_never_hear
             &mut world,
             FaultKind::Apart { one: place(deaf), other: place(successor), breaks: false },
         );
-        world.run_for(PATIENCE).expect("all is well");
+        world.run_for(PATIENCE).expect("no violation");
         apply_fault(&mut world, FaultKind::Transfer { group: 0, to: place(successor) });
-        world.run_for(40 * MILLISECOND).expect("all is well");
+        world.run_for(40 * MILLISECOND).expect("no violation");
         // Of four voters the first four possible changes remove one each; the operator is patient.
         apply_fault(&mut world, FaultKind::Change { group: 0, choice: 6 << 24 | place(old) });
-        world.run_for(PATIENCE).expect("all is well");
-        world.stop_node(place(successor) as usize, Stop::Kill).expect("all is well");
+        world.run_for(PATIENCE).expect("no violation");
+        world.stop_node(place(successor) as usize, Stop::Kill).expect("no violation");
         world.run_for(SERVICE).expect("the other two serve");
         assert!(world.leader_of(GROUP).is_some_and(|leader| leader != place(old) as usize));
     });
@@ -471,7 +472,7 @@ fn service_returns_when_the_disk_of_the_leader_is_full() {
     for_seeds(4, |seed| {
         let plan = Plan { groups: 1, cores: 1, clients: 2, ..plan(seed, 3) };
         let mut world = world(plan, |shape| shape.filler_bytes = 0);
-        world.run_for(2 * PATIENCE).expect("all is well");
+        world.run_for(2 * PATIENCE).expect("no violation");
         let full = world.leader_of(GROUP).expect("a leader");
         apply_fault(&mut world, FaultKind::DiskFull { node: full as u32, left: 0 });
         world.run_for(2 * SERVICE).expect("the other two serve");
@@ -484,12 +485,12 @@ fn new_members_hear_their_leaders_among_eighteen_nodes() {
     // This seed's cluster does not number its replicas, so that every node takes a position in every group.
     let plan = Plan { groups: 24, cores: 1, clients: 0, ..plan(2, 18) };
     let mut world = world(plan, |shape| (shape.everybody_votes, shape.filler_bytes) = (false, 0));
-    world.run_for(PATIENCE).expect("all is well");
+    world.run_for(PATIENCE).expect("no violation");
     for group in 0..24 {
         // The first possible change adds a learner.
         apply_fault(&mut world, FaultKind::Change { group, choice: 0 });
     }
-    world.run_for(100 * MILLISECOND).expect("all is well");
+    world.run_for(100 * MILLISECOND).expect("no violation");
     assert!(world.reached["changes answered"] >= 20, "{:?}", world.reached);
     heal(&mut world);
 }

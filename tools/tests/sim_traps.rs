@@ -1,11 +1,11 @@
-//! Traps strike in simulated runs, production code does its worst where it is told to, and what hardly ever happens is reached.
+//! Simulated runs cover every trap, every buggify point and some rare paths.
 
 use crate::sim_coverage::cover;
 use logdrive_tools::sim::buggify::PLACES;
 use logdrive_tools::sim::plan::{Plan, Profile};
 use logdrive_tools::sim::traps::Trap;
 
-/// What must be met in the seeds below.
+/// Paths that the seeds below must reach.
 const PATHS: [&str; 3] = ["crashes while starting", "sockets full", "cache evictions"];
 
 #[test]

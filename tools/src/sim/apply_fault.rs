@@ -1,7 +1,7 @@
-//! Faults at work: what each kind does when it strikes, and what happens when it ends.
+//! What each kind of fault does when it begins and ends.
 //!
-//! Several of them may be active at once. What the network does and how slow disks are is worked out anew from all that are
-//! active whenever one begins or ends, so that they end in any order.
+//! Faults may overlap and end in any order, so network conditions and disk latencies are recomputed from all
+//! active faults on every change.
 
 use logdrive::core::Event as CoreEvent;
 use logdrive_shard::{GroupId, MemberStep, MembershipChange, NodeId};
@@ -19,13 +19,13 @@ use super::traps::TrapState;
 use super::turn::UNTRACKED_TOKEN;
 use super::world::World;
 
-/// A fault that has struck.
+/// A fault that has been applied.
 pub(super) struct ActiveFault {
     pub(super) fault: Fault,
     pub(super) is_over: bool,
-    /// The node it was found to be about.
+    /// The resolved target node.
     pub(super) node: usize,
-    /// What a trap has done so far, and what of it lasts.
+    /// A trap's progress and lasting effects.
     pub(super) trap: TrapState,
 }
 
@@ -35,7 +35,7 @@ impl World {
         self.apply_fault(fault)
     }
 
-    /// A fault strikes now.
+    /// Applies a fault now.
     pub fn apply_fault(&mut self, mut fault: Fault) -> CheckResult {
         self.choose_trap_group(&mut fault.what);
         let Some(node) = self.resolve_target(&fault.what) else { return Ok(()) };
@@ -43,7 +43,7 @@ impl World {
         self.trace.record(self.now, NodeId::NONE, None, TraceEvent::Strikes(fault.id, name));
         self.clear_repaired_damage();
         if !fault.what.counts_on_hit() {
-            // Those count when an operation or a block is really hit.
+            // The other kinds are counted when they hit an operation or block.
             *self.injected.entry(name).or_default() += 1;
         }
         self.notify(|observer, world| observer.struck(world, &fault))?;
@@ -57,7 +57,7 @@ impl World {
         self.begin_fault(&what, node, span, active)
     }
 
-    /// The node that a fault is about (0 if it is about none), or `None` if there is nothing to hit.
+    /// The fault's target node (0 if it needs none), or `None` if the fault cannot apply now.
     fn resolve_target(&self, what: &FaultKind) -> Option<usize> {
         let nodes = self.nodes.len() as u32;
         let resolve = |whom: &FaultTarget| match *whom {
@@ -106,7 +106,7 @@ impl World {
         }
     }
 
-    /// A group of the list, as a group of this world.
+    /// Maps a fault's group index to an existing group.
     pub(super) fn group(&self, group: u32) -> GroupId {
         GroupId(1 + u64::from(group % self.plan.groups))
     }
@@ -195,7 +195,7 @@ impl World {
         Ok(())
     }
 
-    /// The later half of a fault that has two.
+    /// Runs the next step of a multi-step fault.
     pub(super) fn continue_fault(&mut self, active: usize) -> CheckResult {
         let ActiveFault { fault, node, is_over, .. } = &self.active[active];
         let (node, span) = (*node, fault.span);
@@ -269,7 +269,7 @@ impl World {
         Ok(())
     }
 
-    /// The node ends when it comes to a point of a turn.
+    /// Makes the node crash when it next reaches `point`.
     pub(super) fn schedule_crash(&mut self, node: usize, point: TurnPoint, how: Stop, span: Nanos) {
         self.nodes[node].pending_crash = Some((point, how, span));
         let (TurnPoint::InDisk(operations) | TurnPoint::InSnapshotDisk(operations)) = point else { return };
@@ -281,7 +281,7 @@ impl World {
         }
     }
 
-    /// The node reads its clock again, and decides anew when it turns next.
+    /// Wakes the node's cores so that they recompute their deadlines.
     fn clock_changed(&mut self, node: usize) {
         for at in self.cores_of(node) {
             if self.cores[at.0].live.is_some() {
@@ -290,7 +290,7 @@ impl World {
         }
     }
 
-    // -- what follows from all faults that are active ----------------------------------------------------------------------
+    // -- combined effect of active faults -------------------------------------------------------------------
 
     fn active_kinds(&self) -> impl Iterator<Item = (&FaultKind, usize)> {
         self.active.iter().filter(|active| !active.is_over).map(|active| (&active.fault.what, active.node))
@@ -383,13 +383,13 @@ impl World {
             if let Some(live) = &mut self.cores[at].live {
                 live.core.wal().disk().inner.set_latency(takes.clone());
                 live.core.snapshot_disk().inner.set_latency(takes.clone());
-                // What is under way may be due earlier than it was.
+                // Operations in flight may now be due earlier.
                 self.wake(CoreAt(at));
             }
         }
     }
 
-    /// The disks of a node have this much room left.
+    /// Leaves `left` free bytes on each of a node's disks.
     pub(super) fn fill_disks(&mut self, node: usize, left: u64) {
         self.nodes[node].disk_is_suspect = true;
         for at in self.nodes[node].cores.clone() {
@@ -407,7 +407,7 @@ impl World {
         }
     }
 
-    // -- orders ------------------------------------------------------------------------------------------------------------
+    // -- operator commands ----------------------------------------------------------------------------------
 
     pub(super) fn transfer(&mut self, group: GroupId, leader: usize, to: u32) {
         let to = self.nodes[to as usize % self.nodes.len()].id;
@@ -417,8 +417,8 @@ impl World {
         }
     }
 
-    /// Changes the members of a group: one of the changes that leave it at least as many voters as a group of three has (or all nodes,
-    /// where there are fewer).
+    /// Requests one of the membership changes that leave at least three voters, or all nodes in a smaller
+    /// cluster.
     pub(super) fn change(&mut self, group: GroupId, leader: usize, choice: u32) {
         let (at, slot) = self.home(leader, group);
         let Some(live) = &self.cores[at.0].live else { return };
@@ -439,7 +439,7 @@ impl World {
             }
             for &learner in membership.learners() {
                 changes.push(vec![MemberStep::Promote(learner)]);
-                // Joint: a voter whose log is behind is not taken.
+                // A joint change; it is refused if the new voter's log is behind.
                 changes.extend(
                     voters.iter().map(|&out| vec![MemberStep::Promote(learner), MemberStep::Remove(out)]),
                 );
@@ -458,7 +458,7 @@ impl World {
         self.input(at, CoreEvent::Change { port, token: change_token(group), slot, change: &change });
     }
 
-    /// Orders this change of the members of a group.
+    /// Requests a specific membership change.
     pub(super) fn order_steps(&mut self, group: GroupId, leader: usize, steps: &[MemberStep]) {
         let (at, slot) = self.home(leader, group);
         let Some(port) = self.cores[at.0].live.as_ref().map(|live| live.port) else { return };
@@ -467,15 +467,15 @@ impl World {
         self.input(at, CoreEvent::Change { port, token: change_token(group), slot, change: &change });
     }
 
-    /// Whether every group keeps a quorum of nodes that lost nothing if this one is lost for ever as well.
+    /// Whether every group keeps an intact quorum if this node is lost permanently.
     fn can_do_without(&self, node: usize) -> bool {
         let spoiled = self.nodes.iter().filter(|node| node.has_lost_data).count();
-        // Groups of three voters stand one loss, whoever their members are later.
+        // Groups of three voters tolerate one loss, however their membership changes.
         let others_are_whole = (0..self.nodes.len()).all(|other| other == node || !self.holds_damage(other));
         self.nodes.len() >= 3 && spoiled == 0 && !self.nodes[node].has_lost_data && others_are_whole
     }
 
-    /// Whether all others have met a node. Somebody who never did cannot know that it came back with less than it had.
+    /// Whether all peers have met a node. One that has not cannot detect that it lost data.
     fn all_have_met(&self, node: usize) -> bool {
         let others = self.nodes.iter().filter(|other| other.id != self.nodes[node].id);
         others.map(|other| other.memory.of(self.nodes[node].id)).all(|known| known.is_some())

@@ -1,7 +1,7 @@
-//! Backups that are restored: a node comes back on an older copy of its directories, and is started again when it was refused.
+//! Restored backups: a node restarts on an older copy of its directories, is refused, and keeps trying.
 //!
-//! A copy is taken while the node runs. Whoever knows that the node went on after that must refuse it, at every later start: the copy
-//! writes as well, and its log may become longer than the one it is of.
+//! The copy is taken while the node runs. A peer that saw the node progress afterwards must refuse it at
+//! every later start, even though the copy's log may by then have outgrown the original.
 
 use logdrive_wal::{EntryHeader, Recovery, SimPlatter, StreamId, Wal};
 
@@ -13,10 +13,10 @@ use super::queue::WorldEvent;
 use super::shape::DISK_BYTES;
 use super::world::World;
 
-/// A node that is refused is started so many times before its operator gives up.
+/// How often the operator starts a refused node before giving up.
 const REFUSED_STARTS_MAX: u32 = 3;
 
-/// Only where a log ends is of interest.
+/// Ignores recovered records; only the log's end matters here.
 struct DiscardRecords;
 
 impl Recovery for DiscardRecords {
@@ -27,7 +27,7 @@ impl Recovery for DiscardRecords {
 }
 
 impl World {
-    /// Copies what is on a node's disks and what it remembers, as a backup program would while it runs.
+    /// Copies a running node's disks and its memory of its peers, as a backup program would.
     pub(super) fn back_up(&mut self, node: usize) {
         let platters = self.nodes[node].cores.clone().map(|at| {
             let seed = self.random.lifecycle.next_u64();
@@ -40,14 +40,14 @@ impl World {
         state.backup = Some(Backup { boot, memory, cores });
     }
 
-    /// The node comes back on its backup.
+    /// Restarts the node on its backup.
     pub(super) fn restore(&mut self, node: usize) -> CheckResult {
         let Some(backup) = self.nodes[node].backup.take() else { return Ok(()) };
         self.stop_node(node, Stop::Kill)?;
         self.forget_damage(node);
         let cores = self.nodes[node].cores.clone();
         for (at, (platter, snapshots, names)) in cores.zip(backup.cores) {
-            // It goes to disks with room, however full those were that it is of.
+            // The backup is restored to disks with free space, even if the originals were full.
             platter.set_capacity(DISK_BYTES);
             snapshots.set_capacity(DISK_BYTES);
             let state = &mut self.cores[at];
@@ -60,9 +60,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether all others would know that a node comes back with less than it had: they have met a later boot than the one that its backup
-    /// is of, or have heard that more of its logs was durable than the copy has. (Who has not cannot know what the node did later: see
-    /// the README.)
+    /// Whether every peer can detect the rollback: it has seen a later boot, or a durable log end beyond the
+    /// copy's. Other peers have no evidence; see the README.
     pub(super) fn all_peers_detect_rollback(&mut self, node: usize) -> bool {
         let Some(backup) = &self.nodes[node].backup else { return false };
         let boot = backup.boot;
@@ -83,7 +82,7 @@ impl World {
         would_know
     }
 
-    /// Where the log on a disk would be found to end.
+    /// The log end that recovery would find on this disk.
     fn end_of(&self, log: &SimPlatter) -> Option<u64> {
         let copy = log.copy(1);
         copy.calm();
@@ -92,7 +91,7 @@ impl World {
         Some(log.durable_end())
     }
 
-    /// Its operator has read why a node was refused, and starts it again a few times all the same.
+    /// Counts a refused node's stops, and leaves it down after a few attempts.
     pub(super) fn maybe_leave_down(&mut self, node: usize) {
         let state = &mut self.nodes[node];
         if state.has_lost_data {
@@ -101,7 +100,7 @@ impl World {
         }
     }
 
-    /// A node that came back on its backup is stopped in order after a while, and started again.
+    /// Schedules a clean restart of a node that runs on its backup.
     pub(super) fn schedule_refused_restart(&mut self, active: usize) {
         let pause = SECOND / 2 + self.random.fault_effects.below(SECOND);
         self.queue.put(self.now + pause, WorldEvent::ContinueFault { active: active as u32 });

@@ -1,6 +1,6 @@
-//! What production code is made to do less of, or sooner, than it would: [`logdrive_wal::Buggify`] with the seed behind it.
+//! A seeded [`logdrive_wal::Buggify`]: makes production code do less at a time, or act sooner, than usual.
 //!
-//! Each run draws which places strike, and how often; each core of each boot has a stream of random numbers of its own.
+//! Each run draws which points fire and how often. Each boot of each core has its own random stream.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -12,10 +12,10 @@ use super::plan::Plan;
 use super::random::{RandomPurpose, chance, stream};
 use super::world::Counts;
 
-/// The place that traps make strike.
+/// The point that traps force to fire.
 const CACHE_EMPTIED: &str = "cached entries given up";
 
-/// The places, as production code names them and as the summary does, and one in how many times they strike, mostly.
+/// Each point's name in production code, its name in the summary, and its usual odds (one in N).
 pub const PLACES: [(&str, &str, u64); 8] = [
     ("log batches cut short", "buggify: log batches cut short", 3),
     ("replication windows of one", "buggify: replication windows of one", 2),
@@ -27,20 +27,20 @@ pub const PLACES: [(&str, &str, u64); 8] = [
     ("one part of a snapshot in a turn", "buggify: one part of a snapshot in a turn", 2),
 ];
 
-/// What all cores of a run have in common.
+/// Buggify state shared by all cores of a run.
 #[derive(Debug)]
 pub struct RunBuggify {
     seed: u64,
-    /// By place: it strikes one in so many times; 0: never.
+    /// The odds of each point (one in N); 0 disables it.
     one_in: [u64; PLACES.len()],
     is_on: Cell<bool>,
-    /// Cores whose caches give up what they hold in every turn, as bits.
+    /// Bit set of cores whose caches are emptied in every turn.
     cacheless_cores: Cell<u128>,
     struck: RefCell<[u64; PLACES.len()]>,
 }
 
 impl RunBuggify {
-    /// Of a run: in one of three nothing strikes, in the others about half of the places do.
+    /// Draws a run's points. One run in three has none; the others enable about half.
     pub fn of(plan: &Plan, are_wanted: bool) -> Rc<RunBuggify> {
         let mut random = stream(plan.seed, RandomPurpose::Buggify, 0);
         let quiet = chance(&mut random, 3) || !are_wanted;
@@ -60,24 +60,24 @@ impl RunBuggify {
         })
     }
 
-    /// Those of a core in one of its boots.
+    /// The state for one boot of a core.
     pub(super) fn of_core(buggify: &Rc<RunBuggify>, core: usize, boot: u64) -> CoreBuggify {
         let random = stream(buggify.seed, RandomPurpose::Buggify, 1 + ((core as u64) << 32 | boot));
         CoreBuggify { buggify: Rc::clone(buggify), core, random }
     }
 
-    /// From now on nothing strikes.
+    /// Disables all points.
     pub(super) fn end(&self) {
         self.is_on.set(false);
         self.cacheless_cores.set(0);
     }
 
-    /// From now on the caches of these cores, and of no others, keep nothing.
+    /// Keeps the caches of exactly these cores empty from now on.
     pub(super) fn empty_caches(&self, cores: impl Iterator<Item = usize>) {
         self.cacheless_cores.set(cores.fold(0, |bits, core| bits | 1 << core));
     }
 
-    /// Adds what struck to the paths that were reached.
+    /// Adds the points that fired to the coverage counts.
     pub(super) fn count(&self, reached: &mut Counts) {
         for ((_, name, _), &count) in PLACES.iter().zip(self.struck.borrow().iter()) {
             if count > 0 {
@@ -87,7 +87,7 @@ impl RunBuggify {
     }
 }
 
-/// Those of one core.
+/// Buggify state of one core.
 #[derive(Debug)]
 pub struct CoreBuggify {
     buggify: Rc<RunBuggify>,
@@ -100,7 +100,7 @@ impl CoreBuggify {
         let Some(place) = PLACES.iter().position(|(name, ..)| *name == point.0) else { return false };
         let one_in = self.buggify.one_in[place];
         if PLACES[place].0 == CACHE_EMPTIED && self.buggify.cacheless_cores.get() >> self.core & 1 == 1 {
-            // Nothing is drawn: whatever else strikes stays as it is.
+            // Draw no random number, so that the other points are unaffected.
             self.buggify.struck.borrow_mut()[place] += 1;
             return true;
         }

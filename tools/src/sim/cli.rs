@@ -16,65 +16,65 @@ use super::report;
 use super::run::{Outcome, run, run_traced};
 use super::summary::Summary;
 
-/// Run clusters of production code on a simulated clock, network and disk, with every fault, from one seed.
+/// Run production code in a deterministic simulation with clock, network and disk faults.
 #[derive(Clone, Debug, ClapArgs)]
 pub struct Args {
-    /// The seed of one run.
+    /// Run this seed.
     #[arg(long, required_unless_present = "seeds", conflicts_with = "seeds")]
     pub seed: Option<u64>,
-    /// Many runs: seeds A to B, B excluded.
+    /// Run seeds A to B, excluding B.
     #[arg(long, value_name = "A..B")]
     pub seeds: Option<Seeds>,
-    /// Runs at once.
+    /// Number of parallel runs.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub jobs: u32,
-    /// How long troubles go on, in milliseconds of the simulated clock.
+    /// How long to inject faults, in simulated milliseconds.
     #[arg(long, default_value_t = TICKS_DEFAULT, value_name = "MS")]
     pub ticks: u64,
-    /// Which troubles.
+    /// The mix of faults.
     #[arg(long, value_enum, default_value_t)]
     pub profile: Profile,
-    /// Everything that happens goes into this file.
+    /// Write every event to this file.
     #[arg(long, value_name = "FILE", requires = "seed")]
     pub trace: Option<PathBuf>,
-    /// Another number of nodes than the profile has.
+    /// Override the number of nodes.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(NODES_MAX)))]
     pub nodes: Option<u32>,
-    /// Another number of cores.
+    /// Override the number of cores per node.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(CORES_MAX)))]
     pub cores: Option<u32>,
-    /// Another number of groups.
+    /// Override the number of groups.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(GROUPS_MAX)))]
     pub groups: Option<u32>,
-    /// Another number of clients.
+    /// Override the number of clients.
     #[arg(long, value_parser = clap::value_parser!(u32).range(0..=i64::from(CLIENTS_MAX)))]
     pub clients: Option<u32>,
-    /// Another state machine.
+    /// Override the state machine.
     #[arg(long, value_enum)]
     pub machine: Option<MachineKind>,
-    /// The faults of this file instead of those that the seed makes; `--write-faults` and `--minimise` write such files.
+    /// Read the faults from a file written by `--write-faults` or `--minimise`.
     #[arg(long, value_name = "FILE", requires = "seed")]
     pub faults: Option<PathBuf>,
-    /// Only these of the run's faults, as in `3,17-20`; `none` for a run without any.
+    /// Inject only these faults, for example `3,17-20`, or `none`.
     #[arg(long, value_name = "FAULTS")]
     pub only_faults: Option<FaultSet>,
-    /// Print the run's list of faults and end.
+    /// Print the run's faults and exit.
     #[arg(long, requires = "seed")]
     pub list_faults: bool,
-    /// Write the run's list of faults into this file and end.
+    /// Write the run's faults to this file and exit.
     #[arg(long, value_name = "FILE", requires = "seed")]
     pub write_faults: Option<PathBuf>,
-    /// If a run breaks: find a smaller one that breaks the same assertion, with fewer faults, nodes, cores, groups and clients. Of several
-    /// seeds the first one that breaks is made smaller, and no more are run.
+    /// Shrink a failing run to fewer faults, nodes, cores, groups and clients. With `--seeds`, stop at the
+    /// first failure and shrink that.
     #[arg(long)]
     pub minimise: bool,
-    /// Where `--minimise` writes the list of faults that are left; by default a file in this directory, named after profile and seed.
+    /// Where `--minimise` writes the remaining faults (default: `sim-PROFILE-SEED.faults`).
     #[arg(long, value_name = "FILE", requires = "minimise")]
     pub minimised: Option<PathBuf>,
-    /// Seeds take turns with the profiles: seed 0 is `default`, seed 1 `disk`, and so on.
+    /// Cycle through the profiles: seed 0 uses `default`, seed 1 `disk`, and so on.
     #[arg(long, requires = "seeds", conflicts_with = "profile")]
     pub all_profiles: bool,
-    /// For programs: one JSON object per line, for each run (of many: for each that breaks) and for the sums.
+    /// Print one JSON object per line: the run, or with `--seeds` the failed runs and a summary.
     #[arg(long)]
     pub json: bool,
 }
@@ -109,19 +109,19 @@ impl Args {
 #[non_exhaustive]
 pub enum SimError {
     /// The trace cannot be written.
-    #[error("the trace cannot be written to {}: {error}. Name a file in a directory that exists and can be written to", path.display())]
+    #[error("cannot write the trace to {}: {error}. Choose a file in an existing, writable directory", path.display())]
     Trace {
-        /// Where.
+        /// The file's path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         error: std::io::Error,
     },
-    /// A list of faults.
+    /// The fault file is invalid or inaccessible.
     #[error(transparent)]
     Faults(#[from] BadFaultList),
 }
 
-/// Runs the command. True if every run went well.
+/// Runs the command. Returns true if every run passed.
 pub fn command(args: &Args, out: &mut (dyn Write + Send)) -> Result<bool, SimError> {
     match args.seed {
         Some(seed) => one(args, seed, out),
@@ -148,7 +148,7 @@ fn one(args: &Args, seed: u64, out: &mut dyn Write) -> Result<bool, SimError> {
     let took = stopwatch();
     let outcome = run_traced(&plan, file);
     let seconds = took().as_secs_f64();
-    // Whoever closed the output does not want to know.
+    // Ignore write errors: the reader may have closed the pipe.
     let _ = match (&outcome.broken, args.json) {
         (_, true) => writeln!(out, "{}", report::json(&outcome)),
         (Some(_), false) => write!(out, "{}", report::failure(&outcome)),
@@ -173,7 +173,7 @@ fn list_faults(args: &Args, plan: &Plan, out: &mut dyn Write) -> Result<(), SimE
         }
     }
     if let Some(path) = &args.write_faults {
-        FaultList::write(path, &format!("the faults of: {}", plan.command()), &faults)?;
+        FaultList::write(path, &format!("faults for: {}", plan.command()), &faults)?;
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! What clients do and are told: plain commands, commands of sessions that are repeated until they are answered, and reads of all kinds.
+//! The client workload: plain commands, session commands that are retried until answered, and all kinds of
+//! read.
 
 use logdrive::api::{Error, ReadPolicy, Session, SessionCall};
 use logdrive::core::LEVEL_WITH_TIME;
@@ -17,18 +18,18 @@ use super::random::chance;
 use super::trace::TraceEvent;
 use super::world::World;
 
-/// Keys of a group.
+/// Keys per group.
 const KEYS: u64 = 5;
 /// Longer than any run.
 const LONG_MS: i64 = 1 << 40;
-/// Errors after which a client gives its session up.
+/// A client abandons its session after this many consecutive errors.
 const SESSION_FAILURES_MAX: u32 = 50;
 
-/// A session of a client, in the one group that it is for.
+/// A client's session in one group.
 pub(super) struct ClientSession {
     group: GroupId,
     session: Session,
-    /// The command that is not answered yet, with its operation.
+    /// The unanswered command and its operation number.
     open: Option<(SessionCall, u64)>,
     failures: u32,
 }
@@ -38,9 +39,9 @@ pub(super) struct ClientSession {
 pub(super) struct SimClient {
     /// The attempt it waits for.
     pub(super) waits_for: Option<u64>,
-    /// Until then.
+    /// When that attempt times out.
     until: Nanos,
-    /// When it acts next: what was queued for other times is void.
+    /// When it acts next. Events queued for other times are stale.
     acts_at: Nanos,
     pub(super) session: Option<ClientSession>,
     /// Commands go through sessions.
@@ -63,12 +64,13 @@ impl World {
         self.queue.put(at, WorldEvent::Client { client: client as u32 });
     }
 
-    /// Begins an operation of the program that embeds a node, which asks the core that has the group. Returns its attempt.
+    /// Submits an operation directly to the group's core, as the embedding program does. Returns the attempt
+    /// number.
     pub fn ask(&mut self, kind: ClientOpKind, group: GroupId, node: NodeId) -> Result<u64, Box<Violation>> {
         self.ask_through(kind, group, node, None)
     }
 
-    /// The same of nobody in particular who is connected to a core of the seed's choice.
+    /// Like [`World::ask`], but from an anonymous client connected to a random core.
     pub fn ask_somewhere(
         &mut self,
         kind: ClientOpKind,
@@ -90,7 +92,7 @@ impl World {
         self.attempt(op, node, None, door)
     }
 
-    /// What whoever asked was told; `None` while it waits.
+    /// The answer to an attempt; `None` until it reaches the caller.
     pub fn answer(&self, attempt: u64) -> Option<Result<LogIndex, Error>> {
         let Attempt { answer, told, .. } = self.client_history.attempts[attempt as usize];
         answer.filter(|_| told)
@@ -194,7 +196,7 @@ impl World {
         let (value, key) = (value.as_bytes(), &key.to_le_bytes()[..]);
         let (condition, get) = (Condition::Always, false);
         let command = match action {
-            // Far away, so that it only has to be kept.
+            // This expiry is never reached; it only has to be stored.
             KeyAction::Set(number) if has_time && number.is_multiple_of(4) => {
                 AnyCommand::SetFor { key, value, condition, get, expiry: Expiry::After(LONG_MS) }
             }
@@ -219,7 +221,7 @@ impl World {
         out
     }
 
-    // -- clients that go on by themselves ----------------------------------------------------------------------------------
+    // -- background clients ---------------------------------------------------------------------------------
 
     pub(super) fn client_acts(&mut self, at: usize) -> CheckResult {
         let client = &self.clients[at];
@@ -237,7 +239,7 @@ impl World {
             None => GroupId(1 + self.random.clients.below(self.plan.groups.into())),
         };
         let node = self.choose_node(group);
-        // The sockets of a process that stands still take what comes; it is read when the process goes on.
+        // A paused process's sockets still accept data, which it reads on resuming.
         let (responds, is_up) = (self.nodes[node].responds(self.now), self.nodes[node].is_up);
         let takes = responds || (is_up && chance(&mut self.random.clients, 3));
         if !takes {
@@ -256,7 +258,7 @@ impl World {
         Ok(())
     }
 
-    /// Whom some node takes for the leader, or now and then any node.
+    /// Picks the leader as a random node sees it, or occasionally any node.
     fn choose_node(&mut self, group: GroupId) -> usize {
         let asked = self.random.clients.below(self.nodes.len() as u64) as usize;
         let leader = self.leader_seen_by(self.nodes[asked].id, group);
@@ -294,7 +296,7 @@ impl World {
         (self.begin_op(kind, group, client), None)
     }
 
-    /// The core that has the group answers: here its part is judged. The answer may still have a way to go.
+    /// Records and checks the answer of the group's core. It may still have to cross the mesh.
     pub(super) fn core_answers(
         &mut self,
         token: u64,
@@ -314,7 +316,9 @@ impl World {
             op.reply.extend_from_slice(reply);
         }
         let (group, kind) = (op.group, op.kind);
-        super::observer::ensure(first, "an attempt is answered once", || format!("attempt {token} again"))?;
+        super::observer::ensure(first, "an attempt is answered once", || {
+            format!("attempt {token} was answered twice")
+        })?;
         self.trace.record(self.now, node, Some(group), TraceEvent::Told { attempt: token, result });
         self.reach(match result {
             Ok(_) if kind.is_write() => "commands acknowledged",
@@ -325,7 +329,7 @@ impl World {
         self.notify(|observer, world| observer.answered(world, token, reply))
     }
 
-    /// An answer comes to whoever asked.
+    /// Delivers an answer if its client is still waiting.
     pub(super) fn deliver_to_client(&mut self, token: u64, result: Result<LogIndex, Error>) {
         let op = self.client_history.op_of(token);
         let (group, kind, client) = (op.group, op.kind, op.client as usize);
@@ -372,7 +376,7 @@ impl World {
         self.client_acts_later(at, pause);
     }
 
-    /// The connection of clients to a node that ended is gone: they will never know.
+    /// Abandons the requests to a stopped node. Their outcome stays unknown.
     pub(super) fn abandon_requests_to(&mut self, node: usize) {
         let id = self.nodes[node].id;
         for client in 0..self.clients.len() {

@@ -1,27 +1,27 @@
-//! Time: the one clock of the world, and the clocks of the nodes that go too fast, too slow, or jump.
+//! The world's clock, and node clocks that drift or jump.
 
 /// A moment of the world's clock, in nanoseconds.
 pub type Nanos = u64;
 
-/// In nanoseconds.
+/// One microsecond.
 pub const MICROSECOND: Nanos = 1_000;
-/// In nanoseconds.
+/// One millisecond.
 pub const MILLISECOND: Nanos = 1_000_000;
-/// In nanoseconds.
+/// One second.
 pub const SECOND: Nanos = 1_000_000_000;
 
-/// Never.
+/// A time that is never reached.
 pub const NEVER: Nanos = Nanos::MAX;
 
-/// What a node takes for the time. The engine reads CLOCK_BOOTTIME, which may go at a wrong speed and jump ahead (a virtual
-/// machine that was suspended) but never goes back; a node that is started anew may begin anywhere.
+/// A node's CLOCK_BOOTTIME. It may drift or jump ahead (as in a suspended virtual machine) but never goes
+/// back. After a reboot it may start from any value.
 #[derive(Clone, Debug)]
 pub struct NodeClock {
-    /// At this moment of the world ...
+    /// World time of the last adjustment.
     world: Nanos,
-    /// ... the node's clock showed this.
+    /// The clock's reading at that time.
     shown: Nanos,
-    /// Parts per million by which it goes too fast.
+    /// Drift in parts per million; positive is fast.
     drift_ppm: i64,
 }
 
@@ -31,7 +31,7 @@ impl NodeClock {
         NodeClock { world, shown, drift_ppm: 0 }
     }
 
-    /// What the node's clock shows at a moment of the world.
+    /// The clock's reading at a given world time.
     pub fn shows(&self, world: Nanos) -> Nanos {
         let passed = world.saturating_sub(self.world);
         if self.drift_ppm == 0 {
@@ -41,7 +41,7 @@ impl NodeClock {
         self.shown + (i128::from(passed) * speed / 1_000_000) as Nanos
     }
 
-    /// The first moment of the world at which the clock shows `shown` or more.
+    /// The earliest world time at which the clock reads at least `shown`.
     pub fn moment(&self, shown: Nanos) -> Nanos {
         if shown == NEVER {
             return NEVER;
@@ -55,7 +55,7 @@ impl NodeClock {
         self.world.saturating_add(Nanos::try_from(passed).unwrap_or(NEVER))
     }
 
-    /// From `now` on the clock goes too fast by so many parts per million (too slow if negative).
+    /// Sets the drift from `now` on, in parts per million; positive is fast.
     pub fn drift(&mut self, now: Nanos, ppm: i64) {
         *self = NodeClock { world: now, shown: self.shows(now), drift_ppm: ppm };
     }

@@ -1,29 +1,30 @@
-//! Executors that get no CPU while the other cores of their node go on, at any point: also when a turn has ended and nothing of it has left.
+//! Core stalls: one core gets no CPU while the rest of its node runs. A stall may begin between a turn and
+//! the sending of its output.
 
 use super::clock::{MICROSECOND, Nanos};
 use super::node::CoreAt;
 use super::observer::CheckResult;
 use super::world::World;
 
-/// What keeps a core from its CPU.
+/// A core's current or pending stall.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CoreStall {
-    /// It gets none until then.
+    /// The core gets no CPU until this time.
     until: Nanos,
-    /// It is put aside for so long as soon as it has turned, before anything leaves.
+    /// Length of a stall that begins after the next turn, before its output is sent.
     after_turn: Nanos,
-    /// What its last turn made has not left.
+    /// The last turn's output has not been sent.
     has_unsent_output: bool,
 }
 
 impl World {
-    /// Until when a core gets no CPU, alone or with its node.
+    /// When the core's stall, or its node's pause, ends.
     pub(super) fn stalled_until(&self, at: CoreAt) -> Nanos {
         let state = &self.cores[at.0];
         self.nodes[state.node].paused_until.max(state.stall.until)
     }
 
-    /// A core of a node is put aside, now or after its next turn.
+    /// Stalls a core, now or after its next turn.
     pub(super) fn stall_core(&mut self, node: usize, core: u32, span: Nanos, after_turn: bool) {
         let cores = self.nodes[node].cores.clone();
         let state = &mut self.cores[cores.start + core as usize % cores.len()];
@@ -34,7 +35,7 @@ impl World {
         }
     }
 
-    /// Whether a core is put aside here, between its turn and what leaves after it.
+    /// Begins a pending stall between a turn and its output. Returns true if there was one.
     pub(super) fn maybe_stall_after_turn(&mut self, at: CoreAt) -> bool {
         let now = self.now;
         let state = &mut self.cores[at.0];
@@ -47,7 +48,7 @@ impl World {
         span > 0
     }
 
-    /// What a core owes since it was put aside leaves first. True if there was something.
+    /// Sends the output that a stall held back. Returns true if there was any.
     pub(super) fn flush_stalled_output(
         &mut self,
         at: CoreAt,
@@ -61,7 +62,7 @@ impl World {
         Ok(true)
     }
 
-    /// Every core of a node has its CPU again.
+    /// Ends the stalls of all cores of a node.
     pub(super) fn end_core_stalls(&mut self, node: usize) {
         for at in self.nodes[node].cores.clone() {
             let has_unsent_output = self.cores[at].stall.has_unsent_output;
@@ -72,7 +73,7 @@ impl World {
         }
     }
 
-    /// The frames of a turn, then its answers.
+    /// Sends a turn's frames, then its answers.
     pub(super) fn send_turn_output(&mut self, at: CoreAt) -> CheckResult {
         let node = self.cores[at.0].node;
         if self.send_frames(at)? || self.maybe_crash_at(node, super::faults::TurnPoint::BeforeAnswers)? {

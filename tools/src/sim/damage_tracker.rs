@@ -1,13 +1,14 @@
-//! The fault atlas: which blocks of which disks hold damage, and whether more of it may come.
+//! Tracks damaged blocks and decides whether more damage is allowed (the "fault atlas").
 //!
-//! Every group must keep enough good copies, or else nothing could be demanded of it. A damaged block of a log may put every group of
-//! its core in doubt (without a directory nobody can say what it held, and then every member that has nothing later asks the others
-//! before it votes), and a member in doubt does not help another one out of it. So what may be damaged at a time are blocks
-//! of **one node**, any number of them, and only while no other node has lost its directories: groups of three voters then
-//! keep two whole copies, whoever their members are. When the damage is settled (the node has read its whole log anew since, no group of
-//! it lacks anything, its peers have given back what was lost), another node may be next.
+//! Every group must keep enough good copies, or the checks could demand nothing of it. One damaged log block
+//! can put every group of its core in doubt: without the block's directory its contents are unknown, so each
+//! member with no later record must query its peers before voting. A member in doubt cannot help another
+//! recover. Damage is therefore confined to **one node** at a time, and only while no other node has lost its
+//! data. Groups of three voters then keep two intact copies. Another node may be damaged once the first has
+//! reread its whole log and its peers have restored what it lost.
 //!
-//! What makes a process end (a write that fails, a disk without room) is no damage: it may hit all nodes, at any time.
+//! Faults that merely stop a process (a failed write, a full disk) are not damage. They may hit any node at
+//! any time.
 
 use std::collections::BTreeMap;
 
@@ -19,16 +20,16 @@ use super::world::World;
 /// A damaged block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct DamagedBlock {
-    /// What was done to it.
+    /// The kind of damage.
     pub(super) what: &'static str,
-    /// In this boot of its node.
+    /// The node's boot in which it happened.
     boot: u64,
 }
 
-/// Where damage is.
+/// All damaged blocks.
 #[derive(Debug, Default)]
 pub(super) struct DamageTracker {
-    /// By core (over all nodes), file, and block in it.
+    /// Keyed by global core index, file and block.
     blocks: BTreeMap<(usize, String, u64), DamagedBlock>,
     /// Nodes that had damage at any time.
     lied: Vec<bool>,
@@ -43,7 +44,7 @@ impl World {
         self.nodes.len() >= 3 && self.nodes[node].is_up && others_are_whole
     }
 
-    /// Notes a damaged block.
+    /// Records a damaged block.
     pub(super) fn note_damage(&mut self, at: CoreAt, file: &str, block: u64, what: &'static str) {
         let node = self.cores[at.0].node;
         let boot = self.nodes[node].boot;
@@ -54,7 +55,7 @@ impl World {
         self.note(Some(node), || format!("block {block} of {file} on core {}: {what}", at.0));
     }
 
-    /// Strikes out the damage of nodes that have got over it.
+    /// Forgets the damage of nodes that have repaired it.
     pub(super) fn clear_repaired_damage(&mut self) {
         for node in 0..self.nodes.len() {
             if self.holds_damage(node) && self.has_repaired_damage(node) {
@@ -76,7 +77,7 @@ impl World {
         let is_whole = |at: usize| {
             self.core(CoreAt(at)).is_some_and(|core| {
                 let status = core.status();
-                // A state that no snapshot stands for and whose log was cut has been brought back by luck.
+                // If no snapshot covers the compacted part of the log, this restart succeeded only by luck.
                 let stands = |slot| {
                     let snapshot = core.snapshot_status(Slot(slot));
                     snapshot.log_first <= snapshot.index.next()
@@ -89,19 +90,19 @@ impl World {
         read_since && cores.into_iter().all(is_whole)
     }
 
-    /// A node's directories are gone, and with them what was damaged in them.
+    /// Forgets the damage of a node whose directories were replaced.
     pub(super) fn forget_damage(&mut self, node: usize) {
         let cores = self.nodes[node].cores.clone();
         self.damage.blocks.retain(|(core, ..), _| !cores.contains(core));
     }
 
-    /// Whether a node's disks hold damage that it has not got over, as far as can be told.
+    /// Whether a node's disks hold damage that is not known to be repaired.
     pub fn holds_damage(&self, node: usize) -> bool {
         let cores = &self.nodes[node].cores;
         self.damage.blocks.keys().any(|(core, ..)| cores.contains(core))
     }
 
-    /// Whether a node's disks ever held damage: what is on them is not what they were told.
+    /// Whether a node's disks were ever damaged, so that their contents may differ from what was written.
     pub fn disk_lied(&self, node: usize) -> bool {
         self.damage.lied.get(node).copied().unwrap_or(false)
     }

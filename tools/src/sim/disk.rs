@@ -1,4 +1,4 @@
-//! The disk of a core: the log's simulated one, and what happens on it as a list for the checks.
+//! A wrapper around the simulated disk that records its operations for the checks.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -10,81 +10,82 @@ use logdrive_wal::{
 
 use super::buggify::CoreBuggify;
 
-/// What a core asked of its disk, or was told by it.
+/// A submission to a disk, or a completion.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskEvent {
     /// A file was opened under this id.
     Opened {
-        /// Id.
+        /// The file.
         file: FileId,
         /// Its name.
         name: String,
     },
     /// A write was submitted.
     Writes {
-        /// Returned with the end.
+        /// Identifies the operation.
         token: Token,
-        /// Where.
+        /// The file.
         file: FileId,
         /// Byte offset.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
         /// As with O_DSYNC.
         durable: bool,
     },
     /// A read was submitted.
     Reads {
-        /// Returned with the end.
+        /// Identifies the operation.
         token: Token,
-        /// Where.
+        /// The file.
         file: FileId,
         /// Byte offset.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
     },
-    /// A file is made durable.
+    /// A sync was submitted.
     Syncs {
-        /// Returned with the end.
+        /// Identifies the operation.
         token: Token,
-        /// Which.
+        /// The file.
         file: FileId,
     },
-    /// A file gets another name.
+    /// A rename was submitted.
     Renames {
-        /// Returned with the end.
+        /// Identifies the operation.
         token: Token,
         /// Old name.
         from: String,
         /// New name.
         to: String,
     },
-    /// A name is removed.
+    /// An unlink was submitted.
     Unlinks {
-        /// Returned with the end.
+        /// Identifies the operation.
         token: Token,
-        /// Which.
+        /// The file's name.
         name: String,
     },
-    /// An operation ended; `transferred` bytes, if it was a write or read that went well.
+    /// An operation completed.
     Ended {
-        /// Which.
+        /// Identifies the operation.
         token: Token,
-        /// Bytes, or why it failed.
+        /// Bytes read or written (0 for other operations), or the error.
         transferred: Result<u32, DiskError>,
     },
 }
 
-/// What happened on a disk since it was asked last.
+/// Disk events not yet passed to the checks.
 pub type DiskEvents = Rc<RefCell<Vec<DiskEvent>>>;
 
-/// Writes that are remembered.
+/// Number of recent writes to remember.
 const WRITES_KEPT: usize = 512;
-/// The newest writes: what they wrote may not be attested by anything later yet. More than a log has under way at once, marks included.
+/// The newest writes, which no later write may attest yet. Exceeds what a log can have in flight, including
+/// marks.
 const WRITES_FRESH: usize = 48;
 
-/// Blocks of a file that one write went to.
+/// The blocks covered by one write.
 #[derive(Clone, Copy, Debug)]
 struct WrittenBlocks {
     file: FileId,
@@ -92,7 +93,7 @@ struct WrittenBlocks {
     blocks: u64,
 }
 
-/// A [`SimDisk`] that tells what happens on it, and remembers where was written.
+/// A [`SimDisk`] that records its events and its recent writes.
 pub struct WatchedDisk {
     /// The disk.
     pub inner: SimDisk,
@@ -106,19 +107,19 @@ pub struct WatchedDisk {
 }
 
 impl WatchedDisk {
-    /// Tells into `events`, or nobody.
+    /// Wraps a disk, recording into `events` if given.
     pub fn new(inner: SimDisk, events: Option<DiskEvents>) -> WatchedDisk {
         let written = VecDeque::with_capacity(WRITES_KEPT);
         WatchedDisk { inner, events, buggify: None, opening: Vec::new(), files: Vec::new(), written }
     }
 
-    /// Whoever owns the disk does its worst now and then.
+    /// Enables buggify points for the disk's owner.
     pub fn with_buggify(self, buggify: CoreBuggify) -> WatchedDisk {
         WatchedDisk { buggify: Some(buggify), ..self }
     }
 
-    /// A block that was written before the newest writes: mostly one of a write that is remembered, now and then any block of any
-    /// file. Which one, `place` says. `None` if too little was written.
+    /// Picks a block untouched by the newest writes: usually from a remembered write, occasionally from any
+    /// file. `place` selects it. Returns `None` if too little has been written.
     pub fn settled_block(&self, place: u32) -> Option<(String, u64)> {
         let settled = self.written.len().checked_sub(WRITES_FRESH).filter(|settled| *settled > 0)?;
         let (any, place) = (place & 3 == 0, (place >> 2) as usize);
@@ -148,7 +149,7 @@ impl WatchedDisk {
         blocks.flatten().collect()
     }
 
-    /// Whether a block was written since the disk was opened, as far as is remembered.
+    /// Whether a remembered write covers this block.
     pub fn was_written(&self, name: &str, block: u64) -> bool {
         self.written.iter().any(|written| {
             (written.first..written.first + written.blocks).contains(&block)
@@ -156,7 +157,8 @@ impl WatchedDisk {
         })
     }
 
-    /// A block of any complete file of snapshots. All of it is checked whenever it is read, so that none is too new.
+    /// Picks a block of a complete snapshot file. Every read verifies the whole file, so no block is too new
+    /// to damage.
     pub fn snapshot_block(&self, place: u32) -> Option<(String, u64)> {
         let mut files: Vec<(String, u64)> = self.inner.platter().list();
         files.retain(|(name, bytes)| name.ends_with(".snapshot") && *bytes > 0);

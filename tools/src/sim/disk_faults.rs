@@ -1,4 +1,4 @@
-//! Faults of disks: their names, how they are drawn, and how blocks are damaged.
+//! Disk faults: naming, drawing and injecting them.
 
 use logdrive_shard::Random;
 use logdrive_wal::{ALIGNMENT, Fault, FaultKind, OpKind};
@@ -9,15 +9,14 @@ use super::node::CoreAt;
 use super::random::within;
 use super::world::World;
 
-/// What happens to a block that was written long ago: what a write that went astray, was lost or torn leaves behind, and what time
-/// does to a medium.
+/// Damage to an old block: media decay, or the result of a lost, torn or misdirected write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rot {
     /// Bits of a byte flip.
     Flip {
         /// Byte of the block.
         at: u16,
-        /// Bits.
+        /// The bits to flip.
         mask: u8,
     },
     /// A sector is garbage.
@@ -27,18 +26,18 @@ pub enum Rot {
         /// Seed of the garbage.
         seed: u32,
     },
-    /// A write that never came to the platter: zeros, where the file was fresh.
+    /// A lost write to a fresh file: the block reads as zeros.
     Lost,
-    /// A write that never came to the platter: what the block held before.
+    /// A lost write: the block keeps its previous contents.
     Stale,
-    /// A write of which only these sectors came to the platter.
+    /// Only some sectors of a write reached the medium.
     Torn {
-        /// A bit for each.
+        /// Bit set of those sectors.
         sectors: u8,
     },
     /// Another block's write went here.
     Misdirected {
-        /// Which block of the file.
+        /// The block that the write was meant for.
         block: u32,
     },
     /// The block cannot be read any more (EIO) until it is written again.
@@ -72,12 +71,12 @@ impl Rot {
     }
 }
 
-/// The name of a fault of an operation.
+/// The name of a disk operation fault in reports.
 pub(super) fn name(fault: &Fault) -> &'static str {
     name_of(fault.on, fault.what)
 }
 
-/// The same, of one that struck.
+/// Like `name`, given the fault's parts.
 pub(super) fn name_of(on: OpKind, what: FaultKind) -> &'static str {
     match (on, what) {
         (_, FaultKind::Delay(_) | FaultKind::Stall(_)) => "disk stall",
@@ -93,7 +92,7 @@ pub(super) fn name_of(on: OpKind, what: FaultKind) -> &'static str {
     }
 }
 
-/// Whether a fault makes a disk say what is not so: only where the atlas allows it.
+/// Whether a fault corrupts or hides data, and so needs the damage tracker's permission.
 pub(super) fn is_corruption(fault: &Fault) -> bool {
     let is_transient = fault.on == OpKind::Read && fault.times <= 2;
     match fault.what {
@@ -104,7 +103,7 @@ pub(super) fn is_corruption(fault: &Fault) -> bool {
     }
 }
 
-/// A fault of an operation: what the log answers with an error, a retry or the end of the process.
+/// Draws a disk operation fault. The log responds with an error, a retry or by stopping the process.
 pub(super) fn draw_fault(random: &mut Random) -> Fault {
     let skip = random.below(20) as u32;
     let stall = match random.below(6) {
@@ -142,7 +141,7 @@ fn lie(random: &mut Random) -> FaultKind {
     }
 }
 
-/// What happens to a block.
+/// Draws a kind of block damage.
 pub(super) fn draw_rot(random: &mut Random) -> Rot {
     match random.below(7) {
         0 => Rot::Flip { at: random.below(ALIGNMENT as u64) as u16, mask: 1 << random.below(8) },
@@ -156,7 +155,7 @@ pub(super) fn draw_rot(random: &mut Random) -> Rot {
 }
 
 impl World {
-    /// An operation of a core's disk goes wrong, if the atlas allows it.
+    /// Injects a fault into a core's log disk, if the damage tracker allows it.
     pub(super) fn inject_disk_fault(&mut self, node: usize, core: u32, fault: &Fault) {
         let lies = is_corruption(fault);
         if lies && !self.may_damage(node) {
@@ -170,7 +169,7 @@ impl World {
         self.cores[at.0].platter.inject(fault.clone());
     }
 
-    /// Every operation of a node's disks fails, until its process has ended and was refused once.
+    /// Fails every operation on a node's disks until the process has stopped and one restart has failed.
     pub(super) fn lose_disk(&mut self, node: usize) {
         self.nodes[node].disk_is_suspect = true;
         let every = [OpKind::List, OpKind::Open, OpKind::Read, OpKind::Write, OpKind::Sync, OpKind::SyncDir];
@@ -183,10 +182,10 @@ impl World {
         }
     }
 
-    /// A block of a core's disk is damaged at rest, if the atlas allows it.
+    /// Damages a block at rest, if the damage tracker allows it.
     ///
-    /// Blocks that were written last are left alone: a log whose newest batches are damaged before anything later attests them looks
-    /// like one with a torn tail, which is the hole that the log's format admits.
+    /// The newest blocks are spared. Until a later write attests them, damage there looks like a torn tail: a
+    /// documented limit of the log format.
     pub(super) fn rot(&mut self, node: usize, core: u32, place: u32, rot: Rot) {
         if !self.may_damage(node) {
             return self.reach("damage not allowed by the atlas");
@@ -207,7 +206,7 @@ impl World {
         CoreAt(cores.start + core as usize % cores.len())
     }
 
-    /// Counts the faults that operations of a core's disk really met. A disk that is gone counts once, and not for each operation.
+    /// Counts the faults that actually hit an operation. A lost disk counts once, not per operation.
     pub(super) fn count_disk_faults(&mut self, at: CoreAt) {
         let of_one = [OpKind::Read, OpKind::Write, OpKind::Sync];
         for (on, what) in self.cores[at.0].platter.take_struck() {
@@ -217,7 +216,8 @@ impl World {
         }
     }
 
-    /// A process that ends takes the lies that its reads would have met with it: to an opener, a tail that it cannot read is a torn one.
+    /// Drops pending read corruption when a process stops, because recovery would mistake an unreadable tail
+    /// for a torn one.
     pub(super) fn clear_read_corruption(&mut self, node: usize) {
         for at in self.nodes[node].cores.clone() {
             self.cores[at].snapshots.clear_faults();

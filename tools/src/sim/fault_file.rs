@@ -1,4 +1,4 @@
-//! Lists of faults as files: one fault per line, as JSON, to be read, edited and run again with `--faults`.
+//! Fault files: one JSON object per line, which can be edited and replayed with `--faults`.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -11,44 +11,44 @@ use super::clock::{Nanos, SECOND};
 use super::fault_schedule::FAULTS_MAX;
 use super::faults::{Fault, FaultKind};
 
-/// Bytes of a file of faults, at most.
+/// Maximum size of a fault file.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 /// The latest time, and the longest span, that a fault may have.
 const TIME_MAX: Nanos = 1_000_000 * SECOND;
-/// Clocks that go wrong by more than this are no clocks.
+/// The largest drift that a file may specify.
 const DRIFT_PPM_MAX: i32 = 500_000;
 
 /// Faults from a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FaultList {
-    /// The file, as it was named.
+    /// The path as given.
     pub path: PathBuf,
     /// The faults.
     pub faults: Arc<[Fault]>,
 }
 
-/// Not a list of faults.
+/// Why a fault file cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BadFaultList {
     /// The file cannot be read or written.
-    #[error("the list of faults {}: {error}", path.display())]
+    #[error("fault file {}: {error}", path.display())]
     File {
-        /// Which.
+        /// The file's path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         error: std::io::Error,
     },
     /// The file is too long.
-    #[error("the list of faults {} has more than {FILE_BYTES_MAX} bytes or {FAULTS_MAX} faults", path.display())]
+    #[error("fault file {} exceeds {FILE_BYTES_MAX} bytes or {FAULTS_MAX} faults", path.display())]
     TooLong {
-        /// Which.
+        /// The file's path.
         path: PathBuf,
     },
-    /// A line that is no fault.
-    #[error("line {line} of the list of faults {}: {what}. Lines are written as `logdrive sim --seed S --write-faults FILE` writes them", path.display())]
+    /// A line is not a valid fault.
+    #[error("line {line} of fault file {}: {what}. For an example of the format, run `logdrive sim --seed S --write-faults FILE`", path.display())]
     Line {
-        /// Which.
+        /// The file's path.
         path: PathBuf,
         /// Line, from 1.
         line: usize,
@@ -58,7 +58,7 @@ pub enum BadFaultList {
 }
 
 impl FaultList {
-    /// Reads a file. Empty lines, and those that begin with `#`, say nothing.
+    /// Reads a file, ignoring empty lines and lines that begin with `#`.
     pub fn read(path: &Path) -> Result<FaultList, BadFaultList> {
         let file_error = |error| BadFaultList::File { path: path.to_owned(), error };
         let file = std::fs::File::open(path).map_err(file_error)?;
@@ -79,7 +79,7 @@ impl FaultList {
             let fault: Fault = serde_json::from_str(line).map_err(|error| bad(error.to_string()))?;
             check(&fault).map_err(bad)?;
             if !known.insert(fault.id) {
-                return Err(bad(format!("number {} is there twice", fault.id.0)));
+                return Err(bad(format!("duplicate fault number {}", fault.id.0)));
             }
             if faults.len() == FAULTS_MAX {
                 return Err(too_long());
@@ -102,7 +102,7 @@ impl FaultList {
     }
 }
 
-/// Numbers with which the world could not reckon.
+/// Rejects values that would overflow the simulator's arithmetic.
 fn check(fault: &Fault) -> Result<(), String> {
     let longest = match &fault.what {
         FaultKind::CrashSlowLeader { slow, .. } => *slow,
@@ -111,7 +111,7 @@ fn check(fault: &Fault) -> Result<(), String> {
         FaultKind::ClockStep { ahead, .. } => *ahead,
         FaultKind::DiskSlow { up_to, .. } => *up_to,
         FaultKind::ClockDrift { ppm, .. } if ppm.unsigned_abs() > DRIFT_PPM_MAX.unsigned_abs() => {
-            return Err(format!("a clock drifts by at most {DRIFT_PPM_MAX} ppm, not by {ppm}"));
+            return Err(format!("clock drift of {ppm} ppm exceeds the limit of {DRIFT_PPM_MAX}"));
         }
         FaultKind::Disk { fault, .. } | FaultKind::SnapshotDisk { fault, .. } => match fault.what {
             logdrive_wal::FaultKind::Delay(nanos) => nanos,
@@ -120,12 +120,12 @@ fn check(fault: &Fault) -> Result<(), String> {
         _ => 0,
     };
     match [fault.at, fault.span, longest].into_iter().max() {
-        Some(time) if time > TIME_MAX => Err(format!("{time} ns are more than {TIME_MAX}")),
+        Some(time) if time > TIME_MAX => Err(format!("{time} ns exceeds the limit of {TIME_MAX}")),
         _ => Ok(()),
     }
 }
 
-/// How a fault of the log's simulated disk is written.
+/// The serialised form of a simulated disk fault.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "logdrive_wal::Fault", deny_unknown_fields)]
 pub(super) struct DiskFaultText {

@@ -1,4 +1,4 @@
-//! Which faults a run is made of: the whole list follows from the plan, before anything runs.
+//! Derives a run's fault list from its plan, before the run starts.
 
 use logdrive_shard::Random;
 use logdrive_wal::OpKind;
@@ -13,10 +13,10 @@ use super::random::{RandomPurpose, chance, stream, within};
 use super::shape::Shape;
 use super::traps::Trap;
 
-/// Faults of a list, at most.
+/// Maximum length of a fault list.
 pub(super) const FAULTS_MAX: usize = 100_000;
 
-/// Classes of faults, which a profile weighs.
+/// Fault classes, each with a weight per profile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FaultClass {
     Crash,
@@ -88,7 +88,7 @@ const CLASSES: [FaultClass; 32] = [
     FaultClass::Straggle,
 ];
 
-/// How often each class comes, by profile; the order is that of [`CLASSES`].
+/// The profile's weight for each class, in the order of [`CLASSES`].
 fn weights(plan: &Plan) -> [u64; CLASSES.len()] {
     match plan.profile {
         //                     Cr CT SL Bl Pa SC Sp Pt Br Cu Li Cl Re CS CD Tr Ch DS DF Di DG Ro Sn SR SD CI Tp Bu Re Ap As St
@@ -123,12 +123,12 @@ fn weights(plan: &Plan) -> [u64; CLASSES.len()] {
     }
 }
 
-/// Whether clocks may go wrong by more than leases stand.
+/// Whether clock error may exceed what leases tolerate.
 pub(super) fn clocks_jump(plan: &Plan) -> bool {
     weights(plan)[CLASSES.iter().position(|class| *class == FaultClass::ClockStep).unwrap_or(0)] > 0
 }
 
-/// The list of a plan.
+/// The faults of a plan.
 pub fn faults(plan: &Plan, shape: &Shape) -> Vec<Fault> {
     let mut faults = match &plan.list {
         Some(list) => list.faults.to_vec(),
@@ -140,13 +140,13 @@ pub fn faults(plan: &Plan, shape: &Shape) -> Vec<Fault> {
     faults
 }
 
-/// What the seed makes.
+/// Draws the faults from the seed.
 fn draw(plan: &Plan, shape: &Shape) -> Vec<Fault> {
     let weights = weights(plan);
     let total: u64 = weights.iter().sum();
     let mut times = stream(plan.seed, RandomPurpose::Faults, 0);
     let mut faults = Vec::new();
-    // Leaders are elected first, in most runs.
+    // Most runs elect leaders before the first fault.
     let mut at = START + if chance(&mut times, 4) { 0 } else { 2 * shape.election_base() };
     while total > 0 && faults.len() < FAULTS_MAX {
         at += times.below(2 * shape.calm).max(MICROSECOND);
@@ -239,7 +239,7 @@ fn make(class: FaultClass, shape: &Shape, random: &mut Random) -> (Nanos, FaultK
         FaultClass::Reset => (0, FaultKind::Reset { connection: random.next_u64() as u32 }),
         FaultClass::ClockStep => (0, FaultKind::ClockStep { node, ahead: random.below(10 * SECOND) }),
         FaultClass::ClockDrift => {
-            // Two clocks may differ by the sum: within what leases rest on (5 %).
+            // Two clocks differ by at most the sum of their drifts, which is within the lease margin (5 %).
             (span, FaultKind::ClockDrift { node, ppm: random.below(40_000) as i32 - 20_000 })
         }
         FaultClass::Transfer => (0, FaultKind::Transfer { group, to: node }),

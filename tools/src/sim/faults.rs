@@ -1,5 +1,7 @@
-//! Faults are values: the whole list of a run follows from its plan before anything runs ([`crate::sim::mix`]), each with a number
-//! that stays the same when others are left out. It can be printed, replayed, and cut.
+//! Faults as data. The plan determines the whole list in advance ([`crate::sim::fault_schedule`]), so it can
+//! be printed, replayed and minimised. A fault keeps its number when others are removed.
+//!
+//! Variant and field names are the format of fault files. The names in reports are JSON keys.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,80 +18,80 @@ use super::traps::Trap;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FaultId(pub u32);
 
-/// Something that happens at a time, for a while.
+/// A scheduled fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Fault {
     /// Its number.
     pub id: FaultId,
-    /// When.
+    /// Start time.
     pub at: Nanos,
-    /// For how long. What is over at once (a reset) has 0.
+    /// Duration; 0 for instantaneous faults such as a reset.
     pub span: Nanos,
-    /// What.
+    /// Kind and parameters.
     pub what: FaultKind,
 }
 
-/// Whom a fault hits. Numbers are taken modulo what there is, so that a list means something in a smaller world as well.
+/// The node that a fault hits. Indexes wrap around, so that a list also applies to a smaller cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FaultTarget {
     /// This node, counted from 0.
     Node(u32),
-    /// Whoever leads this group (counted from 0) when the fault strikes; nobody if nobody does.
+    /// The current leader of this group (counted from 0). The fault is skipped if there is none.
     LeaderOf(u32),
 }
 
 /// How a process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stop {
-    /// In order.
+    /// A clean shutdown.
     Clean,
-    /// Killed: what it wrote stays in the device's cache, what is under way may still land.
+    /// Killed: completed writes stay in the device's cache, and writes in flight may still land.
     Kill,
-    /// The machine loses power: what was not durable is kept, lost or torn.
+    /// Power loss: unsynced writes are kept, lost or torn.
     PowerLoss,
 }
 
-/// A place between two steps of a core's turn.
+/// A crash point within a core's turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TurnPoint {
-    /// Inputs were taken, the turn did not begin.
+    /// After inputs are received, before the turn.
     BeforeTurn,
-    /// The turn ended, nothing left.
+    /// After the turn, before any output is sent.
     AfterTurn,
-    /// The frames to so many peers left.
+    /// After frames are sent on this many links.
     AfterFrames(u8),
-    /// All frames left, no answer did.
+    /// After all frames are sent, before any answer.
     BeforeAnswers,
-    /// The disk performs so many more operations, then the process is dead and does not know it yet.
+    /// After this many more operations on the log disk.
     InDisk(u16),
-    /// The same of the disk of its snapshots.
+    /// After this many more operations on the snapshot disk.
     InSnapshotDisk(u16),
 }
 
 /// Directions of a cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutDirection {
-    /// Nothing passes.
+    /// Traffic is blocked both ways.
     Both,
-    /// Nothing passes to those inside.
+    /// Traffic to the inside nodes is blocked.
     Inward,
-    /// Nothing passes from those inside.
+    /// Traffic from the inside nodes is blocked.
     Outward,
 }
 
 /// What a bad link does to the frames of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkTrouble {
-    /// Frames lost, in a thousand.
+    /// Lost frames per thousand.
     pub lost_permille: u16,
-    /// Frames that arrive twice, in a thousand.
+    /// Duplicated frames per thousand.
     pub twice_permille: u16,
-    /// Frames that overtake others, in a thousand.
+    /// Reordered frames per thousand.
     pub overtakes_permille: u16,
-    /// Frames with a bit that flipped, in a thousand.
+    /// Frames with a flipped bit, per thousand.
     pub damaged_permille: u16,
-    /// Frames take at most so much longer.
+    /// Maximum extra latency.
     pub delay: Nanos,
 }
 
@@ -100,265 +102,265 @@ pub enum BugKind {
     Once,
     /// Whenever this node applies it.
     Here,
-    /// Whenever any node applies it: all run the program.
+    /// Whenever any node applies it.
     Everywhere,
 }
 
 /// What goes wrong.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FaultKind {
-    /// A process ends, and is started again after the span.
+    /// A process stops, and restarts after the span.
     Crash {
-        /// Which.
+        /// The target node.
         whom: FaultTarget,
-        /// How.
+        /// How the process stops.
         how: Stop,
     },
-    /// A process ends the next time that one of its cores comes to this point, and is started again after the span.
+    /// A process stops when one of its cores next reaches `point`, and restarts after the span.
     CrashInTurn {
-        /// Which.
+        /// The target node.
         whom: FaultTarget,
-        /// Where.
+        /// The crash point.
         point: TurnPoint,
-        /// How.
+        /// How the process stops.
         how: Stop,
     },
-    /// A process ends, and while it starts again it ends again and again, after so many operations of a disk.
+    /// A process stops, then crashes repeatedly during startup.
     CrashInStart {
-        /// Which.
+        /// The target node.
         whom: FaultTarget,
-        /// How.
+        /// How the process stops.
         how: Stop,
-        /// Operations of the disk of a log; a few more every time.
+        /// Log disk operations before the first startup crash; each later one allows a few more.
         operations: u16,
-        /// So often.
+        /// Number of startup crashes.
         times: u8,
     },
-    /// Several things that come together hardly ever, one after the other.
+    /// A scripted sequence of faults that rarely coincide by chance.
     Trap {
-        /// Group, from 0: its leader is caught.
+        /// Index of the group whose leader is targeted.
         group: u32,
-        /// Which things.
+        /// The script.
         what: Trap,
-        /// What is left open.
+        /// Random bits for the script's choices.
         choice: u32,
     },
-    /// A leader's disks are slower than those of its followers; then it is lost, and with it one of them if `companion` says so.
+    /// A leader's disks become slower than its followers'; then it crashes.
     CrashSlowLeader {
-        /// Of which group, from 0.
+        /// Index of the group whose leader is targeted.
         group: u32,
-        /// Its disk operations take up to so long.
+        /// Maximum latency of a disk operation.
         slow: Nanos,
-        /// How it ends.
+        /// How the process stops.
         how: Stop,
-        /// Another node that ends with it.
+        /// Another node that crashes with it.
         companion: Option<u32>,
     },
-    /// All nodes lose power. They come back one after the other, the last one after the span.
+    /// All nodes lose power, and restart at random times within the span.
     Blackout,
     /// A process gets no CPU.
     Pause {
-        /// Which.
+        /// The target node.
         whom: FaultTarget,
     },
-    /// A core of a node gets no CPU while the others go on.
+    /// One core gets no CPU while the rest of its node runs.
     Aside {
-        /// Which node.
+        /// The target node.
         whom: FaultTarget,
-        /// Core of the node, from 0.
+        /// Core index within the node.
         core: u32,
-        /// From the end of its next turn on, before anything of that leaves.
+        /// Begin the stall after the next turn, before its output is sent.
         after_turn: bool,
     },
-    /// A process ends, and comes back after half the span to catch up with a slow disk, which is well when the span is over.
+    /// A process is down for half the span, then catches up on a slow disk for the other half.
     Straggle {
-        /// Which.
+        /// The target node.
         whom: FaultTarget,
-        /// Its disk operations take up to so long.
+        /// Maximum latency of a disk operation.
         slow: Nanos,
     },
-    /// Each turn of a core takes so long.
+    /// A core runs slowly.
     SlowCore {
-        /// Node, from 0.
+        /// Node index.
         node: u32,
-        /// Core of the node, from 0.
+        /// Core index within the node.
         core: u32,
-        /// How long.
+        /// Duration of each turn.
         turn: Nanos,
     },
-    /// A copy of the node's directories is taken; after the span the node is killed and started on the copy. Its peers must refuse it
-    /// for ever.
+    /// The node's directories are copied; after the span it is killed and restarted on the copy. Its peers
+    /// must always refuse it.
     Restore {
-        /// Which, from 0.
+        /// Node index.
         node: u32,
     },
     /// The node is killed and started on an empty directory, with a new incarnation. Its peers must refuse it for ever.
     Wipe {
-        /// Which, from 0.
+        /// Node index.
         node: u32,
     },
-    /// A node runs a program whose state machine panics at a command: the next one after so many. When the span is over it is repaired.
+    /// The state machine panics on a command. A fixed program is started after the span.
     Bug {
-        /// Which, from 0.
+        /// Node index.
         node: u32,
-        /// So many commands before.
+        /// Number of commands applied before the panic.
         after: u16,
-        /// How it comes back.
+        /// Whether and where the panic recurs.
         kind: BugKind,
     },
-    /// A node is started again with other times, and after the span with its own.
+    /// A node restarts with different timeouts, and after the span with its usual ones.
     Retimed {
-        /// Which, from 0.
+        /// Node index.
         node: u32,
-        /// Its times are so many thousandths of what they were.
+        /// Scale of the timeouts, in thousandths.
         permille: u16,
     },
-    /// Nothing passes between the nodes inside (a bit each) and the others.
+    /// Traffic between the `inside` nodes and the rest is blocked.
     Partition {
-        /// Which.
+        /// Bit set of nodes.
         inside: u16,
-        /// Which way.
+        /// The blocked direction.
         ways: CutDirection,
-        /// Connections over the cut break. Otherwise they hang.
+        /// Whether affected connections are reset instead of hanging.
         breaks: bool,
     },
-    /// Two halves that do not hear each other, and one node that hears both.
+    /// A partition in which one node can still reach both sides.
     Bridge {
         /// The node.
         node: u32,
-        /// The half (a bit each); the others are the other half.
+        /// Bit set of the nodes on one side.
         inside: u16,
     },
-    /// Nothing passes between two nodes, which both hear all others.
+    /// Two nodes cannot reach each other, but both reach all others.
     Apart {
         /// One of them, from 0.
         one: u32,
         /// The other one.
         other: u32,
-        /// Their connections break. Otherwise they hang.
+        /// Whether affected connections are reset instead of hanging.
         breaks: bool,
     },
-    /// Nothing passes from one node to another.
+    /// Traffic from one node to another is blocked.
     Cut {
-        /// From, from 0.
+        /// Index of the sending node.
         from: u32,
-        /// To.
+        /// Index of the receiving node.
         to: u32,
     },
     /// A bad link from one node to another.
     Link {
-        /// From, from 0.
+        /// Index of the sending node.
         from: u32,
-        /// To.
+        /// Index of the receiving node.
         to: u32,
-        /// How bad.
+        /// Error rates and delay.
         trouble: LinkTrouble,
     },
-    /// Frames from one node to another are held and come all at once after the span.
+    /// Frames from one node to another are held, then delivered together after the span.
     Clog {
-        /// From, from 0.
+        /// Index of the sending node.
         from: u32,
-        /// To.
+        /// Index of the receiving node.
         to: u32,
     },
-    /// A connection breaks and is made again.
+    /// A connection is reset and re-established.
     Reset {
-        /// Which, by number.
+        /// Connection index.
         connection: u32,
     },
     /// The clock of a node jumps ahead.
     ClockStep {
-        /// Node, from 0.
+        /// Node index.
         node: u32,
-        /// By so much.
+        /// Size of the jump.
         ahead: Nanos,
     },
-    /// The clock of a node goes too fast or too slow.
+    /// A node's clock runs fast or slow.
     ClockDrift {
-        /// Node, from 0.
+        /// Node index.
         node: u32,
         /// Parts per million.
         ppm: i32,
     },
-    /// A leader is asked to hand over.
+    /// An operator requests a leadership transfer.
     Transfer {
         /// Group, from 0.
         group: u32,
         /// To this node, from 0.
         to: u32,
     },
-    /// The members of a group are changed.
+    /// An operator requests a membership change.
     Change {
         /// Group, from 0.
         group: u32,
-        /// Which of the changes that are possible then.
+        /// Selects among the changes possible at that time.
         choice: u32,
     },
-    /// The disks of a node take up to so long for each operation.
+    /// A node's disks are slow.
     DiskSlow {
-        /// Node, from 0.
+        /// Node index.
         node: u32,
-        /// How long.
+        /// Maximum latency of a disk operation.
         up_to: Nanos,
     },
-    /// The disks of a node have so much room left.
+    /// A node's disks are full or nearly full.
     DiskFull {
-        /// Node, from 0.
+        /// Node index.
         node: u32,
-        /// Bytes.
+        /// Free bytes.
         left: u32,
     },
-    /// Nothing of a node's disks works, until its process was refused by them.
+    /// All of a node's disk operations fail until one restart has failed.
     DiskGone {
-        /// Node, from 0.
+        /// Node index.
         node: u32,
     },
-    /// A block of a disk is damaged at rest, if enough copies stay whole.
+    /// A log block is damaged at rest, if enough copies stay intact.
     Rot {
-        /// Node, from 0.
+        /// Node index.
         node: u32,
-        /// Core of the node, from 0.
+        /// Core index within the node.
         core: u32,
-        /// Which of the blocks that come into question.
+        /// Selects among the eligible blocks.
         place: u32,
-        /// What happens to it.
+        /// The kind of damage.
         what: Rot,
     },
-    /// An operator orders snapshots of some groups of a node.
+    /// An operator requests snapshots of some groups on a node.
     Snapshots {
-        /// Node, from 0.
+        /// Node index.
         node: u32,
         /// The first group, from 0.
         group: u32,
-        /// So many groups from there on.
+        /// Number of consecutive groups.
         count: u32,
     },
-    /// A block of a file of snapshots is damaged at rest, if enough copies stay whole.
+    /// A snapshot block is damaged at rest, if enough copies stay intact.
     SnapshotRot {
-        /// Node, from 0.
+        /// Node index.
         node: u32,
-        /// Core of the node, from 0.
+        /// Core index within the node.
         core: u32,
-        /// Which block.
+        /// Selects among the eligible blocks.
         place: u32,
-        /// What happens to it.
+        /// The kind of damage.
         what: Rot,
     },
-    /// An operation of a disk of snapshots goes wrong.
+    /// An operation on the snapshot disk misbehaves.
     SnapshotDisk {
-        /// Node, from 0.
+        /// Node index.
         node: u32,
-        /// Core of the node, from 0.
+        /// Core index within the node.
         core: u32,
         /// What happens to which operation.
         #[serde(with = "DiskFaultText")]
         fault: logdrive_wal::Fault,
     },
-    /// An operation of a disk goes wrong.
+    /// An operation on the log disk misbehaves.
     Disk {
-        /// Node, from 0.
+        /// Node index.
         node: u32,
-        /// Core of the node, from 0.
+        /// Core index within the node.
         core: u32,
         /// What happens to which operation.
         #[serde(with = "DiskFaultText")]
@@ -409,7 +411,7 @@ impl FaultKind {
         }
     }
 
-    /// Whether it counts when an operation or a block is really hit, and not when it strikes.
+    /// Whether the fault is counted when it hits an operation or block, rather than when it is injected.
     pub(super) fn counts_on_hit(&self) -> bool {
         matches!(
             self,
@@ -487,7 +489,7 @@ impl FaultKind {
         "write short or torn",
     ];
 
-    /// Whether a node may rightly end because of it: a log that is poisoned, a disk that lost something.
+    /// Whether a node may legitimately stop because of it, with a poisoned log or lost data.
     pub fn may_end_a_node(&self) -> bool {
         matches!(
             self,
@@ -514,7 +516,7 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Numbers of faults, written as `3,17-20`; `none` is the empty set.
+/// A set of fault numbers, written as `3,17-20`; `none` is the empty set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FaultSet(pub BTreeSet<FaultId>);
 
@@ -540,7 +542,7 @@ impl fmt::Display for FaultSet {
 
 /// Not a set of fault numbers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected numbers of faults like 3,17-20, or none, found `{text}`")]
+#[error("expected fault numbers such as `3,17-20` or `none`, found `{text}`")]
 pub struct BadFaultSet {
     text: String,
 }

@@ -1,5 +1,5 @@
-//! The end of a run: troubles stop for a quorum chosen by the seed, and everything must come to rest in bounded time. Then the others
-//! come back as well.
+//! The liveness phase: faults stop for a random quorum, and all groups must converge in bounded time. Then
+//! the remaining node returns.
 
 use logdrive_shard::{GroupId, NodeId};
 
@@ -11,11 +11,11 @@ use super::ops::ClientOpKind;
 use super::random::chance;
 use super::world::World;
 
-/// How often the world is looked at while it comes to rest.
+/// How often convergence is checked.
 const POLL_INTERVAL: Nanos = 20 * MILLISECOND;
 
 impl World {
-    /// Stops all troubles for a quorum, and starts whoever is down. Who is not in the quorum stays down, or frozen.
+    /// Ends all faults and restarts stopped nodes, except that one node may stay down or paused.
     pub fn heal_a_quorum(&mut self) -> CheckResult {
         self.end_all_faults()?;
         self.buggify.end();
@@ -33,14 +33,15 @@ impl World {
         if self.shape.is_heavy { self.flood_orphans() } else { Ok(()) }
     }
 
-    /// Stops all troubles, and starts whoever is down.
+    /// Ends all faults and restarts stopped nodes.
     pub fn heal(&mut self) -> CheckResult {
         self.end_all_faults()?;
         self.buggify.end();
         self.heal_the_rest()
     }
 
-    /// One node of at least three, if none has lost its directories already; nobody in a third of the runs.
+    /// Picks the node that stays unavailable. There is none in a third of the runs, with fewer than three
+    /// nodes, or if a node has lost its data.
     fn choose_broken(&mut self) -> Option<usize> {
         let nodes = self.nodes.len();
         let random = &mut self.random.heal;
@@ -50,7 +51,7 @@ impl World {
         let mut node = random.below(nodes as u64) as usize;
         self.clear_repaired_damage();
         if let Some(damaged) = (0..nodes).find(|&node| self.holds_damage(node)) {
-            // A group stands one loss: this one is it.
+            // A group tolerates one failure, and the damaged node already counts as one.
             node = damaged;
         }
         self.nodes.iter().all(|node| !node.has_lost_data).then_some(node)
@@ -67,7 +68,7 @@ impl World {
         self.stop_node(node, Stop::Kill)
     }
 
-    /// The nodes that stayed broken come back. Who lost its directories does not count any more.
+    /// Brings back the unavailable nodes, except those that lost their data.
     pub fn heal_the_rest(&mut self) -> CheckResult {
         self.note(None, || "everybody comes back".to_owned());
         for node in 0..self.nodes.len() {
@@ -85,7 +86,8 @@ impl World {
         self.replace_failing_disks()
     }
 
-    /// Who has given up a disk repairs nothing more and says so: its operator starts it anew on a sound one. They are sound from here on.
+    /// Restarts nodes that report a failing disk, as their operator would after replacing it. Such a node
+    /// makes no repairs until then.
     fn replace_failing_disks(&mut self) -> CheckResult {
         for node in 0..self.nodes.len() {
             let gave_up = |at| self.core(CoreAt(at)).is_some_and(|core| core.status().disk_failing);
@@ -99,7 +101,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether a node takes part: it runs, has CPU, and lost nothing.
+    /// Whether a node is running, is not paused and has not lost its data.
     pub(super) fn is_participating(&self, node: usize) -> bool {
         self.nodes[node].responds(self.now) && !self.nodes[node].has_lost_data
     }
@@ -108,7 +110,7 @@ impl World {
         self.groups().filter(|&group| !self.is_orphaned(group))
     }
 
-    /// The members of a group that are well, as its leader sees the members.
+    /// The leader of a group, and the participating members of its configuration.
     fn participating_members(&self, group: GroupId) -> Result<(usize, Vec<usize>), String> {
         let Some(leader) = self.leader_of(group).filter(|&leader| self.is_participating(leader)) else {
             return Err(format!("group {group} has no leader"));
@@ -124,8 +126,8 @@ impl World {
         Ok((leader, members.collect()))
     }
 
-    /// Whether a member is in doubt about its vote while a voter has lost its own state: it needs the word of every voter, and waits, as its
-    /// operator is told, until that one is replaced.
+    /// Whether a member may have lost its vote while another voter has lost its data. It needs a report from
+    /// every voter, so it waits until the operator replaces that one.
     pub fn waits_for_lost_voter(&self, node: usize, group: GroupId) -> bool {
         let Some(leader) = self.leader_of(group) else { return false };
         let (at, slot) = self.home(leader, group);
@@ -137,7 +139,7 @@ impl World {
             && self.core(at).is_some_and(|core| core.group_status(slot).raft.lost.state)
     }
 
-    /// Why the groups are not at rest and equal everywhere, and which one; `None` if they are.
+    /// Why the cluster has not converged, and in which group; `None` if it has.
     pub fn why_unsettled(&self) -> Option<(Option<GroupId>, String)> {
         let down = self.nodes.iter().find(|node| !node.is_up && !node.stays_down);
         if let Some(node) = down {
@@ -160,7 +162,7 @@ impl World {
         for node in members {
             let (at, slot) = self.home(node, group);
             let (Some(core), Some(summary)) = (self.core(at), self.summaries(at).get(slot.0 as usize)) else {
-                return Some(format!("node {} does not run", self.nodes[node].id));
+                return Some(format!("node {} is not running", self.nodes[node].id));
             };
             let id = self.nodes[node].id;
             if summary.leader != self.nodes[leader].id {
@@ -187,24 +189,24 @@ impl World {
         None
     }
 
-    /// A core with requests that nobody has answered. They end everywhere, at nodes that are no members any more as well.
+    /// Describes a core with unanswered requests. Requests must complete on removed members too.
     fn waiting_requests(&self) -> Option<String> {
         self.cores().find_map(|at| {
             let node = self.cores[at.0].node;
             let waiting = self.core(at).filter(|_| self.is_participating(node))?.requests_waiting();
-            (waiting > 0).then(|| format!("node {}: {waiting} requests wait", self.nodes[node].id))
+            (waiting > 0).then(|| format!("node {}: {waiting} requests are unanswered", self.nodes[node].id))
         })
     }
 
-    /// Runs until the groups are at rest and equal.
+    /// Runs until all groups are idle and their members agree.
     pub fn settle(&mut self, limit: Nanos) -> CheckResult {
         let end = self.now + limit;
         while let Some((group, why)) = self.why_unsettled() {
             if self.now >= end {
                 let limit = limit / MILLISECOND;
                 let mut broken = Violation::new(
-                    "everything comes to rest",
-                    format!("not {limit} ms after the troubles stopped: {why}"),
+                    "the cluster converges",
+                    format!("still unsettled {limit} ms after the faults ended: {why}"),
                 );
                 broken.group = group;
                 return Err(broken);
@@ -214,7 +216,7 @@ impl World {
         Ok(())
     }
 
-    /// Every group takes a write at the leader that it has.
+    /// Checks that every group with a quorum commits a write within `limit`.
     pub fn every_group_takes_a_write(&mut self, limit: Nanos) -> CheckResult {
         let end = self.now + limit;
         let mut open: Vec<(GroupId, Option<u64>)> =
@@ -232,10 +234,10 @@ impl World {
             let waiting = left.len();
             if self.now >= end {
                 let what = format!(
-                    "{waiting} groups took no write within {} ms, this one first",
+                    "{waiting} groups, including this one, accepted no write within {} ms",
                     limit / MILLISECOND
                 );
-                return Err(Violation::new("every group takes a write", what).in_group(group));
+                return Err(Violation::new("every group accepts a write", what).in_group(group));
             }
             open = left;
             self.run_for(POLL_INTERVAL / 4)?;
@@ -251,12 +253,12 @@ impl World {
         }
     }
 
-    /// Clients stop; what they began ends.
+    /// Stops new client requests. Those in flight still complete.
     pub fn stop_clients(&mut self) {
         self.clients_run = false;
     }
 
-    /// Nothing but the clients' load for a while, then rest.
+    /// Runs the workload without faults for a while, then requires convergence.
     pub(super) fn load_then_settle(&mut self) -> CheckResult {
         self.clients_run = true;
         for client in 0..self.clients.len() {

@@ -1,4 +1,4 @@
-//! Which nodes and ways nothing is wrong with. No program could know that from inside; the check of the service that a group owes asks for it.
+//! Which nodes and routes are free of faults. No node could know this; the availability check needs it.
 
 use super::clock::Nanos;
 use super::faults::FaultKind;
@@ -6,7 +6,7 @@ use super::node::CoreAt;
 use super::world::World;
 
 impl FaultKind {
-    /// Whether it is about ways between nodes, or an order, and leaves every node as it is.
+    /// Whether the fault leaves every node healthy: network faults, clock drift and operator commands do.
     fn spares_nodes(&self) -> bool {
         matches!(
             self,
@@ -26,8 +26,8 @@ impl FaultKind {
 }
 
 impl World {
-    /// Whether a node could do all that its groups need, for what the world does to it: it runs, no fault is about it, and no operation of
-    /// its disks takes longer than `patience`.
+    /// Whether a node is running, no active fault targets it, and no disk operation is due later than
+    /// `patience` from now.
     pub fn is_healthy(&self, node: usize, patience: Nanos) -> bool {
         let is_hit = self.active.iter().filter(|active| !active.is_over).any(|active| {
             !active.fault.what.spares_nodes() && (active.node == node || active.trap.others.contains(&node))
@@ -41,7 +41,7 @@ impl World {
             && self.cores_of(node).all(goes_on)
     }
 
-    /// Whether frames come from one node to another whole, in order and in time.
+    /// Whether frames travel from one node to another intact, in order and on time.
     pub fn route_is_clear(&self, from: usize, to: usize) -> bool {
         *self.route(from, to) == Default::default()
     }

@@ -1,8 +1,9 @@
-//! Heavy runs: clients overwrite small logs several times a second, so that a log that stops making room is full at once.
+//! Heavy runs: clients overwrite small logs several times a second, so a log that stops reclaiming space
+//! fills at once.
 //!
-//! Budgets go from the smallest allowed upward, and snapshots lie on a small disk. Most values are small and a few are as large as they may
-//! be. Some groups have two voters: when a node is lost for good, they are left with entries that they cannot commit. The other groups must go
-//! on, and the node must catch up afterwards while the load continues.
+//! Budgets start at the minimum, and the snapshot disk is small. Most values are small; a few have the
+//! maximum size. Some groups have two voters, so losing a node leaves them with entries they cannot commit.
+//! The other groups must keep working, and the node must later catch up under load.
 
 use logdrive::snapshot::SnapshotFileSettings;
 use logdrive_shard::{GroupId, LogIndex, NodeId, Random};
@@ -15,15 +16,15 @@ use super::random::chance;
 use super::shape::Shape;
 use super::world::World;
 
-/// The disk of a core's snapshots: smaller than the default reserve.
+/// Size of the snapshot disk, which is below the default reserve.
 const SNAPSHOT_DISK_BYTES: u64 = 48 << 20;
 /// One value in this many is large.
 const LARGE_ONE_IN: u64 = 12;
-/// Padding of a large value, at most: it fits into a payload together with the header of a session.
+/// Maximum padding of a large value. Leaves room for a session header in the payload.
 const LARGE_BYTES: u64 = 8_000;
 /// Writes that a group gets just after it has lost its quorum.
 const ORPHANED_WRITES: u32 = 400;
-/// How often the members that catch up are looked at.
+/// How often catch-up is checked.
 const POLL_INTERVAL: Nanos = 20 * MILLISECOND;
 
 /// Turns the shape of an ordinary run into that of a heavy one.
@@ -46,13 +47,13 @@ pub(super) fn reshape(shape: &mut Shape, plan: &Plan, random: &mut Random) {
 }
 
 impl World {
-    /// The padding of the next value, at most.
+    /// Maximum padding of the next value.
     pub(super) fn padding_max(&mut self) -> u64 {
         let is_large = self.shape.is_heavy && chance(&mut self.random.clients, LARGE_ONE_IN);
         if is_large { LARGE_BYTES } else { self.shape.padding }
     }
 
-    /// Whether a group has two voters and one of them is lost. It owes no service.
+    /// Whether a group has lost one of its two voters, and so need not be available.
     pub(super) fn is_orphaned(&self, group: GroupId) -> bool {
         let is_lost = |voter: &NodeId| !self.is_participating(voter.0 as usize - 1);
         let homes = (0..self.nodes.len())
@@ -65,7 +66,7 @@ impl World {
         voters.len() == 2 && voters.iter().any(is_lost)
     }
 
-    /// Leaders that have just lost their quorum, and do not know yet, get as many writes as they take.
+    /// Floods leaders that have lost their quorum but not yet noticed.
     pub(super) fn flood_orphans(&mut self) -> CheckResult {
         for group in self.groups() {
             let leader =
@@ -79,7 +80,8 @@ impl World {
         Ok(())
     }
 
-    /// With every group led, a group of two loses its follower and is flooded. The others must go on until that node comes back.
+    /// Pauses the follower of a two-voter group and floods the group. The other groups must keep working
+    /// until the node returns.
     pub(super) fn orphan_a_group(&mut self) -> CheckResult {
         let pair = self.groups().find(|&group| self.shape.is_heavy && self.founders(group).len() == 2);
         let Some((group, leader)) = pair.and_then(|group| Some((group, self.leader_of(group)?))) else {
@@ -95,14 +97,14 @@ impl World {
         self.settle(self.longest_heal())
     }
 
-    /// Runs under load until every member that is well has applied what is committed now.
+    /// Runs under load until every participating member has applied all entries committed so far.
     pub(super) fn catch_up_under_load(&mut self, limit: Nanos) -> CheckResult {
         let end = self.now + limit;
         for group in self.groups() {
             let wanted = self.applied_by_members(group).max();
             while !self.is_orphaned(group) && self.applied_by_members(group).min() < wanted {
                 if self.now >= end {
-                    let what = format!("not within {} ms", limit / MILLISECOND);
+                    let what = format!("still behind after {} ms", limit / MILLISECOND);
                     return Err(Violation::new("members catch up under load", what).in_group(group));
                 }
                 self.run_for(POLL_INTERVAL)?;
@@ -111,7 +113,7 @@ impl World {
         Ok(())
     }
 
-    /// The applied index of each member that is well. In heavy runs the members are the founders.
+    /// The applied index of each participating member. Heavy runs never change membership.
     fn applied_by_members(&self, group: GroupId) -> impl Iterator<Item = LogIndex> {
         let members = self.founders(group).iter().map(|node| node.0 as usize - 1);
         members.filter(|&node| self.is_participating(node)).filter_map(move |node| {

@@ -1,4 +1,4 @@
-//! Traps for the log: what a process that is gone had under way, and what cannot be read any more when it is needed.
+//! Traps for the log: writes left in flight by a dead process, and entries that are unreadable when needed.
 
 use logdrive_shard::GroupId;
 use logdrive_wal::{Fault, FaultKind as DiskFaultKind, OpKind as DiskOpKind};
@@ -8,18 +8,21 @@ use super::faults::Stop;
 use super::observer::CheckResult;
 use super::world::World;
 
-/// Operations at the end of a start among which it is cut short.
+/// A startup crash happens within this many final disk operations.
 const LAST_OPERATIONS: u64 = 12;
-/// Lives that end so, one after the other.
+/// Number of consecutive crash rounds.
 const ROUNDS: u32 = 4;
-/// Reads that fail: each is tried a few times, as a whole and by blocks.
+/// Number of failing reads. It is large because each read is retried, whole and block by block.
 const READS: u32 = 200;
-/// Writes of a disk of snapshots that fail.
+/// Number of failing snapshot writes.
 const WRITES: u32 = 3;
 
 impl World {
-    /// The node's disk is slow, and its process ends with writes under way. The next one starts and ends before it writes anything; the one after
-    /// that loses power while it starts; and so on. What they find as the end of the log stays so.
+    /// Kills a process with writes in flight to a slow disk. The next process dies before writing, the third
+    /// loses power during startup, and so on. The log end that each finds must be final.
+    ///
+    /// This exposes `empty_segment_recycled`: the dead process's write lands after its successor has read the
+    /// files, and the third process crashes halfway through reusing the successor's empty segment.
     pub(super) fn late_writes(&mut self, active: usize, step: u64, node: usize, choice: u32) -> CheckResult {
         if step == 0 {
             self.slow_down(active, node, self.election_base() / 4);
@@ -37,7 +40,7 @@ impl World {
         Ok(())
     }
 
-    /// The node starts, ends before it has done anything, and ends again while it starts.
+    /// Starts the node, kills it at once, then crashes it during the next startup.
     fn restart_then_crash_in_startup(&mut self, node: usize, choice: u32) -> CheckResult {
         let cores = self.nodes[node].cores.clone();
         let at = cores.start + (choice & 0xff) as usize % cores.len();
@@ -48,7 +51,7 @@ impl World {
         }
         let operations = self.cores[at].platter.performed() - before;
         self.stop_node(node, Stop::Kill)?;
-        // The core that stumbles is the one that the number of operations says.
+        // The operation count also selects which core crashes.
         let mut ends_after = operations.saturating_sub(u64::from(choice >> 8) % LAST_OPERATIONS);
         while ends_after as usize % cores.len() != at - cores.start {
             ends_after = ends_after.saturating_sub(1);
@@ -57,8 +60,9 @@ impl World {
         self.start_node(node)
     }
 
-    /// A follower cannot read what it has to apply. It asks for that, and is not heard before it is in no log any more; what comes after it still
-    /// comes in.
+    /// A follower cannot read entries that it must apply. Its repair requests are blocked until every peer
+    /// has compacted them, while new entries keep arriving. Only then does a leader offer a snapshot to a
+    /// member that already has its last entry.
     pub(super) fn unread(
         &mut self,
         active: usize,
@@ -112,17 +116,18 @@ impl World {
         self.write_everywhere(all, choice.wrapping_add(step as u32))
     }
 
-    /// The log of a group on a node cannot be read for a while.
+    /// Makes reads of a group's log fail on a node.
     fn fail_reads(&mut self, node: usize, group: GroupId) {
         let (at, _) = self.home(node, group);
         let fails = Fault::next(DiskOpKind::Read, DiskFaultKind::Errno(libc::EIO));
         self.note_damage(at, "whatever it is", 0, "read fails");
-        // Of the marks nothing is to be applied, and the scrubber reads them in each round: what it repairs must not be lost at once again.
+        // Spare the marks. They hold no entries, and the scrubber reads them every round, so its repairs
+        // would fail at once.
         let name_contains = ".seg".to_owned();
         self.cores[at.0].platter.inject(Fault { times: READS, name_contains, ..fails });
     }
 
-    /// It can be read again. What was put back must not be lost once more, or else the disk is given up.
+    /// Lets reads succeed again. If repaired data were lost again, the node would declare its disk failing.
     fn restore_reads(&mut self, node: usize, group: GroupId) {
         let (at, _) = self.home(node, group);
         let platter = &self.cores[at.0].platter;

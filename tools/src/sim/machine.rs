@@ -1,8 +1,9 @@
-//! The replicated state: a counter per group and a digest of what was counted, alone or in front of the product's key-value
-//! machine. It tells of everything it applies.
+//! The simulated state machine: a counter and digest per group, optionally wrapping the real key-value
+//! machine. It records every entry that it applies.
 //!
-//! A payload is the number of the attempt (8 bytes, little-endian), then padding (register) or a command (key-value). A reply is the
-//! group's counter after the command (8 bytes), then the reply of the key-value machine.
+//! A payload is the attempt number (8 bytes, little-endian), then padding (register) or a command
+//! (key-value). A reply is the group's counter after the command (8 bytes), then the key-value machine's
+//! reply.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -22,48 +23,48 @@ pub struct Applied {
     pub group: GroupId,
     /// Its slot on the core.
     pub slot: u32,
-    /// How many the group had applied here before.
+    /// Number of commands that this replica had applied before.
     pub place: u64,
     /// The entry's index.
     pub index: LogIndex,
-    /// The attempt that proposed it; `None` if the payload is none of ours.
+    /// The attempt that proposed it; `None` if the payload is too short to name one.
     pub attempt: Option<u64>,
     /// Checksum of the payload.
     pub crc: u32,
 }
 
-/// The digest of a group's commands after one more with this checksum.
+/// Extends a group's digest with a command's checksum.
 pub fn next_digest(digest: u64, crc: u32) -> u64 {
     digest.rotate_left(7) ^ u64::from(crc)
 }
 
-/// What was applied since somebody looked.
+/// Applied entries not yet passed to the checks.
 pub type AppliedLog = Rc<RefCell<Vec<Applied>>>;
 
-/// What is wrong with a program: its state machine panics at a command.
+/// An injected bug that makes the state machine panic on one command.
 #[derive(Debug, Default)]
 pub struct Bug {
-    /// At the next one after so many.
+    /// Commands left before the panic.
     pub after: Cell<Option<u16>>,
-    /// Whenever it comes; otherwise once.
+    /// Whether the same command panics every time, or only once.
     pub lasts: bool,
-    /// That one.
+    /// The attempt whose command panics.
     attempt: Cell<Option<u64>>,
     has_struck: Cell<bool>,
 }
 
 impl Bug {
-    /// Waits for a command.
+    /// A bug that triggers after `after` commands.
     pub fn new(after: u16, lasts: bool) -> Bug {
         Bug { after: Cell::new(Some(after)), lasts, ..Bug::default() }
     }
 
-    /// Whether there is one.
+    /// Whether the bug is armed or has triggered.
     pub fn is_there(&self) -> bool {
         self.after.get().is_some() || self.has_struck()
     }
 
-    /// Whether it has struck.
+    /// Whether the bug has triggered.
     pub fn has_struck(&self) -> bool {
         self.has_struck.get()
     }
@@ -82,7 +83,7 @@ impl Bug {
     }
 }
 
-/// What a node runs: its bug may be another one tomorrow.
+/// The program that a node runs, represented by its replaceable bug.
 pub type Program = Rc<RefCell<Rc<Bug>>>;
 
 #[derive(Clone, Copy, Default)]
@@ -98,35 +99,35 @@ pub struct Machine {
     kv: Option<KvMachine>,
     /// Bytes that follow the counter in snapshots.
     filler_bytes: u32,
-    /// The key-value machine's replies of this call.
+    /// Scratch buffer for the key-value machine's replies.
     replies: Replies,
     program: Program,
-    /// It has panicked: nobody may use it any more.
+    /// The machine has panicked and must not be used again.
     is_broken: bool,
 }
 
 impl Machine {
-    /// A machine that tells into `applied`.
+    /// A machine that records into `applied`.
     pub fn new(kind: MachineKind, filler_bytes: u32, applied: AppliedLog) -> Machine {
         let kv = (kind == MachineKind::Kv).then(KvMachine::new);
         let (groups, replies, program) = (Vec::new(), Replies::default(), Rc::default());
         Machine { applied, groups, kv, filler_bytes, replies, program, is_broken: false }
     }
 
-    /// The same, of a program that may have a bug.
+    /// Subjects the machine to `program`'s bug.
     #[must_use]
     pub fn of(mut self, program: &Program) -> Machine {
         self.program = Rc::clone(program);
         self
     }
 
-    /// Commands counted in a group, and the digest of what was counted.
+    /// A group's command count and digest.
     pub fn counted(&self, slot: u32) -> (u64, u64) {
         let CommandCounter { count, digest } = self.groups[slot as usize];
         (count, digest)
     }
 
-    /// Commands counted in a group.
+    /// A group's command count.
     pub fn count(&self, slot: u32) -> u64 {
         self.groups[slot as usize].count
     }
@@ -148,13 +149,14 @@ impl Machine {
     }
 }
 
-/// Bytes of the counter in a snapshot, before what the key-value machine writes.
+/// Size of the counter and digest at the start of a snapshot.
 const HEADER: usize = 16;
 
-/// Fillers are cut from this many random bytes, from a place that the state chooses.
+/// Size of the random pool that filler is taken from, at an offset derived from the state.
 const NOISE_BYTES: usize = 1 << 20;
 
-/// Appends a part of the filler of a state: a file that is put together from two states does not load.
+/// Appends part of a state's filler. It depends on the digest, so a file spliced from two states fails to
+/// load.
 fn fill(digest: u64, places: Range<u32>, out: &mut Vec<u8>) {
     static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| {
         let mut random = logdrive_shard::Random::new(1);
@@ -181,7 +183,7 @@ pub struct View {
 /// A state that is being loaded.
 pub struct Loading {
     counter: Vec<u8>,
-    /// Bytes of filler that came.
+    /// Bytes of filler received.
     filler: u32,
     kv: Option<<KvMachine as StateMachine>::Loading>,
 }
@@ -238,7 +240,7 @@ impl StateMachine for Machine {
     }
 
     fn time_at(&self, payload: &[u8]) -> Option<usize> {
-        // Behind the number of the attempt.
+        // Skip the attempt number.
         self.kv.as_ref()?.time_at(payload.get(8..)?).map(|at| at + 8)
     }
 

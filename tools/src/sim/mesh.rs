@@ -1,6 +1,6 @@
-//! The mesh between the cores of a node, and the clients that are connected to its cores. Ends and lanes of the mesh are those of
-//! the product ([`logdrive::mesh`]); here is when a lane is served, and what is remembered beside it so that an answer that is lost, doubled,
-//! late in its lane or somebody else's shows.
+//! The mesh between a node's cores, and client connections. Endpoints and lanes are production code
+//! ([`logdrive::mesh`]). This module schedules the lanes and shadows their contents to detect lost,
+//! duplicated, reordered or misdelivered answers.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -19,21 +19,21 @@ use super::trace::TraceEvent;
 use super::turn::UNTRACKED_TOKEN;
 use super::world::World;
 
-/// How long a lane takes, about: one of these in each life of a node.
+/// Typical lane latencies. Each lane draws one per boot.
 const PACES: [Nanos; 4] = [2 * MICROSECOND, 20 * MICROSECOND, 200 * MICROSECOND, 2 * MILLISECOND];
-/// Now and then a core is that late in serving one.
+/// Maximum extra delay when a lane is occasionally served late.
 const RARELY: Nanos = 20 * MILLISECOND;
-/// A client leaves a connection for a new one once in so many requests.
+/// A client reconnects once in this many requests.
 const LEAVES_ONE_IN: u64 = 16;
-/// One request of so many is waited for no longer than a moment.
+/// One request in this many has a very short timeout.
 const HURRIES_ONE_IN: u64 = 32;
 
-/// The client that is nobody in particular.
+/// The client number of requests made by the simulator itself.
 pub(super) const ANONYMOUS_CLIENT: u32 = u32::MAX;
 
 type AttemptResult = Result<LogIndex, Error>;
 
-/// The connection of a client to a core: a port there.
+/// A client's connection to a port of a core.
 pub(super) struct ClientConnection {
     client: u32,
     at: CoreAt,
@@ -42,25 +42,25 @@ pub(super) struct ClientConnection {
     waits: BTreeSet<u64>,
 }
 
-/// A request on its way, as it was asked.
+/// A record of a request in a lane.
 struct RequestInFlight {
     attempt: u64,
     slot: Slot,
     crc: u32,
 }
 
-/// An answer on its way, as the core gave it.
+/// A record of an answer in a lane.
 struct AnswerInFlight {
     attempt: u64,
     result: AttemptResult,
     crc: u32,
 }
 
-/// A lane from one core to another, for one life of their node.
+/// A lane between two cores, with its latency and expected contents. Lasts for one boot.
 pub(super) struct SimMeshQueue {
     lane: Lane,
     pace: Nanos,
-    /// Somebody will look into it.
+    /// A poll of the lane is scheduled.
     is_scheduled: bool,
     requests: VecDeque<RequestInFlight>,
     answers: VecDeque<AnswerInFlight>,
@@ -70,7 +70,7 @@ fn ends_of(lane: usize, cores: usize) -> (usize, usize) {
     (lane / cores, lane % cores)
 }
 
-/// The bytes that a request brings beside its kind.
+/// A request's token, slot and payload checksum.
 fn crc_of(event: &CoreEvent<'_>) -> (u64, Option<Slot>, u32) {
     use logdrive_shard::SessionOp;
     match *event {
@@ -85,14 +85,14 @@ fn crc_of(event: &CoreEvent<'_>) -> (u64, Option<Slot>, u32) {
 }
 
 impl World {
-    // -- connections of clients ------------------------------------------------------------------------------------------
+    // -- client connections ---------------------------------------------------------------------------------
 
-    /// The client's connection to a node, at whichever core; `None` if nobody is there.
+    /// Returns the client's connection to a random core of the node; `None` if the node is down.
     pub(super) fn connect_client(&mut self, client: u32, node: usize) -> Option<u32> {
         let cores = self.nodes[node].cores.clone();
         let at = CoreAt(cores.start + self.random.mesh.below(cores.len() as u64) as usize);
         if let Some(&door) = self.client_connection_ids.get(&(client, at)) {
-            // Whoever is nobody in particular waits for all its answers.
+            // The anonymous client never disconnects, because it needs all its answers.
             if client == ANONYMOUS_CLIENT || !chance(&mut self.random.mesh, LEAVES_ONE_IN) {
                 return Some(door);
             }
@@ -108,7 +108,7 @@ impl World {
         Some(door)
     }
 
-    /// A client leaves: it will never know what was not answered.
+    /// Closes a connection. Its unanswered requests keep an unknown outcome.
     pub(super) fn disconnect_client(&mut self, door: u32) {
         let Some(ClientConnection { client, at, key, .. }) = self.client_connections.remove(&door) else {
             return;
@@ -121,7 +121,7 @@ impl World {
         }
     }
 
-    /// How long a client waits for an answer: now and then it has gone before one can come.
+    /// Draws a client timeout, occasionally too short for any answer.
     pub(super) fn patience(&mut self) -> Nanos {
         match chance(&mut self.random.mesh, HURRIES_ONE_IN) {
             true => within(&mut self.random.mesh, 1..20 * MILLISECOND),
@@ -129,7 +129,7 @@ impl World {
         }
     }
 
-    /// A client that waited for too long leaves, or asks again on the same connection.
+    /// After a timeout, the client either disconnects or reuses its connection.
     pub(super) fn on_client_timeout(&mut self, attempt: u64) {
         if let Some(door) = self.client_history.attempts[attempt as usize].door
             && chance(&mut self.random.mesh, 2)
@@ -138,7 +138,7 @@ impl World {
         }
     }
 
-    /// The process of a node ends, and with it what was in its lanes and whoever was connected.
+    /// Drops a stopped node's lanes and client connections.
     pub(super) fn end_mesh(&mut self, node: usize) {
         let cores = self.nodes[node].cores.clone();
         self.client_connection_ids.retain(|(_, at), _| !cores.contains(&at.0));
@@ -148,7 +148,7 @@ impl World {
         self.reach_often("mesh: lanes lost with a node", lost);
     }
 
-    /// The lanes of a new life.
+    /// Creates the lanes for a new boot.
     pub(super) fn begin_mesh(&mut self, node: usize) {
         let cores = self.nodes[node].cores.len();
         let random = &mut self.random.mesh;
@@ -165,7 +165,7 @@ impl World {
 
     // -- requests --------------------------------------------------------------------------------------------------------
 
-    /// A client asks at the core that it is connected to; whether that has the group is no business of the client.
+    /// Submits a request at the client's core, which forwards it if another core owns the group.
     pub(super) fn ask_at(
         &mut self,
         door: u32,
@@ -201,9 +201,9 @@ impl World {
         &mut node.lanes[usize::from(from.0) * node.cores.len() + usize::from(to.0)]
     }
 
-    // -- what a turn has for whom ----------------------------------------------------------------------------------------
+    // -- output of a turn -----------------------------------------------------------------------------------
 
-    /// The answers of a turn go to whoever waits at the core's ports, and what is for other cores into the lanes.
+    /// Delivers a turn's answers to local ports, and puts traffic for other cores into the lanes.
     pub(super) fn take_answers(&mut self, at: CoreAt) -> CheckResult {
         let Some(live) = &mut self.cores[at.0].live else { return Ok(()) };
         let mut ports = Vec::new();
@@ -251,9 +251,8 @@ impl World {
             let Some(live) = &mut self.cores[at.0].live else { return Ok(()) };
             let Some(attempt) = live.remote_attempts.remove(&(other, completion.token)) else {
                 let what = format!("token {} of core {}", completion.token, other.0);
-                return Err(
-                    Violation::new("a core answers what it was asked", what).on_node(self.node_id(at))
-                );
+                return Err(Violation::new("a core answers only requests it received", what)
+                    .on_node(self.node_id(at)));
             };
             self.core_answers(attempt, completion.result, reply)?;
             let (result, crc) = (completion.result, crc32c::crc32c(reply));
@@ -265,7 +264,7 @@ impl World {
         Ok(())
     }
 
-    /// What the mesh had no room for.
+    /// Answers the requests that the full mesh rejected.
     fn deliver_refusals(&mut self, at: CoreAt) -> CheckResult {
         let refusals = match &mut self.cores[at.0].live {
             Some(live) if !live.refusals.is_empty() => std::mem::take(&mut live.refusals),
@@ -274,11 +273,11 @@ impl World {
         for (door, attempt, error) in refusals {
             ensure(
                 matches!(error, Error::Busy { why: Busy::Mesh, .. }),
-                "the mesh refuses only what it has no room for",
+                "the mesh refuses requests only when full",
                 || error.to_string(),
             )?;
             self.reach("mesh: lanes full");
-            // Whoever left meanwhile does not hear of it.
+            // Skip clients that have since disconnected.
             if self.client_connections.contains_key(&door) {
                 self.core_answers(attempt, Err(error), &[])?;
                 self.client_reached(Some(door), attempt, Err(error))?;
@@ -315,7 +314,7 @@ impl World {
         Ok(())
     }
 
-    /// Whoever is at the end of a lane is woken: it looks when it comes to it.
+    /// Schedules the receiving core's next poll of a lane.
     fn schedule_lane(&mut self, node: usize, lane: usize) {
         let (_, to) = ends_of(lane, self.nodes[node].cores.len());
         let slow = self.cores[self.nodes[node].cores.start + to].turn_takes;
@@ -326,7 +325,7 @@ impl World {
             .put(self.now + delay + slow, WorldEvent::PollMesh { node: node as u32, lane: lane as u32 });
     }
 
-    /// A process goes on that stood still.
+    /// Schedules the non-empty lanes of a resumed process.
     pub(super) fn reschedule_lanes(&mut self, node: usize) {
         for lane in 0..self.nodes[node].lanes.len() {
             if self.nodes[node].lanes[lane].lane.waiting() != (0, 0) {
@@ -336,14 +335,14 @@ impl World {
         }
     }
 
-    // -- what comes ------------------------------------------------------------------------------------------------------
+    // -- receiving ------------------------------------------------------------------------------------------
 
-    /// A core looks into a lane.
+    /// Lets a core poll a lane.
     pub(super) fn serve_lane(&mut self, node: usize, number: usize) -> CheckResult {
         let cores = self.nodes[node].cores.clone();
         let (_, to) = ends_of(number, cores.len());
         let paused_until = self.stalled_until(CoreAt(cores.start + to));
-        // It may have been called by a life of the node that has ended.
+        // The poll may have been scheduled before the node stopped.
         let Some(lane) = self.nodes[node].lanes.get_mut(number) else { return Ok(()) };
         if paused_until > self.now {
             if paused_until < Nanos::MAX {
@@ -381,8 +380,8 @@ impl World {
                         remote_attempts.insert((from, token), sent.attempt);
                         crossed.push(sent.attempt);
                     }
-                    Some(sent) => wrong = Some(format!("attempt {} was to come", sent.attempt)),
-                    None => wrong = Some(format!("nothing was to come for slot {slot:?}")),
+                    Some(sent) => wrong = Some(format!("expected attempt {}", sent.attempt)),
+                    None => wrong = Some(format!("unexpected request for slot {slot:?}")),
                 }
                 let taken = core.handle(now, event);
                 debug_assert!(taken.is_ok(), "only frames are refused");
@@ -394,14 +393,12 @@ impl World {
                 {
                     told.push((door.copied(), attempt, result));
                 }
-                Some(sent) => {
-                    wrong_answer = Some(format!("the answer to attempt {} was to come", sent.attempt))
-                }
-                None => wrong_answer = Some(format!("no answer to attempt {} was to come", answer.token)),
+                Some(sent) => wrong_answer = Some(format!("expected the answer to attempt {}", sent.attempt)),
+                None => wrong_answer = Some(format!("unexpected answer to attempt {}", answer.token)),
             },
         );
         let wrong = wrong.or(wrong_answer);
-        ensure(wrong.is_none(), "lanes keep what they carry, in its order", || wrong.unwrap_or_default())
+        ensure(wrong.is_none(), "lanes preserve content and order", || wrong.unwrap_or_default())
             .map_err(|broken| broken.on_node(id))?;
         self.reach_often("mesh: requests", crossed.len() as u64);
         self.reach_often("mesh: answers", told.len() as u64);
@@ -415,7 +412,7 @@ impl World {
         Ok(())
     }
 
-    /// An answer comes to the client of a door; `None`: the product found nobody who waits for it.
+    /// Checks and delivers an answer. `door` is the connection that the mesh chose; `None` if it found none.
     fn client_reached(&mut self, door: Option<u32>, attempt: u64, result: AttemptResult) -> CheckResult {
         let what = self.client_history.attempts[attempt as usize];
         let (group, node) = (self.client_history.op_of(attempt).group, what.node);
@@ -431,27 +428,26 @@ impl World {
                 .and_then(|door| self.client_connections.get_mut(&door))
                 .is_some_and(|door| door.waits.remove(&attempt));
         if !waited || what.told {
-            let text =
-                format!("attempt {attempt} was asked through {asked_by:?}, its answer came to {door:?}");
-            return broken("answers come to whoever asked, once", text);
+            let text = format!("attempt {attempt} was sent on {asked_by:?} but answered on {door:?}");
+            return broken("each answer reaches its client once", text);
         }
         if what.answer != Some(result) {
-            let text = format!("attempt {attempt}: {:?} was said, {result:?} came", what.answer);
-            return broken("clients are told what cores answer", text);
+            let text = format!("attempt {attempt}: sent {:?}, received {result:?}", what.answer);
+            return broken("answers reach clients unchanged", text);
         }
         self.client_history.attempts[attempt as usize].told = true;
         self.deliver_to_client(attempt, result);
         Ok(())
     }
 
-    // -- looking at it ---------------------------------------------------------------------------------------------------
+    // -- inspection -----------------------------------------------------------------------------------------
 
-    /// What the mesh holds of everything that is bounded, at a core.
+    /// Usage of each bounded mesh resource at a core.
     pub fn mesh_held(&self, at: CoreAt) -> Vec<Held> {
         self.cores[at.0].live.as_ref().map_or_else(Vec::new, |live| live.mesh.held().to_vec())
     }
 
-    /// Requests that are on their way, or that nobody has answered, at a node.
+    /// Describes a request that is in transit or unanswered at a node.
     pub(super) fn why_mesh_unsettled(&self, node: usize) -> Option<(Option<GroupId>, String)> {
         let id: NodeId = self.nodes[node].id;
         for at in self.cores_of(node) {
@@ -459,8 +455,9 @@ impl World {
             let (asks, asked) = (live.mesh.unanswered(), live.mesh.asked());
             if asks > 0 || asked > 0 {
                 let core = self.cores[at.0].id.0;
-                let what =
-                    format!("core {core} of node {id} waits for {asks} answers of other cores, owes {asked}");
+                let what = format!(
+                    "core {core} of node {id} awaits {asks} answers from other cores and owes {asked}"
+                );
                 return Some((None, what));
             }
         }

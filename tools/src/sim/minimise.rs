@@ -1,8 +1,7 @@
-//! A smaller run that breaks the same assertion: shorter, with fewer faults, smaller.
+//! Shrinks a failing run: less time, fewer faults, a smaller cluster.
 //!
-//! The list of faults is explicit and each has its number, so that a part of it is a run as well. What is left out shifts what happens
-//! afterwards; a smaller run therefore counts as the same only by the name of the assertion that it breaks (for a panic of production
-//! code: by its place).
+//! Any subset of the numbered faults is a valid run. Removing one shifts later events, so two failures count
+//! as the same if they violate the same assertion, or panic at the same source location.
 
 use super::clock::MILLISECOND;
 use super::faults::{Fault, FaultId, FaultSet};
@@ -10,23 +9,23 @@ use super::observer::Violation;
 use super::plan::{Plan, START, Size};
 use super::run::Outcome;
 
-/// Runs that are made, at most.
+/// Maximum number of runs.
 pub const RUNS_MAX: u32 = 600;
 
-/// What came of it.
+/// The result of minimisation.
 #[derive(Clone, Debug)]
 pub struct Minimised {
-    /// The smallest run that breaks the same.
+    /// The smallest run with the same failure.
     pub outcome: Outcome,
-    /// Faults of the run that was given.
+    /// Number of faults in the original run.
     pub faults_before: usize,
-    /// Runs that were made.
+    /// Number of runs tried.
     pub runs: u32,
-    /// Whether all that can be left out was tried.
+    /// Whether the search finished within [`RUNS_MAX`].
     pub is_complete: bool,
 }
 
-/// What makes two broken runs the same.
+/// Identifies a failure across runs.
 pub fn signature(broken: &Violation) -> String {
     match broken.what.rsplit_once("(at ") {
         Some((_, place)) => format!("{} ({place}", broken.assertion),
@@ -42,8 +41,8 @@ struct Minimiser<'a> {
     runs: u32,
 }
 
-/// Makes a broken run smaller. `run` runs a plan; `tell` hears of each smaller run that breaks the same, and of how many runs were made.
-/// `None` if the run is not broken.
+/// Shrinks a failed run. `run` executes a plan; `on_progress` receives each smaller failing run and the
+/// number of runs so far. Returns `None` if the given run passed.
 pub fn minimise(
     broken: &Outcome,
     run: &mut dyn FnMut(&Plan) -> Outcome,
@@ -62,7 +61,7 @@ pub fn minimise(
 }
 
 impl Minimiser<'_> {
-    /// Whether a plan breaks the same; then it is the best one so far.
+    /// Runs a plan, and keeps it as the best so far if it fails in the same way.
     fn breaks(&mut self, plan: &Plan) -> bool {
         if self.runs >= RUNS_MAX {
             return false;
@@ -77,7 +76,7 @@ impl Minimiser<'_> {
         same
     }
 
-    /// Troubles end at the tick that breaks.
+    /// Ends the fault phase at the time of the failure.
     fn cut_time(&mut self) {
         let Some(broken) = &self.best.broken else { return };
         let ticks = broken.at.saturating_sub(START).div_ceil(MILLISECOND).max(1);
@@ -87,7 +86,7 @@ impl Minimiser<'_> {
         }
     }
 
-    /// Delta debugging of the list of faults. Those that come too late go first, all at once.
+    /// Applies delta debugging to the fault list, after dropping all faults later than the failure.
     fn leave_out_faults(&mut self) {
         let end = self.best.broken.as_ref().map_or(u64::MAX, |broken| broken.at);
         let ids = |faults: &[Fault]| faults.iter().map(|fault| fault.id).collect::<Vec<FaultId>>();
@@ -101,7 +100,7 @@ impl Minimiser<'_> {
         let all = ids(&self.best.faults);
         let mut is_first = true;
         logdrive_wal::minimise(&all, |ids| {
-            // The whole list is what broke.
+            // The full list is already known to fail.
             std::mem::replace(&mut is_first, false) || self.breaks_with(ids)
         });
     }
@@ -112,12 +111,12 @@ impl Minimiser<'_> {
         self.breaks(&plan)
     }
 
-    /// Fewer nodes, cores, groups, clients: the fewest that break the same. True if something became smaller.
+    /// Finds the fewest nodes, cores, groups and clients that still fail. Returns true if any number shrank.
     fn shrink(&mut self) -> bool {
         let mut any = false;
         for size in Size::ALL {
             let now = self.best.plan.size(size);
-            // Few are tried one by one, then doubles.
+            // Try small values one by one, then double.
             let mut value = size.least();
             while value < now {
                 let mut plan = self.best.plan.clone();

@@ -1,38 +1,31 @@
-//! The simulator: clusters of production code (`engine::core`, `shard`, `wal`, all codecs and recovery) on a simulated clock, network,
-//! disk and mesh, in one thread, from one seed.
+//! The simulator: runs clusters of production code (`engine::core`, `shard`, `wal`, codecs and recovery) on a
+//! simulated clock, network, disk and mesh, in one thread, from one seed.
 //!
 //! # Order of calls
 //!
-//! A [`plan::Plan`] says what is simulated. [`run::run`] makes a [`world::World`] of it, lets the plan's faults strike, heals and checks,
-//! and returns an [`run::Outcome`]; it never panics because something broke. Tests that want single troubles make a world themselves:
-//! [`world::World::new`], [`world::World::observe`], [`world::World::start`], then [`world::World::apply_fault`] and
-//! [`world::World::run_for`] as they like, inside [`run::guard`].
+//! [`run::run`] builds a [`world::World`] from a [`plan::Plan`], injects the faults, heals the cluster and
+//! returns a [`run::Outcome`]. Violations are returned as values. A test that needs specific faults calls
+//! [`world::World::new`], [`world::World::observe`] and [`world::World::start`], then
+//! [`world::World::apply_fault`] and [`world::World::run_for`] as needed, inside [`run::guard`].
 //!
-//! # What is where
+//! # Modules
 //!
-//! | file | |
+//! | modules | purpose |
 //! |---|---|
-//! | `plan`, `shape` | sizes and profile; what the seed makes of the settings |
-//! | `faults`, `mix` | faults as values; the list that a plan makes |
-//! | `strike`, `disk_faults` | what faults do when they strike and when they end |
-//! | `aside` | cores that get no CPU while the others of their node go on |
-//! | `ability` | which nodes and ways nothing is wrong with |
-//! | `atlas` | which blocks of which disks hold damage, and whether more may come |
-//! | `snaps` | how snapshots are taken in a run, and the faults that are about them |
-//! | `world`, `queue` | the world and its events |
-//! | `node`, `lives`, `turn` | nodes: where groups live, how processes start and end, how cores turn |
-//! | `network`, `disk`, `clock` | what lies between and below them |
-//! | `mesh` | what lies between the cores of a node, and the connections of clients to cores |
-//! | `clients`, `machine`, `ops` | the load, the replicated state, the history |
-//! | `observer`, `oracle` | the places at which a run is looked at; the checks |
-//! | `heal` | the end of a run: a quorum heals, then everybody |
-//! | `run`, `trace`, `report`, `story` | one run, what is kept of it, how it is told |
-//! | `heavy` | runs whose logs are small and overwritten all the time |
-//! | `many`, `summary` | many runs, and what they were made of |
-//! | `minimise`, `listing` | a smaller run that breaks the same; lists of faults as files |
-//! | `cli` | the command |
+//! | `plan`, `shape`, `heavy_load`, `random` | a run's inputs, and the parameters drawn from its seed |
+//! | `faults`, `fault_schedule`, `fault_file` | faults as data: kinds, generation, files |
+//! | `apply_fault`, `disk_faults`, `program_faults`, `core_stall`, `backups`, `snapshots`, `operators` | the effects of faults |
+//! | `traps`, `log_traps`, `buggify` | provoking rare situations |
+//! | `damage_tracker`, `health` | which disks are damaged, and which nodes are healthy |
+//! | `world`, `queue` | global state and the event loop |
+//! | `node`, `node_lifecycle`, `turn` | starting, stopping and running nodes |
+//! | `network`, `mesh`, `disk`, `clock` | the simulated environment |
+//! | `clients`, `machine`, `ops` | workload, state machine and client history |
+//! | `observer`, `oracle`, `heal` | hooks, checks and the liveness phase |
+//! | `run`, `trace`, `report`, `sequence_diagram` | one run and its report |
+//! | `multi_run`, `summary`, `minimise`, `cli` | seed ranges, coverage, shrinking and the command |
 //!
-//! `README.md` beside this file has the fault model, and how to add a fault or a check.
+//! `README.md` in this directory describes the fault model and how to add a fault or a check.
 
 mod apply_fault;
 mod backups;

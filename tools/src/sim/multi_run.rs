@@ -1,4 +1,4 @@
-//! Many runs, on several threads: each run has a thread to itself while it lasts, and nothing of a run depends on the others.
+//! Runs many seeds in parallel. Each run stays on one thread and is independent of the others.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -14,34 +14,35 @@ use super::report;
 use super::run::{Outcome, run};
 use super::summary::Summary;
 
-/// Broken runs that are told in full, at most. The others are counted.
+/// Maximum number of failures reported in full. The rest are only counted.
 const REPORTS_MAX: u64 = 20;
 
-/// A run takes seconds. One that takes so long stands still within one call of production code, where no check of the run looks, unless
-/// its world is very large.
+/// A run normally takes seconds. After this long it is either very large or stuck inside one call to
+/// production code, where no check can see it.
 const HANG_AFTER: Duration = Duration::from_secs(300);
-/// How often that is looked for.
+/// How often the watchdog checks for hung runs.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How many runs are made and told.
+/// How to run and report a range of seeds.
 #[derive(Clone, Copy, Debug)]
 pub struct MultiRunOptions {
-    /// Runs at once.
+    /// Number of parallel runs.
     pub jobs: u32,
-    /// Stop at the first one that breaks.
+    /// Stop at the first failure.
     pub until_broken: bool,
-    /// Tell it to a program: one JSON object per line.
+    /// Print one JSON object per line.
     pub json: bool,
 }
 
 struct Reporter<'a> {
     summary: Summary,
-    /// Of the broken run with the lowest seed.
+    /// The failed run with the lowest seed.
     first: Option<Outcome>,
     out: &'a mut (dyn Write + Send),
 }
 
-/// Runs the plans of all seeds. Broken runs are told to `out` as they come; returned are the sums, and the broken run with the lowest seed.
+/// Runs all seeds, reporting failures to `out` as they occur. Returns the totals, the failed run with the
+/// lowest seed, and the elapsed time.
 pub fn run_many(
     seeds: std::ops::Range<u64>,
     options: MultiRunOptions,
@@ -54,7 +55,7 @@ pub fn run_many(
     let bar = bar(seeds.end - seeds.start);
     let reporter = Mutex::new(Reporter { summary: Summary::default(), first: None, out });
     let running = Mutex::new(RunningSeeds::default());
-    // The watch ends when the last of the jobs has dropped its end.
+    // The watchdog exits when the last job drops its sender.
     let (job, jobs) = channel::<()>();
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -87,7 +88,7 @@ pub fn run_many(
     (reporter.summary, reporter.first, took())
 }
 
-/// Tells each seed that stands still, until nobody works any more.
+/// Reports hung seeds until all jobs have finished.
 fn watch(
     jobs: Receiver<()>,
     look: Duration,
@@ -101,7 +102,7 @@ fn watch(
     }
 }
 
-/// The seeds that run, and since when; nothing of those that were told of.
+/// Start times of the running seeds that have not been reported as hung.
 #[derive(Default)]
 struct RunningSeeds(BTreeMap<u64, Duration>);
 
@@ -114,7 +115,7 @@ impl RunningSeeds {
         self.0.remove(&seed);
     }
 
-    /// Those that have run for too long, once each.
+    /// Removes and returns the seeds that have run too long.
     fn hung(&mut self, now: Duration) -> Vec<u64> {
         let late: Vec<u64> =
             self.0.iter().filter(|(_, since)| now - **since >= HANG_AFTER).map(|(seed, _)| *seed).collect();
@@ -125,7 +126,7 @@ impl RunningSeeds {
 
 fn hung(plan: &Plan) -> String {
     format!(
-        "seed {} of profile {} has run for {} s: unless its world is very large it stands still, which is a failure. Look where (gdb -p {}), end it, and repeat with: {}",
+        "seed {} of profile {} has run for {} s; unless the cluster is very large, it has hung. Inspect it (gdb -p {}), stop it, and repeat with: {}",
         plan.seed,
         plan.profile,
         HANG_AFTER.as_secs(),
@@ -141,7 +142,7 @@ impl Reporter<'_> {
             return;
         }
         if self.summary.broken <= REPORTS_MAX {
-            // Whoever closed the output does not want to know.
+            // Ignore write errors: the reader may have closed the pipe.
             let _ = match json {
                 true => writeln!(self.out, "{}", report::json(&outcome)),
                 false => write!(self.out, "{}", report::failure(&outcome)),
@@ -153,7 +154,7 @@ impl Reporter<'_> {
     }
 }
 
-/// A bar on the standard error output, if that is a terminal; otherwise nothing.
+/// A progress bar on stderr, hidden unless that is a terminal.
 fn bar(runs: u64) -> ProgressBar {
     let bar = ProgressBar::new(runs);
     let style = ProgressStyle::with_template("{bar:30} {pos}/{len} seeds, {msg}, {eta} left");
@@ -175,7 +176,7 @@ fn show(bar: &ProgressBar, summary: &Summary, took: Duration) {
     bar.set_position(*runs);
 }
 
-/// How long it takes in the real world, for the rates that are printed.
+/// Measures real time, for printed rates and the watchdog.
 #[allow(clippy::disallowed_methods, reason = "rates of real time are printed; no run sees it")]
 pub(super) fn stopwatch() -> impl Fn() -> Duration + Sync {
     let start = std::time::Instant::now();
@@ -209,7 +210,7 @@ mod tests {
         let running = Mutex::new(RunningSeeds::default());
         running.lock().unwrap().begins(7, Duration::ZERO);
         let (job, jobs) = channel();
-        // Ended by what it tells: if it told nothing it would not end.
+        // The report ends the job, so the test finishes only if a report is made.
         let job = Mutex::new(Some(job));
         let reporter = Mutex::new(Vec::new());
         watch(jobs, Duration::from_millis(1), &running, &|| HANG_AFTER, &|seed| {

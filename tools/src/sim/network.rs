@@ -1,7 +1,7 @@
-//! Connections between cores of different nodes, with what a network does to each direction: whole frames, mostly in order, late,
-//! cut off, held back, and with a bad link lost, doubled, overtaken or damaged.
+//! Connections between cores of different nodes. Each direction carries whole frames, which may be delayed or
+//! blocked, and on a bad link also lost, duplicated, reordered or corrupted.
 //!
-//! Every connection begins with the product's handshake: both sides judge each other's `Hello` by the product's rules.
+//! Every connection starts with the production handshake, in which each side validates the other's `Hello`.
 
 use std::collections::VecDeque;
 
@@ -18,20 +18,20 @@ use super::queue::WorldEvent;
 use super::random::{chance, within};
 use super::world::{CLUSTER, World};
 
-/// Buffers of frames that are kept for reuse.
+/// Maximum number of frame buffers kept for reuse.
 const SPARES_MAX: usize = 256;
 
-/// What the network does from one node to another at present.
+/// Current network conditions from one node to another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Route {
-    /// Nothing passes, and no connection can be made.
+    /// Blocks frames and new connections.
     pub(super) is_cut: bool,
-    /// Nothing passes.
+    /// Blocks frames only.
     pub(super) is_clogged: bool,
     pub(super) trouble: LinkTrouble,
 }
 
-/// What travels.
+/// A unit of data in flight.
 pub(super) enum Packet {
     /// An encoded handshake message with the sender's groups.
     Groups(Vec<u8>),
@@ -47,19 +47,19 @@ impl Packet {
     }
 }
 
-/// One connection, and the next ones after it.
+/// The connection between two cores, across reconnects.
 pub(super) struct SimConnection {
     /// Cores; side 0 belongs to the node with the lower id.
     pub(super) ends: [CoreAt; 2],
     pub(super) is_open: bool,
-    /// Counts the connections made; events of earlier ones are void.
+    /// Incremented on each reconnect; events from earlier generations are ignored.
     pub(super) generation: u32,
     /// The link of a side that has finished the handshake.
     pub(super) links: [Option<LinkId>; 2],
-    /// What is on the way **to** a side, with the time of its arrival.
+    /// Packets in flight **to** each side, with their arrival times.
     queues: [VecDeque<(Nanos, Packet)>; 2],
     bytes: [usize; 2],
-    /// Frames went astray on it: a stream that lost some does not go on for ever.
+    /// Frames were lost, duplicated or reordered, so the connection is reset when the fault ends.
     pub(super) is_disturbed: bool,
     /// The last handshake was refused.
     pub(super) is_refused: bool,
@@ -79,7 +79,7 @@ impl SimConnection {
         }
     }
 
-    /// Puts a packet on the way to a side, behind what is on the way already unless it `overtakes` that. Returns when it arrives.
+    /// Queues a packet for a side, ahead of the last frame if it `overtakes`. Returns its arrival time.
     fn put(&mut self, to: usize, arrival: Nanos, packet: Packet, overtakes: bool) -> Nanos {
         let queue = &mut self.queues[to];
         self.bytes[to] += packet.len();
@@ -94,7 +94,7 @@ impl SimConnection {
         arrival
     }
 
-    /// Nothing that is on the way arrives any more.
+    /// Closes the connection and drops the packets in flight.
     fn close(&mut self) {
         self.is_open = false;
         self.is_disturbed = false;
@@ -102,7 +102,7 @@ impl SimConnection {
         self.bytes = [0; 2];
     }
 
-    /// Whether the sender's socket takes nothing more: so many bytes are on the way.
+    /// Whether the bytes in flight fill the sender's socket buffer.
     pub(super) fn is_socket_full(&self, to: usize, socket_bytes: usize) -> bool {
         self.bytes[to] >= socket_bytes
     }
@@ -198,7 +198,7 @@ impl World {
             to_core: there.1,
             remembered,
         };
-        // As it comes out of the bytes.
+        // Round-trip it through the codec.
         let mut bytes = Vec::new();
         Handshake::Hello(hello).encode(&mut bytes);
         match Handshake::decode(&bytes) {
@@ -207,7 +207,7 @@ impl World {
         }
     }
 
-    /// Whether a side takes the other one. Nobody may take a node that came back with less than it had, and nobody may refuse another.
+    /// Whether one side accepts the other. It must refuse if either has lost data, and accept otherwise.
     fn judge(&mut self, connection: usize, side: usize, hello: &Hello) -> Result<bool, Box<Violation>> {
         let own_hello = self.hello(connection, side);
         let members: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
@@ -227,8 +227,8 @@ impl World {
         let node = &mut self.nodes[nodes[side]];
         match judge(&own, &node.memory, hello) {
             Ok(_) if has_lost_data => Err(Violation::new(
-                "nobody is taken who came back with less than it had",
-                format!("node {} takes node {} in boot {}", own.node, hello.node, hello.boot),
+                "a node that lost data is refused",
+                format!("node {} accepted node {} in boot {}", own.node, hello.node, hello.boot),
             )
             .on_node(own.node)),
             Ok(_) => {
@@ -245,7 +245,7 @@ impl World {
                 Ok(false)
             }
             Err(reject) => Err(Violation::new(
-                "nobody is refused who lost nothing",
+                "an intact node is accepted",
                 format!("node {} refuses node {}: {reject}", own.node, hello.node),
             )
             .on_node(own.node)),
@@ -267,7 +267,7 @@ impl World {
         self.queue.put(arrival, WorldEvent::Arrive { connection, generation, to });
     }
 
-    /// A frame leaves a core; what becomes of it is up to the link.
+    /// Sends a frame, subject to the link's faults.
     pub(super) fn send_frame(&mut self, connection: usize, to: usize, frame: &[u8]) {
         let [a, b] = self.nodes_of(connection);
         let trouble = if to == 1 { self.route(a, b).trouble } else { self.route(b, a).trouble };
@@ -318,10 +318,10 @@ impl World {
         }
         let route = self.route(nodes[1 - to], nodes[to]);
         if route.is_cut || route.is_clogged {
-            return Ok(()); // It comes when the way is free again.
+            return Ok(()); // Delivered when the route clears.
         }
         if self.stalled_until(state.ends[to]) > self.now {
-            return Ok(()); // It comes when the core goes on.
+            return Ok(()); // Delivered when the core resumes.
         }
         let was_full = state.is_socket_full(to, self.shape.socket_bytes);
         let core = state.ends[to];
@@ -365,12 +365,12 @@ impl World {
         let taken = self.input(core, CoreEvent::Frame { link, bytes: &bytes });
         if !taken {
             // A peer that sends garbage loses its connection.
-            ensure(damaged, "a frame is taken as it was sent", || "it was refused".to_owned())?;
+            ensure(damaged, "an intact frame is accepted", || "it was refused".to_owned())?;
             self.reach("damaged frames refused");
             self.reset(connection, [0, 0]);
             return Ok(());
         }
-        ensure(!damaged, "a damaged frame is refused", || "it was taken".to_owned())?;
+        ensure(!damaged, "a damaged frame is refused", || "it was accepted".to_owned())?;
         self.notify(|observer, world| observer.frame_taken(world, from, core, &bytes))?;
         if self.scratch.spare.len() < SPARES_MAX {
             self.scratch.spare.push(bytes);
@@ -382,7 +382,7 @@ impl World {
     fn link_up(&mut self, connection: usize, side: usize, bytes: &[u8]) -> CheckResult {
         let core = self.connections[connection].ends[side];
         let Ok(Handshake::Groups(hello)) = Handshake::decode(bytes) else {
-            return Err(Violation::new("handshakes can be read", "a table of groups cannot"));
+            return Err(Violation::new("handshakes can be read", "cannot decode the group table"));
         };
         self.input(core, CoreEvent::LinkUp { hello: &hello });
         let Some(live) = &mut self.cores[core.0].live else { return Ok(()) };
@@ -410,9 +410,9 @@ impl World {
         let _ = self.nodes[state.node].memory.remember_end(peer_id, peer_core, boot, end);
     }
 
-    // -- ends of connections -----------------------------------------------------------------------------------------------
+    // -- disconnecting --------------------------------------------------------------------------------------
 
-    /// Both sides learn of the end, each in its time, and connect again.
+    /// Resets a connection. Each side notices after its own delay; then they reconnect.
     pub(super) fn reset(&mut self, connection: usize, notice: [Nanos; 2]) {
         let state = &mut self.connections[connection];
         if !state.is_open {
@@ -436,7 +436,7 @@ impl World {
             return Ok(());
         }
         if stalled_until > self.now {
-            return Ok(()); // It learns of it when it goes on.
+            return Ok(()); // The core notices when it resumes.
         }
         if let Some(link) = state.links[side].take() {
             let core = state.ends[side];
@@ -445,7 +445,8 @@ impl World {
         Ok(())
     }
 
-    /// A node that ended has no connections: the others learn of it sooner (its system says so) or later (it is gone as well).
+    /// Resets a stopped node's connections. Peers notice quickly if its kernel survived, and possibly late if
+    /// not.
     pub(super) fn node_is_gone(&mut self, node: usize, silently: bool) {
         for connection in 0..self.connections.len() {
             let nodes = self.nodes_of(connection);
@@ -465,7 +466,7 @@ impl World {
         }
     }
 
-    /// A node goes on after a pause, or ways are free again: what waited comes.
+    /// Delivers the events held up by a pause or a blocked route.
     pub(super) fn deliver_delayed(&mut self) {
         for connection in 0..self.connections.len() {
             let state = &self.connections[connection];
@@ -483,7 +484,7 @@ impl World {
         }
     }
 
-    /// Connections over which nothing passes break.
+    /// Resets the connections that cross a cut.
     pub(super) fn reset_cut_connections(&mut self) {
         for connection in 0..self.connections.len() {
             let [a, b] = self.nodes_of(connection);
@@ -494,7 +495,7 @@ impl World {
         }
     }
 
-    /// A frame as its receiver will see it; frames of ours can always be read.
+    /// Parses a frame as its receiver will. Every frame that a core emits must parse.
     pub(super) fn read_own(frame: &[u8]) -> Result<FrameView<'_>, Box<Violation>> {
         FrameView::parse(frame, VERSION_MAX)
             .map_err(|error| Violation::new("frames can be read by their sender", error.to_string()))

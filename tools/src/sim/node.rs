@@ -1,4 +1,4 @@
-//! Nodes and their cores, over all their lives.
+//! The state of simulated nodes and cores, across restarts.
 
 use std::collections::BTreeMap;
 
@@ -17,26 +17,26 @@ use super::faults::{Stop, TurnPoint};
 use super::machine::{AppliedLog, Machine, Program};
 use super::mesh::SimMeshQueue;
 
-/// When the worlds begin, in milliseconds since 1970.
+/// Initial wall-clock time, in Unix milliseconds.
 const BEGINNING_MS: u64 = 1_767_225_600_000;
 
-/// A core of the product, as it is simulated.
+/// A production core with simulated disks and the simulator's state machine.
 pub type SimCore = Core<WatchedDisk, Machine>;
 
-/// A core of a node, counted over all nodes.
+/// Index of a core among the cores of all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CoreAt(pub usize);
 
-/// A core that runs.
+/// The volatile state of a running core.
 pub(super) struct RunningCore {
     pub(super) core: SimCore,
-    /// Of the embedding program: operators, and requests that come from no connection.
+    /// The embedding program's port, used for operator commands and direct requests.
     pub(super) port: PortId,
-    /// Its end of the mesh; clients are numbers of doors.
+    /// Its mesh endpoint, which identifies clients by connection number.
     pub(super) mesh: Mesh<u32>,
-    /// The attempts that it works on for other cores, by what it knows them by.
+    /// Attempts forwarded by other cores, keyed by origin and token.
     pub(super) remote_attempts: BTreeMap<(CoreId, u64), u64>,
-    /// What the mesh had no room for since the last turn: door, attempt.
+    /// Requests that the mesh rejected since the last turn: connection, attempt, error.
     pub(super) refusals: Vec<(u32, u64, Error)>,
     /// The connection behind each link.
     pub(super) connections: Vec<usize>,
@@ -44,37 +44,37 @@ pub(super) struct RunningCore {
     pub(super) disk_events: Option<DiskEvents>,
     /// The state of all groups after the last turn, by slot.
     pub(super) summaries: Vec<GroupSummary>,
-    /// The core's count of steps then: nothing changes without one.
+    /// The core's activity counters after the last turn. Group state cannot change unless they do.
     pub(super) steps: [u64; 3],
-    /// Up to where its log was durable then: it moves without a step when what is live is moved out of old segments.
+    /// The log's durable end after the last turn. Rewriting old segments advances it without any Raft step.
     pub(super) durable_end: u64,
 }
 
-/// A core of a node, over all its lives.
+/// The state of a core across restarts.
 pub(super) struct CoreState {
     /// Its node, from 0.
     pub(super) node: usize,
     pub(super) id: CoreId,
     pub(super) platter: SimPlatter,
-    /// The disk of its snapshots.
+    /// Its snapshot disk.
     pub(super) snapshots: SimPlatter,
-    /// Blocks of its log that the last life wrote to last.
+    /// The last log blocks written before the previous stop.
     pub(super) last_blocks: Vec<(String, u64)>,
     pub(super) groups: Vec<GroupSetup>,
-    /// The names of its node's boots, with where its log ended when they began.
+    /// The names of its node's boots, each with the log end at which it began.
     pub(super) names: BootNames,
     pub(super) live: Option<RunningCore>,
-    /// What the node's clock showed when the core read it last.
+    /// The core's last reading of the node's clock.
     pub(super) read_clock: Moment,
-    /// When its loop turns next; never if it does not run.
+    /// Time of its next turn; `NEVER` while it is down.
     pub(super) turn_at: Nanos,
-    /// Turns since something was put in from outside.
+    /// Turns since the last external input.
     pub(super) turns_without_input: u32,
-    /// What a turn takes.
+    /// Duration of a turn.
     pub(super) turn_takes: Nanos,
-    /// What keeps it from its CPU while the other cores of the node go on.
+    /// A stall of this core alone.
     pub(super) stall: CoreStall,
-    /// The last operation under way on the disk of its log ends then.
+    /// When the last operation in flight on its log disk completes.
     pub(super) disk_busy_until: Nanos,
 }
 
@@ -82,52 +82,53 @@ pub(super) struct CoreState {
 pub(super) struct Backup {
     pub(super) boot: u64,
     pub(super) memory: PeersMemory,
-    /// By core of the node: the disk of its log, that of its snapshots, the names of its boots.
+    /// For each core: log disk, snapshot disk and boot names.
     pub(super) cores: Vec<(SimPlatter, SimPlatter, BootNames)>,
 }
 
-/// A node, over all its lives.
+/// The state of a node across restarts.
 pub(super) struct SimNode {
     pub(super) id: NodeId,
     pub(super) cores: std::ops::Range<usize>,
     pub(super) clock: NodeClock,
-    /// By the core that fills it and the core that takes from it; none while the node is down.
+    /// Indexed by `sender * cores + receiver`; empty while the node is down.
     pub(super) lanes: Vec<SimMeshQueue>,
     pub(super) boot: u64,
-    /// Of its data directory.
+    /// The id of its data directory.
     pub(super) incarnation: u64,
     pub(super) memory: PeersMemory,
-    /// What all programs of the cluster understand, as far as it knows. Durable before anybody is told.
+    /// The cluster's feature level as this node knows it. Persisted before the cores learn of it.
     pub(super) level: u16,
     pub(super) is_up: bool,
     /// The process gets no CPU until then.
     pub(super) paused_until: Nanos,
-    /// It came back with less than it had: nobody talks to it any more.
+    /// It was wiped, rolled back or abandoned, and no peer may accept it.
     pub(super) has_lost_data: bool,
-    /// How often it has ended since.
+    /// Number of stops since it lost its data.
     pub(super) refused_starts: u32,
-    /// A fault hit its disks in this life or before it: its log may be poisoned, or full, or refuse to open.
+    /// A disk fault hit it in this or an earlier boot, so its log may be poisoned, full or impossible to
+    /// open.
     pub(super) disk_is_suspect: bool,
-    /// It ends at this point of a turn, and comes back so long after it.
+    /// A planned crash: the point in a turn, how it stops, and the downtime.
     pub(super) pending_crash: Option<(TurnPoint, Stop, Nanos)>,
-    /// While it starts, it ends after so many operations of a disk, so and so often.
+    /// Planned startup crashes: disk operations before the crash, how it stops, and repetitions.
     pub(super) startup_crash: Option<(u16, Stop, u8)>,
     pub(super) backup: Option<Backup>,
-    /// What is wrong with the state machines of its program.
+    /// The bug in its state machine, if any.
     pub(super) program: Program,
-    /// Its times are so many thousandths of those of the others.
+    /// Scale of its timeouts, in thousandths.
     pub(super) timeouts_permille: u16,
-    /// When it starts, if it is down and that is known; never otherwise.
+    /// Time of its scheduled start, or `NEVER`.
     pub(super) starts_at: Nanos,
-    /// How often its disks refused it in a row.
+    /// Consecutive starts that failed because of its disks.
     pub(super) refusals: u32,
-    /// It is not started before it is told to: broken while the others heal.
+    /// Scheduled starts are ignored, so that it stays down while the others heal.
     pub(super) stays_down: bool,
 }
 
 impl SimNode {
-    /// What the machine takes for the time, in milliseconds since 1970: of every three nodes one is an hour ahead, and one goes back to where it was
-    /// every few seconds.
+    /// The node's wall clock in Unix milliseconds. Of every three nodes, one is an hour ahead and one stands
+    /// still between jumps every four seconds.
     pub(super) fn time(&self, now: Nanos) -> u64 {
         let time = BEGINNING_MS + now / MILLISECOND;
         match self.id.0 % 3 {
@@ -137,7 +138,7 @@ impl SimNode {
         }
     }
 
-    /// Runs, and gets CPU.
+    /// Whether it is running and not paused.
     pub(super) fn responds(&self, now: Nanos) -> bool {
         self.is_up && self.paused_until <= now
     }

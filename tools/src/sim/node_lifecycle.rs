@@ -1,4 +1,4 @@
-//! The lives of nodes: where groups live, how processes start, end and come back.
+//! Node lifecycle: placing groups, and starting, stopping and restarting processes.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -24,12 +24,12 @@ use super::random::{RandomPurpose, chance, stream, within};
 use super::shape::DISK_BYTES;
 use super::world::{CLUSTER, World};
 
-/// The disk of a core's snapshots, beside that of its log.
+/// Creates the snapshot disk that accompanies a log disk.
 fn snapshot_platter(log: SimOptions) -> SimPlatter {
     SimDisk::new(SimOptions { seed: log.seed ^ 0x5eed, ..log }).platter()
 }
 
-/// The settings of a node whose times are others.
+/// Scales the election and heartbeat timeouts by `permille` thousandths.
 fn with_scaled_timeouts(settings: &CoreSettings, permille: u16) -> CoreSettings {
     let mut settings = settings.clone();
     let shard = &mut settings.shard;
@@ -39,13 +39,13 @@ fn with_scaled_timeouts(settings: &CoreSettings, permille: u16) -> CoreSettings 
     settings
 }
 
-/// Writes of a life whose blocks are remembered in the next one.
+/// Number of final writes whose blocks are remembered across a restart.
 const LAST_WRITES: usize = 12;
-/// A node that its damaged disks refused so often in a row is given up.
+/// A node with damaged disks is abandoned after this many consecutive failed starts.
 const REFUSALS_MAX: u32 = 5;
 
 impl World {
-    /// Makes the nodes and their cores; each group lives on a core of its own choice on each node, in a slot of its own choice.
+    /// Creates the nodes and cores. Each group gets a random core and slot on each node.
     pub(super) fn place(&mut self) {
         let mut random = stream(self.plan.seed, RandomPurpose::Placement, 0);
         let nodes = self.plan.nodes as usize;
@@ -125,11 +125,11 @@ impl World {
         self.choose_level();
     }
 
-    /// Most clusters number their replicas from the start, others begin while they run, one node after the other, and some never do.
+    /// Chooses when replica numbering is enabled: from the start, node by node during the run, or never.
     fn choose_level(&mut self) {
         let mut random = stream(self.plan.seed, RandomPurpose::Level, 0);
         match random.below(6) {
-            // Streams are moved in parts from this level on.
+            // Heavy runs need this level, which lets streams be moved in parts.
             _ if self.shape.is_heavy => {
                 self.nodes.iter_mut().for_each(|node| node.level = LEVEL_WITH_REPLICAS)
             }
@@ -145,7 +145,7 @@ impl World {
         }
     }
 
-    /// A node writes down that the level has risen, and tells its cores.
+    /// Persists a node's higher feature level and passes it to its cores.
     pub(super) fn raise_level(&mut self, node: usize) {
         self.reach("levels risen while a cluster runs");
         self.nodes[node].level = LEVEL_WITH_REPLICAS;
@@ -157,7 +157,7 @@ impl World {
         }
     }
 
-    /// All nodes, or in a larger cluster now and then three or five of them; in heavy runs two.
+    /// Picks a group's initial voters: all nodes, or sometimes three or five (two in heavy runs).
     fn choose_founders(&self, random: &mut logdrive_shard::Random) -> Vec<NodeId> {
         let mut founders: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
         let few = match random.below(3) {
@@ -173,10 +173,10 @@ impl World {
         founders
     }
 
-    // -- beginnings ------------------------------------------------------------------------------------------------------
+    // -- starting -------------------------------------------------------------------------------------------
 
-    /// The node starts after a pause, unless it is to start before that anyway: there is one start at a time to be waited for, however
-    /// many faults ended its process meanwhile.
+    /// Schedules a start unless an earlier one is pending. A node has at most one pending start, however many
+    /// faults stopped it.
     pub(super) fn start_later(&mut self, node: usize, pause: Nanos) {
         let at = self.now + pause;
         if at < self.nodes[node].starts_at {
@@ -185,7 +185,7 @@ impl World {
         }
     }
 
-    /// A start that was put off; void if there was another one meanwhile.
+    /// Performs a scheduled start unless it was superseded.
     pub(super) fn start_if_due(&mut self, node: usize) -> CheckResult {
         let state = &mut self.nodes[node];
         if state.starts_at != self.now {
@@ -212,7 +212,7 @@ impl World {
         state.pending_crash = None;
         let shown = state.clock.shows(self.now);
         if chance(&mut self.random.lifecycle, 4) {
-            // The machine was started as well: its clock begins anew.
+            // The machine rebooted too, which resets its clock.
             state.clock =
                 NodeClock::new(self.now, within(&mut self.random.lifecycle, SECOND..shown.max(2 * SECOND)));
         }
@@ -235,7 +235,7 @@ impl World {
                 (Err(error), _) => return self.on_start_failed(node, &error),
             }
         }
-        // Where the logs end is durable before anything is said to others.
+        // The log ends are persisted before any peer is contacted.
         for at in self.nodes[node].cores.clone() {
             let state = &mut self.cores[at];
             let end = state.live.as_ref().map_or(0, |live| live.durable_end);
@@ -245,7 +245,8 @@ impl World {
         Ok(())
     }
 
-    /// Which core's disk performs how many operations while the node starts, if it is to end meanwhile, and how it ends.
+    /// The next planned startup crash: the core, its disk operations before the crash, and how the process
+    /// stops.
     fn take_startup_crash(&mut self, node: usize) -> Option<(usize, u64, Stop)> {
         let state = &mut self.nodes[node];
         let (operations, how, times) = state.startup_crash.take()?;
@@ -254,7 +255,7 @@ impl World {
         Some((core, operations.into(), how))
     }
 
-    /// The process ends before it has started.
+    /// Crashes a process during startup.
     fn crash_during_startup(&mut self, node: usize, how: Stop) -> CheckResult {
         self.reach("crashes while starting");
         self.note(Some(node), || format!("ends while it starts: {how:?}"));
@@ -278,7 +279,7 @@ impl World {
     fn on_start_failed(&mut self, node: usize, error: &OpenError) -> CheckResult {
         let id = self.nodes[node].id;
         if !self.nodes[node].disk_is_suspect {
-            return Err(Violation::new("a node starts on its directories", error.to_string()).on_node(id));
+            return Err(Violation::new("a node with healthy disks starts", error.to_string()).on_node(id));
         }
         self.reach("starts refused by a disk");
         self.note(Some(node), || format!("does not start: {error}"));
@@ -293,7 +294,7 @@ impl World {
         }
         self.nodes[node].refusals += 1;
         if self.nodes[node].refusals >= REFUSALS_MAX && self.holds_damage(node) {
-            // Its operator replaces it. That it is not there is what its peers see of it.
+            // The operator will replace it. To its peers it is simply down.
             self.reach("nodes given up for their disks");
             let state = &mut self.nodes[node];
             (state.has_lost_data, state.stays_down) = (true, true);
@@ -310,7 +311,7 @@ impl World {
         let opened = state.platter.open().and_then(|log| Ok((log, state.snapshots.open()?)));
         let (disk, snapshots) = match opened {
             Ok(disks) => disks,
-            Err(error) => return Err(Violation::new("nobody else has the directories", error.to_string())),
+            Err(error) => return Err(Violation::new("the directories are not locked", error.to_string())),
         };
         let options = CoreOptions {
             node: node.id,
@@ -375,9 +376,9 @@ impl World {
         Ok(Ok(()))
     }
 
-    // -- ends ------------------------------------------------------------------------------------------------------------
+    // -- stopping -------------------------------------------------------------------------------------------
 
-    /// Ends a node's process: in order, by a kill, or by a loss of power.
+    /// Stops a node's process.
     pub fn stop_node(&mut self, node: usize, how: Stop) -> CheckResult {
         if !self.nodes[node].is_up {
             return Ok(());
@@ -422,13 +423,13 @@ impl World {
         }
         match closed {
             Err(error) if !node.disk_is_suspect && !state.platter.halted() => {
-                Err(Violation::new("a log is closed in order", error.to_string()).on_node(node.id))
+                Err(Violation::new("a log closes cleanly", error.to_string()).on_node(node.id))
             }
             _ => Ok(()),
         }
     }
 
-    /// Counts the groups of a core that know of a loss when they start.
+    /// Counts the groups that detect data loss at startup.
     fn count_losses(&mut self, at: CoreAt) {
         let Some(core) = self.core(at) else { return };
         let slots = (0..self.cores[at.0].groups.len() as u32).map(Slot);
@@ -443,7 +444,7 @@ impl World {
         }
     }
 
-    /// What the core's counters say goes into the report.
+    /// Adds the core's counters to the coverage counts.
     pub(super) fn collect_counters(&mut self, at: CoreAt) {
         let Some(live) = &self.cores[at.0].live else { return };
         let counters = live.core.counters();
@@ -473,9 +474,9 @@ impl World {
         self.collect_snapshot_counters(at);
     }
 
-    // -- other lives -----------------------------------------------------------------------------------------------------
+    // -- wiping and pausing ---------------------------------------------------------------------------------
 
-    /// The node comes back with empty directories.
+    /// Restarts the node with empty directories.
     pub(super) fn wipe(&mut self, node: usize) -> CheckResult {
         self.stop_node(node, Stop::Kill)?;
         self.forget_damage(node);
@@ -493,12 +494,12 @@ impl World {
         Ok(())
     }
 
-    /// The node's process gets no CPU for a while.
+    /// Pauses the node's process.
     pub(super) fn pause(&mut self, node: usize, until: Nanos) {
         self.nodes[node].paused_until = until;
     }
 
-    /// It goes on.
+    /// Resumes the node's process.
     pub(super) fn resume(&mut self, node: usize) {
         self.nodes[node].paused_until = 0;
         for at in self.nodes[node].cores.clone() {

@@ -1,4 +1,5 @@
-//! The places at which a run is looked at. A check implements [`Observer`] and says what it saw that must not be.
+//! The hooks through which checks observe a run. A check implements [`Observer`] and returns any violation
+//! that it finds.
 
 use logdrive::wire::FrameView;
 use logdrive_shard::{GroupId, NodeId};
@@ -10,78 +11,78 @@ use super::machine::Applied;
 use super::node::CoreAt;
 use super::world::World;
 
-/// Something that must never be was seen.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{assertion}: {what}")]
 pub struct Violation {
-    /// The assertion's name: stays the same when its text tells other numbers, so that a smaller run can be compared with a larger one.
+    /// The assertion's name. It contains no run-specific values, so the minimiser can compare failures by it.
     pub assertion: &'static str,
-    /// What was seen.
+    /// The evidence.
     pub what: String,
-    /// In which group.
+    /// The group concerned.
     pub group: Option<GroupId>,
-    /// On which node.
+    /// The node concerned.
     pub node: Option<NodeId>,
-    /// When; filled in by the run.
+    /// The time, filled in by the run.
     pub at: Nanos,
 }
 
-/// Whether all is well.
+/// The result of a check.
 pub type CheckResult = Result<(), Box<Violation>>;
 
 impl Violation {
-    /// An assertion that does not hold.
+    /// A violation of `assertion`.
     pub fn new(assertion: &'static str, what: impl Into<String>) -> Box<Violation> {
         Box::new(Violation { assertion, what: what.into(), group: None, node: None, at: 0 })
     }
 
-    /// In this group.
+    /// Sets the group.
     pub fn in_group(mut self: Box<Violation>, group: GroupId) -> Box<Violation> {
         self.group = Some(group);
         self
     }
 
-    /// On this node.
+    /// Sets the node.
     pub fn on_node(mut self: Box<Violation>, node: NodeId) -> Box<Violation> {
         self.node = Some(node);
         self
     }
 }
 
-/// `Ok` if it holds; otherwise the assertion's name and what `what` says.
+/// Returns a violation of `assertion`, described by `what`, unless `holds`.
 pub fn ensure(holds: bool, assertion: &'static str, what: impl FnOnce() -> String) -> CheckResult {
     if holds { Ok(()) } else { Err(Violation::new(assertion, what())) }
 }
 
-/// A check. All hooks have access to the whole world: all cores, their state, their disks, the network, the history of all clients. A hook
-/// sees the world as it is right after what it is told of. It must not draw random numbers or change anything.
+/// A check. Each hook sees the whole world (cores, disks, network and client history) at the time of its
+/// event. Hooks must not draw random numbers or modify the world.
 #[allow(unused_variables)]
 pub trait Observer {
-    /// For the report.
+    /// The check's name in reports.
     fn name(&self) -> &'static str;
 
-    /// Whether [`Observer::disk`] is wanted: it costs time.
+    /// Whether to call [`Observer::disk`], which slows the run.
     fn wants_disk(&self) -> bool {
         false
     }
 
-    /// A fault strikes.
+    /// A fault is injected.
     fn struck(&mut self, world: &World, fault: &Fault) -> CheckResult {
         Ok(())
     }
 
-    /// A core was opened: it shows what it recovered.
+    /// A core has finished recovery.
     fn opened(&mut self, world: &World, core: CoreAt) -> CheckResult {
         Ok(())
     }
 
-    /// A node ended. Its cores are gone.
+    /// A node stopped. Its cores no longer exist.
     fn stopped(&mut self, world: &World, node: usize) -> CheckResult {
         Ok(())
     }
 
-    /// A core turned. `changed` are the slots whose state differs from what it was after the turn before; the state itself is in
-    /// [`World::core`], in short form in [`World::summaries`] and `before`.
+    /// A core completed a turn. `changed` lists the slots whose summary changed; [`World::core`] has the full
+    /// state.
     fn turned(&mut self, world: &World, core: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
         Ok(())
     }
@@ -91,17 +92,17 @@ pub trait Observer {
         Ok(())
     }
 
-    /// A frame leaves a core for another one.
+    /// A core sends a frame.
     fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
         Ok(())
     }
 
-    /// A core is about to take a frame.
+    /// A core is about to receive a frame.
     fn frame_comes(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &[u8]) -> CheckResult {
         Ok(())
     }
 
-    /// A core took a frame.
+    /// A core has handled a frame.
     fn frame_taken(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &[u8]) -> CheckResult {
         Ok(())
     }
@@ -121,7 +122,7 @@ pub trait Observer {
         Ok(())
     }
 
-    /// Everything is healed and at rest: the last word.
+    /// The cluster has healed and converged; the run is over.
     fn finished(&mut self, world: &World) -> CheckResult {
         Ok(())
     }
@@ -132,7 +133,7 @@ pub trait Observer {
 pub struct ChangedSlot {
     /// The slot.
     pub slot: logdrive::core::Slot,
-    /// Its state after the turn before.
+    /// Its state after the previous turn.
     pub before: logdrive::core::GroupSummary,
     /// Its state now.
     pub now: logdrive::core::GroupSummary,

@@ -1,6 +1,5 @@
-//! What operators order beside what they are asked for: a second change of members before the first is done, a change at whoever takes itself
-//! for the leader, a change as soon as there is a leader, a change that
-//! the leader does not outlive. And what they are told: a change is answered when it is done.
+//! Awkwardly timed membership changes: a second one before the first completes, one sent to a stale or newly
+//! elected leader, or one whose leader crashes. Also checks that a change is answered only when complete.
 
 use logdrive::api::Error;
 use logdrive_shard::{GroupId, LogIndex};
@@ -12,9 +11,9 @@ use super::observer::{ChangedSlot, CheckResult, ensure};
 use super::turn::took_over;
 use super::world::World;
 
-/// Tokens of changes have this bit; the rest is the group.
+/// Marks the token of a membership change. The other bits hold the group.
 const CHANGE: u64 = 1 << 63;
-/// Orders that wait for a leader, at most.
+/// Maximum number of changes waiting for a new leader.
 const WAITING_MAX: usize = 64;
 
 /// The token of a change in a group.
@@ -22,31 +21,31 @@ pub(super) fn change_token(group: GroupId) -> u64 {
     CHANGE | group.0
 }
 
-/// Whether an answer is one to a change.
+/// Whether a token belongs to a membership change.
 pub(super) fn is_change(token: u64) -> bool {
     token & CHANGE != 0
 }
 
-/// Orders that are not dealt with.
+/// Outstanding membership changes.
 #[derive(Debug, Default)]
 pub(super) struct Operators {
-    /// For the next leader of a group, with what is drawn for the change.
+    /// Changes for a group's next leader, each with its random choice.
     waiting: Vec<(GroupId, u32)>,
     /// Changes given to a core and not answered.
     open: Vec<(CoreAt, GroupId)>,
 }
 
-/// How an operator who does not wait gives the next order.
+/// What follows a membership change request.
 enum FollowUp {
-    /// He does.
+    /// Nothing; the operator waits for the answer.
     Patient,
-    /// So soon after the first.
+    /// A second change after this delay.
     Again(Nanos),
-    /// At everybody else who takes itself for the leader.
+    /// A change at every other node that believes it leads.
     Everywhere,
-    /// He does, and the leader is lost when it has told so many.
+    /// The leader crashes after sending frames on this many links.
     Dies { frames: u8 },
-    /// At the next leader, when it has just been elected.
+    /// A change at the next leader, as soon as it is elected.
     NextLeader,
 }
 
@@ -61,7 +60,7 @@ fn follow_up(choice: u32) -> FollowUp {
 }
 
 impl World {
-    /// A change of members is ordered. Returns when the operator comes again, if he does.
+    /// Requests a membership change. Returns the delay before a second request, if any.
     pub(super) fn order_change(&mut self, group: GroupId, leader: usize, choice: u32) -> Option<Nanos> {
         self.change(group, leader, choice);
         match follow_up(choice) {
@@ -95,7 +94,7 @@ impl World {
         None
     }
 
-    /// Who waits for a leader has one.
+    /// Submits waiting changes to newly elected leaders.
     pub(super) fn orders_for_new_leaders(&mut self, at: CoreAt, changed: &[ChangedSlot]) {
         if self.operators.waiting.is_empty() {
             return;
@@ -117,12 +116,12 @@ impl World {
         self.operators.open.push((at, group));
     }
 
-    /// The core is gone, and with it what it was asked for.
+    /// Forgets the changes outstanding at a stopped core.
     pub(super) fn forget_changes(&mut self, at: CoreAt) {
         self.operators.open.retain(|open| open.0 != at);
     }
 
-    /// A change is answered.
+    /// Checks the answer to a change.
     pub(super) fn change_answered(
         &mut self,
         at: CoreAt,
@@ -143,7 +142,7 @@ impl World {
         let Some(core) = self.core(at) else { return Ok(()) };
         let (_, in_force) = core.membership(slot);
         let commit = core.group_status(slot).raft.commit;
-        ensure(others || in_force <= commit, "a change is answered when it is done", || {
+        ensure(others || in_force <= commit, "a membership change is answered only when complete", || {
             format!("answered with {index}; {in_force} is in force, {commit} is committed")
         })
         .map_err(|broken| broken.in_group(group).on_node(self.node_id(at)))

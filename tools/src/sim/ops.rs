@@ -1,42 +1,42 @@
-//! What clients asked for and were told: the history that the checks judge.
+//! The client history: every request and answer, for the checks.
 
 use logdrive::api::Error;
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 
 use super::clock::Nanos;
 
-/// What an operation is.
+/// The kind of a client operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientOpKind {
     /// A command, executed at most once for each attempt.
     Propose,
-    /// A command of a session: executed exactly once, however often it is repeated.
+    /// A session command, executed exactly once however often it is retried.
     InSession,
     /// A new session.
     OpenSession,
     /// A read that sees everything acknowledged before it.
     ReadLinearizable,
-    /// The same under the leader's lease.
+    /// A linearizable read under the leader's lease.
     ReadLease,
-    /// The same at a follower.
+    /// A linearizable read at a follower.
     ReadFollower,
-    /// A read of what a node happens to have.
+    /// A possibly stale read of a node's local state.
     ReadLocal,
 }
 
 impl ClientOpKind {
-    /// Changes the group's state.
+    /// Whether it changes the group's state.
     pub fn is_write(self) -> bool {
         matches!(self, ClientOpKind::Propose | ClientOpKind::InSession)
     }
 
-    /// A read that must see all that was acknowledged before it.
+    /// Whether it is a read that must see all previously acknowledged writes.
     pub fn is_fresh_read(self) -> bool {
         matches!(self, ClientOpKind::ReadLinearizable | ClientOpKind::ReadLease | ClientOpKind::ReadFollower)
     }
 }
 
-/// What is done to the key-value machine.
+/// An operation on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyAction {
     /// SET to this value.
@@ -45,7 +45,7 @@ pub enum KeyAction {
     Increment(i64),
     /// DEL.
     Delete,
-    /// SET with an end, so many milliseconds later, of a key that nobody reads: members must agree on when it is gone.
+    /// SET with a TTL in milliseconds, on a key that is never read. Members must agree on when it expires.
     Lock(i64),
     /// GET.
     Get,
@@ -58,43 +58,43 @@ pub struct ClientOp {
     pub group: GroupId,
     /// Kind.
     pub kind: ClientOpKind,
-    /// Who asked; `u32::MAX` for nobody in particular.
+    /// The client; `u32::MAX` for the simulator's own requests.
     pub client: u32,
-    /// Of the key-value machine.
+    /// The key and action, if the key-value machine is in use.
     pub key: Option<(u32, KeyAction)>,
-    /// When, and its place in the order of all things that happened.
+    /// Start time and event sequence number.
     pub begun: (Nanos, u64),
     /// Its last attempt.
     pub attempt: u64,
-    /// When the client was told, and its place in the order of all things that happened.
+    /// Time and event sequence number of the answer.
     pub ended: Option<(Nanos, u64)>,
-    /// What it was told, by its last attempt that was answered.
+    /// The first successful answer, or else the latest error.
     pub answer: Option<Result<LogIndex, Error>>,
     /// The reply, with the group's counter first.
     pub reply: Vec<u8>,
 }
 
-/// One attempt at an operation: what was asked of one node.
+/// One attempt at an operation: a request to one node.
 #[derive(Clone, Copy, Debug)]
 pub struct Attempt {
-    /// Of which operation.
+    /// The operation's number.
     pub op: u64,
     /// The node that was asked.
     pub node: NodeId,
-    /// What the core that has the group answered; `None` while it did not, or because it ended.
+    /// The answer of the group's core; `None` if it is pending or the core stopped.
     pub answer: Option<Result<LogIndex, Error>>,
     /// The client's connection, by number; `None` for requests of the embedding program.
     pub door: Option<u32>,
-    /// The answer came to whoever asked.
+    /// Whether the answer reached the caller.
     pub told: bool,
 }
 
 /// Everything that clients did in a run.
 #[derive(Debug, Default)]
 pub struct ClientHistory {
-    /// By number.
+    /// Indexed by operation number.
     pub ops: Vec<ClientOp>,
-    /// By number, which is also the token of the request and the head of the payload.
+    /// Indexed by attempt number, which is also the request's token and the start of its payload.
     pub attempts: Vec<Attempt>,
 }
 

@@ -1,4 +1,4 @@
-//! What is simulated: sizes, and which mix of troubles. Together with the seed that decides everything.
+//! The plan of a run: sizes, profile and seed, which together determine everything.
 
 use std::fmt;
 use std::path::Path;
@@ -8,35 +8,35 @@ use super::clock::{MILLISECOND, Nanos};
 use super::fault_file::FaultList;
 use super::faults::{Fault, FaultSet};
 
-/// Nodes, at most.
+/// Maximum number of nodes.
 pub const NODES_MAX: u32 = 18;
-/// Cores of a node, at most.
+/// Maximum number of cores per node.
 pub const CORES_MAX: u32 = 4;
-/// Groups, at most.
+/// Maximum number of groups.
 pub const GROUPS_MAX: u32 = 1_000;
-/// Clients, at most.
+/// Maximum number of clients.
 pub const CLIENTS_MAX: u32 = 10_000;
 
-/// Which troubles a run is made of.
+/// The mix of faults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Profile {
     /// A little of everything.
     #[default]
     Default,
-    /// Mostly disks, and power.
+    /// Mostly disk faults and power loss.
     Disk,
-    /// Mostly the network.
+    /// Mostly network faults.
     Network,
-    /// Mostly members that come and go, and leaders that move.
+    /// Mostly membership changes and leadership transfers.
     Membership,
-    /// Many groups on many nodes and cores, few troubles.
+    /// Many groups, nodes and cores, with few faults.
     Scale,
-    /// Sizes and kinds of trouble drawn from the seed.
+    /// Sizes and fault kinds drawn from the seed.
     Swarm,
 }
 
 impl Profile {
-    /// All of them.
+    /// All profiles.
     pub const ALL: [Profile; 6] = [
         Profile::Default,
         Profile::Disk,
@@ -46,7 +46,7 @@ impl Profile {
         Profile::Swarm,
     ];
 
-    /// As on the command line.
+    /// The name on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Profile::Default => "default",
@@ -71,12 +71,12 @@ pub enum MachineKind {
     /// A counter and a digest.
     #[default]
     Register,
-    /// The key-value machine of the product, behind the counter.
+    /// The real key-value machine, plus the counter.
     Kv,
 }
 
 impl MachineKind {
-    /// As on the command line.
+    /// The name on the command line.
     pub fn name(self) -> &'static str {
         match self {
             MachineKind::Register => "register",
@@ -85,7 +85,7 @@ impl MachineKind {
     }
 }
 
-/// What a run may be larger or smaller in.
+/// A dimension of a run's size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum Size {
@@ -96,10 +96,10 @@ pub enum Size {
 }
 
 impl Size {
-    /// All of them, those first that make a run smallest.
+    /// All dimensions, in the order the minimiser tries them.
     pub const ALL: [Size; 4] = [Size::Nodes, Size::Cores, Size::Groups, Size::Clients];
 
-    /// The least that makes sense.
+    /// The smallest valid value.
     pub fn least(self) -> u32 {
         match self {
             Size::Nodes | Size::Cores | Size::Groups => 1,
@@ -108,12 +108,12 @@ impl Size {
     }
 }
 
-/// One run: everything that follows from it follows from these values.
+/// All inputs of a run. Equal plans produce identical runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     /// The seed.
     pub seed: u64,
-    /// The mix of troubles.
+    /// The mix of faults.
     pub profile: Profile,
     /// Nodes, `1..=NODES_MAX`.
     pub nodes: u32,
@@ -123,19 +123,19 @@ pub struct Plan {
     pub groups: u32,
     /// Clients.
     pub clients: u32,
-    /// How long troubles go on, in milliseconds of the simulated clock. Then everything must heal.
+    /// Length of the fault phase in simulated milliseconds.
     pub ticks: u64,
     /// State machine.
     pub machine: MachineKind,
-    /// These faults instead of those that the seed makes.
+    /// Faults that replace those drawn from the seed.
     pub list: Option<FaultList>,
-    /// Only these of the faults; `None`: all.
+    /// The subset of faults to inject; `None` for all.
     pub only: Option<FaultSet>,
-    /// Sizes that differ from those the profile and the seed give; they belong to the command that repeats the run.
+    /// Command-line overrides needed to replay the run.
     pub overrides: Vec<String>,
 }
 
-/// The simulated time of a run's troubles if nobody says otherwise, in milliseconds.
+/// Default length of the fault phase in simulated milliseconds.
 pub const TICKS_DEFAULT: u64 = 20_000;
 
 /// Every seventh seed takes its profile to the extreme: `disk` overwrites small logs all the time, and `membership` has more nodes than a
@@ -159,7 +159,7 @@ impl Plan {
         };
         let machine = match pick(&[0, 1]) {
             0 => MachineKind::Register,
-            // Only its commands come in all sizes.
+            // Only the register's commands vary in size.
             _ if profile == Profile::Disk && is_extreme(seed) => MachineKind::Register,
             _ => MachineKind::Kv,
         };
@@ -172,17 +172,17 @@ impl Plan {
         Plan { seed, profile, nodes, cores, groups, clients, ticks, machine, list, only, overrides }
     }
 
-    /// Whether small logs are overwritten all the time; see `heavy.rs`.
+    /// Whether small logs are constantly overwritten; see `heavy_load.rs`.
     pub(super) fn is_heavy(&self) -> bool {
         self.profile == Profile::Disk && is_extreme(self.seed)
     }
 
-    /// The end of the troubles, on the world's clock.
+    /// The world time at which the fault phase ends.
     pub fn faults_end(&self) -> Nanos {
         START + self.ticks * MILLISECOND
     }
 
-    /// A size other than the one that profile and seed give, as an option of the command line says it.
+    /// Overrides a size and records the matching command-line option.
     pub fn override_size(&mut self, size: Size, value: u32) {
         let (name, field) = match size {
             Size::Nodes => ("--nodes", &mut self.nodes),
@@ -211,7 +211,7 @@ impl Plan {
         Plan { list: Some(list), only: None, ..self.clone() }
     }
 
-    /// The command that repeats the run.
+    /// The command that replays the run.
     pub fn command(&self) -> String {
         let Plan { seed, profile, ticks, .. } = self;
         let mut command = format!("logdrive sim --seed {seed} --profile {profile}");
@@ -232,7 +232,7 @@ impl Plan {
     }
 }
 
-/// When the world begins: not at 0, so that nothing can take "never" for "at the beginning".
+/// The initial world time. It is not 0, which code might use to mean "never".
 pub const START: Nanos = 1_000 * MILLISECOND;
 
 /// A range of seeds as on the command line: `A..B`, its end excluded.
@@ -241,7 +241,7 @@ pub struct Seeds(pub std::ops::Range<u64>);
 
 /// Not a range of seeds.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected two numbers like 1..1000, the first one smaller, found `{text}`")]
+#[error("expected a non-empty range such as `1..1000`, found `{text}`")]
 pub struct BadSeeds {
     text: String,
 }

@@ -1,4 +1,4 @@
-//! Nodes that run another program or other settings for a while: state machines that panic, elections that come sooner.
+//! Faults that change a node's program or settings: panicking state machines and shorter timeouts.
 
 use std::rc::Rc;
 
@@ -9,10 +9,10 @@ use super::observer::CheckResult;
 use super::world::World;
 
 impl World {
-    /// The program of a node, or of all, has a bug from now on.
+    /// Injects a state machine bug into one node or all nodes.
     pub(super) fn begin_bug(&mut self, node: usize, after: u16, kind: BugKind) {
         if self.nodes.iter().any(|node| node.program.borrow().is_there()) {
-            // One at a time: a group has copies enough for one.
+            // One bug at a time: a group has only enough replicas to tolerate one.
             return;
         }
         let bug = Rc::new(Bug::new(after, kind != BugKind::Once));
@@ -23,7 +23,7 @@ impl World {
         }
     }
 
-    /// A program without the bug is started, wherever it was.
+    /// Removes the bug from every node, restarting them if it triggered.
     pub(super) fn repair(&mut self, node: usize) -> CheckResult {
         let bug = Rc::clone(&self.nodes[node].program.borrow());
         let was_met = bug.has_struck();
@@ -42,7 +42,7 @@ impl World {
         Ok(())
     }
 
-    /// A node is started again, with times that are so many thousandths of those of the others.
+    /// Restarts a node with its timeouts scaled by `permille` thousandths.
     pub(super) fn restart_with_timeouts(&mut self, node: usize, permille: u16) -> CheckResult {
         self.nodes[node].timeouts_permille = permille;
         if self.nodes[node].is_up && !self.nodes[node].has_lost_data {

@@ -1,4 +1,4 @@
-//! What happens when: the events of the world. Of those that are due at once the seed decides which comes first.
+//! The event queue. The seed orders events that are due at the same time.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -7,32 +7,32 @@ use logdrive_shard::Random;
 
 use super::clock::Nanos;
 
-/// Something that will happen.
+/// A scheduled event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum WorldEvent {
-    /// Something may arrive at a side of a connection.
+    /// Packets may be due at one side of a connection.
     Arrive { connection: u32, generation: u32, to: u8 },
     /// A side learns that its connection ended.
     Down { connection: u32, generation: u32, side: u8 },
-    /// A connection is made.
+    /// A connection is attempted.
     Connect { connection: u32 },
-    /// A core looks into a lane of the mesh.
+    /// A core polls a mesh lane.
     PollMesh { node: u32, lane: u32 },
     /// A client acts.
     Client { client: u32 },
     /// A node starts.
     Start { node: u32 },
-    /// A node learns that the level of its cluster has risen.
+    /// A node learns of a higher cluster feature level.
     Level { node: u32 },
     /// A fault of the list begins.
     BeginFault { fault: u32 },
-    /// One that is active ends.
+    /// An active fault ends.
     EndFault { active: u32 },
-    /// The rest of a fault that has two parts.
+    /// The next step of a multi-step fault.
     ContinueFault { active: u32 },
 }
 
-/// Sorted by time, then by chance.
+/// Events ordered by time, with random tie-breaking.
 #[derive(Debug)]
 pub(super) struct EventQueue {
     heap: BinaryHeap<Reverse<(Nanos, u32, u64, WorldEvent)>>,

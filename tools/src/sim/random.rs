@@ -1,4 +1,5 @@
-//! Streams of random numbers: one per purpose, so that leaving out a fault, a client or a node moves the others as little as can be.
+//! One random stream per purpose, so that removing a fault, client or node disturbs the rest as little as
+//! possible.
 
 use logdrive_shard::Random;
 
@@ -11,21 +12,21 @@ pub enum RandomPurpose {
     Placement,
     /// The list of faults.
     Faults,
-    /// What a fault decides when it strikes.
+    /// Choices made while applying a fault.
     Strike,
     /// What the network does.
     Network,
-    /// When cores turn, and who goes first.
+    /// The timing and order of turns.
     Schedule,
     /// What clients do.
     Clients,
     /// Seeds of cores, disks and identities.
     Lives,
-    /// Who stays broken when the others must heal.
+    /// Which node stays unavailable while the others heal.
     Heal,
     /// Names of boots.
     Boots,
-    /// Where production code does its worst.
+    /// Which buggify points fire.
     Buggify,
     /// Which core a client is connected to, and when lanes between cores are served.
     Mesh,
@@ -33,7 +34,7 @@ pub enum RandomPurpose {
     Level,
 }
 
-/// The stream of a purpose (and of a thing, where each has its own).
+/// The stream for a purpose. `thing` distinguishes independent streams within it.
 pub fn stream(seed: u64, purpose: RandomPurpose, thing: u64) -> Random {
     let mut mixer = Random::new(seed ^ (purpose as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15));
     let first = mixer.next_u64();

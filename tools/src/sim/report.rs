@@ -1,4 +1,4 @@
-//! What is printed of a run.
+//! Text and JSON reports of a run.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -11,7 +11,7 @@ use super::run::Outcome;
 use super::sequence_diagram;
 use super::world::World;
 
-/// The commit that the simulator, and what it simulates, was built from.
+/// The commit that this binary was built from.
 pub const COMMIT: &str = env!("LOGDRIVE_BUILT_COMMIT");
 
 /// The state of a group on a node, in one line.
@@ -23,7 +23,7 @@ pub fn state_on(world: &World, node: usize, group: GroupId) -> String {
     let raft = &status.raft;
     let snapshot = &status.snapshot;
     format!(
-        "node {id} core {}: {:?} in term {}, follows {}, commit {}, applied {}, durable {}, last {}, counted {}, sessions {}, voters {:?}, log from {} with {} B behind snapshot {}{}{}{}{}{}",
+        "node {id} core {}: {:?} in term {}, follows {}, commit {}, applied {}, durable {}, last {}, counted {}, sessions {}, voters {:?}, log from {} with {} B after snapshot {}{}{}{}{}{}",
         core.id().0,
         raft.role,
         raft.term,
@@ -41,12 +41,12 @@ pub fn state_on(world: &World, node: usize, group: GroupId) -> String {
         if snapshot.is_busy { " (busy)" } else { "" },
         snapshot.failure.as_ref().map_or(String::new(), |why| format!(" (the last one failed: {why})")),
         if raft.membership.is_joint() { " (joint)" } else { "" },
-        if raft.lost.is_any() { format!(", its disk lost something: {}", raft.lost) } else { String::new() },
-        if world.has_lost_data(node) { ", came back with less than it had" } else { "" },
+        if raft.lost.is_any() { format!(", lost on disk: {}", raft.lost) } else { String::new() },
+        if world.has_lost_data(node) { ", restarted with data missing" } else { "" },
     )
 }
 
-/// The report of a run that broke.
+/// The report of a failed run.
 pub fn failure(outcome: &Outcome) -> String {
     let mut text = String::new();
     let Some(broken) = &outcome.broken else { return text };
@@ -77,12 +77,12 @@ pub fn failure(outcome: &Outcome) -> String {
     }
     let _ = writeln!(text, "  repeat with:   {}", plan.command());
     if plan.only.is_none() && plan.list.is_none() {
-        let _ = writeln!(text, "  make smaller:  {} --minimise", plan.command());
+        let _ = writeln!(text, "  minimise with: {} --minimise", plan.command());
     }
     text
 }
 
-/// A run for programs, in one line.
+/// A run as a JSON object.
 pub fn json(outcome: &Outcome) -> serde_json::Value {
     let plan = &outcome.plan;
     let broken = outcome.broken.as_ref().map(|broken| {
@@ -117,7 +117,7 @@ pub fn list(outcome: &Outcome) -> String {
     outcome.faults.iter().map(|fault| format!("    {fault}\n")).collect()
 }
 
-/// What came of making a run smaller, with where its list of faults was written to.
+/// The report of a minimised run whose faults were written to `list_path`.
 pub fn minimised(small: &Minimised, list_path: &Path) -> String {
     let outcome = &small.outcome;
     let plan = &outcome.plan;
@@ -133,7 +133,7 @@ pub fn minimised(small: &Minimised, list_path: &Path) -> String {
         plan.groups,
         plan.clients,
         small.runs,
-        if small.is_complete { "" } else { ", the most that are made: it may become smaller still" },
+        if small.is_complete { "" } else { "; limit reached, so a smaller case may exist" },
     );
     text.push_str(&list(outcome));
     let with_file = plan.with_list(list_path, &outcome.faults);
@@ -141,7 +141,7 @@ pub fn minimised(small: &Minimised, list_path: &Path) -> String {
     text
 }
 
-/// One line on a run that went well.
+/// The one-line report of a run that passed.
 pub fn success(outcome: &Outcome, seconds: f64) -> String {
     let simulated = outcome.simulated as f64 / SECOND as f64;
     format!(

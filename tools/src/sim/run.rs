@@ -1,5 +1,4 @@
-//! One run: a world, its troubles, the healing; and what came of it as a value. Nothing panics here: an assertion of production code
-//! that does not hold is one more way for a run to be broken.
+//! Executes one run and returns its outcome. Panics in production code are caught and reported as violations.
 
 use std::cell::RefCell;
 use std::io::Write;
@@ -14,41 +13,41 @@ use super::plan::{Plan, START};
 use super::trace::{Trace, TraceLine};
 use super::world::{Counts, World};
 
-/// Lines told of the group in which an assertion broke.
+/// Number of events shown in a failure report.
 const STORY_LINES: usize = 50;
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// The plan.
     pub plan: Plan,
-    /// What broke first, if anything did.
+    /// The first violation, if any.
     pub broken: Option<Box<Violation>>,
-    /// The same for the same plan, always.
+    /// The trace hash, which is equal for equal plans.
     pub hash: u64,
     /// Time simulated.
     pub simulated: Nanos,
     /// Turns of all cores.
     pub turns: u64,
-    /// Faults that struck, by name.
+    /// Faults that took effect, by name.
     pub injected: Counts,
-    /// What was met.
+    /// Coverage counts, by path name.
     pub reached: Counts,
     /// The list of faults.
     pub faults: Vec<Fault>,
-    /// If it broke: the last events of the group.
+    /// On failure, the group's last events.
     pub story: Vec<TraceLine>,
-    /// If it broke: the state of the group on all nodes.
+    /// On failure, the group's state on each node.
     pub states: Vec<String>,
 }
 
 thread_local! {
-    /// What a panic said, while a run is under way on this thread.
+    /// The last panic message of this thread's run.
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
     static RUNS: RefCell<bool> = const { RefCell::new(false) };
 }
 
-/// Panics of runs are kept for their outcome instead of being printed.
+/// Installs a hook that captures panics during runs instead of printing them.
 fn catch_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -61,15 +60,15 @@ fn catch_panics() {
             let text = info.payload_as_str().unwrap_or("a panic without a message");
             let told = format!("{text} (at {place})");
             if cfg!(panic = "abort") {
-                // Nobody can catch it: it is told while there is time.
-                eprintln!("a production assertion broke: {told}");
+                // The process is about to abort, so print the message now.
+                eprintln!("production code panicked: {told}");
             }
             PANIC.with_borrow_mut(|panic| *panic = Some(told));
         }));
     });
 }
 
-/// Runs `what` on a world; a panic becomes a broken assertion.
+/// Runs `what` on a world, turning a panic into a violation.
 pub fn guard(world: &mut World, what: impl FnOnce(&mut World) -> CheckResult) -> CheckResult {
     catch_panics();
     RUNS.with_borrow_mut(|runs| *runs = true);
@@ -79,7 +78,7 @@ pub fn guard(world: &mut World, what: impl FnOnce(&mut World) -> CheckResult) ->
         Ok(verdict) => verdict,
         Err(_) => {
             let text = PANIC.with_borrow_mut(Option::take).unwrap_or_default();
-            Err(Violation::new("production code keeps its assertions", text))
+            Err(Violation::new("production code does not panic", text))
         }
     };
     if let Err(broken) = &mut verdict {
@@ -93,12 +92,12 @@ pub fn run(plan: &Plan) -> Outcome {
     run_traced(plan, None)
 }
 
-/// The same; every event goes to `file` as well.
+/// Like [`run`], and writes every event to `file`.
 pub fn run_traced(plan: &Plan, file: Option<Box<dyn Write>>) -> Outcome {
     run_observed(plan, file, Vec::new())
 }
 
-/// The same, with more checks than there are.
+/// Like [`run_traced`], with additional checks.
 pub fn run_observed(plan: &Plan, file: Option<Box<dyn Write>>, more: Vec<Box<dyn Observer>>) -> Outcome {
     let trace = Trace::new(plan.groups as usize, file);
     let mut world = World::new(plan.clone(), trace);
@@ -109,7 +108,7 @@ pub fn run_observed(plan: &Plan, file: Option<Box<dyn Write>>, more: Vec<Box<dyn
     outcome(world, verdict)
 }
 
-/// Troubles, a healed quorum, then everybody.
+/// Injects faults, heals a quorum, then heals all nodes.
 fn phases(world: &mut World) -> CheckResult {
     world.start()?;
     world.run_until(world.plan().faults_end())?;
@@ -121,7 +120,7 @@ fn phases(world: &mut World) -> CheckResult {
     world.notify(|observer, world| observer.finished(world))
 }
 
-/// What is told of a world when it ended.
+/// Collects the outcome of a finished world.
 pub fn outcome(mut world: World, verdict: CheckResult) -> Outcome {
     for at in world.cores() {
         world.collect_counters(at);

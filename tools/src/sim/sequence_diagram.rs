@@ -1,14 +1,14 @@
-//! The last events of a group as a sequence that one can read: a lane for each node, arrows for messages.
+//! Draws a group's last events as a sequence diagram.
 
 use logdrive_shard::NodeId;
 
 use super::clock::MILLISECOND;
 use super::trace::{TraceEvent, TraceLine};
 
-/// Columns of a node's lane.
+/// Width of a node's column, in characters.
 const COLUMN_WIDTH: usize = 5;
 
-/// Events with a lane for each of so many nodes: `*` is what happens on a node, an arrow is a message that leaves it.
+/// Renders events with a column per node: `*` is a local event, an arrow a message, and `!` a fault.
 pub fn sequence(lines: &[TraceLine], nodes: usize) -> Vec<String> {
     let mut rows = Vec::with_capacity(lines.len() + 1);
     if lines.is_empty() {

@@ -1,4 +1,4 @@
-//! What the seed makes of a run beside its sizes: timing, bounds, the speed of network and disks, the load.
+//! Run parameters drawn from the seed: timing, bounds, network and disk speed, and load.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -16,16 +16,16 @@ use super::{fault_schedule, heavy_load};
 /// Size of a core's disk.
 pub(super) const DISK_BYTES: u64 = 4 << 30;
 
-/// Bounds of the mesh that are hardly ever met.
+/// Mesh limits that are rarely reached.
 const MESH: Limits = Limits { requests_max: 16_384, bytes_max: 16 << 20 };
 
 /// The budget of a log that is hardly ever full.
 const LOG_BYTES: u64 = 2 << 30;
-/// In the others each group of a core has at least so much, beside the segments that a log needs whatever it holds.
+/// Per-group allowance in a small budget, on top of the segments that every log needs.
 const LOG_BYTES_OF_GROUP: u64 = 8 << 10;
 
-/// Every other run has a small budget, from the least that works on: then old entries have to go in time. Where snapshots are taken on order
-/// only, nobody lets them go.
+/// Half the runs get a small budget, down to the minimum, so compaction must keep up. Runs without automatic
+/// snapshots are exempt, because nothing would compact their logs.
 fn log_bytes(plan: &Plan, segment_bytes: u64, snapshots: &SnapshotSettings, random: &mut Random) -> u64 {
     let segments = [0, 0, 0, 0, 5, 6, 8, 30][random.below(8) as usize];
     let is_on_order = snapshots.every_entries == 0 && snapshots.every_bytes == 0;
@@ -35,59 +35,59 @@ fn log_bytes(plan: &Plan, segment_bytes: u64, snapshots: &SnapshotSettings, rand
     segments * segment_bytes + u64::from(plan.groups) * LOG_BYTES_OF_GROUP
 }
 
-/// The shape of a run.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Shape {
     /// Timing of elections and heartbeats.
     pub preset: TimingPreset,
-    /// What a frame takes, mostly.
+    /// Usual frame latency.
     pub frame_takes: Range<Nanos>,
-    /// One frame of so many takes up to `frame_rarely`.
+    /// One frame in this many takes up to `frame_rarely`.
     pub frame_rarely_one_in: u64,
-    /// See there.
+    /// Maximum latency of those slow frames.
     pub frame_rarely: Nanos,
-    /// What a disk operation takes when the disk is well.
+    /// Latency of a healthy disk.
     pub disk_takes: Range<Nanos>,
-    /// How long a client waits after an answer, at most.
+    /// Maximum client think time.
     pub think: Nanos,
-    /// After so long a client asks elsewhere.
+    /// Client timeout.
     pub patience: Nanos,
-    /// Padding of payloads, at most.
+    /// Maximum payload padding.
     pub padding: u64,
     /// Budget of a core's log.
     pub log_bytes: u64,
-    /// Time between two troubles, on average.
+    /// Mean time between faults.
     pub calm: Nanos,
     /// Every node is a founder of every group.
     pub everybody_votes: bool,
-    /// Clocks stay within what leases rest on.
+    /// Clock error stays within what leases tolerate.
     pub leases_hold: bool,
-    /// Now and then a bound is so tight that it is met.
+    /// Which bounds are set low enough to be reached.
     tight: [bool; 12],
-    /// Bytes on the way in one direction of a connection before the sender's socket is full.
+    /// Socket buffer size for each direction of a connection.
     pub socket_bytes: usize,
-    /// What one core may have asked another, unanswered.
+    /// Limits on unanswered requests between two cores.
     pub mesh: Limits,
-    /// Sealed segments are read again all the time.
+    /// Whether sealed segments are scrubbed continuously.
     pub scrubs: bool,
-    /// Bytes of a segment of the log.
+    /// Size of a log segment.
     pub segment_bytes: u64,
-    /// Production code does its worst now and then, if the seed says so.
+    /// Whether the seed may enable buggify points.
     pub has_whims: bool,
-    /// Bytes that each state has in snapshots beside what it is, so that files have many chunks and transfers take their time.
+    /// Padding in each snapshot, so that files have many chunks and transfers take time.
     pub filler_bytes: u32,
-    /// When snapshots are taken, and how they travel.
+    /// Snapshot and transfer settings.
     pub snapshots: SnapshotSettings,
-    /// See `heavy.rs`.
+    /// See `heavy_load.rs`.
     pub(super) is_heavy: bool,
     /// Streams with more bytes than this are moved in parts.
     pub(super) rewrite_bytes: u64,
-    /// Size of the disk of a core's snapshots.
+    /// Size of a core's snapshot disk.
     pub(super) snapshot_disk_bytes: u64,
 }
 
 impl Shape {
-    /// Of a run.
+    /// Draws the parameters for a plan.
     pub fn of(plan: &Plan) -> Shape {
         let mut random = stream(plan.seed, RandomPurpose::Shape, 1);
         let preset = match plan.profile {
@@ -154,7 +154,7 @@ impl Shape {
         shape
     }
 
-    /// Short timing and short thinking, as the stories want it.
+    /// Short timeouts and think times, for scenario tests.
     pub fn brisk(mut self) -> Shape {
         self.preset = TimingPreset::Lan;
         self.think = 6 * MILLISECOND;
@@ -165,7 +165,7 @@ impl Shape {
         self
     }
 
-    /// Small segments, and now and then bounds so tight that they are met.
+    /// Core settings with small segments and, at random, very tight bounds.
     pub fn settings(&self) -> CoreSettings {
         let mut settings = CoreSettings::default();
         self.preset.apply_to(&mut settings.shard);
@@ -208,7 +208,7 @@ impl Shape {
 }
 
 impl Shape {
-    /// The base of election timeouts: the measure of how long troubles last.
+    /// The base election timeout, which is the unit for fault durations.
     pub(super) fn election_base(&self) -> Nanos {
         match self.preset {
             TimingPreset::Lan => 150 * MILLISECOND,

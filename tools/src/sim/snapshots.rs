@@ -1,5 +1,4 @@
-//! Snapshots in a run: how often they are taken, orders for them, damage to their files, crashes between the steps of their making, and
-//! what is counted of all that.
+//! Snapshot settings, faults and coverage counts.
 
 use logdrive::api::SnapshotSettings;
 use logdrive::core::{Event as CoreEvent, Slot};
@@ -15,8 +14,8 @@ use super::plan::Plan;
 use super::turn::UNTRACKED_TOKEN;
 use super::world::World;
 
-/// Settings of a run: thresholds, logs and chunks so small that everything happens often. In one run of eight nothing but orders and
-/// followers make snapshots.
+/// Draws thresholds and chunk sizes small enough that every step happens often. One run in eight takes
+/// snapshots only on request or for followers.
 pub(super) fn settings(random: &mut Random) -> SnapshotSettings {
     let mut settings = SnapshotSettings::default();
     let mut pick = |choices: &[u64]| choices[random.below(choices.len() as u64) as usize];
@@ -48,11 +47,11 @@ pub(super) fn settings(random: &mut Random) -> SnapshotSettings {
     settings
 }
 
-/// Time in which a core, with nothing else to do, makes a snapshot of each of its groups, and a node sends them all: what is
-/// much slower would not come to rest in the time that a run has for it.
+/// Time for an idle core to snapshot all its groups, and for a node to send them all. Much slower settings
+/// would miss the convergence deadline.
 const TIMELY: Nanos = 3 * SECOND;
 
-/// Raises what settings allow until snapshots of states of such a size are made, and travel, in time.
+/// Raises the rate limits until snapshots of this size are written and sent within `TIMELY`.
 pub(super) fn ensure_minimum_rates(settings: &mut SnapshotSettings, plan: &Plan, filler_bytes: u32) {
     let node_bytes = (u64::from(filler_bytes) + 4096) * u64::from(plan.groups);
     let interval = settings.slice_interval.as_nanos() as Nanos;
@@ -65,7 +64,7 @@ pub(super) fn ensure_minimum_rates(settings: &mut SnapshotSettings, plan: &Plan,
     }
 }
 
-/// Bytes that states have in snapshots beside what they are: few where there are many groups.
+/// Draws the snapshot padding, which is smaller with many groups.
 pub(super) fn filler_bytes(plan: &Plan, random: &mut Random) -> u32 {
     let choices = match plan.groups {
         ..=40 => [0, 0, 3_000, 20_000, 150_000],
@@ -74,14 +73,15 @@ pub(super) fn filler_bytes(plan: &Plan, random: &mut Random) -> u32 {
     choices[random.below(choices.len() as u64) as usize]
 }
 
-/// Whether a fault of an operation makes a file of snapshots look damaged: one that cannot be read is put aside for an older one.
+/// Whether a fault makes a snapshot file look damaged. The node then falls back to an older one, just as with
+/// real damage.
 fn looks_damaged(fault: &Fault) -> bool {
     let fails = !matches!(fault.what, FaultKind::Delay(_) | FaultKind::Stall(_) | FaultKind::Short(_));
     is_corruption(fault) || fault.on == OpKind::Read && fails
 }
 
 impl World {
-    /// An operator orders snapshots of some groups of a node.
+    /// Requests snapshots of some groups on a node.
     pub(super) fn order_snapshots(&mut self, node: usize, first: u32, count: u32) {
         for after in 0..count.min(self.plan.groups) {
             let (at, slot) = self.home(node, self.group(first.wrapping_add(after)));
@@ -91,7 +91,7 @@ impl World {
         }
     }
 
-    /// An operation of a core's disk of snapshots goes wrong, if the atlas allows it.
+    /// Injects a fault into a core's snapshot disk, if the damage tracker allows it.
     pub(super) fn inject_snapshot_disk_fault(&mut self, node: usize, core: u32, fault: &Fault) {
         let lies = looks_damaged(fault);
         if lies && !self.may_damage(node) {
@@ -105,7 +105,7 @@ impl World {
         self.cores[at.0].snapshots.inject(fault.clone());
     }
 
-    /// A block of a file of snapshots is damaged at rest, if the atlas allows it.
+    /// Damages a snapshot block at rest, if the damage tracker allows it.
     pub(super) fn rot_snapshot(&mut self, node: usize, core: u32, place: u32, rot: Rot) {
         if !self.may_damage(node) {
             return self.reach("damage not allowed by the atlas");
@@ -121,7 +121,7 @@ impl World {
         }
     }
 
-    /// Whether the node ends because a disk of its snapshots has come to the operation it was to end at; it does so then.
+    /// Crashes the node if its snapshot disk has reached the planned operation. Returns true if so.
     pub(super) fn maybe_crash_in_snapshot(&mut self, at: CoreAt) -> Result<bool, Box<Violation>> {
         let node = self.cores[at.0].node;
         match self.nodes[node].pending_crash {
@@ -138,7 +138,7 @@ impl World {
 
     // -- counts ------------------------------------------------------------------------------------------------------------
 
-    /// Counts the faults that operations of a core's disk of snapshots really met.
+    /// Counts the faults that actually hit a snapshot disk operation.
     pub(super) fn count_snapshot_faults(&mut self, at: CoreAt) {
         let of_one = [OpKind::Read, OpKind::Write, OpKind::Sync];
         for (on, _) in self.cores[at.0].snapshots.take_struck() {
@@ -158,7 +158,7 @@ impl World {
         }
     }
 
-    /// What the core's counters say of snapshots goes into the report.
+    /// Adds the core's snapshot counters to the coverage counts.
     pub(super) fn collect_snapshot_counters(&mut self, at: CoreAt) {
         let Some(live) = &self.cores[at.0].live else { return };
         let (snapshots, transfers) = (live.core.snapshot_counters(), live.core.transfer_counters());

@@ -1,5 +1,5 @@
-//! What many runs were made of: the faults that really struck, the code paths that were reached. What never was shows as a zero with
-//! a mark, so that a profile that tests nothing is seen to.
+//! Coverage over many runs: the faults that took effect and the code paths reached. Zero counts are flagged,
+//! to expose a profile that tests too little.
 
 use std::fmt::Write;
 
@@ -8,7 +8,7 @@ use super::faults::FaultKind;
 use super::run::Outcome;
 use super::world::Counts;
 
-/// Paths that runs are expected to reach, over a number of them. Others are counted as they come.
+/// Paths that a range of seeds should reach. Other paths are listed only if reached. The names are JSON keys.
 pub const PATHS: [&str; 59] = [
     "appends held back",
     "appends refused",
@@ -71,27 +71,27 @@ pub const PATHS: [&str; 59] = [
     "transfers resumed",
 ];
 
-/// Sums over runs.
+/// Totals over runs.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
     /// Runs.
     pub runs: u64,
-    /// Runs that broke.
+    /// Failed runs.
     pub broken: u64,
     /// Seconds of the simulated clock.
     pub simulated: f64,
     /// Turns of all cores.
     pub turns: u64,
-    /// Faults that were in the lists.
+    /// Scheduled faults, by name.
     pub planned: Counts,
-    /// Faults that struck.
+    /// Faults that took effect, by name.
     pub struck: Counts,
-    /// What was reached.
+    /// Coverage counts, by path name.
     pub reached: Counts,
 }
 
 impl Summary {
-    /// One run more.
+    /// Adds a run.
     pub fn add(&mut self, outcome: &Outcome) {
         self.runs += 1;
         self.broken += u64::from(outcome.broken.is_some());
@@ -105,7 +105,7 @@ impl Summary {
         }
     }
 
-    /// Faults: name, how many were in the lists, how many struck.
+    /// For each fault kind: its name, the number scheduled and the number that took effect.
     pub fn faults(&self) -> Vec<(&'static str, u64, u64)> {
         let mut names: Vec<&'static str> = FaultKind::NAMES.to_vec();
         names.extend(self.planned.keys().chain(self.struck.keys()));
@@ -124,9 +124,9 @@ impl Summary {
         names.into_iter().map(|name| (name, self.reached.get(name).copied().unwrap_or(0))).collect()
     }
 
-    /// As a table. A zero of what could have been is marked.
+    /// The totals as a table, with unexpected zeros flagged.
     pub fn table(&self) -> String {
-        let mut text = String::from("faults that struck (of those in the lists):\n");
+        let mut text = String::from("faults that struck (of those scheduled):\n");
         let mut absent = Vec::new();
         for (name, planned, struck) in self.faults() {
             if planned == 0 && struck == 0 {
@@ -137,7 +137,7 @@ impl Summary {
             let _ = writeln!(text, "  {name:<36} {struck:>10} of {planned}{mark}");
         }
         if !absent.is_empty() {
-            let _ = writeln!(text, "  in no list: {}", absent.join(", "));
+            let _ = writeln!(text, "  not scheduled: {}", absent.join(", "));
         }
         text.push_str("paths reached:\n");
         for (name, count) in self.paths() {
@@ -158,7 +158,7 @@ impl Summary {
         )
     }
 
-    /// For programs.
+    /// The totals as a JSON object.
     pub fn json(&self, seconds: f64) -> serde_json::Value {
         let seconds = seconds.max(1e-9);
         let faults: serde_json::Map<_, _> = self

@@ -1,4 +1,4 @@
-//! What happened: the last events of each group and of the world, and one number that differs as soon as anything does.
+//! The trace: recent events per group and for the cluster, and a hash of all events.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -10,47 +10,47 @@ use logdrive_shard::{GroupId, LogIndex, NodeId, Role, Term};
 use super::clock::{MILLISECOND, Nanos};
 use super::faults::FaultId;
 
-/// Events kept of each group.
+/// Number of events kept per group.
 pub const RING: usize = 64;
 
-/// Something that happened.
+/// A traced event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TraceEvent {
     /// A fault begins.
     Strikes(FaultId, &'static str),
-    /// It ends.
+    /// A fault ends.
     Ends(FaultId, &'static str),
-    /// Said in words.
+    /// Free text. It is hashed, so rewording a note or an error quoted in it changes the trace hash.
     Note(String),
-    /// A member shows another state.
+    /// A member's state changed.
     State {
         /// Role.
         role: Role,
         /// Term.
         term: Term,
-        /// Whom it follows.
+        /// The leader that it follows.
         leader: NodeId,
         /// Commit index.
         commit: LogIndex,
-        /// Applied.
+        /// Applied index.
         applied: LogIndex,
         /// Last index.
         last: LogIndex,
     },
-    /// A message of the group leaves for a node.
+    /// A message is sent.
     Sends {
-        /// To.
+        /// The recipient.
         to: NodeId,
         /// Kind.
         message: TracedMessage,
         /// Its term.
         term: Term,
-        /// Its index, of an append: before its entries.
+        /// Its index; for an append, the index before its entries.
         index: LogIndex,
-        /// Entries, or a round.
+        /// Entry count or round number.
         count: u64,
     },
-    /// A client asks.
+    /// A client sends a request.
     Asks {
         /// Number of the attempt.
         attempt: u64,
@@ -64,11 +64,11 @@ pub enum TraceEvent {
         /// From this core.
         from: u16,
     },
-    /// A client is told.
+    /// A request is answered.
     Told {
         /// Number of the attempt.
         attempt: u64,
-        /// The index at which it went well, or why not.
+        /// The index at which it took effect, or the error.
         result: Result<LogIndex, Error>,
     },
 }
@@ -96,15 +96,15 @@ pub enum TracedMessage {
 /// An event with its time and place.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceLine {
-    /// When.
+    /// World time.
     pub at: Nanos,
-    /// In the order of all events.
+    /// Sequence number.
     pub number: u64,
-    /// Where; `NONE`: nowhere in particular.
+    /// The node; `NONE` for cluster-wide events.
     pub node: NodeId,
-    /// The group; `None` for what concerns all.
+    /// The group, if the event concerns only one.
     pub group: Option<GroupId>,
-    /// What.
+    /// The event.
     pub what: TraceEvent,
 }
 
@@ -155,12 +155,12 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Of a world with so many groups; every line goes to `file` as well.
+    /// A trace for `groups` groups that also writes every line to `file`.
     pub fn new(groups: usize, file: Option<Box<dyn Write>>) -> Trace {
         Trace { hash: 0, number: 0, groups: vec![VecDeque::new(); groups], world: VecDeque::new(), file }
     }
 
-    /// Takes a number into the hash.
+    /// Mixes a value into the hash.
     pub fn mix(&mut self, value: u64) {
         self.hash = (self.hash ^ value).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(29);
     }
@@ -170,19 +170,19 @@ impl Trace {
         self.hash
     }
 
-    /// How many things have happened: a place in the order of all.
+    /// The sequence number of the latest event.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// Something happened.
+    /// Records an event.
     pub fn record(&mut self, at: Nanos, node: NodeId, group: Option<GroupId>, what: TraceEvent) {
         self.number += 1;
         self.mix(at ^ u64::from(node.0) << 56 ^ group.map_or(0, |group| group.0 << 40));
         self.mix_what(&what);
         let line = TraceLine { at, number: self.number, node, group, what };
         if let Some(file) = &mut self.file {
-            // What cannot be written is not worth a run; whoever asked for the file sees that it is short.
+            // A write error only truncates the trace file; it should not fail the run.
             let _ = writeln!(file, "{line}");
         }
         let ring = match group {
@@ -217,7 +217,7 @@ impl Trace {
         }
     }
 
-    /// The last events of a group and of what concerns all, merged; at most `count`.
+    /// The last `count` events of a group, merged with those that belong to no group.
     pub fn last(&self, group: Option<GroupId>, count: usize) -> Vec<TraceLine> {
         let ring = group.and_then(|group| self.groups.get(group.0 as usize - 1));
         let mut lines: Vec<TraceLine> =

@@ -1,5 +1,5 @@
-//! Traps: several things in a row that come together by chance hardly ever, each of them harmless, and each of a kind that happens. A trap
-//! catches the leader of a group.
+//! Traps: scripted sequences of ordinary faults that rarely coincide by chance. Each starts from a group's
+//! leader, and exposes a mutant that random faults miss.
 
 use std::ops::Range;
 
@@ -24,67 +24,69 @@ mod lost_vote;
 mod missed_removal;
 mod unheard_leader;
 
-/// Steps of a trap, equally long but where something is watched for.
+/// Steps per trap. They are equally long, except while polling for a condition.
 const STEPS: u64 = 24;
-/// Time between two looks at what is watched for.
+/// Interval between polls for a condition.
 const POLL_INTERVAL: Nanos = MILLISECOND;
-/// Times that a transfer is broken in one trap.
+/// Maximum number of interrupted transfers per trap.
 const BREAKS_MAX: u32 = 3;
 
-/// Which things.
+/// The scripts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Trap {
-    /// The leader's disk is slow. It takes writes while it is cut off, and is back while they are on their way to the disk still: what
-    /// replaces them comes before they end.
+    /// An isolated leader with a slow disk accepts writes. It rejoins while they are in flight, so their
+    /// replacements arrive before they complete.
     OldWrites,
-    /// One follower does not hear the leader. The other one, by whose promise the leader holds a lease, ends and comes back at once; the
-    /// leader does not notice. Then the first one campaigns.
+    /// One follower is cut off from the leader. The other, whose promise backs the lease, restarts unnoticed.
+    /// Then the first campaigns.
     SupporterRestarts,
-    /// The same, but its connection to the leader breaks, which only it notices.
+    /// Like `SupporterRestarts`, but the supporter loses its connection and the leader does not notice.
     SupporterLeaves,
-    /// The leader's disk stands still, so that its followers leave it, and everything else of it goes on.
+    /// The leader's disk stalls and its followers abandon it, while the rest of its node keeps running.
     LeaderStalls,
-    /// The leader gets no CPU. Another one is elected and acknowledges a write; then the old one is asked for a read under its lease.
+    /// The leader is paused. Its successor acknowledges a write; then the old leader gets a lease read.
     Sleeper,
-    /// The leader's disk is full, and it loses power again and again with writes under way.
+    /// The leader's disk is full, and it repeatedly loses power with writes in flight. Only a full disk makes
+    /// recovery continue an old segment, which is where batch chaining matters.
     FullDisk,
-    /// A follower is away until what it lacks is in no log; the transfer that brings it up is broken: the connection, the
-    /// receiver, or the leadership.
+    /// A follower is down until it needs a snapshot. A reset, a crash or a leader change then interrupts the
+    /// transfer.
     Transfer,
-    /// The leader alone has an entry, comes back with it, and its disk loses it.
+    /// Only the leader has an entry. It restarts, and then its disk loses the entry.
     OnlyCopy,
-    /// The leader hears a follower and is heard by it, as nodes; but what it says for one group does not arrive there. The follower leaves
-    /// it, and the leader does not notice: it cannot hear the rest of the group.
+    /// One group's messages from the leader to a follower are lost while the nodes stay in contact. The
+    /// follower abandons the leader, which is cut off from the other members and does not notice.
     Unheard,
-    /// A follower comes back with entries that it has not applied, and its disk loses them. What the others send to make up for them is lost on
-    /// the way, and writes go on.
+    /// A follower restarts with unapplied entries, which its disk loses. The repairs are dropped while writes
+    /// continue.
     Wounds,
-    /// A follower votes, and comes back without that vote. Somebody whom it has to ask cannot be asked: the leader, while another one asks it for
-    /// its vote; or a voter that it has not heard of.
+    /// A follower votes, then restarts without that vote. A node that it must query is unreachable: either
+    /// the leader, while another node campaigns, or a voter unknown to it.
     Doubt,
-    /// The leader's process ends with writes under way, and the next ones end as soon as they have started, or while they start.
+    /// The leader dies with writes in flight, and its next processes die during or just after startup.
     LateWrites,
-    /// A follower cannot read what it has to apply, and what it asks for is in no log any more.
+    /// A follower cannot read entries that it must apply, and its peers have compacted them.
     Unread,
-    /// A follower sleeps while another one is replaced and gives up what it has. When it wakes up it finds nobody but that one.
+    /// A follower is down while another is replaced and discards its log. On restart it can reach only that
+    /// node.
     Slept,
 }
 
-/// What a trap has done.
+/// A trap's progress and lasting effects.
 #[derive(Debug, Default)]
 pub(super) struct TrapState {
     step: u64,
-    /// Nothing passes from one node to another.
+    /// Blocked routes, as (from, to).
     pub(super) cuts: Vec<(usize, usize)>,
-    /// The disks of a node take up to so long.
+    /// A node with slow disks, and their maximum latency.
     pub(super) slow: Option<(usize, Nanos)>,
-    /// These frames are lost.
+    /// Frames to drop.
     pub(super) muted: Option<frame_filter::FrameFilter>,
-    /// The caches of these cores keep nothing.
+    /// Cores whose caches are kept empty.
     pub(super) cacheless_cores: Range<usize>,
-    /// The followers that it is about.
+    /// The followers involved.
     pub(super) others: Vec<usize>,
-    /// Parts of snapshots that each core has taken.
+    /// Snapshot parts received by each core.
     parts: Vec<u64>,
     broken: u32,
     /// This node runs with shorter timeouts until the trap is over.
@@ -92,7 +94,7 @@ pub(super) struct TrapState {
 }
 
 impl Trap {
-    /// All of them.
+    /// All traps.
     pub const ALL: [Trap; 14] = [
         Trap::OldWrites,
         Trap::SupporterRestarts,
@@ -130,7 +132,7 @@ impl Trap {
         }
     }
 
-    /// How long it lasts, where an election timeout is `unit` at least.
+    /// Draws the trap's duration.
     pub(super) fn span(self, election_base: Nanos, random: &mut Random) -> Nanos {
         let halves = match self {
             Trap::OldWrites => 9..14,
@@ -145,20 +147,20 @@ impl Trap {
             Trap::Unread => 5..12,
             Trap::Unheard => 9..13,
             Trap::Wounds => 6..12,
-            // Removed members keep what they have for eight timeouts.
+            // Removed members keep their data for eight timeouts.
             Trap::Slept => 48..60,
         };
         within(random, halves) * election_base / 2
     }
 }
 
-/// Whether this is the name of a segment of a log.
+/// Whether a file is a log segment.
 fn is_segment(name: &str) -> bool {
     name.starts_with("wal-") && name.ends_with(".seg")
 }
 
 impl World {
-    /// A trap is about a group that has a leader that runs, and that fits: the first one from the group of the list on.
+    /// Retargets a trap to the first suitable group with a running leader, starting from the scheduled one.
     pub(super) fn choose_trap_group(&self, what: &mut FaultKind) {
         let FaultKind::Trap { group, what, .. } = what else { return };
         let groups = || (0..self.plan.groups).map(|more| group.wrapping_add(more));
@@ -176,7 +178,7 @@ impl World {
         }
     }
 
-    /// The next step of a trap.
+    /// Runs a trap's next step.
     pub(super) fn step_trap(&mut self, active: usize) -> CheckResult {
         let ActiveFault { fault, node, is_over, trap } = &mut self.active[active];
         let (node, span) = (*node, fault.span);
@@ -212,7 +214,7 @@ impl World {
             Trap::Doubt => {
                 self.lost_vote(active, step, group, node, choice)?;
                 if step < 2 {
-                    // The vote is to be among what is written last.
+                    // The vote must be among the last writes.
                     pause = lost_vote::VOTES_WITHIN;
                 }
             }
@@ -228,7 +230,7 @@ impl World {
         Ok(())
     }
 
-    /// The trap is over.
+    /// Undoes a trap's effects.
     pub(super) fn end_trap(&mut self, active: usize) -> CheckResult {
         let node = self.active[active].node;
         self.recompute_routes();
@@ -262,7 +264,7 @@ impl World {
                 self.cut_off(active, node, &others);
                 self.slow_down(active, node, 2 * span);
             }
-            // Its disk stays slow, so that what replaces its writes is on its way when they end.
+            // The disk stays slow, so the replacements are in flight when the old writes complete.
             16 => {
                 self.active[active].trap.cuts.clear();
                 self.recompute_routes();
@@ -290,7 +292,7 @@ impl World {
         }
         let [candidate, supporter, ..] = self.active[active].trap.others[..] else { return Ok(()) };
         if step < at {
-            // Rounds are what a lease begins with.
+            // A read's heartbeat round starts a lease.
             return self.ask_if_up(ClientOpKind::ReadLinearizable, group, leader);
         }
         let restarts =
@@ -334,7 +336,7 @@ impl World {
                 self.slow_down(active, node, self.election_base() * Nanos::from(20 + choice % 30));
                 self.active[active].trap.others = self.other_voters(group, node);
             }
-            // All of them leave it; one after the other may be elected when its promise is over.
+            // All followers campaign. Each can be elected once its lease promise expires.
             10 => {
                 for other in self.active[active].trap.others.clone() {
                     self.order_campaign(group, other);
@@ -413,7 +415,7 @@ impl World {
         }
     }
 
-    /// Breaks a transfer to the node, if one has just moved on.
+    /// Interrupts a transfer to the node if one has just made progress.
     fn interrupt_transfer(&mut self, active: usize, away: usize, choice: u32) -> CheckResult {
         let mut parts = std::mem::take(&mut self.active[active].trap.parts);
         let cores = self.nodes[away].cores.clone();
@@ -455,7 +457,7 @@ impl World {
         Ok(())
     }
 
-    /// A snapshot that comes in at a core and is not complete: its group, and who sends it.
+    /// An incomplete incoming snapshot: the core, group and sender.
     fn reception_of(&self, at: CoreAt) -> Option<(CoreAt, GroupId, usize)> {
         let core = self.core(at)?;
         let slots = (0..self.cores[at.0].groups.len() as u32).map(logdrive::core::Slot);
@@ -478,7 +480,7 @@ impl World {
                 self.ask_if_up(ClientOpKind::Propose, group, leader)
             }
             1 | 2 => self.ask_if_up(ClientOpKind::Propose, group, leader),
-            // The others are away, so that nobody is elected meanwhile; it comes back with what it has, and with nothing in memory.
+            // Stop the others so that none is elected. The leader restarts with its log but an empty cache.
             3 => {
                 for other in self.active[active].trap.others.clone() {
                     self.stop_node(other, Stop::Kill)?;
@@ -492,7 +494,7 @@ impl World {
                 self.recompute_routes();
                 self.deliver_delayed();
                 self.damage_previous_boot(leader, group);
-                // What it has to send it has to read.
+                // Force it to read the entries from disk.
                 self.active[active].trap.cacheless_cores = self.core_range_of(leader, group);
                 self.empty_caches();
                 for other in self.active[active].trap.others.clone() {
@@ -508,9 +510,9 @@ impl World {
         }
     }
 
-    /// The blocks that the life before the present one wrote to last cannot be read any more, if the atlas allows it. They are not too new if
-    /// the header of the segment that this life began with says that they are there. A log that went on in its last segment, because the disk
-    /// was full, has no such header, and the marks are what says it then: neither is touched.
+    /// Makes the previous boot's last blocks unreadable, if the damage tracker allows it. The header of this
+    /// boot's first segment attests them, so they are not too new. If a full disk made the log continue its
+    /// old segment, only the marks attest them, and nothing is damaged.
     fn damage_previous_boot(&mut self, node: usize, group: GroupId) {
         if !self.may_damage(node) {
             return self.reach("damage not allowed by the atlas");
@@ -524,7 +526,7 @@ impl World {
         let is_attested = |file: &str| is_segment(file) && Some(file) < began.as_deref();
         let blocks: Vec<_> = last
             .into_iter()
-            // Without the header of a segment a node does not start.
+            // Spare segment headers, which the node needs to start.
             .filter(|(file, block)| *block > 0 && is_attested(file) && !disk.was_written(file, *block))
             .collect();
         for (file, block) in blocks {
@@ -536,9 +538,9 @@ impl World {
         }
     }
 
-    // -- what they are made of -----------------------------------------------------------------------------------------------
+    // -- building blocks ------------------------------------------------------------------------------------
 
-    /// Nothing passes between a node and others; connections hang.
+    /// Blocks traffic between a node and `others`; connections hang.
     fn cut_off(&mut self, active: usize, node: usize, others: &[usize]) {
         let both = others.iter().flat_map(|&other| [(node, other), (other, node)]);
         self.active[active].trap.cuts.extend(both);
@@ -551,7 +553,7 @@ impl World {
         at.0..at.0 + 1
     }
 
-    /// Caches keep nothing as long as a trap wants that.
+    /// Applies the active traps' requests for empty caches.
     pub(super) fn empty_caches(&self) {
         let trapped = self.active.iter().filter(|active| !active.is_over);
         self.buggify.empty_caches(trapped.flat_map(|active| active.trap.cacheless_cores.clone()));
@@ -562,7 +564,7 @@ impl World {
         self.slow_disks();
     }
 
-    /// The voters of a group beside its leader that run, by what the leader knows.
+    /// The other running voters in the leader's configuration.
     pub(super) fn other_voters(&self, group: GroupId, leader: usize) -> Vec<usize> {
         let (at, slot) = self.home(leader, group);
         let Some(core) = self.core(at) else { return Vec::new() };
@@ -570,7 +572,7 @@ impl World {
         voters.filter(|&voter| voter != leader && self.nodes[voter].responds(self.now)).collect()
     }
 
-    /// One of the voters beside the leader that run is what the trap is about; none if there is none.
+    /// Picks a running voter other than the leader as the trap's target, if there is one.
     pub(super) fn choose_follower(&mut self, active: usize, group: GroupId, leader: usize, choice: u32) {
         let others = self.other_voters(group, leader);
         let caught = others.get(choice as usize % others.len().max(1));
@@ -590,7 +592,7 @@ impl World {
         Ok(())
     }
 
-    /// Some groups take a write at their leaders.
+    /// Proposes a write at the leaders of `count` groups.
     pub(super) fn write_everywhere(&mut self, count: u32, first: u32) -> CheckResult {
         for group in 0..count.min(self.plan.groups) {
             let group = self.group(first.wrapping_add(group));

@@ -1,4 +1,4 @@
-//! Turning the loops of cores.
+//! Runs the turns of cores and passes their effects to the checks.
 
 use logdrive::core::{Event as CoreEvent, Slot};
 use logdrive::wire::{FrameView, VERSION_MAX, frame_len};
@@ -11,7 +11,7 @@ use super::observer::{ChangedSlot, CheckResult, Violation, ensure};
 use super::trace::{TraceEvent, TracedMessage};
 use super::world::World;
 
-/// The token of requests that no client waits for: transfers and changes.
+/// The token of requests whose answers are ignored: transfers and snapshots.
 pub(super) const UNTRACKED_TOKEN: u64 = u64::MAX;
 
 /// Whether a slot became leader in a turn.
@@ -21,9 +21,10 @@ pub(super) fn took_over(changed: &ChangedSlot) -> bool {
 }
 
 impl World {
-    /// An event for a core; its loop turns soon after, with whatever else has come by then. False if it was garbage.
+    /// Passes an event to a core and schedules a turn. Returns false if the core rejected it.
     ///
-    /// A core reads its clock when it turns: what comes in between, and while its process stands still, comes with the time of the turn before.
+    /// A core reads its clock only when it turns, so events between turns, even during a pause, carry the
+    /// previous turn's time.
     pub(super) fn input(&mut self, at: CoreAt, event: CoreEvent<'_>) -> bool {
         let state = &mut self.cores[at.0];
         let now = state.read_clock;
@@ -33,7 +34,7 @@ impl World {
         taken.is_ok()
     }
 
-    /// The core's loop turns soon.
+    /// Schedules a turn shortly.
     pub(super) fn wake(&mut self, at: CoreAt) {
         let delay = self.random.schedule.below(40 * MICROSECOND);
         let state = &mut self.cores[at.0];
@@ -41,7 +42,7 @@ impl World {
         state.turn_at = state.turn_at.min(self.now + delay + state.turn_takes);
     }
 
-    /// Whether the node ends at this point; it does so then.
+    /// Crashes the node if a crash is planned at this point. Returns true if so.
     pub(super) fn maybe_crash_at(&mut self, node: usize, point: TurnPoint) -> Result<bool, Box<Violation>> {
         match self.nodes[node].pending_crash {
             Some((planned, how, down)) if planned == point => {
@@ -88,7 +89,7 @@ impl World {
         let due = live.core.wal().disk().inner.next_due().unwrap_or(Nanos::MAX);
         let due = due.min(live.core.snapshot_disk().inner.next_due().unwrap_or(Nanos::MAX));
         let next = clock.moment(live.core.next_deadline().0).min(due);
-        // A turn takes its time, so that the clock moves whatever happens.
+        // Every turn takes some time, so that the clock always advances.
         state.turn_at = next.max(self.now + MICROSECOND + state.turn_takes);
         if turned.is_ok() {
             self.show_turn(at)?;
@@ -105,9 +106,9 @@ impl World {
         self.send_turn_output(at)
     }
 
-    /// A log that is poisoned ends the process, which is started again.
+    /// Handles a poisoned log by restarting the process.
     fn log_failed(&mut self, node: usize, fatal: &str) -> CheckResult {
-        // A later order to crash elsewhere in a turn may have come in between.
+        // Ask the disks, because a later fault may have replaced the planned crash point.
         let is_halted = self.cores_of(node).any(|at| self.cores[at.0].platter.halted());
         if is_halted {
             let pending_crash = self.nodes[node].pending_crash.take();
@@ -119,7 +120,7 @@ impl World {
         }
         let id = self.nodes[node].id;
         if !self.nodes[node].disk_is_suspect {
-            return Err(Violation::new("a log fails for a reason", fatal).on_node(id));
+            return Err(Violation::new("a log fails only after a disk fault", fatal).on_node(id));
         }
         self.reach("logs poisoned");
         self.note(Some(node), || fatal.to_owned());
@@ -129,7 +130,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether more of a core's log is durable than after the turn before.
+    /// Whether a core's durable log end has moved since the last call.
     fn log_moved(&mut self, at: CoreAt) -> bool {
         let Some(live) = &mut self.cores[at.0].live else { return false };
         let durable_end = live.core.log().durable_end();
@@ -158,9 +159,9 @@ impl World {
         Ok(())
     }
 
-    /// Whoever is elected is so after all leases of other leaders have ended, by the clocks of those. Otherwise they would serve reads that miss
-    /// what is written from now on. A leader of a later term may have a lease: who is elected with votes that come that late gets nothing
-    /// committed.
+    /// Checks that a leader is elected only after older leases have expired on their holders' clocks;
+    /// otherwise they could serve stale reads. A lease in a later term is fine, because a leader elected by
+    /// such late votes can commit nothing.
     fn check_leases(&mut self, at: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
         if !self.shape.leases_hold {
             return Ok(());
@@ -175,7 +176,7 @@ impl World {
                 let Some(live) = live else { continue };
                 let holds = live.core.holds_lease(shows, slot);
                 ensure(!holds, "leases end before the next leader is elected", || {
-                    format!("node {} holds one while term {} has a leader", self.nodes[node].id, now.term)
+                    format!("node {} holds a lease while term {} has a leader", self.nodes[node].id, now.term)
                 })
                 .map_err(|broken| broken.in_group(now.id).on_node(self.node_id(at)))?;
             }
@@ -191,8 +192,8 @@ impl World {
         events.iter().try_for_each(|event| self.notify(|observer, world| observer.disk(world, at, event)))
     }
 
-    /// The slots whose state changed since this was asked last. Without a step of a group, and nothing applied or
-    /// given up, nothing did.
+    /// The slots whose state changed since the last call. Skips the scan unless a group stepped, applied or
+    /// was retired.
     pub(super) fn find_changes(&mut self, at: CoreAt) -> Vec<ChangedSlot> {
         let Some(live) = &mut self.cores[at.0].live else { return Vec::new() };
         let counters = live.core.counters();
@@ -239,7 +240,7 @@ impl World {
         }
     }
 
-    /// Takes the frames of all links. True if the node ended in the middle of it.
+    /// Sends the frames of all links. Returns true if the node crashed partway.
     pub(super) fn send_frames(&mut self, at: CoreAt) -> Result<bool, Box<Violation>> {
         let mut links = Vec::new();
         let Some(live) = &mut self.cores[at.0].live else { return Ok(true) };
@@ -345,13 +346,13 @@ impl World {
         }
     }
 
-    /// Who leads, as a node sees it; `NONE` if it does not run.
+    /// The leader as a node sees it; `NONE` if the node is down.
     pub fn leader_seen_by(&self, node: NodeId, group: GroupId) -> NodeId {
         let (at, slot) = self.home(node.0 as usize - 1, group);
         self.core(at).map_or(NodeId::NONE, |core| core.leader_of(slot))
     }
 
-    /// The node that leads a group in the highest term, if one says that it does.
+    /// The node that claims leadership in the highest term, if any.
     pub fn leader_of(&self, group: GroupId) -> Option<usize> {
         let led = |node: usize| {
             let (at, slot) = self.home(node, group);

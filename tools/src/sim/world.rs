@@ -28,11 +28,11 @@ use super::shape::Shape;
 use super::trace::{Trace, TraceEvent};
 use super::traps::frame_filter::FrameFilter;
 
-/// The cluster's number.
+/// The cluster id.
 pub(super) const CLUSTER: u64 = 0x5EED;
-/// Turns that a core may make in a row without anything from outside.
+/// Maximum consecutive turns without external input.
 const TURNS_WITHOUT_INPUT_MAX: u32 = 20_000;
-/// Events waiting, at most: more means that something is never taken.
+/// Maximum number of queued events. More indicates a leak.
 const EVENTS_MAX: usize = 4_000_000;
 
 /// The random numbers of a run, one stream per purpose.
@@ -61,42 +61,42 @@ pub struct World {
     pub(super) cores: Vec<CoreState>,
     pub(super) nodes: Vec<SimNode>,
     pub(super) connections: Vec<SimConnection>,
-    /// What the network does from one node to another: `from * nodes + to`.
+    /// Network conditions, indexed by `from * nodes + to`.
     pub(super) routes: Vec<Route>,
-    /// Frames that traps want to be lost.
+    /// The frame filters of active traps.
     pub(super) muted: Vec<FrameFilter>,
     /// Where each group lives: `node * groups + group - 1`.
     pub(super) homes: Vec<(CoreAt, Slot)>,
-    /// Of each group, in order.
+    /// Each group's initial voters.
     pub(super) founders: Vec<Vec<NodeId>>,
     pub(super) clients: Vec<SimClient>,
     pub(super) clients_run: bool,
-    /// Connections of clients to cores, by number; and which one a client (`u32::MAX`: nobody in particular) has to a core.
+    /// Client connections by number. The next field finds the number by client and core.
     pub(super) client_connections: BTreeMap<u32, ClientConnection>,
     pub(super) client_connection_ids: BTreeMap<(u32, CoreAt), u32>,
     pub(super) next_client_connection: u32,
     pub(super) client_history: ClientHistory,
     pub(super) faults: Vec<Fault>,
-    /// Faults that are active, and those that were.
+    /// All faults applied so far, including those that have ended.
     pub(super) active: Vec<ActiveFault>,
     pub(super) observers: Vec<Box<dyn Observer>>,
     pub(super) watch_disks: bool,
     pub(super) damage: DamageTracker,
     /// The trace of the run.
     pub trace: Trace,
-    /// Faults that did strike, by name.
+    /// Faults that took effect, by name.
     pub injected: Counts,
-    /// What was met on the way.
+    /// Coverage counts, by path name.
     pub reached: Counts,
     pub(super) operators: Operators,
     pub(super) buggify: Rc<RunBuggify>,
-    /// Of the nodes that a node has connections to when it ends, this one alone learns of it late.
+    /// If set, the only peer that is slow to notice a node stopping.
     pub(super) slow_to_notice: Option<usize>,
     pub(super) turns: u64,
     pub(super) scratch: ScratchBuffers,
 }
 
-/// Buffers kept for their memory.
+/// Buffers reused to avoid allocation.
 #[derive(Default)]
 pub(super) struct ScratchBuffers {
     pub(super) frames: Vec<u8>,
@@ -113,7 +113,7 @@ impl World {
         World::shaped(plan, shape, trace)
     }
 
-    /// The same with another shape than the seed gives.
+    /// Like [`World::new`], with explicit parameters.
     pub fn shaped(plan: Plan, shape: Shape, trace: Trace) -> World {
         let seed = plan.seed;
         let faults = fault_schedule::faults(&plan, &shape);
@@ -163,7 +163,7 @@ impl World {
         }
     }
 
-    /// Adds a check. Before [`World::start`].
+    /// Adds a check. Call this before [`World::start`].
     pub fn observe(&mut self, observer: Box<dyn Observer>) {
         self.watch_disks |= observer.wants_disk();
         self.observers.push(observer);
@@ -183,14 +183,14 @@ impl World {
         Ok(())
     }
 
-    // -- what observers look at ------------------------------------------------------------------------------------------
+    // -- accessors for checks -------------------------------------------------------------------------------
 
     /// The plan.
     pub fn plan(&self) -> &Plan {
         &self.plan
     }
 
-    /// What the seed made of the settings.
+    /// The core settings drawn from the seed.
     pub fn settings(&self) -> &CoreSettings {
         &self.settings
     }
@@ -255,22 +255,22 @@ impl World {
         &self.founders[group.0 as usize - 1]
     }
 
-    /// Whether a node's process runs (it may get no CPU).
+    /// Whether a node's process exists, even if paused.
     pub fn is_up(&self, node: usize) -> bool {
         self.nodes[node].is_up
     }
 
-    /// Whether a node's process runs and gets CPU.
+    /// Whether a node is running and not paused.
     pub fn responds(&self, node: usize) -> bool {
         self.nodes[node].responds(self.now)
     }
 
-    /// Whether a node came back with less than it had, so that its peers must have nothing to do with it.
+    /// Whether a node was wiped, rolled back or abandoned, so that its peers must refuse it.
     pub fn has_lost_data(&self, node: usize) -> bool {
         self.nodes[node].has_lost_data
     }
 
-    /// What clients did.
+    /// All client requests and answers.
     pub fn client_history(&self) -> &ClientHistory {
         &self.client_history
     }
@@ -302,7 +302,7 @@ impl World {
         self.trace.record(self.now, node, None, TraceEvent::Note(text()));
     }
 
-    /// Counts something that was met.
+    /// Counts a reached path.
     pub(super) fn reach(&mut self, what: &'static str) {
         *self.reached.entry(what).or_default() += 1;
     }
@@ -313,12 +313,12 @@ impl World {
         }
     }
 
-    /// Runs for so long.
+    /// Runs for `nanos` of simulated time.
     pub fn run_for(&mut self, nanos: Nanos) -> CheckResult {
         self.run_until(self.now + nanos)
     }
 
-    /// Runs until the world's clock shows `end`. Nothing is looked at between two things that happen.
+    /// Runs until world time `end`, jumping from event to event.
     pub fn run_until(&mut self, end: Nanos) -> CheckResult {
         loop {
             let mut turn_at = Nanos::MAX;
@@ -345,7 +345,10 @@ impl World {
 
     fn dispatch(&mut self, event: WorldEvent) -> CheckResult {
         if self.queue.len() > EVENTS_MAX {
-            return Err(Violation::new("events are taken", format!("{} wait", self.queue.len())));
+            return Err(Violation::new(
+                "the event queue is bounded",
+                format!("{} events are queued", self.queue.len()),
+            ));
         }
         match event {
             WorldEvent::Arrive { connection, generation, to } => {
@@ -369,21 +372,19 @@ impl World {
         }
     }
 
-    /// A core that turns for ever without anything from outside is a livelock.
+    /// Counts a turn and detects livelock: endless turns without external input.
     pub(super) fn count_turn(&mut self, at: CoreAt) -> CheckResult {
         self.turns += 1;
         let state = &mut self.cores[at.0];
         state.turns_without_input += 1;
         let (alone, core, node) = (state.turns_without_input, state.id.0, self.nodes[state.node].id);
-        ensure(alone < TURNS_WITHOUT_INPUT_MAX, "a core comes to rest", || {
+        ensure(alone < TURNS_WITHOUT_INPUT_MAX, "a core does not livelock", || {
             let due = state.live.as_ref().map(|live| live.core.due());
-            format!(
-                "core {core} of node {node} turned {alone} times without anything from outside; due: {due:?}"
-            )
+            format!("core {core} of node {node} ran {alone} turns without input; due: {due:?}")
         })
     }
 
-    /// Tells all observers.
+    /// Calls a hook on every observer.
     pub(super) fn notify(&mut self, tell: impl Fn(&mut dyn Observer, &World) -> CheckResult) -> CheckResult {
         let mut observers = std::mem::take(&mut self.observers);
         let verdict = observers.iter_mut().try_for_each(|observer| tell(observer.as_mut(), self));
@@ -391,14 +392,14 @@ impl World {
         verdict
     }
 
-    /// Time is up for the troubles and what follows them: what a run takes at most if all goes well.
+    /// The time allowed for convergence after faults end.
     pub fn longest_heal(&self) -> Nanos {
         let shard = &self.settings.shard;
         let election = (shard.election_base + shard.election_spread).as_nanos() as Nanos;
         20 * election + 10 * SECOND
     }
 
-    /// The time between two elections that fail, about.
+    /// The base election timeout.
     pub(super) fn election_base(&self) -> Nanos {
         (self.settings.shard.election_base.as_nanos() as Nanos).max(MILLISECOND)
     }

@@ -1,9 +1,10 @@
-//! The service that a group owes: a quorum in contact whose members can write has a leader that gets things done, whatever the others do.
+//! Availability: a connected quorum whose members can write has a leader that makes progress, whatever the
+//! other nodes do.
 //!
-//! Who could serve is judged from outside ([`World::is_able`]): by what the simulated world does to a node, and not by what the
-//! node believes of itself. What a node cannot make up for by itself it says (a log that is full, entries that are lost, a state machine that
-//! stopped), and then it counts as unable as well. A member that has to be brought up by a snapshot counts from when it was, like one that has
-//! just come into contact.
+//! Health is determined from the injected faults ([`World::is_healthy`]), not from a node's own view. A node
+//! also counts as unhealthy while it reports a problem that it cannot fix alone: a full log, lost entries or
+//! a stopped state machine. A member that needs a snapshot counts only once it has one, because that time
+//! depends on the state's size.
 
 use std::collections::BTreeMap;
 
@@ -16,12 +17,12 @@ use crate::sim::node::CoreAt;
 use crate::sim::observer::{ChangedSlot, CheckResult, Observer, Violation};
 use crate::sim::world::World;
 
-/// A group is served again within so many election timeouts of the longest kind.
+/// A group must recover within this many maximum election timeouts.
 const ELECTIONS: Nanos = 10;
-/// Looks at the world in an election timeout.
+/// Polls per election timeout.
 const POLLS_PER_TIMEOUT: Nanos = 8;
 
-/// What a leader had to get done at a look.
+/// A leader's last entry at a poll. Applying it counts as progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ProgressTarget {
     term: Term,
@@ -30,32 +31,32 @@ struct ProgressTarget {
 
 #[derive(Clone, Copy, Debug)]
 struct GroupAvailability {
-    /// When it was served last.
+    /// When the group last made progress.
     at: Nanos,
     task: Option<ProgressTarget>,
 }
 
-/// The check.
+/// Checks that groups with a healthy quorum make progress.
 #[derive(Default)]
 pub struct Availability {
     next_poll_at: Nanos,
-    /// Since when each node has been able; `None` if it is not.
+    /// Since when each node has been healthy; `None` if it is not.
     healthy: Vec<Option<Nanos>>,
-    /// Since when frames come from one node to another: `from * nodes + to`.
+    /// Since when each route has been clear, indexed by `from * nodes + to`.
     route_is_clear: Vec<Option<Nanos>>,
     groups: BTreeMap<GroupId, GroupAvailability>,
-    /// When a node was seen last that could not serve a group for want of what the group has; looked at only while it is not served.
+    /// When each node was last seen lacking a group's data. Updated only while the group makes no progress.
     lacked: BTreeMap<(GroupId, usize), Nanos>,
     /// Whether the log of a core has room.
     takes_writes: BTreeMap<CoreAt, bool>,
 }
 
-/// Keeps the time since when something holds.
+/// Tracks since when a condition has held.
 fn keep(since: &mut Option<Nanos>, holds: bool, now: Nanos) {
     *since = if holds { since.or(Some(now)) } else { None };
 }
 
-/// An election timeout of the longest kind.
+/// The maximum election timeout.
 fn timeout(world: &World) -> Nanos {
     let shard = &world.settings().shard;
     (shard.election_base + shard.election_spread).as_nanos() as Nanos
@@ -63,11 +64,11 @@ fn timeout(world: &World) -> Nanos {
 
 impl Observer for Availability {
     fn name(&self) -> &'static str {
-        "service"
+        "availability"
     }
 
     fn opened(&mut self, world: &World, at: CoreAt) -> CheckResult {
-        // Nobody may have looked while it was down.
+        // The downtime may have fallen between two polls.
         if let Some(since) = self.healthy.get_mut(world.node_of(at)) {
             *since = None;
         }
@@ -139,12 +140,11 @@ impl Availability {
         }
         let Some(quorum) = self.find_quorum(world, group, begin) else { return Ok(()) };
         let who: Vec<NodeId> = quorum.iter().map(|&node| NodeId(node as u32 + 1)).collect();
-        let what = format!("nodes {who:?} could serve it for {} ms, and do not", limit / 1_000_000);
-        Err(Violation::new("a quorum in contact that can write has a leader that works", what)
-            .in_group(group))
+        let what = format!("nodes {who:?} have been healthy for {} ms without progress", limit / 1_000_000);
+        Err(Violation::new("a healthy, connected quorum makes progress", what).in_group(group))
     }
 
-    /// What the group's leader has to get done, and up to where it has applied; `None` if nobody leads who could answer.
+    /// The leader's progress target and applied index; `None` without a working leader.
     fn task_of(&self, world: &World, group: GroupId) -> Option<(ProgressTarget, LogIndex)> {
         let leader = world.leader_of(group)?;
         let (at, slot) = world.home(leader, group);
@@ -154,8 +154,8 @@ impl Availability {
         works.then_some((ProgressTarget { term: summary.term, last: summary.last }, summary.applied))
     }
 
-    /// Members that have been able, had all of the group, and have heard each other, since `begin`, and are a quorum of all configurations that
-    /// they know.
+    /// Finds members that have been healthy, complete and connected since `begin`, and form a quorum of every
+    /// configuration they know.
     fn find_quorum(&self, world: &World, group: GroupId, begin: Nanos) -> Option<Vec<usize>> {
         let nodes = world.nodes();
         let is_old = |since: Option<Nanos>| since.is_some_and(|since| since <= begin);
@@ -174,7 +174,7 @@ impl Availability {
     }
 }
 
-/// Whether a node has all of a group that it ever had, and needs no snapshot, which may take its time.
+/// Whether a node has lost none of a group's data and needs no snapshot.
 fn is_whole(world: &World, node: usize, group: GroupId) -> bool {
     let (at, slot) = world.home(node, group);
     let needs_snapshot = world.leader_of(group).is_some_and(|leader| {
@@ -192,7 +192,7 @@ fn is_whole(world: &World, node: usize, group: GroupId) -> bool {
         })
 }
 
-/// Whether `voter` is one by the configuration that `node` knows.
+/// Whether `voter` votes in the configuration that `node` knows.
 fn counts_on(world: &World, group: GroupId, node: usize, voter: usize) -> bool {
     let (at, slot) = world.home(node, group);
     world.core(at).is_some_and(|core| core.membership(slot).0.is_voter(NodeId(voter as u32 + 1)))

@@ -1,4 +1,5 @@
-//! Every queue and budget of a core, and of its end of the mesh, is within its bound. Looked at after one turn of each core in sixteen, and after the last.
+//! Every queue and budget of a core and its mesh endpoint stays within its bound. Checked every sixteenth
+//! turn and at the end.
 
 use logdrive::core::Held;
 
@@ -6,10 +7,10 @@ use crate::sim::node::CoreAt;
 use crate::sim::observer::{ChangedSlot, CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
-/// One turn of so many is looked at; a bound that is passed stays so for a while.
+/// Sampling interval in turns. An exceeded bound stays exceeded long enough to be seen.
 const ONE_IN: u64 = 16;
 
-/// The check.
+/// Checks queue and budget bounds.
 #[derive(Default)]
 pub struct Bounds {
     turns: u64,

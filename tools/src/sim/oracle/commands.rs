@@ -1,5 +1,5 @@
-//! Commands and their answers, over all nodes and all their lives: a group's state is the number of commands applied, a counter that
-//! only grows, so that every reply names a place in the one sequence of the group's commands.
+//! Commands and answers across all nodes and restarts. A group's state is its count of applied commands, so
+//! every reply names a position in the group's single command sequence.
 
 use std::collections::BTreeMap;
 
@@ -15,26 +15,26 @@ use crate::sim::world::World;
 /// One group.
 #[derive(Default)]
 struct Sequence {
-    /// What was applied, in order, by whoever applied it first: index, attempt, checksum.
+    /// Commands in the order first applied: index, attempt, checksum.
     applied: Vec<(LogIndex, u64, u32)>,
     /// The highest counter that a client has been shown.
     floor: u64,
 }
 
-/// An operation, as far as it is known.
+/// What the check knows about an operation.
 #[derive(Clone, Copy, Default)]
 struct TrackedOp {
-    /// The counter that had been shown when it began.
+    /// The highest counter returned before the operation began.
     floor: u64,
     /// Its place in the group's sequence, once some node applied it.
     place: Option<u64>,
 }
 
-/// The check.
+/// Checks applied commands against client answers.
 #[derive(Default)]
 pub struct Commands {
     groups: BTreeMap<GroupId, Sequence>,
-    /// By number of the operation.
+    /// Indexed by operation number.
     ops: Vec<TrackedOp>,
 }
 
@@ -45,22 +45,24 @@ impl Commands {
             attempt.filter(|&attempt| (attempt as usize) < world.client_history().attempts.len())
         else {
             return Err(Violation::new(
-                "only what was proposed is applied",
+                "only proposed commands are applied",
                 format!("index {index}: {attempt:?}"),
             ));
         };
         let sequence = self.groups.entry(group).or_default();
         if let Some(known) = sequence.applied.get(place as usize) {
-            return ensure(*known == (index, attempt, crc), "all nodes apply the same", || {
-                format!("place {place}: {:?} was applied, and now {:?}", known, (index, attempt, crc))
+            return ensure(*known == (index, attempt, crc), "all nodes apply the same commands", || {
+                format!("position {place}: first applied {:?}, now {:?}", known, (index, attempt, crc))
             });
         }
         ensure(sequence.applied.len() as u64 == place, "no entry is skipped", || {
-            format!("place {place} is applied after {}", sequence.applied.len())
+            format!("position {place} is applied after {}", sequence.applied.len())
         })?;
-        ensure(sequence.applied.last().is_none_or(|last| last.0 < index), "indexes of a group grow", || {
-            format!("{index} after {:?}", sequence.applied.last())
-        })?;
+        ensure(
+            sequence.applied.last().is_none_or(|last| last.0 < index),
+            "applied indexes increase",
+            || format!("{index} after {:?}", sequence.applied.last()),
+        )?;
         sequence.applied.push((index, attempt, crc));
         let op = world.client_history().op_of(attempt);
         ensure(op.kind.is_write() && op.group == group, "a command is applied in its group", || {
@@ -69,11 +71,11 @@ impl Commands {
         let refused = world.client_history().attempts[attempt as usize]
             .answer
             .is_some_and(|answer| answer.is_err_and(|error| error != Error::Indeterminate));
-        ensure(!refused, "what was refused is not applied", || format!("attempt {attempt}"))?;
+        ensure(!refused, "a refused command is not applied", || format!("attempt {attempt}"))?;
         let number = world.client_history().attempts[attempt as usize].op;
         let known = &mut self.ops[number as usize];
         ensure(known.place.is_none(), "a command is executed once", || {
-            format!("attempt {attempt} of operation {number}, which has place {:?}", known.place)
+            format!("attempt {attempt} of operation {number}, already applied at position {:?}", known.place)
         })?;
         known.place = Some(place);
         Ok(())
@@ -98,7 +100,7 @@ impl Commands {
                 let executed = known.place.and_then(|place| sequence.applied.get(place as usize));
                 return ensure(
                     executed.is_none_or(|executed| executed.1 != attempt),
-                    "what was applied is not refused",
+                    "an applied command is not refused",
                     || format!("attempt {attempt}: {error}"),
                 );
             }
@@ -111,21 +113,31 @@ impl Commands {
         };
         if op.kind.is_write() {
             let Some(place) = known.place else {
-                return Err(Violation::new("what is acknowledged was applied", format!("attempt {attempt}")));
+                return Err(Violation::new(
+                    "an acknowledged command was applied",
+                    format!("attempt {attempt}"),
+                ));
             };
             let applied_at = sequence.applied[place as usize].0;
             ensure(
                 (place + 1, applied_at) == (counter, index),
-                "an answer names the command's place",
-                || format!("attempt {attempt}: place {place} at {applied_at}, told {counter} at {index}"),
+                "an answer reports the command's position",
+                || {
+                    format!(
+                        "attempt {attempt}: position {place} at {applied_at}, reported {counter} at {index}"
+                    )
+                },
             )?;
             ensure(counter > known.floor, "a command takes effect after it began", || {
-                format!("attempt {attempt} has place {counter}, {} was shown before it began", known.floor)
+                format!(
+                    "attempt {attempt} has position {counter}, but {} was returned before it began",
+                    known.floor
+                )
             })?;
         } else if op.kind.is_fresh_read() {
-            ensure(counter >= known.floor, "a read sees what was acknowledged before it", || {
+            ensure(counter >= known.floor, "a read sees all earlier acknowledged writes", || {
                 format!(
-                    "attempt {attempt} ({:?}) saw {counter}, {} was shown before it began",
+                    "attempt {attempt} ({:?}) saw {counter}, but {} was returned before it began",
                     op.kind, known.floor
                 )
             })?;
@@ -174,7 +186,7 @@ impl Observer for Commands {
             let acknowledged = op.kind.is_write() && op.answer.is_some_and(|answer| answer.is_ok());
             let known: Option<&TrackedOp> = self.ops.get::<usize>(number);
             let is_there = known.is_some_and(|known| known.place.is_some());
-            ensure(!acknowledged || is_there, "acknowledged writes are there at the end", || {
+            ensure(!acknowledged || is_there, "acknowledged writes survive", || {
                 format!("operation {number}: {:?}", op.answer)
             })
             .map_err(|broken| broken.in_group(op.group))?;
@@ -194,8 +206,8 @@ impl Observer for Commands {
             for node in members.filter(is_whole) {
                 let (at, slot) = world.home(node, *group);
                 let counted = world.core(at).map_or((0, 0), |core| core.machine().counted(slot.0));
-                ensure(counted == expected, "what was applied stays applied", || {
-                    format!("{expected:x?} are the commands and their digest, here they are {counted:x?}")
+                ensure(counted == expected, "all members end with every applied command", || {
+                    format!("expected count and digest {expected:x?}, found {counted:x?}")
                 })
                 .map_err(|broken| broken.in_group(*group).on_node(world.node_id(at)))?;
             }

@@ -9,7 +9,7 @@ use super::durable_member::DurableMember;
 use crate::sim::node::SimCore;
 use crate::sim::observer::{ChangedSlot, CheckResult, ensure};
 
-/// What a core tells of a group's entries.
+/// Access to the terms of a group's entries.
 pub(super) trait TermLookup {
     /// The term of an entry, if it is there.
     fn term_at(&self, slot: Slot, index: LogIndex) -> Option<Term>;
@@ -21,7 +21,8 @@ impl TermLookup for SimCore {
     }
 }
 
-/// Judges the configuration in force after a turn; `before` is the index of the one that was in force after the turn before.
+/// Checks the configuration in force after a turn. `before` is the configuration index after the previous
+/// turn.
 pub(super) fn check(
     member: &DurableMember,
     core: &impl TermLookup,
@@ -30,24 +31,24 @@ pub(super) fn check(
     (membership, index): (&Membership, LogIndex),
 ) -> CheckResult {
     let now = &changed.now;
-    ensure(index <= now.last, "a configuration leaves with its entry", || {
-        format!("that of {index} is in force, the log ends at {}", now.last)
+    ensure(index <= now.last, "truncation reverts a configuration", || {
+        format!("configuration {index} is in force, but the log ends at {}", now.last)
     })?;
     let last = member.config();
     let stands = member.entry(last).is_some_and(|entry| core.term_at(changed.slot, last) == Some(entry.term));
     ensure(index >= last || !stands, "a configuration is in force as soon as it is in the log", || {
-        format!("that of {index} is in force, {last} is in the log")
+        format!("configuration {index} is in force, but {last} is in the log")
     })?;
     let same_entry =
         |at: LogIndex| member.entry(at).filter(|entry| core.term_at(changed.slot, at) == Some(entry.term));
-    // Another entry may have come to its place since.
+    // The entry may have been replaced since.
     if index > LogIndex(0)
         && let Some(entry) = same_entry(index)
     {
         let known = before == Some(index);
         let same =
             entry.kind == EntryKind::Config && (known || entry.crc == crc32c::crc32c(&membership.encode()));
-        ensure(same, "a configuration is what its entry says", || {
+        ensure(same, "a configuration matches its entry", || {
             format!("{membership:?} of {index} is in force, the log has {entry:?}")
         })?;
     }
@@ -57,7 +58,7 @@ pub(super) fn check(
     }
 }
 
-/// A leader that changed the configuration.
+/// Checks a configuration change made by a leader.
 fn check_change(
     core: &impl TermLookup,
     slot: Slot,
@@ -73,7 +74,7 @@ fn check_change(
     })?;
     let own = core.term_at(slot, now.commit);
     ensure(own == Some(now.term), "a change waits for a commit in the leader's term", || {
-        format!("{index} changes the members in term {}, committed is {} of {own:?}", now.term, now.commit)
+        format!("change at {index} in term {}, but commit index {} has term {own:?}", now.term, now.commit)
     })
 }
 
@@ -124,8 +125,8 @@ mod tests {
     fn configurations_that_break_the_rules_are_seen() {
         assert_eq!(assertion(3, 0, 4), None);
         assert_eq!(assertion(2, 0, 4), Some("a change waits for a commit in the leader's term"));
-        assert_eq!(assertion(3, 0, 2), Some("a configuration is what its entry says"));
-        assert_eq!(assertion(3, 0, 9), Some("a configuration leaves with its entry"));
+        assert_eq!(assertion(3, 0, 2), Some("a configuration matches its entry"));
+        assert_eq!(assertion(3, 0, 9), Some("truncation reverts a configuration"));
         assert_eq!(assertion(2, 3, 4), Some("one change at a time"));
     }
 }

@@ -1,4 +1,5 @@
-//! What a loss of power at the end of the run would leave, as the log's own recovery reads it, against the ledger: once per run and core.
+//! Simulates a power loss on each core at the end of the run, and compares the result of real recovery with
+//! the durability model.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +12,12 @@ use crate::sim::node::CoreAt;
 use crate::sim::observer::{CheckResult, Violation, ensure};
 use crate::sim::world::World;
 
-/// What recovery tells.
+/// The records that recovery reports.
 #[derive(Default)]
 struct RecoveredRecords {
     /// By stream and index: term and checksum.
     entries: BTreeMap<(u64, u64), (u64, u32)>,
-    /// By stream: what was given up.
+    /// The compacted index of each stream.
     compacted: BTreeMap<u64, u64>,
     damaged: bool,
 }
@@ -48,7 +49,7 @@ impl Recovery for RecoveredRecords {
     }
 }
 
-/// All cores that can be judged.
+/// Checks every core whose disk can be trusted.
 pub(super) fn check_all(ledger: &mut Durability, world: &World) -> CheckResult {
     for at in world.cores() {
         if ledger.catch_up(world, at)? {
@@ -62,7 +63,7 @@ fn check(ledger: &Durability, world: &World, at: CoreAt) -> CheckResult {
     let platter = world.platter(at).copy(1);
     platter.calm();
     platter.power_loss();
-    let unreadable = |error: String| Violation::new("the log opens after a loss of power", error);
+    let unreadable = |error: String| Violation::new("the log opens after a power loss", error);
     let disk = platter.open().map_err(|error| unreadable(error.to_string()))?;
     let mut recovered = RecoveredRecords::default();
     let options = logdrive_wal::Options { log_id: 0, ..world.settings().wal.clone() };
@@ -70,45 +71,45 @@ fn check(ledger: &Durability, world: &World, at: CoreAt) -> CheckResult {
     drop(log.map_err(|error| unreadable(error.to_string()))?);
     for (group, member) in &ledger.cores[at.0].members {
         let (_, slot) = world.home(world.node_of(at), *group);
-        // A cut may be durable, and the log has not been told yet.
+        // A compaction may be durable before the log sees its completion.
         let cut = world.core(at).map_or(0, |core| core.snapshot_status(slot).log_first.0.saturating_sub(1));
         compare(*group, member, &recovered, cut).map_err(|broken| broken.in_group(*group))?;
     }
     Ok(())
 }
 
-/// `cut`: up to here the log was cut, as far as its owner is concerned.
+/// `cut` is the index up to which the core considers the log compacted.
 fn compare(group: GroupId, member: &DurableMember, recovered: &RecoveredRecords, cut: u64) -> CheckResult {
     let stream = stream_of(group, member.life());
     let cut = cut.min(recovered.compacted.get(&stream).copied().unwrap_or(0));
     for (index, entry) in member.entries().filter(|(index, _)| index.0 > cut) {
         let found = recovered.entries.get(&(stream, index.0)).copied();
         let same = found == Some((entry.term.0, entry.crc)) || recovered.damaged;
-        ensure(same, "a loss of power leaves what was durable", || {
+        ensure(same, "durable entries survive a power loss", || {
             let there: Vec<u64> =
                 recovered.entries.range((stream, 0)..=(stream, u64::MAX)).map(|(at, _)| at.1).collect();
             let given_up = recovered.compacted.get(&stream);
             format!(
-                "{entry:?} at {index} was durable, {found:?} comes back; given up {given_up:?}, there are {:?} to {:?}",
+                "{entry:?} at {index} was durable, recovered {found:?}; compacted to {given_up:?}, log holds {:?} to {:?}",
                 there.first(),
                 there.last()
             )
         })?;
     }
-    // Without entries nothing else says where the log goes on.
+    // In an empty log, only the compaction record gives the next index.
     let (last, given_up) = (member.log_last().0, recovered.compacted.get(&stream).copied().unwrap_or(0));
     let is_known = member.entries().next().is_some() || given_up == last || recovered.damaged;
-    ensure(is_known, "what was given up is known after a loss of power", || {
-        format!("everything up to {last} was given up, {given_up} comes back")
+    ensure(is_known, "the compacted index survives a power loss", || {
+        format!("compacted to {last}, recovered {given_up}")
     })?;
     let before = recovered.entries.range((stream, 0)..=(stream, member.compacted())).next();
-    ensure(before.is_none() || recovered.damaged, "what was given up does not come back", || {
+    ensure(before.is_none() || recovered.damaged, "compacted entries do not reappear", || {
         format!("{before:?} at or before {}", member.compacted())
     })?;
     let behind = (stream, member.log_last().next().0)..=(stream, u64::MAX);
     let more = recovered.entries.range(behind).next();
-    ensure(more.is_none(), "nothing comes back that was not durable", || {
-        format!("{more:?} behind {}", member.log_last())
+    ensure(more.is_none(), "only durable entries are recovered", || {
+        format!("{more:?} after {}", member.log_last())
     })
 }
 
@@ -128,11 +129,11 @@ mod tests {
         compare(GroupId(5), &member, &recovered, 0).unwrap();
         recovered.entries.insert((5, 4), (2, 4));
         let broken = compare(GroupId(5), &member, &recovered, 0).unwrap_err();
-        assert_eq!(broken.assertion, "nothing comes back that was not durable");
+        assert_eq!(broken.assertion, "only durable entries are recovered");
         recovered.entries.remove(&(5, 4));
         recovered.entries.remove(&(5, 2));
         let broken = compare(GroupId(5), &member, &recovered, 0).unwrap_err();
-        assert_eq!(broken.assertion, "a loss of power leaves what was durable");
+        assert_eq!(broken.assertion, "durable entries survive a power loss");
         recovered.entries.remove(&(5, 1));
         recovered.compacted(StreamId(5), 2);
         compare(GroupId(5), &member, &recovered, 0).unwrap_err();
@@ -158,11 +159,11 @@ mod tests {
         compare(GroupId(5), &member, &recovered, 0).unwrap();
         recovered.entries.insert((5, 1), (1, 1));
         let broken = compare(GroupId(5), &member, &recovered, 0).unwrap_err();
-        assert_eq!(broken.assertion, "what was given up does not come back");
+        assert_eq!(broken.assertion, "compacted entries do not reappear");
         member.take(&mut agreed, 0, &compacted(2)).unwrap();
         recovered.entries.clear();
         let broken = compare(GroupId(5), &member, &recovered, 0).unwrap_err();
-        assert_eq!(broken.assertion, "what was given up is known after a loss of power");
+        assert_eq!(broken.assertion, "the compacted index survives a power loss");
         recovered.compacted(StreamId(5), 2);
         compare(GroupId(5), &member, &recovered, 0).unwrap();
     }

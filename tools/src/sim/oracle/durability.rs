@@ -1,8 +1,7 @@
-//! What is durable, over all nodes: the witness against everything that nodes say. It reads each log from the medium, batch by batch, as
-//! far as the log says that it is durable, and judges by that what members commit, apply, acknowledge and answer.
+//! An independent model of durable state. It reads each log from the medium, batch by batch, up to the
+//! reported durable end, and checks commits, applies, acknowledgements and answers against it.
 //!
-//! A core whose disk lies (writes that are lost or go astray, damage at rest) is not judged any more: what its medium holds is no
-//! longer what it was told.
+//! A core whose disk has been corrupted is exempt, because its medium no longer holds what was written.
 
 use std::collections::BTreeMap;
 
@@ -27,23 +26,23 @@ use crate::sim::world::World;
 pub(super) struct DurableCore {
     log: DurableLog,
     pub(super) members: BTreeMap<GroupId, DurableMember>,
-    /// Told and not judged yet.
+    /// Applied entries not yet checked.
     applied: Vec<Applied>,
-    /// By group: the configuration in force as it was seen last, and its index.
+    /// Each group's last observed configuration and its index.
     memberships: BTreeMap<GroupId, (Membership, LogIndex)>,
 }
 
-/// The check.
+/// Checks what nodes claim against what their disks hold.
 #[derive(Default)]
 pub struct Durability {
     pub(super) cores: Vec<DurableCore>,
     groups: BTreeMap<GroupId, AgreedLog>,
-    /// Who gave a vote, by group, term and candidate.
+    /// Granted votes by group, term and candidate.
     votes: BTreeMap<(GroupId, Term, NodeId), Vec<NodeId>>,
 }
 
 impl Durability {
-    /// Reads what became durable on a core. True if it can be judged.
+    /// Reads a core's newly durable records. Returns true if the core can be checked.
     pub(super) fn catch_up(&mut self, world: &World, at: CoreAt) -> Result<bool, Box<Violation>> {
         if self.cores.len() <= at.0 {
             self.cores.resize_with(at.0 + 1, DurableCore::default);
@@ -56,7 +55,7 @@ impl Durability {
         if read == said {
             return Ok(true);
         }
-        ensure(said > read, "what is durable stays durable", || format!("up to {read}, now {said}"))
+        ensure(said > read, "the durable end never decreases", || format!("up to {read}, now {said}"))
             .map_err(|broken| broken.on_node(node))?;
         let mut verdict = Ok(());
         let followed = log.follow(world.platter(at), said, &mut |record| {
@@ -72,9 +71,9 @@ impl Durability {
         verdict?;
         let moved_on = followed.map_err(|untrue| {
             let assertion = match untrue {
-                Untrue::NotDurable { .. } => "what the log calls durable is on the medium",
+                Untrue::NotDurable { .. } => "data reported durable is on the medium",
                 Untrue::Unchained { .. } => "each batch of a log follows the one before it",
-                Untrue::CameBack { .. } => "the end that an open found is final",
+                Untrue::CameBack { .. } => "the log end found by recovery is final",
             };
             Violation::new(assertion, untrue.to_string()).on_node(node)
         })?;
@@ -84,16 +83,14 @@ impl Durability {
         Ok(true)
     }
 
-    /// Looked at whenever a segment is left behind: what is needed is in segments that are still there.
+    /// Checks, at each segment change, that all needed records are in segments that still exist.
     fn check_segments(&self, world: &World, at: CoreAt) -> CheckResult {
         let Some(oldest) = DurableLog::oldest(world.platter(at)) else { return Ok(()) };
         for (group, member) in &self.cores[at.0].members {
             let needs = member.needs_from();
-            ensure(
-                needs.is_none_or(|needs| needs >= oldest),
-                "a segment is recycled when nothing needs it",
-                || format!("something at {needs:?} is needed, the oldest segment begins at {oldest}"),
-            )
+            ensure(needs.is_none_or(|needs| needs >= oldest), "only unneeded segments are recycled", || {
+                format!("the record at {needs:?} is needed, but the oldest segment begins at {oldest}")
+            })
             .map_err(|broken| broken.in_group(*group).on_node(world.node_id(at)))?;
         }
         Ok(())
@@ -127,7 +124,7 @@ impl Durability {
                 self.elected(at, group, node, now.term, membership)?;
             }
             if now.commit > changed.before.commit {
-                // A configuration that came after the commit index moved, in the same turn, was not asked.
+                // The commit may predate a configuration appended in the same turn.
                 let quorum = self.is_held(
                     world,
                     group,
@@ -137,7 +134,7 @@ impl Durability {
                 ) || seen.is_some_and(|(before, _)| {
                     self.is_held(world, group, before, now.commit, core.term_at(changed.slot, now.commit))
                 });
-                ensure(quorum, "what is committed is on the disks of a quorum", || {
+                ensure(quorum, "committed entries are on a quorum of disks", || {
                     format!("{} is committed under {membership:?}", now.commit)
                 })?;
             }
@@ -156,7 +153,7 @@ impl Durability {
         Ok(())
     }
 
-    /// Whether a vote for `candidate` is one that counts: its own if it is durable, another one if it was given.
+    /// Whether a vote counts: the candidate's own must be durable, and any other must have been sent.
     fn counts(&self, at: CoreAt, group: GroupId, candidate: NodeId, term: Term, voter: NodeId) -> bool {
         if voter == candidate {
             let member = self.cores[at.0].members.get(&group);
@@ -165,7 +162,9 @@ impl Durability {
         self.votes.get(&(group, term, candidate)).is_some_and(|given| given.contains(&voter))
     }
 
-    /// A candidate counts no vote, its own neither, before that is given for good.
+    /// Checks that a candidate counts only durable votes, including its own. This inspects the tally
+    /// directly: vote requests wait for the candidate's vote to be durable, so counting it early has no
+    /// visible effect.
     fn campaigns(
         &self,
         at: CoreAt,
@@ -175,12 +174,12 @@ impl Durability {
         votes: &[NodeId],
     ) -> CheckResult {
         let early = votes.iter().find(|&&voter| !self.counts(at, group, node, term, voter));
-        ensure(early.is_none(), "a candidate counts votes that are durable", || {
-            format!("term {term}: that of node {early:?} is not, counted are {votes:?}")
+        ensure(early.is_none(), "a candidate counts only durable votes", || {
+            format!("term {term}: counted {votes:?}, but the vote of {early:?} is not durable")
         })
     }
 
-    /// A candidate won: with votes that were given, its own among them if it is durable.
+    /// Checks that a new leader has valid votes from a quorum.
     fn elected(
         &self,
         at: CoreAt,
@@ -190,13 +189,13 @@ impl Durability {
         membership: &Membership,
     ) -> CheckResult {
         let has = |voter: NodeId| self.counts(at, group, node, term, voter);
-        ensure(is_quorum(membership, has), "a leader has the votes of a quorum, durably", || {
+        ensure(is_quorum(membership, has), "a leader has durable votes from a quorum", || {
             let (own, given) = (has(node), self.votes.get(&(group, term, node)));
             format!("term {term}: votes of {given:?}, its own durable: {own}, members {membership:?}")
         })
     }
 
-    /// Whether an entry is on the disks of a quorum. Disks that are not judged count as if they had it.
+    /// Whether an entry is on the disks of a quorum. Exempt disks are assumed to hold it.
     fn is_held(
         &self,
         world: &World,
@@ -215,8 +214,8 @@ impl Durability {
 
     fn check_applied_here(&mut self, at: CoreAt, applied: &Applied) -> CheckResult {
         let last = self.member(at, applied.group).last();
-        ensure(last >= applied.index, "only what is durable here is applied", || {
-            format!("index {} is applied, durable is {last}", applied.index)
+        ensure(last >= applied.index, "applied entries are on the local disk", || {
+            format!("applied index {}, durable index {last}", applied.index)
         })?;
         self.check_applied(applied)
     }
@@ -226,16 +225,16 @@ impl Durability {
         let committed = agreed.committed(applied.index);
         let same = committed.is_some_and(|entry| match entry.kind {
             EntryKind::Payload => entry.crc == applied.crc,
-            // The command is a part of the entry.
+            // The command is only part of the entry, so the checksums differ.
             EntryKind::Session => true,
             EntryKind::Empty | EntryKind::Config => false,
         });
-        ensure(same, "what is applied is what is committed and durable", || {
+        ensure(same, "applied entries match the committed log", || {
             format!("index {}, checksum {:#x}; committed there: {committed:?}", applied.index, applied.crc)
         })
     }
 
-    /// Votes count whoever gave them; only those of nodes whose disks can be judged are judged.
+    /// Records votes from all nodes, including those exempt from checks.
     fn count_votes(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) {
         for (address, vote) in frame.vote_replies().filter(|(_, vote)| vote.granted && !vote.pre_vote) {
             let Some(group) = world.group_at(to, address.slot) else { continue };
@@ -276,11 +275,11 @@ impl Durability {
             let (_, slot) = world.home(node, group);
             let Some(own) = world.summaries(from).get(slot.0 as usize) else { continue };
             if own.term != reply.term {
-                // It waited for its way out, and another leader may have replaced it.
+                // The reply was queued, and a newer leader may have replaced the entry since.
                 continue;
             }
             if self.member(from, group).was_acknowledged(index) {
-                // It waited, too: whoever said it had all of it until a committed configuration buried it.
+                // The reply was queued by a replica that held these entries until its removal committed.
                 continue;
             }
             let own = world.core(from).and_then(|core| core.term_at(slot, index));
@@ -292,13 +291,13 @@ impl Durability {
     }
 }
 
-/// Whether what is on a core's medium is what was written there.
+/// Whether a core's medium holds exactly what was written.
 fn sees(world: &World, at: CoreAt) -> bool {
     let node = world.node_of(at);
     !world.has_lost_data(node) && !world.disk_lied(node)
 }
 
-/// An entry, in whatever record, is one of its group.
+/// Checks that the entry in a record belongs to the record's group.
 fn own_bytes(world: &World, group: GroupId, record: &Record<'_>) -> CheckResult {
     match record.kind {
         RecordKind::Entry | RecordKind::Copy | RecordKind::Moved | RecordKind::Repair => {
@@ -311,7 +310,8 @@ fn own_bytes(world: &World, group: GroupId, record: &Record<'_>) -> CheckResult 
     }
 }
 
-/// The term of an entry as the leader of `term` has it, if that leads there; `Some(None)` if its log ends before it.
+/// An entry's term at the leader of `term`, if that leader is on this core; `Some(None)` if its log is too
+/// short.
 fn leaders_term(world: &World, at: CoreAt, slot: Slot, term: Term, index: LogIndex) -> Option<Option<Term>> {
     let core = world.core(at)?;
     let leader = world.summaries(at).get(slot.0 as usize)?;
@@ -330,10 +330,10 @@ fn leaders_term(world: &World, at: CoreAt, slot: Slot, term: Term, index: LogInd
 
 impl Observer for Durability {
     fn name(&self) -> &'static str {
-        "ledger"
+        "durability"
     }
 
-    /// What comes back is what was durable, to the last entry.
+    /// Recovery must return exactly the durable entries.
     fn opened(&mut self, world: &World, at: CoreAt) -> CheckResult {
         if !self.catch_up(world, at)? {
             return Ok(());
@@ -341,13 +341,14 @@ impl Observer for Durability {
         let (Some(core), node) = (world.core(at), world.node_id(at)) else { return Ok(()) };
         self.cores[at.0].memberships.clear();
         self.cores[at.0].log.opened(world.platter(at), core.log().durable_end());
-        // What was applied of a life that is over by the end of the log is void.
+        // Ignore entries applied by a replica that was removed later in the log.
         let summaries = world.summaries(at);
         let stands = |applied: &Applied| applied.index <= summaries[applied.slot as usize].applied;
         self.cores[at.0].applied.retain(stands);
         for (slot, now) in (0..).map(Slot).zip(world.summaries(at)) {
             let member = self.cores[at.0].members.entry(now.id).or_default();
-            // A snapshot that was installed may be ahead of the log, or beside it: the log begins anew behind it then.
+            // An installed snapshot may be ahead of the log or conflict with it. The log then restarts after
+            // the snapshot.
             let snapshot = core.snapshot_status(slot).index;
             member.has_snapshot(snapshot);
             if snapshot > LogIndex(0) && now.last == snapshot {
@@ -356,12 +357,12 @@ impl Observer for Durability {
             let (last, term) = (member.last(), member.term());
             let here = core.term_at(slot, last);
             let same = now.last == last && member.entry(last).is_none_or(|entry| Some(entry.term) == here);
-            ensure(same || member.in_doubt, "what comes back is what was durable", || {
-                format!("came back with {}, of term {here:?}; durable was {member:?}", now.last)
+            ensure(same || member.in_doubt, "recovery returns exactly the durable log", || {
+                format!("recovered index {} of term {here:?}; durable state: {member:?}", now.last)
             })
             .and_then(|()| {
-                ensure(now.term >= term || member.in_doubt, "terms are kept over a restart", || {
-                    format!("came back in {}, durable was {term}", now.term)
+                ensure(now.term >= term || member.in_doubt, "terms survive a restart", || {
+                    format!("recovered term {}, durable term {term}", now.term)
                 })
             })
             .and_then(|()| {
@@ -371,7 +372,7 @@ impl Observer for Durability {
             })
             .map_err(|broken| broken.in_group(now.id).on_node(node))?;
         }
-        // What was replayed may be of a log that ends further on: the group began anew behind it.
+        // Replayed entries may belong to a log that was later reset, so check only that they were committed.
         for applied in std::mem::take(&mut self.cores[at.0].applied) {
             self.check_applied(&applied).map_err(|broken| broken.in_group(applied.group).on_node(node))?;
         }
@@ -430,9 +431,9 @@ impl Observer for Durability {
         }
         let last = self.member(at, op.group).last();
         let committed = self.groups.get(&op.group).and_then(|agreed| agreed.committed(index));
-        ensure(last >= index && committed.is_some(), "no answer leaves before it is durable", || {
+        ensure(last >= index && committed.is_some(), "a write is durable before it is answered", || {
             format!(
-                "attempt {attempt} took effect at {index}; durable is {last}, committed there {committed:?}"
+                "attempt {attempt} took effect at {index}; durable index {last}, committed entry {committed:?}"
             )
         })
         .map_err(|broken| broken.in_group(op.group).on_node(what.node))
@@ -455,7 +456,7 @@ mod tests {
         ledger.campaigns(at, group, one, Term(2), &[]).unwrap();
         for voter in [one, two] {
             let broken = ledger.campaigns(at, group, one, Term(2), &[voter]).unwrap_err();
-            assert_eq!(broken.assertion, "a candidate counts votes that are durable");
+            assert_eq!(broken.assertion, "a candidate counts only durable votes");
         }
         ledger.votes.insert((group, Term(2), one), vec![two]);
         ledger.cores[0].members.insert(group, member(&mut AgreedLog::default(), &[3]));

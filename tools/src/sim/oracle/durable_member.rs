@@ -1,4 +1,4 @@
-//! A member of a group as a loss of power would leave it: its log, its term and its vote, read from what is on the medium.
+//! A member's log, term and vote as read from the medium: the state that would survive a power loss.
 
 use std::collections::VecDeque;
 
@@ -20,14 +20,14 @@ pub(super) struct EntryDigest {
     pub(super) crc: u32,
 }
 
-/// The group that a stream is of, and which beginning of the group's log on its node it is; later ones are greater. (The number of a stream:
-/// the group, above that how often it began anew, above that how often its log did since.)
+/// Splits a stream number into its group and an increasing log generation. From the low bits up, the number
+/// holds the group, the count of replica resets, and the count of log resets since.
 pub(super) fn life_of(stream: u64) -> (GroupId, u32) {
     let (lives, logs) = ((stream >> 32) as u16, (stream >> 48) as u16);
     (GroupId(stream & u64::from(u32::MAX)), u32::from(lives) << 16 | u32::from(logs))
 }
 
-/// The stream of a group's life.
+/// The stream of a group's log generation.
 pub(super) fn stream_of(group: GroupId, life: u32) -> u64 {
     u64::from(life & 0xFFFF) << 48 | u64::from(life >> 16) << 32 | group.0
 }
@@ -40,41 +40,42 @@ pub(super) fn kind_of(record: &Record<'_>) -> EntryKind {
 /// The durable part of a member.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DurableMember {
-    /// How often the group began anew here.
+    /// The log's generation on this node.
     life: u32,
-    /// Entries up to here are given up.
+    /// The last compacted index.
     compacted: u64,
-    /// Where the newest record is that says so. Without it entries that are given up may come back, or a log not know where it begins.
+    /// Position of the newest compaction record. Without it, compacted entries could reappear or the log's
+    /// start be lost.
     compacted_at: Option<u64>,
-    /// A snapshot that is durable stands for everything up to here. It may be ahead of the log: one that was installed.
+    /// Index of the durable snapshot. An installed snapshot may be ahead of the log.
     snapshot: u64,
-    /// From the one after `compacted` on, each with its place in the log.
+    /// The entries after `compacted`, each with its log position.
     entries: VecDeque<(EntryDigest, u64)>,
-    /// Places of entries that are being written again; they count all together.
+    /// Positions of entries being rewritten. They take effect together.
     copies: Vec<(u64, u64)>,
-    /// Term and vote, and where they are.
+    /// The durable term; `state_at` is the position of the term and vote.
     term: Term,
     vote: NodeId,
     state_at: Option<u64>,
-    /// The member's disk lost something: what it promised before does not bind it, it has to ask.
+    /// The member lost data, so its earlier promises are not checked.
     pub(super) in_doubt: bool,
-    /// The entries of the log before this one in the same life, until it is known where this one begins.
+    /// The entries of this replica's previous log, kept until the new log's start is known.
     left: Vec<(LogIndex, EntryDigest)>,
-    /// The last entry of the replica that was here before, if that was buried.
+    /// The last index of the previous, removed replica.
     buried_last: LogIndex,
-    /// Compared with what is committed up to here.
+    /// Entries up to here have been compared with the committed log.
     compared: u64,
     /// Index of the last configuration in the log.
     config: u64,
 }
 
 impl DurableMember {
-    /// How often the group began anew here.
+    /// The log's generation on this node.
     pub(super) fn life(&self) -> u32 {
         self.life
     }
 
-    /// Entries up to here are given up.
+    /// The last compacted index.
     pub(super) fn compacted(&self) -> u64 {
         self.compacted
     }
@@ -84,17 +85,17 @@ impl DurableMember {
         LogIndex(self.compacted + self.entries.len() as u64)
     }
 
-    /// The last entry, or the last one that a snapshot stands for.
+    /// The last index in the log or the snapshot.
     pub(super) fn last(&self) -> LogIndex {
         self.log_last().max(LogIndex(self.snapshot))
     }
 
-    /// Whether this was acknowledged by the replica that was here before, and nothing has come since that was buried.
+    /// Whether the previous replica held this index and nothing has been appended since its removal.
     pub(super) fn was_acknowledged(&self, index: LogIndex) -> bool {
         self.last() == LogIndex(0) && index <= self.buried_last
     }
 
-    /// The newest snapshot that is durable.
+    /// Records the newest durable snapshot.
     pub(super) fn has_snapshot(&mut self, index: LogIndex) {
         self.snapshot = index.0;
     }
@@ -105,18 +106,18 @@ impl DurableMember {
         self.entries.get(usize::try_from(place).ok()?).map(|(entry, _)| *entry)
     }
 
-    /// Has this entry of this term, or had it and needs it no more.
+    /// Whether the member has this entry or has compacted it.
     pub(super) fn holds(&self, index: LogIndex, term: Term) -> bool {
         index.0 <= self.compacted.max(self.snapshot)
             || self.entry(index).is_some_and(|entry| entry.term == term)
     }
 
-    /// The term that it comes back in, at least.
+    /// The lowest term that it could restart in.
     pub(super) fn term(&self) -> Term {
         self.term.max(self.entries.back().map_or(Term(0), |(last, _)| last.term))
     }
 
-    /// Whether it would come back knowing that it voted for `candidate` in `term`, or in a later term.
+    /// Whether it would restart with this vote, or in a later term.
     pub(super) fn voted(&self, term: Term, candidate: NodeId) -> bool {
         self.term() > term || (self.term == term && self.vote == candidate)
     }
@@ -126,7 +127,7 @@ impl DurableMember {
         LogIndex(self.config)
     }
 
-    /// The place of the oldest thing that is needed.
+    /// Position of the oldest record still needed.
     pub(super) fn needs_from(&self) -> Option<u64> {
         self.entries.iter().map(|(_, at)| *at).chain(self.state_at).chain(self.compacted_at).min()
     }
@@ -142,7 +143,7 @@ impl DurableMember {
             return Ok(());
         }
         if life > self.life {
-            // The old log is given up; term and vote are not.
+            // The old log is discarded; the term and vote are kept.
             let is_new_log = life >> 16 == self.life >> 16;
             let left = if is_new_log { self.entries().collect() } else { Vec::new() };
             let buried_last = if is_new_log { self.buried_last } else { self.last() };
@@ -172,8 +173,11 @@ impl DurableMember {
                 let left = std::mem::take(&mut self.left);
                 let behind = left.iter().filter(|(index, _)| index.0 > record.index);
                 behind.clone().try_for_each(|&(index, entry)| {
-                    ensure(!agreed.is_committed(index, entry), "what is committed is never replaced", || {
-                        format!("{entry:?} at {index} is committed, a new log begins behind {}", record.index)
+                    ensure(!agreed.is_committed(index, entry), "committed entries are never replaced", || {
+                        format!(
+                            "{entry:?} at {index} is committed, but the log restarts after {}",
+                            record.index
+                        )
                     })
                 })
             }
@@ -186,7 +190,7 @@ impl DurableMember {
                 let same = self.entry(LogIndex(record.index)).is_none_or(|entry| {
                     entry.term.0 == record.tag && entry.crc == crc32c::crc32c(record.payload)
                 });
-                ensure(same, "a copy of an entry is equal to it", || format!("index {}", record.index))
+                ensure(same, "a copied entry matches the original", || format!("index {}", record.index))
             }
             RecordKind::Moved => {
                 let (crc, mut same) = (crc32c::crc32c(record.payload), true);
@@ -196,7 +200,7 @@ impl DurableMember {
                     same = entry.term.0 == record.tag && entry.crc == crc;
                     *at = record.lsn;
                 }
-                ensure(same, "a copy of an entry is equal to it", || format!("index {}", record.index))
+                ensure(same, "a copied entry matches the original", || format!("index {}", record.index))
             }
             RecordKind::RewriteEnd => {
                 for (index, at) in std::mem::take(&mut self.copies) {
@@ -215,7 +219,7 @@ impl DurableMember {
     fn append(&mut self, agreed: &mut AgreedLog, index: u64, entry: EntryDigest, at: u64) -> CheckResult {
         let last = self.log_last().0;
         if index > last + 1 {
-            // Behind a snapshot.
+            // The log resumes after a snapshot.
             (self.compacted, self.compared) = (index - 1, self.compared.max(index - 1));
             self.entries.clear();
         }
@@ -223,8 +227,8 @@ impl DurableMember {
             let old = self.entry(LogIndex(replaced));
             let stays = replaced == index && old == Some(entry);
             let was_agreed = old.is_some_and(|old| agreed.is_committed(LogIndex(replaced), old));
-            ensure(stays || !was_agreed, "what is committed is never replaced", || {
-                format!("{old:?} at {replaced} is committed, {entry:?} comes to {index}")
+            ensure(stays || !was_agreed, "committed entries are never replaced", || {
+                format!("{old:?} at {replaced} is committed, but {entry:?} is written at {index}")
             })?;
         }
         if index <= self.compacted {
@@ -241,18 +245,21 @@ impl DurableMember {
         }
         let previous = self.entries.back().map(|(previous, _)| previous.term);
         self.entries.push_back((entry, at));
-        ensure(previous.is_none_or(|previous| previous <= entry.term), "terms grow along a log", || {
-            format!("{:?} at {index} after {previous:?}", entry.term)
-        })?;
+        ensure(
+            previous.is_none_or(|previous| previous <= entry.term),
+            "terms never decrease along a log",
+            || format!("{:?} at {index} after {previous:?}", entry.term),
+        )?;
         agreed.appended(LogIndex(index), entry, previous)
     }
 
-    /// The bytes that all versions begin with: history (4) at 4, term (8), commit (8), vote (4).
+    /// Parses the prefix common to all versions: creation id (4 bytes) at offset 4, term (8), commit (8),
+    /// vote (4).
     fn put_state(&mut self, blob: &[u8], at: u64) -> CheckResult {
         let term = blob.get(8..16).and_then(|bytes| Some(u64::from_le_bytes(bytes.try_into().ok()?)));
         let vote = blob.get(24..28).and_then(|bytes| Some(u32::from_le_bytes(bytes.try_into().ok()?)));
         let (Some(term), Some(vote)) = (term.map(Term), vote.map(NodeId)) else {
-            return ensure(false, "a state can be read", || format!("{blob:?}"));
+            return ensure(false, "a hard state can be decoded", || format!("{blob:?}"));
         };
         self.in_doubt |= blob[0] > 1 && blob[1] != 0;
         let before = (self.term, self.vote);
@@ -273,9 +280,9 @@ impl DurableMember {
         }
     }
 
-    /// The member takes everything up to `commit` for committed: what of it is durable must be the same everywhere. `term_at` is its log
-    /// in memory, which begins at `first`: what is to be replaced by something that is on its way to the disk does not count, be it
-    /// entries or a snapshot.
+    /// Checks that durable entries up to `commit` match those committed elsewhere. `term_at` reads the
+    /// in-memory log, which starts at `first`. Entries about to be replaced by a write or snapshot in flight
+    /// are skipped.
     pub(super) fn commits(
         &mut self,
         agreed: &mut AgreedLog,
@@ -284,7 +291,7 @@ impl DurableMember {
         term_at: impl Fn(LogIndex) -> Option<Term>,
     ) -> CheckResult {
         let end = commit.min(self.log_last()).0;
-        // What a snapshot stands for may be something else than what is still in a log whose end is on its way to the disk.
+        // A snapshot may conflict with entries whose removal is not yet durable.
         let from = self.compared.max(self.compacted).max(self.snapshot).max(first.0.saturating_sub(1));
         for index in from + 1..=end {
             let Some(entry) = self.entry(LogIndex(index)) else { continue };
@@ -344,7 +351,7 @@ pub(super) mod tests {
         member.clone().append(&mut agreed, 3, entry(2, 9), 0).unwrap();
         for index in [1, 2] {
             let broken = member.clone().append(&mut agreed, index, entry(2, 9), 0).unwrap_err();
-            assert_eq!(broken.assertion, "what is committed is never replaced");
+            assert_eq!(broken.assertion, "committed entries are never replaced");
         }
     }
 
@@ -380,7 +387,7 @@ pub(super) mod tests {
         assert_eq!(member.needs_from(), Some(900));
         let compacted = |index, lsn| Record { lsn, kind: RecordKind::Compacted, index, ..end };
         member.take(&mut agreed, 0, &compacted(1, 800)).unwrap();
-        assert_eq!(member.needs_from(), Some(800), "what says where the log begins");
+        assert_eq!(member.needs_from(), Some(800), "the compaction record is needed");
         member.take(&mut agreed, 0, &compacted(3, 1_100)).unwrap();
         assert_eq!((member.needs_from(), member.last()), (Some(1_100), LogIndex(3)));
     }

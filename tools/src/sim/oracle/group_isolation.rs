@@ -1,5 +1,5 @@
-//! No group reads another group's bytes: every payload is of an attempt in the group in whose log it is, in whose appends it travels.
-//! (What is applied is judged by `commands`, what lies on the media by `ledger`, which asks here.)
+//! No group sees another group's data: every payload in a group's log or appends was proposed to that group.
+//! `commands` covers applied entries, and `durability` calls this module for entries on disk.
 
 use logdrive::wire::{EntryKind, FrameView};
 use logdrive_shard::{GroupId, SessionEntry, SessionOp};
@@ -8,11 +8,11 @@ use crate::sim::node::CoreAt;
 use crate::sim::observer::{CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
-/// The check of what travels.
+/// Checks the payloads in frames.
 #[derive(Default)]
 pub struct GroupIsolation;
 
-/// The attempt that a payload is of; `None` if it is of none, as a new session.
+/// The attempt named in a payload; `None` for entries without a command.
 fn attempt_of(kind: EntryKind, payload: &[u8]) -> Option<u64> {
     let command = match kind {
         EntryKind::Payload => payload,
@@ -25,7 +25,7 @@ fn attempt_of(kind: EntryKind, payload: &[u8]) -> Option<u64> {
     command.first_chunk().copied().map(u64::from_le_bytes)
 }
 
-/// Judges a payload in something that is of `group`; `group_of` knows the group of an attempt.
+/// Checks that a payload was proposed to `group`. `group_of` maps attempts to groups.
 pub(super) fn check(
     kind: EntryKind,
     payload: &[u8],
@@ -47,7 +47,7 @@ pub(super) fn group_of(world: &World, attempt: u64) -> Option<GroupId> {
 
 impl Observer for GroupIsolation {
     fn name(&self) -> &'static str {
-        "own bytes"
+        "group isolation"
     }
 
     fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {

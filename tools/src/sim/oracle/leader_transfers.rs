@@ -1,7 +1,7 @@
-//! Leaders go to nodes that are level: whoever still catches up would keep its groups waiting for what it has missed.
+//! Leadership moves only to nodes that have caught up; a lagging node would stall its groups.
 //!
-//! A node is level with its whole log, not with one group of it. What it lacks of the groups that are led where the order comes from is seen from
-//! outside: whoever leads them has to know it.
+//! This applies to a core's whole log, not one group. The check counts lag in every group led by the
+//! transferring core, because that core must know about it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,22 +15,23 @@ use crate::sim::node::{CoreAt, SimCore};
 use crate::sim::observer::{CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
-/// Looks at the world in an election timeout.
+/// Polls per election timeout.
 const POLLS_PER_TIMEOUT: Nanos = 8;
-/// An operator's order counts for so many election timeouts.
+/// An operator's transfer is exempt for this many election timeouts.
 const ORDER_LASTS: Nanos = 4;
-/// Whoever is behind for so many is known to be: appends that show it have come, and pulses that tell it.
+/// After this many election timeouts, appends and pulses must have revealed a node's lag.
 const IS_KNOWN_AFTER: Nanos = 4;
 
-/// The check.
+/// Checks the targets of automatic leadership transfers.
 #[derive(Default)]
 pub struct LeaderTransfers {
     next_poll_at: Nanos,
-    /// What was committed of each group at the last look.
+    /// Each group's commit index at the last poll.
     committed: BTreeMap<GroupId, LogIndex>,
-    /// Since when a core lacks something that was committed a look ago, in a group that another core leads: by both.
+    /// By follower core and leader core: since when the follower has lacked entries committed at the previous
+    /// poll.
     behind: BTreeMap<(CoreAt, CoreAt), Nanos>,
-    /// When an operator ordered a transfer of a group last.
+    /// When an operator last requested a transfer of each group.
     ordered: BTreeMap<GroupId, Nanos>,
 }
 
@@ -40,7 +41,7 @@ fn timeout(world: &World) -> Nanos {
 
 impl Observer for LeaderTransfers {
     fn name(&self) -> &'static str {
-        "hand_overs"
+        "leader transfers"
     }
 
     fn struck(&mut self, world: &World, fault: &Fault) -> CheckResult {
@@ -51,7 +52,7 @@ impl Observer for LeaderTransfers {
         Ok(())
     }
 
-    /// Pulses leave all the time, also when nothing else happens.
+    /// Used as a timer: pulses are sent even when the cluster is idle.
     fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
         if world.now() >= self.next_poll_at || frame.timeout_nows().next().is_some() {
             self.next_poll_at = world.now() + timeout(world) / POLLS_PER_TIMEOUT;
@@ -66,7 +67,7 @@ impl Observer for LeaderTransfers {
             let is_free = !is_ordered && !must_go(world, from, group);
             ensure(
                 !is_free || behind_for < IS_KNOWN_AFTER * patience,
-                "leaders go to nodes that are level",
+                "leadership moves only to caught-up nodes",
                 || format!("node {} has been behind for {} ms", world.node_id(to), behind_for / 1_000_000),
             )
             .map_err(|broken| broken.in_group(group).on_node(world.node_id(from)))?;
@@ -80,7 +81,7 @@ impl LeaderTransfers {
         let patience = timeout(world) / POLLS_PER_TIMEOUT;
         for at in world.cores() {
             let node = world.node_of(at);
-            // Whoever is not told what it lacks cannot know.
+            // A node cannot know that it lags without contact with a healthy leader.
             let is_told_by = |leader: usize| {
                 world.is_healthy(leader, patience)
                     && world.route_is_clear(leader, node)
@@ -109,15 +110,16 @@ impl LeaderTransfers {
     }
 }
 
-/// Whether the node that a node takes for a group's leader leads it, and has it for a member. Leaders of the past, and those that have removed it,
-/// know nothing of what it lacks.
+/// Whether the leader that `node` follows still leads and counts it as a member. Otherwise that leader does
+/// not track its lag.
 fn is_led_there(world: &World, node: usize, summary: &GroupSummary) -> bool {
     let (at, slot) = world.home(summary.leader.0 as usize - 1, summary.id);
     let is_member = |core: &SimCore| core.membership(slot).0.contains(NodeId(node as u32 + 1));
     world.core(at).is_some_and(|core| core.is_leader(slot) && is_member(core))
 }
 
-/// Whether a member has refused the snapshot that it needs, which it may do for as long as its disk has no room: nobody waits for that.
+/// Whether a member refused a snapshot that it needs. That can last as long as its disk is full, so transfers
+/// do not wait for it.
 fn refuses_snapshot(world: &World, node: usize, summary: &GroupSummary) -> bool {
     let (at, slot) = world.home(summary.leader.0 as usize - 1, summary.id);
     let transfers = world.core(at).map(|core| core.transfer_status(slot)).unwrap_or_default();
@@ -125,7 +127,7 @@ fn refuses_snapshot(world: &World, node: usize, summary: &GroupSummary) -> bool 
     transfers.iter().any(|transfer| transfer.peer == to && transfer.step == TransferStep::Refused)
 }
 
-/// Whether a group cannot stay where it is led, or its node cannot be choosy.
+/// Whether the leader must hand over even to a lagging node.
 fn must_go(world: &World, from: CoreAt, group: GroupId) -> bool {
     let Some(core) = world.core(from) else { return true };
     let status = core.status();

@@ -1,6 +1,6 @@
-//! Histories of the key-value machine are linearizable, key by key, by the checker that the tests of consensus use. What it takes grows with the
-//! number of operations that were never answered, so keys with many of them are left out, and long histories are cut into windows where
-//! nothing was under way. At the end of a run only.
+//! Checks per-key linearizability at the end of a run, with the same checker as the consensus tests. Its cost
+//! grows with the number of unanswered operations, so keys with many are skipped, and long histories are cut
+//! at a point with nothing in flight.
 
 use std::collections::BTreeMap;
 
@@ -15,19 +15,19 @@ use crate::sim::observer::{CheckResult, Observer, ensure};
 use crate::sim::ops::{ClientOp, ClientOpKind, KeyAction};
 use crate::sim::world::World;
 
-/// Operations of a key that are looked at, at most: those that were begun first.
+/// Maximum number of operations checked per key, earliest first.
 const OPS_MAX: usize = 48;
-/// Keys with more operations of unknown outcome among these are left out.
+/// Keys with more unknown outcomes than this are skipped.
 const UNKNOWN_MAX: usize = 6;
 
-/// An operation on a key and what it was answered; `None`: nobody knows.
+/// An operation on a key and its reply; `None` if the outcome is unknown.
 #[derive(Clone, Debug, PartialEq)]
 struct KeyOp {
     action: KeyAction,
     reply: Option<Vec<u8>>,
 }
 
-/// One key: the bytes of its value.
+/// The sequential model of one key.
 struct KeyModel;
 
 impl Specification for KeyModel {
@@ -45,7 +45,7 @@ impl Specification for KeyModel {
     }
 }
 
-/// What an action answers, into `reply`, and the value after it.
+/// Writes an action's expected reply into `reply` and returns the new value.
 fn take(action: KeyAction, state: &Option<Vec<u8>>, reply: &mut Vec<u8>) -> Option<Vec<u8>> {
     let state = state.clone();
     let (answer, after) = match action {
@@ -60,7 +60,7 @@ fn take(action: KeyAction, state: &Option<Vec<u8>>, reply: &mut Vec<u8>) -> Opti
             return state;
         }
         KeyAction::Increment(by) => {
-            // All values are numbers that are far from the largest.
+            // All values are small integers, so this cannot overflow.
             let before = state.as_deref().and_then(|bytes| std::str::from_utf8(bytes).ok()?.parse().ok());
             let sum = before.unwrap_or(0_i64) + by;
             (Reply::Integer(sum), Some(sum.to_string().into_bytes()))
@@ -70,14 +70,14 @@ fn take(action: KeyAction, state: &Option<Vec<u8>>, reply: &mut Vec<u8>) -> Opti
     after
 }
 
-/// An operation of a key with its beginning and, if it was answered, its end, in the order of all things that happened.
+/// An operation with the event sequence numbers of its call and, if answered, its response.
 struct TimedKeyOp {
     key_op: KeyOp,
     begun: u64,
     ended: Option<u64>,
 }
 
-/// What a history says of an operation; `None` if it says nothing, or the operation did nothing for certain.
+/// Converts a history entry; `None` if it constrains nothing or certainly had no effect.
 fn timed(op: &ClientOp) -> Option<TimedKeyOp> {
     let (_, action) = op.key?;
     let begun = op.begun.1;
@@ -98,8 +98,8 @@ fn timed(op: &ClientOp) -> Option<TimedKeyOp> {
     }
 }
 
-/// The longest beginning of a key's operations, sorted by when they began, that can be judged by itself: whatever comes behind it began
-/// after all of it that was answered. `None` if too much of it is unknown.
+/// The longest prefix of a key's operations that can be checked alone: all later operations began after its
+/// last response. Returns `None` if it has too many unknown outcomes.
 fn window(ops: &[TimedKeyOp]) -> Option<&[TimedKeyOp]> {
     let (mut end, mut latest) = (0, 0);
     for (count, op) in ops.iter().enumerate() {
@@ -123,7 +123,7 @@ fn is_linearizable(ops: &[TimedKeyOp]) -> bool {
     let mut events: Vec<(u64, usize, Action<KeyOp>)> = Vec::new();
     for (process, op) in ops.iter().enumerate() {
         events.push((op.begun, process, Action::Call(KeyOp { reply: None, ..op.key_op.clone() })));
-        // What was never answered ends at the very end, where it does no harm.
+        // Unanswered operations complete last, where they constrain nothing.
         events.push((op.ended.unwrap_or(u64::MAX), process, Action::Response(op.key_op.clone())));
     }
     events.sort_by_key(|(place, process, action)| (*place, *process, matches!(action, Action::Response(_))));
@@ -131,13 +131,13 @@ fn is_linearizable(ops: &[TimedKeyOp]) -> bool {
     WGLChecker::<KeyModel>::is_linearizable(Recorded::from_actions(actions))
 }
 
-/// The check.
+/// Checks that client histories are linearizable.
 #[derive(Default)]
 pub struct Linearizability;
 
 impl Observer for Linearizability {
     fn name(&self) -> &'static str {
-        "linear"
+        "linearizability"
     }
 
     fn finished(&mut self, world: &World) -> CheckResult {
@@ -149,7 +149,7 @@ impl Observer for Linearizability {
         }
         for ((group, key), ops) in keys {
             let Some(ops) = window(&ops) else { continue };
-            ensure(is_linearizable(ops), "what clients saw of a key has an order", || {
+            ensure(is_linearizable(ops), "each key's history is linearizable", || {
                 let told = ops.iter().map(|op| format!("{}..{:?} {:?}", op.begun, op.ended, op.key_op));
                 format!("key {key}: {}", told.collect::<Vec<_>>().join("; "))
             })
@@ -200,7 +200,7 @@ mod tests {
             let begun = 2 + 2 * number;
             ops.push(timed(KeyAction::Set(number), Some(Reply::Ok), begun, begun + 1));
         }
-        assert!(window(&ops).is_none(), "one that takes all the time");
+        assert!(window(&ops).is_none(), "one operation spans the whole history");
         assert_eq!(window(&ops[1..]).unwrap().len(), OPS_MAX);
         assert_eq!(window(&ops[1..8]).unwrap().len(), 7);
     }

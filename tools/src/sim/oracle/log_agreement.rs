@@ -1,4 +1,4 @@
-//! What all members of a group agree on: entries of the same index and term are the same, and what is committed is the same everywhere.
+//! Log matching: entries with the same index and term are identical, and all members commit the same entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,10 +8,10 @@ use logdrive_shard::{LogIndex, Term};
 use super::durable_member::EntryDigest;
 use crate::sim::observer::{CheckResult, ensure};
 
-/// One group, over all its members and their lives.
+/// One group's entries across all members and restarts.
 #[derive(Debug, Default)]
 pub(super) struct AgreedLog {
-    /// By index and term, each with the term of the entry before it, where that is known.
+    /// Entries by index and term, each with its predecessor's term if known.
     seen: BTreeMap<(LogIndex, Term), (EntryDigest, Option<Term>)>,
     committed: BTreeMap<LogIndex, EntryDigest>,
     /// Indexes of configurations that are committed.
@@ -21,7 +21,7 @@ pub(super) struct AgreedLog {
 }
 
 impl AgreedLog {
-    /// Some member has this entry, after one of the term `previous`.
+    /// Records that a member holds this entry after one of term `previous`.
     pub(super) fn appended(
         &mut self,
         index: LogIndex,
@@ -40,7 +40,7 @@ impl AgreedLog {
         }
     }
 
-    /// The configuration with this checksum is in force somewhere, or on a disk, as that of the entry of this index and term.
+    /// Records the checksum of a configuration seen in force or on disk for this index and term.
     pub(super) fn configured(&mut self, index: LogIndex, term: Term, crc: u32) -> CheckResult {
         let first = *self.configs.entry((index, term)).or_insert(crc);
         ensure(first == crc, "a configuration is the same everywhere", || {
@@ -48,28 +48,26 @@ impl AgreedLog {
         })
     }
 
-    /// Some member takes this entry for committed.
+    /// Records that a member considers this entry committed.
     pub(super) fn commits(&mut self, index: LogIndex, entry: EntryDigest) -> CheckResult {
         let first = *self.committed.entry(index).or_insert(entry);
         if first.kind == EntryKind::Config {
             self.changes.insert(index);
         }
-        ensure(first == entry, "what is committed is the same everywhere", || {
+        ensure(first == entry, "all members commit the same entries", || {
             format!("{first:?} and {entry:?} at {index}")
         })
     }
 
-    /// A member that takes everything up to `commit` for committed has the configuration of `in_force`: none that is committed comes after it.
+    /// Checks that no committed configuration up to `commit` is newer than the one at `in_force`.
     pub(super) fn in_force(&self, in_force: LogIndex, commit: LogIndex) -> CheckResult {
         let newest = self.changes.range(..=commit).next_back().copied().unwrap_or_default();
-        ensure(in_force >= newest, "a configuration that is committed is in force", || {
-            format!(
-                "that of {in_force} is in force, that of {newest} is committed, as everything up to {commit} is"
-            )
+        ensure(in_force >= newest, "a committed configuration is in force", || {
+            format!("configuration {in_force} is in force, but {newest} is committed (commit index {commit})")
         })
     }
 
-    /// What is committed at an index, as far as a member that has it said so.
+    /// The committed entry at an index, if a member has reported it.
     pub(super) fn committed(&self, index: LogIndex) -> Option<EntryDigest> {
         self.committed.get(&index).copied()
     }
@@ -104,7 +102,7 @@ mod tests {
         other.commits(&mut agreed, LogIndex(2), LogIndex(1), |_| None).unwrap();
         other.commits(&mut agreed, LogIndex(3), LogIndex(1), |_| Some(Term(2))).unwrap();
         let broken = other.commits(&mut agreed, LogIndex(3), LogIndex(1), |_| None).unwrap_err();
-        assert_eq!(broken.assertion, "what is committed is the same everywhere");
+        assert_eq!(broken.assertion, "all members commit the same entries");
     }
 
     #[test]
@@ -127,6 +125,6 @@ mod tests {
         agreed.in_force(LogIndex(0), LogIndex(2)).unwrap();
         agreed.in_force(LogIndex(3), LogIndex(4)).unwrap();
         let broken = agreed.in_force(LogIndex(0), LogIndex(4)).unwrap_err();
-        assert_eq!(broken.assertion, "a configuration that is committed is in force");
+        assert_eq!(broken.assertion, "a committed configuration is in force");
     }
 }

@@ -1,5 +1,5 @@
-//! A member whose disk may have lost its term and vote: it vouches for nothing until everybody has told it their terms who may have been elected with
-//! its vote, and those are all who are named as voters by anybody that it asked.
+//! A member that may have lost its term and vote acknowledges nothing until every node it might have voted
+//! for has reported its term. That includes every voter named in any report.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use crate::sim::node::CoreAt;
 use crate::sim::observer::{ChangedSlot, CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
-/// What a member in doubt was told.
+/// The term reports that such a member has received.
 #[derive(Clone, Debug, Default)]
 struct TermReports {
     reported: BTreeSet<NodeId>,
@@ -25,20 +25,20 @@ impl TermReports {
         self.named.extend(voters);
     }
 
-    /// It takes part again.
+    /// Checks that the member may participate again.
     fn settles(&self, me: NodeId) -> CheckResult {
         let missing: Vec<NodeId> =
             self.named.difference(&self.reported).copied().filter(|&node| node != me).collect();
-        ensure(missing.is_empty(), "who was in doubt has asked everybody who is named", || {
+        ensure(missing.is_empty(), "a member that lost its vote hears from every voter", || {
             format!("{missing:?} did not report; {self:?}")
         })
     }
 }
 
-/// The check.
+/// Checks members that may have lost their vote.
 #[derive(Default)]
 pub struct LostVotes {
-    /// Members in doubt, since their node was started.
+    /// Members that have been in doubt since startup.
     members: BTreeMap<(CoreAt, Slot), (GroupId, TermReports)>,
 }
 
@@ -51,7 +51,7 @@ impl LostVotes {
 
 impl Observer for LostVotes {
     fn name(&self) -> &'static str {
-        "doubts"
+        "lost votes"
     }
 
     fn opened(&mut self, world: &World, at: CoreAt) -> CheckResult {
@@ -77,7 +77,7 @@ impl Observer for LostVotes {
                 reports.take(world.node_id(from), &report.voters);
             }
         }
-        // Where no replica lives any more the node answers for the one that did.
+        // A node answers on behalf of its removed replica.
         for news in frame.replica_news() {
             let ReplicaNews::Members { slot, term, membership, .. } = news else { continue };
             if let Some((_, reports)) = self.members.get_mut(&(to, Slot(slot)))
@@ -114,7 +114,7 @@ impl Observer for LostVotes {
         for (group, slot, term, index) in acknowledged(world, (from, to), frame) {
             ensure(
                 !self.is_in_doubt(world, from, slot),
-                "who is in doubt about its vote acknowledges nothing",
+                "a member that lost its vote acknowledges nothing",
                 || format!("{index} is acknowledged in term {term}"),
             )
             .map_err(|broken| broken.in_group(group).on_node(world.node_id(from)))?;
@@ -132,7 +132,7 @@ mod tests {
         let mut reports = TermReports::default();
         reports.take(NodeId(2), &[NodeId(1), NodeId(2), NodeId(4)]);
         let broken = reports.settles(NodeId(1)).unwrap_err();
-        assert_eq!(broken.assertion, "who was in doubt has asked everybody who is named");
+        assert_eq!(broken.assertion, "a member that lost its vote hears from every voter");
         reports.take(NodeId(4), &[NodeId(1), NodeId(2), NodeId(4)]);
         reports.settles(NodeId(1)).unwrap();
     }

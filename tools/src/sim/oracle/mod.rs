@@ -1,26 +1,7 @@
-//! The checks: each is an [`Observer`] that says what must never be seen.
+//! The checks. Each is an [`Observer`]; the simulator's `README.md` lists what they assert.
 //!
-//! | file | what it asserts |
-//! |---|---|
-//! | `commands` | every node applies the same commands in the same order, once; answers tell what happened; reads see what was acknowledged |
-//! | `raft` | one leader per term; votes and acknowledgements are kept over restarts; what is committed is durable on a quorum |
-//! | `bounds` | queues and budgets are within their bounds |
-//! | `linear` | histories are linearizable, key by key |
-//! | `terms` | terms and commit indexes never go back; nobody campaigns without a rehearsal |
-//! | `ledger` | what is durable: reads every log from its medium, and hands it to the checks below |
-//! | `member` | the durable part of a member: term and vote never go back, what is committed is never replaced |
-//! | `agreed` | logs match; what is committed is the same everywhere |
-//! | `own_bytes` | no group reads another group's bytes |
-//! | `promises` | no vote, acknowledgement or answer leaves before it is durable; leaders are elected by durable votes |
-//! | `changes` | configurations are those of their entries; one change at a time |
-//! | `rehearsals` | whoever is refused for its term asks again at once |
-//! | `doubts` | who is in doubt about its vote vouches for nothing, and asks everybody who is named |
-//! | `replicas` | a replica lives once, and ends by a removal that is committed |
-//! | `hand_overs` | leaders go to nodes that are level |
-//! | `service` | a quorum in contact that can write has a leader that works |
-//! | `snapshot_answers` | what is said late of a snapshot changes nothing |
-//! | `unreadable` | no commit rests on who cannot read its log; whoever leads and cannot send what others wait for makes way |
-//! | `crash` | what a loss of power leaves at the end is what was durable |
+//! `durability` reads every log from its medium and drives `durable_member`, `log_agreement`, `promises`,
+//! `config_changes` and `crash`.
 
 mod availability;
 mod bounds;
@@ -68,7 +49,7 @@ use super::observer::Observer;
 use super::plan::Plan;
 use super::world::World;
 
-/// All checks that fit a plan.
+/// All checks that apply to a plan.
 pub fn all(_plan: &Plan) -> Vec<Box<dyn Observer>> {
     vec![
         Box::<Linearizability>::default(),
@@ -89,7 +70,7 @@ pub fn all(_plan: &Plan) -> Vec<Box<dyn Observer>> {
     ]
 }
 
-/// What a frame acknowledges: the group and its slot on the node that sends the frame, the term in which, and the index up to which.
+/// The acknowledgements in a frame: group, sender's slot, term and matched index.
 fn acknowledged(
     world: &World,
     (from, to): (CoreAt, CoreAt),

@@ -1,5 +1,5 @@
-//! Whoever asked whether it would be elected and is refused for its term asks again at once, in the new one. Otherwise somebody who cannot win might
-//! raise the terms of the others again before its next deadline, and so on: a group without leader that nothing is wrong with.
+//! A pre-candidate rejected for a stale term retries at once in the new term. Otherwise a node that cannot
+//! win could keep raising the term before each retry, leaving a healthy group leaderless.
 
 use logdrive::core::Slot;
 use logdrive::wire::FrameView;
@@ -9,14 +9,14 @@ use crate::sim::node::CoreAt;
 use crate::sim::observer::{CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
-/// A refusal that is about to be taken by somebody who rehearses in an earlier term.
+/// A rejection about to reach a pre-candidate with an older term.
 #[derive(Clone, Copy, Debug)]
 struct PreVoteRejection {
     slot: Slot,
     term: Term,
 }
 
-/// The check.
+/// Checks that pre-votes rejected for a stale term are retried.
 #[derive(Default)]
 pub struct PreVotes {
     refusals: Vec<PreVoteRejection>,
@@ -39,14 +39,14 @@ fn is_all_for(frame: &FrameView<'_>, slot: u32) -> bool {
 
 fn asks_again(role: Role, leader: NodeId, refusal: Term, before: Term) -> CheckResult {
     let gave_up = role == Role::Follower && !leader.is_some();
-    ensure(!gave_up, "whoever is refused for its term asks again at once", || {
-        format!("rehearsed in {before}, was refused in {refusal}, and does nothing")
+    ensure(!gave_up, "a pre-vote with a stale term is retried at once", || {
+        format!("pre-vote in term {before} was rejected in term {refusal} and not retried")
     })
 }
 
 impl Observer for PreVotes {
     fn name(&self) -> &'static str {
-        "rehearsals"
+        "pre-votes"
     }
 
     fn frame_comes(&mut self, world: &World, _from: CoreAt, to: CoreAt, bytes: &[u8]) -> CheckResult {
@@ -84,7 +84,7 @@ mod tests {
     #[test]
     fn whoever_gives_up_when_it_is_refused_for_its_term_is_seen() {
         let broken = asks_again(Role::Follower, NodeId::NONE, Term(7), Term(4)).unwrap_err();
-        assert_eq!(broken.assertion, "whoever is refused for its term asks again at once");
+        assert_eq!(broken.assertion, "a pre-vote with a stale term is retried at once");
         asks_again(Role::PreCandidate, NodeId::NONE, Term(7), Term(4)).unwrap();
         asks_again(Role::Follower, NodeId(2), Term(7), Term(4)).unwrap();
     }

@@ -1,19 +1,19 @@
-//! What leaves a member rests on what is on its medium: votes, acknowledgements, answers, leadership. Judged by the member's durable part.
+//! Votes, acknowledgements, answers and leadership must be backed by the member's durable state.
 
 use logdrive_shard::{LogIndex, Membership, NodeId, Term};
 
 use super::durable_member::DurableMember;
 use crate::sim::observer::{CheckResult, ensure};
 
-/// A vote for `candidate` in `term` leaves the member, or its own candidacy.
+/// Checks an outgoing vote, or the self-vote implied by a vote request.
 pub(super) fn vote(member: &DurableMember, term: Term, candidate: NodeId) -> CheckResult {
-    ensure(member.voted(term, candidate) || member.in_doubt, "no vote leaves before it is durable", || {
+    ensure(member.voted(term, candidate) || member.in_doubt, "a vote is durable before it is sent", || {
         format!("for node {candidate} in term {term}; durable: {:?} in {}", member, member.term())
     })
 }
 
-/// An acknowledgement of everything up to `index` leaves the member in `term`. `own` is the term of that entry as the member has it in
-/// memory, `leaders` as the leader does that it goes to, if that still leads.
+/// Checks an outgoing acknowledgement of `index` in `term`. `own` is that entry's term in the member's
+/// memory; `leaders` is its term at the recipient, if that still leads.
 pub(super) fn matched(
     member: &DurableMember,
     term: Term,
@@ -22,37 +22,37 @@ pub(super) fn matched(
     leaders: Option<Option<Term>>,
 ) -> CheckResult {
     let last = member.last();
-    ensure(last >= index, "no acknowledgement leaves before it is durable", || {
-        format!("{index} is acknowledged, durable is {last}")
+    ensure(last >= index, "entries are durable before they are acknowledged", || {
+        format!("acknowledged index {index}, durable index {last}")
     })?;
-    ensure(member.term() >= term, "no acknowledgement leaves before its term is durable", || {
-        format!("{index} is acknowledged in term {term}, durable is {}", member.term())
+    ensure(member.term() >= term, "an acknowledgement's term is durable", || {
+        format!("{index} is acknowledged in term {term}, but the durable term is {}", member.term())
     })?;
     let same = |other: Option<Term>| other.is_none_or(|term| member.holds(index, term));
-    ensure(same(own), "what is acknowledged is what is durable", || {
+    ensure(same(own), "acknowledged entries match the disk", || {
         format!(
             "{index} is acknowledged, of term {own:?} in memory and {:?} on the disk",
             member.entry(index)
         )
     })?;
     let Some(leaders) = leaders else { return Ok(()) };
-    ensure(index == LogIndex(0) || leaders.is_some(), "only what the leader has is acknowledged", || {
+    ensure(index == LogIndex(0) || leaders.is_some(), "acknowledged entries exist at the leader", || {
         format!("{index} is acknowledged, which the leader does not have")
     })?;
-    ensure(same(leaders), "what is acknowledged is what the leader has", || {
+    ensure(same(leaders), "acknowledged entries match the leader's", || {
         format!("{index} is {:?} here and of term {leaders:?} at the leader", member.entry(index))
     })
 }
 
-/// The member counts its own log as durable up to `index`, an entry of this term as it has it in memory.
+/// Checks the member's belief that its log is durable up to `index`, whose in-memory term is `term`.
 pub(super) fn durable(member: &DurableMember, index: LogIndex, term: Option<Term>) -> CheckResult {
     let holds = index <= member.last() && term.is_none_or(|term| member.holds(index, term));
-    ensure(holds, "what a member counts as durable is", || {
+    ensure(holds, "a member's durable index matches its disk", || {
         format!("{index} of term {term:?}; on the disk it is {:?} of {}", member.entry(index), member.last())
     })
 }
 
-/// Whether those for whom `has` holds are a quorum.
+/// Whether the voters that satisfy `has` form a quorum.
 pub(super) fn is_quorum(membership: &Membership, has: impl Fn(NodeId) -> bool) -> bool {
     let majority = |voters: &[NodeId]| {
         voters.is_empty() || voters.iter().filter(|voter| has(**voter)).count() > voters.len() / 2
@@ -69,7 +69,7 @@ mod tests {
     #[test]
     fn votes_that_are_not_durable_are_seen() {
         let broken = vote(&DurableMember::default(), Term(1), NodeId(2)).unwrap_err();
-        assert_eq!(broken.assertion, "no vote leaves before it is durable");
+        assert_eq!(broken.assertion, "a vote is durable before it is sent");
         let later = member(&mut AgreedLog::default(), &[2]);
         vote(&later, Term(1), NodeId(2)).unwrap();
     }
@@ -83,23 +83,23 @@ mod tests {
         matched(&member, Term(2), two, Some(Term(1)), None).unwrap();
         assert_eq!(
             assertion(matched(&member, Term(2), four, None, None)),
-            "no acknowledgement leaves before it is durable"
+            "entries are durable before they are acknowledged"
         );
         assert_eq!(
             assertion(matched(&member, Term(3), three, None, None)),
-            "no acknowledgement leaves before its term is durable"
+            "an acknowledgement's term is durable"
         );
         assert_eq!(
             assertion(matched(&member, Term(2), two, Some(Term(2)), None)),
-            "what is acknowledged is what is durable"
+            "acknowledged entries match the disk"
         );
         assert_eq!(
             assertion(matched(&member, Term(2), three, None, Some(None))),
-            "only what the leader has is acknowledged"
+            "acknowledged entries exist at the leader"
         );
         assert_eq!(
             assertion(matched(&member, Term(2), two, None, Some(Some(Term(2))))),
-            "what is acknowledged is what the leader has"
+            "acknowledged entries match the leader's"
         );
     }
 
@@ -110,7 +110,7 @@ mod tests {
         durable(&member, LogIndex(3), Some(Term(2))).unwrap();
         for (index, term) in [(4, 2), (3, 3)] {
             let broken = durable(&member, LogIndex(index), Some(Term(term))).unwrap_err();
-            assert_eq!(broken.assertion, "what a member counts as durable is");
+            assert_eq!(broken.assertion, "a member's durable index matches its disk");
         }
     }
 

@@ -1,4 +1,4 @@
-//! The promises of Raft, as they are seen from outside: states after each turn, and messages that leave.
+//! Raft's safety properties, checked against the state after each turn and against outgoing messages.
 
 use std::collections::BTreeMap;
 
@@ -10,17 +10,17 @@ use crate::sim::node::CoreAt;
 use crate::sim::observer::{ChangedSlot, CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
-/// A member as it was seen last.
+/// A member's last observed state.
 #[derive(Clone, Debug, Default)]
 struct ObservedMember {
     durable: LogIndex,
     last: LogIndex,
     membership: Option<Membership>,
-    /// The term it leads in, its commit index when that began, and the first index of the term.
+    /// If it leads: its term, its commit index on election, and the term's first index.
     leads: Option<(Term, LogIndex, LogIndex)>,
 }
 
-/// What a member has promised with messages that left it.
+/// What a member has promised in its messages.
 #[derive(Clone, Copy, Debug, Default)]
 struct Promise {
     /// The highest term in which it voted or acknowledged.
@@ -45,11 +45,11 @@ struct ObservedGroup {
     members: BTreeMap<NodeId, ObservedMember>,
     votes: BTreeMap<(NodeId, Term), NodeId>,
     promises: BTreeMap<NodeId, Promise>,
-    /// Members whose last entry is of the term that they are in: term and index.
+    /// Term and last index of members whose last entry is from their current term.
     in_term: BTreeMap<NodeId, (Term, LogIndex)>,
 }
 
-/// The check.
+/// Checks Raft's safety properties.
 #[derive(Default)]
 pub struct Raft {
     groups: BTreeMap<GroupId, ObservedGroup>,
@@ -59,10 +59,10 @@ impl ObservedGroup {
     /// `lied`: nodes whose disks may have lost what they held.
     fn see(&mut self, node: NodeId, status: &GroupStatus, lied: impl Fn(NodeId) -> bool) -> CheckResult {
         let raft = &status.raft;
-        ensure(status.applied <= raft.commit, "only what is committed is applied", || {
+        ensure(status.applied <= raft.commit, "only committed entries are applied", || {
             format!("applied {}, commit {}", status.applied, raft.commit)
         })?;
-        ensure(status.applied <= raft.durable, "only what is durable is applied", || {
+        ensure(status.applied <= raft.durable, "only durable entries are applied", || {
             format!("applied {}, durable {}", status.applied, raft.durable)
         })?;
         let before = self.members.entry(node).or_default().clone();
@@ -83,7 +83,7 @@ impl ObservedGroup {
             };
             // Raft paper, figure 8.
             let own_term = raft.commit <= leads.1 || raft.commit >= leads.2;
-            ensure(own_term, "entries of older terms are committed by one of the own term", || {
+            ensure(own_term, "older entries commit only through one of the current term", || {
                 format!("leads {leads:?} and commits {}", raft.commit)
             })?;
             seen.leads = Some(leads);
@@ -91,12 +91,12 @@ impl ObservedGroup {
         self.members.insert(node, seen);
         if raft.role == Role::Leader && raft.commit > self.commit {
             self.commit = raft.commit;
-            // A configuration that was appended after the commit index moved, in the same turn, was not asked.
+            // The commit may predate a configuration appended in the same turn.
             let quorum = self.holds_quorum(&raft.membership, raft.commit, &lied)
                 || before
                     .membership
                     .is_some_and(|membership| self.holds_quorum(&membership, raft.commit, &lied));
-            ensure(quorum, "what is committed is durable on a quorum", || {
+            ensure(quorum, "committed entries are durable on a quorum", || {
                 format!("{} is committed under {:?}; {:?}", raft.commit, raft.membership, self.members)
             })?;
         }
@@ -129,14 +129,14 @@ impl ObservedGroup {
         }
     }
 
-    /// A member's log ends with `last`, of the term `of`. What the leader of a term sent is in that leader's log, which only grows: it stays
-    /// as long as the member is in that term, whatever else comes.
+    /// Checks a log that ends at `last` with term `of`. A leader's log only grows, so a member keeps the
+    /// current term's entries for as long as it stays in that term.
     fn keeps(&mut self, node: NodeId, term: Term, last: LogIndex, of: Option<Term>) -> CheckResult {
         let before = self.in_term.remove(&node).filter(|before| before.0 == term);
         if of == Some(term) {
             self.in_term.insert(node, (term, last));
         }
-        ensure(before.is_none_or(|before| last >= before.1), "entries of a term stay while it lasts", || {
+        ensure(before.is_none_or(|before| last >= before.1), "entries of the current term are kept", || {
             format!("the log ends with {last} of {of:?} in term {term}; it had {before:?}")
         })
     }
@@ -148,17 +148,17 @@ impl ObservedGroup {
         }
     }
 
-    /// A node comes back with this state: whatever it has promised must be in it.
+    /// Checks that a restarted member's state honours its promises.
     fn came_back(&mut self, node: NodeId, status: &GroupStatus) -> CheckResult {
         let Some(promise) = self.promises.get(&node) else { return Ok(()) };
         let (term, last) = (status.raft.term, status.raft.last);
-        ensure(term >= promise.term, "terms are kept over a restart", || {
-            format!("came back in term {term} after {promise:?}")
+        ensure(term >= promise.term, "terms survive a restart", || {
+            format!("recovered term {term} after {promise:?}")
         })?;
         // In a later term another leader may have replaced what was acknowledged.
         let kept = term > promise.term || last >= promise.matched;
-        ensure(kept, "what was acknowledged is kept over a restart", || {
-            format!("came back with {last} after {promise:?}")
+        ensure(kept, "acknowledged entries survive a restart", || {
+            format!("recovered last index {last} after {promise:?}")
         })
     }
 }
@@ -171,7 +171,7 @@ impl Raft {
     }
 }
 
-/// Whether a node's disk ever held damage: it may have lost what it held when something was committed, and knows it.
+/// Whether a node's disk was ever damaged, so that it may have lost committed entries.
 fn lied(world: &World, node: NodeId) -> bool {
     world.disk_lied(node.0 as usize - 1)
 }
@@ -180,11 +180,11 @@ fn lied(world: &World, node: NodeId) -> bool {
 fn gives_no_vote_in_doubt(world: &World, from: CoreAt, group: GroupId) -> CheckResult {
     let (_, slot) = world.home(world.node_of(from), group);
     let in_doubt = world.core(from).is_some_and(|core| core.group_status(slot).raft.lost.state);
-    ensure(!in_doubt, "who is in doubt about its vote gives none", || format!("group {group}"))
+    ensure(!in_doubt, "a member that lost its vote does not vote", || format!("group {group}"))
 }
 
-/// Whether the log of a group is empty on a node. What leaves it all the same waited while the replica that said it was buried: it binds
-/// nobody any more.
+/// Whether a group's log is empty on a node. Any acknowledgement it still sends was queued by a removed
+/// replica and is not binding.
 fn has_nothing(world: &World, from: CoreAt, group: GroupId) -> bool {
     let (_, slot) = world.home(world.node_of(from), group);
     world.summaries(from).get(slot.0 as usize).is_some_and(|own| own.last == LogIndex(0))
@@ -201,13 +201,13 @@ impl Observer for Raft {
             return Ok(());
         }
         if world.disk_lied(world.node_of(core)) {
-            // It may come back with less than it promised, and knows it. What it holds is not asked for any more.
+            // Damage may have destroyed what it promised, so stop holding it to that.
             self.forget(node);
         }
         for slot in 0..world.groups_of(core).len() as u32 {
             let status = live.group_status(logdrive::core::Slot(slot));
             let group = self.groups.entry(status.id).or_default();
-            // What was not durable may be gone.
+            // Entries that were not durable may be gone.
             group.in_term.remove(&node);
             let verdict = group
                 .came_back(node, &status)
@@ -224,7 +224,7 @@ impl Observer for Raft {
         }
         for changed in changed {
             if changed.now.last == LogIndex(0) && changed.before.last > LogIndex(0) {
-                // It was removed and is no member any more: the group begins anew here, with term and vote.
+                // The member was removed: its log is reset, but its term and vote are kept.
                 self.groups.entry(changed.now.id).or_default().reset_log(node);
             }
             let status = live.group_status(changed.slot);
@@ -278,7 +278,7 @@ mod tests {
         keeps(3, 7, 2).unwrap();
         keeps(3, 5, 3).unwrap();
         keeps(3, 9, 3).unwrap();
-        assert_eq!(keeps(3, 8, 3).unwrap_err().assertion, "entries of a term stay while it lasts");
+        assert_eq!(keeps(3, 8, 3).unwrap_err().assertion, "entries of the current term are kept");
         keeps(3, 9, 3).unwrap();
         keeps(4, 6, 2).unwrap();
     }

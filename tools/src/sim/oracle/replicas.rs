@@ -1,4 +1,5 @@
-//! Which replica of a group lives on a node: a number lives once, and ends only by a removal that is committed.
+//! Replica lifecycle: a replica number is never reused on a node, and a replica ends only through a committed
+//! removal.
 
 use std::collections::BTreeMap;
 
@@ -10,31 +11,31 @@ use crate::sim::node::CoreAt;
 use crate::sim::observer::{ChangedSlot, CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
-/// What lived on one node.
+/// A group's latest replica on one node.
 #[derive(Clone, Copy, Debug)]
 struct LastReplica {
-    /// The last one that was a member.
+    /// The number of the last replica that was a member.
     last: ReplicaNumber,
     /// It is gone for good.
     is_over: bool,
 }
 
-/// The check.
+/// Checks the creation and removal of replicas.
 #[derive(Default)]
 pub struct ReplicaLifecycle {
     /// The newest configuration of each group that some member knew to be committed.
     committed: BTreeMap<GroupId, (LogIndex, Membership)>,
     lived: BTreeMap<(GroupId, NodeId), LastReplica>,
-    /// Tombstones that are not durable yet. A crash may bring their replicas back, with all they had.
+    /// Tombstones that are not yet durable. A crash may bring their replicas back intact.
     pending: Vec<(CoreAt, Slot, Ticket)>,
 }
 
-/// What a core tells of its replica.
+/// A replica as its core reports it.
 struct ObservedReplica {
     number: ReplicaNumber,
-    /// Lower numbers never live there again.
+    /// Lower numbers may never be used on this node again.
     lowest: ReplicaNumber,
-    /// Some configuration is known there.
+    /// The replica knows a configuration.
     is_member: bool,
 }
 
@@ -47,20 +48,18 @@ impl ReplicaLifecycle {
             return Ok(());
         };
         if lived.last == seen.number {
-            return ensure(!lived.is_over, "a replica that is over never lives again", || {
-                format!("{lived:?}")
-            });
+            return ensure(!lived.is_over, "a removed replica never returns", || format!("{lived:?}"));
         }
         if !lived.is_over {
             let committed = self.committed.get(&group);
             let is_buried = committed.is_some_and(|(_, membership)| membership.retires(node, lived.last));
-            ensure(is_buried, "a replica ends by a removal that is committed", || {
-                format!("{lived:?}, committed is {committed:?}")
+            ensure(is_buried, "only a committed removal ends a replica", || {
+                format!("{lived:?}; committed configuration: {committed:?}")
             })?;
             lived.is_over = true;
         }
-        ensure(seen.lowest > lived.last, "a node remembers which replicas are over", || {
-            format!("{lived:?}, and {:?} may live", seen.lowest)
+        ensure(seen.lowest > lived.last, "a node remembers its removed replicas", || {
+            format!("{lived:?}, but {:?} is still allowed", seen.lowest)
         })?;
         if seen.number.is_some() && seen.is_member {
             *lived = LastReplica { last: seen.number, is_over: false };
@@ -86,13 +85,14 @@ impl ReplicaLifecycle {
         let named = membership.number_of(world.node_id(at));
         ensure(
             role == Role::Follower || index > commit || !named.is_some() || named == number,
-            "who campaigns is the replica that the configuration names",
-            || format!("{number:?} lives, {membership:?} of {index} is committed"),
+            "only the configured replica campaigns",
+            || format!("{number:?} is running, but {membership:?} is committed at {index}"),
         )
         .map_err(|broken| broken.in_group(group).on_node(node))?;
         let is_emptied = membership.is_empty() && lowest == ReplicaNumber::FIRST;
         if is_emptied && core.group_status(slot).raft.lost.log.is_some() {
-            // It was removed before there were numbers. What it may live under again is bound by how far its log went.
+            // It was removed before replica numbering was enabled. Its remembered log end constrains a later
+            // replica instead.
             self.lived.remove(&(group, node));
             return Ok(());
         }
@@ -139,11 +139,9 @@ impl Observer for ReplicaLifecycle {
             let was_reset = before.last > LogIndex(0) && now.last == LogIndex(0) && now.commit == LogIndex(0);
             if was_reset && live.replica(*slot).0 == ReplicaNumber::FIRST {
                 let lost = live.group_status(*slot).raft.lost;
-                ensure(
-                    lost.log.is_some(),
-                    "a member that gives its log up remembers how far it went",
-                    || format!("{before:?}, now {lost:?}"),
-                )
+                ensure(lost.log.is_some(), "a removed member remembers its log end", || {
+                    format!("{before:?}, now {lost:?}")
+                })
                 .map_err(|broken| broken.in_group(now.id).on_node(world.node_id(core)))?;
             }
             self.look_at(world, core, *slot, (now.role, now.commit))?;
@@ -174,11 +172,11 @@ mod tests {
         let mut check = ReplicaLifecycle::default();
         check.committed.insert(GROUP, (LogIndex(5), founding));
         assert_eq!(see(&mut check, 1, 1), None);
-        assert_eq!(see(&mut check, 0, 2), Some("a replica ends by a removal that is committed"));
+        assert_eq!(see(&mut check, 0, 2), Some("only a committed removal ends a replica"));
         check.committed.insert(GROUP, (LogIndex(7), removed));
-        assert_eq!(see(&mut check, 0, 1), Some("a node remembers which replicas are over"));
+        assert_eq!(see(&mut check, 0, 1), Some("a node remembers its removed replicas"));
         assert_eq!(see(&mut check, 0, 2), None);
-        assert_eq!(see(&mut check, 1, 2), Some("a replica that is over never lives again"));
+        assert_eq!(see(&mut check, 1, 2), Some("a removed replica never returns"));
         assert_eq!(see(&mut check, 2, 2), None);
     }
 }

@@ -1,5 +1,6 @@
-//! What a member says of a snapshot that it is sent concerns its leader as long as that waits for the snapshot. Said late, or of a
-//! transfer that consensus knows nothing of, it changes nothing: a leader that pipelines entries to the member goes on with that.
+//! A snapshot answer matters only while the leader waits for that snapshot. A late answer, or one for a
+//! repair transfer unknown to Raft, must not interrupt pipelined replication. The next reply would hide such
+//! a bug, so the check compares progress just before and after the frame.
 
 use logdrive::core::Slot;
 use logdrive::wire::FrameView;
@@ -9,25 +10,26 @@ use crate::sim::node::{CoreAt, SimCore};
 use crate::sim::observer::{CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
-/// How a leader sends to a member.
+/// A leader's replication progress for one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ObservedProgress {
     term: Term,
     matched: LogIndex,
     next: LogIndex,
     state: &'static str,
-    /// In contact. The frame may have a pulse with which contact begins: a leader asks everybody anew then, whatever else it was told.
+    /// Whether the peer is in contact. A pulse in the same frame may restore contact, which legitimately
+    /// restarts probing.
     alive: bool,
 }
 
-/// The check.
+/// Checks that stale snapshot answers are ignored.
 #[derive(Default)]
 pub struct SnapshotAnswers {
-    /// Leaders that are about to be told of a snapshot to a member that they pipeline entries to.
+    /// Leaders about to receive a snapshot answer from a member in the replicate state.
     pending: Vec<(Slot, ObservedProgress)>,
 }
 
-/// Whether the frame has nothing else for the slot that concerns how its leader sends.
+/// Whether the frame has no other message that could affect the slot's progress.
 fn is_all_for(frame: &FrameView<'_>, slot: u32) -> bool {
     !frame.append_replies().any(|(to, _)| to.slot == slot)
         && !frame.appends().any(|(to, ..)| to.slot == slot)
@@ -47,11 +49,11 @@ fn seen(core: &SimCore, slot: Slot, peer: NodeId) -> Option<ObservedProgress> {
 }
 
 fn check(before: ObservedProgress, after: Option<ObservedProgress>) -> CheckResult {
-    // The frame may show that there is room on the way again, so that more is sent, and it turns out that more than the log has is missing.
+    // The frame may reopen the send window, so the leader may send more or find that a snapshot is needed.
     let is_same = |after: ObservedProgress| after.matched == before.matched && after.state != "probe";
     let same = after.is_none_or(|after| after.alive != before.alive || is_same(after));
-    ensure(same, "what is said late of a snapshot changes nothing", || {
-        format!("{before:?} before it, {after:?} then")
+    ensure(same, "stale snapshot answers are ignored", || {
+        format!("progress changed from {before:?} to {after:?}")
     })
 }
 
@@ -103,7 +105,7 @@ mod tests {
         check(before, Some(before)).unwrap();
         check(before, Some(ObservedProgress { next: LogIndex(12), ..before })).unwrap();
         let broken = check(before, Some(ObservedProgress { state: "probe", ..before })).unwrap_err();
-        assert_eq!(broken.assertion, "what is said late of a snapshot changes nothing");
+        assert_eq!(broken.assertion, "stale snapshot answers are ignored");
     }
 
     #[test]

@@ -1,8 +1,8 @@
-//! A group whose members are well is not refused its writes for want of room, whatever becomes of other groups and nodes: not for longer than it
-//! takes to make room. While disks have troubles of their own, and for as long after, there is nothing to be said.
+//! A healthy group's writes are refused for lack of space only as long as reclaiming takes, whatever happens
+//! to other groups and nodes. The check is suspended during disk faults and for a grace period afterwards.
 //!
-//! Between two refusals far from each other nobody may have asked. If the logs of all members had room for long meanwhile, they are two
-//! troubles and not a long one.
+//! Two distant refusals may have no requests between them. They count as separate periods if all members'
+//! logs had space for long enough in between.
 
 use std::collections::BTreeMap;
 
@@ -15,47 +15,47 @@ use crate::sim::node::CoreAt;
 use crate::sim::observer::{ChangedSlot, CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
-/// Room is made within this time: snapshots are taken, files of them written, and leaders given away.
+/// Time allowed for reclaiming space: writing snapshots and transferring leadership.
 const PATIENCE: Nanos = 10 * SECOND;
 
-/// A trouble is over when there was room for so long, and nobody was refused.
+/// A period ends after this long with free space and no refusals.
 const CALM: Nanos = PATIENCE / 2;
-/// How often logs are looked at while groups are refused.
+/// How often logs are polled during a period of refusals.
 const POLL_INTERVAL: Nanos = 100 * MILLISECOND;
 
-/// A group of which every write was refused.
+/// A period in which all of a group's writes were refused.
 #[derive(Clone, Copy, Debug)]
 struct RefusalPeriod {
     since: Nanos,
-    /// The logs are full, and not the group's part of them, which nothing tells of.
+    /// The shared log is full, rather than the group's quota, which status does not expose.
     is_of_logs: bool,
-    /// Since when there has been room, and nobody was refused.
+    /// Start of the current stretch with free space and no refusals.
     room_since: Option<Nanos>,
 }
 
 impl RefusalPeriod {
-    /// Whether it is over, as far as a look at the logs tells.
+    /// Records a poll and returns whether the period has ended.
     fn ends(&mut self, has_room: bool, now: Nanos) -> bool {
         self.room_since = (has_room && self.is_of_logs).then(|| self.room_since.unwrap_or(now));
         self.room_since.is_some_and(|since| now - since >= CALM)
     }
 }
 
-/// The check.
+/// Checks that refusals for lack of space are short-lived.
 #[derive(Default)]
 pub struct SpaceRefusals {
     periods: BTreeMap<GroupId, RefusalPeriod>,
     next_poll_at: Nanos,
-    /// When disks are well again, as far as is known.
+    /// When the last known disk fault ends.
     disks_are_well_from: Nanos,
 }
 
-/// Whether it is room that a write was refused for.
+/// Whether a write was refused for lack of space.
 fn lacks_room(error: Error) -> bool {
     matches!(error, Error::OutOfSpace { .. } | Error::Busy { why: Busy::GroupLog, .. })
 }
 
-/// Whether the logs of all members that run take writes.
+/// Whether the logs of all running members accept writes.
 fn has_room(world: &World, group: GroupId) -> bool {
     let Some(leader) = world.leader_of(group) else { return false };
     let (at, slot) = world.home(leader, group);
@@ -68,14 +68,14 @@ fn has_room(world: &World, group: GroupId) -> bool {
 
 fn check(since: Nanos, well_from: Nanos, now: Nanos) -> CheckResult {
     let since = since.max(well_from);
-    ensure(now < since.saturating_add(PATIENCE), "healthy groups are not refused for want of room", || {
-        format!("no write was taken for {} s", now.saturating_sub(since) / SECOND)
+    ensure(now < since.saturating_add(PATIENCE), "healthy groups regain log space", || {
+        format!("no write was accepted for {} s", now.saturating_sub(since) / SECOND)
     })
 }
 
 impl Observer for SpaceRefusals {
     fn name(&self) -> &'static str {
-        "refused"
+        "space refusals"
     }
 
     fn struck(&mut self, world: &World, fault: &Fault) -> CheckResult {
@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn whoever_is_refused_for_long_while_disks_are_well_is_seen() {
         assert!(check(0, 0, PATIENCE - 1).is_ok() && check(0, 5, PATIENCE).is_ok());
-        assert_eq!(check(0, 5, PATIENCE + 5).unwrap_err().what, "no write was taken for 10 s");
+        assert_eq!(check(0, 5, PATIENCE + 5).unwrap_err().what, "no write was accepted for 10 s");
         let why = |why| Error::Busy { why, retry_after: std::time::Duration::ZERO };
         assert!(lacks_room(why(Busy::GroupLog)) && !lacks_room(why(Busy::GroupUncommitted)));
     }
@@ -145,6 +145,6 @@ mod tests {
         let mut period = of_logs;
         assert!(!period.ends(true, 1) && !period.ends(false, CALM) && !period.ends(true, CALM + 1));
         let mut period = RefusalPeriod { is_of_logs: false, ..of_logs };
-        assert!(!period.ends(true, 1) && !period.ends(true, 10 * CALM), "nothing tells of its own part");
+        assert!(!period.ends(true, 1) && !period.ends(true, 10 * CALM), "a group's quota is not observable");
     }
 }

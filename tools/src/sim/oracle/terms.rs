@@ -1,4 +1,4 @@
-//! Terms, commit indexes and campaigns, as they are seen after each turn and in what leaves.
+//! Terms, commit indexes and campaigns, checked after each turn and in outgoing frames.
 
 use std::collections::BTreeSet;
 
@@ -10,29 +10,29 @@ use crate::sim::node::CoreAt;
 use crate::sim::observer::{ChangedSlot, CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
-/// The check.
+/// Checks that terms and indexes advance in order.
 #[derive(Default)]
 pub struct Terms {
-    /// Campaigns that were rehearsed.
+    /// Campaigns preceded by a pre-vote.
     pre_voted: BTreeSet<(GroupId, NodeId, Term)>,
 }
 
-/// From one turn of a life to the next.
+/// Compares consecutive turns within one boot.
 fn grows(before: &GroupSummary, now: &GroupSummary, panics: u64) -> CheckResult {
     ensure(now.term >= before.term, "terms never go back", || format!("{} after {}", now.term, before.term))?;
-    // A member that was removed gives its log up, and begins anew in the same term.
+    // A removed member discards its log but keeps its term.
     let was_reset = now.last == LogIndex(0) && now.commit == LogIndex(0);
     ensure(now.commit >= before.commit || was_reset, "commit indexes never go back", || {
         format!("{} after {}", now.commit, before.commit)
     })?;
-    // A state machine that takes the place of one which panicked has everything applied again.
+    // After a panic, the replacement state machine applies everything again.
     ensure(
         now.applied >= before.applied || was_reset || panics > 0,
-        "what is applied stays applied",
+        "applied indexes never go back",
         || format!("{} after {}", now.applied, before.applied),
     )?;
     let ordered = now.applied <= now.commit && now.commit <= now.last && now.durable <= now.last;
-    ensure(ordered, "applied, committed, written: in this order", || format!("{now:?}"))
+    ensure(ordered, "applied <= commit <= last, and durable <= last", || format!("{now:?}"))
 }
 
 impl Observer for Terms {
@@ -75,7 +75,7 @@ impl Terms {
         }
         ensure(
             ordered || self.pre_voted.contains(&campaign),
-            "nobody campaigns without a rehearsal or an order",
+            "a campaign follows a pre-vote or a transfer",
             || format!("in term {term}"),
         )
     }
@@ -108,9 +108,9 @@ mod tests {
         let back = GroupSummary { commit: LogIndex(4), ..before };
         assert_eq!(assertion(back), Some("commit indexes never go back"));
         let back = GroupSummary { applied: LogIndex(3), ..before };
-        assert_eq!(assertion(back), Some("what is applied stays applied"));
+        assert_eq!(assertion(back), Some("applied indexes never go back"));
         let wrong = GroupSummary { commit: LogIndex(8), ..before };
-        assert_eq!(assertion(wrong), Some("applied, committed, written: in this order"));
+        assert_eq!(assertion(wrong), Some("applied <= commit <= last, and durable <= last"));
         let was_reset = GroupSummary {
             commit: LogIndex(0),
             applied: LogIndex(0),
@@ -129,6 +129,6 @@ mod tests {
         terms.campaigns(group, node, Term(4), false, false).unwrap();
         terms.campaigns(group, node, Term(6), false, true).unwrap();
         let broken = terms.campaigns(group, node, Term(5), false, false).unwrap_err();
-        assert_eq!(broken.assertion, "nobody campaigns without a rehearsal or an order");
+        assert_eq!(broken.assertion, "a campaign follows a pre-vote or a transfer");
     }
 }

@@ -1,5 +1,5 @@
-//! Entries that a member's disk has lost while it runs: no further commit rests on that member until it has them back, and if it leads, it
-//! does not keep the others from what they could do without it.
+//! Entries lost while a member runs: no new commit may depend on that member until they are repaired. If it
+//! leads, it must not block followers that could proceed without it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,14 +14,14 @@ use crate::sim::node::{CoreAt, SimCore};
 use crate::sim::observer::{ChangedSlot, CheckResult, Observer, ensure};
 use crate::sim::world::World;
 
-/// Time between two looks at a core.
+/// Interval between polls of a core.
 const POLL_INTERVAL: Nanos = 5 * MILLISECOND;
-/// A core begins to hand over what it should not lead so long after it learned of it, at the latest.
+/// Maximum delay before a core starts handing over a group that it cannot lead.
 const HANDS_OVER_WITHIN: Nanos = 100 * MILLISECOND;
-/// A leader makes way when one transfer has come to nothing. It has the time of so many.
+/// A leader steps down after one failed transfer. The check allows time for this many.
 const TRANSFERS: Nanos = 3;
 
-/// A leadership in which nothing moves.
+/// A period in which a leader commits nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Standstill {
     term: Term,
@@ -29,20 +29,21 @@ struct Standstill {
     since: Nanos,
 }
 
-/// The check.
+/// Checks members with unreadable entries.
 #[derive(Default)]
 pub struct Unreadable {
-    /// Members that cannot read all of their logs: the last entry that each had when that was seen.
+    /// Members with unreadable entries, each with its last index when that was detected.
     unfit: BTreeMap<(CoreAt, Slot), LogIndex>,
-    /// Those whose logs were so when they were opened: they are cut there, and what comes is as good as new.
+    /// Members whose logs were damaged at startup. Those logs were truncated at the damage, so later entries
+    /// are sound.
     since_start: BTreeSet<(CoreAt, Slot)>,
     looked_at: BTreeMap<CoreAt, Nanos>,
     standstills: BTreeMap<(CoreAt, Slot), Standstill>,
 }
 
-/// Nothing that was acknowledged for the first time by a member that cannot read all of its log is behind what it knows to be committed.
+/// Checks that a member with unreadable entries acknowledges no new uncommitted entry.
 fn rests_on_nothing_new(last: LogIndex, commit: LogIndex, acknowledged: LogIndex) -> CheckResult {
-    ensure(acknowledged <= last.max(commit), "no commit rests on who cannot read its log", || {
+    ensure(acknowledged <= last.max(commit), "no commit depends on an unreadable log", || {
         format!(
             "{acknowledged} is acknowledged; it had {last} when entries were lost, and {commit} is committed"
         )
@@ -78,7 +79,7 @@ impl Unreadable {
         let (Some(core), now) = (world.core(at), world.now()) else { return Ok(()) };
         let before = self.looked_at.insert(at, now);
         let base = world.settings().shard.election_base.as_nanos() as Nanos;
-        // A core that did nothing for so long had no time to do anything about it either.
+        // A core that was silent this long had no chance to react.
         let was_away = before.is_none_or(|before| now - before > base / 2);
         for (slot, summary) in (0..).map(Slot).zip(world.summaries(at)) {
             let leads = summary.role == Role::Leader && summary.commit < summary.last;
@@ -94,10 +95,10 @@ impl Unreadable {
             let for_nanos = now - seen.since;
             ensure(
                 for_nanos < TRANSFERS * (base + HANDS_OVER_WITHIN),
-                "whoever cannot read what the others wait for makes way",
+                "a leader that cannot read needed entries steps down",
                 || {
                     format!(
-                        "leads in term {term} and commits nothing behind {commit} for {} ms",
+                        "the leader of term {term} has committed nothing after {commit} for {} ms",
                         for_nanos / MILLISECOND
                     )
                 },
@@ -167,6 +168,6 @@ mod tests {
         rests_on_nothing_new(six, four, six).unwrap();
         rests_on_nothing_new(four, seven, seven).unwrap();
         let broken = rests_on_nothing_new(six, four, seven).unwrap_err();
-        assert_eq!(broken.assertion, "no commit rests on who cannot read its log");
+        assert_eq!(broken.assertion, "no commit depends on an unreadable log");
     }
 }

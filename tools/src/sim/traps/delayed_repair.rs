@@ -1,7 +1,7 @@
-//! Entries that a disk loses, and that come back late.
+//! A trap that delays the repair of lost entries.
 //!
-//! What a disk loses while its node runs is found when it is read, and as a rule the other members have given it back some milliseconds
-//! later. What a member must not do meanwhile it has hardly time for.
+//! Peers normally restore an unreadable entry within milliseconds, too soon to test how the member behaves in
+//! the meantime.
 
 use logdrive_shard::GroupId;
 
@@ -13,9 +13,9 @@ use crate::sim::observer::CheckResult;
 use crate::sim::ops::ClientOpKind;
 use crate::sim::world::World;
 
-/// Writes before the follower ends.
+/// Number of writes before the follower is killed.
 const WRITES: u64 = 3;
-/// Groups that take writes meanwhile, of each core.
+/// Maximum number of groups per core written to during the delay.
 const WRITTEN_MAX: usize = 4;
 
 impl World {
@@ -33,7 +33,7 @@ impl World {
             let others = self.other_voters(group, leader);
             let Some(&follower) = others.first() else { return Ok(()) };
             self.active[active].trap.others = vec![follower];
-            // What it does not know to be committed it has not applied when it comes back, and has to read.
+            // After the restart it must read back the entries that it did not know were committed.
             self.stop_node(follower, Stop::Kill)?;
             self.start_later(follower, POLL_INTERVAL);
             return Ok(());
@@ -58,7 +58,7 @@ impl World {
         Ok(())
     }
 
-    /// Time to the step after this one.
+    /// Delay before the next step.
     pub(super) fn delayed_repair_pause(&self, active: usize, step: u64) -> Nanos {
         match step {
             WRITES.. if self.active[active].trap.muted.is_none() => POLL_INTERVAL,
@@ -67,7 +67,7 @@ impl World {
         }
     }
 
-    /// Some groups of which a node cannot read all that it has.
+    /// Some of the groups with unreadable entries on a node.
     fn unreadable_groups(&self, node: usize) -> Vec<GroupId> {
         let on_core = |at| {
             let cannot_read = move |slot| self.core(at).is_some_and(|core| core.unreadable(slot).is_some());

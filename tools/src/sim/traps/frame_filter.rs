@@ -1,4 +1,4 @@
-//! Frames that are lost because of what they say, as long as a trap wants that. A network that loses frames may lose just these.
+//! Lets traps drop frames by content. A lossy network could drop exactly these.
 
 use logdrive::wire::FrameView;
 use logdrive_shard::GroupId;
@@ -6,17 +6,17 @@ use logdrive_shard::GroupId;
 use crate::sim::node::CoreAt;
 use crate::sim::world::World;
 
-/// Which frames.
+/// Which frames to drop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::sim) enum FrameFilter {
-    /// In which a node says to another one that it leads a group.
+    /// Messages from a group's leader to one node.
     Leader { from: usize, to: usize, group: GroupId },
-    /// That bring a node entries which its disk has lost.
+    /// Entries sent to repair a node's log.
     Repairs { to: usize },
 }
 
 impl World {
-    /// Whether a frame from a node to a core is one of those.
+    /// Whether an active filter drops this frame.
     pub(in crate::sim) fn is_muted(&self, from: usize, to: CoreAt, frame: &[u8]) -> bool {
         self.muted.iter().any(|muted| {
             let is_meant = match *muted {
@@ -40,7 +40,7 @@ impl World {
     }
 }
 
-/// Whether the frame says to a slot that its sender leads.
+/// Whether the frame holds a leader's message for the slot.
 fn speaks_for(frame: &FrameView<'_>, slot: u32) -> bool {
     frame.appends().any(|(to, ..)| to.slot == slot)
         || frame.heartbeats().any(|(to, _)| to.slot == slot)

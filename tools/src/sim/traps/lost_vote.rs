@@ -1,4 +1,4 @@
-//! A vote that a disk forgets.
+//! A trap in which a disk loses a vote. Random damage almost never hits one.
 
 use logdrive_shard::{GroupId, MemberKind, MemberStep};
 
@@ -8,13 +8,13 @@ use crate::sim::faults::Stop;
 use crate::sim::observer::CheckResult;
 use crate::sim::world::World;
 
-/// A follower has voted so long after the order to hand over; with few writes since.
+/// Long enough after a transfer request for the follower to vote, and short enough for few later writes.
 pub(super) const VOTES_WITHIN: Nanos = 10 * MILLISECOND;
-/// The step in which a follower comes back that has not heard of a new voter.
+/// The step at which the follower restarts, unaware of the new voter.
 const COMES_BACK_AT: u64 = 10;
 
 impl World {
-    /// The leader hands over to another one, for whom a follower votes.
+    /// Transfers leadership to make a follower vote, then destroys that vote.
     pub(super) fn lost_vote(
         &mut self,
         active: usize,
@@ -40,7 +40,7 @@ impl World {
         match caught[..] {
             [member, heir] => match step {
                 2 => {
-                    // It cannot ask whom it voted for, and is asked for its vote by another one.
+                    // It cannot reach the node it voted for, and another node requests its vote.
                     self.cut_off(active, heir, &[member, leader]);
                     self.start_later(member, POLL_INTERVAL);
                 }
@@ -54,7 +54,8 @@ impl World {
                     }
                 }
                 COMES_BACK_AT => {
-                    // Nobody leads, and without these two nobody can be elected who would tell it of the new voter.
+                    // Leave the group leaderless. Without these two nodes, no leader can be elected to
+                    // announce the new voter.
                     let rest = |&node: &usize| node != outsider;
                     let others: Vec<usize> = (0..self.nodes.len()).filter(rest).collect();
                     self.cut_off(active, outsider, &others);
@@ -70,8 +71,9 @@ impl World {
         Ok(())
     }
 
-    /// A node ends, and what it wrote last cannot be read any more, if the atlas allows that. The segment that the next life begins with says that
-    /// it was written. That life ends before it does anything else: it would write the newest states once more.
+    /// Kills a node and makes its last writes unreadable, if the damage tracker allows it. A restart first
+    /// creates a segment that attests them. That process is killed at once, before it can rewrite the latest
+    /// votes.
     fn loses_its_vote(&mut self, active: usize, node: usize, group: GroupId) -> CheckResult {
         self.stop_node(node, Stop::Kill)?;
         if !self.nodes[node].stays_down {
@@ -85,7 +87,7 @@ impl World {
         self.stop_node(node, Stop::Kill)
     }
 
-    /// A node that is no member of a group, as its leader knows the members.
+    /// A running node outside the leader's configuration.
     pub(super) fn outsider(&self, group: GroupId, leader: usize) -> Option<usize> {
         let (at, slot) = self.home(leader, group);
         let membership = self.core(at)?.membership(slot).0;
@@ -95,7 +97,7 @@ impl World {
         })
     }
 
-    /// A node is to become a voter: a learner first, whose log is known to the leader then.
+    /// Takes the next step towards making a node a voter: add it as a learner, then promote it.
     fn bring_in(&mut self, group: GroupId, leader: usize, node: usize) {
         let (at, slot) = self.home(leader, group);
         let id = self.nodes[node].id;

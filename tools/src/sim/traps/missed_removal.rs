@@ -1,7 +1,7 @@
-//! A member that slept while another one was replaced, and finds nobody but that one.
+//! A trap in which a member misses another's removal, and can then reach only the removed node.
 //!
-//! Both were half of the group once. If who was removed still spoke for the group when it has given its log up, the two would elect a leader among
-//! themselves, and what was acknowledged meanwhile would be gone.
+//! If the removed node still voted after discarding its log, the two could elect a leader under the old
+//! configuration and lose acknowledged writes.
 
 use logdrive_shard::{GroupId, MemberKind, MemberStep};
 
@@ -11,7 +11,7 @@ use crate::sim::observer::CheckResult;
 use crate::sim::ops::ClientOpKind;
 use crate::sim::world::World;
 
-/// The step in which the sleeper wakes up. Before that a removed member has had the time to give up what it has.
+/// The step at which the member restarts. By then the removed member has discarded its log.
 const WAKES_AT: u64 = STEPS - 6;
 
 impl World {
@@ -51,7 +51,7 @@ impl World {
         Ok(())
     }
 
-    /// The next order on the way to a group without one member, with another one in its place if there is one.
+    /// Requests the next change needed to remove `gone` and add `successor`, if any.
     fn replace_in_steps(&mut self, group: GroupId, leader: usize, gone: usize, successor: Option<usize>) {
         let (at, slot) = self.home(leader, group);
         let Some(membership) = self.core(at).map(|core| core.membership(slot).0.clone()) else { return };

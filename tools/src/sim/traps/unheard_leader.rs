@@ -1,7 +1,7 @@
-//! A leader whose words do not arrive in one group, while everything else does.
+//! A trap that drops one group's leader messages and nothing else.
 //!
-//! Whether nodes are alive is one exchange per pair of cores, for all groups that they share. So a follower may be gone from the leader of
-//! one group without anything between the two nodes telling of it but the number that pulses carry for that.
+//! Liveness is one exchange per pair of cores, for all their groups. When a follower abandons one group's
+//! leader, the only sign is a counter in its pulses.
 
 use logdrive_shard::GroupId;
 
@@ -26,14 +26,14 @@ impl World {
             if others.len() < 2 {
                 return Ok(());
             }
-            // With the one that leaves, those who do not hear the leader at all are a quorum, and without it the leader has one.
+            // The isolated voters plus the deserter form a quorum. Until it deserts, the leader has one.
             let deaf: Vec<usize> = others.drain(..others.len() / 2).collect();
             self.cut_off(active, leader, &deaf);
             self.active[active].trap.others = others;
         }
         let Some(&deserter) = self.active[active].trap.others.first() else { return Ok(()) };
         if step < LEAVES_AT {
-            // Rounds are what a lease begins with.
+            // A read's heartbeat round starts a lease.
             return self.ask_if_up(ClientOpKind::ReadLinearizable, group, leader);
         }
         if step == LEAVES_AT {
