@@ -91,8 +91,8 @@ fn field_29_a_restored_backup_is_refused_even_in_a_boot_that_was_met() {
             Some((here, there))
         });
         for reason in [&reason.0, &reason.1] {
-            assert!(reason.contains("boot 2 of node 3 was met as"), "in boot {boot}: {reason}");
-            assert!(reason.contains("replace it by a new member"), "in boot {boot}: {reason}");
+            assert!(reason.contains("boot 2 of node 3 was known as"), "in boot {boot}: {reason}");
+            assert!(reason.contains("replace it with a new member"), "in boot {boot}: {reason}");
         }
         assert_eq!(cluster.engine(3).peers().iter().map(|peer| peer.links).sum::<u32>(), 0);
         cluster.crash(3);

@@ -69,7 +69,7 @@ fn a_node_with_the_released_program_is_let_in_at_the_first_level_only() {
         theirs_max: 2,
     };
     assert_eq!(greet(&cluster, &released(2)).0, Handshake::Reject(expected));
-    assert!(expected.to_string().contains("install the newer node's program"), "{expected}");
+    assert!(expected.to_string().contains("install the newer build"), "{expected}");
     cluster.shutdown(1);
     cluster.start_node(1);
     assert_eq!((cluster.engine(1).level(), cluster.engine(1).upgrade(&[])), (LEVEL_MAX, Ok(LEVEL_MAX)));

@@ -194,7 +194,7 @@ fn an_address_of_another_node_is_refused_by_its_name() {
     let taken = PeerAddress { node, ..second };
     let refused = cluster.engine(1).add_node(taken);
     assert_eq!(refused, Err(AddNodeError::Taken { node, owner }));
-    assert!(refused.unwrap_err().to_string().contains("node 2 has one of these addresses"));
+    assert!(refused.unwrap_err().to_string().contains("node 2 already uses one of these addresses"));
     assert_eq!((cluster.engine(1).add_node(fourth), listed(&cluster, 1)), (Ok(()), vec![2, 3, 4]));
 }
 

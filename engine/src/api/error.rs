@@ -81,7 +81,7 @@ pub enum Error {
     #[error("leadership was lost after the proposal was appended: it may or may not commit")]
     Indeterminate,
     /// A local read asked for a later index than this node applied.
-    #[error("applied up to {have} here, but {want} was asked for")]
+    #[error("this node has applied up to index {have}, but the read requires {want}")]
     CommitLagging {
         /// Applied here.
         have: LogIndex,
@@ -97,7 +97,7 @@ pub enum Error {
         limit: u64,
     },
     /// The state machine's command needs a cluster whose nodes all understand it; nothing was appended.
-    #[error("this needs level {level} of the cluster: `logdrive cluster upgrade`; nothing was appended")]
+    #[error("this needs cluster level {level}: run `logdrive cluster upgrade`; nothing was appended")]
     NeedsLevel {
         /// The level.
         level: u16,
@@ -109,22 +109,24 @@ pub enum Error {
         to: NodeId,
     },
     /// Nobody can take leadership over: no other voter is in contact, or all that are are being drained.
-    #[error("no other voter is in contact that takes leadership")]
+    #[error("no other reachable voter can take over leadership")]
     NobodyToTakeOver,
     /// A leader transfer was given up: the target did not take over in time.
-    #[error("node {to} did not take over in time: this node leads on and takes proposals again")]
+    #[error("node {to} did not take over in time: this node is still the leader and accepts proposals again")]
     TransferTimedOut {
         /// The target.
         to: NodeId,
     },
     /// A leader transfer was called off, or its target is no voter any more.
-    #[error("the transfer to node {to} was called off: this node leads on and takes proposals again")]
+    #[error(
+        "the transfer to node {to} was cancelled: this node is still the leader and accepts proposals again"
+    )]
     TransferCancelled {
         /// The target.
         to: NodeId,
     },
     /// Leadership was lost during a transfer, and not to its target.
-    #[error("leadership went elsewhere than to node {to} (leader: node {leader}, 0 if unknown)")]
+    #[error("this node lost leadership, but not to node {to} (leader: node {leader}, 0 if unknown)")]
     TransferElsewhere {
         /// The target.
         to: NodeId,
@@ -132,7 +134,7 @@ pub enum Error {
         leader: NodeId,
     },
     /// The configuration is another one than the change was meant for; nothing was appended.
-    #[error("the configuration is that of index {actual}, not {expected}: look at it again and decide anew")]
+    #[error("the current configuration has index {actual}, not {expected}: review it before retrying")]
     MembershipMismatch {
         /// Named by the request.
         expected: LogIndex,
@@ -140,7 +142,7 @@ pub enum Error {
         actual: LogIndex,
     },
     /// A node that is to be a voter lacks too much of the log; nothing was appended.
-    #[error("node {node} lacks {lag} entries, {limit} may be missing: let it catch up as a learner first")]
+    #[error("node {node} is {lag} entries behind (limit: {limit}): let it catch up as a learner first")]
     LearnerBehind {
         /// The node.
         node: NodeId,
@@ -150,14 +152,14 @@ pub enum Error {
         limit: u64,
     },
     /// A node that is to be a voter is out of contact, or is no learner yet; nothing was appended.
-    #[error("nothing is known of the log of node {node} at present: is it a learner, and in contact?")]
+    #[error("the progress of node {node} is unknown: check that it is a learner and is reachable")]
     LearnerUnknown {
         /// The node.
         node: NodeId,
     },
     /// Too many voters of the new configuration are out of contact; nothing was appended.
     #[error(
-        "with the change the group could not commit: too many voters are out of contact; nothing was appended"
+        "the group could not commit after this change: too many voters are out of contact; nothing was appended"
     )]
     NoQuorum,
     /// The change does not fit the configuration; nothing was appended.
@@ -168,16 +170,14 @@ pub enum Error {
     NoSuchGroup,
     /// The session is not open: it was closed, it expired, others pushed it out, or it never was. The command was not executed by
     /// this request; whether by an earlier one is not known any more.
-    #[error(
-        "session {session} is not open (closed, expired, pushed out by others, or never opened); open another one"
-    )]
+    #[error("session {session} is not open (closed, expired, evicted or never opened); open a new one")]
     UnknownSession {
         /// The session.
         session: u64,
     },
     /// A number that the client may not use in its session now. Nothing was executed.
     #[error(
-        "number {sequence} cannot be used in its session now: it must be at least {from} and less than {} above it",
+        "sequence number {sequence} is outside the session's window, which starts at {from} and spans {} numbers",
         logdrive_shard::SESSION_WINDOW
     )]
     SessionSequence {
@@ -187,32 +187,33 @@ pub enum Error {
         from: u64,
     },
     /// The entry of a session was written by another version of this software. Nothing was executed.
-    #[error("the entry of the session is of another version; nothing was executed")]
+    #[error("the session entry has an unsupported format version; nothing was executed")]
     SessionFormat,
     /// The group's log is damaged here, and no other member that could make up for it leads; nothing was appended. It passes when the
     /// group has a leader; it stays when the copies of a majority are damaged.
     #[error(
-        "the group's log is damaged on this node and it has no leader; nothing was appended. See its status on all its \
-         nodes: if a majority of the copies is damaged, a backup is needed"
+        "the group's log is damaged on this node and it has no leader; nothing was appended. Check the \
+         group's status on every node: if a majority of the copies are damaged, restore a backup"
     )]
     GroupCorrupt,
     /// The group has stopped on this node, because its state machine panicked at an entry, and nobody else leads it; nothing was appended.
     /// A program that can apply the entry continues it.
     #[error(
-        "{0}. The group has stopped here until a program that can apply the entry is started; nothing was appended"
+        "{0}. The group is stopped on this node until it runs a build that can apply the entry; nothing \
+         was appended"
     )]
     ApplyFailed(&'static ApplyFailure),
     /// The state machine panicked at the read. It changed nothing.
-    #[error("the state machine panicked at this read; the node's log has the message")]
+    #[error("the state machine panicked during this read; see the node's log")]
     QueryFailed,
     /// A snapshot could not be written, or not be taken now. The group goes on, and so does its log.
     #[error(
-        "the snapshot could not be written; the group's status and the node's log say why. It is tried again after a pause"
+        "the snapshot could not be written and will be retried; see the group's status and the node's log"
     )]
     SnapshotFailed,
     /// The log reached its budget or the disk is full; nothing was appended; reads go on.
-    #[error("{}; nothing was appended; reads go on", match *budget {
-        u64::MAX => format!("the file system of the log is full ({used} bytes are the log's)"),
+    #[error("{}; nothing was appended; reads still work", match *budget {
+        u64::MAX => format!("the log's file system is full (the log uses {used} bytes)"),
         budget => format!("the log is out of space ({used} of {budget} bytes used)"),
     })]
     OutOfSpace {

@@ -124,7 +124,8 @@ const GROUP_PART: u64 = 2;
 pub enum LimitError {
     /// No message has room for it.
     #[error(
-        "{name} is {value} bytes, and no message to another node has room for that: {max} is the largest possible value"
+        "{name} is {value} bytes, which does not fit in a message to another node: {max} is the largest \
+         possible value"
     )]
     TooLarge {
         /// The setting.
@@ -135,9 +136,7 @@ pub enum LimitError {
         max: u64,
     },
     /// Nothing could ever be sent.
-    #[error(
-        "{name} is {value} bytes, with which nothing could be sent: {min} is the smallest possible value"
-    )]
+    #[error("{name} is {value} bytes, too small to send anything: {min} is the smallest possible value")]
     TooSmall {
         /// The setting.
         name: &'static str,
@@ -148,8 +147,8 @@ pub enum LimitError {
     },
     /// Two limits contradict each other.
     #[error(
-        "payload_bytes_max is {payload} bytes, and wal.payload_bytes_max lets no more than {log} into the log: {log} is the largest \
-         possible value, unless that is raised as well"
+        "payload_bytes_max is {payload} bytes, but wal.payload_bytes_max is only {log}: {log} is the \
+         largest possible value unless you raise both"
     )]
     OverLog {
         /// Of proposals.

@@ -6,21 +6,19 @@
 #[non_exhaustive]
 pub enum BadSnapshot {
     /// It ends before its end.
-    #[error(
-        "the state ends after {bytes} bytes, before it is complete: read the snapshot again, or take another"
-    )]
+    #[error("the state is truncated after {bytes} bytes: read the snapshot again, or use another")]
     Truncated {
         /// How many bytes came.
         bytes: u64,
     },
     /// There is more after its end.
-    #[error("the state is complete at byte {at}, yet more follows: take another snapshot")]
+    #[error("unexpected data after the end of the state at byte {at}: use another snapshot")]
     Trailing {
         /// Where the state ends, counted from its first byte.
         at: u64,
     },
     /// Something in it is not what it must be.
-    #[error("the state has {what} {found:#x} at byte {at}: take another snapshot")]
+    #[error("the state has {what} {found:#x} at byte {at}: use another snapshot")]
     Malformed {
         /// Where, counted from the first byte of the state.
         at: u64,
@@ -30,7 +28,9 @@ pub enum BadSnapshot {
         found: u64,
     },
     /// It was written by a build that writes another format.
-    #[error("the state has format version {found}, this build reads {known}: run the build that wrote it")]
+    #[error(
+        "the state has format version {found}, but this build reads up to {known}: run the build that wrote it"
+    )]
     Version {
         /// As read.
         found: u32,
@@ -39,7 +39,7 @@ pub enum BadSnapshot {
     },
     /// It, or one thing in it, is larger than the machine takes.
     #[error(
-        "the state has {bytes} bytes at byte {at} where at most {bytes_max} may be: take another snapshot"
+        "the state has an item of {bytes} bytes at byte {at}, over the limit of {bytes_max}: use another snapshot"
     )]
     TooLarge {
         /// Where, counted from the first byte of the state.
@@ -50,9 +50,7 @@ pub enum BadSnapshot {
         bytes_max: u64,
     },
     /// All could be read, and is not what was written.
-    #[error(
-        "the state read has the digest {found:#018x}, the one written had {expected:#018x}: take another snapshot"
-    )]
+    #[error("the loaded state has digest {found:#018x}, expected {expected:#018x}: use another snapshot")]
     Digest {
         /// As told by the snapshot.
         expected: u64,

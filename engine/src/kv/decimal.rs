@@ -66,7 +66,7 @@ impl Decimal {
             0 => write!(out, "{sign}{whole}"),
             _ => write!(out, "{sign}{whole}.{fraction:017}"),
         };
-        written.expect("a vector takes all bytes");
+        written.expect("writing to a vector does not fail");
         if fraction > 0 {
             let digits = out.iter().rposition(|byte| *byte != b'0').map_or(0, |last| last + 1);
             out.truncate(digits);
@@ -90,7 +90,7 @@ pub(super) type Digits = [u8; 20];
 /// An integer's decimal form, without an allocation.
 pub(super) fn decimal(number: i64, digits: &mut Digits) -> &[u8] {
     let mut left = &mut digits[..];
-    write!(left, "{number}").expect("an integer of 64 bits has at most 19 digits and a sign");
+    write!(left, "{number}").expect("a 64-bit integer has at most 19 digits and a sign");
     let len = size_of::<Digits>() - left.len();
     &digits[..len]
 }

@@ -180,7 +180,7 @@ impl KvLoading {
             return Ok(None);
         };
         if end <= self.table.clock() || (ends && end == NEVER) {
-            let what = "a key that has ended, at the time";
+            let what = "an expired key with expiry time";
             return Err(BadSnapshot::Malformed { at: self.at, what, found: end });
         }
         let (key, value) = record.split_at(key_len as usize);
@@ -202,11 +202,11 @@ impl KvLoading {
         let malformed = |what, found| Err(BadSnapshot::Malformed { at: self.at, what, found });
         let kinds = [Kind::Hash, Kind::Set, Kind::List, Kind::Sorted];
         let Some(kind) = kinds.into_iter().find(|known| *known as u32 == kind) else {
-            return malformed("a key of an unknown kind", u64::from(kind));
+            return malformed("a key of unknown type", u64::from(kind));
         };
         let items = number(8);
         if items == 0 {
-            return malformed("a key that holds nothing, of the kind", kind as u64);
+            return malformed("an empty collection of type", kind as u64);
         }
         let object = Object { key: key.into(), end, changed: number(0), value: Value::new(kind) };
         let digest = ObjectDigest::new(&object);
@@ -217,12 +217,12 @@ impl KvLoading {
 
     /// Reads the next item of a key, of which `left` are still to come.
     fn read_object_item<'a>(&mut self, bytes: &'a [u8], left: u64) -> Result<Option<&'a [u8]>, BadSnapshot> {
-        let unloaded = self.object.as_deref_mut().expect("its items are expected");
+        let unloaded = self.object.as_deref_mut().expect("a collection is being loaded");
         let (item, len) = match unpack(bytes) {
             Unpacked::Item(item, len) if unloaded.object.value.load(item, &unloaded.last) => (item, len),
             Unpacked::Incomplete => return Ok(None),
             _ => {
-                let what = "an item that does not belong there; items still to come";
+                let what = "an invalid item with remaining count";
                 return Err(BadSnapshot::Malformed { at: self.at, what, found: left });
             }
         };
@@ -246,7 +246,7 @@ impl KvLoading {
         match &mut self.last {
             Some((last, last_key)) => {
                 if (order, key) <= (*last, &last_key[..]) {
-                    let what = "a key that should have come before, of the order";
+                    let what = "an out-of-order key with sort position";
                     return Err(BadSnapshot::Malformed { at: self.at, what, found: u64::from(order) });
                 }
                 *last = order;

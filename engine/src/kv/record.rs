@@ -135,7 +135,7 @@ impl Record {
             _ if !self.ends() => NEVER,
             Body::String(bytes) => {
                 let key_len = (self.key_len & !ENDS) as usize;
-                u64::from_le_bytes(*bytes[key_len..].first_chunk().expect("it has an end"))
+                u64::from_le_bytes(*bytes[key_len..].first_chunk().expect("the record has an expiry time"))
             }
             Body::Object(object) => object.end,
         }

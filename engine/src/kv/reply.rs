@@ -213,7 +213,8 @@ impl<'a> Reply<'a> {
             }
             Reply::Values(values) => put_values(out, values.clone()),
             Reply::Failed(failure) => {
-                let number = FAILURES.iter().position(|other| other == failure).expect("all have a number");
+                let number =
+                    FAILURES.iter().position(|other| other == failure).expect("every failure has a code");
                 out.extend_from_slice(&[FAILED, number as u8 + 1]);
             }
         }

@@ -398,7 +398,7 @@ impl Table {
         self.views.retain(is_alive);
         assert!(
             self.views.len() < VIEWS_PER_GROUP_MAX,
-            "{VIEWS_PER_GROUP_MAX} views of a group are alive already"
+            "the group already has {VIEWS_PER_GROUP_MAX} live views"
         );
         if self.epoch >= EPOCHS_MAX && self.views.is_empty() {
             // Once in two billion snapshots of a group.
@@ -409,7 +409,7 @@ impl Table {
         }
         assert!(
             self.epoch < u32::MAX,
-            "two billion snapshots of a group were taken with never a moment without a view"
+            "view counter overflow: two billion overlapping snapshots of one group"
         );
         self.epoch += 1;
         let view = Rc::new(RefCell::new(Overlay::new(self)));

@@ -45,7 +45,7 @@ impl Outgoing {
         if mutant::REFUSAL_KEEPS_ROOM.on() && answer.result.is_err() {
             return;
         }
-        assert!(self.requests > 0, "an answer that nobody asked for came over the mesh: {answer:?}");
+        assert!(self.requests > 0, "unsolicited answer on the mesh: {answer:?}");
         self.requests -= 1;
         self.bytes -= u64::from(answer.request_bytes);
     }

@@ -108,8 +108,8 @@ pub struct NodeDirectory<D: Disk> {
 impl<D: Disk> NodeDirectory<D> {
     /// Checks or bootstraps the directory, and counts this boot durably.
     pub fn open(disk: D, start: &Start<'_>) -> Result<NodeDirectory<D>, NodeError> {
-        assert!(start.incarnation != 0, "0 means that a node was never met");
-        assert!(start.boot_name.is_some(), "0 means that a boot has no name");
+        assert!(start.incarnation != 0, "incarnation 0 is reserved for unknown nodes");
+        assert!(start.boot_name.is_some(), "boot name 0 is reserved for unnamed boots");
         let mut files = Files::new(disk);
         let mut names = files.list()?;
         if !names.iter().any(|name| name == IDENTITY.name) {
@@ -224,7 +224,7 @@ fn bootstrap<D: Disk>(files: &mut Files<D>, start: &Start<'_>, names: &[String])
     let ours = [&IDENTITY, &PLACEMENT, &NODES, &PEERS, &ENDS];
     let is_ours = |name: &String| ours.iter().any(|format| *name == format.name || *name == format.temporary);
     let other = names.iter().find(|name| !is_ours(name)).cloned();
-    if let Some(found) = other.or_else(|| start.occupied.then(|| "the log of a core".to_owned())) {
+    if let Some(found) = other.or_else(|| start.occupied.then(|| "a core's log".to_owned())) {
         return Err(NodeError::NotANode { dir: files.root(), found });
     }
     if !start.bootstrap {

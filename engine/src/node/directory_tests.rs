@@ -313,7 +313,7 @@ fn a_full_disk_and_a_failed_write_are_named() {
     }
     let platter = bootstrapped();
     platter.inject(Fault::next(OpKind::Sync, FaultKind::Errno(libc::EIO)));
-    assert!(refused(&platter, &AGAIN).to_string().contains("Look at the disk"));
+    assert!(refused(&platter, &AGAIN).to_string().contains("Check the disk"));
 }
 
 /// Everything that a start writes, and what it saves later, with other people's files on the rest of the disk.
@@ -354,7 +354,7 @@ fn a_directory_without_spares_needs_room_once_and_says_so() {
     let bytes: u64 = platter.list().iter().map(|(_, bytes)| bytes).sum();
     platter.set_capacity(bytes);
     let error = refused(&platter, &AGAIN).to_string();
-    assert!(error.contains("free 1 MiB and start again"), "{error}");
+    assert!(error.contains("free 1 MiB and restart"), "{error}");
     platter.set_capacity(bytes + (1 << 20));
     NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap().begin_logs(&[0, 0]).unwrap();
     start_on_a_full_disk(&platter, 3);

@@ -12,9 +12,9 @@ use logdrive_wal::DiskError;
 pub enum NodeError {
     /// The disk failed.
     #[error("{dir}: {error}. {}", match error.is_out_of_space() {
-        true => "The file system is full, and no space is reserved here yet: free 1 MiB and start again. From then on the node \
-                 starts on a full disk as well",
-        false => "Look at the disk, then start again",
+        true => "The file system is full, and this node has not reserved space yet: free 1 MiB and restart. After \
+         that, the node can start even on a full disk",
+        false => "Check the disk, then restart",
     })]
     Disk {
         /// The directory.
@@ -24,8 +24,8 @@ pub enum NodeError {
     },
     /// An empty directory, and nobody said that this is a first start.
     #[error(
-        "{dir} is empty: a node that ran before must not start without its data. If this is the first start of this member, \
-         start it with bootstrap; if it ran before, give it back its directory"
+        "{dir} is empty: a node that has run before must not start without its data. If this is the \
+         node's first start, start it with bootstrap; otherwise restore its directory"
     )]
     NotBootstrapped {
         /// The directory.
@@ -33,8 +33,8 @@ pub enum NodeError {
     },
     /// Something else lives there, or the identity was lost.
     #[error(
-        "{dir} holds {found} but no identity of a node: choose an empty directory, or restore the file `identity` if this was a node's \
-         directory"
+        "{dir} contains {found} but no node identity: choose an empty directory, or restore the file \
+         `identity` if this was a node's directory"
     )]
     NotANode {
         /// The directory.
@@ -44,8 +44,8 @@ pub enum NodeError {
     },
     /// The directory of another cluster.
     #[error(
-        "{dir} belongs to cluster {found}, this node is configured for cluster {expected}: correct the cluster id or the \
-         directory in the configuration"
+        "{dir} belongs to cluster {found}, but this node is configured for cluster {expected}: correct \
+         the cluster id or the directory in the configuration"
     )]
     ForeignCluster {
         /// The directory.
@@ -57,8 +57,8 @@ pub enum NodeError {
     },
     /// The directory of another node.
     #[error(
-        "{dir} belongs to node {found}, this node is configured as node {expected}: correct the node id or the directory in the \
-         configuration"
+        "{dir} belongs to node {found}, but this node is configured as node {expected}: correct the node \
+         id or the directory in the configuration"
     )]
     OtherNode {
         /// The directory.
@@ -70,8 +70,8 @@ pub enum NodeError {
     },
     /// The number of cores changed.
     #[error(
-        "{dir} was made for {found} cores and cannot be opened with {expected}: every core has a log of its own. Set cores = {found}, or \
-         bring the node back as a new member with a new directory"
+        "{dir} was created for {found} cores and cannot be opened with {expected}: each core has its own \
+         log. Set cores = {found}, or rejoin as a new member with a new directory"
     )]
     CoresChanged {
         /// The directory.
@@ -83,8 +83,8 @@ pub enum NodeError {
     },
     /// The number of groups changed.
     #[error(
-        "{dir} was made for {found} groups and cannot be opened with {expected}: the number of groups is fixed when a cluster is \
-         made. Set groups = {found}"
+        "{dir} was created for {found} groups and cannot be opened with {expected}: the number of groups \
+         is fixed when the cluster is created. Set groups = {found}"
     )]
     GroupsChanged {
         /// The directory.
@@ -96,8 +96,8 @@ pub enum NodeError {
     },
     /// A file of a later version.
     #[error(
-        "{dir}/{file} has format version {found}, this program reads up to {supported}: start the program version that wrote it, or a \
-         newer one"
+        "{dir}/{file} has format version {found}, but this build reads up to {supported}: run the version \
+         that wrote it, or a newer one"
     )]
     Version {
         /// The directory.
@@ -111,8 +111,8 @@ pub enum NodeError {
     },
     /// The cluster was upgraded by a later program.
     #[error(
-        "{dir} is of a cluster at level {found}, this program knows levels up to {supported}: start the program version that the other \
-         nodes run"
+        "{dir} belongs to a cluster at level {found}, but this build supports levels up to {supported}: \
+         run the same version as the other nodes"
     )]
     LaterLevel {
         /// The directory.
@@ -123,9 +123,7 @@ pub enum NodeError {
         supported: u16,
     },
     /// A file is missing or damaged.
-    #[error(
-        "{dir}/{file} is damaged ({what}): restore this file, or bring the node back as a new member with a new id"
-    )]
+    #[error("{dir}/{file} is damaged ({what}): restore this file, or rejoin as a new member with a new id")]
     Damaged {
         /// The directory.
         dir: String,
@@ -135,7 +133,7 @@ pub enum NodeError {
         what: &'static str,
     },
     /// Another process works on the directory.
-    #[error("{} is in use by another process: stop it first, or name another directory", dir.display())]
+    #[error("{} is in use by another process: stop it first, or choose another directory", dir.display())]
     Locked {
         /// The directory.
         dir: PathBuf,

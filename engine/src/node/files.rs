@@ -73,7 +73,7 @@ impl<D: Disk> Files<D> {
     fn list_with_bytes(&mut self) -> Result<Vec<(String, u64)>, NodeError> {
         match self.run(Op::List)? {
             (Done::Listed(names), _) => Ok(names),
-            (other, _) => unreachable!("a disk answered a listing with {other:?}"),
+            (other, _) => unreachable!("unexpected result of a directory listing: {other:?}"),
         }
     }
 
@@ -95,7 +95,7 @@ impl<D: Disk> Files<D> {
 
     fn read_open(&mut self, format: &Format, file: FileId, len: u64) -> Result<Vec<u8>, NodeError> {
         if len > FILE_BYTES_MAX {
-            return Err(self.damaged(format, "far too long"));
+            return Err(self.damaged(format, "too large"));
         }
         let padded = (len as usize).next_multiple_of(ALIGNMENT);
         let mut bytes = Vec::with_capacity(padded);
@@ -111,7 +111,7 @@ impl<D: Disk> Files<D> {
                         break;
                     }
                 }
-                (other, _) => unreachable!("a disk answered a read with {other:?}"),
+                (other, _) => unreachable!("unexpected result of a read: {other:?}"),
             }
         }
         Ok(bytes)
@@ -178,7 +178,7 @@ impl<D: Disk> Files<D> {
     /// Sees to it that a file has a spare of full size. Without room for it there is a warning, and the next time may have more luck.
     pub(super) fn keep_spare(&mut self, format: &Format) {
         if let Err(error) = self.fill_spare(format) {
-            tracing::warn!(%error, "no space could be reserved for the next start: it fails if the disk is full then");
+            tracing::warn!(%error, "cannot reserve space for the next start, which will fail if the disk is full");
         }
     }
 
@@ -226,7 +226,7 @@ impl<D: Disk> Files<D> {
                         }));
                     }
                 }
-                (other, _) => unreachable!("a disk answered a write with {other:?}"),
+                (other, _) => unreachable!("unexpected result of a write: {other:?}"),
             }
         }
         self.run(Op::Sync { file })?;
@@ -236,7 +236,7 @@ impl<D: Disk> Files<D> {
     fn open(&mut self, name: &'static str, mode: OpenMode) -> Result<(FileId, u64), NodeError> {
         match self.run(Op::Open { name: name.to_owned(), mode })? {
             (Done::Opened { file, len }, _) => Ok((file, len)),
-            (other, _) => unreachable!("a disk answered an open with {other:?}"),
+            (other, _) => unreachable!("unexpected result of an open: {other:?}"),
         }
     }
 
@@ -268,7 +268,7 @@ impl<D: Disk> Files<D> {
     /// Checks the header and takes the version and the body out.
     fn unseal(&self, format: &Format, bytes: &[u8]) -> Result<(u16, Vec<u8>), NodeError> {
         let Some((header, rest)) = bytes.split_at_checked(HEADER_LEN) else {
-            return Err(self.damaged(format, "cut short"));
+            return Err(self.damaged(format, "truncated"));
         };
         let number =
             |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
@@ -276,7 +276,7 @@ impl<D: Disk> Files<D> {
             return Err(self.damaged(format, "bad magic"));
         }
         let Some(body) = rest.get(..number(12) as usize) else {
-            return Err(self.damaged(format, "cut short"));
+            return Err(self.damaged(format, "truncated"));
         };
         if crc32c::crc32c(&bytes[8..HEADER_LEN + body.len()]) != number(4) {
             return Err(self.damaged(format, "bad checksum"));

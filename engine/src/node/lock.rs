@@ -22,7 +22,7 @@ impl DirectoryLock {
     /// kernel has ended its operations.
     pub fn acquire(dir: &Path, patience: Duration) -> Result<DirectoryLock, NodeError> {
         let failed = |doing: &'static str| move |error| NodeError::Io { doing, dir: dir.to_owned(), error };
-        std::fs::create_dir_all(dir).map_err(failed("cannot make"))?;
+        std::fs::create_dir_all(dir).map_err(failed("cannot create"))?;
         let directory = File::open(dir).map_err(failed("cannot open"))?;
         let mut tries = patience.as_millis() / RETRY.as_millis();
         loop {

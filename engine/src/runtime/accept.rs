@@ -57,7 +57,7 @@ async fn accept<M: StateMachine>(task: Rc<CoreTask<M>>, connector: Arc<Connector
             Ok(socket) => socket,
             Err(error) => {
                 if connector.refusals.admit(clock::now()).is_some() {
-                    tracing::warn!(%error, "cannot accept connections of peers");
+                    tracing::warn!(%error, "cannot accept peer connections");
                 }
                 glommio::timer::sleep(ACCEPT_PAUSE).await;
                 continue;
@@ -69,10 +69,7 @@ async fn accept<M: StateMachine>(task: Rc<CoreTask<M>>, connector: Arc<Connector
         if permit.is_none() {
             count(&counters.handshakes_over_limit);
             if let Some(suppressed) = connector.refusals.admit(clock::now()) {
-                tracing::warn!(
-                    suppressed,
-                    "too many handshakes at the peer address: one connection is closed"
-                );
+                tracing::warn!(suppressed, "too many handshakes at the peer address: closing one connection");
             }
             unidentified.evict_one(clock::now());
             yield_once().await;

@@ -12,23 +12,23 @@ use crate::node::LEVEL_WITH_REMOVALS;
 pub enum AddNodeError {
     /// Too many nodes were added, or the address is far too long.
     #[error(
-        "{max} nodes can be added at most, with addresses of ordinary length: list them in the configuration instead"
+        "more than {max} added nodes, or an address is too long: list the node in the configuration instead"
     )]
     TooMany {
         /// The limit.
         max: usize,
     },
     /// It could not be made durable.
-    #[error("the node could not be saved in the data directory: look at this node's log")]
+    #[error("the node could not be saved in the data directory: see this node's log")]
     NotSaved,
     /// Node 0, or addresses that are none.
-    #[error("node {node}: a node has an id from 1 on and addresses of the form host:port")]
+    #[error("node {node} is invalid: ids start at 1, and addresses have the form host:port")]
     Invalid {
         /// The node.
         node: NodeId,
     },
     /// One of the addresses is another node's.
-    #[error("node {owner} has one of these addresses already: give node {node} addresses of its own")]
+    #[error("node {owner} already uses one of these addresses: give node {node} its own")]
     Taken {
         /// The node to be added.
         node: NodeId,
@@ -36,7 +36,7 @@ pub enum AddNodeError {
         owner: NodeId,
     },
     /// A node of this number was removed. Its numbers in the groups, and what others remember of it, are not a new node's.
-    #[error("node {node} was removed, and its number is not used again: take one that no node ever had")]
+    #[error("node {node} was removed, and ids cannot be reused: choose an id that no node has had")]
     Removed {
         /// The number.
         node: NodeId,
@@ -60,7 +60,8 @@ pub enum RemoveNodeError {
     },
     /// Not all programs of the cluster need to know what a removal is.
     #[error(
-        "the cluster is at level {level}, and nodes can be removed from level {LEVEL_WITH_REMOVALS} on: `logdrive cluster upgrade`"
+        "the cluster is at level {level}, but removing nodes needs level {LEVEL_WITH_REMOVALS}: run \
+         `logdrive cluster upgrade`"
     )]
     Level {
         /// Of the cluster.
@@ -79,13 +80,13 @@ pub enum RemoveNodeError {
         node: NodeId,
     },
     /// Too many nodes were removed.
-    #[error("{max} nodes were removed, and no more can be")]
+    #[error("the limit of {max} removed nodes has been reached")]
     TooMany {
         /// The limit.
         max: usize,
     },
     /// It could not be made durable.
-    #[error("the removal could not be saved in the data directory: look at this node's log")]
+    #[error("the removal could not be saved in the data directory: see this node's log")]
     NotSaved,
     /// The engine is stopping.
     #[error("the engine is stopping")]
@@ -118,10 +119,10 @@ impl fmt::Display for BlockingNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let BlockingNode { node, is_old } = self;
         match is_old {
-            true => write!(f, "node {node} runs an older program: install this one there and start it again"),
+            true => write!(f, "node {node} runs an older version: install this version there and restart it"),
             false => write!(
                 f,
-                "node {node} is not connected: start it with this program, or leave it out if it is gone for good"
+                "node {node} is not connected: start it with this version, or leave it out if it is gone for good"
             ),
         }
     }
@@ -144,7 +145,7 @@ pub enum UpgradeError {
         node: NodeId,
     },
     /// It could not be made durable.
-    #[error("the level could not be saved in the data directory: look at this node's log")]
+    #[error("the level could not be saved in the data directory: see this node's log")]
     NotSaved,
     /// The engine is stopping.
     #[error("the engine is stopping")]

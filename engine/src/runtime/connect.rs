@@ -141,7 +141,7 @@ pub(crate) async fn serve_link<M: StateMachine>(
     task.base.node.known_nodes.connected(peer.node, false);
     if let LinkEnd::InvalidMessage(error) = &end {
         count(&task.base.node.counters.frames_refused);
-        tracing::warn!(peer = peer.node.0, peer_core = hello.core.0, %error, "a peer sent garbage; the connection is closed");
+        tracing::warn!(peer = peer.node.0, peer_core = hello.core.0, %error, "a peer sent invalid data; closing the connection");
     } else {
         tracing::info!(core = task.base.id.0, peer = peer.node.0, peer_core = hello.core.0, reason = %end, "disconnected");
     }
@@ -208,7 +208,7 @@ pub(crate) fn note_failure(
         _ => false,
     };
     let Some(peer) = peer.filter(|_| refusal) else {
-        return tracing::debug!(%from, %error, "no connection");
+        return tracing::debug!(%from, %error, "connection failed");
     };
     // Dials and visits are refused in different words. The status keeps one reason, and the log gets it once.
     if !(is_announcement && peer.is_refused()) && peer.refuse(&error.to_string()) {

@@ -381,7 +381,7 @@ impl<M: StateMachine> CoreTask<M> {
     }
 
     fn fail(&self, fatal: &crate::core::Fatal) {
-        tracing::error!(core = self.base.id.0, %fatal, "the core cannot go on");
+        tracing::error!(core = self.base.id.0, %fatal, "the core cannot continue");
         let node = &self.base.node;
         node.set_fatal(fatal);
         (node.settings.hooks.on_fatal)(fatal);

@@ -142,7 +142,7 @@ impl Engine {
                 }
                 tracing::warn!(
                     core,
-                    "the core does not answer yet: it has much to apply, or the machine is too busy"
+                    "the core is not responding yet: it has many entries to apply, or the machine is overloaded"
                 );
             }
         }
@@ -409,7 +409,8 @@ fn check_memlock(settings: &NodeSettings) -> Result<(), StartError> {
         tracing::warn!(
             limit,
             needed,
-            "the limit on locked memory is low: buffers are not registered, I/O costs more CPU; raise it with `ulimit -l`"
+            "the limit on locked memory is too low to register buffers, so I/O costs more CPU; raise it \
+             with `ulimit -l`"
         );
     }
     Ok(())

@@ -29,17 +29,17 @@ pub(crate) enum HandshakeFailed {
     Io(#[from] io::Error),
     #[error("{0}")]
     InvalidMessage(#[from] HandshakeError),
-    #[error("an unexpected message")]
+    #[error("unexpected message")]
     Unexpected,
     #[error("{0}")]
     NotSaved(#[from] NotSaved),
     #[error("{0}")]
     NotLearned(#[from] LearnError),
-    #[error("no answer in time")]
+    #[error("the handshake timed out")]
     TimedOut,
-    #[error("we refuse: {0}")]
+    #[error("refused by this node: {0}")]
     Refused(Reject),
-    #[error("the other side refuses: {0}")]
+    #[error("refused by the peer: {0}")]
     RefusedByPeer(Reject),
 }
 

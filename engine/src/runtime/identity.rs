@@ -112,8 +112,8 @@ fn core_dirs(settings: &NodeSettings, identity: &Identity) -> Result<Vec<Disks<P
     let dirs: Vec<Disks<PathBuf>> = (0..settings.cores).map(of_core).collect();
     for Disks { log, snapshots } in &dirs {
         if !log.is_dir() && identity.boot > 1 {
-            let gone = "this log is gone. Give the node back its data, or bring it back as a new member with a new id \
-                        (if only its first start was interrupted: remove the whole data directory)";
+            let gone = "this log is missing. Restore the node's data, or rejoin as a new member with a new id. If \
+             the node's first start was interrupted, remove the whole data directory";
             return Err(failed(log, io::Error::new(io::ErrorKind::NotFound, gone)));
         }
         for dir in [log, snapshots].into_iter().filter(|dir| !dir.is_dir()) {
@@ -189,7 +189,7 @@ impl DirectoryWriter {
             Some(names) => Ok(names?),
             None => Err(StartError::Executor {
                 core: 0,
-                error: io::Error::other("the keeper of the directory ended"),
+                error: io::Error::other("the directory writer thread exited"),
             }),
         }
     }
@@ -240,7 +240,7 @@ fn run_writer(
             match directory.save_peers(&memory) {
                 Ok(()) => peers.urgent_saved.store(urgent, Ordering::Release),
                 Err(error) => {
-                    tracing::error!(%error, "what is known of the peers could not be saved");
+                    tracing::error!(%error, "cannot save the peers file");
                     saved = false;
                 }
             }
@@ -261,8 +261,9 @@ fn run_writer(
             Ok(WriterRequest::Learn(by, gossip, reply)) => {
                 let learned = learn(&mut directory, by, &gossip);
                 known.refresh(&directory);
-                let saved =
-                    learned.inspect_err(|error| tracing::error!(%error, "news of peers could not be saved"));
+                let saved = learned.inspect_err(
+                    |error| tracing::error!(%error, "cannot save the cluster's level or node list"),
+                );
                 reply.send(saved.is_ok());
             }
             Err(RecvTimeoutError::Timeout) => {}
@@ -280,7 +281,7 @@ fn add_node(directory: &mut NodeDirectory<RingDisk>, node: PeerAddress) -> Resul
         return Err(AddNodeError::TooMany { max: ADDED_MAX });
     }
     directory.save_nodes(&saved_nodes).map_err(|error| {
-        tracing::error!(%error, "a node that was added could not be saved");
+        tracing::error!(%error, "cannot save the added node");
         AddNodeError::NotSaved
     })
 }
@@ -291,7 +292,7 @@ fn remove_node(directory: &mut NodeDirectory<RingDisk>, node: NodeId) -> Result<
         return Err(RemoveNodeError::TooMany { max: REMOVED_MAX });
     }
     directory.save_nodes(&saved_nodes).map_err(|error| {
-        tracing::error!(%error, "the removal of a node could not be saved");
+        tracing::error!(%error, "cannot save the removal of a node");
         RemoveNodeError::NotSaved
     })
 }
@@ -356,18 +357,19 @@ pub(crate) struct NodeIdentity {
 
 /// What is known of the peers could not be made durable: nobody can be accepted.
 #[derive(Debug, thiserror::Error)]
-#[error("what is known of the peers could not be saved")]
+#[error("cannot save the peers file")]
 pub(crate) struct NotSaved;
 
 /// Why the word of a peer was not taken.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LearnError {
     /// The disk failed.
-    #[error("news of the cluster could not be saved")]
+    #[error("cannot save the cluster's level or node list")]
     NotSaved,
     /// A later program raised the level.
     #[error(
-        "the cluster is at level {level}, this program knows levels up to {LEVEL_MAX}: start the program that the other nodes run"
+        "the cluster is at level {level}, but this build supports levels up to {LEVEL_MAX}: run the same \
+         version as the other nodes"
     )]
     LaterLevel { level: u16 },
 }

@@ -68,13 +68,13 @@ async fn write_link<M: StateMachine>(task: &CoreTask<M>, link: &Link) -> LinkEnd
 pub(crate) enum LinkEnd {
     #[error("the peer closed the connection")]
     Closed,
-    #[error("the connection is plain, and TLS is required now")]
+    #[error("the connection is unencrypted, and TLS is now required")]
     TlsRequired,
     #[error("the connection failed: {0}")]
     Io(#[from] io::Error),
-    #[error("nothing was heard for {} ms", silence.as_millis())]
+    #[error("nothing received for {} ms", silence.as_millis())]
     Silent { silence: Duration },
-    #[error("the peer sent garbage: {0}")]
+    #[error("the peer sent invalid data: {0}")]
     InvalidMessage(#[from] InvalidMessage),
     #[error("{0}")]
     NotLearned(#[from] LearnError),

@@ -16,12 +16,13 @@ use crate::node::NodeError;
 #[non_exhaustive]
 pub enum StartError {
     /// The settings contradict themselves.
-    #[error("the settings are not usable: {0}")]
+    #[error("invalid settings: {0}")]
     Settings(#[from] SettingsError),
     /// The limit on locked memory is too low for the executors.
     #[error(
-        "the limit on locked memory (RLIMIT_MEMLOCK) is {limit} bytes, this node needs {needed}: raise it with \
-         `ulimit -l {}`, or LimitMEMLOCK= in the systemd unit, or --ulimit memlock= in a container", needed.div_ceil(1024)
+        "the limit on locked memory (RLIMIT_MEMLOCK) is {limit} bytes, but this node needs {needed}: \
+         raise it with `ulimit -l {}`, LimitMEMLOCK= in the systemd unit, or --ulimit memlock= in a \
+         container", needed.div_ceil(1024)
     )]
     Memlock {
         /// The soft limit.
@@ -65,7 +66,7 @@ pub enum StartError {
         error: RingError,
     },
     /// The log of a core, or its snapshots, did not open.
-    #[error("{} of core {core} in {} did not open: {error}", match error {
+    #[error("cannot open {} of core {core} in {}: {error}", match error {
         OpenError::Snapshots(_) => "the snapshots",
         _ => "the log",
     }, dir.display())]
@@ -122,7 +123,7 @@ pub enum SettingsError {
         node: NodeId,
     },
     /// More nodes than a group can have voters.
-    #[error("{nodes} nodes are more than the {max} voters that a group may have")]
+    #[error("{nodes} nodes are listed, but a group can have at most {max} voters")]
     TooManyNodes {
         /// Nodes listed.
         nodes: usize,
@@ -133,7 +134,7 @@ pub enum SettingsError {
     #[error("a node needs at least one core")]
     NoCores,
     /// No groups, or more than the engine can number.
-    #[error("{groups} groups: a cluster has between 1 and {max}")]
+    #[error("the number of groups must be between 1 and {max}, not {groups}")]
     Groups {
         /// As set.
         groups: u64,
@@ -144,7 +145,7 @@ pub enum SettingsError {
     #[error(transparent)]
     Limit(#[from] LimitError),
     /// Pinning to CPUs that do not exist.
-    #[error("{cores} cores pinned from CPU {first} on do not fit on the {cpus} CPUs of this machine")]
+    #[error("cannot pin {cores} cores starting at CPU {first}: this machine has {cpus} CPUs")]
     Pinning {
         /// First CPU.
         first: usize,

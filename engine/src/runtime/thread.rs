@@ -59,7 +59,7 @@ pub(crate) fn run<M: StateMachine>(start: CoreStart, machine: impl Fn(CoreId) ->
     if let Err(payload) = result {
         let why = message_of(payload.as_ref());
         print_before_exit(&format!(
-            "logdrive: core {core} panicked: {why}. The process ends; restart is recovery"
+            "logdrive: core {core} panicked: {why}. Aborting; restart the node to recover"
         ));
         std::process::abort();
     }
@@ -257,14 +257,14 @@ async fn completions<M: StateMachine>(task: Rc<CoreTask<M>>, lifecycle: Rc<Lifec
     let event = match fd::EventFd::duplicate(event_fd) {
         Ok(event) => event,
         Err(error) => {
-            tracing::error!(%error, of_snapshots, "a disk's eventfd cannot be awaited");
+            tracing::error!(%error, of_snapshots, "cannot wait on a disk's eventfd");
             lifecycle.end(StopRequest::Abandon);
             return;
         }
     };
     loop {
         if let Err(error) = event.readable().await {
-            tracing::error!(%error, of_snapshots, "a disk's eventfd cannot be read");
+            tracing::error!(%error, of_snapshots, "cannot read a disk's eventfd");
             lifecycle.end(StopRequest::Abandon);
             return;
         }
@@ -408,7 +408,7 @@ async fn stop_services<M: StateMachine>(
     };
     let too_long = async {
         glommio::timer::sleep(task.base.node.settings.runtime.services_stop_max).await;
-        tracing::warn!(core = task.base.id.0, "services did not return in time; they are cancelled");
+        tracing::warn!(core = task.base.id.0, "services did not stop in time; cancelling them");
     };
     futures_lite::future::or(ended, too_long).await;
     reply.send(());

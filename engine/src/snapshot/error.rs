@@ -30,10 +30,10 @@ pub enum DamageKind {
         found: u64,
     },
     /// The file does not begin as a snapshot does.
-    #[error("this is not the header of a snapshot")]
+    #[error("not a snapshot header")]
     Magic,
     /// Of another version of the format. The file may be good.
-    #[error("format version {found}, this software reads version {}", super::format::VERSION)]
+    #[error("format version {found}, but this build reads version {}", super::format::VERSION)]
     Version {
         /// The file's.
         found: u32,
@@ -47,13 +47,13 @@ pub enum DamageKind {
         found: u32,
     },
     /// Numbers that no writer writes.
-    #[error("the header contradicts itself or its limits: {field}")]
+    #[error("invalid header field: {field}")]
     Header {
         /// Where.
         field: &'static str,
     },
     /// The name is that of another snapshot.
-    #[error("the header is that of another snapshot than the name says")]
+    #[error("the header does not match the file name")]
     Name,
     /// A chunk is not the one that was written.
     #[error("chunk {chunk} is damaged (expected crc {expected:#010x}, found {found:#010x})")]
@@ -66,7 +66,7 @@ pub enum DamageKind {
         found: u32,
     },
     /// A good chunk, of another snapshot.
-    #[error("chunk {chunk} belongs to snapshot {found:016x} and not to {expected:016x}")]
+    #[error("chunk {chunk} belongs to snapshot {found:016x}, not {expected:016x}")]
     ChunkOfOther {
         /// Which place.
         chunk: u64,
@@ -76,7 +76,7 @@ pub enum DamageKind {
         found: u64,
     },
     /// A good chunk of this snapshot, in another one's place.
-    #[error("in the place of chunk {chunk} is chunk {found}, which belongs at offset {offset}")]
+    #[error("expected chunk {chunk} but found chunk {found}, which belongs at offset {offset}")]
     ChunkPlace {
         /// Which place.
         chunk: u64,
@@ -96,7 +96,9 @@ pub enum DamageKind {
         found: u64,
     },
     /// All chunks are good by themselves, and not as a whole.
-    #[error("the whole is damaged (expected crc {expected:#010x} over the {what}, found {found:#010x})")]
+    #[error(
+        "the overall checksum does not match (expected crc {expected:#010x} over the {what}, found {found:#010x})"
+    )]
     Total {
         /// Chunks or content.
         what: &'static str,
@@ -106,22 +108,22 @@ pub enum DamageKind {
         found: u32,
     },
     /// A compressed block is none.
-    #[error("in chunk {chunk} is a compressed block that cannot be read")]
+    #[error("chunk {chunk} has an invalid compressed block")]
     Block {
         /// Where the block ends, or should.
         chunk: u64,
     },
     /// The device cannot read it.
-    #[error("it cannot be read: {}", std::io::Error::from_raw_os_error(*errno))]
+    #[error("read failed: {}", std::io::Error::from_raw_os_error(*errno))]
     Unreadable {
         /// errno of the failure.
         errno: i32,
     },
     /// The bytes are those that were written, and are no configuration.
-    #[error("the configuration in the header is none: {0}")]
+    #[error("invalid configuration in the header: {0}")]
     Membership(InvalidMembership),
     /// The bytes are those that were written, and are no sessions.
-    #[error("the sessions are none: {0}")]
+    #[error("invalid session table: {0}")]
     Sessions(SessionFormatError),
     /// There is more or less content than the header says.
     #[error("the content has {found} bytes and should have {expected}")]
@@ -139,7 +141,7 @@ pub enum DamageKind {
 pub enum SnapshotOpenError {
     /// An operation failed.
     #[error(
-        "the snapshots in {root} cannot be opened: {source}; check the device and the permissions, then start again"
+        "the snapshots in {root} cannot be opened: {source}; check the device and the permissions, then restart"
     )]
     Disk {
         /// The directory.
@@ -162,8 +164,8 @@ pub enum SnapshotOpenError {
 /// A group has snapshots and none of them is good.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "group {} has no good snapshot in life {life}: {}; if its log does not begin at 1 it must get one from its leader. \
-     `logdrive snapshot verify` lists all damage",
+    "group {} has no valid snapshot in generation {life}: {}; unless its log starts at index 1, it needs \
+     one from its leader. `logdrive snapshot verify` lists all damage",
     group.0,
     damages.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 )]
@@ -181,7 +183,9 @@ pub struct NoGoodSnapshot {
 #[non_exhaustive]
 pub enum BeginError {
     /// As many as may be are under way.
-    #[error("{under_way} {what} are under way, which is the limit ({setting}): try again when one has ended")]
+    #[error(
+        "{under_way} {what} are in progress, which is the limit ({setting}): try again when one has finished"
+    )]
     TooMany {
         /// Of what.
         what: &'static str,
@@ -192,8 +196,8 @@ pub enum BeginError {
     },
     /// The file system is too full.
     #[error(
-        "{root} has {free} bytes free, the snapshot needs {needed} and {reserve} are kept in reserve: make room, or lower \
-         the number of snapshots kept"
+        "{root} has {free} bytes free, but the snapshot needs {needed} and {reserve} are reserved: free \
+         some space, or keep fewer snapshots"
     )]
     NoSpace {
         /// The directory.
@@ -206,9 +210,7 @@ pub enum BeginError {
         reserve: u64,
     },
     /// No start would accept the file.
-    #[error(
-        "the configuration of entry {membership} does not belong to a state that ends with entry {index}"
-    )]
+    #[error("the configuration at index {membership} is newer than the state, which ends at index {index}")]
     Future {
         /// The configuration's entry.
         membership: LogIndex,
@@ -224,7 +226,7 @@ pub enum BeginError {
         max: u64,
     },
     /// More sessions than a table can have.
-    #[error("sessions of {bytes} bytes: no table has more than {max}")]
+    #[error("a session table of {bytes} bytes is over the limit of {max}")]
     Sessions {
         /// Their bytes.
         bytes: u64,
@@ -232,13 +234,13 @@ pub enum BeginError {
         max: u64,
     },
     /// What the peer sent is not the header of a snapshot.
-    #[error("the header that was received cannot be used: {0}")]
+    #[error("the received header is invalid: {0}")]
     Header(DamageKind),
     /// This snapshot is here and complete.
-    #[error("snapshot {:016x} is here already", .0.0)]
+    #[error("snapshot {:016x} already exists", .0.0)]
     Here(SnapshotId),
     /// There is no such snapshot, or it is damaged.
-    #[error("snapshot {:016x} is not among those that can be read", .0.0)]
+    #[error("snapshot {:016x} is missing or damaged", .0.0)]
     Gone(SnapshotId),
 }
 
@@ -248,13 +250,13 @@ pub enum BeginError {
 pub enum WriteFailure {
     /// An operation failed. What was written is given up: a failed write or sync is never tried again.
     #[error(
-        "writing a snapshot failed: {0}; its file is removed, older snapshots and the log are as they were"
+        "writing a snapshot failed: {0}; its file is removed; older snapshots and the log are unaffected"
     )]
     Disk(DiskError),
     /// A write came out shorter than it was asked.
     #[error(
-        "writing a snapshot failed: of {asked} bytes at {offset} of {file} only {written} were written; its file is removed. Is \
-         the disk full?"
+        "writing a snapshot failed: wrote only {written} of {asked} bytes at offset {offset} of {file}; \
+         the file is removed. Is the disk full?"
     )]
     Short {
         /// Which file.
@@ -268,8 +270,8 @@ pub enum WriteFailure {
     },
     /// The file system ran full.
     #[error(
-        "writing snapshot {file} stopped at {offset}: {free} bytes are free and {reserve} are kept in reserve; its file is \
-         removed. Make room, or lower the number of snapshots kept"
+        "writing snapshot {file} stopped at offset {offset}: {free} bytes are free and {reserve} are \
+         reserved; the file is removed. Free some space, or keep fewer snapshots"
     )]
     NoSpace {
         /// Which file.
@@ -283,11 +285,12 @@ pub enum WriteFailure {
     },
     /// What was received is not what its header says.
     #[error(
-        "a received snapshot is not used: {0}; its file is removed. Fetch it again, from another member if there is one"
+        "a received snapshot is damaged: {0}; its file is removed. Fetch it again, from another member if \
+         possible"
     )]
     Damaged(Damage),
     /// The owner gave it up.
-    #[error("writing the snapshot was given up")]
+    #[error("the snapshot write was aborted")]
     Aborted,
 }
 
@@ -307,7 +310,7 @@ impl WriteFailure {
 #[non_exhaustive]
 pub enum ReceiveError {
     /// The reception is over, or never was.
-    #[error("nothing is being received under this number")]
+    #[error("no snapshot is being received with this id")]
     Unknown,
     /// The chunk is of another snapshot.
     #[error("a chunk of snapshot {:016x} does not belong to snapshot {:016x}", found.0, expected.0)]
@@ -326,7 +329,7 @@ pub enum ReceiveError {
         chunks: u64,
     },
     /// The bytes are not those of the chunk.
-    #[error("the chunk that was received is not used: {0}")]
+    #[error("the received chunk is invalid: {0}")]
     Damaged(DamageKind),
 }
 
@@ -335,17 +338,17 @@ pub enum ReceiveError {
 #[non_exhaustive]
 pub enum ReadFailure {
     /// An operation failed.
-    #[error("reading a snapshot failed: {0}; the file is not used until the next start")]
+    #[error("reading a snapshot failed: {0}; the file is ignored until the next start")]
     Disk(DiskError),
     /// The file is not what was written.
     #[error(
-        "{0}; the file is not used: an older one with the log behind it takes its place, or one from the leader. `logdrive \
-         snapshot verify` lists all damage"
+        "{0}; the file is ignored, and the group uses an older snapshot plus the log, or one from the \
+         leader. `logdrive snapshot verify` lists all damage"
     )]
     Damaged(Damage),
 }
 
 /// There is nothing under way under this number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("nothing of snapshots is under way under number {0}")]
+#[error("no snapshot operation with id {0} is in progress")]
 pub struct UnknownId(pub u64);

@@ -165,7 +165,7 @@ impl SnapshotHeader {
         let wrong = |field| DamageKind::Header { field };
         let membership_bytes = membership_bytes as usize;
         if membership_bytes > MEMBERSHIP_MAX {
-            return Err(wrong("bytes of the configuration"));
+            return Err(wrong("configuration length"));
         }
         let header = SnapshotHeader {
             id: SnapshotId(id),
@@ -190,7 +190,7 @@ impl SnapshotHeader {
         header.check(file_bytes)?;
         // Zeros where nothing is: there is one way to write a header.
         if header.encode() != bytes {
-            return Err(wrong("bytes that should be zero"));
+            return Err(wrong("reserved bytes"));
         }
         Ok(header)
     }
@@ -198,22 +198,22 @@ impl SnapshotHeader {
     fn check(&self, file_bytes: u64) -> Result<(), DamageKind> {
         let wrong = |field| DamageKind::Header { field };
         if !is_chunk_bytes(self.chunk_bytes) {
-            return Err(wrong("bytes of a chunk"));
+            return Err(wrong("chunk size"));
         }
         if self.content_bytes > BYTES_MAX || self.stored_bytes > BYTES_MAX {
-            return Err(wrong("bytes of the content"));
+            return Err(wrong("content length"));
         }
         if self.sessions_bytes > self.content_bytes.min(SESSIONS_MAX) {
-            return Err(wrong("bytes of the sessions"));
+            return Err(wrong("session table length"));
         }
         if self.compression == Compression::Off && self.stored_bytes != self.content_bytes {
-            return Err(wrong("stored bytes"));
+            return Err(wrong("stored length"));
         }
         if self.membership_index > self.index {
-            return Err(wrong("index of the configuration"));
+            return Err(wrong("configuration index"));
         }
         if file_bytes != self.file_bytes() {
-            return Err(wrong("bytes of the file"));
+            return Err(wrong("file length"));
         }
         Ok(())
     }

@@ -59,7 +59,7 @@ impl<D: Disk> Io<D> {
     /// What the operation that ended was for.
     pub(super) fn ended(&mut self, completion: &Completion) -> Purpose {
         let what = self.under_way.remove(&completion.token.0);
-        what.expect("a disk completes each operation once, and no other")
+        what.expect("a disk completes only submitted operations, once each")
     }
 
     pub(super) fn is_idle(&self) -> bool {

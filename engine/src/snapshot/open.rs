@@ -25,7 +25,7 @@ pub(super) fn scan<D: Disk>(disk: &mut D, partials_max: u32) -> Result<Scanned, 
     let names = match listed {
         Some(Ok(Done::Listed(names))) => names,
         Some(Err(error)) => return Err(fail(error)),
-        other => unreachable!("a listing ended with {other:?}"),
+        other => unreachable!("unexpected result of a directory listing: {other:?}"),
     };
     let (mut keys, mut part_keys) = (Vec::new(), Vec::new());
     for (name, bytes) in names {
@@ -91,7 +91,7 @@ fn read_headers<D: Disk>(
                 let header = Err(ReadFailure::Disk(error));
                 files.insert(*key, Entry { bytes: *bytes, header, on_trial: false });
             }
-            Ok(other) => unreachable!("an open ended with {other:?}"),
+            Ok(other) => unreachable!("unexpected result of an open: {other:?}"),
         }
     }
     let reads = open.iter().map(|(_, _, file)| {
@@ -118,7 +118,7 @@ fn header_of(
     let (len, buffer) = match (result, buffer) {
         (Ok(Done::Transferred(len)), Some(buffer)) => (*len as usize, buffer),
         (Err(error), _) => return Err(ReadFailure::Disk(error.clone())),
-        other => unreachable!("a read ended with {other:?}"),
+        other => unreachable!("unexpected result of a read: {other:?}"),
     };
     let checked = SnapshotHeader::decode(&buffer.as_slice()[..len]).and_then(|header| {
         let expected = header.file_bytes();

@@ -221,7 +221,7 @@ impl Output {
                     WriteFailure::Damaged(Damage { file, offset, kind })
                 })
             }
-            other => unreachable!("a read ended with {other:?}"),
+            other => unreachable!("unexpected result of a read: {other:?}"),
         };
         if let Some(buffer) = completion.buffer {
             io.disk.recycle(buffer);
@@ -311,7 +311,7 @@ impl Output {
     /// Reads the next chunk that an earlier process may have received.
     fn resume_next<D: Disk>(&mut self, io: &mut Io<D>) {
         let (Source::Remote(reception), Some(file)) = (&mut self.source, self.file) else {
-            unreachable!("only what is received is gone on with, and its file is open")
+            unreachable!("only a reception can be resumed, and its file is open")
         };
         reception.resumes &= !reception.is_complete();
         if !reception.resumes {

@@ -169,7 +169,7 @@ impl<D: Disk> SnapshotStore<D> {
                     self.fail_read(read, (0, DamageKind::Length { expected, found: len }));
                 }
             }
-            Ok(other) => unreachable!("an open ended with {other:?}"),
+            Ok(other) => unreachable!("unexpected result of an open: {other:?}"),
             Err(error) => self.give_up_read(read, ReadFailure::Disk(error)),
         }
         self.maybe_forget_read(read);
@@ -186,7 +186,7 @@ impl<D: Disk> SnapshotStore<D> {
                 self.give_up_read(read, ReadFailure::Disk(error));
                 return self.maybe_forget_read(read);
             }
-            other => unreachable!("a read ended with {other:?}"),
+            other => unreachable!("unexpected result of a read: {other:?}"),
         };
         self.stats.read_bytes += u64::from(len);
         if reading.ending {

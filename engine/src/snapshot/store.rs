@@ -232,10 +232,7 @@ impl<D: Disk> SnapshotStore<D> {
             }
             self.io.disk.wait(&mut completions);
             if completions.is_empty() {
-                tracing::warn!(
-                    root = self.io.disk.root(),
-                    "the disk of the snapshots does not answer any more"
-                );
+                tracing::warn!(root = self.io.disk.root(), "the snapshot disk stopped responding");
                 return self.io.disk;
             }
             for completion in completions.drain(..) {
@@ -261,7 +258,7 @@ impl<D: Disk> SnapshotStore<D> {
             Purpose::Chunk { read, number } => self.on_chunk_read(read, number, completion),
             Purpose::Removal { name } => {
                 if let Err(error) = completion.result {
-                    tracing::warn!(name, %error, "an old snapshot was not removed; it is tried again at the next start");
+                    tracing::warn!(name, %error, "cannot remove an old snapshot; will retry at the next start");
                 }
                 self.io.submit(Purpose::Removed, Op::SyncDir);
             }

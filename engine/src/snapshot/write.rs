@@ -18,7 +18,10 @@ impl<D: Disk> SnapshotStore<D> {
     /// # Errors
     /// [`BeginError`]; nothing was begun.
     pub fn begin_write(&mut self, meta: SnapshotMeta, state_bytes: u64) -> Result<WriteId, BeginError> {
-        debug_assert!(meta.membership_index <= meta.index, "a state knows no configuration of its future");
+        debug_assert!(
+            meta.membership_index <= meta.index,
+            "the configuration cannot be newer than the state"
+        );
         if meta.membership_index > meta.index {
             return Err(BeginError::Future { membership: meta.membership_index, index: meta.index });
         }

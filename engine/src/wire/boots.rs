@@ -32,7 +32,7 @@ impl BootName {
 impl fmt::Display for BootName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
-            BootName::NONE => f.write_str("without a name"),
+            BootName::NONE => f.write_str("unnamed"),
             BootName(name) => write!(f, "{name:016x}"),
         }
     }

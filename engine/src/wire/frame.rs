@@ -396,7 +396,7 @@ impl FrameBuilder {
         let frame = std::mem::take(&mut self.frame);
         let written =
             rkyv::api::low::to_bytes_in_with_alloc::<_, _, Failure>(&self.body, frame, SubAllocator::empty());
-        self.frame = written.expect("records have no parts of their own, so no scratch space is asked for");
+        self.frame = written.expect("flat records need no scratch space");
         assert!(self.frame.len() <= FRAME_BYTES_MAX, "a frame of {} bytes was built", self.frame.len());
         self.write_header(receiver_boot, version, archive_offset as u32);
         if out.is_empty() {

@@ -457,7 +457,7 @@ fn entry_counts_that_do_not_fit_are_refused() {
     bytes[at + 8] = 2;
     reseal(&mut bytes);
     let error = FrameView::parse(&bytes, VERSION_MAX).unwrap_err();
-    assert_eq!(error, FrameError::Malformed { what: "appends and entries do not fit each other" });
+    assert_eq!(error, FrameError::Malformed { what: "the entry count does not match the appends" });
 }
 
 #[test]
@@ -470,7 +470,7 @@ fn numbers_that_could_overflow_are_refused() {
     let mut bytes = Vec::new();
     builder.finish(1, VERSION_MAX, &mut bytes);
     let error = FrameView::parse(&bytes, VERSION_MAX).unwrap_err();
-    assert_eq!(error, FrameError::Malformed { what: "a term, index or round beyond all bounds" });
+    assert_eq!(error, FrameError::Malformed { what: "term, index or round out of range" });
 }
 
 #[test]
@@ -541,12 +541,12 @@ fn part_with(offset: u32, bytes: u32) -> FrameError {
 
 #[test]
 fn parts_of_chunks_that_do_not_fit_are_refused() {
-    let beyond = FrameError::Malformed { what: "a part of a chunk beyond all bounds" };
+    let beyond = FrameError::Malformed { what: "snapshot part out of range" };
     assert_eq!(part_with(0, PART_BYTES_MAX + 1), beyond);
     assert_eq!(part_with(u32::MAX, 5), beyond);
-    let unfit = FrameError::Malformed { what: "snapshots and payload area do not fit each other" };
+    let unfit = FrameError::Malformed { what: "the snapshot data exceeds the payload area" };
     assert_eq!(part_with(0, 6), unfit);
-    let entries = FrameError::Malformed { what: "entries and payload area do not fit each other" };
+    let entries = FrameError::Malformed { what: "the entry lengths do not match the payload area" };
     assert_eq!(part_with(0, 4), entries);
 }
 

@@ -94,7 +94,7 @@ impl Introduction {
         seal_message(message, 0);
         debug_assert!(
             message.len() <= HANDSHAKE_HEADER_LEN + SMALL_BODY_MAX,
-            "earlier programs read no more"
+            "older builds refuse a longer Hello"
         );
     }
 
@@ -149,14 +149,14 @@ impl Gossip {
             (KIND_GOSSIP, _) => {
                 Err(HandshakeError::TooLong { len: len as u64, limit: GOSSIP_BYTES_MAX as u64 })
             }
-            _ => Err(malformed("an unknown kind of message between frames")),
+            _ => Err(malformed("unknown message kind between frames")),
         })
     }
 
     /// Reads a whole message, header included. Ignores what later versions append.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Gossip, HandshakeError> {
         let (_, body) = open_message(bytes)?;
-        gossip(&mut Reader::new(body)).ok_or(malformed("the news do not have their form"))
+        gossip(&mut Reader::new(body)).ok_or(malformed("invalid gossip message"))
     }
 }
 

@@ -117,7 +117,7 @@ pub struct Hello {
 #[non_exhaustive]
 pub enum HandshakeError {
     /// Not the start of a message.
-    #[error("bad magic {found:#010x}: not a logdrive node (is this a client's address?)")]
+    #[error("bad magic {found:#010x}: not a logdrive node (is this a client address?)")]
     Magic {
         /// What was there.
         found: u32,
@@ -152,7 +152,7 @@ pub(super) const fn malformed(what: &'static str) -> HandshakeError {
 
 /// A message of the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(clippy::large_enum_variant, reason = "there are few, and none is kept")]
+#[allow(clippy::large_enum_variant, reason = "handshake messages are few and short-lived")]
 pub enum Handshake {
     /// Who speaks.
     Hello(Hello),
@@ -165,7 +165,7 @@ pub enum Handshake {
 /// The length of a whole message, from its first [`HANDSHAKE_HEADER_LEN`] bytes.
 pub fn handshake_len(header: &[u8]) -> Result<usize, HandshakeError> {
     let mut reader = Reader::new(header);
-    let cut = malformed("the header is cut short");
+    let cut = malformed("truncated header");
     let found = reader.u32().ok_or(cut)?;
     if found != MAGIC {
         return Err(HandshakeError::Magic { found });
@@ -174,7 +174,7 @@ pub fn handshake_len(header: &[u8]) -> Result<usize, HandshakeError> {
     let limit = match reader.u16().ok_or(cut)? {
         KIND_HELLO | KIND_REJECT => SMALL_BODY_MAX,
         KIND_GROUPS => GROUPS_FIXED_LEN + HELLO_GROUPS_MAX * GROUP_LEN,
-        _ => return Err(malformed("an unknown kind of message")),
+        _ => return Err(malformed("unknown message kind")),
     };
     if reader.u16().ok_or(cut)? != 0 {
         return Err(malformed("reserved bytes are not zero"));
@@ -206,7 +206,7 @@ impl Handshake {
     /// Reads a whole message, header included.
     pub fn decode(bytes: &[u8]) -> Result<Handshake, HandshakeError> {
         if handshake_len(bytes)? != bytes.len() {
-            return Err(malformed("not the announced length"));
+            return Err(malformed("the length does not match the header"));
         }
         let (kind, body) = open_message(bytes)?;
         let mut body = Reader::new(body);
@@ -215,7 +215,7 @@ impl Handshake {
             KIND_GROUPS => groups(&mut body).map(Handshake::Groups),
             _ => reject(&mut body).map(Handshake::Reject),
         };
-        message.ok_or(malformed("the body does not have the form of its kind"))
+        message.ok_or(malformed("invalid body for this message kind"))
     }
 }
 
@@ -245,7 +245,7 @@ pub(super) fn seal_message(out: &mut [u8], start: usize) {
 
 /// The kind and the body of a whole message, once its checksum holds.
 pub(super) fn open_message(bytes: &[u8]) -> Result<(u16, &[u8]), HandshakeError> {
-    let cut = malformed("the header is cut short");
+    let cut = malformed("truncated header");
     let (header, body) = bytes.split_at_checked(HANDSHAKE_HEADER_LEN).ok_or(cut)?;
     let mut reader = Reader::new(&header[4..]);
     let expected = reader.u32().ok_or(cut)?;

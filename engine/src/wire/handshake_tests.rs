@@ -213,5 +213,5 @@ fn contradictory_tables_of_groups_are_refused() {
 #[test]
 fn a_client_that_calls_the_wrong_port_is_told_apart() {
     let error = handshake_len(b"*1\r\n$4\r\nPING\r\n  ").unwrap_err();
-    assert!(error.to_string().contains("client's address"), "{error}");
+    assert!(error.to_string().contains("client address"), "{error}");
 }

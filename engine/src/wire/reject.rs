@@ -11,7 +11,8 @@ use super::bytes::{Put, Reader};
 pub enum Reject {
     /// Two clusters.
     #[error(
-        "cluster {theirs} spoke to a node of cluster {ours}: correct the addresses of the peers in one of the two configurations"
+        "a node of cluster {theirs} connected to a node of cluster {ours}: correct the peer addresses in \
+         one of the two configurations"
     )]
     ForeignCluster {
         /// Of the one that refuses.
@@ -21,7 +22,8 @@ pub enum Reject {
     },
     /// Another node answers at this address.
     #[error(
-        "node {wanted} was called, but node {here} answers here: correct the address of node {wanted} in the caller's configuration, or with `logdrive node add`"
+        "expected node {wanted} at this address, but found node {here}: correct the address of node \
+         {wanted} in the caller's configuration, or with `logdrive node add`"
     )]
     WrongNode {
         /// The one that refuses.
@@ -37,24 +39,24 @@ pub enum Reject {
     },
     /// An operator removed the node.
     #[error(
-        "node {node} was removed from this cluster and is not let in any more: stop it. To use its machine again, start a new node there, \
-         with a number that no node had and an empty data directory (`logdrive node add`, then `logdrive serve --join`)"
+        "node {node} was removed from this cluster and can no longer connect: stop it. To reuse its \
+         machine, start a new node there with an unused id and an empty data directory \
+         (`logdrive node add`, then `logdrive serve --join`)"
     )]
     Removed {
         /// It.
         node: NodeId,
     },
     /// Two nodes under one id.
-    #[error(
-        "node {node} was called by a node that says it is node {node} as well: give one of them another id"
-    )]
+    #[error("two nodes claim to be node {node}: give one of them another id")]
     SameNode {
         /// The id.
         node: NodeId,
     },
     /// The core does not exist.
     #[error(
-        "core {core} was called, but this node has {cores}: the caller learns the number from the first answer"
+        "core {core} was requested, but this node has {cores} cores: the caller learns the count from the \
+         first reply"
     )]
     NoSuchCore {
         /// Asked for.
@@ -64,8 +66,8 @@ pub enum Reject {
     },
     /// No common version.
     #[error(
-        "versions {theirs_min} to {theirs_max} and {ours_min} to {ours_max} have none in common: install the newer node's program on the \
-         older one and start it with its data, which it opens"
+        "protocol versions {theirs_min} to {theirs_max} and {ours_min} to {ours_max} do not overlap: \
+         install the newer build on the older node and restart it with its existing data"
     )]
     VersionMismatch {
         /// Lowest of the one that refuses.
@@ -79,9 +81,9 @@ pub enum Reject {
     },
     /// The boot counter went back: an older copy of the data directory.
     #[error(
-        "node {node} is in boot {found}, but was met in boot {remembered}: its data directory is an older copy (a restored backup?), \
-         which may have lost votes and acknowledged entries. Give it back its newest directory, or replace it by a new member \
-         with a new id"
+        "node {node} is in boot {found}, but was already seen in boot {remembered}: its data directory is \
+         an older copy (a restored backup?) and may have lost votes and acknowledged entries. Restore its \
+         latest directory, or replace it with a new member with a new id"
     )]
     OlderBoot {
         /// Whose directory.
@@ -93,9 +95,9 @@ pub enum Reject {
     },
     /// A boot with the same number was met, and it was another one: an older copy of the data directory was started again.
     #[error(
-        "boot {boot} of node {node} was met as {remembered}, and now its history has {found} there: its data directory is an older copy \
-         (a restored backup?) that was started anew, which may have lost votes and acknowledged entries. Give it back its newest \
-         directory, or replace it by a new member with a new id"
+        "boot {boot} of node {node} was known as {remembered}, but is now {found}: its data directory is \
+         an older copy (a restored backup?) and may have lost votes and acknowledged entries. Restore its \
+         latest directory, or replace it with a new member with a new id"
     )]
     OtherBoot {
         /// Whose directory.
@@ -109,8 +111,9 @@ pub enum Reject {
     },
     /// Another data directory under a known identity: the old one was wiped.
     #[error(
-        "node {node} was known with data directory {remembered:#x} and now has {found:#x}: the old one was wiped or swapped, and with it \
-         votes and acknowledged entries. Give it back its old directory, or replace it by a new member with a new id"
+        "node {node} had data directory {remembered:#x} and now has {found:#x}: the old one was wiped or \
+         swapped, along with its votes and acknowledged entries. Restore the old directory, or replace \
+         the node with a new member with a new id"
     )]
     OtherIncarnation {
         /// Whose directory.
@@ -122,8 +125,9 @@ pub enum Reject {
     },
     /// The log ends before what it once reported as durable.
     #[error(
-        "the log of core {core} of node {node} came back with its end at {found}, but {acknowledged} was durable: it has lost acknowledged entries (a \
-         restored backup, or a disk that lies). Give it back its newest directory, or replace it by a new member with a new id"
+        "the log of core {core} of node {node} ended at {found} after a restart, but was durable up to \
+         {acknowledged}: it has lost acknowledged entries (a restored backup, or a disk that ignores \
+         flushes). Restore the node's latest directory, or replace it with a new member with a new id"
     )]
     LostData {
         /// Whose log.
@@ -137,7 +141,7 @@ pub enum Reject {
     },
     /// The table of groups contradicts itself or the `Hello` before it.
     #[error(
-        "the groups announced by node {node} are contradictory (group {group}): a fault of its software, report it"
+        "node {node} announced an inconsistent group table (group {group}): this is a bug, please report it"
     )]
     BadGroups {
         /// The sender.
@@ -146,7 +150,7 @@ pub enum Reject {
         group: u64,
     },
     /// The node is about to stop.
-    #[error("the node is stopping: try again when it runs")]
+    #[error("the node is stopping: try again after it restarts")]
     Stopping,
     /// A plain connection to a node that requires TLS.
     #[error(
@@ -163,7 +167,7 @@ pub enum Reject {
         node: NodeId,
     },
     /// A reason that a later version knows.
-    #[error("refused for reason {code}, which this version does not know: look at the other node's log")]
+    #[error("refused with reason code {code}, which this version does not know: see the other node's log")]
     Unknown {
         /// Its number.
         code: u16,

@@ -20,23 +20,23 @@ pub(super) fn check(body: &ArchivedBody, payload_bytes: u64) -> Result<(), &'sta
         let gap = m.entry_term_gap.to_native();
         elsewhere += usize::from(gap == TERM_ELSEWHERE);
         if gap != TERM_ELSEWHERE && u64::from(gap) > m.term.to_native() {
-            return Err("a term below zero");
+            return Err("negative entry term");
         }
     }
     numbers = body.entry_terms.iter().fold(numbers, |all, term| all | term.to_native());
     if count != body.entries.len() as u64 || elsewhere != body.entry_terms.len() {
-        return Err("appends and entries do not fit each other");
+        return Err("the entry count does not match the appends");
     }
     let mut bytes = 0_u64;
     for word in body.entries.iter() {
         let word = word.to_native();
         bytes += u64::from(word & LENGTH_MASK);
         if EntryKind::from_number((word >> KIND_SHIFT) as u8).is_none() {
-            return Err("an entry of an unknown kind");
+            return Err("unknown entry kind");
         }
     }
     if bytes != payload_bytes {
-        return Err("entries and payload area do not fit each other");
+        return Err("the entry lengths do not match the payload area");
     }
     numbers |= check_replies(body)?;
     for m in body.heartbeats.iter() {
@@ -55,18 +55,18 @@ pub(super) fn check(body: &ArchivedBody, payload_bytes: u64) -> Result<(), &'sta
     for m in body.term_reports.iter() {
         numbers |= m.term.to_native();
         if m.voters.to_native() > REPORT_VOTERS_MAX {
-            return Err("a report that names more voters than there can be");
+            return Err("too many voters in a term report");
         }
         voters += m.voters.to_native();
     }
     if voters != body.report_voters.len() as u64 {
-        return Err("reports and voters do not fit each other");
+        return Err("the voter count does not match the term reports");
     }
     if body.pulses.len() > 1 {
         return Err("more than one pulse");
     }
     if numbers >= NUMBER_LIMIT {
-        return Err("a term, index or round beyond all bounds");
+        return Err("term, index or round out of range");
     }
     Ok(())
 }
@@ -77,14 +77,14 @@ pub(super) fn check_snapshots(body: &ArchivedBody) -> Result<(u64, u64), &'stati
     for m in body.snapshot_offers.iter() {
         numbers |= m.term.to_native();
         if m.bytes.to_native() > OFFER_BYTES_MAX {
-            return Err("an offer with a header longer than headers are");
+            return Err("snapshot offer header too long");
         }
         offer_bytes += u64::from(m.bytes.to_native());
     }
     for m in body.snapshot_parts.iter() {
         numbers |= m.term.to_native() | m.number.to_native();
         if m.bytes.to_native() > PART_BYTES_MAX || m.offset.to_native() > OFFSET_MAX {
-            return Err("a part of a chunk beyond all bounds");
+            return Err("snapshot part out of range");
         }
         part_bytes += u64::from(m.bytes.to_native());
     }
@@ -94,11 +94,11 @@ pub(super) fn check_snapshots(body: &ArchivedBody) -> Result<(u64, u64), &'stati
         let is_known =
             SnapshotVerdict::from_number(verdict).is_some() || RelayWord::from_number(verdict).is_some();
         if !is_known || m.offset.to_native() > OFFSET_MAX {
-            return Err("an answer about a snapshot of an unknown form");
+            return Err("invalid snapshot answer");
         }
     }
     if numbers >= NUMBER_LIMIT {
-        return Err("a term or chunk of a snapshot beyond all bounds");
+        return Err("snapshot term or chunk number out of range");
     }
     Ok((offer_bytes, part_bytes))
 }
@@ -111,11 +111,11 @@ fn check_replies(body: &ArchivedBody) -> Result<u64, &'static str> {
         match m.outcome.to_native() {
             OUTCOME_MATCHED => {}
             OUTCOME_REJECTED | OUTCOME_FETCH => rejected += 1,
-            _ => return Err("an append reply of an unknown kind"),
+            _ => return Err("unknown append reply kind"),
         }
     }
     if rejected != body.hints.len() {
-        return Err("rejections and hints do not fit each other");
+        return Err("the hint count does not match the rejections");
     }
     Ok(body.hints.iter().fold(numbers, |all, hint| all | hint.index.to_native() | hint.term.to_native()))
 }
@@ -132,7 +132,7 @@ fn check_votes(body: &ArchivedBody) -> Result<u64, &'static str> {
         flags |= m.flags.to_native();
     }
     if flags > 3 {
-        return Err("a vote with unknown flags");
+        return Err("unknown vote flags");
     }
     Ok(numbers)
 }

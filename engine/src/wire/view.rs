@@ -30,7 +30,7 @@ fn field<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
 /// The length of the whole frame, from its first [`HEADER_LEN`] bytes.
 pub fn frame_len(header: &[u8], version: u16) -> Result<usize, FrameError> {
     if header.len() < HEADER_LEN {
-        return Err(FrameError::Malformed { what: "the header is cut short" });
+        return Err(FrameError::Malformed { what: "truncated header" });
     }
     let found = u32::from_le_bytes(field(header, 0));
     if found != MAGIC {
@@ -69,7 +69,7 @@ impl<'a> FrameView<'a> {
     /// the payload area. Whatever passes can be read without a further check.
     pub fn parse(bytes: &'a [u8], version: u16) -> Result<FrameView<'a>, FrameError> {
         if frame_len(bytes, version)? != bytes.len() {
-            return Err(FrameError::Malformed { what: "not the announced length" });
+            return Err(FrameError::Malformed { what: "the length does not match the header" });
         }
         let expected = u32::from_le_bytes(field(bytes, 4));
         let found = crc32c::crc32c(&bytes[8..]);
@@ -86,21 +86,22 @@ impl<'a> FrameView<'a> {
         }
         let (head, archive) = bytes.split_at(archive_offset);
         let body = rkyv::api::low::access::<ArchivedBody, Failure>(archive)
-            .map_err(|_| FrameError::Malformed { what: "the archive does not validate" })?;
+            .map_err(|_| FrameError::Malformed { what: "invalid archive" })?;
         let payloads = &head[HEADER_LEN..];
         let malformed = |what| FrameError::Malformed { what };
         let end = payloads.len().checked_sub(news_bytes);
-        let (payloads, news) = payloads.split_at(end.ok_or(malformed("news of replicas lie outside"))?);
+        let (payloads, news) =
+            payloads.split_at(end.ok_or(malformed("the replica updates exceed the payload area"))?);
         if !replicas::is_sound(news) {
-            return Err(malformed("news of replicas make no sense"));
+            return Err(malformed("invalid replica updates"));
         }
         let (offer_bytes, part_bytes) = check_snapshots(body).map_err(malformed)?;
         let entry_bytes = (payloads.len() as u64).checked_sub(offer_bytes + part_bytes);
-        let entry_bytes = entry_bytes.ok_or(malformed("snapshots and payload area do not fit each other"))?;
+        let entry_bytes = entry_bytes.ok_or(malformed("the snapshot data exceeds the payload area"))?;
         check(body, entry_bytes).map_err(malformed)?;
         let unknown_flags = if version < VERSION_WITH_NEWS { !7 } else { 0 };
         if body.pulses.iter().any(|pulse| pulse.flags.to_native() & unknown_flags != 0) {
-            return Err(malformed("a pulse of an unknown form"));
+            return Err(malformed("unknown pulse flags"));
         }
         // All are parts of a frame, so they fit an address.
         let (payloads, rest) = payloads.split_at(entry_bytes as usize);

@@ -107,7 +107,7 @@ fn files_that_are_cut_swapped_or_of_another_version_are_not_used() {
     let bytes = platter.read_file(&old).unwrap();
     swapped.overwrite(&name, 0, &bytes);
     let (_, opened) = SnapshotStore::open(swapped.open().unwrap(), settings()).unwrap();
-    assert!(opened.damaged[0].to_string().contains("another snapshot than the name"), "{:?}", opened.damaged);
+    assert!(opened.damaged[0].to_string().contains("does not match the file name"), "{:?}", opened.damaged);
     // A chunk of the older one in the newer one.
     let mixed = platter.copy(1);
     mixed.overwrite(&name, 4096, &bytes[4096..]);

@@ -142,7 +142,7 @@ fn a_whole_that_is_not_what_its_header_says_is_not_used() {
             to.give(write, id, number, chunk).unwrap();
         }
         let failure = to.wait(write).unwrap_err();
-        assert!(failure.to_string().contains("the whole is damaged"), "{failure}");
+        assert!(failure.to_string().contains("the overall checksum does not match"), "{failure}");
         assert_eq!(to.newest_index(1), Some(5));
         assert_eq!(to.store.disk().platter().list().len(), 1);
     }

@@ -98,7 +98,7 @@ fn a_node_that_lost_its_disk_is_refused_by_its_peers() {
     cluster.nodes[0].wait_ready();
     wait_for("the refusal in the logs", || {
         let said: String = cluster.nodes.iter().map(|node| node.stderr()).collect();
-        said.contains("refuses").then_some(())
+        said.contains("refused by the peer").then_some(())
     });
     let status = logdrive(&["status", "--addr", &cluster.nodes[1].clients]);
     assert_eq!(status.status.code(), Some(UNWELL), "{}", text(&status.stdout));
@@ -145,7 +145,7 @@ fn field_29_a_backup_that_was_put_back_is_refused_by_the_peers_of_its_node() {
     cluster.nodes[0].wait_ready();
     wait_for("the refusal in the logs", || {
         let said: String = cluster.nodes.iter().map(|node| node.stderr()).collect();
-        said.contains("boot 2 of node 1 was met as").then_some(())
+        said.contains("boot 2 of node 1 was known as").then_some(())
     });
     let status = logdrive(&["status", "--addr", &cluster.nodes[1].clients]);
     assert_eq!(status.status.code(), Some(UNWELL), "{}", text(&status.stdout));

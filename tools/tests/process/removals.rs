@@ -62,7 +62,7 @@ fn a_dead_node_is_replaced_and_then_forgotten_for_good() {
     await_well(&cluster);
     let (code, said) =
         say(&cluster, &["node", "add", "2", "--peers", "127.0.0.1:1", "--clients", "127.0.0.1:2"]);
-    assert!(code == REFUSED && said.contains("take one that no node ever had"), "{said}");
+    assert!(code == REFUSED && said.contains("ids cannot be reused"), "{said}");
     let (code, said) = say(&cluster, &["node", "remove", "9"]);
     assert!(code == REFUSED && said.contains("there is no node 9"), "{said}");
 }
@@ -76,7 +76,7 @@ fn what_is_no_new_node_is_refused_before_anything_is_changed() {
     let (peers, clients) = (cluster.nodes[1].peers.clone(), cluster.nodes[1].clients.clone());
     for (peers, clients) in [(peers.as_str(), "127.0.0.1:2"), ("127.0.0.1:1", clients.as_str())] {
         let (code, said) = add(&cluster, "6", peers, clients);
-        assert!(code == REFUSED && said.contains("node 2 has one of these addresses already"), "{said}");
+        assert!(code == REFUSED && said.contains("node 2 already uses one of these addresses"), "{said}");
     }
     for (node, peers) in [("0", "127.0.0.1:1"), ("6", "127.0.0.1"), ("6", "127.0.0.1:2")] {
         let (code, said) = add(&cluster, node, peers, "127.0.0.1:2");

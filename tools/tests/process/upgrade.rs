@@ -111,7 +111,7 @@ fn the_directories_of_the_released_program_are_opened_and_upgraded_with_every_ke
         "{held}"
     );
     let (code, said) = say(&cluster, &["cluster", "upgrade"]);
-    assert!(code == UNWELL && said.contains("node 3 is not connected: start it with this program"), "{said}");
+    assert!(code == UNWELL && said.contains("node 3 is not connected: start it with this version"), "{said}");
     let (code, said) = say(&cluster, &["cluster", "upgrade", "--without", "9"]);
     assert!(code == REFUSED && said.contains("there is no node 9"), "{said}");
     assert_eq!(levels(&cluster), (1, vec![1, 1]));

@@ -35,7 +35,7 @@ impl Table {
             save(&self.views, record.clone());
             record.set_born(self.epoch);
         }
-        let object = record.object_mut().expect("it has a kind");
+        let object = record.object_mut().expect("the key holds a collection");
         let packed = object.value.pack().bytes();
         self.copied += if self.is_long { packed as u64 } else { 0 };
         let (result, is_changed) = edit(&mut object.value)?;
