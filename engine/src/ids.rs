@@ -6,11 +6,11 @@ use logdrive_shard::NodeId;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CoreId(pub u16);
 
-/// A connection to a peer core, dense; reused for the same peer core.
+/// The dense id of a connection to a peer core. A reconnect to the same peer core reuses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LinkId(pub u16);
 
-/// A consumer of answers on a core (a client connection, another core, the bench's driver), dense.
+/// The dense id of a consumer of answers on a core, such as a client connection or another core.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PortId(pub u32);
 
@@ -18,14 +18,14 @@ pub struct PortId(pub u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Slot(pub u32);
 
-/// Another node of the cluster.
+/// The id and addresses of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerAddress {
     /// Its id.
     pub node: NodeId,
-    /// Where its cores are reached, `host:port`.
+    /// The `host:port` that other nodes connect to.
     pub peer: String,
-    /// Where its clients are sent, `host:port` (for redirects).
+    /// The `host:port` that clients are redirected to.
     pub client: String,
 }
 

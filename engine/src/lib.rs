@@ -1,39 +1,42 @@
-//! logdrive: a multi-Raft storage engine. Thousands of Raft groups per node, one thread per core, one shared group-commit log per
-//! core.
+//! A multi-Raft storage engine: thousands of Raft groups per node, one thread per core, and one shared
+//! group-commit log per core.
 //!
-//! # For a program that embeds it
+//! # Embedding the engine
 //!
-//! Bring a [`api::StateMachine`] (or take [`kv::KvMachine`]), fill in [`runtime::NodeSettings`], and call
+//! Implement [`api::StateMachine`] (or use [`kv::KvMachine`]), fill in [`runtime::NodeSettings`], and call
 //! [`runtime::Engine::start`]. Then, from any thread and under any async runtime:
 //!
-//! 1. [`runtime::Engine::group`] gives a handle to a group; [`runtime::Group::propose`] replicates a payload and answers with the
-//!    state machine's reply, [`runtime::Group::read`] asks the state machine under an [`api::ReadPolicy`].
-//! 2. A request that did not succeed says so with an [`api::Error`]; [`api::Error::retry`] says whether and where to try again.
-//!    Proposals are taken by the leader only: [`api::Retry::At`] names it.
-//! 3. [`runtime::Engine::shutdown`] hands leadership over, answers what is under way and closes the logs.
+//! 1. [`runtime::Engine::group`] returns a handle to a group. [`runtime::Group::propose`] replicates a
+//!    payload and returns the state machine's reply. [`runtime::Group::read`] queries the state machine under
+//!    an [`api::ReadPolicy`].
+//! 2. A failed request returns an [`api::Error`], and [`api::Error::retry`] says whether and where to retry.
+//!    Only the leader accepts proposals; [`api::Retry::At`] names it.
+//! 3. [`runtime::Engine::shutdown`] hands over leadership, answers pending requests and closes the logs.
 //!
-//! What has thousands of requests in flight runs on the cores themselves, as a [`runtime::Service`]: its
-//! [`runtime::CoreClient`] opens a [`runtime::Port`] that takes requests by token and hands answers back a turn at a time, without
-//! an allocation or a future per request.
+//! Code that keeps thousands of requests in flight should run on the cores themselves, as a
+//! [`runtime::Service`]. Its [`runtime::CoreClient`] opens a [`runtime::Port`], which accepts requests tagged
+//! with tokens and returns answers in batches, with no allocation or future per request.
 //!
 //! `examples/embed.rs` is a three-node cluster in one process in under a hundred lines.
 //!
 //! # Modules
 //!
-//! - [`api`]: outcomes, state machines, settings of a core: the words that all others share.
-//! - [`core`]: the loop of one core over all its groups, a deterministic state machine. No async, no clock, no socket.
-//! - [`wire`]: what cores of different nodes say to each other: the handshake and the frame.
-//! - [`node`]: a node's data directory: identity, placement of groups on cores, memory of peers, and the rules of who may connect.
-//! - [`mesh`]: requests between the cores of one node, deterministic as well.
-//! - [`runtime`]: executors, sockets, timers, wake-ups, start and stop; the embedding API.
+//! - [`api`]: errors, the state machine trait and core settings.
+//! - [`core`]: the deterministic loop that drives all groups of one core. It has no async, clock or socket.
+//! - [`wire`]: the protocol between nodes: handshake and frames.
+//! - [`snapshot`]: snapshot files.
+//! - [`node`]: the data directory (identity, group placement, known peers) and the rules for admitting peers.
+//! - [`mesh`]: requests between the cores of one node; also deterministic.
+//! - [`runtime`]: executors, sockets, timers, startup and shutdown; the embedding API.
 //! - [`kv`]: the key-value state machine.
 //!
-//! The consensus of one group is `logdrive-shard`, the log is `logdrive-wal`; they know nothing of each other.
+//! `logdrive-shard` implements consensus for one group and `logdrive-wal` implements the log. Neither depends
+//! on the other.
 //!
 //! # What is deliberately absent
 //!
-//! Clients' protocols (they are services: the Redis front door is one), routing of keys to groups, and any way to read or
-//! change a state machine around its log.
+//! Client protocols (they are services, like the Redis frontend), routing of keys to groups, and any way to
+//! read or change a state machine that bypasses its log.
 
 pub mod api;
 pub mod core;

@@ -1,18 +1,19 @@
-//! Panics of a state machine, which end neither the process nor the core, and all others, which must.
+//! Panic handling. A state machine's panic is contained; any other panic must end the process.
 
 use std::any::Any;
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Of the message of a panic so many bytes are kept.
+/// Panic messages are truncated to this length.
 const MESSAGE_BYTES_MAX: usize = 512;
 
 thread_local! {
-    /// Code of a state machine runs on this thread, and a panic is caught.
+    /// Set while this thread runs state machine code whose panics are caught.
     static IS_CONTAINED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Calls `f` and returns what it returned, or the message of its panic. Whatever `f` could change may be broken after a panic.
+/// Calls `f` and returns its result or its panic message. After a panic, anything `f` could modify may be
+/// inconsistent.
 pub(crate) fn contained<R>(f: impl FnOnce() -> R) -> Result<R, String> {
     let before = IS_CONTAINED.replace(true);
     let result = catch_unwind(AssertUnwindSafe(f));
@@ -20,7 +21,7 @@ pub(crate) fn contained<R>(f: impl FnOnce() -> R) -> Result<R, String> {
     result.map_err(|payload| message_of(payload.as_ref()).to_owned())
 }
 
-/// What a panic said, as far as it is kept.
+/// The panic message, truncated if necessary.
 pub(crate) fn message_of(payload: &(dyn Any + Send)) -> &str {
     let text = payload.downcast_ref::<&str>().copied();
     let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
@@ -28,9 +29,11 @@ pub(crate) fn message_of(payload: &(dyn Any + Send)) -> &str {
     &text[..text.floor_char_boundary(MESSAGE_BYTES_MAX)]
 }
 
-/// Makes every panic of this process end it at once, on whatever thread it comes, except for those of a state machine: they stop one group
-/// (see [`StateMachine::apply`](crate::api::StateMachine::apply)). For programs that are nothing but a node; built with
-/// `panic = "abort"` a program ends with those as well.
+/// Makes a panic on any thread abort the process, except for a state machine's panic, which stops one group
+/// (see [`StateMachine::apply`](crate::api::StateMachine::apply)).
+///
+/// This is meant for programs that only run a node. With `panic = "abort"`, state machine panics end the
+/// process too.
 pub fn abort_on_panics() {
     let before = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {

@@ -1,4 +1,4 @@
-//! Answers, many at once.
+//! Batches of answers.
 
 use logdrive_shard::LogIndex;
 
@@ -7,15 +7,15 @@ use super::Error;
 /// The answer to one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Completion {
-    /// As given with the request.
+    /// The request's token.
     pub token: u64,
-    /// For a proposal, the index it was applied at; for a read, the index the state had.
+    /// For a proposal, the index of its entry. For a read, the applied index that it saw.
     pub result: Result<LogIndex, Error>,
     /// Where the reply is in [`Completions`].
     reply: (usize, usize),
 }
 
-/// Answers of one turn to one port: an array and one buffer for all replies. Reused, so that answering allocates nothing.
+/// One turn's answers for one port. All replies share a reusable buffer, so answering does not allocate.
 #[derive(Debug, Default)]
 pub struct Completions {
     items: Vec<Completion>,
@@ -30,7 +30,7 @@ impl Completions {
         self.items.push(Completion { token, result, reply: (start, self.bytes.len()) });
     }
 
-    /// Moves all of `other` behind these.
+    /// Moves all answers from `other` to the end of this batch.
     pub fn append(&mut self, other: &mut Completions) {
         if self.items.is_empty() {
             std::mem::swap(self, other);
@@ -47,12 +47,12 @@ impl Completions {
         other.clear();
     }
 
-    /// The answers, in the order in which they came about, each with its reply.
+    /// The answers with their replies, in completion order.
     pub fn iter(&self) -> impl Iterator<Item = (&Completion, &[u8])> {
         self.items.iter().map(|item| (item, &self.bytes[item.reply.0..item.reply.1]))
     }
 
-    /// How many.
+    /// The number of answers.
     pub fn len(&self) -> usize {
         self.items.len()
     }
@@ -62,7 +62,7 @@ impl Completions {
         self.items.is_empty()
     }
 
-    /// Forgets all, keeps the memory.
+    /// Clears the contents but keeps the allocations.
     pub fn clear(&mut self) {
         self.items.clear();
         self.bytes.clear();

@@ -1,4 +1,4 @@
-//! What a client is told when a request did not succeed.
+//! Errors returned for failed requests.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use logdrive_shard::{BadChange, GroupId, LogIndex, NodeId};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Retry {
-    /// Nothing was appended; send it to this node (`NONE`: unknown, ask again after a pause).
+    /// Nothing was appended; retry at this node. `NONE` means the leader is unknown: retry after a pause.
     At(NodeId),
     /// Nothing was appended; send it again after this pause.
     After(Duration),
-    /// It may or may not take effect: retry only what is idempotent, or in a session.
+    /// The request may still take effect. Retry only if it is idempotent or part of a session.
     OnlyIfIdempotent,
     /// The same request will fail again.
     Never,
@@ -22,32 +22,33 @@ pub enum Retry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Busy {
-    /// Entries or bytes of this group that are proposed and not committed: too many by themselves, or for its share of the log beside other
-    /// groups that cannot commit.
+    /// The group has too many uncommitted entries or bytes, either for its own limit or for the share of the
+    /// log that it splits with other groups that cannot commit.
     GroupUncommitted,
     /// Proposals and reads waiting on this core.
     CoreRequests,
     /// Bytes held for clients on this core.
     CoreBytes,
-    /// The group's log is as long as it may be: a snapshot is being taken, or cannot be (see the group's status).
+    /// The group's log is at its size limit. A snapshot is in progress or is failing; see the group's status.
     GroupLog,
     /// Reads waiting for this group.
     GroupReads,
     /// Bytes waiting for the log.
     LogBacklog,
-    /// Requests on their way from one core of this node to another, or their bytes.
+    /// Requests or bytes in flight between two cores of this node.
     Mesh,
-    /// Requests of the embedding API that the core has not taken yet, or their bytes.
+    /// Requests or bytes queued for the core by the embedding API.
     Queue,
-    /// A leader transfer is under way.
+    /// A leader transfer is in progress.
     Transferring,
-    /// The clocks of a majority are not known yet, and the entry needs the time.
+    /// The entry needs a timestamp, and a majority has not reported its clocks yet.
     Clocks,
-    /// The last change of the configuration is not committed yet, or the leader is new and does not know whether it is.
+    /// The previous configuration change is uncommitted, or a new leader does not know yet whether it
+    /// committed.
     ChangePending,
 }
 
-/// An entry at which the state machine panicked: its group stops before it.
+/// An entry that made the state machine panic. Its group stops just before it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the state machine panicked at entry {index} of group {group}: {message}")]
 pub struct ApplyFailure {
@@ -55,15 +56,15 @@ pub struct ApplyFailure {
     pub group: GroupId,
     /// The entry.
     pub index: LogIndex,
-    /// What the panic said, shortened if it was long.
+    /// The panic message, possibly truncated.
     pub message: String,
 }
 
-/// Why a proposal or read did not succeed. Small and `Copy`: thousands a turn are answered through one array.
+/// Why a proposal or read failed. It is small and `Copy` because a turn may return thousands in one array.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// This node does not lead the group; nothing was appended, or what was is gone for good.
+    /// This node does not lead the group. The entry was not appended, or has been discarded for good.
     #[error("not the leader of the group (leader: node {leader}, 0 if unknown); nothing was appended")]
     NotLeader {
         /// The leader, if known.
@@ -77,15 +78,16 @@ pub enum Error {
         /// When to try again.
         retry_after: Duration,
     },
-    /// Appended, then leadership was lost, and what came of it did not show soon: it may or may not commit.
+    /// Leadership was lost after the append, and the outcome is still unknown: the entry may or may not
+    /// commit.
     #[error("leadership was lost after the proposal was appended: it may or may not commit")]
     Indeterminate,
     /// A local read asked for a later index than this node applied.
     #[error("this node has applied up to index {have}, but the read requires {want}")]
     CommitLagging {
-        /// Applied here.
+        /// The index applied on this node.
         have: LogIndex,
-        /// Asked for.
+        /// The index requested.
         want: LogIndex,
     },
     /// The payload is larger than the limit; nothing was appended.
@@ -96,10 +98,10 @@ pub enum Error {
         /// The limit.
         limit: u64,
     },
-    /// The state machine's command needs a cluster whose nodes all understand it; nothing was appended.
+    /// The command needs a higher cluster level, so that every node understands it; nothing was appended.
     #[error("this needs cluster level {level}: run `logdrive cluster upgrade`; nothing was appended")]
     NeedsLevel {
-        /// The level.
+        /// The required level.
         level: u16,
     },
     /// The target of a leader transfer is not another voter of the group.
@@ -108,16 +110,16 @@ pub enum Error {
         /// The target.
         to: NodeId,
     },
-    /// Nobody can take leadership over: no other voter is in contact, or all that are are being drained.
+    /// No other voter can take over leadership: each is out of contact or draining.
     #[error("no other reachable voter can take over leadership")]
     NobodyToTakeOver,
-    /// A leader transfer was given up: the target did not take over in time.
+    /// The target of a leader transfer did not take over in time.
     #[error("node {to} did not take over in time: this node is still the leader and accepts proposals again")]
     TransferTimedOut {
         /// The target.
         to: NodeId,
     },
-    /// A leader transfer was called off, or its target is no voter any more.
+    /// A leader transfer was cancelled, or its target is no longer a voter.
     #[error(
         "the transfer to node {to} was cancelled: this node is still the leader and accepts proposals again"
     )]
@@ -125,7 +127,7 @@ pub enum Error {
         /// The target.
         to: NodeId,
     },
-    /// Leadership was lost during a transfer, and not to its target.
+    /// Leadership was lost during a transfer, but not to its target.
     #[error("this node lost leadership, but not to node {to} (leader: node {leader}, 0 if unknown)")]
     TransferElsewhere {
         /// The target.
@@ -133,7 +135,7 @@ pub enum Error {
         /// The leader, if known.
         leader: NodeId,
     },
-    /// The configuration is another one than the change was meant for; nothing was appended.
+    /// The current configuration is not the one that the change expected; nothing was appended.
     #[error("the current configuration has index {actual}, not {expected}: review it before retrying")]
     MembershipMismatch {
         /// Named by the request.
@@ -141,17 +143,17 @@ pub enum Error {
         /// The index of the configuration in force.
         actual: LogIndex,
     },
-    /// A node that is to be a voter lacks too much of the log; nothing was appended.
+    /// A prospective voter is too far behind; nothing was appended.
     #[error("node {node} is {lag} entries behind (limit: {limit}): let it catch up as a learner first")]
     LearnerBehind {
         /// The node.
         node: NodeId,
         /// Entries that it is not known to have.
         lag: u64,
-        /// So many may be missing.
+        /// The maximum lag allowed.
         limit: u64,
     },
-    /// A node that is to be a voter is out of contact, or is no learner yet; nothing was appended.
+    /// A prospective voter is out of contact or is not a learner yet; nothing was appended.
     #[error("the progress of node {node} is unknown: check that it is a learner and is reachable")]
     LearnerUnknown {
         /// The node.
@@ -162,56 +164,58 @@ pub enum Error {
         "the group could not commit after this change: too many voters are out of contact; nothing was appended"
     )]
     NoQuorum,
-    /// The change does not fit the configuration; nothing was appended.
+    /// The change is invalid for the current configuration; nothing was appended.
     #[error("{0}; nothing was appended")]
     BadChange(BadChange),
     /// This node does not host the group.
     #[error("no such group on this node")]
     NoSuchGroup,
-    /// The session is not open: it was closed, it expired, others pushed it out, or it never was. The command was not executed by
-    /// this request; whether by an earlier one is not known any more.
+    /// The session is closed, expired or evicted, or was never opened. This request did not execute the
+    /// command. Whether an earlier attempt did is no longer known.
     #[error("session {session} is not open (closed, expired, evicted or never opened); open a new one")]
     UnknownSession {
         /// The session.
         session: u64,
     },
-    /// A number that the client may not use in its session now. Nothing was executed.
+    /// The sequence number is outside the session's window. Nothing was executed.
     #[error(
         "sequence number {sequence} is outside the session's window, which starts at {from} and spans {} numbers",
         logdrive_shard::SESSION_WINDOW
     )]
     SessionSequence {
-        /// The number.
+        /// The sequence number.
         sequence: u64,
-        /// The lowest that may be used.
+        /// The start of the window.
         from: u64,
     },
-    /// The entry of a session was written by another version of this software. Nothing was executed.
+    /// The session entry was written by another version of logdrive. Nothing was executed.
     #[error("the session entry has an unsupported format version; nothing was executed")]
     SessionFormat,
-    /// The group's log is damaged here, and no other member that could make up for it leads; nothing was appended. It passes when the
-    /// group has a leader; it stays when the copies of a majority are damaged.
+    /// The group's log is damaged on this node, and there is no leader to repair it from; nothing was
+    /// appended. The error clears once the group has a leader. It persists if a majority of the copies are
+    /// damaged.
     #[error(
         "the group's log is damaged on this node and it has no leader; nothing was appended. Check the \
          group's status on every node: if a majority of the copies are damaged, restore a backup"
     )]
     GroupCorrupt,
-    /// The group has stopped on this node, because its state machine panicked at an entry, and nobody else leads it; nothing was appended.
-    /// A program that can apply the entry continues it.
+    /// The group stopped on this node because the state machine panicked on an entry, and no other node leads
+    /// it; nothing was appended. The group resumes under a build that can apply the entry.
     #[error(
         "{0}. The group is stopped on this node until it runs a build that can apply the entry; nothing \
          was appended"
     )]
     ApplyFailed(&'static ApplyFailure),
-    /// The state machine panicked at the read. It changed nothing.
+    /// The state machine panicked during the read. Nothing changed.
     #[error("the state machine panicked during this read; see the node's log")]
     QueryFailed,
-    /// A snapshot could not be written, or not be taken now. The group goes on, and so does its log.
+    /// A snapshot could not be written, or cannot be taken now. The group keeps running and its log keeps
+    /// growing.
     #[error(
         "the snapshot could not be written and will be retried; see the group's status and the node's log"
     )]
     SnapshotFailed,
-    /// The log reached its budget or the disk is full; nothing was appended; reads go on.
+    /// The log reached its budget or the disk is full. Nothing was appended; reads still work.
     #[error("{}; nothing was appended; reads still work", match *budget {
         u64::MAX => format!("the log's file system is full (the log uses {used} bytes)"),
         budget => format!("the log is out of space ({used} of {budget} bytes used)"),
@@ -219,13 +223,13 @@ pub enum Error {
     OutOfSpace {
         /// Bytes used.
         used: u64,
-        /// The budget; `u64::MAX` if it is the file system that has no room.
+        /// The budget, or `u64::MAX` if the file system is full.
         budget: u64,
     },
     /// The engine is stopping; nothing was appended.
     #[error("the engine is stopping; nothing was appended")]
     Stopped,
-    /// The caller's time ran out; a proposal may or may not commit.
+    /// The request timed out; a proposal may or may not commit.
     #[error("timed out; a proposal may or may not commit")]
     Timeout,
 }

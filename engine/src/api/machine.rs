@@ -1,4 +1,4 @@
-//! The replicated state machine an embedding program brings.
+//! The replicated state machine that an embedding program implements.
 
 use logdrive_shard::{GroupId, LogIndex};
 
@@ -22,7 +22,7 @@ pub struct ApplyEntry<'a> {
 pub struct Replies {
     bytes: Vec<u8>,
     ends: Vec<usize>,
-    /// What was charged beside the replies.
+    /// Work charged in addition to the replies.
     work_bytes: u64,
 }
 
@@ -38,22 +38,23 @@ impl Replies {
         self.ends.push(self.bytes.len());
     }
 
-    /// Bytes that were copied or built beside the payload and the reply: a turn ends earlier for them. See [`StateMachine::costly`].
+    /// Accounts for bytes copied or built in addition to the payload and the reply, so that the turn ends
+    /// sooner. See [`StateMachine::costly`].
     pub fn charge(&mut self, bytes: u64) {
         self.work_bytes = self.work_bytes.saturating_add(bytes);
     }
 
-    /// What the entries have cost beside their payloads, in bytes.
+    /// The cost of the entries in bytes, excluding their payloads.
     pub(crate) fn cost(&self) -> u64 {
         self.work_bytes.saturating_add(self.bytes.len() as u64)
     }
 
-    /// How many were given.
+    /// The number of replies.
     pub fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// Whether none was given.
+    /// Whether there are no replies.
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
@@ -64,7 +65,7 @@ impl Replies {
         &self.bytes[start..self.ends[n]]
     }
 
-    /// Forgets all, keeps the memory.
+    /// Clears the contents but keeps the allocations.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.ends.clear();
@@ -72,132 +73,148 @@ impl Replies {
     }
 }
 
-/// How many entries that are [costly](StateMachine::costly) one [`StateMachine::apply`] sees. More make fewer calls, and longer ones.
+/// The maximum number of [costly](StateMachine::costly) entries per [`StateMachine::apply`]. A higher value
+/// means fewer but longer calls.
 pub(crate) const COSTLY_PER_CALL_MAX: u32 = 4;
 
-/// How many views of one group may be alive at once. One is being written; another may be asked for meanwhile.
+/// The maximum number of live views per group. A new view may be requested while another is being written.
 pub const VIEWS_PER_GROUP_MAX: usize = 4;
 
 /// A deterministic state machine that holds the state of **all groups of one core**.
 ///
-/// [`PerGroup`](super::PerGroup) makes one out of the state of a single small group; [`KvMachine`](crate::kv::KvMachine) is a large one.
+/// [`PerGroup`](super::PerGroup) builds one from the state of a single small group.
+/// [`KvMachine`](crate::kv::KvMachine) is a full-size example.
 ///
-/// # What it may rely on
+/// # What the engine guarantees
 ///
-/// One thread calls it, one call at a time, and no call is made from within another. `open` comes first and once. `apply` sees the
-/// committed entries of a turn, of many groups, in one call, or in a few (see [`StateMachine::costly`]); entries of one group come in index order without gaps
-/// (entries without payload, such as the no-op of a new leader, are left out). After a restart the newest good snapshot is loaded and the entries
-/// after it are applied again, or all entries from the first if there is none: the result must depend on nothing but the entries.
-/// External effects do not belong here: let whoever proposed act on the reply.
+/// All calls come from one thread and are never nested. `open` is called first, and only once. `apply`
+/// receives a turn's committed entries for many groups in one call, or in a few (see
+/// [`StateMachine::costly`]). Each group's entries arrive in index order. Only entries without a payload,
+/// such as a new leader's no-op, are skipped.
+///
+/// After a restart, the engine loads the newest valid snapshot and reapplies the entries after it, or all
+/// entries if there is no snapshot. The result must therefore depend only on the entries. External side
+/// effects do not belong here: let the proposer act on the reply.
 ///
 /// # Panics
 ///
-/// A panic in `apply` stops the group of that entry, and no other one. The machine is not used any more then, whatever it has of other
-/// groups: another one is made, gets their snapshots and the entries behind these, and goes on. So making a machine must work more than
-/// once. A panic in `query` ends that read, one in `write_view` that snapshot; in any other method it ends the process.
+/// A panic in `apply` stops only the group of that entry. The engine discards the whole machine, creates a
+/// new one, and rebuilds the other groups from their snapshots and logs. Creating a machine must therefore
+/// work more than once. A panic in `query` fails that read, and a panic in `write_view` fails that snapshot.
+/// A panic in any other method ends the process.
 ///
 /// # Snapshots
 ///
-/// Writing one: `freeze`, then `write_view` until it says that this was all, each call in a turn of its own, then `release`; `apply`,
-/// `query` and all else go on in between, also for the same group. A view that is given up is released as well. At most
-/// [`VIEWS_PER_GROUP_MAX`] views of a group are alive at once, and `forget` and `finish_load` come while some are: these
-/// views stay what they were.
+/// To write a snapshot, the engine calls `freeze`, then `write_view` in separate turns until it returns true,
+/// then `release`. Calls to `apply`, `query` and the other methods continue in between, even for the same
+/// group. An abandoned view is also released. A group has at most [`VIEWS_PER_GROUP_MAX`] live views.
+/// `forget` and `finish_load` may be called while views are live and must not change them.
 ///
-/// Loading one: `begin_load`, then `load_part` for all its bytes in order, then `finish_load`. Until then the group answers and applies
-/// from the state it has. A load that is given up, or was refused with an error, is dropped. The parts are cut by whoever reads
-/// them, anywhere, and not as `write_view` wrote them.
+/// To load a snapshot, the engine calls `begin_load`, then `load_part` with all its bytes in order, then
+/// `finish_load`. Until then, the group keeps using its current state. An abandoned or failed load is
+/// dropped. Parts may be split anywhere; they do not match the parts that `write_view` produced.
 ///
 /// # Time
 ///
-/// A machine whose state depends on the time (keys that end) reads no clock: its members would differ. Its entries bring the time. It says where
-/// they have room for it ([`StateMachine::time_at`]), and the leader writes it there as it appends them: milliseconds since 1970, a moment that the
-/// clocks of a majority have passed. The machine takes the latest that it was brought, for another leader may be slower. Machines without
-/// time leave these methods alone, and cost nothing.
+/// A machine whose state depends on time, for example through expiring keys, must not read a clock, or its
+/// replicas would diverge. Entries carry the time instead. [`StateMachine::time_at`] says where a payload has
+/// room for a timestamp, and the leader fills it in when it appends the entry. The timestamp is in
+/// milliseconds since 1970, and a majority of the clocks have passed it. The machine should keep the highest
+/// timestamp it has seen, because the next leader's time may be behind. Machines that do not use time keep
+/// the default methods and pay nothing.
 ///
-/// # What others rely on
+/// # What the machine must guarantee
 ///
-/// - What a view writes is the state at its `freeze`, whatever is applied afterwards.
-/// - Loaded, it gives a state with the same `digest` that goes on in the same way: same replies, same digests, on any node and machine.
-/// - Bytes that were truncated, changed, put in another order or made up give [`BadSnapshot`] and no panic, and no more memory than
-///   in proportion to the bytes that came. (Files and transfers have checksums of their own; this is the last door.)
+/// - A view writes the state as of its `freeze`, regardless of what is applied later.
+/// - Loading those bytes gives a state with the same `digest` and the same future replies and digests, on any
+///   node and hardware.
+/// - Truncated, altered, reordered or fabricated bytes produce [`BadSnapshot`], never a panic, and memory use
+///   stays proportional to the bytes received. Files and transfers have their own checksums; this is the last
+///   line of defence.
 pub trait StateMachine: 'static {
-    /// A point-in-time state of one group, which stays as it is while the machine goes on applying.
+    /// A point-in-time state of one group, unaffected by entries applied later.
     type View: 'static;
-    /// A state that is being built from a snapshot beside the one in use.
+    /// A state being built from a snapshot, alongside the live one.
     type Loading: 'static;
 
     /// The groups of this core, by slot; called once before anything else.
     fn open(&mut self, groups: &[GroupId]);
-    /// The group in this slot is not this node's any more: its state is given up. Should the node be made a member again, its
-    /// entries come from the first one on, or after a snapshot.
+    /// Discards the state of a group that no longer has a replica on this node. If the node becomes a member
+    /// again, the group restarts from its first entry or from a snapshot.
     fn forget(&mut self, slot: u32);
     /// Applies `entries` and pushes exactly one reply (maybe empty) for each.
     fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies);
-    /// Tells of a payload whether applying it may take far more than its own length: it answers with a large value of the state, copies one or
-    /// builds one. Only a few such entries come in one call of `apply`, and a turn ends when its replies and what was
-    /// [charged](Replies::charge) are enough: so a few short entries neither stop a core nor take its memory. `None`: there are no such payloads,
-    /// and none is looked at.
+    /// Returns a predicate for payloads whose cost may far exceed their length because they return, copy or
+    /// build a large value.
+    ///
+    /// One call of `apply` receives only a few such entries, and a turn ends once its replies and
+    /// [charges](Replies::charge) use up its budget. A few short entries therefore cannot stall a core or
+    /// exhaust its memory. With `None`, the engine does not inspect payloads.
     fn costly(&self) -> Option<fn(&[u8]) -> bool> {
         None
     }
-    /// Bytes that answering a read looks at beside those of its reply, about: a turn ends earlier for them.
+    /// Roughly how many bytes a read examines in addition to its reply. They count towards the turn's budget.
     fn query_cost(&self, _request: &[u8]) -> u64 {
         0
     }
-    /// Answers a read of one group from the state as it is; appends the reply.
+    /// Answers a read from a group's current state by appending to `reply`.
     fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>);
-    /// A digest of a group's whole state that is equal on nodes that applied the same entries up to the same index, whether one by
-    /// one or by way of a snapshot. It is about the state only: how it came about, the order of a table or the machine it is
-    /// computed on do not count. May cost a pass over the group.
+    /// A digest of a group's whole state. It must be equal on all nodes at the same applied index, whether
+    /// they replayed entries or loaded a snapshot. It must not depend on how the state was reached, on hash
+    /// table order or on the hardware. It may cost a pass over the group.
     fn digest(&self, slot: u32) -> u64;
 
     /// Freezes the state of a group. Must be cheap whatever the size of the state: below a millisecond for a million keys.
     fn freeze(&mut self, slot: u32) -> Self::View;
-    /// Appends the next part of the view to `out` and says whether this was all. A part has about `bytes_max` bytes: more only if
-    /// something that cannot be cut is larger. It may be less, and even nothing while there is more to come, as when a call would
-    /// take too long to find the next bytes (the key-value machine does so where many keys came after the freeze); but each call
-    /// must come nearer to the end. Parts need not be equal on nodes or in runs, but should be.
+    /// Appends the next part of the view to `out`, and returns true if it was the last.
+    ///
+    /// A part should be about `bytes_max` long, and longer only for an item that cannot be split. It may be
+    /// shorter or even empty if finding the next bytes would take too long, as in the key-value machine when
+    /// many keys were added after the freeze. Every call must make progress. Parts should be the same across
+    /// nodes and runs, but this is not required.
     fn write_view(&self, view: &mut Self::View, bytes_max: usize, out: &mut Vec<u8>) -> bool;
-    /// The view is written, or given up.
+    /// Releases a view that was fully written or abandoned.
     fn release(&mut self, view: Self::View);
 
-    /// Begins to load the state of a group, beside the one in use.
+    /// Starts loading a group's state, alongside the live one.
     fn begin_load(&mut self, slot: u32) -> Self::Loading;
-    /// Takes the next bytes. After an error the load is dropped.
+    /// Consumes the next bytes. After an error, the load is dropped.
     fn load_part(&mut self, loading: &mut Self::Loading, bytes: &[u8]) -> Result<(), BadSnapshot>;
-    /// All bytes were given: the group's state is now the loaded one. After an error it is the one it was.
+    /// Replaces the group's state with the fully loaded one. On error, the group keeps its current state.
     fn finish_load(&mut self, slot: u32, loading: Self::Loading) -> Result<(), BadSnapshot>;
 
-    /// Where in a payload the leader writes the time, in 8 bytes, little-endian. From level 2 of a cluster on; below it such payloads are refused.
+    /// The offset in a payload where the leader writes the timestamp (8 bytes, little-endian). Such payloads
+    /// are refused below cluster level 2.
     fn time_at(&self, _payload: &[u8]) -> Option<usize> {
         None
     }
-    /// A payload that does nothing but bring the time.
+    /// A payload whose only effect is to advance the time.
     fn time_entry(&self) -> &[u8] {
         &[]
     }
-    /// As `query`, at a time that entries may not have brought yet; 0 if it is not known. Whether the answer rests on the end of something since
-    /// the time that they have brought: then a leader brings this time first, and asks again.
+    /// Like `query`, but at `time`, which may be ahead of the latest applied timestamp and is 0 if unknown.
+    /// Returns true if the answer depends on something that expired between the two. A leader then commits
+    /// this time and repeats the query.
     fn query_at(&self, _time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {
         self.query(slot, request, reply);
         false
     }
-    /// Whether reads need the time although nothing ends.
+    /// Whether reads need the time even when nothing is due to expire.
     fn reads_time(&self) -> bool {
         false
     }
-    /// When something ends next, and in which slot; behind another one in the order of (time, slot).
+    /// The next expiry as `(time, slot)`. If a pair is given, returns the first one that sorts after it.
     fn next_end(&self, _behind: Option<(u64, u32)>) -> Option<(u64, u32)> {
         None
     }
-    /// Does some of the work that may be done at any time, such as freeing memory: some ten microseconds. Whether there is more. Called at the end of
-    /// each turn.
+    /// Does a few tens of microseconds of background work, such as freeing memory. Returns true if more
+    /// remains. Called at the end of each turn.
     fn tidy(&mut self) -> bool {
         false
     }
 
-    /// About how many bytes of memory the state of a group takes, without a pass over it: for triggers, budgets and the status.
-    /// 0 if the machine does not know.
+    /// Estimates the memory used by a group's state without scanning it, or returns 0 if unknown. Used for
+    /// triggers, budgets and status reports.
     fn state_bytes(&self, _slot: u32) -> u64 {
         0
     }

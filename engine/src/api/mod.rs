@@ -1,4 +1,4 @@
-//! What an embedding program sees: outcomes, state machines, settings.
+//! The types that an embedding program uses: results, state machines and settings.
 
 mod completion;
 mod error;

@@ -1,33 +1,36 @@
-//! A state machine out of the state of one small group.
+//! Builds a state machine from the state of one small group.
 
 use logdrive_shard::GroupId;
 
 use super::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, Replies, StateMachine};
 
-/// The state of one group that is small enough to be copied whenever a snapshot is taken or a digest is asked for: some
-/// kilobytes. [`PerGroup`] makes a [`StateMachine`] of it.
+/// The state of one group, small enough (a few kilobytes) to copy for every snapshot or digest. [`PerGroup`]
+/// turns it into a [`StateMachine`].
 pub trait GroupState: Default + 'static {
-    /// What [`save`](GroupState::save) may write at most; a snapshot that is longer is refused before it fills the memory.
+    /// The maximum output of [`save`](GroupState::save). A longer snapshot is refused before it can exhaust
+    /// memory.
     const BYTES_MAX: usize = 1 << 20;
 
-    /// Applies an entry and appends the reply. The result depends on nothing but the entries.
+    /// Applies an entry and appends the reply. The result must depend only on the entries.
     fn apply(&mut self, entry: &ApplyEntry<'_>, reply: &mut Vec<u8>);
     /// Answers a read; appends the reply.
     fn query(&self, request: &[u8], reply: &mut Vec<u8>);
-    /// Appends the state. Equal states append equal bytes: the digest is computed from them.
+    /// Appends the serialised state. Equal states must give equal bytes, because the digest is computed from
+    /// them.
     fn save(&self, out: &mut Vec<u8>);
-    /// The state that was saved. The bytes may be anybody's: check them ([`exactly`](super::exactly) helps with fixed sizes).
+    /// Restores a saved state. The bytes are untrusted, so validate them; [`exactly`](super::exactly) helps
+    /// with fixed sizes.
     fn load(bytes: &[u8]) -> Result<Self, BadSnapshot>;
 }
 
-/// One [`GroupState`] per group, each beginning as its default.
+/// One [`GroupState`] per group, each starting from its default value.
 #[derive(Clone, Debug, Default)]
 pub struct PerGroup<S> {
     groups: Vec<S>,
 }
 
 impl<S> PerGroup<S> {
-    /// The state of a group; `None` before [`StateMachine::open`] and beyond the groups it was given.
+    /// The state of a group, or `None` before [`StateMachine::open`] or for an unknown slot.
     pub fn state(&self, slot: u32) -> Option<&S> {
         self.groups.get(slot as usize)
     }
@@ -67,7 +70,7 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
 
     fn digest(&self, slot: u32) -> u64 {
         let bytes = self.saved(slot);
-        // Two checksums from different starts make 64 bits.
+        // Two checksums with different seeds make 64 bits.
         u64::from(crc32c::crc32c(&bytes)) | u64::from(crc32c::crc32c_append(!0x9E37_79B9, &bytes[..])) << 32
     }
 

@@ -1,25 +1,26 @@
-//! What a client keeps of its session.
+//! The client side of a session.
 
 use std::collections::BTreeSet;
 
 use logdrive_shard::SESSION_WINDOW;
 
-/// Names one command of a session. A command is repeated under the same name until it is answered: it is executed once.
+/// Identifies one command of a session. Retry with the same value until the command is answered; it executes
+/// only once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionCall {
     /// The session.
     pub session: u64,
-    /// The command's number, from 1.
+    /// The command's sequence number, starting at 1.
     pub sequence: u64,
-    /// The client has the answers to all numbers below: their replies may be forgotten.
+    /// The client has the answers for all lower sequence numbers, so the group may discard those replies.
     pub answered_below: u64,
 }
 
-/// A client's side of a session in one group: it numbers the commands and knows which are answered.
+/// The client side of a session with one group. It numbers the commands and tracks which are answered.
 ///
-/// It belongs to the client, not to a node: when leadership moves, the same session goes on at the new leader. A session ends when
-/// it is not used for a while (see [`super::CoreSettings::session_expiry`]) or when a group has too many
-/// ([`logdrive_shard::SESSIONS_MAX`]); then commands fail with [`super::Error::UnknownSession`].
+/// A session belongs to the client, not to a node, so it survives leader changes. It ends when it has been
+/// idle for [`super::CoreSettings::session_expiry`], or when it is evicted because the group has too many
+/// ([`logdrive_shard::SESSIONS_MAX`]). Commands then fail with [`super::Error::UnknownSession`].
 ///
 /// ```
 /// use logdrive::api::Session;
@@ -38,22 +39,23 @@ pub struct SessionCall {
 pub struct Session {
     id: u64,
     next: u64,
-    /// Numbers without an answer.
+    /// Unanswered sequence numbers.
     open: BTreeSet<u64>,
 }
 
 impl Session {
-    /// A session that was just opened under this number.
+    /// Tracks a newly opened session with this id.
     pub fn new(id: u64) -> Session {
         Session { id, next: 1, open: BTreeSet::new() }
     }
 
-    /// Its number.
+    /// The session id.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// The name of the next command; `None` while the lowest unanswered one is too far behind: wait for its answer.
+    /// Identifies the next command. Returns `None` if the window is full: wait for the oldest unanswered
+    /// command.
     pub fn next_call(&mut self) -> Option<SessionCall> {
         let answered_below = self.open.first().copied().unwrap_or(self.next);
         if self.next - answered_below >= SESSION_WINDOW {
@@ -65,7 +67,7 @@ impl Session {
         Some(call)
     }
 
-    /// The command has its answer, or the client has given it up: it is not repeated.
+    /// Marks a command as answered or abandoned. It must not be retried afterwards.
     pub fn answered(&mut self, call: SessionCall) {
         self.open.remove(&call.sequence);
     }

@@ -13,25 +13,25 @@ use crate::snapshot::SnapshotFileSettings;
 pub enum ReadPolicy {
     /// Sees every write acknowledged before it began (ReadIndex, batched).
     Linearizable,
-    /// From the leader's state: as fresh as `Linearizable`, and without asking anybody while the leader has a lease, which
-    /// rests on clocks that go at nearly the same speed (`clock_drift_permille`). Without one it is confirmed as
-    /// `Linearizable` is.
+    /// Reads from the leader's state. As fresh as `Linearizable`, but needs no round trip while the leader
+    /// holds a lease. Leases assume that clocks run at nearly the same rate (`clock_drift_permille`). Without
+    /// a lease, this behaves like `Linearizable`.
     LeaderLease,
-    /// As fresh as `Linearizable`, from this node's state whoever leads: a follower asks its leader for a confirmed index, and
-    /// waits until it has applied so far. Not for ever: if it gets no further (it was removed, and not told), the answer is
-    /// [`crate::api::Error::NotLeader`].
+    /// Reads from this node's state, whatever its role, and is as fresh as `Linearizable`. A follower asks
+    /// the leader for a read index and waits until it has applied that far. If it stops making progress, for
+    /// example because it was removed without knowing, the read fails with [`crate::api::Error::NotLeader`].
     Follower,
-    /// From this node's state, which may be stale, if it applied `min_index`; answers without a leader too. A client that
-    /// asks for the highest index it has seen never sees time go back.
+    /// Reads from this node's possibly stale state once it has applied `min_index`. Works without a leader. A
+    /// client that passes the highest index it has seen gets monotonic reads.
     Local {
-        /// What must be applied here; 0 takes any state.
+        /// The index that this node must have applied; 0 accepts any state.
         min_index: LogIndex,
-        /// How long to wait for that before the answer is [`crate::api::Error::CommitLagging`].
+        /// How long to wait for it before failing with [`crate::api::Error::CommitLagging`].
         max_wait: Duration,
     },
 }
 
-/// Named timing.
+/// Presets for the election timeout and heartbeat interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TimingPreset {
@@ -47,7 +47,7 @@ pub enum TimingPreset {
 }
 
 impl TimingPreset {
-    /// Sets the three times.
+    /// Sets the election base, election spread and heartbeat interval.
     pub fn apply_to(self, config: &mut ShardConfig) {
         let (base, heartbeat) = match self {
             TimingPreset::Default => (1000, 100),
@@ -68,61 +68,65 @@ pub struct CoreSettings {
     pub shard: ShardConfig,
     /// The log.
     pub wal: logdrive_wal::Options,
-    /// Largest proposal, bytes: [`PAYLOAD_BYTES_MAX`] at most. The log takes as much, unless `wal.payload_bytes_max` was set: one that is
-    /// lower counts for proposals as well if this limit is the default, and contradicts it otherwise.
+    /// The maximum proposal size, up to [`PAYLOAD_BYTES_MAX`]. The log uses the same limit unless
+    /// `wal.payload_bytes_max` is set. A lower log limit also caps proposals if this setting has its default
+    /// value, and is an error otherwise.
     pub payload_bytes_max: u32,
-    /// Proposals and reads waiting on one core.
+    /// The maximum number of proposals and reads pending on one core.
     pub requests_max: u32,
-    /// Payload bytes of them.
+    /// The maximum total payload of those requests.
     pub request_bytes_max: u64,
-    /// Reads waiting on one group.
+    /// The maximum number of reads pending on one group.
     pub group_reads_max: u32,
-    /// Entry cache of a core, bytes.
+    /// The size of a core's entry cache.
     pub cache_bytes_max: u64,
     /// Payload bytes in flight to one peer core, over all groups.
     pub peer_inflight_bytes_max: u64,
-    /// Bytes queued towards one peer core before appends to it are held back; at least 4 KiB count.
+    /// Appends to a peer core are held back once this many bytes are queued for it. Values below 4 KiB are
+    /// raised to 4 KiB.
     pub outbox_bytes_max: u64,
     /// Payload bytes applied in one turn.
     pub apply_bytes_per_turn: u64,
-    /// Bytes waiting for the log above which no input is taken.
+    /// The core stops accepting input while more than this many bytes are waiting for the log.
     pub log_backlog_bytes_max: u64,
     /// A commit index that no append has carried is sent on its own after this time.
     pub commit_delay: Duration,
-    /// Sessions that were not used for so long end, by the time of the log: the leader's entries carry it.
+    /// Sessions expire after being idle this long, measured by the timestamps in the leader's entries.
     pub session_expiry: Duration,
     /// Move leadership to the preferred node of each group when it is in contact and caught up.
     pub balance_leaders: bool,
-    /// How much each node is wanted as the leader of any group; 0 for those not named. A member campaigns one election base later for
-    /// each voter in contact that is wanted more (three at most), and leads all the same when those cannot; leaders are spread
-    /// over those that are wanted most. All nodes should have the same.
+    /// Each node's priority as a leader; unlisted nodes have priority 0. A member delays its campaign by one
+    /// election base for each reachable voter with a higher priority (up to three), so it still leads if they
+    /// cannot. Leaders are spread over the nodes with the highest priority. Use the same list on all nodes.
     pub priorities: Vec<(NodeId, u8)>,
-    /// Snapshots, and what of the logs goes with them.
+    /// Snapshots and log compaction.
     pub snapshots: SnapshotSettings,
-    /// The disk counts as stuck when its oldest write is under way for so long: this core then says it is not alive.
+    /// The disk counts as stalled once a write has been in flight this long. The core then reports itself
+    /// unhealthy.
     pub disk_stall: Duration,
 }
 
-/// The largest value of [`CoreSettings::payload_bytes_max`] and of `shard.append_bytes_max`: what a frame between two cores has room for.
+/// The upper bound for [`CoreSettings::payload_bytes_max`] and `shard.append_bytes_max`: the most that fits
+/// in a frame.
 pub const PAYLOAD_BYTES_MAX: u32 = crate::core::APPEND_BYTES_MAX;
 
-/// Below this the messages by which cores know that they live fill the way to a peer.
+/// Below this, liveness messages alone would fill the window to a peer.
 const INFLIGHT_BYTES_MIN: u64 = 1 << 10;
-/// What is queued before an append, in a core that has little to say, is shorter.
+/// More than a mostly idle core queues ahead of an append.
 const OUTBOX_BYTES_MIN: u64 = 4 << 10;
 
-/// One group may have this part of what entries may use of a log proposed and not committed.
+/// A group's uncommitted entries may use 1/N of the log's entry space.
 const UNCOMMITTED_PART: u64 = 8;
-/// It takes a snapshot when its log has grown by this part.
+/// A group takes a snapshot when its log has grown by 1/N of that space.
 const SNAPSHOT_PART: u64 = 4;
-/// It takes no proposals when no snapshot stands for this part.
+/// A group refuses proposals when entries not covered by a snapshot use 1/N of that space.
 const GROUP_PART: u64 = 2;
 
-/// Why a core cannot work with a limit of its settings.
+/// Why a limit in the settings is unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LimitError {
-    /// No message has room for it.
+    /// The value does not fit in a message.
     #[error(
         "{name} is {value} bytes, which does not fit in a message to another node: {max} is the largest \
          possible value"
@@ -130,17 +134,17 @@ pub enum LimitError {
     TooLarge {
         /// The setting.
         name: &'static str,
-        /// As set.
+        /// The configured value.
         value: u64,
         /// The largest value.
         max: u64,
     },
-    /// Nothing could ever be sent.
+    /// The value is too small to send anything.
     #[error("{name} is {value} bytes, too small to send anything: {min} is the smallest possible value")]
     TooSmall {
         /// The setting.
         name: &'static str,
-        /// As set.
+        /// The configured value.
         value: u64,
         /// The smallest value.
         min: u64,
@@ -151,18 +155,18 @@ pub enum LimitError {
          largest possible value unless you raise both"
     )]
     OverLog {
-        /// Of proposals.
+        /// The proposal limit.
         payload: u64,
-        /// Of the log.
+        /// The log's limit.
         log: u64,
     },
 }
 
 impl CoreSettings {
-    /// Settings with which a core can work: the limits of proposals and of the log go together.
+    /// Validates the settings and reconciles the proposal limit with the log's limit.
     ///
     /// # Errors
-    /// [`LimitError`]: a limit with which nothing would ever be committed, or that would not count.
+    /// [`LimitError`] if a limit would prevent all commits or would have no effect.
     pub(crate) fn checked(mut self) -> Result<CoreSettings, LimitError> {
         let appends = [
             ("payload_bytes_max", self.payload_bytes_max),
@@ -192,8 +196,8 @@ impl CoreSettings {
         Ok(self)
     }
 
-    /// Bounds each group's log by a part of what all entries of the core may use. A group that cannot commit, or whose snapshots fail, is
-    /// refused there, and leaves the rest to the others.
+    /// Limits each group to a fraction of the core's entry space. A group that cannot commit, or whose
+    /// snapshots fail, stops there and leaves the rest to the others.
     pub(crate) fn bound_groups(&mut self, entry_bytes_max: u64) {
         if mutant::GROUPS_UNBOUNDED.on() || mutant::PRESSURE_SILENT.on() {
             return;
@@ -209,7 +213,7 @@ impl CoreSettings {
         snapshots.group_log_bytes_max = snapshots.group_log_bytes_max.min(entry_bytes_max / GROUP_PART);
     }
 
-    /// Those of the voters that are wanted most as leaders, in their order.
+    /// The voters with the highest priority, in their original order.
     pub(crate) fn most_wanted(&self, voters: &[NodeId]) -> Vec<NodeId> {
         let priority = |node: &NodeId| {
             self.priorities.iter().find(|(named, _)| named == node).map_or(0, |&(_, priority)| priority)
@@ -246,46 +250,50 @@ impl Default for CoreSettings {
 /// When snapshots are taken, and how fast.
 #[derive(Clone, Debug)]
 pub struct SnapshotSettings {
-    /// Entries applied since the last one after which a group takes another; 0: they do not count. Groups are spread over the last
-    /// quarter of this. At the default of 10,000 a large group waits longer, until its log is twice the size of its last snapshot.
+    /// A group takes a snapshot after applying this many entries; 0 disables this trigger. Groups are
+    /// staggered over the last quarter of the interval. At the default of 10,000, a large group waits longer,
+    /// until its log is twice the size of its last snapshot.
     pub every_entries: u64,
-    /// The same in bytes of the log; 0: they do not count. A quarter of what entries may use of the log is enough whatever is set, unless both
-    /// are 0: then snapshots are taken on order only.
+    /// The same trigger in log bytes; 0 disables it. A group also takes a snapshot when it has used a quarter
+    /// of the log's entry space. If both triggers are 0, snapshots are taken only on request.
     pub every_bytes: u64,
-    /// Entries that a snapshot stands for and that stay in the log, for followers that are a little behind.
+    /// How many entries covered by a snapshot stay in the log, for followers that are slightly behind.
     pub keep_trailing_entries: u64,
-    /// About so many bytes of them at most, going by what the group's entries took on average since its snapshot before.
+    /// An approximate size limit for those entries, based on the group's average entry size since its
+    /// previous snapshot.
     pub keep_trailing_bytes: u64,
-    /// Snapshots that one core writes at the same time. While the log is half full, those that only wait for the disk are not counted.
+    /// How many snapshots a core writes concurrently. While the log is half full, snapshots that are only
+    /// waiting for the disk do not count.
     pub at_once: u32,
-    /// Bytes of entries that no snapshot stands for, above which a group takes no proposals until one does. At most half of what entries may
-    /// use of the log, unless snapshots are taken on order only.
+    /// A group refuses proposals while more than this many bytes of its log are not covered by a snapshot.
+    /// Capped at half of the log's entry space, unless snapshots are taken only on request.
     pub group_log_bytes_max: u64,
-    /// Bytes of a state that are written, or built from a snapshot, in one go (a "slice"), at most.
+    /// The maximum amount of state written or loaded in one uninterrupted piece of work (a "slice").
     pub slice_bytes: u32,
-    /// Time of a core that a slice takes, at most: it ends when that is used, however far it came. Only a runtime with a clock can see
-    /// to it; in a simulation slices are bounded by their bytes alone.
+    /// The maximum duration of a slice. Enforcing it needs a real clock; in a simulation, only `slice_bytes`
+    /// applies.
     pub slice_time: Duration,
-    /// Slices take at most `slice_time` of each such interval of a core; if it is shorter than two of them, of two. A core that has had
-    /// nothing else to do for an interval takes slices of four times as long one after the other, with short rests.
+    /// Slices use at most `slice_time` of each such interval. The effective interval is at least twice
+    /// `slice_time`. A core that has been otherwise idle for an interval runs slices four times as long, with
+    /// only short pauses.
     pub slice_interval: Duration,
     /// Snapshots loaded at the same time when a core opens.
     pub loads_at_once: u32,
-    /// Snapshots that are sent to other nodes at the same time, for each core. Others wait for their turn.
+    /// How many snapshots a core sends concurrently. Further transfers wait.
     pub transfers_max: u32,
-    /// Bytes of snapshots that a core sends per second, to all nodes together; 0: no limit but the windows.
+    /// A core's total snapshot send rate. With 0, only the windows limit it.
     pub transfer_bytes_per_s: u64,
-    /// Bytes of one snapshot that are sent and not known to have arrived; also what a receiver holds of one that its disk is too slow
-    /// for.
+    /// The maximum unacknowledged bytes per transfer. It also limits what a receiver buffers when its disk is
+    /// slow.
     pub transfer_window_bytes: u32,
-    /// Bytes of snapshots that leave in one turn, behind everything else.
+    /// The maximum snapshot bytes sent per turn, after all other messages.
     pub transfer_bytes_per_turn: u32,
-    /// The files.
+    /// Snapshot file settings.
     pub files: SnapshotFileSettings,
 }
 
 impl SnapshotSettings {
-    /// Nothing but an order makes a group take a snapshot.
+    /// Whether snapshots are taken only on request.
     pub(crate) fn are_on_order_only(&self) -> bool {
         self.every_entries == 0 && self.every_bytes == 0
     }

@@ -1,23 +1,23 @@
-//! What a state machine gives for snapshots, and ready-made parts for machines whose groups are small.
+//! Snapshot errors of a state machine, and helpers for machines with small groups.
 
-/// The bytes given to [`load_part`](super::StateMachine::load_part) are not a state this machine can take. The group keeps the state it
-/// had; whoever reads the snapshot takes an older one, or asks the leader for another.
+/// The bytes passed to [`load_part`](super::StateMachine::load_part) are not a valid state. The group keeps
+/// its current state, and the engine falls back to an older snapshot or asks the leader for another.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BadSnapshot {
-    /// It ends before its end.
+    /// The state is truncated.
     #[error("the state is truncated after {bytes} bytes: read the snapshot again, or use another")]
     Truncated {
-        /// How many bytes came.
+        /// The number of bytes received.
         bytes: u64,
     },
-    /// There is more after its end.
+    /// Data follows the end of the state.
     #[error("unexpected data after the end of the state at byte {at}: use another snapshot")]
     Trailing {
         /// Where the state ends, counted from its first byte.
         at: u64,
     },
-    /// Something in it is not what it must be.
+    /// A field has an invalid value.
     #[error("the state has {what} {found:#x} at byte {at}: use another snapshot")]
     Malformed {
         /// Where, counted from the first byte of the state.
@@ -27,40 +27,40 @@ pub enum BadSnapshot {
         /// What was read there.
         found: u64,
     },
-    /// It was written by a build that writes another format.
+    /// The format version is unsupported.
     #[error(
         "the state has format version {found}, but this build reads up to {known}: run the build that wrote it"
     )]
     Version {
-        /// As read.
+        /// The version found.
         found: u32,
         /// The newest that this build reads.
         known: u32,
     },
-    /// It, or one thing in it, is larger than the machine takes.
+    /// The state, or an item in it, exceeds the machine's size limit.
     #[error(
         "the state has an item of {bytes} bytes at byte {at}, over the limit of {bytes_max}: use another snapshot"
     )]
     TooLarge {
         /// Where, counted from the first byte of the state.
         at: u64,
-        /// How many it would be.
+        /// The size found.
         bytes: u64,
         /// The machine's bound.
         bytes_max: u64,
     },
-    /// All could be read, and is not what was written.
+    /// The state parsed, but its digest does not match.
     #[error("the loaded state has digest {found:#018x}, expected {expected:#018x}: use another snapshot")]
     Digest {
-        /// As told by the snapshot.
+        /// The digest stored in the snapshot.
         expected: u64,
-        /// Of what was read.
+        /// The digest of the loaded state.
         found: u64,
     },
 }
 
-/// A [`View`](super::StateMachine::View) that is the bytes to be written: right for a machine whose groups are so small that copying one
-/// takes microseconds.
+/// A [`View`](super::StateMachine::View) that holds the serialised state. It suits groups small enough to
+/// copy in microseconds.
 #[derive(Clone, Debug, Default)]
 pub struct BytesView {
     bytes: Vec<u8>,
@@ -68,17 +68,17 @@ pub struct BytesView {
 }
 
 impl BytesView {
-    /// The state, as it is to be written.
+    /// Wraps a serialised state.
     pub fn new(bytes: Vec<u8>) -> BytesView {
         BytesView { bytes, written: 0 }
     }
 
-    /// All of the state.
+    /// The whole serialised state.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// Does what [`write_view`](super::StateMachine::write_view) is to do.
+    /// Implements [`write_view`](super::StateMachine::write_view).
     pub fn write(&mut self, bytes_max: usize, out: &mut Vec<u8>) -> bool {
         let rest = &self.bytes[self.written..];
         let part = &rest[..rest.len().min(bytes_max)];
@@ -96,12 +96,12 @@ pub struct BytesLoading {
 }
 
 impl BytesLoading {
-    /// Nothing yet, and never more than `bytes_max`.
+    /// Creates an empty buffer that accepts up to `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> BytesLoading {
         BytesLoading { bytes: Vec::new(), bytes_max }
     }
 
-    /// Does what [`load_part`](super::StateMachine::load_part) is to do.
+    /// Implements [`load_part`](super::StateMachine::load_part).
     pub fn push(&mut self, part: &[u8]) -> Result<(), BadSnapshot> {
         if part.len() > self.bytes_max - self.bytes.len() {
             return Err(BadSnapshot::TooLarge {
@@ -114,18 +114,18 @@ impl BytesLoading {
         Ok(())
     }
 
-    /// What came so far.
+    /// The bytes received so far.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// All that came, if it is `N` bytes exactly.
+    /// The bytes received, if there are exactly `N`.
     pub fn exactly<const N: usize>(&self) -> Result<[u8; N], BadSnapshot> {
         exactly(&self.bytes)
     }
 }
 
-/// `bytes`, if they are `N` exactly.
+/// Converts `bytes` to an array, if its length is exactly `N`.
 pub fn exactly<const N: usize>(bytes: &[u8]) -> Result<[u8; N], BadSnapshot> {
     match bytes.split_first_chunk::<N>() {
         Some((all, [])) => Ok(*all),

@@ -1,4 +1,4 @@
-//! What clients ask for, without the bytes that go beside it.
+//! Request kinds. Payloads are passed separately.
 
 use logdrive_shard::SessionOp;
 
@@ -9,16 +9,16 @@ use crate::ids::{PortId, Slot};
 /// What a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A command; its payload goes beside it.
+    /// A proposal.
     Propose,
-    /// Something that concerns a session.
+    /// A session operation.
     Session(SessionKind),
-    /// A read; what is asked of the state machine goes beside it.
+    /// A read.
     Read(ReadPolicy),
 }
 
 impl Kind {
-    /// The request as the core that has the group takes it.
+    /// Builds the event for the core that hosts the group.
     pub fn event(self, port: PortId, token: u64, slot: Slot, bytes: &[u8]) -> Event<'_> {
         match self {
             Kind::Propose => Event::Propose { port, token, slot, payload: bytes },
@@ -28,21 +28,21 @@ impl Kind {
     }
 }
 
-/// What is asked of a session; the command of [`SessionKind::Command`] goes beside it.
+/// A session operation. The payload of [`SessionKind::Command`] is passed separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SessionKind {
-    /// A new one.
+    /// Opens a session.
     Open,
-    /// The end of this one.
+    /// Closes this session.
     Close(u64),
-    /// This one is not to expire.
+    /// Keeps this session from expiring.
     KeepAlive(u64),
     /// A command.
     Command(SessionCall),
 }
 
 impl SessionKind {
-    /// As the core takes it.
+    /// Builds the operation for the core.
     pub fn op(self, command: &[u8]) -> SessionOp<'_> {
         match self {
             SessionKind::Open => SessionOp::Open,

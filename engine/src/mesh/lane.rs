@@ -1,4 +1,4 @@
-//! What goes from one core to another: batches, and the lanes that they wait in.
+//! Batches of messages between cores, and the lanes that carry them.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -10,28 +10,28 @@ use crate::mutant;
 
 use super::{Kind, PortKey};
 
-/// A request on its way to the core that has the group. Its payload is beside it in the [`Batch`].
+/// A request on its way to the core that hosts the group. The [`Batch`] holds its payload.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
-    /// Who waits for the answer.
+    /// The port waiting for the answer.
     pub from: PortKey,
     /// Returned with the answer.
     pub token: u64,
-    /// The group, on the core that the request goes to.
+    /// The group's slot on the destination core.
     pub slot: Slot,
-    /// What is asked.
+    /// The kind of request.
     pub kind: Kind,
     bytes: (usize, usize),
 }
 
-/// An answer on its way back. Its reply is beside it in the [`Batch`].
+/// An answer on its way back. The [`Batch`] holds its reply.
 #[derive(Clone, Copy, Debug)]
 pub struct Answer {
-    /// Who waits for it.
+    /// The port waiting for the answer.
     pub to: PortKey,
-    /// As in the request.
+    /// The request's token.
     pub token: u64,
-    /// What came of it.
+    /// The outcome.
     pub result: Result<LogIndex, Error>,
     /// Payload bytes of the request, given back to the asking core's budget.
     pub request_bytes: u32,
@@ -85,7 +85,7 @@ impl Batch {
         self.answers.iter().map(|a| (a, &self.bytes[a.bytes.0..a.bytes.1]))
     }
 
-    /// Forgets all, and keeps a reasonable amount of memory.
+    /// Clears the batch and releases excess capacity.
     pub fn clear(&mut self) {
         self.requests.clear();
         self.answers.clear();
@@ -105,17 +105,17 @@ impl Batch {
     }
 }
 
-/// A batch that grew beyond this gives the memory back.
+/// A buffer that has grown beyond this size releases the excess.
 const KEEP_BYTES: usize = 4 << 20;
 
-/// The way from one core to another: what the receiver has not taken yet.
+/// A one-way queue from one core to another.
 #[derive(Debug, Default)]
 pub struct Lane {
     batch: Mutex<Batch>,
 }
 
 impl Lane {
-    /// Hands `batch` over, behind what waits already; it is empty afterwards.
+    /// Appends `batch` to the lane, leaving `batch` empty.
     pub fn put(&self, batch: &mut Batch) {
         let mut waiting = self.batch.lock().unwrap_or_else(PoisonError::into_inner);
         if waiting.is_empty() {
@@ -128,7 +128,7 @@ impl Lane {
         waiting.append(batch);
     }
 
-    /// Takes what waits into `batch`, which must be empty. False if nothing waits.
+    /// Moves the lane's contents into `batch`, which must be empty. Returns false if there was nothing.
     pub fn take(&self, batch: &mut Batch) -> bool {
         debug_assert!(batch.is_empty());
         let mut waiting = self.batch.lock().unwrap_or_else(PoisonError::into_inner);
@@ -139,7 +139,7 @@ impl Lane {
         true
     }
 
-    /// How many requests and answers wait.
+    /// The numbers of queued requests and answers.
     pub fn waiting(&self) -> (usize, usize) {
         let waiting = self.batch.lock().unwrap_or_else(PoisonError::into_inner);
         (waiting.requests.len(), waiting.answers.len())

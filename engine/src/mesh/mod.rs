@@ -1,24 +1,26 @@
-//! Requests between the cores of one node, and their answers. A client is connected to one core; what it asks of a group of another core
-//! crosses the mesh, and so does the answer. Messages of peers do not: each core has connections of its own to the cores of
-//! other nodes.
+//! Requests and answers between the cores of one node.
+//!
+//! A client is connected to one core. Its requests for groups on other cores cross the mesh, and so do the
+//! answers. Peer messages do not, because each core has its own connections to other nodes.
 //!
 //! # Order of calls
 //!
-//! A core has a [`Mesh`], which knows who waits at its ports, and for each other core a [`Lane`] that this one fills.
+//! Each core has a [`Mesh`], which tracks the owners of its ports, and one [`Lane`] from each other core.
 //!
-//! 1. [`Mesh::ask`] takes a client's request to a group of another core, or refuses it: what is not answered is counted where it is asked,
-//!    which bounds the lanes in both directions, in number and in bytes of requests. (Replies are as long as state machines make them.)
-//! 2. At the end of a turn the core's answers are taken to whom [`Mesh::owner`] names; those for another core go to [`Mesh::answered`]. Then
-//!    [`Mesh::leave`] hands over what the turn has for each other core: one batch per turn and pair of cores.
-//! 3. The core at the other end of a lane takes what waits there ([`Lane::take`]) and gives it to [`Mesh::take`], which hands requests
-//!    to the core and answers to the clients.
+//! 1. [`Mesh::ask`] queues or refuses a request for another core. The sender counts its unanswered requests
+//!    and their bytes, which bounds the lanes in both directions. Only the state machine limits reply sizes.
+//! 2. At the end of a turn, deliver each port's answers to its [`Mesh::owner`]; pass those for another core
+//!    to [`Mesh::answered`]. [`Mesh::leave`] then yields one batch per destination core.
+//! 3. The destination calls [`Lane::take`] and passes the batch to [`Mesh::take`], which delivers requests to
+//!    the core and answers to the clients.
 //!
-//! A batch is arrays and one byte area; batches are swapped, not sent, so that the steady state allocates nothing.
+//! A batch consists of arrays and one byte buffer. Batches are swapped rather than sent, so the steady state
+//! does not allocate.
 //!
 //! # Deliberately absent
 //!
-//! Threads, wake-ups, clocks: who is woken when a lane is filled, and when a lane is served, is the business of whoever drives this, the
-//! [`runtime`](crate::runtime) or a simulator.
+//! Threads, wake-ups and clocks. The driver, either the [`runtime`](crate::runtime) or a simulator, decides
+//! which core to wake and when to drain a lane.
 
 mod kind;
 mod lane;
@@ -37,27 +39,27 @@ use crate::api::{Completions, Error};
 use crate::core::{Event, Held};
 use crate::ids::{CoreId, PortId, Slot};
 
-/// One core's end of the way to another core.
+/// This core's state for one other core.
 #[derive(Debug)]
 struct Pair {
-    /// Where this core of groups puts answers for the other core.
+    /// The port on which this core answers the other core's requests.
     port: PortId,
     out: Outgoing,
     asked: Asked,
 }
 
-/// One core's end of the mesh. `C` is what it knows of a client.
+/// One core's end of the mesh. `C` is the per-client state.
 #[derive(Debug)]
 pub struct Mesh<C> {
     limits: Limits,
-    /// By core; that of this core itself is never used.
+    /// Indexed by core. This core's own element is unused.
     pairs: Vec<Pair>,
     ports: Ports<C>,
 }
 
 impl<C> Mesh<C> {
-    /// The end of a core in a node of `cores` cores. `add_port` is that of the core ([`Core::add_port`](crate::core::Core::add_port)),
-    /// `embedder` the port of the embedding program.
+    /// Creates one core's end of the mesh for a node with `cores` cores. `add_port` should call
+    /// [`Core::add_port`](crate::core::Core::add_port), and `embedder` is the embedding program's port.
     pub fn new(
         cores: u16,
         limits: Limits,
@@ -78,28 +80,30 @@ impl<C> Mesh<C> {
 
     // -- clients ---------------------------------------------------------------------------------------------------------
 
-    /// The key of a new client at this port of the core; without a port (the core is gone) no answer will ever find it.
+    /// Creates the key for a new client on `port`. Without a port (the core is gone), the key never receives
+    /// an answer.
     pub fn key(&mut self, port: Option<PortId>) -> PortKey {
         self.ports.key(port)
     }
 
-    /// A client waits under this key.
+    /// Registers a client under `key`.
     pub fn open(&mut self, key: PortKey, client: C) {
         self.ports.open(key, client);
     }
 
-    /// It does not any more: answers that come later are dropped. False if it did not wait. The caller tells the core
-    /// ([`Core::remove_port`](crate::core::Core::remove_port)).
+    /// Unregisters a client, so later answers are dropped. Returns false if it was not registered. The caller
+    /// must also call [`Core::remove_port`](crate::core::Core::remove_port).
     pub fn close(&mut self, key: PortKey) -> bool {
         self.ports.close(key)
     }
 
-    /// Who waits at a port.
+    /// The owner of a port.
     pub fn owner(&self, port: PortId) -> &Owner<C> {
         self.ports.owner(port)
     }
 
-    /// A client asks something of a group of another core; it leaves with this turn. `Busy` if too much is not answered.
+    /// Queues a request for a group on another core, to be sent this turn. Fails with `Busy` if too much is
+    /// outstanding.
     pub fn ask(
         &mut self,
         to: CoreId,
@@ -112,9 +116,9 @@ impl<C> Mesh<C> {
         self.pairs[usize::from(to.0)].out.ask(self.limits, from, token, slot, kind, payload)
     }
 
-    // -- what leaves and what comes --------------------------------------------------------------------------------------
+    // -- sending and receiving --
 
-    /// Answers of this core to what `other` asked; they leave with this turn.
+    /// Queues answers to the requests from `other`, to be sent this turn.
     pub fn answered(&mut self, other: CoreId, answers: &Completions) {
         let Pair { out, asked, .. } = &mut self.pairs[usize::from(other.0)];
         for (completion, reply) in answers.iter() {
@@ -122,7 +126,7 @@ impl<C> Mesh<C> {
         }
     }
 
-    /// Hands the turn's batches over: `put` is called once for each core that there is something for, and takes all of it.
+    /// Flushes this turn's batches. `put` is called once per destination core and must empty the batch.
     pub fn leave(&mut self, mut put: impl FnMut(CoreId, &mut Batch)) {
         for (other, pair) in (0..).zip(&mut self.pairs) {
             if !pair.out.batch.is_empty() {
@@ -131,10 +135,10 @@ impl<C> Mesh<C> {
         }
     }
 
-    /// Takes what `other` sent. `hand` gives a request to this core; an error of it is answered at once. `tell` gives an answer to the client that
-    /// asked, `None` if that has closed its port.
+    /// Delivers a batch from `other`. `hand` submits a request to this core; if it fails, the error becomes
+    /// the answer. `tell` delivers an answer to its client, which is `None` if the port has closed.
     ///
-    /// True if a request was refused: its answer leaves with the next turn.
+    /// Returns true if a request was refused. That answer is sent with the next turn.
     pub fn take(
         &mut self,
         other: CoreId,
@@ -158,19 +162,19 @@ impl<C> Mesh<C> {
         refused
     }
 
-    // -- how full it is --------------------------------------------------------------------------------------------------
+    // -- usage --
 
-    /// Requests to other cores that are not answered.
+    /// The number of unanswered requests to other cores.
     pub fn unanswered(&self) -> u32 {
         self.pairs.iter().map(|pair| pair.out.unanswered().0).sum()
     }
 
-    /// Requests of other cores that this core has not answered.
+    /// The number of requests from other cores that this core has not answered.
     pub fn asked(&self) -> usize {
         self.pairs.iter().map(|pair| pair.asked.len()).sum()
     }
 
-    /// Everything that is bounded, of the pair that holds most.
+    /// The usage of each bounded resource, for the pair of cores that uses the most.
     pub fn held(&self) -> [Held; 3] {
         let most = |of: fn(&Pair) -> u64| self.pairs.iter().map(of).max().unwrap_or(0);
         let Limits { requests_max, bytes_max } = self.limits;

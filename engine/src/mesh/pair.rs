@@ -1,4 +1,4 @@
-//! One core's end of the way to another one: what it asked there, and what it works on for it.
+//! Tracks the outstanding requests between two cores, in both directions.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::mutant;
 use super::lane::{Answer, Batch};
 use super::{Kind, PortKey};
 
-/// The asking side: the batch of this turn, and what is not answered.
+/// The sending side: this turn's batch and the totals of unanswered requests.
 #[derive(Debug, Default)]
 pub(super) struct Outgoing {
     pub(super) batch: Batch,
@@ -30,7 +30,8 @@ impl Outgoing {
         payload: &[u8],
     ) -> Result<(), Error> {
         let bytes = payload.len() as u64;
-        // A request larger than the bound must be possible at some time: the core that has the group says what it thinks of it.
+        // Admit an oversized request when it is alone, or it could never be sent. The group's core applies
+        // its own limit.
         let over = self.requests > 0 && self.bytes + bytes > limits.bytes_max;
         if self.requests >= limits.requests_max || over {
             return Err(Error::Busy { why: Busy::Mesh, retry_after: Duration::from_millis(1) });
@@ -63,7 +64,7 @@ struct Waiting {
     request_bytes: u32,
 }
 
-/// The answering side: requests of another core that this core works on, by the token that the core of groups knows.
+/// The answering side: pending requests from another core, indexed by their local token.
 #[derive(Debug, Default)]
 pub(super) struct Asked {
     slots: Vec<Waiting>,
@@ -85,7 +86,7 @@ impl Asked {
         }
     }
 
-    /// The answer to the request of this token leaves with `batch`.
+    /// Adds the answer for this token to `batch`.
     pub(super) fn answer(
         &mut self,
         token: u64,
@@ -103,12 +104,12 @@ impl Asked {
     }
 }
 
-/// Bounds of what one core may have asked another.
+/// Limits on the outstanding requests from one core to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Requests that are not answered.
+    /// The maximum number of unanswered requests.
     pub requests_max: u32,
-    /// Bytes of their payloads. A larger request is let in alone.
+    /// Their maximum total payload. A larger request is admitted when it is the only one.
     pub bytes_max: u64,
 }
 

@@ -1,9 +1,9 @@
-//! Who waits at the ports of a core.
+//! The owners of a core's ports.
 
 use crate::ids::{CoreId, PortId};
 use crate::mutant;
 
-/// A port of a core in one of its lives: numbers of ports are used again, and an answer to an earlier life is dropped.
+/// A port id with a generation. Port ids are reused, and answers for an earlier generation are dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PortKey {
     pub(super) port: u32,
@@ -11,16 +11,16 @@ pub struct PortKey {
 }
 
 impl PortKey {
-    /// The core's number for it.
+    /// The port id.
     pub fn port(self) -> PortId {
         PortId(self.port)
     }
 }
 
-/// Who waits at a port.
+/// The owner of a port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Owner<C> {
-    /// Nobody any more: answers are dropped.
+    /// The port is closed, and answers are dropped.
     #[default]
     Nobody,
     /// A client that is connected to this core.
@@ -31,10 +31,10 @@ pub enum Owner<C> {
     Embedder,
 }
 
-/// By the core's dense numbers.
+/// The owners, indexed by port id.
 #[derive(Debug)]
 pub(super) struct Ports<C> {
-    /// With the life of a client's port.
+    /// Each owner with the generation of its port.
     owners: Vec<(u32, Owner<C>)>,
     generation: u32,
 }
@@ -56,7 +56,8 @@ impl<C> Ports<C> {
         self.put(port, 0, owner);
     }
 
-    /// The key of a new client; without a number it is never found.
+    /// Creates the key for a new client on `port`. Without a port (the core is gone), the key never receives
+    /// an answer.
     pub(super) fn key(&mut self, port: Option<PortId>) -> PortKey {
         self.generation = self.generation.wrapping_add(1);
         PortKey { port: port.map_or(u32::MAX, |port| port.0), generation: self.generation }
@@ -78,7 +79,7 @@ impl<C> Ports<C> {
         self.owners.get(port.0 as usize).map_or(&Owner::Nobody, |(_, owner)| owner)
     }
 
-    /// The client that asked under this key, if it is still there.
+    /// The client registered under this key, if any.
     pub(super) fn client(&self, key: PortKey) -> Option<&C> {
         match self.owners.get(key.port as usize) {
             Some((generation, Owner::Client(client)))

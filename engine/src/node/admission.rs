@@ -1,4 +1,4 @@
-//! Who may connect: the rules by which a `Hello` is judged. Pure.
+//! The rules for accepting or refusing a peer's `Hello`. They do no I/O.
 
 use logdrive_shard::NodeId;
 
@@ -8,45 +8,46 @@ use crate::wire::{BootNames, Hello, Reject, Remembered, Versions};
 
 use super::PeersMemory;
 
-/// The judging side.
+/// The local node's side of a handshake.
 #[derive(Clone, Copy, Debug)]
 pub struct Own<'a> {
     /// Its cluster.
     pub cluster: u64,
-    /// It.
+    /// Its node id.
     pub node: NodeId,
     /// Incarnation of its data directory.
     pub incarnation: u64,
     /// Its boot.
     pub boot: u64,
-    /// The names of that boot and of those before it, with where the log of the core that the connection is for ended when they began.
+    /// The names of this and earlier boots, with the connecting core's log end at the start of each.
     pub names: &'a BootNames,
-    /// Its cores.
+    /// Its number of cores.
     pub cores: u16,
-    /// The end of what is durable in the log of the core that the connection is for. Any value of this boot will do.
+    /// The durable end of the connecting core's log. Any value from this boot will do.
     pub durable_end: u64,
     /// The nodes of the cluster.
     pub members: &'a [NodeId],
-    /// The node that was dialled, by the side that dialled.
+    /// The node and core that this side dialled; `None` on the accepting side.
     pub dialled: Option<(NodeId, CoreId)>,
 }
 
 /// A `Hello` that was accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Accepted {
-    /// The version to speak.
+    /// The negotiated frame version.
     pub version: u16,
 }
 
-/// Judges a `Hello`. Both sides judge each other, by the same rules.
+/// Accepts or refuses a `Hello`. Both sides apply the same rules.
 ///
-/// Neither side may come with less than it once had. A durable end is held against a log only across boots: within one boot the
-/// `Hello` may simply have been written before a pulse that arrived earlier on another connection. What lies above the
-/// durable end may be lost in a crash (a torn tail), which nobody holds against anybody. What counts is where the log ended when the boots
-/// since then began: a node that came back with less has written since, and its log may be as long as it was by now.
+/// Neither side may have lost durable data. Durable ends are compared only across boots: within one boot, the
+/// `Hello` may simply predate a pulse that arrived first on another connection. Losing data beyond the
+/// durable end (a torn tail) is fine. The comparison uses the log end at the start of each later boot,
+/// because a node that lost data may since have written enough to hide the loss.
 ///
-/// Boots of the same number are told apart by their names: the boot in which a node was met must be among those that it descends from. That
-/// is what gives away a backup that was taken before that boot, whatever was started on it and written since.
+/// Names distinguish boots that have the same number. The boot in which a node was last seen must be in its
+/// boot history. This exposes a backup taken before that boot, however often it has been restarted and
+/// however much it has written.
 pub fn judge(own: &Own<'_>, memory: &PeersMemory, hello: &Hello) -> Result<Accepted, Reject> {
     judge_address(own, hello)?;
     let Some(version) = Versions::OURS.highest_common(hello.versions) else {
@@ -68,7 +69,7 @@ pub fn judge(own: &Own<'_>, memory: &PeersMemory, hello: &Hello) -> Result<Accep
         durable_end: hello.durable_end,
     };
     judge_history(hello.node, hello.core.0, &remembered, &found)?;
-    // And what the peer remembers of this node.
+    // Also check what the peer remembers about this node.
     let found = Found {
         incarnation: own.incarnation,
         boot: own.boot,
@@ -79,7 +80,7 @@ pub fn judge(own: &Own<'_>, memory: &PeersMemory, hello: &Hello) -> Result<Accep
     Ok(Accepted { version })
 }
 
-/// Whether the right two have met.
+/// Checks that both sides reached the intended cluster, node and core.
 fn judge_address(own: &Own<'_>, hello: &Hello) -> Result<(), Reject> {
     if hello.cluster != own.cluster {
         return Err(Reject::ForeignCluster { ours: own.cluster, theirs: hello.cluster });
@@ -111,7 +112,7 @@ fn judge_address(own: &Own<'_>, hello: &Hello) -> Result<(), Reject> {
     Ok(())
 }
 
-/// A core of a node, as it presents itself.
+/// The state that a core reports about itself.
 struct Found<'a> {
     incarnation: u64,
     boot: u64,
@@ -119,7 +120,7 @@ struct Found<'a> {
     durable_end: u64,
 }
 
-/// Compares what is remembered of a core with what is found.
+/// Compares a core's reported state with its remembered state.
 fn judge_history(node: NodeId, core: u16, known: &Remembered, found: &Found<'_>) -> Result<(), Reject> {
     if known.incarnation == 0 {
         return Ok(()); // Never met.
@@ -198,7 +199,7 @@ mod tests {
         }
     }
 
-    /// A memory in which `hello()` was accepted, and the log reported 9000 later.
+    /// The state after `hello()` was accepted and the peer later reported a durable end of 9000.
     fn memory() -> PeersMemory {
         let mut memory = PeersMemory::default();
         assert_eq!(memory.remember(&hello()), Remember::Now);
@@ -275,13 +276,14 @@ mod tests {
         let older = hello_of(6);
         let expected = Reject::OlderBoot { node: NodeId(2), remembered: 7, found: 6 };
         assert_eq!(judge(&own(), &memory(), &older), Err(expected));
-        // The counter caught up, by restarts, but the log did not.
+        // Restarts let the boot counter catch up, but not the log.
         let older = Hello { durable_end: 8999, ..hello_of(8) };
         let expected = Reject::LostData { node: NodeId(2), core: 1, acknowledged: 9000, found: 8999 };
         assert_eq!(judge(&own(), &memory(), &older), Err(expected));
     }
 
-    /// The copy was taken within the boot in which the node was met: all names are right, and its log grows with every start.
+    /// The copy was taken during the boot in which the node was last seen. All names match, and its log grows
+    /// with every start.
     #[test]
     fn a_restored_backup_of_the_same_boot_is_refused_however_much_it_writes() {
         let copy = |boot: u64, ends: &[(u64, u64)]| {
@@ -298,7 +300,8 @@ mod tests {
         {
             assert_eq!(judge(&own(), &memory(), &copy(boot, ends)), Err(expected), "boot {boot}");
         }
-        // The original began its next boots with all that it had told, and what it did not tell is not held against it.
+        // The original started its later boots with everything it had reported. Unknown ends do not count
+        // against it.
         for ends in [&[(7, 1_000), (8, 9000), (9, 9_100)][..], &[(7, 1_000), (9, 9_000)], &[]] {
             assert!(judge(&own(), &memory(), &copy(9, ends)).is_ok(), "{ends:?}");
         }
@@ -306,7 +309,7 @@ mod tests {
 
     #[test]
     fn field_29_a_restored_backup_that_begins_the_same_boot_again_is_refused() {
-        // A copy of boot 6: its boot 7 is another one, and so is all that descends from it, however much is written.
+        // A copy of boot 6 gets a different boot 7 and different later boots, however much it writes.
         let copy = |boot: u64| {
             let anew = (7..=boot).fold(names(70, 6), |names, boot| names.begin(BootName(500 + boot)));
             Hello { names: anew, durable_end: 50_000, ..hello_of(boot) }
@@ -320,12 +323,12 @@ mod tests {
         for part in ["node 2", "000000000000004d", "00000000000001fb", "backup", "replace it"] {
             assert!(said.contains(part), "`{part}` is not in: {said}");
         }
-        // Its real successors are welcome.
+        // The real successors are accepted.
         for boot in [8, 20, 38, 39, 1000] {
             let next = Hello { durable_end: 9000, ..hello_of(boot) };
             assert!(judge(&own(), &memory(), &next).is_ok(), "boot {boot}");
         }
-        // The copy learns it from those who remember its node, too.
+        // The copy also finds out from what its peers remember.
         let told =
             Remembered { incarnation: 100, boot: 4, name: BootName(9), durable_end_boot: 4, durable_end: 0 };
         let judged = judge(&own(), &PeersMemory::default(), &Hello { remembered: told, ..hello() });
@@ -342,7 +345,7 @@ mod tests {
         let first = Hello { names: BootNames::default().begin(BootName(77)), ..hello_of(7) };
         assert!(judge(&own(), &memory, &first).is_ok());
         assert_eq!(memory.remember(&first), Remember::Now);
-        // From there on there is no way back to boots without.
+        // After that, unnamed boots are refused.
         let found = BootName::NONE;
         let expected = Err(Reject::OtherBoot { node: NodeId(2), boot: 7, remembered: BootName(77), found });
         assert_eq!(judge(&own(), &memory, &unnamed(7)), expected);
@@ -366,7 +369,7 @@ mod tests {
         let first = Hello { core: CoreId(0), durable_end: 100, ..hello_of(8) };
         assert!(judge(&own(), &memory, &first).is_ok());
         assert_eq!(memory.remember(&first), Remember::Now);
-        // By now the boot is known; the log of core 1 is behind all the same.
+        // The boot is known now, but the log of core 1 is still behind.
         let second = Hello { durable_end: 8999, ..hello_of(8) };
         assert!(matches!(judge(&own(), &memory, &second), Err(Reject::LostData { .. })));
     }

@@ -13,8 +13,8 @@ use super::log_ends::LogEnds;
 use super::saved_nodes::{WITH_HINTS, WITH_REMOVED};
 use super::{NodeError, PeersMemory, Placement, SavedNodes};
 
-/// From version 2 on with the names of the last boots, from version 3 on with the cluster's level. The first level is written in
-/// version 2, so that the program of that level opens the directory, and no other.
+/// Version 2 adds boot names and version 3 adds the cluster level. Level 1 is written as version 2, so a
+/// level-1 build can open a directory at that level only.
 const IDENTITY: Format = Format {
     name: "identity",
     temporary: "identity.new",
@@ -32,8 +32,7 @@ const PLACEMENT: Format = Format {
     oldest: 1,
     room: 0,
 };
-/// Version 1 at the first level, then version 2, with what nodes tell each other of others, and from the third level on version 3, with the
-/// nodes that were removed.
+/// The version follows the level. Version 2 adds information from gossip; version 3 adds removed nodes.
 const NODES: Format = Format {
     name: "nodes",
     temporary: "nodes.new",
@@ -42,59 +41,59 @@ const NODES: Format = Format {
     oldest: 1,
     room: ROOM,
 };
-/// From version 2 on with the names of the boots in which peers were met.
+/// Version 2 adds the name of the boot in which each peer was last seen.
 const PEERS: Format =
     Format { name: "peers", temporary: "peers.new", magic: *b"LDM\x1a", version: 2, oldest: 1, room: ROOM };
-/// Written from the second start on; earlier versions of this software leave it alone.
+/// Written from the second start onwards. Older builds ignore it.
 const ENDS: Format =
     Format { name: "ends", temporary: "ends.new", magic: *b"LDE\x1a", version: 1, oldest: 1, room: ROOM };
-/// Enough for what 64 cores, nine nodes and 32 boots make of these files; larger ones need room when they are written.
+/// Enough for 64 cores, nine nodes and 32 boots. Larger files need free space when they are written.
 const ROOM: u64 = 64 << 10;
-/// The first version of `identity` and `peers` that knows names of boots.
+/// The first version of `identity` and `peers` with boot names.
 const WITH_NAMES: u16 = 2;
-/// The first version of `identity` that says the level.
+/// The first version of `identity` that stores the level.
 const WITH_LEVEL: u16 = 3;
 
-/// Who a data directory is.
+/// The identity stored in a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster.
     pub cluster: u64,
     /// The node.
     pub node: NodeId,
-    /// Drawn at random when the directory was bootstrapped; never 0. A wiped and bootstrapped directory has another one.
+    /// The directory's random id, chosen at bootstrap and never 0. Wiping and bootstrapping again changes it.
     pub incarnation: u64,
-    /// Counts the starts of the node; 1 in the first.
+    /// The boot counter, starting at 1.
     pub boot: u64,
     /// The names of this boot and of those before it.
     pub names: BootNames,
 }
 
-/// How a node is started.
+/// Parameters for opening a data directory.
 #[derive(Clone, Copy, Debug)]
 pub struct Start<'a> {
-    /// As configured.
+    /// The configured cluster id.
     pub cluster: u64,
-    /// As configured.
+    /// The configured node id.
     pub node: NodeId,
-    /// As configured.
+    /// The configured number of cores.
     pub cores: u16,
-    /// As configured.
+    /// The configured number of groups.
     pub groups: u64,
-    /// The directory may be empty: it becomes that of this node. An existing one is opened as without.
+    /// Initialise the directory if it is empty. This has no effect on an existing directory.
     pub bootstrap: bool,
-    /// Who founds the groups, for a new directory; empty if this node joins a cluster that has them already. Directories of
-    /// earlier versions did not say: theirs were founded by these nodes.
+    /// The initial voters for a new directory; empty if this node joins an existing cluster. Also used for an
+    /// old directory that did not record its founders.
     pub founders: &'a [NodeId],
-    /// Random, for a new directory. Not 0.
+    /// A random, non-zero id, used if the directory is new.
     pub incarnation: u64,
-    /// Random: the name of the boot that begins.
+    /// A random name for this boot.
     pub boot_name: BootName,
-    /// Things are in the directory that its disk does not list: logs of cores. Then it is not empty.
+    /// The directory has contents that its `Disk` does not list, such as core logs, so it is not empty.
     pub occupied: bool,
 }
 
-/// An open data directory. Its methods block on the disk: not for a core's executor.
+/// An open data directory. Its methods block on the disk, so do not call them on a core's executor.
 pub struct NodeDirectory<D: Disk> {
     files: Files<D>,
     identity: Identity,
@@ -132,7 +131,7 @@ impl<D: Disk> NodeDirectory<D> {
         identity.boot += 1;
         identity.names = identity.names.begin(start.boot_name);
         write_identity(&mut files, &identity, level)?;
-        // What the rest of this start writes, and the next one.
+        // Reserve space for the rest of this start and for the next one.
         [&NODES, &PEERS, &ENDS].into_iter().for_each(|format| files.keep_spare(format));
         Ok(NodeDirectory { files, identity, level, placement, saved_nodes, peers, ends })
     }
@@ -142,7 +141,7 @@ impl<D: Disk> NodeDirectory<D> {
         self.level
     }
 
-    /// Makes it durable that the cluster is at `level`. A level never goes back.
+    /// Durably raises the cluster level. The level never decreases.
     pub fn raise_level(&mut self, level: u16) -> Result<(), NodeError> {
         if level > self.level {
             write_identity(&mut self.files, &self.identity, level)?;
@@ -151,13 +150,13 @@ impl<D: Disk> NodeDirectory<D> {
         Ok(())
     }
 
-    /// Who this is, with the boot of this start.
+    /// The node's identity, including the current boot.
     pub fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// Makes it durable where the logs of the cores ended when this boot began. To be called before anything is written to them, and
-    /// before a handshake. Returns, by core, the names of the boots with that.
+    /// Durably records where each core's log ended at the start of this boot. Call it before any log write or
+    /// handshake. Returns each core's boot names with their log ends.
     pub fn begin_logs(&mut self, ends: &[u64]) -> Result<Vec<BootNames>, NodeError> {
         self.ends.begin(self.identity.names.newest(), ends);
         self.files.write(&ENDS, &self.ends.encode())?;
@@ -174,11 +173,11 @@ impl<D: Disk> NodeDirectory<D> {
         &self.saved_nodes
     }
 
-    /// Makes another roster durable.
+    /// Durably replaces the node list.
     pub fn save_nodes(&mut self, saved_nodes: &SavedNodes) -> Result<(), NodeError> {
         let version = nodes_version(self.level);
         let body = saved_nodes.encode(version);
-        // What this version leaves out is known until the process ends.
+        // Anything that this file version cannot store is kept in memory only.
         if body != self.saved_nodes.encode(version) {
             self.files.write(&NODES.of_version(version), &body)?;
         }
@@ -198,12 +197,12 @@ impl<D: Disk> NodeDirectory<D> {
         self.save_nodes(nodes)
     }
 
-    /// What is remembered of the peers, as of the start and the last [`NodeDirectory::save_peers`].
+    /// The peer records as loaded at startup or last passed to [`NodeDirectory::save_peers`].
     pub fn peers(&self) -> &PeersMemory {
         &self.peers
     }
 
-    /// Makes the memory of the peers durable, if it differs from what is on disk.
+    /// Durably saves the peer records if they have changed.
     pub fn save_peers(&mut self, peers: &PeersMemory) -> Result<(), NodeError> {
         if self.peers != *peers {
             self.files.write(&PEERS, &peers.encode())?;
@@ -212,15 +211,15 @@ impl<D: Disk> NodeDirectory<D> {
         Ok(())
     }
 
-    /// Gives the disk back.
+    /// Returns the underlying disk.
     pub fn into_disk(self) -> D {
         self.files.into_disk()
     }
 }
 
-/// Makes an empty directory that of a node. The identity is written last: without it the rest counts as nothing.
+/// Initialises an empty directory. The identity is written last; without it, the other files are ignored.
 fn bootstrap<D: Disk>(files: &mut Files<D>, start: &Start<'_>, names: &[String]) -> Result<(), NodeError> {
-    // What a bootstrap that was interrupted leaves.
+    // Files that an interrupted bootstrap may have left.
     let ours = [&IDENTITY, &PLACEMENT, &NODES, &PEERS, &ENDS];
     let is_ours = |name: &String| ours.iter().any(|format| *name == format.name || *name == format.temporary);
     let other = names.iter().find(|name| !is_ours(name)).cloned();
@@ -231,7 +230,8 @@ fn bootstrap<D: Disk>(files: &mut Files<D>, start: &Start<'_>, names: &[String])
         return Err(NodeError::NotBootstrapped { dir: files.root() });
     }
     files.write(&PLACEMENT, &Placement::round_robin(start.groups, start.cores).encode())?;
-    // Whoever has others takes the level from those it meets: a founder may be started late, in a cluster that older programs run as well.
+    // A node with peers learns the level from them: a founder may start late, in a cluster that includes
+    // older builds.
     let level = if start.founders == [start.node] { LEVEL_MAX } else { LEVEL_MIN };
     write_roster(files, &SavedNodes::founded_by(start.founders), level)?;
     files.write(&PEERS, &PeersMemory::default().encode())?;
@@ -298,7 +298,7 @@ fn read_placement<D: Disk>(files: &mut Files<D>, start: &Start<'_>) -> Result<Pl
     Ok(placement)
 }
 
-/// The roster; that of a directory which an earlier version made is written now.
+/// Reads the node list, creating the file if the directory predates it.
 fn read_roster<D: Disk>(
     files: &mut Files<D>,
     start: &Start<'_>,
@@ -313,7 +313,7 @@ fn read_roster<D: Disk>(
     SavedNodes::decode(&body, version).ok_or_else(|| files.damaged(&NODES, "contradictory"))
 }
 
-/// The first level goes without saying.
+/// Level 1 is implicit.
 fn encode_identity(identity: &Identity, level: u16) -> Vec<u8> {
     let mut out = Vec::new();
     out.put_u64(identity.cluster);

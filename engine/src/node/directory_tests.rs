@@ -18,7 +18,7 @@ pub(super) const START: Start<'static> = Start {
     boot_name: BootName(1000),
     occupied: false,
 };
-/// As a restart does it: another random incarnation, which an existing directory ignores, and another name.
+/// A restart: a new boot name, and a new incarnation that an existing directory ignores.
 pub(super) const AGAIN: Start<'static> =
     Start { bootstrap: false, incarnation: 78, boot_name: BootName(2000), ..START };
 
@@ -165,7 +165,7 @@ fn a_file_of_a_later_version_is_refused_as_such() {
     }
 }
 
-/// The files as version 1 wrote them: without names of boots.
+/// Version 1 files have no boot names.
 #[test]
 fn a_directory_from_before_boots_had_names_is_opened_and_its_next_boot_has_one() {
     const IDENTITY_1: Format = Format { version: 1, ..IDENTITY };
@@ -217,7 +217,8 @@ fn what_was_saved_of_peers_is_there_after_a_power_loss() {
     assert_eq!(node.peers().remembered(NodeId(1), CoreId(0)).boot, 9);
 }
 
-/// Runs `work` on `platter` until its n-th disk operation, where the process dies, and the power goes if `power`.
+/// Runs `work` on `platter` and kills the process at its n-th disk operation. With `power`, the power fails
+/// too.
 pub(super) fn dies_at(platter: &SimPlatter, n: u64, power: bool, work: impl FnOnce(SimDisk)) -> bool {
     let disk = platter.open().unwrap();
     platter.halt_after(n);
@@ -316,7 +317,7 @@ fn a_full_disk_and_a_failed_write_are_named() {
     assert!(refused(&platter, &AGAIN).to_string().contains("Check the disk"));
 }
 
-/// Everything that a start writes, and what it saves later, with other people's files on the rest of the disk.
+/// Does all the writes of a start, and the later saves, while other files fill the rest of the disk.
 fn start_on_a_full_disk(platter: &SimPlatter, boot: u64) {
     let bytes: u64 = platter.list().iter().map(|(_, bytes)| bytes).sum();
     platter.set_capacity(bytes);
@@ -344,7 +345,7 @@ fn a_node_starts_again_and_again_on_a_full_disk() {
     (1..=40).for_each(|round| start_on_a_full_disk(&platter, 1 + 2 * round));
 }
 
-/// Earlier versions have no spares, and remove those that they find.
+/// Older builds keep no spares and remove any that they find.
 #[test]
 fn a_directory_without_spares_needs_room_once_and_says_so() {
     let platter = bootstrapped();

@@ -1,4 +1,4 @@
-//! Why a data directory cannot be used: what happened, where, what to do.
+//! Data directory errors. Each message says what happened, where, and what to do.
 
 use std::io;
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ pub enum NodeError {
         /// What failed.
         error: DiskError,
     },
-    /// An empty directory, and nobody said that this is a first start.
+    /// The directory is empty, and bootstrap was not requested.
     #[error(
         "{dir} is empty: a node that has run before must not start without its data. If this is the \
          node's first start, start it with bootstrap; otherwise restore its directory"
@@ -31,7 +31,7 @@ pub enum NodeError {
         /// The directory.
         dir: String,
     },
-    /// Something else lives there, or the identity was lost.
+    /// The directory holds unrelated files, or its identity file is lost.
     #[error(
         "{dir} contains {found} but no node identity: choose an empty directory, or restore the file \
          `identity` if this was a node's directory"
@@ -42,7 +42,7 @@ pub enum NodeError {
         /// The first thing found.
         found: String,
     },
-    /// The directory of another cluster.
+    /// The directory belongs to another cluster.
     #[error(
         "{dir} belongs to cluster {found}, but this node is configured for cluster {expected}: correct \
          the cluster id or the directory in the configuration"
@@ -55,7 +55,7 @@ pub enum NodeError {
         /// The configured one.
         expected: u64,
     },
-    /// The directory of another node.
+    /// The directory belongs to another node.
     #[error(
         "{dir} belongs to node {found}, but this node is configured as node {expected}: correct the node \
          id or the directory in the configuration"
@@ -76,7 +76,7 @@ pub enum NodeError {
     CoresChanged {
         /// The directory.
         dir: String,
-        /// Cores it was made for.
+        /// The number of cores it was created for.
         found: u16,
         /// Cores configured.
         expected: u16,
@@ -89,12 +89,12 @@ pub enum NodeError {
     GroupsChanged {
         /// The directory.
         dir: String,
-        /// Groups it was made for.
+        /// The number of groups it was created for.
         found: u64,
         /// Groups configured.
         expected: u64,
     },
-    /// A file of a later version.
+    /// A file has a newer format version.
     #[error(
         "{dir}/{file} has format version {found}, but this build reads up to {supported}: run the version \
          that wrote it, or a newer one"
@@ -106,10 +106,10 @@ pub enum NodeError {
         file: &'static str,
         /// Its version.
         found: u16,
-        /// The highest known here.
+        /// The highest that this build supports.
         supported: u16,
     },
-    /// The cluster was upgraded by a later program.
+    /// A newer build upgraded the cluster.
     #[error(
         "{dir} belongs to a cluster at level {found}, but this build supports levels up to {supported}: \
          run the same version as the other nodes"
@@ -119,7 +119,7 @@ pub enum NodeError {
         dir: String,
         /// The cluster's level.
         found: u16,
-        /// The highest known here.
+        /// The highest that this build supports.
         supported: u16,
     },
     /// A file is missing or damaged.
@@ -129,16 +129,16 @@ pub enum NodeError {
         dir: String,
         /// The file.
         file: &'static str,
-        /// How.
+        /// What is wrong with it.
         what: &'static str,
     },
-    /// Another process works on the directory.
+    /// Another process is using the directory.
     #[error("{} is in use by another process: stop it first, or choose another directory", dir.display())]
     Locked {
         /// The directory.
         dir: PathBuf,
     },
-    /// The directory could not be made, opened or locked.
+    /// The directory could not be created, opened or locked.
     #[error("{doing} {}: {error}. Check the path and its permissions", dir.display())]
     Io {
         /// What was tried.

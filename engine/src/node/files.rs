@@ -10,9 +10,10 @@
 //!     16         body; what follows has no meaning
 //! ```
 //!
-//! A node must be able to start on a full disk, and a start writes some of these files. So each of them has a **spare**: a file of the
-//! temporary name whose blocks are there already. The next version is written into it in place, and then both files exchange their
-//! names, atomically: the old version is the next spare. Earlier versions of this software remove a spare and make a new file.
+//! A node must be able to start on a full disk, yet starting writes some of these files. Each of them
+//! therefore has a **spare**: a preallocated file under the temporary name. The new contents overwrite the
+//! spare in place, and the two files then swap names atomically, so the old file becomes the next spare.
+//! Older builds remove the spare and create a new file.
 
 use logdrive_wal::{ALIGNMENT, Buffer, Completion, Disk, DiskError, Done, FileId, Op, OpenMode, Token};
 
@@ -28,11 +29,11 @@ pub(super) struct Format {
     pub(super) name: &'static str,
     pub(super) temporary: &'static str,
     pub(super) magic: [u8; 4],
-    /// That is written.
+    /// The version to write.
     pub(super) version: u16,
-    /// The earliest that can be read.
+    /// The oldest version that can be read.
     pub(super) oldest: u16,
-    /// Bytes that the file and its spare have on the disk at least. 0: there is no spare.
+    /// The size preallocated for the file and for its spare; 0 if it has no spare.
     pub(super) room: u64,
 }
 
@@ -48,7 +49,8 @@ pub(super) struct Files<D: Disk> {
     disk: D,
     last_token: u64,
     completions: Vec<Completion>,
-    /// The names in the directory are durable. Until then a spare may be what a loss of power leaves under the proper name.
+    /// Whether the directory has been synced. Until then, a power loss could leave the spare under the real
+    /// name.
     has_durable_names: bool,
 }
 
@@ -137,7 +139,7 @@ impl<D: Disk> Files<D> {
         let (file, _) = self.open(format.temporary, mode)?;
         let mut written = self.write_open(format, file, 0, &bytes);
         if written.is_ok() && mode == OpenMode::CreateNew {
-            // The file will be a spare itself. If there is no room for that now, it gets it then.
+            // This file will become the spare. If there is no space to extend it now, it is extended then.
             let from = bytes.len().next_multiple_of(ALIGNMENT) as u64;
             match self.write_open(format, file, from, &zeros(from, format.room)) {
                 Err(NodeError::Disk { error, .. }) if error.is_out_of_space() => {}
@@ -166,7 +168,7 @@ impl<D: Disk> Files<D> {
         Ok(())
     }
 
-    /// Gives a file and its spare each other's names. False where the file system cannot.
+    /// Swaps the names of a file and its spare. Returns false if the file system does not support that.
     fn exchange(&mut self, format: &Format) -> Result<bool, NodeError> {
         match self.disk.exchange(format.temporary, format.name) {
             Ok(()) => Ok(true),
@@ -175,7 +177,8 @@ impl<D: Disk> Files<D> {
         }
     }
 
-    /// Sees to it that a file has a spare of full size. Without room for it there is a warning, and the next time may have more luck.
+    /// Ensures that a file has a full-size spare. If there is no space, it logs a warning; the next call
+    /// tries again.
     pub(super) fn keep_spare(&mut self, format: &Format) {
         if let Err(error) = self.fill_spare(format) {
             tracing::warn!(%error, "cannot reserve space for the next start, which will fail if the disk is full");
@@ -240,7 +243,7 @@ impl<D: Disk> Files<D> {
         }
     }
 
-    /// One operation, start to end.
+    /// Runs one operation to completion.
     fn run(&mut self, op: Op) -> Result<(Done, Option<Buffer>), NodeError> {
         self.last_token += 1;
         let token = Token(self.last_token);
@@ -265,7 +268,7 @@ impl<D: Disk> Files<D> {
         NodeError::Damaged { dir: self.disk.root(), file: format.name, what }
     }
 
-    /// Checks the header and takes the version and the body out.
+    /// Validates the header and returns the version and body.
     fn unseal(&self, format: &Format, bytes: &[u8]) -> Result<(u16, Vec<u8>), NodeError> {
         let Some((header, rest)) = bytes.split_at_checked(HEADER_LEN) else {
             return Err(self.damaged(format, "truncated"));

@@ -1,24 +1,27 @@
-//! The level of a cluster: what its nodes may write and say.
+//! The cluster level, which determines the formats that nodes may write and send.
 //!
-//! Level 1 is what the first released program writes. From level 2 on configurations number their replicas, and entries may have room for
-//! the time, on which operations of the key-value machine rest. From level 3 on the key-value machine has types beside strings
-//! ([`LEVEL_WITH_TYPES`]), and nodes can be removed. Each data directory has a
-//! level, which only rises, in one step of the whole cluster: `logdrive cluster upgrade`. The highest that is heard wins, and is durable
-//! before it is repeated. So a program that does not know a level never finds anything of it: neither on a connection, where it is refused
-//! by the versions of frames, nor in a directory, which it refuses by the version of `identity`.
+//! - Level 1 is the format of the first release.
+//! - Level 2 adds replica numbers in configurations, and the entry timestamps that some key-value operations
+//!   need.
+//! - Level 3 adds value types other than strings ([`LEVEL_WITH_TYPES`]) and node removal.
+//!
+//! Each data directory stores a level. It only increases, for the whole cluster at once, through
+//! `logdrive cluster upgrade`. A node adopts the highest level it hears of and saves it before passing it on.
+//! A build therefore never sees data from a level it does not support: the frame version keeps it from
+//! connecting, and the version of `identity` keeps it from opening the directory.
 
 use crate::wire::{VERSION_MAX, VERSION_MIN, Versions};
 
-/// The level of directories that say none.
+/// The level of a directory that does not store one.
 pub const LEVEL_MIN: u16 = 1;
-/// The highest level that this build knows. A new cluster begins there: at once if it has one founder, otherwise as soon as two of them have
-/// met.
+/// The highest level that this build supports. A new cluster starts at this level: immediately with a single
+/// founder, otherwise as soon as two founders connect.
 pub const LEVEL_MAX: u16 = VERSION_MAX - 1;
 
-/// From this level on keys may hold more than strings, and several commands may take effect together.
+/// The first level with collection types and transactions.
 pub const LEVEL_WITH_TYPES: u16 = 3;
 
-/// The versions of frames that are spoken at a level: each level needs frames of a version of its own.
+/// The frame versions allowed at a level. Each level requires its own minimum version.
 pub fn versions_at(level: u16) -> Versions {
     Versions { min: VERSION_MIN.max(level + 1), max: VERSION_MAX }
 }
@@ -29,7 +32,7 @@ mod tests {
 
     #[test]
     fn a_level_shuts_out_who_speaks_only_the_frames_of_earlier_ones() {
-        // What the released program of level 1 says of itself.
+        // The range that the level-1 release advertises.
         let released = Versions { min: 2, max: 2 };
         assert_eq!(versions_at(1).highest_common(released), Some(2));
         assert_eq!(Versions { min: 3, max: 3 }.highest_common(released), None);

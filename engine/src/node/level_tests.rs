@@ -1,4 +1,4 @@
-//! The level in a data directory: what is written at which, and who can read it.
+//! What a data directory stores at each level, and which builds can read it.
 
 use logdrive_wal::SimPlatter;
 
@@ -9,11 +9,11 @@ use super::super::files::seal;
 use super::tests::{AGAIN, START, bootstrapped, dies_at, empty, refused};
 use super::*;
 
-/// As the released program reads these files.
+/// The formats that the first release reads.
 const RELEASED_IDENTITY: Format = Format { version: 2, ..IDENTITY };
 const RELEASED_NODES: Format = Format { version: 1, ..NODES };
 
-/// The two files of a node of three, as the program of commit 251487c wrote them; without the zeros behind them.
+/// The two files of a node in a three-node cluster, as written by commit 251487c, without the zero padding.
 const IDENTITY_OF_251487C: &str = "4c44491a2ae3c32302000000260000005fd6030000000000010000007b49e77ee75a66350100000000000000010014ebd6ef86a3bcb1";
 const NODES_OF_251487C: &str = "4c444e1a77b1bca4010000001000000003000100000002000000030000000000";
 
@@ -88,7 +88,8 @@ fn the_released_program_opens_a_directory_until_the_level_rises_and_refuses_it_t
     assert_eq!((node.level(), node.saved_nodes()), (LEVEL_MAX, &saved_nodes));
 }
 
-/// The `nodes` file at each level: founders 1 and 2, node 4 added at its second address, the door of node 5, node 3 removed.
+/// The `nodes` file at each level: founders 1 and 2, node 4 at its second address, a hint for node 5, and
+/// node 3 removed.
 const NODES_BY_LEVEL: [&str; 3] = [
     "0200010000000200000001000400000003006c3a310000",
     "0200010000000200000001000400000003006c3a310000020000000100050000000300643a310000",

@@ -8,7 +8,7 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::NodeError;
 
-/// Between two tries.
+/// The pause between attempts.
 const RETRY: Duration = Duration::from_millis(50);
 
 /// An exclusive lock on a data directory (flock(2) on the directory itself), held until it is dropped or the process has ended.
@@ -18,8 +18,8 @@ pub struct DirectoryLock {
 }
 
 impl DirectoryLock {
-    /// Makes the directory if it does not exist and locks it. Blocks, up to `patience`: a process that was killed keeps its lock until the
-    /// kernel has ended its operations.
+    /// Creates the directory if needed and locks it. Blocks for up to `patience`, because a killed process
+    /// keeps its lock until the kernel has finished its I/O.
     pub fn acquire(dir: &Path, patience: Duration) -> Result<DirectoryLock, NodeError> {
         let failed = |doing: &'static str| move |error| NodeError::Io { doing, dir: dir.to_owned(), error };
         std::fs::create_dir_all(dir).map_err(failed("cannot create"))?;
@@ -40,12 +40,12 @@ impl DirectoryLock {
     }
 }
 
-/// Whether there are directories (logs of cores) in a directory: see [`super::Start::occupied`].
+/// Whether `dir` has subdirectories, such as core logs. See [`super::Start::occupied`].
 pub fn has_subdirectories(dir: &Path) -> Result<bool, NodeError> {
     let failed = |error| NodeError::Io { doing: "cannot list", dir: dir.to_owned(), error };
     for entry in std::fs::read_dir(dir).map_err(failed)? {
         let kind = entry.and_then(|entry| Ok((entry.file_type()?, entry.file_name()))).map_err(failed)?;
-        // The root directory of an ext4 file system has one that nobody made.
+        // The root of an ext4 file system always has `lost+found`.
         if kind.0.is_dir() && kind.1 != "lost+found" {
             return Ok(true);
         }

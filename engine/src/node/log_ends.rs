@@ -1,7 +1,7 @@
-//! Where the logs of a node's cores ended when each of its last boots began.
+//! Where each core's log ended at the start of each recent boot.
 //!
-//! A peer that remembers how much of a log was durable in one boot compares that with where the next one began. Where the log ends now says
-//! less: whoever comes back on an older copy of its directory goes on writing.
+//! A peer compares the durable end it remembers from one boot with the log end at the start of the next. The
+//! current end would prove less, because a node restored from an old copy keeps writing.
 
 use crate::wire::bytes::{Put, Reader};
 use crate::wire::{BOOT_NAMES_MAX, BootName, BootNames};
@@ -14,18 +14,18 @@ struct BootEnds {
     ends: Vec<u64>,
 }
 
-/// The last boots, the newest first.
+/// The recent boots, newest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct LogEnds(Vec<BootEnds>);
 
 impl LogEnds {
-    /// A boot began with logs that end there.
+    /// Records the log ends at the start of a boot.
     pub(super) fn begin(&mut self, name: BootName, ends: &[u64]) {
         self.0.insert(0, BootEnds { name, ends: ends.to_vec() });
         self.0.truncate(BOOT_NAMES_MAX);
     }
 
-    /// The names of a node's boots, each with where the log of `core` ended when it began, as far as that is known.
+    /// Adds to each boot name the log end of `core` at the start of that boot, where known.
     pub(super) fn of_core(&self, core: u16, names: BootNames) -> BootNames {
         let end_of = |name: BootName| {
             let began = self.0.iter().find(|began| began.name == name)?;
@@ -72,7 +72,7 @@ mod tests {
         let (mut ends, mut names) = (LogEnds::default(), BootNames::default());
         for boot in 1..=40_u64 {
             names = names.begin(BootName(boot));
-            // Boot 38 ended before it had written that down.
+            // Boot 38 ended before it recorded its log ends.
             if boot != 38 {
                 ends.begin(BootName(boot), &[boot * 100, boot * 1_000]);
             }

@@ -1,39 +1,42 @@
-//! A node's data directory: who it is, which core holds which group, what it remembers of its peers.
+//! A node's data directory: its identity, the placement of groups on cores, and its records of peers.
 //!
 //! ```text
-//! identity    cluster, node, incarnation, boot counter, names of the last boots, level of the cluster
+//! identity    cluster, node, incarnation (directory id), boot counter, recent boot names, cluster level
 //! placement   the core of every group
-//! nodes       who founded the groups; nodes that were added or removed since; where others were told to be
-//! peers       of every peer node: incarnation, boot and its name, durable ends of its logs
-//! ends        where the logs ended when each of the last boots began
-//! core-N/     the log of core N (not this module's)
+//! nodes       the founders; nodes added or removed since; address hints for other nodes
+//! peers       for each peer: incarnation, boot counter and name, durable ends of its logs
+//! ends        where the logs ended at the start of each recent boot
+//! core-N/     the log of core N (not managed by this module)
 //! ```
 //!
-//! Versions, and the first commit that wrote them; all of them are read:
+//! This build reads every version of these files:
 //!
-//! | file | version | written by | from it on |
+//! | file | version | first written by | adds |
 //! |---|---|---|---|
-//! | `identity`, `peers` | 1 | before the first release | |
-//! | `identity`, `peers` | 2 | 251487c | names of boots |
+//! | `identity`, `peers` | 1 | builds before the first release | |
+//! | `identity`, `peers` | 2 | 251487c | boot names |
 //! | `placement`, `nodes` | 1 | 251487c | |
 //! | `ends` | 1 | 1a3a87b | |
-//! | `identity` | 3 | 1a3a87b, from level 2 on | the cluster's level |
-//! | `nodes` | 2 | 1a3a87b, from level 2 on | versions of addresses, and doors |
-//! | `nodes` | 3 | 766872d, from level 3 on | nodes that were removed |
+//! | `identity` | 3 | 1a3a87b, at level 2 | the cluster level |
+//! | `nodes` | 2 | 1a3a87b, at level 2 | address versions and hints |
+//! | `nodes` | 3 | 766872d, at level 3 | removed nodes |
 //!
-//! The cluster's level (`level.rs`) decides which of these are written, so that a node can go back to the program that it ran before until
-//! the cluster is upgraded.
+//! The cluster level (`level.rs`) selects the versions to write, so a node can roll back to its previous
+//! build until the cluster is upgraded.
 //!
-//! Order of calls at the start of a node: [`DirectoryLock::acquire`], then [`NodeDirectory::open`], which bootstraps an empty directory or
-//! checks an existing one and counts the boot durably, and only then the cores' logs; [`NodeDirectory::begin_logs`] before they are written
-//! to. In the handshake
-//! ([`crate::wire::handshake`]): [`judge`] a peer's `Hello`, [`PeersMemory::remember`] it, [`NodeDirectory::save_peers`] if that says so,
-//! and only then accept.
+//! At startup, call [`DirectoryLock::acquire`] and then [`NodeDirectory::open`], which bootstraps or
+//! validates the directory and durably increments the boot counter. Only then open the core logs, and call
+//! [`NodeDirectory::begin_logs`] before writing to them.
 //!
-//! All files are written whole under another name, synced, renamed, and the directory is synced: a crash leaves the old
-//! or the new one. Each has a magic, a version, a length and a checksum; a damaged or newer one is refused, never guessed at.
+//! In a [handshake](crate::wire::handshake), [`judge`] the peer's `Hello`, pass it to
+//! [`PeersMemory::remember`], and call [`NodeDirectory::save_peers`] if the result requires it. Only then
+//! accept the peer.
 //!
-//! Deliberately absent: entropy (the incarnation of a new directory and the name of a boot are arguments) and clocks.
+//! Each file is written in full under a temporary name, synced and renamed, and then the directory is synced.
+//! A crash leaves either the old or the new file. Each has a magic number, version, length and checksum. A
+//! damaged or newer file is refused.
+//!
+//! Deliberately absent: clocks and entropy. The incarnation and the boot name are arguments.
 
 mod admission;
 mod directory;

@@ -1,14 +1,15 @@
-//! What a node remembers of its peers.
+//! What a node remembers about its peers.
 //!
-//! It exists to notice a peer that comes back with less than it once had: a wiped disk, a restored backup. Such a peer may have
-//! forgotten a vote, or entries that others count as durable on it, and must not take part under its old name.
+//! These records detect a peer that has lost data through a wiped disk or a restored backup. Such a peer may
+//! have forgotten a vote or acknowledged entries, so it must not take part under its old id.
 //!
-//! When it is saved: the incarnation and boot of a peer, with the boot's name, **before** the handshake that first showed them is accepted, so that a peer
-//! which was accepted once can never come back in an earlier boot, or in another one of the same number. Durable ends only now and then (with each handshake, and at
-//! most once a second while pulses move them): an end that is remembered too low makes the check weaker, never wrong.
+//! A peer's incarnation, boot counter and boot name are saved **before** accepting the handshake that first
+//! shows them. Once accepted, a peer can never return with an earlier boot or with a different boot of the
+//! same number. Durable ends are saved lazily: with each handshake, and at most once a second as pulses
+//! advance them. A stale end weakens the check but never refuses a healthy peer.
 //!
-//! Each node judges by what it saw itself: a restored backup is refused by those that were connected to the original after the copy was
-//! made, and by nobody else.
+//! Each node relies only on its own observations. A restored backup is refused only by nodes that were
+//! connected to the original after the backup was taken.
 
 use std::collections::BTreeMap;
 
@@ -18,19 +19,19 @@ use crate::ids::CoreId;
 use crate::wire::bytes::{Put, Reader};
 use crate::wire::{BootName, Hello, Remembered};
 
-/// Peers remembered at most; there are far fewer in a cluster.
+/// The maximum number of peer records, far above any cluster's size.
 const PEERS_MAX: usize = 4096;
 
-/// What is remembered of one peer node.
+/// The record of one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerMemory {
-    /// Of its data directory.
+    /// The id of its data directory.
     pub incarnation: u64,
     /// Highest boot counter.
     pub boot: u64,
-    /// The name of that boot; none if an earlier version of this software met it or was met.
+    /// The name of that boot, or `NONE` if either side ran a build without boot names.
     pub name: BootName,
-    /// By core: the highest end of its log that it reported as durable, and the boot in which it did.
+    /// For each core, the highest durable end it reported and the boot in which it did so.
     ends: Vec<DurableEnd>,
 }
 
@@ -52,24 +53,24 @@ pub enum Remember {
     Now,
 }
 
-/// What is remembered of all peers.
+/// The records of all peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeersMemory {
     peers: BTreeMap<NodeId, PeerMemory>,
 }
 
 impl PeersMemory {
-    /// Whether this node has never met another one.
+    /// Whether this node has never connected to a peer.
     pub fn is_empty(&self) -> bool {
         self.peers.is_empty()
     }
 
-    /// What is remembered of a node.
+    /// The record of a node.
     pub fn of(&self, node: NodeId) -> Option<&PeerMemory> {
         self.peers.get(&node)
     }
 
-    /// What is remembered of a core of a node, in the form that a [`Hello`] to it carries; all zero if it was never met.
+    /// The record of one peer core, as sent in a [`Hello`]. All zero for an unknown peer.
     pub fn remembered(&self, node: NodeId, core: CoreId) -> Remembered {
         let Some(peer) = self.peers.get(&node) else { return Remembered::default() };
         let DurableEnd { boot: durable_end_boot, end: durable_end } =
@@ -78,17 +79,18 @@ impl PeersMemory {
         Remembered { incarnation, boot, name, durable_end_boot, durable_end }
     }
 
-    /// Whether the sender of a `Hello` had another number of cores when it was met last.
+    /// Whether the sender's number of cores has changed since it was last seen.
     pub(super) fn cores_changed(&self, hello: &Hello) -> bool {
         self.peers.get(&hello.node).is_some_and(|peer| peer.ends.len() != usize::from(hello.cores))
     }
 
-    /// Whether a node can be remembered: it is, or there are few enough.
+    /// Whether the node already has a record or there is room for one.
     pub(crate) fn has_room_for(&self, node: NodeId) -> bool {
         self.peers.len() < PEERS_MAX || self.peers.contains_key(&node)
     }
 
-    /// Remembers what a `Hello` says of its sender. Only after [`super::judge`] accepted it: nothing is checked here.
+    /// Records the sender of a `Hello`. This checks nothing, so call it only after [`super::judge`] has
+    /// accepted.
     pub fn remember(&mut self, hello: &Hello) -> Remember {
         let peer = self.peers.entry(hello.node).or_default();
         let mut change = Remember::Unchanged;
@@ -98,14 +100,14 @@ impl PeersMemory {
             change = Remember::Now;
         }
         if peer.ends.len() != usize::from(hello.cores) {
-            // With another number of cores it has other logs: what is known of the old ones says nothing about them.
+            // A different number of cores means different logs, so the old ends no longer apply.
             peer.ends.clear();
             peer.ends.resize(hello.cores.into(), DurableEnd::default());
         }
         change.max(self.remember_end(hello.node, hello.core, hello.boot, hello.durable_end))
     }
 
-    /// Remembers a durable end, as a pulse or a `Hello` of the peer's boot `boot` reports it.
+    /// Records a durable end that the peer reported in a pulse or `Hello` during `boot`.
     pub fn remember_end(&mut self, node: NodeId, core: CoreId, boot: u64, durable_end: u64) -> Remember {
         let known = self.peers.get_mut(&node).and_then(|peer| peer.ends.get_mut(usize::from(core.0)));
         match known {

@@ -5,31 +5,32 @@ use logdrive_shard::GroupId;
 use crate::ids::CoreId;
 use crate::wire::bytes::{Put, Reader};
 
-/// The core of every group of the cluster on this node. Groups are `1 ..= groups`.
+/// Maps each group, `1 ..= groups`, to a core of this node.
 ///
-/// It is a table in the data directory and not a rule in the program, so that another rule in a later version, or a group that is
-/// moved, does not lose the way to what is on disk.
+/// The mapping is stored rather than computed, so that existing data can still be found if a later version
+/// changes the rule or moves a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
     cores: u16,
-    /// By group id, from group 1 on.
+    /// Indexed by group id minus 1.
     table: Vec<u16>,
 }
 
 impl Placement {
-    /// The placement of a new node: groups go round the cores, so that neighbours (runs of keys) lie on different ones.
+    /// Assigns groups to cores in turn, so that neighbouring key ranges land on different cores. Used for a
+    /// new node.
     pub fn round_robin(groups: u64, cores: u16) -> Placement {
         assert!(cores > 0, "a node has at least one core");
         let table = (0..groups).map(|group| (group % u64::from(cores)) as u16).collect();
         Placement { cores, table }
     }
 
-    /// How many cores.
+    /// The number of cores.
     pub fn cores(&self) -> u16 {
         self.cores
     }
 
-    /// How many groups.
+    /// The number of groups.
     pub fn groups(&self) -> u64 {
         self.table.len() as u64
     }
@@ -40,7 +41,7 @@ impl Placement {
         self.table.get(index).map(|core| CoreId(*core))
     }
 
-    /// The groups of a core, ascending: a group's place in this order is its slot.
+    /// The groups of a core in ascending order. A group's position in this order is its slot.
     pub fn groups_of(&self, core: CoreId) -> impl Iterator<Item = GroupId> + '_ {
         let all = self.table.iter().zip(1..);
         all.filter(move |(on, _)| **on == core.0).map(|(_, group)| GroupId(group))

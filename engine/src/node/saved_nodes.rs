@@ -1,12 +1,14 @@
-//! Which nodes there are beside the configured ones, and who founded the groups.
+//! The persistent node list: the founders, and the nodes known from sources other than the configuration.
 //!
-//! Nodes exchange their lists ([`crate::wire`], `gossip`) and keep the union. A node that an operator added has a version, which rises with each
-//! address that it is given: the highest wins. Beside them are **doors**: where nodes were told to be that nobody added here, because
-//! they stand in somebody's configuration. A member that slept while its group moved on to other nodes is found by them, and nothing else is
-//! done with them: configurations change, and who is in none any more should not come back through others.
+//! Nodes gossip their lists and keep the union. A node **added** by an operator has a version that increases
+//! with each new address; the highest version wins.
 //!
-//! A node that was **removed** stays so: its number is kept, wins over every address, and is never given to another node. So a list in which the
-//! node still stands brings it back in no order of telling.
+//! An address **hint** describes a node that was never added but appears in another node's configuration.
+//! Hints only serve to reconnect a member that was down while its group moved to other nodes. They count for
+//! nothing else, because gossip should not bring back a node that has been dropped from every configuration.
+//!
+//! A **removed** node stays removed. Its id is kept, overrides any address and is never reused, so a stale
+//! list cannot bring it back, in whatever order gossip arrives.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,28 +18,29 @@ use crate::ids::PeerAddress;
 use crate::wire::bytes::{Put, Reader};
 use crate::wire::gossip::{GossipNode, REMOVED_MAX};
 
-/// Nodes that were added while the cluster ran, at most.
+/// The maximum number of nodes added at run time.
 pub const ADDED_MAX: usize = 64;
-/// Doors, at most; beyond it the nodes with the lowest ids, the oldest, are forgotten.
+/// The maximum number of hints. Beyond it, the lowest (oldest) node ids are dropped.
 const HINTS_MAX: usize = 64;
-/// What a removal adds to the version of the list: more than all the addresses that the node may have been given.
+/// How much a removal adds to the list version: more than any address version that it takes away.
 const REMOVAL_VERSIONS: u64 = 1 << 32;
-/// An address, at most; names of hosts are shorter.
+/// The maximum address length, well above that of any host name.
 const ADDRESS_BYTES_MAX: usize = 1024;
-/// The first version of the file with versions and doors.
+/// The first file version with address versions and hints.
 pub(super) const WITH_HINTS: u16 = 2;
-/// The first version of the file with nodes that were removed.
+/// The first file version with removed nodes.
 pub(super) const WITH_REMOVED: u16 = 3;
 
-/// Written at the first start and whenever a node is added, so that neither depends on what the configuration lists later.
+/// The founders and added nodes. Saved at the first start and on every change, so that later configuration
+/// edits do not affect them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedNodes {
-    /// The voters that every group was founded with, ascending. Empty: this node joined a cluster that was there already, and
-    /// learns from the groups' leaders who their members are.
+    /// The initial voters of every group, in ascending order. Empty if this node joined an existing cluster;
+    /// it then learns each group's members from the leader.
     pub founders: Vec<NodeId>,
-    /// Nodes that were made known to this one while it ran.
+    /// Nodes added at run time.
     pub added: Vec<PeerAddress>,
-    /// The versions of those that were given more than one address.
+    /// The address versions of nodes whose address has changed.
     versions: BTreeMap<NodeId, u32>,
     hints: Vec<PeerAddress>,
     removed: BTreeSet<NodeId>,
@@ -51,14 +54,15 @@ pub(crate) fn is_address(text: &str) -> bool {
 }
 
 impl SavedNodes {
-    /// The roster of a first start.
+    /// The list for a first start.
     pub fn founded_by(founders: &[NodeId]) -> SavedNodes {
         let mut founders = founders.to_vec();
         founders.sort_unstable();
         SavedNodes { founders, ..SavedNodes::default() }
     }
 
-    /// Adds a node, or gives it another address. False if there are too many, the address is too long, or the node was removed.
+    /// Adds a node or updates its address. Returns false if the list is full, the address is too long, or the
+    /// node was removed.
     #[must_use]
     pub fn add(&mut self, node: PeerAddress) -> bool {
         let version = match self.added.iter().find(|known| known.node == node.node) {
@@ -69,7 +73,7 @@ impl SavedNodes {
         self.set(node, version)
     }
 
-    /// Forgets a node for good. False if too many were removed.
+    /// Removes a node permanently. Returns false if the limit on removals is reached.
     pub(crate) fn remove(&mut self, node: NodeId) -> bool {
         if self.removed.len() >= REMOVED_MAX && !self.removed.contains(&node) {
             return false;
@@ -105,24 +109,24 @@ impl SavedNodes {
         true
     }
 
-    /// That of a node that was added; 0 for others.
+    /// The address version of an added node; 0 for any other.
     fn version_of(&self, node: NodeId) -> u32 {
         let is_added = self.added.iter().any(|known| known.node == node);
         if is_added { self.versions.get(&node).copied().unwrap_or(1) } else { 0 }
     }
 
-    /// Rises with each node that is added or removed, and each address that one is given.
+    /// The list version, which increases with every addition, removal and address change.
     pub(crate) fn version(&self) -> u64 {
         let added: u64 = self.added.iter().map(|node| u64::from(self.version_of(node.node))).sum();
         added + self.removed.len() as u64 * REMOVAL_VERSIONS
     }
 
-    /// Where nodes are that nobody added here and the configuration may not list.
+    /// The addresses of nodes that were not added and may be missing from the configuration.
     pub(crate) fn hints(&self) -> &[PeerAddress] {
         &self.hints
     }
 
-    /// What others are told: all that are known here, with those of the configuration that were not removed.
+    /// The nodes to gossip: added, configured and hinted ones, but not removed ones.
     pub(crate) fn to_gossip(&self, configured: &[PeerAddress]) -> Vec<GossipNode> {
         let told = |address: &PeerAddress, version| GossipNode { address: address.clone(), version };
         let mut all: Vec<GossipNode> =
@@ -136,7 +140,7 @@ impl SavedNodes {
         all
     }
 
-    /// Takes what `by` tells of a node, if it is newer. Whether it was.
+    /// Merges what node `by` reports about a node. Returns true if the list changed.
     pub(crate) fn learn(&mut self, node: &GossipNode, by: NodeId) -> bool {
         let GossipNode { address, version } = node;
         let has_clients = address.client.is_empty() || is_address(&address.client);
@@ -152,7 +156,7 @@ impl SavedNodes {
             return false;
         }
         match self.hints.iter_mut().find(|hint| hint.node == address.node) {
-            // A node knows best where it is.
+            // A node is the authority on its own address.
             Some(hint) if *hint != *address && by == address.node => *hint = address.clone(),
             Some(_) => return false,
             None => {
@@ -166,7 +170,8 @@ impl SavedNodes {
         true
     }
 
-    /// In the form of a version of its file. The first has neither versions nor doors, the second no removed nodes.
+    /// Encodes the list in the given file version. Version 1 omits address versions and hints; versions 1 and
+    /// 2 omit removed nodes.
     pub(super) fn encode(&self, version: u16) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_u16(self.founders.len() as u16);
@@ -313,7 +318,7 @@ mod tests {
         assert_eq!((saved_nodes.hints(), saved_nodes.version()), (&[address(3, "c")][..], 0));
         let configured = [address(1, "x"), address(3, "y")];
         assert_eq!(saved_nodes.to_gossip(&configured), [told(1, "x", 0), told(3, "y", 0)]);
-        // An operator's word counts more, whoever repeats it.
+        // An operator's address wins, whichever node relays it.
         assert!(saved_nodes.learn(&told(3, "d", 1), NodeId(1)));
         assert!(!saved_nodes.learn(&told(3, "c", 0), NodeId(3)));
         assert_eq!((saved_nodes.hints(), &saved_nodes.added), (&[][..], &vec![address(3, "d")]));

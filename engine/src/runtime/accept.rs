@@ -27,7 +27,7 @@ use super::shared::count;
 use super::unidentified::{Unidentified, UnidentifiedList};
 use super::{clock, fd};
 
-/// Begins to accept and to dial.
+/// Starts accepting and dialling.
 pub(crate) fn start<M: StateMachine>(
     task: &Rc<CoreTask<M>>,
     connector: &Arc<Connector>,
@@ -42,7 +42,7 @@ pub(crate) fn start<M: StateMachine>(
     }
 }
 
-/// A pause after accept failed (out of descriptors, most likely).
+/// The pause after a failed accept, which most likely ran out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 async fn accept<M: StateMachine>(task: Rc<CoreTask<M>>, connector: Arc<Connector>, listener: TcpListener) {
@@ -83,7 +83,7 @@ async fn accept<M: StateMachine>(task: Rc<CoreTask<M>>, connector: Arc<Connector
     }
 }
 
-/// Reads who is meant and hands the connection to that core.
+/// Reads the greeting and hands the connection to the core that it names.
 async fn greet<M: StateMachine>(
     task: Rc<CoreTask<M>>,
     socket: OwnedFd,
@@ -97,7 +97,7 @@ async fn greet<M: StateMachine>(
         let header = read_header(&connection).await?;
         pending.has_sent.set(true);
         let greeting = permit.connector.receive_first(&mut connection, header).await?;
-        // Here already, so that a stranger leaves no trace in the status of the node that it names.
+        // Authenticate early, so that an impostor cannot affect the status of the node it claims to be.
         if let Err(reject) = permit.connector.authenticate(&connection, greeting.hello.node) {
             return Err(refuse(&connection, reject).await);
         }
@@ -116,7 +116,7 @@ async fn greet<M: StateMachine>(
         Ok((socket, greeting)) => {
             let to_core = greeting.hello.to_core;
             let item = InboxItem::Accepted { socket, greeting: Box::new(greeting), permit };
-            // A core that ended drops the connection.
+            // If the core has stopped, the connection is dropped.
             let _ = node.inbox(to_core).put(item);
         }
         Err(error) => {
@@ -128,7 +128,7 @@ async fn greet<M: StateMachine>(
     }
 }
 
-/// Goes on with a handshake that core 0 began.
+/// Continues a handshake that core 0 started.
 pub(crate) fn adopt<M: StateMachine>(
     task: &Rc<CoreTask<M>>,
     connector: &Arc<Connector>,
@@ -157,7 +157,7 @@ pub(crate) fn adopt<M: StateMachine>(
     });
 }
 
-/// The link; `None` if the other side only wanted to be known.
+/// Completes the handshake. Returns `None` if the peer was only announcing itself.
 async fn answer<M: StateMachine>(
     task: &Rc<CoreTask<M>>,
     connector: &Connector,

@@ -18,10 +18,10 @@ pub enum AddNodeError {
         /// The limit.
         max: usize,
     },
-    /// It could not be made durable.
+    /// The change could not be saved.
     #[error("the node could not be saved in the data directory: see this node's log")]
     NotSaved,
-    /// Node 0, or addresses that are none.
+    /// The node id is 0, or an address is invalid.
     #[error("node {node} is invalid: ids start at 1, and addresses have the form host:port")]
     Invalid {
         /// The node.
@@ -32,13 +32,14 @@ pub enum AddNodeError {
     Taken {
         /// The node to be added.
         node: NodeId,
-        /// The node that is reached there.
+        /// The node that uses the address.
         owner: NodeId,
     },
-    /// A node of this number was removed. Its numbers in the groups, and what others remember of it, are not a new node's.
+    /// A node with this id was removed. A new node must not inherit its replica numbers or the records that
+    /// peers keep of it.
     #[error("node {node} was removed, and ids cannot be reused: choose an id that no node has had")]
     Removed {
-        /// The number.
+        /// The node.
         node: NodeId,
     },
     /// The engine is stopping.
@@ -50,33 +51,33 @@ pub enum AddNodeError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RemoveNodeError {
-    /// Groups of this node have it as a member.
+    /// The node is still a member of groups hosted here.
     #[error("node {node} is still a member of {}", name_groups(.groups))]
     Member {
-        /// It.
+        /// The node.
         node: NodeId,
         /// Which groups, ascending.
         groups: Vec<GroupId>,
     },
-    /// Not all programs of the cluster need to know what a removal is.
+    /// At this level, some nodes may not support removals.
     #[error(
         "the cluster is at level {level}, but removing nodes needs level {LEVEL_WITH_REMOVALS}: run \
          `logdrive cluster upgrade`"
     )]
     Level {
-        /// Of the cluster.
+        /// The cluster's level.
         level: u16,
     },
-    /// Nobody has heard of it.
+    /// The node is unknown.
     #[error("there is no node {node}")]
     NoSuchNode {
-        /// The number.
+        /// The node.
         node: NodeId,
     },
-    /// A node does not remove itself.
+    /// A node cannot remove itself.
     #[error("node {node} cannot remove itself: ask another node")]
     Itself {
-        /// It.
+        /// The node.
         node: NodeId,
     },
     /// Too many nodes were removed.
@@ -85,7 +86,7 @@ pub enum RemoveNodeError {
         /// The limit.
         max: usize,
     },
-    /// It could not be made durable.
+    /// The change could not be saved.
     #[error("the removal could not be saved in the data directory: see this node's log")]
     NotSaved,
     /// The engine is stopping.
@@ -93,10 +94,10 @@ pub enum RemoveNodeError {
     Stopped,
 }
 
-/// Groups named in an error, at most.
+/// The maximum number of groups listed in an error.
 const NAMED_MAX: usize = 5;
 
-/// Some of the groups, and how many there are beside them.
+/// Lists the first few groups and counts the rest.
 fn name_groups(groups: &[GroupId]) -> String {
     let named: Vec<String> = groups.iter().take(NAMED_MAX).map(ToString::to_string).collect();
     let more = match groups.len().saturating_sub(NAMED_MAX) {
@@ -106,12 +107,12 @@ fn name_groups(groups: &[GroupId]) -> String {
     format!("group {}{more}", named.join(", "))
 }
 
-/// A node that the next level would shut out, or may.
+/// A node that an upgrade would or might shut out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockingNode {
     /// The node.
     pub node: NodeId,
-    /// Its program does not know the level; otherwise it is not connected, so that nobody can tell.
+    /// True if its build does not support the level. False if it is not connected, so its version is unknown.
     pub is_old: bool,
 }
 
@@ -135,16 +136,16 @@ pub enum UpgradeError {
     /// Nodes would be shut out.
     #[error("the cluster cannot be upgraded yet: {}", .nodes.iter().map(BlockingNode::to_string).collect::<Vec<_>>().join("; "))]
     Blocked {
-        /// Which.
+        /// The nodes that block the upgrade.
         nodes: Vec<BlockingNode>,
     },
-    /// A node to be left out is not there.
+    /// A node to leave out does not exist.
     #[error("there is no node {node} to leave out")]
     NoSuchNode {
-        /// The number.
+        /// The node.
         node: NodeId,
     },
-    /// It could not be made durable.
+    /// The change could not be saved.
     #[error("the level could not be saved in the data directory: see this node's log")]
     NotSaved,
     /// The engine is stopping.

@@ -1,4 +1,4 @@
-//! Campaigns by order that someone waits for.
+//! Explicitly requested campaigns whose callers are waiting for the result.
 
 use logdrive_shard::{Moment, NodeId};
 use logdrive_wal::Disk;
@@ -16,17 +16,17 @@ struct Campaign {
     reply: ReplySender<Result<(), Error>>,
 }
 
-/// Campaigns under way on one core.
+/// The campaigns in progress on one core.
 #[derive(Default)]
 pub(crate) struct Campaigns {
     waiting: Vec<Campaign>,
 }
 
-/// Campaigns that are waited for on one core, at most.
+/// The maximum number of pending campaigns per core.
 const CAMPAIGNS_MAX: usize = 4096;
 
 impl Campaigns {
-    /// Begins a campaign of this node, `me`. The reply comes when it leads, or after so long that it lost.
+    /// Starts a campaign by this node, `me`. Replies when it becomes leader, or with a timeout at `give_up`.
     pub(crate) fn begin<D: Disk, M: StateMachine>(
         &mut self,
         now: Moment,
@@ -46,7 +46,7 @@ impl Campaigns {
         self.waiting.push(Campaign { slot, me, give_up, reply });
     }
 
-    /// Answers those that ended.
+    /// Answers the campaigns that have been won or have timed out.
     pub(crate) fn check<D: Disk, M: StateMachine>(&mut self, now: Moment, core: &Core<D, M>) {
         let mut next = 0;
         while let Some(campaign) = self.waiting.get(next) {

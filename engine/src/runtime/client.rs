@@ -1,4 +1,4 @@
-//! The batched API of one core, for what runs on its executor.
+//! The batched API for services that run on a core's executor.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -26,10 +26,10 @@ use super::reply::reply;
 use super::settings::ANSWER_MAX;
 use super::status::{LedGroups, PeerStatus, RuntimeCounters, Scope};
 
-/// The batched API of one core, for what runs on its executor (not `Send`; cheap to clone).
+/// The batched API for services that run on a core's executor. It is cheap to clone and is not `Send`.
 ///
-/// Requests to a group on another core of this node go through the mesh; answers come back to the same port in the order in which
-/// they come about.
+/// Requests for a group on another core go through the mesh. Answers return to the same port in completion
+/// order.
 #[derive(Clone)]
 pub struct CoreClient {
     core: Rc<dyn LocalCore>,
@@ -60,7 +60,7 @@ impl CoreClient {
         self.base().node.settings.node
     }
 
-    /// The cores of this node.
+    /// This node's number of cores.
     pub fn cores(&self) -> u16 {
         self.base().node.settings.cores
     }
@@ -70,12 +70,12 @@ impl CoreClient {
         self.base().node.settings.groups
     }
 
-    /// All nodes with their addresses, as they are known at present.
+    /// All currently known nodes, with their addresses.
     pub fn nodes(&self) -> Arc<[PeerAddress]> {
         self.base().node.known_nodes.nodes()
     }
 
-    /// Counts the changes of [`CoreClient::nodes`].
+    /// Increases whenever [`CoreClient::nodes`] changes.
     pub fn nodes_epoch(&self) -> u64 {
         self.base().node.known_nodes.epoch()
     }
@@ -101,8 +101,8 @@ impl CoreClient {
         waiting.await.unwrap_or(Err(RemoveNodeError::Stopped))
     }
 
-    /// The groups that this node leads, and those of them that have a node as a member. Cores that ended meanwhile, or do not answer within
-    /// [`ANSWER_MAX`], are left out.
+    /// The groups that this node leads, and those that include `member`. Omits cores that have stopped or do
+    /// not answer within [`ANSWER_MAX`].
     pub async fn led_groups(&self, member: NodeId) -> LedGroups {
         let mut all = LedGroups::default();
         for groups in self.ask_cores(|reply| InboxItem::LedGroups(member, reply)).await {
@@ -124,8 +124,8 @@ impl CoreClient {
         waiting.await.unwrap_or(Err(UpgradeError::Stopped))
     }
 
-    /// The core of this node that a group lives on; `None` if this node does not host it. Requests from another core work too, at
-    /// the price of the mesh.
+    /// The core that hosts a group, or `None` if this node does not host it. Requests from other cores also
+    /// work, but cost a trip through the mesh.
     pub fn core_of(&self, group: GroupId) -> Option<CoreId> {
         self.base().node.location(group).map(|location| location.core)
     }
@@ -135,27 +135,28 @@ impl CoreClient {
         self.base().node.leader_of(group)
     }
 
-    /// Whether this node leads a group or did so within a time, as far as this process knows.
+    /// Whether this node leads a group or led it within the last `time`, as far as this process knows.
     pub fn led_within(&self, group: GroupId, time: Duration) -> bool {
         self.base().node.led_within(clock::now(), group, time)
     }
 
-    /// Whether another node was heard lately. A leader that was not may be dead, and nobody elected yet in its place.
+    /// Whether another node has been heard from recently. A silent leader may be dead and not yet replaced.
     pub fn hears(&self, node: NodeId) -> bool {
         self.core.hears(node)
     }
 
-    /// Counts the changes of leadership seen by this node: cached answers about leaders are valid while it stays the same.
+    /// Increases when this node sees a leader change. Cached leader information is valid while it stays the
+    /// same.
     pub fn leadership_epoch(&self) -> u64 {
         self.base().node.leadership_epoch()
     }
 
-    /// A new consumer of answers.
+    /// Opens a port for sending requests and receiving answers.
     pub fn open_port(&self) -> Port {
         let id = self.core.add_port();
         let mut mesh = self.base().mesh.borrow_mut();
         let state = PortState::new(mesh.key(id));
-        // Without a number (the core is gone) it only ever hears `Stopped`.
+        // If the core is gone, the port has no id and only ever returns `Stopped`.
         if id.is_some() {
             mesh.open(state.key, state.clone());
         }
@@ -163,8 +164,7 @@ impl CoreClient {
         Port { core: self.core.clone(), state }
     }
 
-    /// Status of this node's cores, by core (through the mesh). Cores that ended meanwhile, or do not answer within
-    /// [`ANSWER_MAX`], are left out.
+    /// The status of each core. Omits cores that have stopped or do not answer within [`ANSWER_MAX`].
     pub async fn node_status(&self) -> Vec<CoreStatus> {
         self.ask_cores(InboxItem::Status).await
     }
@@ -190,8 +190,8 @@ impl CoreClient {
         waiting.await.ok_or(Error::Stopped)
     }
 
-    /// Moves a group's leadership from this node to another voter, or with `NONE` to the best; see
-    /// [`super::Group::transfer_leadership`]. The node that leads then.
+    /// Transfers leadership to another voter, or to the best candidate if `to` is `NONE`. Returns the new
+    /// leader. See [`super::Group::transfer_leadership`].
     pub async fn transfer_leadership(&self, group: GroupId, to: NodeId) -> Result<NodeId, Error> {
         let location = self.base().node.hosted(group)?;
         let (sender, waiting) = reply();
@@ -249,7 +249,8 @@ impl CoreClient {
         waiting.await.ok_or(Error::Stopped)?
     }
 
-    /// All groups of this node, by id. Cores that ended meanwhile, or do not answer within [`ANSWER_MAX`], are left out.
+    /// All groups on this node, sorted by id. Omits cores that have stopped or do not answer within
+    /// [`ANSWER_MAX`].
     pub async fn group_list(&self) -> Vec<GroupSummary> {
         let mut list: Vec<GroupSummary> =
             self.ask_cores(InboxItem::GroupList).await.into_iter().flatten().collect();
@@ -257,8 +258,8 @@ impl CoreClient {
         list
     }
 
-    /// Moves all leaders off this node and keeps them off, or with `false` lets them come back. It ends with the process at
-    /// the latest: a node that starts is not drained.
+    /// Moves all leaders off this node and keeps them off; `false` lets them return. Draining does not
+    /// survive a restart.
     pub async fn drain(&self, draining: bool) {
         self.ask_cores(|reply| InboxItem::Drain(draining, reply)).await;
     }
@@ -286,12 +287,12 @@ impl CoreClient {
         answers
     }
 
-    /// How the connections to the other nodes are.
+    /// The connection status of each other node.
     pub fn peers(&self) -> Vec<PeerStatus> {
         self.base().node.peer_status()
     }
 
-    /// Counts of the node's connections.
+    /// The node's connection counters.
     pub fn counters(&self) -> RuntimeCounters {
         self.base().node.counters()
     }
@@ -306,12 +307,12 @@ impl CoreClient {
         glommio::timer::sleep(duration).await;
     }
 
-    /// The engine stops: services end their connections and return.
+    /// Whether the engine is stopping. Services should then close their connections and return.
     pub fn is_stopping(&self) -> bool {
         self.base().node.is_stopping()
     }
 
-    /// Waits until the engine stops.
+    /// Waits until the engine begins to stop.
     pub async fn stopping(&self) {
         let base = self.base();
         base.stopping.wait_while(|| !base.node.is_stopping()).await;
@@ -322,36 +323,38 @@ impl CoreClient {
         clock::now().0
     }
 
-    /// Runs a task on this core's executor. It is cancelled when the engine has stopped, if it did not end by itself.
+    /// Runs a task on this core's executor. It is cancelled if it is still running when the engine has
+    /// stopped.
     pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         self.base().tasks.spawn(task);
     }
 }
 
 impl Port {
-    /// Queues a proposal; the answer carries `token`. Taken with this turn; never blocks; over a bound the answer is `Busy`.
+    /// Queues a proposal for this turn without blocking. The answer carries `token`, and is `Busy` if a limit
+    /// is exceeded.
     pub fn propose(&self, token: u64, group: GroupId, payload: &[u8]) {
         self.ask(token, group, Kind::Propose, payload);
     }
 
-    /// Queues the opening of a session, in which commands are executed exactly once. The reply is its number in 8 bytes,
-    /// little-endian, for [`crate::api::Session::new`].
+    /// Queues a request to open a session, whose commands execute exactly once. The reply is the session id
+    /// (8 bytes, little-endian) for [`crate::api::Session::new`].
     pub fn open_session(&self, token: u64, group: GroupId) {
         self.ask(token, group, Kind::Session(SessionKind::Open), &[]);
     }
 
-    /// Queues a command of a session. The reply is that of its first execution, wherever and whenever that was; see
+    /// Queues a session command. A retry returns the reply of the first execution; see
     /// [`super::Group::propose_in_session`].
     pub fn propose_in_session(&self, token: u64, group: GroupId, call: SessionCall, payload: &[u8]) {
         self.ask(token, group, Kind::Session(SessionKind::Command(call)), payload);
     }
 
-    /// Queues something that keeps a session from expiring.
+    /// Queues a keep-alive for a session.
     pub fn keep_session(&self, token: u64, group: GroupId, session: u64) {
         self.ask(token, group, Kind::Session(SessionKind::KeepAlive(session)), &[]);
     }
 
-    /// Queues the end of a session: the group forgets its replies.
+    /// Queues a request to close a session and discard its stored replies.
     pub fn close_session(&self, token: u64, group: GroupId, session: u64) {
         self.ask(token, group, Kind::Session(SessionKind::Close(session)), &[]);
     }
@@ -380,25 +383,26 @@ impl Port {
 
     /// Waits until there are answers and swaps them into `answers` (cleared first).
     pub async fn answers(&self, answers: &mut Completions) {
-        // A second borrow of the same `answers` per poll; the cell is only how a closure may do that.
+        // The `RefCell` only lets the closure borrow `answers` again on each poll.
         let answers = RefCell::new(answers);
         poll_fn(|context| self.poll_answers(context, &mut answers.borrow_mut())).await;
     }
 
-    /// As [`Port::answers`], for a future of one's own that waits for other things too. One waiter per port.
+    /// The polling form of [`Port::answers`], for a custom future that also waits for other events. A port
+    /// supports one waiter.
     pub fn poll_answers(&self, context: &mut Context<'_>, answers: &mut Completions) -> Poll<()> {
         loop {
             if self.take(answers) {
                 return Poll::Ready(());
             }
-            // Ready here means only that answers came that were taken already.
+            // `Ready` here is a stale wake-up for answers that were already taken.
             if self.state.wake.poll(context).is_pending() {
                 return Poll::Pending;
             }
         }
     }
 
-    /// Swaps what answers there are into `answers` (cleared first); false if there are none.
+    /// Clears `answers` and swaps any available answers into it. Returns false if there are none.
     pub fn take(&self, answers: &mut Completions) -> bool {
         answers.clear();
         if self.state.ready.replace(false) {
@@ -422,5 +426,6 @@ impl Drop for Port {
     }
 }
 
-/// What runs beside the groups on every core: the Redis front door, the bench's clients. Called once on each core's executor.
+/// Code that runs on every core alongside the groups, such as the Redis frontend. It is called once on each
+/// core's executor.
 pub type Service = dyn Fn(CoreClient) -> Pin<Box<dyn Future<Output = ()>>> + Send + Sync;

@@ -1,6 +1,7 @@
-//! Connections between the cores of different nodes: accepting, the handshake, what becomes of a link. `dial` is the other end.
+//! The steps shared by `accept` and `dial`: greeting and admitting a peer, then bringing its link up and
+//! down.
 //!
-//! One connection per pair of cores. Core 0 accepts for its node, reads who is meant, and hands the socket over.
+//! There is one connection per pair of cores on different nodes.
 
 use std::io;
 use std::rc::Rc;
@@ -28,7 +29,7 @@ use super::shared::count;
 use super::tls::TlsMode;
 use super::{clock, gossip};
 
-/// Says `Hello`, and who this node is.
+/// Sends this node's `Hello` and introduction.
 pub(crate) async fn send_greeting<M: StateMachine>(
     task: &CoreTask<M>,
     connector: &Connector,
@@ -43,8 +44,8 @@ pub(crate) async fn send_greeting<M: StateMachine>(
     connection.write_all(bytes).await
 }
 
-/// Judges the other side. If it is accepted, what it says of itself and of the cluster is remembered, durably, and the version to speak is
-/// returned.
+/// Checks the peer's greeting. If it is accepted, saves its identity and cluster information and returns the
+/// negotiated frame version.
 pub(crate) async fn admit_peer<M: StateMachine>(
     task: &CoreTask<M>,
     connector: &Connector,
@@ -70,12 +71,12 @@ pub(crate) async fn admit_peer<M: StateMachine>(
     Ok(version)
 }
 
-/// The level that two founders begin a cluster at.
+/// The level at which two founders start a cluster.
 fn highest_common_level(theirs: Versions) -> u16 {
     (LEVEL_MIN..=LEVEL_MAX).rfind(|level| versions_at(*level).min <= theirs.max).unwrap_or(LEVEL_MIN)
 }
 
-/// The end of what is durable in this core's log.
+/// The durable end of this core's log.
 fn durable_end<M: StateMachine>(task: &CoreTask<M>) -> u64 {
     task.with_core(|core| core.wal().durable_end()).unwrap_or(0)
 }
@@ -86,7 +87,7 @@ pub(crate) fn our_groups<M: StateMachine>(
     task.with_core(|core| core.hello()).ok_or(HandshakeFailed::Refused(Reject::Stopping))
 }
 
-/// Tells the core of the link. An older connection to the same peer core ends.
+/// Registers the link with the core, closing any older connection to the same peer core.
 pub(crate) fn link_up<M: StateMachine>(
     task: &CoreTask<M>,
     connector: &Connector,
@@ -115,7 +116,7 @@ pub(crate) fn link_up<M: StateMachine>(
     Ok(link)
 }
 
-/// A link's life after its handshake.
+/// Runs an established link until it closes, and keeps the peer's status up to date.
 pub(crate) async fn serve_link<M: StateMachine>(
     task: &Rc<CoreTask<M>>,
     connector: &Connector,
@@ -152,7 +153,7 @@ pub(crate) async fn serve_link<M: StateMachine>(
     }
 }
 
-/// How often a node notes how far its peers' logs are durable.
+/// How often a peer's durable end is recorded.
 const REMEMBER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Notes the peer's durable end, and ends a plain link once TLS is required.
@@ -177,7 +178,8 @@ fn remember_end<M: StateMachine>(task: &CoreTask<M>, connector: &Connector, link
     }
 }
 
-/// Judges a `Hello` by all that was heard of its sender, up to the last pulse: its last connection may not be over yet.
+/// Checks a `Hello` against everything heard from its sender, up to the last pulse. The previous connection
+/// may still be open.
 fn judge<M: StateMachine>(
     task: &CoreTask<M>,
     connector: &Connector,
@@ -210,7 +212,8 @@ pub(crate) fn note_failure(
     let Some(peer) = peer.filter(|_| refusal) else {
         return tracing::debug!(%from, %error, "connection failed");
     };
-    // Dials and visits are refused in different words. The status keeps one reason, and the log gets it once.
+    // Dials and announcements are refused with different messages. Keep one reason in the status, and log it
+    // once.
     if !(is_announcement && peer.is_refused()) && peer.refuse(&error.to_string()) {
         peer.is_refusal_unlogged.store(true, Ordering::Relaxed);
     }

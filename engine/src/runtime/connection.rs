@@ -24,12 +24,12 @@ pub(crate) struct Connection {
     pub(super) socket: OwnedFd,
     stream: RefCell<TcpStream>,
     tls: Option<Box<RefCell<Encryption>>>,
-    /// Bytes that came from the socket.
+    /// The total bytes read from the socket.
     received: Cell<u64>,
 }
 
 impl Connection {
-    /// Takes a connected socket over.
+    /// Takes ownership of a connected socket.
     pub(crate) fn new(socket: OwnedFd, settings: &RuntimeSettings) -> io::Result<Connection> {
         let socket = socket2::Socket::from(socket);
         if settings.socket_buffer_bytes > 0 {
@@ -38,9 +38,10 @@ impl Connection {
         }
         socket.set_tcp_nodelay(true)?;
         socket.set_nonblocking(true)?;
-        // A peer that vanished without a word (power, cable): pulses are sent all the time, so unacknowledged bytes tell.
+        // Pulses are sent continuously, so unacknowledged bytes reveal a peer that lost power or its cable.
         socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
-        // Where frames get lost, what is lost twice is sent again as soon as what is lost once: doubled pauses would outlast an election.
+        // Retransmit at a constant interval: under packet loss, exponential backoff would outlast the
+        // election timeout.
         socket.set_tcp_thin_linear_timeouts(true)?;
         let stream = fd::stream(socket.try_clone()?.into());
         Ok(Connection {
@@ -97,7 +98,7 @@ impl Connection {
         Ok(count)
     }
 
-    /// Replaces `bytes` with what goes on the wire for them.
+    /// Encrypts `bytes` in place if the connection uses TLS.
     pub(super) fn encrypt(&self, bytes: &mut Vec<u8>) -> io::Result<()> {
         let Some(tls) = &self.tls else { return Ok(()) };
         let Encryption { session, spare, .. } = &mut *tls.borrow_mut();
@@ -142,7 +143,7 @@ impl Connection {
         self.socket.as_fd()
     }
 
-    /// Ends the connection for both sides; whoever reads from it learns that.
+    /// Shuts down both directions, which wakes any reader.
     pub(crate) fn shut(&self) {
         // It may be gone already.
         let _ = shutdown(&self.socket, Shutdown::Both);
@@ -199,5 +200,5 @@ impl Encryption {
     }
 }
 
-/// A write buffer that grew beyond this gives the memory back.
+/// A buffer that has grown beyond this size releases the excess.
 pub(super) const OUT_KEEP_BYTES: usize = 4 << 20;

@@ -15,7 +15,7 @@ use super::identity::NodeIdentity;
 use super::throttle::LogThrottle;
 use super::tls::{PeerTls, TLS_FIRST_BYTE, TlsMode};
 
-/// What the connections of all cores of a node share.
+/// The connection state shared by all cores of a node.
 pub(crate) struct Connector {
     pub(crate) identity: NodeIdentity,
     handshakes: AtomicU32,
@@ -66,7 +66,7 @@ impl Connector {
     }
 }
 
-/// One of the accepted connections whose handshake is under way.
+/// Counts one accepted connection against the limit on concurrent handshakes.
 pub(crate) struct Permit {
     pub(super) connector: Arc<Connector>,
 }

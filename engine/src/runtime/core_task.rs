@@ -1,8 +1,8 @@
-//! One core on its executor: who may touch it, and what happens in a turn.
+//! Drives one core on its executor.
 //!
-//! Inputs (frames, completions of the disk, requests) go into the core at once, from whatever task has them, and wake the
-//! turn task. It stands behind all tasks that are ready at that moment, so one turn serves all of them: this is where batches
-//! come from. Nothing awaits while it holds the core, so the core is never found borrowed.
+//! Any task with an input (a frame, a disk completion or a request) passes it straight to the core and wakes
+//! the turn task. That task queues behind all other ready tasks, so one turn serves all their inputs; this is
+//! how batches form. No task awaits while holding the core, so borrowing it never fails.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -29,16 +29,16 @@ use super::session::SessionRequest;
 use super::shared::{Node, count};
 use super::tasks::TaskSet;
 
-/// The part of a core's surroundings that does not depend on the state machine.
+/// The part of a [`CoreTask`] that does not depend on the state machine type.
 pub(crate) struct TaskContext {
     pub(crate) node: Arc<Node>,
     pub(crate) id: CoreId,
     pub(crate) tasks: Rc<TaskSet>,
-    /// There is input for a turn.
+    /// Signals that there is input for a turn.
     pub(crate) turn: Notify,
-    /// Who waits for answers here, and what goes to other cores with this turn.
+    /// The port owners, and this turn's batches for other cores.
     pub(crate) mesh: RefCell<Mesh<Rc<PortState>>>,
-    /// Opened when services are to stop.
+    /// Opened when services should stop.
     pub(crate) stopping: Gate,
 }
 
@@ -51,17 +51,17 @@ pub(crate) trait LocalCore {
     fn add_port(&self) -> Option<PortId>;
     fn remove_port(&self, port: PortId);
     fn take_answers(&self, port: PortId, answers: &mut Completions);
-    /// Whether another node was heard lately.
+    /// Whether another node has been heard from recently.
     fn hears(&self, node: NodeId) -> bool;
 }
 
 pub(crate) struct CoreTask<M: StateMachine> {
     pub(crate) base: TaskContext,
-    /// `None` once the core is closed or gave up.
+    /// `None` once the core has been closed or abandoned.
     core: RefCell<Option<Core<RingDisk, M>>>,
     now: Cell<Moment>,
     now_is_fresh: Cell<bool>,
-    /// What the core said last, and what the timer task is armed for.
+    /// The core's latest deadline, and the deadline that the timer task is armed for.
     next_deadline: Cell<Moment>,
     armed_for: Cell<Moment>,
     pub(crate) rearm: Notify,
@@ -69,7 +69,7 @@ pub(crate) struct CoreTask<M: StateMachine> {
     saturated: Cell<bool>,
     unsaturated: Gate,
     pub(crate) links: Links,
-    /// Nodes that are dialled: each once, whoever asks for it.
+    /// The nodes that already have a dialler, so that none gets two.
     pub(crate) dialled: RefCell<Vec<NodeId>>,
     /// The cluster's level as this core knows it.
     pub(crate) level: Cell<u16>,
@@ -95,9 +95,9 @@ pub(crate) struct TurnBuffers {
 pub(crate) enum TurnOutcome {
     /// The core waits for input, or for its next deadline.
     Done,
-    /// A slice of the work on snapshots is due, once all that the turn has brought about has left.
+    /// A slice of snapshot work is due once this turn's output has been sent.
     SliceDue,
-    /// The core cannot go on.
+    /// The core hit a fatal error or is gone.
     Failed,
 }
 
@@ -143,8 +143,8 @@ impl<M: StateMachine> CoreTask<M> {
         })
     }
 
-    /// The time for inputs: read once after each turn, and then good until the next turn, which reads it again. An executor
-    /// runs all that is ready within a millisecond or two.
+    /// The time to use for inputs. It is read once after each turn and cached until the next. That is precise
+    /// enough, because an executor runs all ready tasks within a millisecond or two.
     pub(crate) fn now(&self) -> Moment {
         if !self.now_is_fresh.replace(true) {
             self.now.set(clock::now());
@@ -162,7 +162,7 @@ impl<M: StateMachine> CoreTask<M> {
         self.core.borrow_mut().take()
     }
 
-    /// An input. `Err`: a peer sent garbage.
+    /// Passes an event to the core. Fails only for an invalid frame.
     pub(crate) fn input(&self, event: Event<'_>) -> Result<(), FrameError> {
         let now = self.now();
         let result = self.with_core(|core| core.handle(now, event));
@@ -182,7 +182,7 @@ impl<M: StateMachine> CoreTask<M> {
         self.unsaturated.wait_while(saturated).await;
     }
 
-    /// One turn: takes the core's outputs to where they belong.
+    /// Runs one turn and delivers its output.
     pub(crate) fn turn(&self, scratch: &mut TurnBuffers) -> TurnOutcome {
         let mut guard = self.core.borrow_mut();
         let Some(core) = guard.as_mut() else { return TurnOutcome::Failed };
@@ -225,7 +225,7 @@ impl<M: StateMachine> CoreTask<M> {
         turned
     }
 
-    /// A slice of the work on snapshots, between turns.
+    /// Runs a slice of snapshot work between turns.
     pub(crate) fn slice(&self) {
         let Some((now, next)) = self.with_core(|core| {
             core.work_on_snapshots(clock::now());
@@ -269,7 +269,7 @@ impl<M: StateMachine> CoreTask<M> {
         });
     }
 
-    /// Takes what the other cores sent.
+    /// Handles the batches from other cores.
     pub(crate) fn take_lanes(&self, scratch: &mut TurnBuffers) {
         let inbox = self.base.node.inbox(self.base.id);
         for other in 0..inbox.lanes() {
@@ -296,7 +296,7 @@ impl<M: StateMachine> CoreTask<M> {
         }
     }
 
-    /// Proposals of the embedding program.
+    /// Submits proposals from the embedding API.
     pub(crate) fn propose_batch(&self, slot: Slot, payloads: &[Vec<u8>], reply: ReplySender<Vec<Outcome>>) {
         if payloads.is_empty() {
             reply.send(Vec::new());
@@ -304,19 +304,19 @@ impl<M: StateMachine> CoreTask<M> {
         }
         let first = self.batches.borrow_mut().begin(payloads.len(), reply);
         for (token, payload) in (first..).zip(payloads) {
-            // Without a core nothing is inserted here: the inbox is closed before the core is taken out.
+            // The core is still here: the inbox is closed before the core is removed.
             let _ = self.request(Kind::Propose.event(self.embedded_port.get(), token, slot, payload));
         }
     }
 
-    /// A session's request of the embedding program.
+    /// Submits a session request from the embedding API.
     pub(crate) fn session_one(&self, slot: Slot, op: &SessionRequest, reply: ReplySender<Vec<Outcome>>) {
         let token = self.batches.borrow_mut().begin(1, reply);
         let kind = Kind::Session(op.kind);
         let _ = self.request(kind.event(self.embedded_port.get(), token, slot, &op.command));
     }
 
-    /// A read of the embedding program.
+    /// Submits a read from the embedding API.
     pub(crate) fn read_one(
         &self,
         slot: Slot,
@@ -328,31 +328,31 @@ impl<M: StateMachine> CoreTask<M> {
         let _ = self.request(Kind::Read(policy).event(self.embedded_port.get(), token, slot, request));
     }
 
-    /// A change of a group's configuration.
+    /// Submits a membership change.
     pub(crate) fn change_one(&self, slot: Slot, change: &MembershipChange, reply: ReplySender<Vec<Outcome>>) {
         let (port, token) = (self.embedded_port.get(), self.batches.borrow_mut().begin(1, reply));
-        // Without a core nothing is inserted here: the inbox is closed before the core is taken out.
+        // The core is still here: the inbox is closed before the core is removed.
         let _ = self.input(Event::Change { port, token, slot, change });
     }
 
-    /// A transfer of a group's leadership.
+    /// Starts a leader transfer.
     pub(crate) fn transfer_one(&self, slot: Slot, to: NodeId, reply: ReplySender<Vec<Outcome>>) {
         let (port, token) = (self.embedded_port.get(), self.batches.borrow_mut().begin(1, reply));
-        // As for changes.
+        // Cannot fail; see `change_one`.
         let _ = self.input(Event::Transfer { port, token, slot, to });
     }
 
-    /// The end of a transfer.
+    /// Cancels a leader transfer.
     pub(crate) fn cancel_transfer(&self, slot: Slot, reply: ReplySender<Vec<Outcome>>) {
         let (port, token) = (self.embedded_port.get(), self.batches.borrow_mut().begin(1, reply));
-        // As for changes.
+        // Cannot fail; see `change_one`.
         let _ = self.input(Event::CancelTransfer { port, token, slot });
     }
 
-    /// A snapshot of a group.
+    /// Requests a snapshot.
     pub(crate) fn snapshot_one(&self, slot: Slot, reply: ReplySender<Vec<Outcome>>) {
         let (port, token) = (self.embedded_port.get(), self.batches.borrow_mut().begin(1, reply));
-        // As for changes.
+        // Cannot fail; see `change_one`.
         let _ = self.input(Event::Snapshot { port, token, slot });
     }
 
@@ -365,12 +365,12 @@ impl<M: StateMachine> CoreTask<M> {
         }
     }
 
-    /// For the timer task: wakes the turn if it is due, and says how long to sleep.
+    /// Wakes the turn task if it is due, and returns how long the timer task should sleep.
     pub(crate) fn arm(&self) -> std::time::Duration {
         let now = clock::now();
         let mut armed_for = now.after(self.base.node.settings.runtime.wake_interval);
         if self.next_deadline.get() <= now || self.saturated.get() || !self.campaigns.borrow().is_empty() {
-            // The turn says anew when the next one must be.
+            // The turn will set the next deadline.
             self.base.turn.notify();
         } else {
             armed_for = armed_for.min(self.next_deadline.get());
@@ -386,12 +386,12 @@ impl<M: StateMachine> CoreTask<M> {
         node.set_fatal(fatal);
         (node.settings.hooks.on_fatal)(fatal);
         for inbox in &node.inboxes {
-            // A core that ended already has nothing to abandon.
+            // This fails only if the core has already stopped.
             let _ = inbox.put(InboxItem::Abandon);
         }
     }
 
-    /// Requests to other cores that are not answered.
+    /// The number of unanswered requests to other cores.
     pub(crate) fn mesh_unanswered(&self) -> u32 {
         self.base.mesh.borrow().unanswered()
     }

@@ -1,8 +1,11 @@
-//! Reaching the other nodes.
+//! Dialling other nodes.
 //!
-//! The node with the lower id dials; a core that does not know how many cores the other node has dials core 0 and learns it there. The node with
-//! the higher id visits where nobody dials it: the other one may have slept when it was added, and then nobody else may know its
-//! address. A visit leaves nothing behind but that the two know each other.
+//! The node with the lower id dials. A core that does not know the peer's core count dials core 0 and learns
+//! it from the reply.
+//!
+//! The node with the higher id announces itself if it is not being dialled. The peer may have been down when
+//! this node was added, and may have no other way to learn its address. An announcement only introduces the
+//! two nodes; it creates no link.
 
 use std::cell::Cell;
 use std::hash::{BuildHasher, RandomState};
@@ -35,10 +38,10 @@ use super::shared::count;
 use super::tls::TlsMode;
 use super::{clock, fd};
 
-/// Begins to dial a node, or to visit it, as is this node's part.
+/// Starts dialling a peer, or announcing this node to it, depending on which id is lower.
 pub(crate) fn dial<M: StateMachine>(task: &Rc<CoreTask<M>>, connector: &Arc<Connector>, peer: Arc<Peer>) {
     let mut dialled = task.dialled.borrow_mut();
-    // A node that is learned of while this core starts is asked for twice.
+    // A node discovered while this core is starting is requested twice.
     if dialled.contains(&peer.node) {
         return;
     }
@@ -58,7 +61,7 @@ pub(crate) fn dial<M: StateMachine>(task: &Rc<CoreTask<M>>, connector: &Arc<Conn
     }
 }
 
-/// Keeps the connections of this core to the cores of one node.
+/// Maintains this core's connections to the cores of one node.
 struct Dialler<M: StateMachine> {
     task: Rc<CoreTask<M>>,
     connector: Arc<Connector>,
@@ -104,9 +107,9 @@ impl<M: StateMachine> Dialler<M> {
         let mut backoff = Backoff::new(runtime.dial_backoff_min, runtime.dial_backoff_max);
         let mut lost_at = None;
         while !self.is_removed() {
-            // An attempt that was lost on the way is repeated by the kernel after a second: another one is quicker.
+            // The kernel resends a lost SYN only after a second, so a fresh attempt is quicker.
             let is_urgent = lost_at.is_some_and(|lost: Moment| clock::now().since(lost) < URGENT_FOR);
-            // Later as well the groups wait for no more than a few timeouts when the other node can be reached again.
+            // Even after a long outage, reconnect within a few election timeouts of the peer's return.
             let wait_max = self.urgent_timeout() * if is_urgent { 1 } else { RELAXED_FACTOR };
             // The other node may come back with fewer cores.
             if core.0 == 0 || core.0 < self.peer().cores.load(Ordering::Relaxed) {
@@ -165,7 +168,7 @@ impl<M: StateMachine> Dialler<M> {
         }
     }
 
-    /// Its number is never used again: there is nobody to reach.
+    /// Whether the peer was removed. Ids are never reused, so dialling can stop for good.
     fn is_removed(&self) -> bool {
         self.task.base.node.known_nodes.is_removed(self.peer().node)
     }
@@ -221,7 +224,7 @@ impl<M: StateMachine> Dialler<M> {
         Ok((link_up(task, connector, connection, (version, &greeting), &theirs)?, greeting))
     }
 
-    /// Makes this node known to one that should dial it and does not.
+    /// Announces this node whenever a peer that should dial it is not connected.
     async fn keep_announcing(self) {
         let max = self.runtime().dial_backoff_max;
         let mut backoff = Backoff::new(max, max * ANNOUNCE_BACKOFF);
@@ -254,7 +257,7 @@ impl<M: StateMachine> Dialler<M> {
         Ok(addresses[self.attempt.get() % addresses.len()])
     }
 
-    /// What an answer may take where groups may wait for it.
+    /// How long to wait for a response when groups may be blocked on it.
     fn urgent_timeout(&self) -> Duration {
         (self.task.base.node.settings.core.shard.election_base / 2).max(URGENT_MIN)
     }
@@ -265,21 +268,22 @@ fn connect_timeout(wait_max: Duration, last: Option<Duration>, max: Duration) ->
     last.map_or(max, |last| wait_max.max(last * 2).min(max))
 }
 
-/// So long after a connection ended the other node is dialled often: most interruptions are short, and the groups here may wait for it.
+/// How long to redial rapidly after losing a connection. Most outages are short, and groups may be waiting
+/// for the peer.
 const URGENT_FOR: Duration = Duration::from_secs(60);
-/// The shortest time that such a dial is given.
+/// The minimum timeout for such a dial.
 const URGENT_MIN: Duration = Duration::from_millis(100);
-/// So many times longer are dials, and the pauses between them, after that.
+/// After that period, timeouts and pauses grow by this factor.
 const RELAXED_FACTOR: u32 = 4;
 
 /// How often a plain link checks whether it should move to TLS.
 const TLS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The longest pause between visits, in longest pauses between dials.
+/// The longest pause between announcements, as a multiple of `dial_backoff_max`.
 const ANNOUNCE_BACKOFF: u32 = 4;
 
-/// The pause between dials: doubles with each failure, between half and all of it by chance, so that nodes that failed
-/// together do not dial together.
+/// Exponential backoff between dials. Each pause is a random 50 to 100% of the nominal value, so nodes that
+/// failed together do not redial together.
 struct Backoff {
     min: Duration,
     max: Duration,

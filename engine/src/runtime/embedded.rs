@@ -1,4 +1,4 @@
-//! Requests of the embedding program that a core works on: which batch each answer belongs to.
+//! Collects a core's answers into the batches that the embedding API submitted.
 
 use crate::api::{Completion, Error};
 
@@ -11,7 +11,7 @@ struct PendingBatch {
     reply: ReplySender<Vec<Outcome>>,
 }
 
-/// Batches that are not answered completely, by the upper half of the token.
+/// The incomplete batches, indexed by the upper half of the token.
 #[derive(Default)]
 pub(crate) struct Batches {
     batches: Vec<Option<PendingBatch>>,
@@ -19,7 +19,7 @@ pub(crate) struct Batches {
 }
 
 impl Batches {
-    /// Begins a batch of `count` requests (at least one) and returns the token of the first; those of the others follow it.
+    /// Starts a batch of `count` requests (at least one) and returns the first of their consecutive tokens.
     pub(crate) fn begin(&mut self, count: usize, reply: ReplySender<Vec<Outcome>>) -> u64 {
         let batch = PendingBatch { outcomes: vec![None; count], missing: count, reply };
         let index = match self.free.pop() {
@@ -35,7 +35,7 @@ impl Batches {
         u64::from(index) << 32
     }
 
-    /// Takes one answer; the batch is answered with its last one.
+    /// Records one answer, and completes the batch if it was the last.
     pub(crate) fn answer(&mut self, completion: &Completion, bytes: &[u8]) {
         let (index, item) = ((completion.token >> 32) as u32, completion.token as u32 as usize);
         let Some(batch) = &mut self.batches[index as usize] else { return };
@@ -51,7 +51,7 @@ impl Batches {
         }
     }
 
-    /// The core goes away: what it took and did not answer may or may not commit.
+    /// Completes all batches when the core stops. Unanswered requests may or may not commit.
     pub(crate) fn abandon(&mut self) {
         for batch in self.batches.drain(..).flatten() {
             finish(batch);

@@ -1,4 +1,4 @@
-//! A running node, as the program that embeds it holds it.
+//! The embedding program's handle to a running node.
 
 use std::fmt;
 use std::net::{SocketAddr, TcpListener};
@@ -31,10 +31,11 @@ use super::tls::PeerTls;
 use super::watchdog::Watchdog;
 use super::{clock, identity, thread};
 
-/// Groups of one cluster, at most: what one handshake can list for one core.
+/// The maximum number of groups in a cluster: as many as one handshake can list for a core.
 pub const GROUPS_MAX: u64 = crate::wire::handshake::HELLO_GROUPS_MAX as u64;
 
-/// A running node. Dropped without [`Engine::shutdown`], it stops at once, as if the process had crashed.
+/// A running node. If dropped without [`Engine::shutdown`], it stops immediately, as if the process had
+/// crashed.
 pub struct Engine {
     node: Arc<Node>,
     address: SocketAddr,
@@ -54,11 +55,13 @@ impl fmt::Debug for Engine {
 }
 
 impl Engine {
-    /// Starts the node's cores; returns when every core has opened its log and turns. `machine` makes the state machine of each core, on
-    /// its thread, and another one if that panics; every service is called once on every core.
+    /// Starts the node and returns once every core has opened its log and is running. `machine` creates each
+    /// core's state machine on that core's thread, and is called again if the machine panics. Every service
+    /// is called once on every core.
     ///
-    /// A panic in [`StateMachine::apply`] stops the group of that entry; any other one on a core's thread ends the process. A core that is late
-    /// by a quarter of a second is interrupted with SIGURG: system calls of the state machine may end with EINTR.
+    /// A panic in [`StateMachine::apply`] stops the entry's group; see that trait for details. Other panics
+    /// on a core's thread end the process. A core that is a quarter of a second late is interrupted with
+    /// SIGURG, so the state machine's system calls may fail with EINTR.
     pub fn start<M: StateMachine>(
         settings: NodeSettings,
         machine: impl Fn(CoreId) -> M + Send + Sync + 'static,
@@ -76,7 +79,7 @@ impl Engine {
     ) -> Result<Engine, StartError> {
         check(&settings)?;
         check_memlock(&settings)?;
-        // Before the directory is touched, and before glommio panics about it.
+        // Check for io_uring before touching the directory, and before glommio panics over it.
         logdrive_wal::RingDisk::check_available().map_err(|error| StartError::ring(0, error))?;
         let OpenedNode { identity, memory, writer, locations, mut groups, dirs, known_nodes, level } =
             identity::open(&settings)?;
@@ -120,7 +123,7 @@ impl Engine {
         let watchdog =
             Watchdog::start(node.clone()).map_err(|error| StartError::Executor { core: 0, error })?;
         let ends = starting.await_open()?;
-        // Before anything of this boot is written, or said to anybody.
+        // This must precede every log write and handshake of this boot.
         connector.identity.begin(writer.begin_logs(ends)?);
         let threads = starting.go();
         let engine = Engine { node, address, threads, _writer: writer, _watchdog: watchdog };
@@ -128,7 +131,7 @@ impl Engine {
         Ok(engine)
     }
 
-    /// Waits until every core has answered. One that ended at once says why: [`Engine::failure`].
+    /// Waits until every core responds. If one failed immediately, [`Engine::failure`] says why.
     fn await_turns(&self) {
         for (core, inbox) in self.node.inboxes.iter().enumerate() {
             loop {
@@ -148,12 +151,12 @@ impl Engine {
         }
     }
 
-    /// A handle to a group, from any thread.
+    /// Returns a handle to a group, usable from any thread.
     pub fn group(&self, id: GroupId) -> Result<Group, Error> {
         Group::new(self.node.clone(), id)
     }
 
-    /// A handle that measures this node, from any thread.
+    /// Returns a handle for reading this node's metrics from any thread.
     pub fn meter(&self) -> Meter {
         Meter { node: self.node.clone() }
     }
@@ -163,24 +166,29 @@ impl Engine {
         self.address
     }
 
-    /// Counts of the cores, by core. Blocks until they answer; not on an executor's thread (see
-    /// [`super::CoreClient::node_status`]). Cores that ended, or do not answer within [`ANSWER_MAX`], are left out.
+    /// The status of each core. Omits cores that have stopped or do not answer within [`ANSWER_MAX`].
+    ///
+    /// This blocks; on an executor's thread, use [`super::CoreClient::node_status`].
     pub fn status(&self) -> Vec<CoreStatus> {
         let asked = self.ask_all(InboxItem::Status).into_iter().flatten();
         let until = clock::now().after(ANSWER_MAX);
         asked.filter_map(|waiting| waiting.wait_until(until)).collect()
     }
 
-    /// Moves all leaders off this node and keeps them off, or with `false` lets them come back; as
-    /// [`super::CoreClient::drain`]. Blocks until the cores know; not on an executor's thread.
+    /// Moves all leaders off this node and keeps them off; `false` lets them return.
+    ///
+    /// This blocks until the cores have the request; on an executor's thread, use
+    /// [`super::CoreClient::drain`].
     pub fn drain(&self, draining: bool) {
         for waiting in self.ask_all(|reply| InboxItem::Drain(draining, reply)).into_iter().flatten() {
             waiting.wait();
         }
     }
 
-    /// Makes a node known to this one, durably: its connections are accepted from now on, and it is dialled. A node that is known
-    /// already gets this address. Every node of the cluster has to be told. Blocks; not on an executor's thread.
+    /// Durably adds a node, or updates the address of a known one. This node then accepts its connections and
+    /// dials it. Every node in the cluster must learn of it.
+    ///
+    /// This blocks; do not call it on an executor's thread.
     pub fn add_node(&self, node: PeerAddress) -> Result<(), AddNodeError> {
         let (sender, waiting) = reply();
         let item = InboxItem::AddNode(node, sender);
@@ -188,9 +196,13 @@ impl Engine {
         waiting.wait().unwrap_or(Err(AddNodeError::Stopped))
     }
 
-    /// Makes all nodes forget one for good, durably: it is let in no more, and its number is not used again. Refused if it is a member of a group
-    /// that has a replica here; the caller makes sure of the other groups ([`super::CoreClient::led_groups`]). The other nodes
-    /// follow as soon as they hear of it. Repeated, it does nothing. Blocks; not on an executor's thread.
+    /// Permanently removes a node from the cluster. It can no longer connect, and its id cannot be reused.
+    /// The other nodes follow as soon as they hear of the removal. The call is idempotent.
+    ///
+    /// Fails if the node is a member of a group with a replica here. The caller must check the other groups
+    /// ([`super::CoreClient::led_groups`]).
+    ///
+    /// This blocks; do not call it on an executor's thread.
     pub fn remove_node(&self, node: NodeId) -> Result<(), RemoveNodeError> {
         let (sender, waiting) = reply();
         let item = InboxItem::RemoveNode(node, sender);
@@ -198,7 +210,7 @@ impl Engine {
         waiting.wait().unwrap_or(Err(RemoveNodeError::Stopped))
     }
 
-    /// Nodes that were removed, as far as this node knows. Those that its settings list are left out all the same.
+    /// The nodes known to be removed. They stay excluded even if the settings list them.
     pub fn removed_nodes(&self) -> Vec<NodeId> {
         self.node.known_nodes.removed()
     }
@@ -208,9 +220,11 @@ impl Engine {
         self.node.level.load(Ordering::Acquire)
     }
 
-    /// Raises the cluster's level to the highest that this program knows, once all nodes run it; those in `without` do not count, and are
-    /// refused from then on if they run an earlier one. Answers with the level; repeated, it does nothing. The other nodes
-    /// follow as soon as they hear of it. Blocks; not on an executor's thread.
+    /// Raises the cluster to the highest level that this build supports, provided all nodes support it, and
+    /// returns that level. Nodes in `without` are not checked, and are refused afterwards if they run an
+    /// older build. The other nodes follow as soon as they hear of the upgrade. The call is idempotent.
+    ///
+    /// This blocks; do not call it on an executor's thread.
     pub fn upgrade(&self, without: &[NodeId]) -> Result<u16, UpgradeError> {
         let (sender, waiting) = reply();
         let item = InboxItem::Upgrade(without.to_vec(), sender);
@@ -218,12 +232,12 @@ impl Engine {
         waiting.wait().unwrap_or(Err(UpgradeError::Stopped))
     }
 
-    /// How the connections to the other nodes are.
+    /// The connection status of each other node.
     pub fn peers(&self) -> Vec<PeerStatus> {
         self.node.peer_status()
     }
 
-    /// Counts of the node's connections.
+    /// The node's connection counters.
     pub fn counters(&self) -> RuntimeCounters {
         self.node.counters()
     }
@@ -233,18 +247,19 @@ impl Engine {
         self.node.leader_of(group)
     }
 
-    /// Counts the changes of leadership seen by this node.
+    /// Increases when this node sees a leader change.
     pub fn leadership_epoch(&self) -> u64 {
         self.node.leadership_epoch()
     }
 
-    /// Why the node's cores ended by themselves, if they did (see [`super::Hooks::on_fatal`]).
+    /// The fatal error that stopped the cores, if any. See [`super::Hooks::on_fatal`].
     pub fn failure(&self) -> Option<Fatal> {
         self.node.fatal()
     }
 
-    /// Hands leaders over, tells services to stop, answers what is under way, closes the logs, joins the threads. Each step takes
-    /// no longer than its bound in [`super::RuntimeSettings`]. Not on an executor's thread.
+    /// Hands over leadership, stops the services, answers pending requests, closes the logs and joins the
+    /// threads. [`super::RuntimeSettings`] limits how long each step waits. Do not call it on an executor's
+    /// thread.
     pub fn shutdown(mut self) -> Result<(), Fatal> {
         let runtime = &self.node.settings.runtime;
         for waiting in self.ask_all(InboxItem::HandOver).into_iter().flatten() {
@@ -289,12 +304,12 @@ impl Drop for Engine {
 
 fn abandon(node: &Node) {
     for inbox in &node.inboxes {
-        // A core that ended already has nothing to abandon.
+        // This fails only if the core has already stopped.
         let _ = inbox.put(InboxItem::Abandon);
     }
 }
 
-/// Threads that are opening their cores. Dropped half-way, all of them end.
+/// Threads that are opening their cores. Dropping this before `go` ends them all.
 struct Starting {
     node: Arc<Node>,
     opened_sender: Sender<Result<LogEnd, StartError>>,
@@ -325,7 +340,7 @@ impl Starting {
         Ok(())
     }
 
-    /// Waits until all cores are open; where their logs end, by core.
+    /// Waits until all cores are open, and returns each core's log end.
     fn await_open(&mut self) -> Result<Vec<u64>, StartError> {
         let mut ends = vec![0; self.threads.len()];
         for _ in 0..self.threads.len() {
@@ -350,7 +365,7 @@ impl Starting {
 
 impl Drop for Starting {
     fn drop(&mut self) {
-        // Those that wait for the word to go see that it will not come.
+        // Closing the channels tells the waiting threads to exit.
         self.go.clear();
         for thread in self.threads.drain(..) {
             let _ = thread.join();
@@ -392,7 +407,7 @@ fn check(settings: &NodeSettings) -> Result<(), SettingsError> {
     Ok(())
 }
 
-/// Under this limit glommio makes no executor.
+/// glommio cannot create an executor below this limit.
 const MEMLOCK_MIN: u64 = 512 << 10;
 
 fn check_memlock(settings: &NodeSettings) -> Result<(), StartError> {
@@ -416,7 +431,8 @@ fn check_memlock(settings: &NodeSettings) -> Result<(), StartError> {
     Ok(())
 }
 
-/// How long an address may stay in use: the kernel needs a moment to end the operations of an engine that just stopped here.
+/// How long to retry an address that is in use. The kernel needs a moment to finish the I/O of an engine that
+/// just stopped.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(1);
 const LISTEN_RETRY: Duration = Duration::from_millis(20);
 

@@ -1,4 +1,4 @@
-//! The descriptors that glommio has no safe way to take over.
+//! File descriptor conversions for which glommio has no safe API.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
@@ -12,7 +12,7 @@ pub(crate) struct EventFd {
 }
 
 impl EventFd {
-    /// Awaits a duplicate of `fd`, which must be open.
+    /// Wraps a duplicate of `fd`, which must be open.
     pub(crate) fn duplicate(fd: RawFd) -> io::Result<EventFd> {
         // SAFETY: the caller owns `fd` and keeps it open during this call; the borrow ends with it.
         let duplicate = unsafe { BorrowedFd::borrow_raw(fd) }.try_clone_to_owned()?;
@@ -27,19 +27,19 @@ impl EventFd {
     }
 }
 
-/// A listener of the standard library, on this executor.
+/// Moves a standard library listener onto this executor.
 pub(crate) fn listener(listener: std::net::TcpListener) -> TcpListener {
     // SAFETY: the descriptor is owned by `listener` and given away; nothing else closes it.
     unsafe { TcpListener::from_raw_fd(listener.into_raw_fd()) }
 }
 
-/// A connected socket, on this executor.
+/// Moves a connected socket onto this executor.
 pub(crate) fn stream(socket: OwnedFd) -> TcpStream {
     // SAFETY: the descriptor is owned by `socket` and given away; nothing else closes it.
     unsafe { TcpStream::from_raw_fd(socket.into_raw_fd()) }
 }
 
-/// What a stream of glommio connected, as a socket of its own.
+/// Duplicates the socket of a glommio stream.
 pub(crate) fn socket_of(stream: &TcpStream) -> io::Result<OwnedFd> {
     // SAFETY: `stream` keeps its descriptor open during this call; the borrow ends with it.
     unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) }.try_clone_to_owned()

@@ -1,7 +1,7 @@
-//! What this node and its peers tell each other of the cluster: its level, and which nodes there are.
+//! Spreads the cluster level and the node list between peers.
 //!
-//! Whatever is new is durable first, then known to all cores, and each of them tells its peers. On every connection the news of a higher level
-//! come before the first frame that only this level allows.
+//! A change is saved first, then passed to all cores, and each core sends it to its peers. On every
+//! connection, a higher level is announced before the first frame that needs it.
 
 use std::rc::Rc;
 
@@ -19,7 +19,7 @@ use super::inbox::InboxItem;
 use super::links::Link;
 use super::shared::Node;
 
-/// Takes what a peer tells. When this returns, what follows on the connection may need the level that was told.
+/// Merges a peer's gossip. Once this returns, the core can handle frames that need the announced level.
 pub(crate) async fn learn<M: StateMachine>(
     task: &CoreTask<M>,
     connector: &Connector,
@@ -29,18 +29,18 @@ pub(crate) async fn learn<M: StateMachine>(
     if connector.identity.learn(by, gossip).await? {
         spread(&task.base.node);
     }
-    // The word of another core that learned it may not have come here yet.
+    // Another core may have learned the level first, and its notification may still be queued.
     if task.level.get() < connector.identity.level() {
         send_to_all(task, connector);
     }
     Ok(())
 }
 
-/// Something is new: all cores tell it, and reach for nodes that are new.
+/// Asks every core to send gossip and to dial any new nodes.
 pub(crate) fn spread(node: &Node) {
     let peers = node.new_peers();
     for inbox in &node.inboxes {
-        // A core that ended tells nobody.
+        // This fails only if the core has already stopped.
         let _ = inbox.put(InboxItem::SendGossip);
         for peer in &peers {
             let _ = inbox.put(InboxItem::Dial(peer.clone()));
@@ -48,7 +48,7 @@ pub(crate) fn spread(node: &Node) {
     }
 }
 
-/// Tells all peers of this core what is known now, and lets the core write what the level allows.
+/// Sends gossip on all of this core's links, then applies the current level to the core.
 pub(crate) fn send_to_all<M: StateMachine>(task: &CoreTask<M>, connector: &Connector) {
     for link in task.links.all() {
         send_to(task, connector, &link);
@@ -59,7 +59,8 @@ pub(crate) fn send_to_all<M: StateMachine>(task: &CoreTask<M>, connector: &Conne
     task.base.turn.notify();
 }
 
-/// Tells one peer, unless it does not speak the frames of the level, or was removed: then the connection ends, and it is refused from now on.
+/// Sends gossip on one link. If the peer was removed or its frame version is too old for the level, closes
+/// the link instead; later handshakes refuse it.
 pub(crate) fn send_to<M: StateMachine>(task: &CoreTask<M>, connector: &Connector, link: &Link) {
     let level = connector.identity.level();
     if link.version < versions_at(level).min || task.base.node.known_nodes.is_removed(link.peer.0) {
@@ -69,7 +70,7 @@ pub(crate) fn send_to<M: StateMachine>(task: &CoreTask<M>, connector: &Connector
     if !link.accepts_gossip {
         return;
     }
-    // One connection of each pair of nodes is enough for the list.
+    // One connection per pair of nodes is enough to carry the list.
     let with_nodes = (task.base.id, link.peer.1) == (CoreId(0), CoreId(0));
     let gossip = if with_nodes { connector.identity.to_gossip() } else { Gossip::default() };
     let mut bytes = Vec::new();

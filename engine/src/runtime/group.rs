@@ -1,4 +1,4 @@
-//! One group, from any thread.
+//! A thread-safe handle to one group.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,9 +15,11 @@ use super::reply::{ReplyReceiver, reply};
 use super::session::SessionRequest;
 use super::shared::Node;
 
-/// One group, from any thread and under any async runtime; cheap to clone. The futures are `Send` and borrow nothing; what they ask
-/// for is sent when they are first polled. Every method fails with `Stopped` once the engine has
-/// stopped. A future may be dropped at any time: what it asked for may take effect all the same.
+/// A handle to one group, usable from any thread and any async runtime. It is cheap to clone.
+///
+/// Its futures are `Send` and borrow nothing. Each sends its request when first polled. A future may be
+/// dropped at any time, but the request may still take effect. Every request fails with `Stopped` once the
+/// engine has stopped.
 #[derive(Clone)]
 pub struct Group {
     node: Arc<Node>,
@@ -47,8 +49,8 @@ impl Group {
         async move { batch.await.pop().unwrap_or(Err(Error::Stopped)) }
     }
 
-    /// Proposes several at once; one answer each, in order. They are appended in this order, but each is answered for itself: a
-    /// later one can succeed where an earlier one failed.
+    /// Proposes several payloads and returns one result for each. They are appended in order but succeed
+    /// independently: a later one can succeed after an earlier one fails.
     pub fn propose_batch(
         &self,
         payloads: Vec<Vec<u8>>,
@@ -70,8 +72,8 @@ impl Group {
         }
     }
 
-    /// Opens a session: commands in it are executed exactly once, however often they are proposed. A session whose opening was not
-    /// answered ends by itself.
+    /// Opens a session, whose commands execute exactly once however often they are retried. If the answer is
+    /// lost, the session eventually expires.
     pub fn open_session(&self) -> impl Future<Output = Result<Session, Error>> + Send + use<> {
         let opened = self.session(SessionKind::Open.into());
         async move {
@@ -81,10 +83,11 @@ impl Group {
         }
     }
 
-    /// Proposes a command of a session and waits for its reply: the one of its first execution, wherever and whenever that was. After
-    /// `Indeterminate`, `Timeout`, `NotLeader` or a lost connection, repeat it under the same call, at the leader.
+    /// Proposes a session command and returns the reply of its first execution. After `Indeterminate`,
+    /// `Timeout`, `NotLeader` or a lost connection, retry at the leader with the same `call`.
     ///
-    /// `UnknownSession` if the session ended; `SessionSequence` if the number is not in its window.
+    /// Fails with `UnknownSession` if the session has ended, or `SessionSequence` if the sequence number is
+    /// outside its window.
     pub fn propose_in_session(
         &self,
         call: SessionCall,
@@ -99,7 +102,7 @@ impl Group {
         async move { kept.await.map(drop) }
     }
 
-    /// Ends a session: the group forgets its replies.
+    /// Closes a session and discards its stored replies.
     pub fn close_session(&self, session: u64) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         let closed = self.session(SessionKind::Close(session).into());
         async move { closed.await.map(drop) }
@@ -114,7 +117,7 @@ impl Group {
         }
     }
 
-    /// Asks the state machine, under a policy that says how fresh the answer must be.
+    /// Queries the state machine. `policy` determines how fresh the answer must be.
     pub fn read(
         &self,
         policy: ReadPolicy,
@@ -150,12 +153,17 @@ impl Group {
         }
     }
 
-    /// Moves leadership from this node to another voter and waits until the group tells how that ended. Proposals meanwhile are
-    /// `Busy`.
+    /// Transfers leadership from this node to another voter and waits for the outcome. Proposals fail with
+    /// `Busy` in the meantime.
     ///
-    /// `NotLeader` unless this node leads; `BadTransferee` if `to` is no voter; `Busy` while a transfer to another node is under
-    /// way; `TransferTimedOut` if `to` did not take over in time and this node leads on; `TransferCancelled`, for example
-    /// because `to` is no voter any more; `TransferElsewhere` if another node leads now, or nobody.
+    /// # Errors
+    ///
+    /// - `NotLeader`: this node is not the leader.
+    /// - `BadTransferee`: `to` is not a voter.
+    /// - `Busy`: a transfer to another node is in progress.
+    /// - `TransferTimedOut`: `to` did not take over in time, and this node still leads.
+    /// - `TransferCancelled`: for example, `to` is no longer a voter.
+    /// - `TransferElsewhere`: a different node leads now, or none does.
     pub fn transfer_leadership(&self, to: NodeId) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         let group = self.clone();
         async move {
@@ -165,13 +173,17 @@ impl Group {
         }
     }
 
-    /// Asks for another configuration of the group's members and waits until it is committed; the index of the configuration,
-    /// which a later change can name as the one it expects. If the way there is a joint configuration that the leader leaves by itself,
-    /// that was left: the index is that of the final configuration.
+    /// Changes the group's membership and waits for the change to commit. Returns the new configuration's
+    /// index, which a later change can pass as its expected index. If the change goes through a joint
+    /// configuration that the leader leaves automatically, this waits for the final configuration.
     ///
-    /// `NotLeader` unless this node leads; `MembershipMismatch` if the configuration is not the expected one;
-    /// `LearnerBehind`, `LearnerUnknown` and `NoQuorum` for what would keep the group from committing; `Busy` while an
-    /// earlier change or a transfer is under way; `Indeterminate` if leadership was lost before the final configuration was committed.
+    /// # Errors
+    ///
+    /// - `NotLeader`: this node is not the leader.
+    /// - `MembershipMismatch`: the current configuration is not the expected one.
+    /// - `LearnerBehind`, `LearnerUnknown`, `NoQuorum`: the change would keep the group from committing.
+    /// - `Busy`: an earlier change or a transfer is in progress.
+    /// - `Indeterminate`: leadership was lost before the final configuration committed.
     pub fn change_membership(
         &self,
         change: MembershipChange,
@@ -184,9 +196,11 @@ impl Group {
         }
     }
 
-    /// Moves leadership to the voter that suits best: one in contact that is not being drained and has what is committed, then the
-    /// preferred one, then the one with the longest log. The node that leads then. As [`Group::transfer_leadership`], and
-    /// `NobodyToTakeOver`.
+    /// Transfers leadership to the best voter and returns the new leader. It looks for a reachable voter that
+    /// is not draining and has all committed entries, then favours the preferred leader, then the longest
+    /// log.
+    ///
+    /// Fails like [`Group::transfer_leadership`], or with `NobodyToTakeOver`.
     pub fn transfer_to_best(&self) -> impl Future<Output = Result<NodeId, Error>> + Send + use<> {
         let group = self.clone();
         async move {
@@ -196,12 +210,14 @@ impl Group {
         }
     }
 
-    /// Calls the leader transfer under way off, whoever began it: proposals are taken again, and whoever waits for the transfer gets
-    /// `TransferCancelled`. The node that it went to; `None` if there was none. If that node has been told to campaign, it may take over
-    /// all the same. A transfer that this node began by itself (the leader belongs elsewhere, the node is drained) is begun again
-    /// after a while.
+    /// Cancels the current leader transfer, however it was started, and returns its target, or `None` if
+    /// there was no transfer. Proposals are accepted again, and callers waiting for the transfer get
+    /// `TransferCancelled`.
     ///
-    /// `NotLeader` unless this node leads.
+    /// A target that was already told to campaign may still take over. An automatic transfer, for balancing
+    /// or draining, starts again after a while.
+    ///
+    /// Fails with `NotLeader` unless this node leads.
     pub fn cancel_transfer(&self) -> impl Future<Output = Result<Option<NodeId>, Error>> + Send + use<> {
         let group = self.clone();
         async move {
@@ -211,11 +227,11 @@ impl Group {
         }
     }
 
-    /// Takes a snapshot of the group's state on this node, whatever its role, and waits until it is durable; the last index that it
-    /// stands for. If nothing was applied since the last one, that one is it. What the log need not keep any more it may give up
-    /// then.
+    /// Takes a snapshot on this node, whatever its role, and waits until it is durable. Returns the last
+    /// index that it covers. If nothing was applied since the last snapshot, that one is reused. The log may
+    /// then discard entries that it no longer needs.
     ///
-    /// `SnapshotFailed` if it could not be written; it is tried again later then.
+    /// Fails with `SnapshotFailed` if the snapshot could not be written. The engine retries later.
     pub fn snapshot(&self) -> impl Future<Output = Result<LogIndex, Error>> + Send + use<> {
         let group = self.clone();
         async move {
@@ -225,8 +241,8 @@ impl Group {
         }
     }
 
-    /// Makes this node's member campaign, for tests and repair, and waits until it leads; `Timeout` if it was not elected: where a
-    /// leader is in contact with a quorum, nobody votes for another.
+    /// Starts a campaign on this node and waits until it leads. Meant for tests and repairs. Fails with
+    /// `Timeout` if it is not elected; no node votes for it while a leader is in contact with a quorum.
     pub fn campaign(&self) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         let group = self.clone();
         async move {
@@ -241,14 +257,14 @@ impl Group {
     }
 }
 
-/// The index of a configuration, or of a snapshot, that was asked for.
+/// Waits for the index of a requested configuration or snapshot.
 pub(crate) async fn index_reply(waiting: ReplyReceiver<Vec<Outcome>>) -> Result<LogIndex, Error> {
     let reply = waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped))?;
     let index = reply.try_into().map(u64::from_le_bytes);
     Ok(LogIndex(index.expect("the core answers changes and snapshots with an index")))
 }
 
-/// The node that leads after a transfer.
+/// Waits for the node id that answers a transfer request.
 pub(crate) async fn node_reply(waiting: ReplyReceiver<Vec<Outcome>>) -> Result<NodeId, Error> {
     let reply = waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped))?;
     let node = reply.try_into().map(u32::from_le_bytes);

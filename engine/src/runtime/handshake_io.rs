@@ -22,7 +22,7 @@ impl Greeting {
     }
 }
 
-/// Why a handshake did not end in a link.
+/// Why a handshake failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeFailed {
     #[error("{0}")]
@@ -43,14 +43,14 @@ pub(crate) enum HandshakeFailed {
     RefusedByPeer(Reject),
 }
 
-/// The next message, which is the other side's greeting.
+/// Reads the peer's greeting.
 pub(crate) async fn receive_greeting(connection: &Connection) -> Result<Greeting, HandshakeFailed> {
     Greeting::decode(&read_message(connection, HELLO_BYTES_MAX).await?)
 }
 
-/// Tells the other side why, and returns the error.
+/// Sends a refusal and returns the matching error.
 pub(crate) async fn refuse(connection: &Connection, reject: Reject) -> HandshakeFailed {
-    // If it cannot be told, it learns from the closed connection.
+    // If sending fails, the peer still sees the connection close.
     let _ = send(connection, &Handshake::Reject(reject)).await;
     HandshakeFailed::Refused(reject)
 }

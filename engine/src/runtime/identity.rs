@@ -1,8 +1,8 @@
-//! The node's identity, between its data directory and its handshakes.
+//! Connects the identity in the data directory to the handshakes.
 //!
-//! The directory's files are written through a ring, which belongs to one thread, and writing blocks: a thread of its own does
-//! it, the keeper. What is remembered of the peers lives in memory for all cores; the keeper writes it down when told to, and
-//! once a second if it changed.
+//! Writing the directory's files blocks and uses a ring that belongs to one thread, so a dedicated thread
+//! does it: the directory writer. All cores share the peer records in memory. The writer saves them on
+//! request, and once a second if they have changed.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -32,12 +32,12 @@ use super::reply::{ReplySender, reply};
 use super::settings::NodeSettings;
 use super::start_error::StartError;
 
-/// What the data directory says.
+/// The result of opening the data directory.
 pub(crate) struct OpenedNode {
     pub(crate) identity: Identity,
     pub(crate) memory: NodeIdentity,
     pub(crate) writer: DirectoryWriter,
-    /// By group id, from 1 on.
+    /// Indexed by group id minus 1.
     pub(crate) locations: Vec<Option<GroupLocation>>,
     /// By core, by slot.
     pub(crate) groups: Vec<Vec<GroupSetup>>,
@@ -47,12 +47,12 @@ pub(crate) struct OpenedNode {
     pub(crate) level: Arc<AtomicU16>,
 }
 
-/// A number that nobody can foresee, from the randomness that the standard library takes from the system.
+/// An unpredictable number, derived from the standard library's system randomness.
 pub(crate) fn random(salt: u64) -> u64 {
     RandomState::new().hash_one(salt)
 }
 
-/// Locks and opens the data directory (or makes it, at a first start), and counts this boot. Blocks.
+/// Locks and opens the data directory, creating it on a first start, and increments the boot counter. Blocks.
 pub(crate) fn open(settings: &NodeSettings) -> Result<OpenedNode, StartError> {
     let (peers, known) = (Arc::new(SharedPeers::default()), Arc::new(ClusterState::default()));
     let (requests, inbox) = channel();
@@ -79,8 +79,9 @@ pub(crate) fn open(settings: &NodeSettings) -> Result<OpenedNode, StartError> {
     Ok(OpenedNode { identity, memory, writer, locations, groups, dirs, known_nodes, level })
 }
 
-/// Where each group lives, and the groups of each core. Every group has a place on every node, member or not, so that a node can be
-/// made a member at any time. Every founder was a voter of every group; preferred leaders go round among those that are wanted most.
+/// Computes each group's location and each core's groups. Every group has a slot on every node, so any node
+/// can become a member at any time. The founders are every group's initial voters, and preferred leaders
+/// rotate among those with the highest priority.
 fn groups(
     placement: &Placement,
     founders: &[NodeId],
@@ -101,8 +102,8 @@ fn groups(
     (locations, groups)
 }
 
-/// The directories of the cores. Those of the logs are made at the first start, never again: a log that is gone must be noticed.
-/// Snapshots that are gone are noticed by the logs that begin behind them.
+/// Returns each core's directories. Log directories are created only on the first start, so that a missing
+/// log is noticed. Missing snapshots are noticed when a log needs them.
 fn core_dirs(settings: &NodeSettings, identity: &Identity) -> Result<Vec<Disks<PathBuf>>, StartError> {
     let failed = |dir: &Path, error| StartError::Directory { dir: dir.to_owned(), error };
     let of_core = |core| Disks {
@@ -126,15 +127,16 @@ fn core_dirs(settings: &NodeSettings, identity: &Identity) -> Result<Vec<Disks<P
     Ok(dirs)
 }
 
-// -- the keeper -------------------------------------------------------------------------------------------------------
+// -- the directory writer --
 
-/// The memory of the peers, as the cores and the keeper share it.
+/// The peer records, shared by the cores and the directory writer.
 #[derive(Default)]
 struct SharedPeers {
     memory: Mutex<PeersMemory>,
     /// There is something to save when convenient.
     changed: AtomicBool,
-    /// Counts changes that must be saved before the handshake that brought them goes on; and how many of them are.
+    /// Counts the changes that must be saved before their handshake continues. `urgent_saved` counts those
+    /// saved.
     urgent: AtomicU64,
     urgent_saved: AtomicU64,
 }
@@ -145,7 +147,7 @@ impl SharedPeers {
     }
 }
 
-/// What this node knows of the cluster, as it is in the directory.
+/// A shared copy of the cluster state in the directory.
 #[derive(Default)]
 struct ClusterState {
     level: Arc<AtomicU16>,
@@ -168,22 +170,22 @@ enum WriterRequest {
     Save(ReplySender<bool>),
     AddNode(PeerAddress, ReplySender<Result<(), AddNodeError>>),
     RemoveNode(NodeId, ReplySender<Result<(), RemoveNodeError>>),
-    /// What a peer told; answered whether it is durable.
+    /// Saves a peer's gossip, and replies whether that succeeded.
     Learn(NodeId, Gossip, ReplySender<bool>),
     Stop,
 }
 
-/// The keeper's thread; ended when this is dropped. It holds the lock of the directory.
+/// The thread that locks and writes the data directory. Dropping this ends the thread.
 pub(crate) struct DirectoryWriter {
     requests: Sender<WriterRequest>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl DirectoryWriter {
-    /// Makes it durable where the logs of the cores ended when this boot began; by core, the names of the boots with that. Blocks.
+    /// Runs [`NodeDirectory::begin_logs`] on the writer thread. Blocks.
     pub(crate) fn begin_logs(&self, ends: Vec<u64>) -> Result<Vec<BootNames>, StartError> {
         let (sender, begun) = reply();
-        // The thread lives as long as this; if it panicked, nobody answers.
+        // The thread lives as long as `self`, unless it panicked; then there is no reply.
         let _ = self.requests.send(WriterRequest::BeginLogs(ends, sender));
         match begun.wait() {
             Some(names) => Ok(names?),
@@ -197,7 +199,7 @@ impl DirectoryWriter {
 
 impl Drop for DirectoryWriter {
     fn drop(&mut self) {
-        // It may have ended by itself: the directory did not open.
+        // The thread has already exited if the directory failed to open.
         let _ = self.requests.send(WriterRequest::Stop);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -207,7 +209,7 @@ impl Drop for DirectoryWriter {
 
 /// How long to wait for a process that was just killed to let go of the directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
-/// What merely changed is saved this often.
+/// How often non-urgent changes are saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 type OpenedDirectory = Result<(Identity, Placement, SavedNodes), StartError>;
@@ -307,10 +309,10 @@ fn learn(directory: &mut NodeDirectory<RingDisk>, by: NodeId, gossip: &Gossip) -
     directory.save_nodes(&saved_nodes)
 }
 
-/// Whether any of it was new.
+/// Returns true if the list changed.
 fn merge_gossip(saved_nodes: &mut SavedNodes, by: NodeId, gossip: &Gossip) -> bool {
     let before = saved_nodes.version();
-    // More than a list has room for stay known by those who removed them.
+    // Removals beyond the list's limit are known only to the nodes that made them.
     gossip.removed.iter().for_each(|node| _ = saved_nodes.remove(*node));
     let learned = gossip.nodes.iter().filter(|node| saved_nodes.learn(node, by)).count();
     learned > 0 || saved_nodes.version() != before
@@ -319,7 +321,7 @@ fn merge_gossip(saved_nodes: &mut SavedNodes, by: NodeId, gossip: &Gossip) -> bo
 fn open_directory(settings: &NodeSettings) -> Result<(DirectoryLock, NodeDirectory<RingDisk>), StartError> {
     let lock = DirectoryLock::acquire(&settings.dir, LOCK_TIMEOUT)?;
     let occupied = has_subdirectories(&settings.dir)?;
-    // A few small files at start and now and then: no registered memory, and nothing that a probe would be worth.
+    // Occasional small writes justify neither registered buffers nor probing the disk.
     let durable_writes = logdrive_wal::DurableWrites::Dsync;
     let options = RingOptions { buffers: 0, queue_entries: 8, durable_writes, ..RingOptions::default() };
     let disk = RingDisk::open(&settings.dir, options).map_err(|error| StartError::ring(0, error))?;
@@ -341,12 +343,12 @@ fn open_directory(settings: &NodeSettings) -> Result<(DirectoryLock, NodeDirecto
     Ok((lock, NodeDirectory::open(disk, &start)?))
 }
 
-// -- the handshakes' side ---------------------------------------------------------------------------------------------
+// -- handshakes --
 
-/// Who this node is and what it remembers of others, for the handshakes of all cores.
+/// This node's identity and its records of other nodes, shared by the handshakes of all cores.
 pub(crate) struct NodeIdentity {
     identity: Identity,
-    /// By core: the names of the boots, with where its log ended when they began. Set before the first handshake.
+    /// Each core's boot names and log ends. Set before the first handshake.
     names: OnceLock<Vec<BootNames>>,
     cores: u16,
     known_nodes: Arc<KnownNodes>,
@@ -355,18 +357,18 @@ pub(crate) struct NodeIdentity {
     requests: Sender<WriterRequest>,
 }
 
-/// What is known of the peers could not be made durable: nobody can be accepted.
+/// The peer records could not be saved, so no peer can be accepted.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot save the peers file")]
 pub(crate) struct NotSaved;
 
-/// Why the word of a peer was not taken.
+/// Why a peer's gossip could not be applied.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LearnError {
     /// The disk failed.
     #[error("cannot save the cluster's level or node list")]
     NotSaved,
-    /// A later program raised the level.
+    /// A newer build raised the level.
     #[error(
         "the cluster is at level {level}, but this build supports levels up to {LEVEL_MAX}: run the same \
          version as the other nodes"
@@ -375,7 +377,7 @@ pub(crate) enum LearnError {
 }
 
 impl NodeIdentity {
-    /// All logs are open.
+    /// Sets the boot names once all logs are open.
     pub(crate) fn begin(&self, names: Vec<BootNames>) {
         // Once, when the node starts.
         let _ = self.names.set(names);
@@ -386,7 +388,7 @@ impl NodeIdentity {
         names.unwrap_or(&self.identity.names)
     }
 
-    /// What a core says of itself to a peer core.
+    /// Builds the `Hello` from a local core to a peer core.
     pub(crate) fn hello(&self, core: CoreId, durable_end: u64, to_node: NodeId, to_core: CoreId) -> Hello {
         Hello {
             versions: versions_at(self.level()),
@@ -404,7 +406,7 @@ impl NodeIdentity {
         }
     }
 
-    /// What this node says of itself behind a `Hello`.
+    /// Builds the introduction that follows a `Hello`.
     pub(crate) fn introduction(&self, is_announcement: bool) -> Introduction {
         let own = self.known_nodes.configured().into_iter().find(|node| node.node == self.identity.node);
         let (peer, client) = own.map_or_else(Default::default, |own| (own.peer, own.client));
@@ -420,17 +422,17 @@ impl NodeIdentity {
         }
     }
 
-    /// Whether this node is a founder that has met nobody.
+    /// Whether this node is a founder that has never connected to a peer.
     pub(crate) fn is_new(&self) -> bool {
         !self.known.saved_nodes().founders.is_empty() && self.peers.lock().is_empty()
     }
 
-    /// The cluster's level, as it is in the directory.
+    /// The cluster level stored in the directory.
     pub(crate) fn level(&self) -> u16 {
         self.known.level.load(Ordering::Acquire)
     }
 
-    /// All nodes that this one knows, and those that were removed, for its peers.
+    /// Builds gossip that lists all known and removed nodes.
     pub(crate) fn to_gossip(&self) -> Gossip {
         let configured = self.known_nodes.configured();
         let saved_nodes = self.known.saved_nodes();
@@ -441,7 +443,7 @@ impl NodeIdentity {
         }
     }
 
-    /// Makes durable what a peer tells, and puts it on the roll. Whether any of it was new.
+    /// Saves a peer's gossip and updates the known nodes. Returns true if anything was new.
     pub(crate) async fn learn(&self, by: NodeId, mut gossip: Gossip) -> Result<bool, LearnError> {
         if gossip.level > LEVEL_MAX {
             return Err(LearnError::LaterLevel { level: gossip.level });
@@ -450,7 +452,7 @@ impl NodeIdentity {
         let is_configured =
             |node: &GossipNode| configured.iter().any(|known| known.node == node.address.node);
         gossip.nodes.retain(|node| node.version > 0 || !is_configured(node));
-        // A node that was removed learns it at the doors of the others. It goes on to know itself.
+        // A node never removes itself. It learns of its removal when peers refuse its handshakes.
         gossip.removed.retain(|node| *node != self.identity.node);
         let is_new =
             gossip.level > self.level() || merge_gossip(&mut self.known.saved_nodes().clone(), by, &gossip);
@@ -465,14 +467,14 @@ impl NodeIdentity {
         Ok(is_new)
     }
 
-    /// Makes it durable that a node was added.
+    /// Durably records an added node.
     pub(crate) async fn add_node(&self, node: PeerAddress) -> Result<(), AddNodeError> {
         let (sender, saved) = reply();
         self.requests.send(WriterRequest::AddNode(node, sender)).map_err(|_| AddNodeError::NotSaved)?;
         saved.await.unwrap_or(Err(AddNodeError::NotSaved))
     }
 
-    /// Makes it durable that a node was removed, and takes it off the roll.
+    /// Durably records a removal and updates the known nodes.
     pub(crate) async fn remove_node(&self, node: NodeId) -> Result<(), RemoveNodeError> {
         let (sender, saved) = reply();
         self.requests.send(WriterRequest::RemoveNode(node, sender)).map_err(|_| RemoveNodeError::NotSaved)?;
@@ -481,10 +483,10 @@ impl NodeIdentity {
         Ok(())
     }
 
-    /// Judges a peer by its `Hello`; the version to speak if it is accepted.
+    /// Checks a peer's greeting and returns the negotiated frame version.
     ///
-    /// A node that is not known here belongs to the cluster if its list of nodes is not older than this node's: only members are told
-    /// the list. The one that this node has may be from before the other one was added.
+    /// An unknown node is accepted if its node list is at least as new as ours. Only members receive the
+    /// list, and ours may predate that node's addition.
     pub(crate) fn judge(
         &self,
         greeting: &Greeting,
@@ -526,7 +528,7 @@ impl NodeIdentity {
         })
     }
 
-    /// Remembers a peer that was judged well; durably, where that must come before it is accepted.
+    /// Records an admitted peer, and waits for the save if the handshake depends on it.
     pub(crate) async fn remember(&self, hello: &Hello) -> Result<(), NotSaved> {
         {
             let mut memory = self.peers.lock();
@@ -538,7 +540,8 @@ impl NodeIdentity {
                 }
             }
         }
-        // Another core's handshake may have brought the change and be waiting for it to be saved: so must this one.
+        // Another core's handshake may have made the change and still be waiting for the save. Wait for it
+        // too.
         let urgent = self.peers.urgent.load(Ordering::Acquire);
         if self.peers.urgent_saved.load(Ordering::Acquire) >= urgent {
             return Ok(());

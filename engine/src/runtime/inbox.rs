@@ -1,4 +1,5 @@
-//! What other threads bring to a core: the other cores of the node (lanes of the mesh) and the program that embeds it (a queue).
+//! A core's input from other threads: mesh lanes from the other cores, and a queue from the embedding
+//! program.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -32,35 +33,35 @@ pub(crate) enum InboxItem {
     Session { slot: Slot, op: SessionRequest, reply: ReplySender<Vec<Outcome>> },
     /// A read.
     Read { slot: Slot, policy: ReadPolicy, request: Vec<u8>, reply: ReplySender<Vec<Outcome>> },
-    /// A leader transfer; answered as a proposal is, with the node that leads.
+    /// A leader transfer. The reply holds the new leader.
     Transfer { slot: Slot, to: NodeId, reply: ReplySender<Vec<Outcome>> },
-    /// The end of one; answered with the node that it went to.
+    /// Cancels a transfer. The reply holds its target.
     CancelTransfer { slot: Slot, reply: ReplySender<Vec<Outcome>> },
-    /// Another configuration; answered as a proposal is, with the index.
+    /// A membership change. The reply holds the configuration's index.
     Change { slot: Slot, change: MembershipChange, reply: ReplySender<Vec<Outcome>> },
-    /// A snapshot; answered as a proposal is, with the index, when it is durable.
+    /// A snapshot. The reply holds its index and is sent once it is durable.
     Snapshot { slot: Slot, reply: ReplySender<Vec<Outcome>> },
-    /// A campaign; answered when this member leads, or when it was not elected in time.
+    /// A campaign, answered on election or timeout.
     Campaign { slot: Slot, reply: ReplySender<Result<(), Error>> },
-    /// Make a node known, durably, to all cores.
+    /// Durably add a node, for all cores.
     AddNode(PeerAddress, ReplySender<Result<(), AddNodeError>>),
-    /// Forget a node, durably, on all cores.
+    /// Durably remove a node, for all cores.
     RemoveNode(NodeId, ReplySender<Result<(), RemoveNodeError>>),
-    /// The groups that the core leads, as far as a node is concerned.
+    /// List the groups that the core leads, and those that include this node.
     LedGroups(NodeId, ReplySender<LedGroups>),
-    /// A node was made known: it is to be dialled, if that is this node's part.
+    /// Start dialling, or announcing to, a newly known node.
     Dial(Arc<Peer>),
-    /// Raise the cluster's level, whatever becomes of these nodes.
+    /// Raise the cluster level without checking these nodes.
     Upgrade(Vec<NodeId>, ReplySender<Result<u16, UpgradeError>>),
-    /// The cluster has another level, or other nodes: peers are to be told.
+    /// Tell peers that the level or the node list has changed.
     SendGossip,
     /// Move leaders off and keep them off, or let them come back.
     Drain(bool, ReplySender<()>),
     /// All groups of the core.
     GroupList(ReplySender<Vec<GroupSummary>>),
-    /// Nothing but an answer: the core turns.
+    /// Check that the core is running.
     Ping(ReplySender<()>),
-    /// Counts of the core.
+    /// The core's status.
     Status(ReplySender<CoreStatus>),
     /// Measurements for monitoring.
     Measure(Scope, ReplySender<CoreReading>),
@@ -68,15 +69,15 @@ pub(crate) enum InboxItem {
     GroupStatus(Slot, ReplySender<GroupStatus>),
     /// Digest of a group's state.
     GroupDigest(Slot, ReplySender<GroupDigest>),
-    /// A connection of a peer that asked for this core, accepted by core 0, with the first message of its handshake.
+    /// A peer connection for this core, accepted by core 0, with its greeting.
     Accepted { socket: Detached, greeting: Box<Greeting>, permit: Permit },
-    /// Hand leadership over; answered when that is done or takes too long.
+    /// Hand over leadership. Answered on completion or timeout.
     HandOver(ReplySender<()>),
-    /// Tell services to stop; answered when they returned or take too long.
+    /// Stop the services. Answered on completion or timeout.
     StopServices(ReplySender<()>),
-    /// Answer what is under way, close the log, end.
+    /// Answer pending requests, close the log and exit.
     Close(ReplySender<Result<(), Fatal>>),
-    /// End at once, as a crash would.
+    /// Exit immediately, as in a crash.
     Abandon,
 }
 
@@ -112,14 +113,14 @@ struct Queue {
     closed: bool,
 }
 
-/// One core's inbox. One wake, however much is put in before the core looks.
+/// One core's inbox. Everything added before the core next checks it shares one wake-up.
 pub(crate) struct Inbox {
-    /// By the core that fills it.
+    /// Indexed by the sending core.
     lanes: Vec<Lane>,
     queue: Mutex<Queue>,
     signalled: AtomicBool,
     waker: Mutex<Option<Waker>>,
-    /// When the core is awake again at the latest, by what it has armed; 0: it has not begun.
+    /// When the core's timer should wake it at the latest; 0 before it starts.
     awake_by: AtomicU64,
     requests_max: u32,
     bytes_max: u64,
@@ -146,7 +147,7 @@ impl Inbox {
         self.lanes.len()
     }
 
-    /// Adds an item. Requests are refused over the bound, and everything once the core has ended.
+    /// Adds an item. Refuses requests over the limit, and everything once the core has stopped.
     pub(crate) fn put(&self, item: InboxItem) -> Result<(), Error> {
         {
             let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
@@ -154,7 +155,7 @@ impl Inbox {
                 return Err(Error::Stopped);
             }
             let (requests, bytes) = (item.requests(), item.payload_bytes());
-            // One item is always let in: a batch larger than the bound must be possible at some time.
+            // Always admit the first item, or a batch larger than the limit could never be submitted.
             if requests > 0
                 && queue.requests > 0
                 && (queue.requests.saturating_add(requests) > self.requests_max
@@ -179,7 +180,7 @@ impl Inbox {
         queue.bytes = 0;
     }
 
-    /// Wakes the core, once until it looks.
+    /// Wakes the core, unless a wake-up is already pending.
     pub(crate) fn signal(&self) {
         if !self.signalled.swap(true, Ordering::AcqRel)
             && let Some(waker) = self.waker.lock().unwrap_or_else(PoisonError::into_inner).as_ref()
@@ -188,25 +189,25 @@ impl Inbox {
         }
     }
 
-    /// The core has armed a timer for then, or begins. Told before each.
+    /// Records when the core should next be awake. Called at startup and before arming each timer.
     pub(crate) fn awake_by(&self, at: Moment) {
         self.awake_by.store(at.0, Ordering::Relaxed);
     }
 
-    /// Whether the core should have been awake so long ago.
+    /// Whether the core is overdue by more than `late`.
     pub(crate) fn is_late(&self, now: Moment, late: Duration) -> bool {
         let awake_by = self.awake_by.load(Ordering::Relaxed);
         awake_by != 0 && now > Moment(awake_by).after(late)
     }
 
-    /// Wakes the core's executor, whatever it believes. Whether there is one to wake.
+    /// Wakes the executor even if a wake-up is already pending. Returns false if there is no waker.
     pub(crate) fn wake(&self) -> bool {
         let waker = self.waker.lock().unwrap_or_else(PoisonError::into_inner);
         waker.as_ref().inspect(|waker| waker.wake_by_ref()).is_some()
     }
 
-    /// For the one task of the core that looks after the inbox. The waker of its first poll is kept: a waker that crosses
-    /// threads costs more than one that stays, and the task never changes.
+    /// Polled only by the core's inbox task. The first waker is kept, because cross-thread wakers are
+    /// expensive and the task never changes.
     pub(crate) fn poll_signal(&self, context: &mut Context<'_>) -> Poll<()> {
         if self.signalled.swap(false, Ordering::AcqRel) {
             return Poll::Ready(());
@@ -215,7 +216,7 @@ impl Inbox {
         if waker.is_none() {
             *waker = Some(context.waker().clone());
             drop(waker);
-            // What was put in before the waker was there woke nobody.
+            // Catch a signal that arrived before the waker was stored.
             if self.signalled.swap(false, Ordering::AcqRel) {
                 return Poll::Ready(());
             }
@@ -223,7 +224,7 @@ impl Inbox {
         Poll::Pending
     }
 
-    /// The core ends: nothing more is taken, what waits is dropped (its senders learn that), the waker goes.
+    /// Refuses further items, drops the queued ones (which notifies their senders) and releases the waker.
     pub(crate) fn close(&self) {
         let dropped = {
             let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
@@ -287,7 +288,7 @@ mod tests {
         let mut items = Vec::new();
         inbox.take(&mut items);
         assert_eq!(items.len(), 1);
-        // One batch over the bound is taken when nothing else waits.
+        // An oversized batch is accepted when the queue is empty.
         let (item, waiting) = proposal(10, 20);
         assert_eq!(inbox.put(item), Ok(()));
         inbox.close();

@@ -2,18 +2,18 @@
 
 use std::sync::{Mutex, Once, PoisonError};
 
-/// Interrupts system calls and does nothing else. Ignored by default, so that nobody comes to harm by one that comes late.
+/// Used only to interrupt system calls. It is ignored by default, so a late delivery is harmless.
 const SIGNAL: libc::c_int = libc::SIGURG;
 
-/// The thread of an executor, while it runs one.
+/// An executor's thread, while the executor is running.
 #[derive(Default)]
 pub(crate) struct ExecutorThread(Mutex<Option<libc::pthread_t>>);
 
-/// The executor runs on this thread until this is dropped.
+/// Unregisters the thread when dropped.
 pub(crate) struct ThreadRegistration<'a>(&'a ExecutorThread);
 
 impl ExecutorThread {
-    /// The executor is about to run on this thread.
+    /// Registers the current thread, which is about to run the executor.
     pub(crate) fn begin(&self) -> ThreadRegistration<'_> {
         handle_signal();
         // SAFETY: the set is initialised by `sigemptyset` before it is used, and a null old set is allowed (pthread_sigmask(3)).
@@ -28,10 +28,11 @@ impl ExecutorThread {
         ThreadRegistration(self)
     }
 
-    /// Ends the system call that the thread sleeps in. Whether there is a thread.
+    /// Interrupts the thread's blocking system call. Returns false if no thread is registered.
     pub(crate) fn interrupt(&self) -> bool {
         let thread = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // SAFETY: the thread cannot end as long as the lock is held: it takes it before (`ThreadRegistration`).
+        // SAFETY: the thread cannot exit while we hold the lock, because dropping its `ThreadRegistration`
+        // takes the lock first.
         thread.is_some_and(|thread| unsafe { libc::pthread_kill(thread, SIGNAL) } == 0)
     }
 }
@@ -44,7 +45,8 @@ impl Drop for ThreadRegistration<'_> {
 
 extern "C" fn do_nothing(_: libc::c_int) {}
 
-/// Sees to it that the signal interrupts. If the program that embeds the engine handles it, that does as well.
+/// Installs a no-op handler so that the signal interrupts system calls. An existing handler works too and is
+/// kept.
 fn handle_signal() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {

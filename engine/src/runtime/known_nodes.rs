@@ -1,8 +1,8 @@
-//! The nodes that this one knows, for all of its cores, for its clients, and for those who judge handshakes.
+//! The in-memory node list, shared by all cores, clients and handshakes.
 //!
-//! Listed are the configured nodes and those that were added. Of others only the door is known (see [`crate::node::SavedNodes`]): they are dialled
-//! and let in, and count among the nodes while they are connected. Nodes that were removed are on none of these lists, whatever the configuration
-//! says.
+//! Configured and added nodes are *listed*. Other nodes have only an address *hint* (see
+//! [`crate::node::SavedNodes`]). They are dialled and admitted, but count as cluster nodes only while
+//! connected. Removed nodes are neither listed nor hinted, even if they are configured.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use logdrive_shard::NodeId;
 use crate::ids::PeerAddress;
 use crate::node::SavedNodes;
 
-/// See the module.
+/// The listed, hinted and removed nodes.
 #[derive(Debug)]
 pub(crate) struct KnownNodes {
     lists: RwLock<Lists>,
@@ -23,12 +23,12 @@ pub(crate) struct KnownNodes {
 
 #[derive(Debug)]
 struct Lists {
-    /// As the configuration has them, removed ones too.
+    /// The configured nodes, including removed ones.
     configured: Vec<PeerAddress>,
     listed: Vec<PeerAddress>,
     hints: Vec<AddressHint>,
     removed: BTreeSet<NodeId>,
-    /// `listed`, and the doors of connected nodes.
+    /// `listed`, plus the hinted nodes that are connected.
     nodes: Arc<[PeerAddress]>,
 }
 
@@ -43,7 +43,7 @@ impl Lists {
         self.listed.iter().any(|known| known.node == node)
     }
 
-    /// Adds a node to the list, or gives it another address. Whether that changed anything.
+    /// Lists a node or updates its address. Returns true if anything changed.
     fn list(&mut self, node: PeerAddress) -> bool {
         match self.listed.iter_mut().find(|known| known.node == node.node) {
             Some(known) if *known == node => return false,
@@ -53,7 +53,7 @@ impl Lists {
         true
     }
 
-    /// Takes the doors, but those of listed nodes.
+    /// Replaces the hints, skipping listed nodes.
     fn set_hints(&mut self, hints: &[PeerAddress]) {
         let old = std::mem::take(&mut self.hints);
         let links = |node| old.iter().find(|hint| hint.address.node == node).map_or(0, |hint| hint.links);
@@ -62,7 +62,7 @@ impl Lists {
             unlisted.map(|hint| AddressHint { address: hint.clone(), links: links(hint.node) }).collect();
     }
 
-    /// Whether the nodes are others than before.
+    /// Recomputes `nodes`. Returns true if it changed.
     fn refresh(&mut self) -> bool {
         let connected = self.hints.iter().filter(|hint| hint.links > 0).map(|hint| &hint.address);
         let nodes: Vec<PeerAddress> = self.listed.iter().chain(connected).cloned().collect();
@@ -75,7 +75,7 @@ impl Lists {
 }
 
 impl KnownNodes {
-    /// The configured nodes, and of the added ones those that the configuration does not list.
+    /// Combines the configured and saved nodes. A configured address takes precedence.
     pub(crate) fn new(configured: &[PeerAddress], saved_nodes: &SavedNodes) -> KnownNodes {
         let configured = configured.to_vec();
         let mut lists = Lists {
@@ -103,12 +103,12 @@ impl KnownNodes {
         self.read().nodes.clone()
     }
 
-    /// All that the configuration lists.
+    /// All configured nodes.
     pub(crate) fn configured(&self) -> Vec<PeerAddress> {
         self.read().configured.clone()
     }
 
-    /// All nodes that are let in.
+    /// All nodes that may connect.
     pub(crate) fn ids(&self) -> Vec<NodeId> {
         let lists = self.read();
         let hints = lists.hints.iter().map(|hint| hint.address.node);
@@ -125,7 +125,7 @@ impl KnownNodes {
         self.read().removed.iter().copied().collect()
     }
 
-    /// Another node that is reached at one of the two addresses.
+    /// Another node that uses either of these addresses.
     pub(crate) fn owner_of(&self, address: &PeerAddress) -> Option<NodeId> {
         let lists = self.read();
         let wanted = [normalized(&address.peer), normalized(&address.client)];
@@ -137,7 +137,7 @@ impl KnownNodes {
         lists.listed.iter().chain(hints).find(has).map(|known| known.node)
     }
 
-    /// Where the peers of a node reach it.
+    /// A node's peer address.
     pub(crate) fn peer_address(&self, node: NodeId) -> Option<String> {
         let lists = self.read();
         let hints = lists.hints.iter().map(|hint| &hint.address);
@@ -158,7 +158,7 @@ impl KnownNodes {
         }
     }
 
-    /// Adds a node, or gives it another address, whatever the configuration says.
+    /// Adds a node or updates its address, overriding the configuration.
     pub(crate) fn add(&self, node: PeerAddress) {
         self.change(|lists| {
             lists.hints.retain(|hint| hint.address.node != node.node);
@@ -166,12 +166,12 @@ impl KnownNodes {
         });
     }
 
-    /// Takes what was learned from others.
+    /// Merges the saved list, which includes what gossip has brought.
     pub(crate) fn merge(&self, saved_nodes: &SavedNodes) {
         self.change(|lists| lists.merge(saved_nodes));
     }
 
-    /// A connection of a node came up, or ended.
+    /// Records that a connection to a node came up or went down.
     pub(crate) fn connected(&self, node: NodeId, is_up: bool) {
         self.change(|lists| {
             if let Some(hint) = lists.hints.iter_mut().find(|hint| hint.address.node == node) {
@@ -181,7 +181,7 @@ impl KnownNodes {
     }
 }
 
-/// An address in the form in which two of the same place are equal. Names are not looked up: they may lead elsewhere tomorrow.
+/// Normalises an address for comparison. Host names are not resolved, because their targets may change.
 fn normalized(address: &str) -> String {
     let address = address.to_ascii_lowercase();
     match address.strip_prefix("localhost:") {
@@ -283,7 +283,7 @@ mod tests {
         assert_eq!(ids(&known_nodes), [1, 3]);
         known_nodes.connected(NodeId(3), false);
         assert_eq!((ids(&known_nodes), known_nodes.epoch()), (vec![1], epoch + 2));
-        // Added while connected, it stays.
+        // A node added while connected stays listed.
         known_nodes.connected(NodeId(3), true);
         known_nodes.add(address(3, "added"));
         known_nodes.connected(NodeId(3), false);

@@ -27,19 +27,20 @@ pub(crate) async fn run_link<M: StateMachine>(
     futures_lite::future::or(run, watch_silence(link, silence)).await
 }
 
-/// A silence counts when so many looks in a row found one. A process that stood still itself has looked once.
+/// How many consecutive checks must find silence. A pause of this process counts as only one check.
 const SILENCE_CHECKS: u32 = 4;
 
 /// The shortest silence that ends a connection.
 const SILENCE_MIN: Duration = Duration::from_millis(500);
 
-/// Ends a connection on which nothing came for an election timeout, although the peer sends pulses all the time. After an interruption TCP
-/// waits as long again as it took, up to minutes, before it tries the connection; a new one is there at once.
+/// Ends a connection that has been silent for an election timeout, although the peer sends pulses
+/// continuously. After an outage, TCP's backoff can last as long as the outage did, up to minutes. A new
+/// connection works immediately.
 async fn watch_silence(link: &Link, silence: Duration) -> LinkEnd {
     let (mut before, mut silent) = (0, 0);
     while silent < SILENCE_CHECKS {
         glommio::timer::sleep(silence / SILENCE_CHECKS).await;
-        // Bytes, not pulses: a large frame takes its time on a slow way.
+        // Count bytes rather than pulses: a large frame takes a while on a slow link.
         let received = link.connection.received_bytes();
         silent = if received == before && link.is_listening.get() { silent + 1 } else { 0 };
         before = received;

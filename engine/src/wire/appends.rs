@@ -15,10 +15,10 @@ pub(super) fn address(slot: ArchivedU32, history: ArchivedU32) -> Address {
 /// See [`FrameView::appends`](super::FrameView::appends).
 #[derive(Clone, Debug)]
 pub struct Appends<'a> {
-    /// Entries that were asked for, instead of appends.
+    /// Yield fetched entries instead of appends.
     pub(super) fetched: bool,
     pub(super) appends: std::slice::Iter<'a, ArchivedWireAppend>,
-    /// What the appends to come have.
+    /// The entries of the remaining appends.
     pub(super) entries: &'a [ArchivedU32],
     pub(super) terms: std::slice::Iter<'a, ArchivedU64>,
     pub(super) payloads: &'a [u8],
@@ -38,7 +38,7 @@ impl<'a> Iterator for Appends<'a> {
 }
 
 impl<'a> Appends<'a> {
-    /// The next record with its entries, and whether they were asked for.
+    /// The next record with its entries, and whether it answers a fetch.
     fn step(&mut self) -> Option<(bool, (Address, Append, Entries<'a>))> {
         let m = self.appends.next()?;
         let term = m.term.to_native();
@@ -71,7 +71,7 @@ pub struct Entries<'a> {
 }
 
 impl Entries<'_> {
-    /// The first `count` of the entries that are left.
+    /// The first `count` remaining entries.
     pub fn first(&self, count: usize) -> Self {
         let words = self.words.as_slice();
         let words = &words[..count.min(words.len())];
@@ -79,12 +79,12 @@ impl Entries<'_> {
         Entries { words: words.iter(), payloads: &self.payloads[..bytes] }
     }
 
-    /// Payload bytes of the entries that are left.
+    /// The total payload size of the remaining entries.
     pub fn payload_bytes(&self) -> usize {
         self.payloads.len()
     }
 
-    /// Whether one of the entries that are left is of this kind.
+    /// Whether any remaining entry has this kind.
     pub fn has(&self, kind: EntryKind) -> bool {
         self.words.clone().any(|word| word.to_native() >> KIND_SHIFT == kind as u32)
     }

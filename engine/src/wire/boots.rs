@@ -1,18 +1,19 @@
-//! Names of boots. Their numbers do not tell a boot from another one that began on a copy of the same directory; names do, because each
-//! is drawn at random, and durable before anybody hears of it.
+//! Boot names, which detect a node restored from a backup.
 //!
-//! A node keeps the names of its last boots and tells them in its `Hello`. Whoever met it in one of those boots finds the name that it
-//! remembers among them, or it is another history: one that began on a restored backup.
+//! A boot counter cannot distinguish two boots that started from copies of the same directory. A name can,
+//! because it is random and is saved before any peer sees it. A node sends its recent boot names in its
+//! `Hello`. If the name that a peer remembers is not among them, the node was restored from a backup.
 //!
-//! With each name goes where a log ended when that boot began. A copy that was taken within a boot has the names of the original; but the
-//! boot that begins on it finds a log that ends before what was durable when the copy had been taken.
+//! Each name comes with the log end at the start of that boot. A backup taken during a boot has the same
+//! names as the original, but its next boot starts with a log shorter than the durable end that the original
+//! went on to report.
 
 use std::fmt;
 
 use super::bytes::{Put, Reader};
 
-/// Names kept: that of the boot under way, and of those before it. Whoever did not meet a node for longer judges it by its boot counter
-/// and its log alone.
+/// How many boot names are kept, including the current one. A peer that has missed more boots than this
+/// checks only the boot counter and the log.
 pub const BOOT_NAMES_MAX: usize = 32;
 
 /// The name of a boot, drawn at random.
@@ -20,10 +21,10 @@ pub const BOOT_NAMES_MAX: usize = 32;
 pub struct BootName(pub u64);
 
 impl BootName {
-    /// That of a boot of an earlier version of this software, which had no names.
+    /// The name of a boot under an older build that had no boot names.
     pub const NONE: BootName = BootName(0);
 
-    /// Whether there is one.
+    /// Whether the boot has a name.
     pub fn is_some(self) -> bool {
         self != BootName::NONE
     }
@@ -38,7 +39,7 @@ impl fmt::Display for BootName {
     }
 }
 
-/// The names of a node's last boots, the newest first, and where the log of one of its cores ended when each of them began.
+/// A node's recent boot names, newest first, with one core's log end at the start of each.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BootNames {
     names: [BootName; BOOT_NAMES_MAX],
@@ -46,7 +47,7 @@ pub struct BootNames {
 }
 
 impl BootNames {
-    /// Those of the next boot, named `name`.
+    /// Adds a new boot called `name`.
     #[must_use]
     pub fn begin(mut self, name: BootName) -> BootNames {
         self.names.rotate_right(1);
@@ -55,25 +56,25 @@ impl BootNames {
         self
     }
 
-    /// The same, and the log ended at `end` when the newest of the boots began.
+    /// Sets the log end at the start of the newest boot.
     #[must_use]
     pub fn with_end(mut self, end: u64) -> BootNames {
         self.ends[0] = Some(end);
         self
     }
 
-    /// The least end that the log had when one of the last `boots` boots began; `None` if that is known of none of them.
+    /// The lowest log end at the start of any of the last `boots` boots, or `None` if none is known.
     pub fn least_end(&self, boots: u64) -> Option<u64> {
         let boots = usize::try_from(boots).unwrap_or(usize::MAX).min(BOOT_NAMES_MAX);
         self.ends[..boots].iter().flatten().min().copied()
     }
 
-    /// The name of the boot under way.
+    /// The name of the current boot.
     pub fn newest(&self) -> BootName {
         self.names[0]
     }
 
-    /// The name of the boot so many before that; `None` if that is too long ago to be known.
+    /// The name from `boots` boots ago, or `None` if it is no longer kept.
     pub fn before(&self, boots: u64) -> Option<BootName> {
         self.names.get(usize::try_from(boots).ok()?).copied()
     }
@@ -84,14 +85,14 @@ impl BootNames {
         self.names[..count].iter().for_each(|name| out.put_u64(name.0));
     }
 
-    /// The ends alone, as many as are known and all between; `u64::MAX` for one that is not.
+    /// Encodes the ends up to the oldest known one, with `u64::MAX` for an unknown end.
     pub(crate) fn encode_ends(&self, out: &mut Vec<u8>) {
         let count = self.ends.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
         out.put_u16(count as u16);
         self.ends[..count].iter().for_each(|end| out.put_u64(end.unwrap_or(u64::MAX)));
     }
 
-    /// A later version may keep more of them.
+    /// Skips any extra boots, because a later version may keep more.
     pub(crate) fn decode_ends(&mut self, body: &mut Reader<'_>) -> Option<()> {
         for n in 0..usize::from(body.u16()?) {
             let end = Some(body.u64()?).filter(|end| *end != u64::MAX);
@@ -102,7 +103,7 @@ impl BootNames {
         Some(())
     }
 
-    /// A later version may keep more of them.
+    /// Skips any extra boots, because a later version may keep more.
     pub(crate) fn decode(body: &mut Reader<'_>) -> Option<BootNames> {
         let mut names = BootNames::default();
         for n in 0..usize::from(body.u16()?) {

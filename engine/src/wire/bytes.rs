@@ -1,6 +1,6 @@
-//! Reading and writing of hand-written little-endian formats: the handshake and the files of the data directory.
+//! Little-endian encoding helpers for the handshake and the data directory's files.
 
-/// Takes fields off the front of some bytes; `None` when they end too early.
+/// Reads fields from the front of a slice. Each method returns `None` if the input is too short.
 pub(crate) struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -32,7 +32,7 @@ impl<'a> Reader<'a> {
         Some(field)
     }
 
-    /// Bytes that are left.
+    /// The number of bytes remaining.
     pub(crate) fn left(&self) -> usize {
         self.0.len()
     }

@@ -1,13 +1,13 @@
 //! Why a frame is refused.
 
-/// Why bytes of a peer were refused.
+/// Why a frame from a peer was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
     /// Not the start of a frame.
     #[error("bad magic {found:#010x}: not a logdrive frame")]
     Magic {
-        /// What was there.
+        /// The value found.
         found: u32,
     },
     /// Longer than the limit.
@@ -34,7 +34,7 @@ pub enum FrameError {
         /// Stored.
         expected: u32,
     },
-    /// The archive does not validate, or its arrays do not fit each other.
+    /// The archive is invalid, or its arrays are inconsistent.
     #[error("frame body is malformed: {what}")]
     Malformed {
         /// Which check failed.

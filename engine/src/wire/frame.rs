@@ -1,4 +1,4 @@
-//! The frame: what one core has to say to another after a turn, for all groups they share.
+//! A frame carries one turn's messages from one core to another, for all the groups they share.
 //!
 //! ```text
 //! offset  bytes  header, little-endian
@@ -7,16 +7,16 @@
 //!      8      2  version
 //!     10      2  zero
 //!     12      4  length of the whole frame
-//!     16      8  boot of the receiver: a frame meant for an earlier life of it is not delivered
+//!     16      8  the receiver's boot: a frame for an earlier boot is not delivered
 //!     24      4  offset of the archive
-//!     28      4  bytes of news of replicas, which end the payload area (`replicas.rs`); zero in version 2
-//!     32         payload area: the payloads of all entries of all appends, one behind the other; then the headers of all offers of
-//!                snapshots; then the bytes of all parts of chunks; then news of replicas
+//!     28      4  length of the replica updates (`replicas.rs`); zero in version 2
+//!     32         payload area: entry payloads back to back, then the headers of snapshot offers,
+//!                then snapshot parts, then replica updates
 //!      a         archive (rkyv, unaligned, little-endian, 32-bit pointers), its root at the end of the frame
 //! ```
 //!
-//! Payloads come before the archive so that each is copied once, straight into the frame under construction. The archive
-//! is validated before anything in it is looked at; the length is exact, because an archive's root is found from its end.
+//! Payloads precede the archive so that each is copied only once, straight into the frame. The archive is
+//! validated before it is read. The length must be exact, because the archive's root is located from the end.
 
 use logdrive_shard::{
     Append, AppendOutcome, AppendReply, Heartbeat, HeartbeatReply, LogIndex, ReadIndexReply,
@@ -36,10 +36,10 @@ use super::snapshots::{
 };
 use super::version::{VERSION_MAX, VERSION_MIN, VERSION_WITH_NEWS};
 
-/// Bytes of the header.
+/// The header length in bytes.
 pub const HEADER_LEN: usize = 32;
-/// A longer frame is refused before anything of it is read. A sender closes a frame well before that:
-/// see [`FrameBuilder::bytes`].
+/// The maximum frame length. A longer frame is refused before its body is read. Senders finish frames well
+/// below this; see [`FrameBuilder::bytes`].
 pub const FRAME_BYTES_MAX: usize = 16 << 20;
 
 pub(super) const MAGIC: u32 = u32::from_le_bytes(*b"LDF\x1a");
@@ -78,24 +78,26 @@ impl EntryKind {
     }
 }
 
-/// The liveness exchange of two cores.
+/// The periodic liveness message between two cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pulse {
     /// Counts the sender's pulses on this link.
     pub seq: u64,
     /// Highest `seq` of the receiver's pulses that the sender has seen: "I hear you".
     pub echo: u64,
-    /// The sender's loop turns and its disk writes.
+    /// The sender's loop is running and its disk is completing writes.
     pub healthy: bool,
-    /// The sender's log is about to take no more entries: a leader that needs its copy lets no proposals in.
+    /// The sender's log is nearly full. A leader that needs the sender's copy refuses proposals.
     pub full: bool,
-    /// The sender gives leadership away and wants none: nobody hands any over to it.
+    /// The sender is draining, so no leadership should be transferred to it.
     pub drained: bool,
-    /// The epoch of the sender's support for the receiver's leaders: another one when a group of the sender has withdrawn it.
+    /// The epoch of the sender's support for the receiver's leaders. It changes when one of the sender's
+    /// groups withdraws support.
     pub support_epoch: u32,
-    /// How many milliseconds after hearing the pulse that it echoes the sender stands by its support. 0: it gives none.
+    /// How long that support lasts, counted from when the sender received the echoed pulse. 0 means no
+    /// promise.
     pub promise_ms: u32,
-    /// The end of what is durable in the sender's log; see the peers memory of [`crate::node`].
+    /// The durable end of the sender's log; see [`crate::node::PeersMemory`].
     pub durable_end: u64,
 }
 
@@ -104,7 +106,7 @@ pub struct Pulse {
 pub struct Address {
     /// The receiver's slot of the group.
     pub slot: u32,
-    /// The group's history id, which a group created anew under the same id does not share.
+    /// The group's creation id, which differs if a group is recreated under the same group id.
     pub history: u32,
 }
 
@@ -113,10 +115,10 @@ pub struct Address {
 pub struct FrameBuilder {
     /// Room for the header, then the payload area; the archive is appended by `finish`. Empty if there are no payloads yet.
     frame: Vec<u8>,
-    /// Headers of snapshots, and parts of them: they follow the payloads.
+    /// Snapshot headers and parts, which follow the payloads.
     offers: Vec<u8>,
     parts: Vec<u8>,
-    /// News of replicas: behind everything else.
+    /// Replica updates, which end the payload area.
     news: Vec<u8>,
     body: Body,
 }
@@ -146,8 +148,8 @@ impl FrameBuilder {
         self.close_append(to, m, 0);
     }
 
-    /// Adds entries that a member asked for because its disk has lost them: one behind the other from `first` on, all of one
-    /// term, each shorter than 256 MiB.
+    /// Adds entries that a member fetched because its disk lost them. They must be consecutive from `first`,
+    /// share one term, and each be shorter than 256 MiB.
     pub fn fetched<'p>(
         &mut self,
         to: Address,
@@ -251,30 +253,30 @@ impl FrameBuilder {
         });
     }
 
-    /// Adds the order to campaign.
+    /// Adds a `TimeoutNow`, which tells the receiver to campaign.
     pub fn timeout_now(&mut self, to: Address, m: &TimeoutNow) {
         self.body.timeouts.push(WireTimeoutNow { term: m.term.0, slot: to.slot, history: to.history });
     }
 
-    /// Adds a follower's question for a confirmed index.
+    /// Adds a read index request.
     pub fn read_index_request(&mut self, to: Address, m: &ReadIndexRequest) {
         let Address { slot, history } = to;
         self.body.read_requests.push(WireReadIndex { term: m.term.0, id: m.id, index: 0, slot, history });
     }
 
-    /// Adds the answer to a follower's question.
+    /// Adds a read index reply.
     pub fn read_index_reply(&mut self, to: Address, m: &ReadIndexReply) {
         let Address { slot, history } = to;
         let index = m.index.map_or(0, |index| index.0);
         self.body.read_replies.push(WireReadIndex { term: m.term.0, id: m.id, index, slot, history });
     }
 
-    /// Adds a question for a term.
+    /// Adds a term query.
     pub fn term_query(&mut self, to: Address, m: &TermQuery) {
         self.body.term_queries.push(WireTerm { term: m.term.0, slot: to.slot, history: to.history });
     }
 
-    /// Adds the answer to one.
+    /// Adds a term report.
     pub fn term_report(&mut self, to: Address, m: &TermReport) {
         let Address { slot, history } = to;
         self.body.report_voters.extend(m.voters.iter().map(|voter| voter.0));
@@ -282,7 +284,7 @@ impl FrameBuilder {
         self.body.term_reports.push(WireTermReport { term: m.term.0, slot, history, voters });
     }
 
-    /// Adds an offer of a snapshot with the header of its file: [`crate::snapshot::HEADER_BYTES`] at most.
+    /// Adds a snapshot offer with its file header, which is at most [`crate::snapshot::HEADER_BYTES`] long.
     pub fn snapshot_offer(&mut self, to: Address, m: &SnapshotOffer, header: &[u8]) {
         let bytes = header.len() as u32;
         assert!(bytes <= OFFER_BYTES_MAX, "a header of {bytes} bytes");
@@ -305,7 +307,7 @@ impl FrameBuilder {
         self.body.snapshot_parts.push(part);
     }
 
-    /// Adds what a receiver says.
+    /// Adds a snapshot receiver's answer.
     pub fn snapshot_answer(&mut self, to: Address, m: &SnapshotAnswer) {
         let Address { slot, history } = to;
         let SnapshotAnswer { term, snapshot, attempt, verdict, next, offset, window } = *m;
@@ -315,7 +317,7 @@ impl FrameBuilder {
         self.body.snapshot_answers.push(answer);
     }
 
-    /// Adds what a leader and a follower say about a snapshot that the follower sends.
+    /// Adds a snapshot relay message.
     pub fn snapshot_relay(&mut self, to: Address, m: &SnapshotRelay) {
         let Address { slot, history } = to;
         let SnapshotRelay { term, to, at_least, word } = *m;
@@ -332,7 +334,7 @@ impl FrameBuilder {
         });
     }
 
-    /// Sets the frame's pulse; the last one counts.
+    /// Sets the frame's pulse, replacing any earlier one.
     pub fn pulse(&mut self, pulse: Pulse) {
         let Pulse { seq, echo, healthy, full, drained, support_epoch, promise_ms, durable_end } = pulse;
         let flags = flags(healthy, full) | u64::from(drained) << 2;
@@ -340,15 +342,16 @@ impl FrameBuilder {
         self.body.pulses.push(WirePulse { seq, echo, durable_end, flags, support_epoch, promise_ms });
     }
 
-    /// Adds to the pulse that the sender is behind: it may lead if it must, and should be given no leaders. It leaves only in
-    /// frames of version 3 or later.
+    /// Marks the sender as behind: it can lead if necessary, but leadership should not be transferred to it.
+    /// Sent only in frame version 3 or later.
     pub fn pulse_is_behind(&mut self, is_behind: bool) {
         if let Some(pulse) = self.body.pulses.first_mut() {
             pulse.flags = pulse.flags & !8 | u64::from(is_behind) << 3;
         }
     }
 
-    /// Adds to the pulse what the sender's clock says, in milliseconds since 1970; 0: nothing. It leaves only in frames of version 3 or later.
+    /// Adds the sender's clock to the pulse, in milliseconds since 1970, or 0 for none. Sent only in frame
+    /// version 3 or later.
     pub fn pulse_time(&mut self, time: u64) {
         if let Some(pulse) = self.body.pulses.first_mut() {
             let time = if time >> 48 == 0 { time } else { 0 };
@@ -356,7 +359,7 @@ impl FrameBuilder {
         }
     }
 
-    /// Adds to the pulse how long ago the pulse that it echoes arrived, if that fits. Only for peers that ask for it.
+    /// Adds how long ago the echoed pulse arrived, if the value fits. Use only for peers that request it.
     pub(crate) fn pulse_echo_delay(&mut self, delay: std::time::Duration) {
         let steps = delay.as_micros() as u64 / ECHO_DELAY_STEP_US + 1;
         if let Some(pulse) = self.body.pulses.first_mut().filter(|_| steps <= 0xfff) {
@@ -364,7 +367,7 @@ impl FrameBuilder {
         }
     }
 
-    /// Adds news of replicas. They leave only in frames of version 3 or later.
+    /// Adds a replica update. Sent only in frame version 3 or later.
     pub fn replica_news(&mut self, news: &ReplicaNews<'_>) {
         news.encode(&mut self.news);
     }
@@ -374,7 +377,8 @@ impl FrameBuilder {
         self.body.is_empty() && self.news.is_empty()
     }
 
-    /// Bytes that the frame would have now. Finish it before this plus the next message could pass [`FRAME_BYTES_MAX`].
+    /// The frame's current length. Finish the frame before another message could push it past
+    /// [`FRAME_BYTES_MAX`].
     pub fn bytes(&self) -> usize {
         let areas = self.offers.len() + self.parts.len() + self.news.len();
         self.frame.len().max(HEADER_LEN) + areas + self.body.bytes()
@@ -388,7 +392,7 @@ impl FrameBuilder {
         self.frame.extend_from_slice(&self.parts);
         if version < VERSION_WITH_NEWS {
             self.news.clear();
-            // Its pulses have three flags, and neither time nor echo delay.
+            // Version 2 pulses have three flags and no time or echo delay.
             self.body.pulses.iter_mut().for_each(|pulse| pulse.flags &= 7);
         }
         self.frame.extend_from_slice(&self.news);
@@ -407,7 +411,7 @@ impl FrameBuilder {
         self.clear();
     }
 
-    /// Forgets everything, keeps the memory.
+    /// Clears the contents but keeps the allocations.
     pub fn clear(&mut self) {
         self.frame.clear();
         self.offers.clear();

@@ -224,7 +224,7 @@ fn build(messages: &[(Address, Message)], pulse: Option<Pulse>, boot: u64) -> Ve
     out
 }
 
-/// Gives a frame that was tampered with a right checksum, so that the checks behind it are reached.
+/// Fixes the checksum of a tampered frame, so that the later checks are reached.
 fn reseal(frame: &mut [u8]) {
     let crc = crc32c::crc32c(&frame[8..]);
     frame[4..8].copy_from_slice(&crc.to_le_bytes());
@@ -274,7 +274,7 @@ proptest! {
     ) {
         let mut bytes = build(&all, None, 7);
         let len = bytes.len();
-        // The root lies in the last bytes: pointers and lengths of all arrays.
+        // The last bytes hold the root: the pointers and lengths of all arrays.
         for (at, value) in changes {
             bytes[len - 1 - at.index(152.min(len))] = value;
         }
@@ -524,7 +524,7 @@ fn questions_for_lost_entries_and_their_answers_do_not_mix_with_appends_and_repl
     assert_eq!(fetches, [(5, 50, 59), (7, 1, 1)]);
 }
 
-/// A frame with one part, whose record then gets another length or place.
+/// Parses a frame with one part after changing that part's offset and length.
 fn part_with(offset: u32, bytes: u32) -> FrameError {
     let mut builder = FrameBuilder::new();
     let part = SnapshotPart { term: Term(1), snapshot: SnapshotId(2), number: 3, offset: 0x0077_7777 };

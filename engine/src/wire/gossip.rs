@@ -1,17 +1,17 @@
-//! What nodes tell each other beside the frames of their cores: the cluster's level, and which nodes there are.
+//! Messages that spread the cluster level and the node list.
 //!
-//! - An [`Introduction`] stands behind the fields of a `Hello`, where earlier programs skip it: level, version of the sender's list of
-//!   nodes, and where the sender is reached.
-//! - [`Gossip`] come on connections whose both ends introduced themselves, between frames: first of all, and whenever something has changed.
-//!   They have the form of a handshake message.
+//! - An [`Introduction`] follows the fields of a `Hello`, where older builds skip it. It carries the sender's
+//!   level, node list version and addresses.
+//! - [`Gossip`] is sent before the first frame, and between frames whenever something changes, provided both
+//!   ends introduced themselves. It is framed like a handshake message.
 //!
 //! ```text
-//! Introduction  level (u16), flags (u16), version of the list (u64), peers' address, clients' address
-//! News          level (u16), count (u16), and for each node: id (u32), version (u32), peers' address, clients' address
-//!               from level 3 on: count (u16), and for each node that was removed: id (u32)
+//! Introduction  level (u16), flags (u16), list version (u64), peer address, client address
+//! Gossip        level (u16), count (u16), and per node: id (u32), version (u32), peer address, client address
+//!               at level 3 and above: count (u16), and per removed node: id (u32)
 //! ```
 //!
-//! An address is its length (u16) and its text.
+//! An address is a length (u16) followed by text.
 
 use logdrive_shard::NodeId;
 
@@ -23,11 +23,11 @@ use super::handshake::{
     open_message, read_hello, seal_message, start_message,
 };
 
-/// Nodes in one message, at most.
+/// The maximum number of nodes in one message.
 pub(crate) const GOSSIP_NODES_MAX: usize = 256;
-/// A message of that many, at most.
+/// The maximum body length.
 const GOSSIP_BYTES_MAX: usize = 1 << 20;
-/// An address in an introduction, at most: a name of 253 bytes (RFC 1035) and a port.
+/// The maximum address length in an introduction: a 253-byte name (RFC 1035) and a port.
 const INTRODUCED_BYTES_MAX: usize = 259;
 /// See [`Introduction::is_announcement`].
 const FLAG_ANNOUNCEMENT: u16 = 1;
@@ -36,35 +36,37 @@ const FLAG_NEW: u16 = 2;
 /// See [`Introduction::wants_echo_delay`].
 const FLAG_ECHO_DELAY: u16 = 4;
 
-/// What a node says of itself behind its `Hello`.
+/// Information about the sender that follows its `Hello`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Introduction {
-    /// Of its data directory.
+    /// The level of the sender's data directory.
     pub(crate) level: u16,
-    /// It only wants to be known: the connection ends with the answer.
+    /// The sender is only announcing itself; the connection closes after the reply.
     pub(crate) is_announcement: bool,
-    /// It is a founder that has met nobody. Two of these begin a cluster, at the highest level that both know.
+    /// The sender is a founder that has never connected to a peer. Two such nodes start a cluster at the
+    /// highest level that both support.
     pub(crate) is_new: bool,
     /// It measures round trips, and understands pulses with an echo delay.
     pub(crate) wants_echo_delay: bool,
-    /// Of its list of nodes; 0 if nobody was ever added to it.
+    /// The version of the sender's node list; 0 if no node was ever added.
     pub(crate) list_version: u64,
-    /// Where its peers reach it; empty if that is too long to be told.
+    /// The sender's peer address; empty if it is too long to send.
     pub(crate) peer: String,
-    /// Where its clients are sent.
+    /// The sender's client address.
     pub(crate) client: String,
 }
 
 /// A node in a list that nodes exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GossipNode {
-    /// It and its addresses.
+    /// Its id and addresses.
     pub(crate) address: PeerAddress,
-    /// Counts how often an operator gave it an address with `node add`; 0 if nobody did, and it is known from a configuration.
+    /// How many addresses an operator has given it with `node add`; 0 if it is known only from a
+    /// configuration.
     pub(crate) version: u32,
 }
 
-/// What is told on a connection that is up.
+/// A cluster update sent on an established connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Gossip {
     /// The sender's level.
@@ -98,7 +100,7 @@ impl Introduction {
         );
     }
 
-    /// That behind the `Hello` in `message`, which was decoded before; `None` if its sender does not introduce itself.
+    /// Reads the introduction that follows an already validated `Hello`. Returns `None` if there is none.
     pub(crate) fn after_hello(message: &[u8]) -> Option<Introduction> {
         let mut body = Reader::new(message.get(HANDSHAKE_HEADER_LEN..)?);
         read_hello(&mut body)?;
@@ -135,7 +137,8 @@ impl Gossip {
         seal_message(out, start);
     }
 
-    /// The length of a whole message of this kind that begins with `bytes`; `None` if something else begins there, or too few bytes came.
+    /// The total length of the gossip message at the start of `bytes`. Returns `None` if something else
+    /// starts there or the header is incomplete.
     pub(crate) fn len(bytes: &[u8]) -> Option<Result<usize, HandshakeError>> {
         if !is_handshake(bytes) || bytes.len() < HANDSHAKE_HEADER_LEN {
             return None;
@@ -197,14 +200,15 @@ fn text(body: &mut Reader<'_>) -> Option<String> {
 /// The first message of each side.
 pub(crate) struct Greeting {
     pub(crate) hello: Hello,
-    /// `None` from programs that do not know it.
+    /// `None` from older builds.
     pub(crate) introduction: Option<Introduction>,
 }
 
-/// From this level on nodes can be removed: who does not know of removals would bring them back.
+/// The first level at which nodes can be removed. A build that does not know about removals would bring them
+/// back.
 pub const LEVEL_WITH_REMOVALS: u16 = 3;
 
-/// Nodes that are known to be removed, at most: a number each.
+/// The maximum number of removed node ids that are kept.
 pub(crate) const REMOVED_MAX: usize = 4096;
 
 #[cfg(test)]

@@ -120,7 +120,7 @@ fn a_list_longer_than_the_limit_is_refused_and_never_sent() {
     assert!(matches!(Gossip::len(&bytes), Some(Err(HandshakeError::TooLong { .. }))));
 }
 
-/// What node 1 of the program of commit 251487c says to node 2 in its first boot.
+/// The `Hello` that node 1 sends to node 2 in its first boot, as encoded by commit 251487c.
 const HELLO_OF_251487C: &str = "4c44531a61e21a1d0100000066000000020002005fd60300000000000100000000000100a3abdacbd4e81bef\
     010000000000000000000000000000000200000000000000000000000000000000000000000000000000000000000000000000000000000000000000\
     000000000100903b48e1e33fd9a5";

@@ -1,4 +1,4 @@
-//! What two cores say to each other before the first frame.
+//! The handshake that precedes the first frame.
 //!
 //! One connection per pair of cores of different nodes, dialled by the node with the lower id:
 //!
@@ -11,8 +11,8 @@
 //! frames <-------------------------------------> frames, of the negotiated version
 //! ```
 //!
-//! A dialler that does not know how many cores the other node has dials core 0 and learns it from the answer. The rules by which a
-//! [`Hello`] is judged are in [`crate::node`].
+//! A dialler that does not know the other node's core count dials core 0 and learns it from the reply. The
+//! rules for accepting a [`Hello`] are in [`crate::node`].
 //!
 //! Every message is `magic "LDS\x1a", CRC32C of all that follows, kind (u16), zero (u16), length of the body (u32), body`, little-endian.
 //! The layout of `Hello` and `Reject` never changes, because they come before a version is agreed; a later version may append
@@ -31,19 +31,19 @@ pub use super::reject::Reject;
 
 /// Bytes before a message's body.
 pub const HANDSHAKE_HEADER_LEN: usize = 16;
-/// Groups of one [`PeerHello`], at most.
+/// The maximum number of groups in a [`PeerHello`].
 pub const HELLO_GROUPS_MAX: usize = 1 << 20;
 
-/// A whole `Hello` or `Reject`, at most: what a receiver reads of a stranger.
+/// The maximum length of a `Hello` or `Reject`, and so the most that is read from an unidentified peer.
 pub const HELLO_BYTES_MAX: usize = HANDSHAKE_HEADER_LEN + SMALL_BODY_MAX;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"LDS\x1a");
 const KIND_HELLO: u16 = 1;
 const KIND_GROUPS: u16 = 2;
 const KIND_REJECT: u16 = 3;
-/// Not of the handshake: see [`super::gossip`].
+/// Not part of the handshake; see [`super::gossip`].
 pub(super) const KIND_GOSSIP: u16 = 4;
-/// Bodies of `Hello` and `Reject`, at most; room for fields of later versions.
+/// The maximum body length of `Hello` and `Reject`, with room for future fields.
 pub(super) const SMALL_BODY_MAX: usize = 1024;
 const GROUP_LEN: usize = 16;
 const GROUPS_FIXED_LEN: usize = 4 + 2 + 8 + 4;
@@ -68,22 +68,22 @@ impl Versions {
     }
 }
 
-/// What a node remembers of a core of another node. All zero: nothing yet.
+/// What a node remembers about a peer core. All zero for an unknown peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Remembered {
-    /// Of its data directory; 0 if it was never met.
+    /// The id of its data directory; 0 if it has never been seen.
     pub incarnation: u64,
     /// Its highest boot counter.
     pub boot: u64,
     /// The name of that boot.
     pub name: BootName,
-    /// The boot in which that core reported a durable end last.
+    /// The boot in which that core last reported a durable end.
     pub durable_end_boot: u64,
-    /// The highest end of that core's log that it reported as durable.
+    /// The highest durable end that the core has reported.
     pub durable_end: u64,
 }
 
-/// Who speaks to whom.
+/// Identifies the sender and the intended receiver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello {
     /// Versions the sender speaks.
@@ -94,35 +94,35 @@ pub struct Hello {
     pub node: NodeId,
     /// The sender's core.
     pub core: CoreId,
-    /// Cores the sender has.
+    /// The sender's number of cores.
     pub cores: u16,
-    /// Incarnation of the sender's data directory.
+    /// The id of the sender's data directory.
     pub incarnation: u64,
     /// The sender's boot counter.
     pub boot: u64,
-    /// The names of that boot and of those before it, with where the log of the sender's core ended when they began.
+    /// The names of this and earlier boots, with the sending core's log end at the start of each.
     pub names: BootNames,
-    /// The end of what is durable in the log of the sender's core.
+    /// The durable end of the sending core's log.
     pub durable_end: u64,
-    /// Who is meant.
+    /// The intended receiver.
     pub to_node: NodeId,
-    /// Which core of it.
+    /// The intended core on that node.
     pub to_core: CoreId,
     /// What the sender remembers of the receiver's core.
     pub remembered: Remembered,
 }
 
-/// Why bytes were not a handshake message.
+/// Why a handshake message could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HandshakeError {
     /// Not the start of a message.
     #[error("bad magic {found:#010x}: not a logdrive node (is this a client address?)")]
     Magic {
-        /// What was there.
+        /// The value found.
         found: u32,
     },
-    /// Longer than its kind may be.
+    /// Longer than the limit for its kind.
     #[error("a handshake message of {len} bytes is over the limit of {limit}")]
     TooLong {
         /// Announced.
@@ -154,11 +154,11 @@ pub(super) const fn malformed(what: &'static str) -> HandshakeError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "handshake messages are few and short-lived")]
 pub enum Handshake {
-    /// Who speaks.
+    /// Identifies the sender and the intended receiver.
     Hello(Hello),
     /// The groups the sender's core shares with the receiver.
     Groups(PeerHello),
-    /// The end.
+    /// A refusal; the connection then closes.
     Reject(Reject),
 }
 
@@ -219,12 +219,12 @@ impl Handshake {
     }
 }
 
-/// Whether a message of this form begins with `bytes`, and no frame.
+/// Whether `bytes` starts with a handshake-style message rather than a frame.
 pub(super) fn is_handshake(bytes: &[u8]) -> bool {
     Reader::new(bytes).u32() == Some(MAGIC)
 }
 
-/// Begins a message: its body follows. Returns where it begins, for [`seal_message`].
+/// Writes a message header and returns its offset, for [`seal_message`].
 pub(super) fn start_message(out: &mut Vec<u8>, kind: u16) -> usize {
     let start = out.len();
     out.put_u32(MAGIC);
@@ -235,7 +235,7 @@ pub(super) fn start_message(out: &mut Vec<u8>, kind: u16) -> usize {
     start
 }
 
-/// Ends the message that begins at `start`: writes its length and its checksum.
+/// Fills in the length and checksum of the message at `start`.
 pub(super) fn seal_message(out: &mut [u8], start: usize) {
     let len = (out.len() - start - HANDSHAKE_HEADER_LEN) as u32;
     out[start + 12..start + 16].copy_from_slice(&len.to_le_bytes());
@@ -243,7 +243,7 @@ pub(super) fn seal_message(out: &mut [u8], start: usize) {
     out[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// The kind and the body of a whole message, once its checksum holds.
+/// Verifies a complete message's checksum and returns its kind and body.
 pub(super) fn open_message(bytes: &[u8]) -> Result<(u16, &[u8]), HandshakeError> {
     let cut = malformed("truncated header");
     let (header, body) = bytes.split_at_checked(HANDSHAKE_HEADER_LEN).ok_or(cut)?;
@@ -257,7 +257,7 @@ pub(super) fn open_message(bytes: &[u8]) -> Result<(u16, &[u8]), HandshakeError>
 }
 
 impl PeerHello {
-    /// Checks that the table is that of the peer which said `hello`, and names no group and no slot twice.
+    /// Checks that the table comes from the sender of `hello` and has no duplicate group or slot.
     pub fn check(&self, hello: &Hello) -> Result<(), Reject> {
         let node = hello.node;
         if (self.node, self.core, self.boot) != (node, hello.core, hello.boot) {
@@ -299,7 +299,8 @@ fn put_hello(out: &mut Vec<u8>, hello: &Hello) {
     hello.names.encode_ends(out);
 }
 
-/// Leaves what is appended to it: an introduction (see [`super::gossip`]), and fields of later versions. Earlier ones had no names of boots, or names without ends.
+/// Reads a `Hello`, leaving any introduction (see [`super::gossip`]) and future fields unread. Older builds
+/// send no boot names, or names without log ends.
 pub(super) fn read_hello(body: &mut Reader<'_>) -> Option<Hello> {
     let mut hello = unnamed_hello(body)?;
     if body.left() > 0 {
@@ -367,7 +368,7 @@ fn groups(body: &mut Reader<'_>) -> Option<PeerHello> {
     Some(PeerHello { node, core, boot, groups })
 }
 
-/// What one core tells another when they connect, beside the identity exchange: boot and the groups they share.
+/// The second handshake message: the sender's boot and the groups that the two sides share.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerHello {
     /// The sender.
@@ -376,7 +377,7 @@ pub struct PeerHello {
     pub core: CoreId,
     /// Its boot counter.
     pub boot: u64,
-    /// Every group the sender hosts on that core of which the receiver is a voter: id, the sender's slot, history id.
+    /// Every group on the sender's core in which the receiver is a voter.
     pub groups: Vec<HelloGroup>,
 }
 
@@ -387,7 +388,7 @@ pub struct HelloGroup {
     pub id: GroupId,
     /// The sender's slot.
     pub slot: u32,
-    /// History id: differs when a group of the same id was created anew.
+    /// The group's creation id, which differs if a group is recreated under the same group id.
     pub history: u32,
 }
 

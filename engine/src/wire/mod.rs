@@ -1,9 +1,10 @@
-//! What cores of different nodes say to each other.
+//! The protocol between cores on different nodes.
 //!
-//! - [`frame`]: the frame, one per link and turn, that carries the messages of all groups two cores share.
-//! - `replicas`: what they say of replicas, in the same frames.
-//! - [`handshake`]: what is said before the first frame; [`boots`]: how the boots of a node are told apart.
-//! - `news`: what nodes tell each other of the cluster's level and of its nodes, behind a `Hello` and between frames.
+//! - [`frame`]: one frame per link and turn carries the messages of all groups that two cores share.
+//! - `view`, `validate`: validating a received frame and reading it in place.
+//! - `replicas`, `snapshots`: replica updates and snapshot transfers, carried in the same frames.
+//! - [`handshake`]: the exchange before the first frame. [`boots`]: detecting restored backups.
+//! - `gossip`: the cluster level and node list, sent after a `Hello` and between frames.
 
 mod appends;
 pub mod boots;

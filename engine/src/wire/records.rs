@@ -1,7 +1,7 @@
-//! The records of a frame of version 1, as they lie on the wire. Frozen: another layout is another version.
+//! The wire layout of a frame's records. It is frozen: any change needs a new frame version.
 //!
-//! Every record is a multiple of 8 bytes with the wide fields first, so that its layout in memory (on little-endian machines) and
-//! on the wire are the same and an array is serialised with one copy.
+//! Every record is a multiple of 8 bytes with the wide fields first. On little-endian machines, the memory
+//! and wire layouts are therefore identical, and an array is serialised with one copy.
 
 use rkyv::{Archive, Serialize};
 
@@ -16,9 +16,9 @@ pub(super) struct WireAppend {
     pub(super) commit: u64,
     pub(super) slot: u32,
     pub(super) history: u32,
-    /// Bit 31: the entries were asked for with outcome 2 of [`WireAppendReply`], and the append is no append.
+    /// If bit 31 is set, this is not an append but the answer to a fetch (outcome 2 of [`WireAppendReply`]).
     pub(super) count: u32,
-    /// `term - entry_term`, or [`TERM_ELSEWHERE`]: then the entries' term is the next of [`Body::entry_terms`].
+    /// `term - entry_term`, or [`TERM_ELSEWHERE`] if the term is the next element of [`Body::entry_terms`].
     pub(super) entry_term_gap: u32,
 }
 
@@ -31,16 +31,16 @@ pub(super) const TERM_ELSEWHERE: u32 = u32::MAX;
 #[rkyv(derive(Debug))]
 pub(super) struct WireAppendReply {
     pub(super) term: u64,
-    /// What matched, or the `prev_index` that was rejected.
+    /// The matched index, or the rejected `prev_index`.
     pub(super) index: u64,
     pub(super) slot: u32,
     pub(super) history: u32,
-    /// 0: matched. 1: rejected, the hint is the next of [`Body::hints`]. 2: no reply to an append, but a member that asks for
-    /// entries which its disk has lost: from `index` to that of the next hint.
+    /// 0: matched. 1: rejected, with the next element of [`Body::hints`] as the hint. 2: not a reply but a
+    /// fetch of entries that the sender's disk lost, from `index` to the next hint's index.
     pub(super) outcome: u64,
 }
 
-/// Where a follower that rejected an append guesses that its log agrees.
+/// A rejecting follower's guess at where its log matches the leader's.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 #[repr(C)]
 #[rkyv(derive(Debug))]
@@ -79,7 +79,7 @@ pub(super) struct WireVoteRequest {
     pub(super) last_term: u64,
     pub(super) slot: u32,
     pub(super) history: u32,
-    /// Bit 0: pre-vote. Bit 1: ordered by the leader.
+    /// Bit 0: pre-vote. Bit 1: leader transfer.
     pub(super) flags: u64,
 }
 
@@ -103,7 +103,7 @@ pub(super) struct WireTimeoutNow {
     pub(super) history: u32,
 }
 
-/// The answer to a question for a term.
+/// The answer to a term query.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 #[repr(C)]
 #[rkyv(derive(Debug))]
@@ -111,11 +111,11 @@ pub(super) struct WireTermReport {
     pub(super) term: u64,
     pub(super) slot: u32,
     pub(super) history: u32,
-    /// So many of [`Body::report_voters`] are the next.
+    /// How many elements of [`Body::report_voters`] belong to this report.
     pub(super) voters: u64,
 }
 
-/// A question for a term.
+/// A term query.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 #[repr(C)]
 #[rkyv(derive(Debug))]
@@ -132,29 +132,33 @@ pub(super) struct WirePulse {
     pub(super) seq: u64,
     pub(super) echo: u64,
     pub(super) durable_end: u64,
-    /// Bit 0: healthy. Bit 1: full. Bit 2: drained. From version 3 on, bit 3: behind; bits 16 and up: the sender's clock, in milliseconds
-    /// since 1970, or 0. Bits 4 to 15, only to a peer whose introduction asks for it: the echo delay in steps of 32 microseconds, plus one; or 0.
+    /// Bit 0: healthy. Bit 1: full. Bit 2: drained. Version 3 adds:
+    ///
+    /// - Bit 3: behind.
+    /// - Bits 4 to 15: the echo delay in units of 32 microseconds, plus one; or 0. Sent only to a peer whose
+    ///   introduction requests it.
+    /// - Bits 16 and up: the sender's clock in milliseconds since 1970, or 0.
     pub(super) flags: u64,
-    /// The sender's support for the receiver's leaders: another epoch when a group has withdrawn it, and how many milliseconds
-    /// the promise lasts from hearing the pulse that is echoed. 0: none is made.
+    /// The sender's support for the receiver's leaders. The epoch changes when a group withdraws support. The
+    /// promise runs from the receipt of the echoed pulse; 0 means no promise.
     pub(super) support_epoch: u32,
     pub(super) promise_ms: u32,
 }
 
-/// A question for, or an answer with, an index that is confirmed.
+/// A read index request or reply.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 #[repr(C)]
 #[rkyv(derive(Debug))]
 pub(super) struct WireReadIndex {
     pub(super) term: u64,
     pub(super) id: u64,
-    /// Answer: the index, or 0 from who does not lead. Question: 0.
+    /// In a reply, the index, or 0 if the sender is not the leader. Always 0 in a request.
     pub(super) index: u64,
     pub(super) slot: u32,
     pub(super) history: u32,
 }
 
-/// An offer of a snapshot: 32 bytes. The file's header is the next piece of the area of offers.
+/// A snapshot offer: 32 bytes. Its file header comes next in the offer area.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 #[repr(C)]
 #[rkyv(derive(Debug))]
@@ -164,11 +168,11 @@ pub(super) struct WireSnapshotOffer {
     pub(super) slot: u32,
     pub(super) history: u32,
     pub(super) attempt: u32,
-    /// Of the header.
+    /// The header's length.
     pub(super) bytes: u32,
 }
 
-/// A part of a chunk of a snapshot: 40 bytes. Its bytes are the next piece of the area of chunks.
+/// Part of a snapshot chunk: 40 bytes. Its data comes next in the part area.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 #[repr(C)]
 #[rkyv(derive(Debug))]
@@ -178,12 +182,12 @@ pub(super) struct WireSnapshotPart {
     pub(super) number: u64,
     pub(super) slot: u32,
     pub(super) history: u32,
-    /// Where in the chunk.
+    /// The offset within the chunk.
     pub(super) offset: u32,
     pub(super) bytes: u32,
 }
 
-/// How far a receiver is: 48 bytes.
+/// A snapshot receiver's progress: 48 bytes.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 #[repr(C)]
 #[rkyv(derive(Debug))]
@@ -199,7 +203,7 @@ pub(super) struct WireSnapshotAnswer {
     pub(super) verdict: u32,
 }
 
-/// Everything of a frame but its payloads: parallel arrays, one per kind of message.
+/// Everything in a frame except the payloads: one array per kind of message.
 #[derive(Archive, Serialize, Debug, Default)]
 #[rkyv(derive(Debug))]
 pub(super) struct Body {
@@ -211,7 +215,7 @@ pub(super) struct Body {
     /// Terms of entries that [`WireAppend::entry_term_gap`] cannot express.
     pub(super) entry_terms: Vec<u64>,
     pub(super) append_replies: Vec<WireAppendReply>,
-    /// One for each rejection and each question for entries.
+    /// One for each rejection and each fetch.
     pub(super) hints: Vec<WireHint>,
     pub(super) heartbeats: Vec<WireHeartbeat>,
     pub(super) heartbeat_replies: Vec<WireHeartbeatReply>,
@@ -222,7 +226,7 @@ pub(super) struct Body {
     pub(super) read_replies: Vec<WireReadIndex>,
     pub(super) term_queries: Vec<WireTerm>,
     pub(super) term_reports: Vec<WireTermReport>,
-    /// The voters that reports name.
+    /// The voters listed by the term reports.
     pub(super) report_voters: Vec<u32>,
     pub(super) snapshot_offers: Vec<WireSnapshotOffer>,
     pub(super) snapshot_parts: Vec<WireSnapshotPart>,
@@ -259,7 +263,7 @@ impl Body {
             && self.snapshot_answers.is_empty()
     }
 
-    /// Forgets all, keeps the memory.
+    /// Clears the contents but keeps the allocations.
     pub(super) fn clear(&mut self) {
         self.pulses.clear();
         self.appends.clear();

@@ -5,19 +5,20 @@ use logdrive_shard::NodeId;
 use super::boots::BootName;
 use super::bytes::{Put, Reader};
 
-/// Why a connection is refused: told to the other side, then the connection is closed. The text says what to do.
+/// Why a connection is refused. The reason is sent to the peer before the connection closes. Its message says
+/// what to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Reject {
-    /// Two clusters.
+    /// The nodes belong to different clusters.
     #[error(
         "a node of cluster {theirs} connected to a node of cluster {ours}: correct the peer addresses in \
          one of the two configurations"
     )]
     ForeignCluster {
-        /// Of the one that refuses.
+        /// The refusing node's cluster.
         ours: u64,
-        /// Of the other.
+        /// The other node's cluster.
         theirs: u64,
     },
     /// Another node answers at this address.
@@ -26,15 +27,15 @@ pub enum Reject {
          {wanted} in the caller's configuration, or with `logdrive node add`"
     )]
     WrongNode {
-        /// The one that refuses.
+        /// The node that answered.
         here: NodeId,
-        /// The one that was meant.
+        /// The intended node.
         wanted: NodeId,
     },
     /// Not in the configuration.
     #[error("node {node} is not a member in this node's configuration: add it on every node, or stop it")]
     UnknownNode {
-        /// The stranger.
+        /// The unknown node.
         node: NodeId,
     },
     /// An operator removed the node.
@@ -44,10 +45,10 @@ pub enum Reject {
          (`logdrive node add`, then `logdrive serve --join`)"
     )]
     Removed {
-        /// It.
+        /// The removed node.
         node: NodeId,
     },
-    /// Two nodes under one id.
+    /// Two nodes have the same id.
     #[error("two nodes claim to be node {node}: give one of them another id")]
     SameNode {
         /// The id.
@@ -59,9 +60,9 @@ pub enum Reject {
          first reply"
     )]
     NoSuchCore {
-        /// Asked for.
+        /// The requested core.
         core: u16,
-        /// There are.
+        /// The node's number of cores.
         cores: u16,
     },
     /// No common version.
@@ -70,73 +71,74 @@ pub enum Reject {
          install the newer build on the older node and restart it with its existing data"
     )]
     VersionMismatch {
-        /// Lowest of the one that refuses.
+        /// The refusing node's lowest version.
         ours_min: u16,
-        /// Highest of it.
+        /// The refusing node's highest version.
         ours_max: u16,
-        /// Lowest of the other.
+        /// The other node's lowest version.
         theirs_min: u16,
-        /// Highest of it.
+        /// The other node's highest version.
         theirs_max: u16,
     },
-    /// The boot counter went back: an older copy of the data directory.
+    /// The boot counter decreased, so the data directory is an older copy.
     #[error(
         "node {node} is in boot {found}, but was already seen in boot {remembered}: its data directory is \
          an older copy (a restored backup?) and may have lost votes and acknowledged entries. Restore its \
          latest directory, or replace it with a new member with a new id"
     )]
     OlderBoot {
-        /// Whose directory.
+        /// The affected node.
         node: NodeId,
-        /// Met before.
+        /// The boot seen earlier.
         remembered: u64,
-        /// Now.
+        /// The boot reported now.
         found: u64,
     },
-    /// A boot with the same number was met, and it was another one: an older copy of the data directory was started again.
+    /// A known boot number has a different name, so the node was restarted from an older copy of its data
+    /// directory.
     #[error(
         "boot {boot} of node {node} was known as {remembered}, but is now {found}: its data directory is \
          an older copy (a restored backup?) and may have lost votes and acknowledged entries. Restore its \
          latest directory, or replace it with a new member with a new id"
     )]
     OtherBoot {
-        /// Whose directory.
+        /// The affected node.
         node: NodeId,
         /// The boot.
         boot: u64,
-        /// Its name when it was met.
+        /// The name seen earlier.
         remembered: BootName,
-        /// Its name in the history that is there now.
+        /// The name reported now.
         found: BootName,
     },
-    /// Another data directory under a known identity: the old one was wiped.
+    /// A known node has a different data directory, so the old one was wiped or swapped.
     #[error(
         "node {node} had data directory {remembered:#x} and now has {found:#x}: the old one was wiped or \
          swapped, along with its votes and acknowledged entries. Restore the old directory, or replace \
          the node with a new member with a new id"
     )]
     OtherIncarnation {
-        /// Whose directory.
+        /// The affected node.
         node: NodeId,
-        /// Known.
+        /// The directory id seen earlier.
         remembered: u64,
-        /// Now.
+        /// The directory id reported now.
         found: u64,
     },
-    /// The log ends before what it once reported as durable.
+    /// The log is shorter than a durable end reported earlier.
     #[error(
         "the log of core {core} of node {node} ended at {found} after a restart, but was durable up to \
          {acknowledged}: it has lost acknowledged entries (a restored backup, or a disk that ignores \
          flushes). Restore the node's latest directory, or replace it with a new member with a new id"
     )]
     LostData {
-        /// Whose log.
+        /// The affected node.
         node: NodeId,
-        /// Which core's.
+        /// The affected core.
         core: u16,
-        /// Reported as durable once.
+        /// The durable end reported earlier.
         acknowledged: u64,
-        /// The end now.
+        /// The end found.
         found: u64,
     },
     /// The table of groups contradicts itself or the `Hello` before it.
@@ -166,7 +168,7 @@ pub enum Reject {
         /// Who it claims to be.
         node: NodeId,
     },
-    /// A reason that a later version knows.
+    /// A reason added by a later version.
     #[error("refused with reason code {code}, which this version does not know: see the other node's log")]
     Unknown {
         /// Its number.
@@ -174,8 +176,8 @@ pub enum Reject {
     },
 }
 
-/// Code, node, and two or three numbers: the same form for all reasons, so that an unknown one can be skipped. What a reason has beside
-/// them comes behind them.
+/// All reasons share one layout (code, node, and two or three numbers), so an unknown reason can be skipped.
+/// Any extra fields follow.
 pub(super) fn put_reject(out: &mut Vec<u8>, reject: Reject) {
     let (code, node, core, a, b) = match reject {
         Reject::ForeignCluster { ours, theirs } => (1, 0, 0, ours, theirs),

@@ -1,22 +1,26 @@
-//! What cores tell each other about replicas, from version 3 of frames on: seldom, and therefore in an area of its own, which most frames
-//! do not have. It lies behind all other payloads, and the last word of the header has its length. Records, back to back, little-endian:
+//! Replica updates, sent in frame version 3 and later.
+//!
+//! They are rare, so they have their own area, which is usually empty. It follows all other payloads, and the
+//! header's last word gives its length. Records are little-endian and stored back to back:
 //!
 //! ```text
 //! offset  bytes
-//!      0      4  the receiver's slot of the group
-//!      4      4  kind: 0 or 1 in the lowest bit; bytes that follow the record's head in the others
-//!      8      4  the number of a replica; 0 for none. Of kind 0 the highest bit says that the sender leads the group (version 4 of frames)
-//!     12         kind 0, `lives`: nothing more
-//!     12      8  kind 1, `members`: the index of a configuration
-//!     20      8  the term that the sender keeps for the group, if it has no replica; otherwise 0
-//!     28         the configuration, as in the log
+//!      0      4  the receiver's slot for the group
+//!      4      4  lowest bit: the kind; other bits: the length of the data after these 12 bytes
+//!      8      4  a replica number, or 0 for none. Kind 0, frame version 4: the top bit means the sender leads
+//!     12         kind 0, `Lives`: no data
+//!     12      8  kind 1, `Members`: the configuration's index
+//!     20      8  the sender's stored term for the group if it has no replica; otherwise 0
+//!     28         the configuration, encoded as in the log
 //! ```
 //!
-//! # Whom a message is for
+//! # Addressing
 //!
-//! Every message names the group's creation and both replicas in one word: `creation ^ (from - 1) ^ (to - 1) << 16`, of each number the lower 16
-//! bits. Between first replicas that is the creation alone, as in version 2. Both ends know what the word must be, so it is compared and
-//! never taken apart. (Numbers that differ by 65,536 look the same; no message is under way for so long.)
+//! Every message identifies the group's creation and both replicas in one word,
+//! `creation ^ (from - 1) ^ (to - 1) << 16`, using the low 16 bits of each replica number. Between first
+//! replicas this equals the creation id, as in version 2. Both ends know the expected value, so they compare
+//! the word and never decode it. Replica numbers 65,536 apart collide, but no message stays in flight that
+//! long.
 
 use logdrive_shard::{LogIndex, ReplicaNumber, Term};
 
@@ -25,32 +29,34 @@ use super::bytes::{Put, Reader};
 const HEAD_BYTES: usize = 12;
 const LIVES: u32 = 0;
 const MEMBERS: u32 = 1;
-/// Beside the number in `lives`. No number comes as far.
+/// A flag in the replica number of `Lives`. Real numbers never get this high.
 const LEADS: u32 = 1 << 31;
 
-/// See the module.
+/// An update about a group's replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplicaNews<'a> {
-    /// This replica of the group is the sender's at present, from here on in the order of frames. Until something else is said it is the
-    /// first one.
+    /// The sender's current replica of the group, effective from this frame. The default is the first
+    /// replica.
     Lives {
         /// The receiver's slot.
         slot: u32,
         /// None if the sender has no replica.
         number: ReplicaNumber,
-        /// It leads the group. Said only to nodes without a replica, whose clients ask for the group as well, and to peers that speak
-        /// frames of version 4.
+        /// The sender leads the group. Sent only in frame version 4, and only to nodes without a replica,
+        /// which need it to redirect their clients.
         leads: bool,
     },
     /// The newest configuration that the sender knows to be committed.
     Members {
         /// The receiver's slot.
         slot: u32,
-        /// The receiver is to be this replica: the sender leads, and its configuration names it.
+        /// The replica that the receiver should be, if the sender leads and its configuration includes the
+        /// receiver.
         wanted: ReplicaNumber,
-        /// Of the configuration's entry.
+        /// The index of the configuration's entry.
         index: LogIndex,
-        /// The sender's term, if no replica lives there and it is not in doubt: what it answers for the one that did. Otherwise 0.
+        /// The term that the sender keeps on behalf of its former replica, if it has no replica now and the
+        /// term is not in doubt. Otherwise 0.
         term: Term,
         /// [`logdrive_shard::Membership::encode`].
         membership: &'a [u8],
@@ -77,7 +83,7 @@ impl ReplicaNews<'_> {
     }
 }
 
-/// Takes the next record from the front of the area; `None` if there is none that makes sense.
+/// Reads the next record from the area, or returns `None` if there is no valid one.
 fn take<'a>(area: &mut &'a [u8]) -> Option<ReplicaNews<'a>> {
     let mut head = Reader::new(area.get(..HEAD_BYTES)?);
     let (slot, what, number) = (head.u32()?, head.u32()?, ReplicaNumber(head.u32()?));
@@ -113,7 +119,8 @@ pub(super) fn records(mut area: &[u8]) -> impl Iterator<Item = ReplicaNews<'_>> 
     std::iter::from_fn(move || take(&mut area))
 }
 
-/// The word that names a group's creation, the sender's replica and the receiver's: see the module.
+/// Combines a group's creation id with the sender's and receiver's replica numbers, as the module docs
+/// describe.
 #[inline]
 pub(crate) fn word(creation: u32, from: ReplicaNumber, to: ReplicaNumber) -> u32 {
     creation ^ (from.0.wrapping_sub(1) & 0xffff) ^ (to.0.wrapping_sub(1) << 16)

@@ -1,30 +1,30 @@
-//! What two cores say to each other about a snapshot that one of them sends.
+//! Snapshot transfer messages.
 //!
-//! The **offer** carries the header of the file; it asks the receiver where it is, so it is also what is said after a reconnect and when
-//! nothing was heard for a while. The **answer** tells the first byte that is missing. **Parts** of chunks follow. All three name the
-//! snapshot and the term of the leader on whose behalf it is sent: what belongs to another snapshot, or to a leader of the past, is
-//! refused.
+//! An **offer** carries the file header and asks for the receiver's position, so it is repeated after a
+//! reconnect or a period of silence. The **answer** gives the first missing byte. **Parts** of chunks follow.
+//! All three carry the snapshot id and the leader's term; messages for another snapshot or from an old term
+//! are refused.
 
 use logdrive_shard::{LogIndex, NodeId, Term};
 
 use crate::snapshot::{HEADER_BYTES, SnapshotId};
 
-/// Bytes of a part of a chunk, at most.
+/// The maximum length of a part.
 pub const PART_BYTES_MAX: u32 = 64 << 10;
-/// Chunks are not longer than this, so no offset in one is.
+/// The maximum chunk length, and so the maximum offset in a chunk.
 pub(super) const OFFSET_MAX: u32 = 16 << 20;
-/// Bytes of the header in an offer, at most.
+/// The maximum length of the header in an offer.
 pub(super) const OFFER_BYTES_MAX: u32 = HEADER_BYTES as u32;
 
-/// A leader offers a snapshot, or asks how far the receiver is with it. The file's header comes with it.
+/// Offers a snapshot, or asks for the receiver's progress. The file header accompanies it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotOffer {
     /// The leader's term.
     pub term: Term,
     /// The snapshot.
     pub snapshot: SnapshotId,
-    /// Counts the offers of a transfer: the answer repeats it, so that an old one is not taken for that to a new one. The top bit says
-    /// that the sender is not the leader, but sends on its behalf.
+    /// Numbers the offers of a transfer. The answer echoes it, so that stale answers can be recognised. The
+    /// top bit means that a follower is sending on the leader's behalf.
     pub attempt: u32,
 }
 
@@ -38,31 +38,31 @@ impl SnapshotOffer {
     }
 }
 
-/// A leader has a follower send a snapshot in its place, and what that says of it.
+/// A leader's request that a follower send a snapshot on its behalf, or the follower's report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotRelay {
     /// The leader's term.
     pub term: Term,
-    /// Who needs it.
+    /// The node that needs the snapshot.
     pub to: NodeId,
-    /// What it must stand for at least.
+    /// The index that the snapshot must cover.
     pub at_least: LogIndex,
-    /// What is said.
+    /// The request or report.
     pub word: RelayWord,
 }
 
-/// What a leader and a follower say about a snapshot that the follower sends. In a frame they have the form of an answer with these
-/// numbers for a verdict; `next` is the index then, and `window` the node.
+/// The kind of a relay message. It is encoded as a snapshot answer with this number as the verdict, the index
+/// in `next` and the node in `window`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum RelayWord {
-    /// The leader: send it.
+    /// From the leader: send the snapshot.
     Send = 16,
-    /// The follower: it goes on.
+    /// From the follower: the transfer is in progress.
     Going = 17,
-    /// The follower: it is with the receiver.
+    /// From the follower: the receiver has the snapshot.
     Done = 18,
-    /// The follower: it has none, no place for it, or it came to nothing.
+    /// From the follower: it has no suitable snapshot or no free transfer slot, or the transfer failed.
     Failed = 19,
 }
 
@@ -82,29 +82,29 @@ pub struct SnapshotPart {
     pub snapshot: SnapshotId,
     /// The chunk.
     pub number: u64,
-    /// Where in the chunk.
+    /// The offset within the chunk.
     pub offset: u32,
 }
 
-/// What a receiver says.
+/// The receiver's response to an offer or part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum SnapshotVerdict {
-    /// Go on with the first byte that is missing.
+    /// Continue from the first missing byte.
     Going = 0,
-    /// All of it is here and is being checked or installed.
+    /// The snapshot is complete and is being verified or installed.
     Here = 1,
-    /// The log here is as far, or the term is over.
+    /// The receiver's log already reaches that far, or the term is over.
     Unneeded = 2,
-    /// As much as may be is being received: ask again.
+    /// The receiver is at its limit of concurrent transfers; ask again later.
     Busy = 3,
-    /// There is no room for it.
+    /// The receiver has no disk space for the snapshot.
     NoRoom = 4,
-    /// It cannot be received: its header makes no sense here, or what was received was not good.
+    /// The header or the received data is invalid.
     Failed = 5,
-    /// Nothing is known of it: it must be offered (again).
+    /// The receiver does not know this snapshot; offer it again.
     Unknown = 6,
-    /// It was here, complete, and the state machine could make nothing of it.
+    /// The snapshot arrived in full, but the state machine could not load it.
     Refused = 7,
 }
 
@@ -116,21 +116,21 @@ impl SnapshotVerdict {
     }
 }
 
-/// How far a receiver is.
+/// A receiver's progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotAnswer {
     /// The term that the offer or the part named.
     pub term: Term,
     /// The snapshot.
     pub snapshot: SnapshotId,
-    /// Of the last offer that came.
+    /// The attempt number of the last offer received.
     pub attempt: u32,
     /// What to do.
     pub verdict: SnapshotVerdict,
-    /// The first chunk that is missing, or only partly here.
+    /// The first missing or incomplete chunk.
     pub next: u64,
-    /// Bytes of that chunk that are here.
+    /// How many bytes of that chunk have arrived.
     pub offset: u32,
-    /// Bytes behind that place that the receiver has room for.
+    /// How many more bytes the receiver can accept.
     pub window: u32,
 }

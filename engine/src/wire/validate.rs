@@ -6,10 +6,11 @@ use super::frame::{
 use super::records::{ArchivedBody, NUMBER_LIMIT, TERM_ELSEWHERE};
 use super::snapshots::{OFFER_BYTES_MAX, OFFSET_MAX, PART_BYTES_MAX, RelayWord, SnapshotVerdict};
 
-/// Voters of a configuration, outgoing ones included, at most.
+/// The maximum number of voters in a configuration, including outgoing ones.
 const REPORT_VOTERS_MAX: u64 = 2 * logdrive_shard::VOTERS_MAX as u64;
 
-/// Whether the arrays of a validated archive fit each other and the payload area, and every number is in its range.
+/// Checks that the archive's arrays agree with each other and with the payload area, and that all numbers are
+/// in range.
 pub(super) fn check(body: &ArchivedBody, payload_bytes: u64) -> Result<(), &'static str> {
     let mut numbers = 0;
     let (mut count, mut elsewhere) = (0_u64, 0);
@@ -71,7 +72,7 @@ pub(super) fn check(body: &ArchivedBody, payload_bytes: u64) -> Result<(), &'sta
     Ok(())
 }
 
-/// Checks what is about snapshots; returns the bytes of headers and of parts.
+/// Checks the snapshot messages. Returns the total lengths of the headers and of the parts.
 pub(super) fn check_snapshots(body: &ArchivedBody) -> Result<(u64, u64), &'static str> {
     let (mut numbers, mut offer_bytes, mut part_bytes) = (0, 0_u64, 0_u64);
     for m in body.snapshot_offers.iter() {

@@ -1,21 +1,24 @@
 //! Frame versions.
 
-/// Lowest version of frames that this build speaks.
+/// The lowest frame version that this build speaks.
 ///
-/// A version stands for the arrays of a frame and for every word in them: what a build could not read, or would close the connection
-/// for, is a new version, and is said only to a peer that speaks it. `Hello` and `Reject` have no version and grow at their end.
-/// Frames of version 1 had no snapshots in them; their arrays are others, and they are not read any more.
+/// A version defines a frame's arrays and every field in them. Anything that an older build could not read,
+/// or would disconnect over, needs a new version and is sent only to peers that speak it. `Hello` and
+/// `Reject` are unversioned and grow only at the end. Version 1 had different arrays, without snapshots, and
+/// is not supported.
 pub const VERSION_MIN: u16 = 2;
 
-/// Highest version of frames that this build speaks.
+/// The highest frame version that this build speaks.
 ///
-/// Version 2 was first spoken by commit 251487c, the first release. Version 3 (first: 16e655f) adds news of replicas, messages name
-/// replicas, and a pulse says whether its sender is behind and what its clock says; between first replicas its messages are those of version 2.
-/// Version 4 tells programs that know level 3 of a cluster from those that do not; in it leaders tell nodes without a replica that they lead.
+/// - Version 2 is that of the first release (commit 251487c).
+/// - Version 3 (commit 16e655f) adds replica updates and replica addressing, and adds the sender's clock and
+///   "behind" flag to pulses. Messages between first replicas are the same as in version 2.
+/// - Version 4 identifies builds that support cluster level 3. Leaders also announce themselves to nodes
+///   without a replica.
 pub const VERSION_MAX: u16 = 4;
 
-/// From this version on frames have news of replicas.
+/// The first version with replica updates.
 pub(crate) const VERSION_WITH_NEWS: u16 = 3;
 
-/// From this version on leaders make themselves known to nodes without a replica.
+/// The first version in which leaders announce themselves to nodes without a replica.
 pub(crate) const VERSION_WITH_LEADERS: u16 = 4;

@@ -59,14 +59,14 @@ pub struct FrameView<'a> {
     offers: &'a [u8],
     /// Parts of chunks.
     parts: &'a [u8],
-    /// News of replicas.
+    /// Replica updates.
     news: &'a [u8],
     body: &'a ArchivedBody,
 }
 
 impl<'a> FrameView<'a> {
-    /// Validates a whole frame: magic, version, exact length, CRC, the archive, and that its arrays fit each other and
-    /// the payload area. Whatever passes can be read without a further check.
+    /// Validates a complete frame: magic, version, exact length, CRC, the archive, and the consistency of its
+    /// arrays and payload area. A frame that passes can be read without further checks.
     pub fn parse(bytes: &'a [u8], version: u16) -> Result<FrameView<'a>, FrameError> {
         if frame_len(bytes, version)? != bytes.len() {
             return Err(FrameError::Malformed { what: "the length does not match the header" });
@@ -103,14 +103,14 @@ impl<'a> FrameView<'a> {
         if body.pulses.iter().any(|pulse| pulse.flags.to_native() & unknown_flags != 0) {
             return Err(malformed("unknown pulse flags"));
         }
-        // All are parts of a frame, so they fit an address.
+        // These lengths lie within the frame, so they fit in a `usize`.
         let (payloads, rest) = payloads.split_at(entry_bytes as usize);
         let (offers, parts) = rest.split_at(offer_bytes as usize);
         let receiver_boot = u64::from_le_bytes(field(bytes, 16));
         Ok(FrameView { receiver_boot, payloads, offers, parts, news, body })
     }
 
-    /// The boot of the receiver that the sender spoke to.
+    /// The receiver's boot that the frame is addressed to.
     pub fn receiver_boot(&self) -> u64 {
         self.receiver_boot
     }
@@ -129,7 +129,7 @@ impl<'a> FrameView<'a> {
         })
     }
 
-    /// What the sender's clock says, in milliseconds since 1970; 0 if the frame does not tell.
+    /// The sender's clock in milliseconds since 1970, or 0 if the frame does not carry it.
     pub fn pulse_time(&self) -> u64 {
         self.body.pulses.first().map_or(0, |pulse| pulse.flags.to_native() >> 16)
     }
@@ -140,12 +140,12 @@ impl<'a> FrameView<'a> {
         Some(std::time::Duration::from_micros(steps * ECHO_DELAY_STEP_US))
     }
 
-    /// Whether the frame has a pulse that says that the sender is behind.
+    /// Whether the frame's pulse marks the sender as behind.
     pub fn pulse_is_behind(&self) -> bool {
         self.body.pulses.first().is_some_and(|pulse| pulse.flags.to_native() & 8 != 0)
     }
 
-    /// News of replicas, to be taken before everything else of the frame.
+    /// The replica updates. Handle them before the rest of the frame.
     pub fn replica_news(&self) -> impl Iterator<Item = ReplicaNews<'a>> + use<'a> {
         replicas::records(self.news)
     }
@@ -155,8 +155,8 @@ impl<'a> FrameView<'a> {
         self.appends_of(false)
     }
 
-    /// Entries that this node asked for because its disk has lost them. Index and term of the first are `prev_index + 1` and
-    /// `entry_term`; the rest of the message says nothing.
+    /// Entries that this node fetched because its disk lost them. The first has index `prev_index + 1` and
+    /// term `entry_term`; the other fields are unused.
     pub fn fetched(&self) -> Appends<'a> {
         self.appends_of(true)
     }
@@ -171,12 +171,12 @@ impl<'a> FrameView<'a> {
         }
     }
 
-    /// The receiver's slot of the `n`th append, for a look ahead; `None` behind the last.
+    /// The receiver's slot of the `n`th append, for prefetching; `None` past the end.
     pub fn append_slot(&self, n: usize) -> Option<u32> {
         Some(self.body.appends.get(n)?.slot.to_native())
     }
 
-    /// The receiver's slot of the `n`th append reply, for a look ahead; `None` behind the last.
+    /// The receiver's slot of the `n`th append reply, for prefetching; `None` past the end.
     pub fn append_reply_slot(&self, n: usize) -> Option<u32> {
         Some(self.body.append_replies.get(n)?.slot.to_native())
     }
@@ -186,7 +186,7 @@ impl<'a> FrameView<'a> {
         AppendReplies { replies: self.body.append_replies.iter(), hints: self.body.hints.iter() }
     }
 
-    /// Questions for entries that the sender's disk has lost: the first and the last.
+    /// Requests for entries that the sender's disk lost, each with its first and last index.
     pub fn fetches(&self) -> impl Iterator<Item = (Address, LogIndex, LogIndex)> + use<'a> {
         let mut hints = self.body.hints.iter();
         self.body.append_replies.iter().filter_map(move |m| {
@@ -238,13 +238,13 @@ impl<'a> FrameView<'a> {
         })
     }
 
-    /// The orders to campaign.
+    /// The `TimeoutNow` messages.
     pub fn timeout_nows(&self) -> impl Iterator<Item = (Address, TimeoutNow)> + use<'a> {
         let timeouts = self.body.timeouts.iter();
         timeouts.map(|m| (address(m.slot, m.history), TimeoutNow { term: Term(m.term.to_native()) }))
     }
 
-    /// Questions for confirmed indexes.
+    /// The read index requests.
     pub fn read_index_requests(&self) -> impl Iterator<Item = (Address, ReadIndexRequest)> + use<'a> {
         self.body.read_requests.iter().map(|m| {
             let (term, id) = (Term(m.term.to_native()), m.id.to_native());
@@ -252,7 +252,7 @@ impl<'a> FrameView<'a> {
         })
     }
 
-    /// Answers to such questions.
+    /// The read index replies.
     pub fn read_index_replies(&self) -> impl Iterator<Item = (Address, ReadIndexReply)> + use<'a> {
         self.body.read_replies.iter().map(|m| {
             let (term, id) = (Term(m.term.to_native()), m.id.to_native());
@@ -261,17 +261,17 @@ impl<'a> FrameView<'a> {
         })
     }
 
-    /// Questions for terms.
+    /// The term queries.
     pub fn term_queries(&self) -> impl Iterator<Item = (Address, TermQuery)> + use<'a> {
         let queries = self.body.term_queries.iter();
         queries.map(|m| (address(m.slot, m.history), TermQuery { term: Term(m.term.to_native()) }))
     }
 
-    /// Answers to them.
+    /// The term reports.
     pub fn term_reports(&self) -> impl Iterator<Item = (Address, TermReport)> + use<'a> {
         let mut voters = self.body.report_voters.iter();
         self.body.term_reports.iter().map(move |m| {
-            // That they are there was checked.
+            // `parse` checked this length.
             let count = m.voters.to_native() as usize;
             let voters = voters.by_ref().take(count).map(|voter| NodeId(voter.to_native())).collect();
             (address(m.slot, m.history), TermReport { term: Term(m.term.to_native()), voters })
@@ -280,11 +280,11 @@ impl<'a> FrameView<'a> {
 }
 
 impl<'a> FrameView<'a> {
-    /// Offers of snapshots, each with the header of its file.
+    /// The snapshot offers, each with its file header.
     pub fn snapshot_offers(&self) -> impl Iterator<Item = (Address, SnapshotOffer, &'a [u8])> + use<'a> {
         let mut headers = self.offers;
         self.body.snapshot_offers.iter().map(move |m| {
-            // That they are there was checked.
+            // `parse` checked this length.
             let (header, rest) = headers.split_at(m.bytes.to_native() as usize);
             headers = rest;
             let (term, snapshot) = (Term(m.term.to_native()), SnapshotId(m.snapshot.to_native()));
@@ -297,7 +297,7 @@ impl<'a> FrameView<'a> {
     pub fn snapshot_parts(&self) -> impl Iterator<Item = (Address, SnapshotPart, &'a [u8])> + use<'a> {
         let mut parts = self.parts;
         self.body.snapshot_parts.iter().map(move |m| {
-            // As above.
+            // `parse` checked this length.
             let (bytes, rest) = parts.split_at(m.bytes.to_native() as usize);
             parts = rest;
             let part = SnapshotPart {
@@ -310,7 +310,7 @@ impl<'a> FrameView<'a> {
         })
     }
 
-    /// What leaders and followers say about snapshots that the followers send.
+    /// The snapshot relay messages.
     pub fn snapshot_relays(&self) -> impl Iterator<Item = (Address, SnapshotRelay)> + use<'a> {
         self.body.snapshot_answers.iter().filter_map(|m| {
             let relay = SnapshotRelay {
@@ -323,7 +323,7 @@ impl<'a> FrameView<'a> {
         })
     }
 
-    /// What receivers of snapshots say.
+    /// The answers from snapshot receivers.
     pub fn snapshot_answers(&self) -> impl Iterator<Item = (Address, SnapshotAnswer)> + use<'a> {
         self.body.snapshot_answers.iter().filter_map(|m| {
             let answer = SnapshotAnswer {
