@@ -1,4 +1,4 @@
-//! Child processes that end with this one and talk to it in lines of JSON.
+//! Child processes that exit with this one and exchange JSON lines with it.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
@@ -32,8 +32,8 @@ pub(crate) fn this_program() -> PathBuf {
 }
 
 impl Child {
-    /// Starts a command from the main thread. It gets `stop` when it is dropped or this process dies. Ctrl-C does not reach it,
-    /// so that it can still hand in its results.
+    /// Starts a command; call this from the main thread. The child gets `stop` when it is dropped or this process dies. Ctrl-C
+    /// does not reach it, so it can still report its results.
     pub(crate) fn spawn(name: &str, command: &mut Command, stop: Signal) -> Result<Child> {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
         let prepare = move || {
@@ -62,7 +62,7 @@ impl Child {
         self.process.stdin = None;
     }
 
-    /// Throws all further output away.
+    /// Discards all further output.
     pub(crate) fn ignore_output(&mut self) {
         self.lines = sync_channel(0).1;
     }
@@ -78,7 +78,7 @@ impl Child {
 
     pub(crate) fn poll<T: DeserializeOwned>(&self, wait: Duration) -> Result<Option<T>> {
         let message = self.poll_line(wait)?.map(|line| serde_json::from_str(&line)).transpose();
-        message.with_context(|| format!("cannot understand {}", self.name))
+        message.with_context(|| format!("invalid message from {}", self.name))
     }
 
     pub(crate) fn receive<T: DeserializeOwned>(&self, wait: Duration) -> Result<T> {
@@ -92,7 +92,7 @@ impl Child {
         }
     }
 
-    /// Whether it ended in time.
+    /// Returns whether the child exited in time.
     pub(crate) fn wait(&mut self, patience: Duration) -> bool {
         self.ignore_output();
         let start = clock::now_nanos();
@@ -119,7 +119,7 @@ impl Drop for Child {
 /// In a child: the parent's next message, or `None` when it has closed the pipe.
 pub(crate) fn from_parent<T: DeserializeOwned>() -> Result<Option<T>> {
     let Some(line) = std::io::stdin().lines().next() else { return Ok(None) };
-    serde_json::from_str(&line?).context("this command is for logdrive-bench's own use")
+    serde_json::from_str(&line?).context("this command is internal to logdrive-bench")
 }
 
 /// In a child: sends a message to the parent.

@@ -1,4 +1,4 @@
-//! The clock of the measurements: one origin for all threads of the process.
+//! The clocks used for measurements.
 
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ pub(crate) fn since(earlier: u64) -> Duration {
     Duration::from_nanos(now_nanos().saturating_sub(earlier))
 }
 
-/// Nanoseconds that this thread was given of a processor: time in which others ran instead is left out.
+/// This thread's CPU time in nanoseconds.
 pub(crate) fn own_nanos() -> u64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64

@@ -1,5 +1,5 @@
-//! The loops of all nodes' cores in one thread, over real logs, without executors and sockets: what consensus, log, frames and
-//! apply cost by themselves. The difference to `run` is the price of the runtime and of TCP.
+//! `run --on core`: drives every node's core from one thread, with real logs but no executors or sockets. This isolates the
+//! cost of consensus, logging, framing and applying from that of the runtime and TCP.
 
 use std::os::fd::BorrowedFd;
 use std::path::Path;
@@ -29,11 +29,11 @@ use crate::report::{self, CheckReport, FORMAT, LogReport, Report};
 use crate::usage::{CpuUse, Usage};
 use crate::{signals, space};
 
-/// Until every group has the leader it prefers.
+/// The timeout for every group to elect its preferred leader.
 const ELECTIONS_MAX: Duration = Duration::from_secs(60);
-/// Until everything is answered and applied everywhere.
+/// The timeout for all proposals to be answered and applied on every node.
 const SETTLE_MAX: Duration = Duration::from_secs(30);
-/// Longest sleep while nothing happens.
+/// The longest sleep when idle.
 const SLEEP_MAX_NANOS: u64 = 5_000_000;
 
 type BenchCore = Core<RingDisk, Counted>;
@@ -97,7 +97,7 @@ impl Report for CoreReport {
     }
 }
 
-/// `logdrive-bench core`. False if the nodes disagree.
+/// `logdrive-bench core`. Returns false if the nodes disagree.
 pub(crate) fn run(arguments: &CoreArgs) -> Result<bool> {
     report::check_json_path(arguments.output.json.as_deref())?;
     let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
@@ -168,17 +168,17 @@ struct Measured {
 struct Member {
     core: BenchCore,
     port: PortId,
-    /// Frames on their way to this node, with the link they arrive on; the buffers go back to `spare`.
+    /// Incoming frames with their links. The buffers return to `spare`.
     inbox: Vec<(LinkId, Vec<u8>)>,
     led: Vec<Slot>,
-    /// When each client's proposal was handed over; clients belong to one node.
+    /// When each of this node's clients submitted its proposal.
     started: Vec<u64>,
     idle: Vec<u32>,
 }
 
 struct Bench {
     members: Vec<Member>,
-    /// `links[a][b]`: the link of node a to node b.
+    /// `links[a][b]` is the link from node a to node b.
     links: Vec<Vec<LinkId>>,
     spare: Vec<Vec<u8>>,
     answers: Completions,
@@ -219,7 +219,7 @@ impl Bench {
             let path = directory.join(format!("snapshots-{}", node + 1));
             std::fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
             let ring = RingOptions { buffers: 0, background: true, ..RingOptions::default() };
-            let snapshots = RingDisk::open(&path, ring).context("cannot open the disk of the snapshots")?;
+            let snapshots = RingDisk::open(&path, ring).context("cannot open the snapshot directory")?;
             let options = CoreOptions {
                 node: NodeId(node + 1),
                 core: CoreId(0),
@@ -279,7 +279,8 @@ impl Bench {
         Ok(())
     }
 
-    /// One turn of every core. `done` gets the latency of each proposal that was acknowledged. Sleeps if nothing was done.
+    /// Runs one turn of every core, and sleeps if all were idle. Calls `done` with the time and latency of each
+    /// acknowledgement.
     fn round(&mut self, load: bool, mut done: impl FnMut(u64, u64)) -> Result<()> {
         let mut busy = false;
         for node in 0..self.members.len() {
@@ -350,7 +351,7 @@ impl Bench {
         let now = clock::now_nanos();
         for (answer, _) in self.answers.iter() {
             if let Err(error) = answer.result {
-                bail!("a proposal was answered with: {error}");
+                bail!("a proposal failed: {error}");
             }
             done(now, now - member.started[answer.token as usize]);
             member.idle.push(answer.token as u32);
@@ -361,7 +362,7 @@ impl Bench {
         Ok(true)
     }
 
-    /// Until a log's disk announces something, or a core's deadline.
+    /// Sleeps until a log I/O completes or a core's deadline arrives.
     fn sleep(&mut self) {
         let now = clock::now_nanos();
         let deadline = self.members.iter().map(|m| m.core.next_deadline().0).min().unwrap_or(u64::MAX);
@@ -374,7 +375,7 @@ impl Bench {
             polled.push(PollFd::from_borrowed_fd(fd, PollFlags::IN));
         }
         let timeout = Timespec { tv_sec: 0, tv_nsec: nanos as _ };
-        // Whether it timed out or not: the next round looks at everything.
+        // The result does not matter: the next round checks everything.
         let _ = rustix::event::poll(&mut polled, Some(&timeout));
         for (fd, polled) in fds.iter().zip(&polled) {
             if polled.revents().contains(PollFlags::IN) {
@@ -398,7 +399,7 @@ impl Bench {
                 break;
             }
             if clock::since(start) > ELECTIONS_MAX {
-                bail!("not every group has the leader it prefers after {} s", ELECTIONS_MAX.as_secs());
+                bail!("some groups still lack their preferred leader after {} s", ELECTIONS_MAX.as_secs());
             }
         }
         for member in &mut self.members {
@@ -450,7 +451,7 @@ impl Bench {
                 break;
             }
             if clock::since(start) > SETTLE_MAX {
-                bail!("{} are not answered, or nodes lag behind", plural(self.outstanding, "proposal"));
+                bail!("the nodes did not converge; {} unanswered", plural(self.outstanding, "proposal"));
             }
         }
         let found: Vec<u64> = self.members.iter().map(|m| m.core.machine().applied()).collect();

@@ -1,8 +1,8 @@
 //! Where a benchmark keeps its data.
 //!
-//! A directory given by the user is emptied only if an earlier benchmark made it (a marker file says so), and kept at the
-//! end. Without one a temporary directory is made on a real disk and removed at the end, also on Ctrl-C and after a panic; what
-//! a killed benchmark left behind is removed by the next one.
+//! A directory named by the user is kept at the end, and is emptied first only if a marker file shows that a benchmark created
+//! it. The default is a temporary directory on a real disk, which is removed on exit, Ctrl-C or panic. If the process is
+//! killed, the next benchmark removes it.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -14,16 +14,16 @@ use rustix::fs::{FlockOperation, flock};
 
 use crate::{environment, terminal};
 
-/// Marks a directory as one that benchmarks may empty. Locked while one works in it.
+/// Marks a directory that benchmarks may empty. It is locked while the directory is in use.
 const MARKER: &str = ".logdrive-bench";
-/// Temporary directories are called so, followed by the process id.
+/// A temporary directory's name is this prefix plus the process id.
 const TEMPORARY_PREFIX: &str = "logdrive-bench.tmp.";
-/// What may lie in a directory that counts as empty: file systems put it into their root.
+/// File systems create this in their root, so a directory that has nothing else counts as empty.
 const NOT_COUNTED: &str = "lost+found";
-/// Files may appear while a directory is being removed, when nodes in it still run.
+/// Nodes that are still running may create files during the removal.
 const REMOVE_TRIES: u32 = 100;
 
-/// The temporary directory of this process, for the way out on a signal or a panic.
+/// This process's temporary directory, for cleanup after a signal or panic.
 static TEMPORARY: Mutex<Option<PathBuf>> = Mutex::new(None);
 
 /// A directory for a benchmark's data; removed when dropped if it is temporary.
@@ -53,12 +53,12 @@ impl DataDir {
         let ours = names.iter().any(|n| n == MARKER);
         if !ours && names.iter().any(|n| n != NOT_COUNTED) {
             bail!(
-                "{} is not empty and was not made by a benchmark (it has no file {MARKER}): name an empty or a new \
-                 directory with --dir",
+                "{} is not empty and was not created by a benchmark (it has no {MARKER} file): name an \
+                 empty or new directory with --dir",
                 path.display()
             );
         }
-        // The lock first: another benchmark may be at work in it.
+        // Lock before clearing: another benchmark may be using the directory.
         let marker = mark(&path)?;
         let directory = DataDir { path, temporary: false, _marker: marker };
         directory.clear()?;
@@ -80,7 +80,7 @@ impl DataDir {
             match environment::is_memory(parent) {
                 Ok(false) => {}
                 Ok(true) => {
-                    reasons.push(format!("{} lies in memory", parent.display()));
+                    reasons.push(format!("{} is on an in-memory file system", parent.display()));
                     continue;
                 }
                 Err(error) => {
@@ -100,7 +100,7 @@ impl DataDir {
             }
         }
         bail!(
-            "found no place on a real disk for temporary data ({}): name a directory with --dir",
+            "cannot create a temporary directory on a real disk ({}): name one with --dir",
             reasons.join("; ")
         )
     }
@@ -118,7 +118,7 @@ impl Drop for DataDir {
     }
 }
 
-/// Removes this process's temporary directory, if there is one. For all ways out.
+/// Removes this process's temporary directory, if any. Every exit path calls this.
 pub(crate) fn remove_temporary() {
     let Some(path) = lock_temporary().take() else { return };
     for _ in 0..REMOVE_TRIES {
@@ -135,11 +135,11 @@ pub(crate) fn remove_temporary() {
 }
 
 fn lock_temporary() -> std::sync::MutexGuard<'static, Option<PathBuf>> {
-    // A path is whole whatever its holder was doing when it panicked.
+    // A panic cannot leave the path half updated, so ignore poisoning.
     TEMPORARY.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-/// Near the build's output if this binary lies there, then the current directory, then where large temporary files belong.
+/// In order of preference: the Cargo target directory that holds this binary, the current directory, `/var/tmp`.
 fn temporary_parents() -> Vec<PathBuf> {
     let mut parents = Vec::new();
     if let Ok(binary) = std::env::current_exe() {
@@ -159,7 +159,7 @@ fn list(path: &Path) -> Result<Vec<std::ffi::OsString>> {
     Ok(names)
 }
 
-/// Makes and locks the marker.
+/// Creates and locks the marker, then writes its text.
 fn mark(directory: &Path) -> Result<File> {
     let path = directory.join(MARKER);
     let mut marker = File::options()
@@ -170,16 +170,10 @@ fn mark(directory: &Path) -> Result<File> {
         .open(&path)
         .with_context(|| format!("cannot create {}", path.display()))?;
     if flock(&marker, FlockOperation::NonBlockingLockExclusive).is_err() {
-        bail!(
-            "another benchmark is at work in {}: wait for it, or name another directory",
-            directory.display()
-        );
+        bail!("another benchmark is using {}: wait for it, or name another directory", directory.display());
     }
-    writeln!(
-        marker,
-        "The data of logdrive-bench: the next benchmark that is given this directory empties it."
-    )
-    .with_context(|| format!("cannot write {}", path.display()))?;
+    writeln!(marker, "logdrive-bench data. The next benchmark that uses this directory will empty it.")
+        .with_context(|| format!("cannot write {}", path.display()))?;
     Ok(marker)
 }
 
@@ -189,7 +183,7 @@ fn remove(path: &Path) -> Result<()> {
     result.with_context(|| format!("cannot remove {}", path.display()))
 }
 
-/// Removes temporary directories of benchmarks that were killed: theirs is the marker that nobody holds a lock on.
+/// Removes the temporary directories of killed benchmarks, recognised by their unlocked markers.
 fn remove_left_behind(parent: &Path) {
     for name in list(parent).unwrap_or_default() {
         if !name.to_string_lossy().starts_with(TEMPORARY_PREFIX) {
@@ -278,7 +272,7 @@ mod tests {
 
     #[test]
     fn temporary_directories_come_and_go_and_the_left_behind_are_removed() {
-        // Beside the test binary, in the build's output: /tmp may lie in memory.
+        // Use the target directory, because /tmp may be a tmpfs.
         let binary = std::env::current_exe().unwrap();
         let parent = tempfile::tempdir_in(binary.parent().unwrap()).unwrap();
         let left = parent.path().join(format!("{TEMPORARY_PREFIX}1"));

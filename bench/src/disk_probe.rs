@@ -1,5 +1,5 @@
-//! The disk alone: durable writes of several sizes, one or more in flight, through the same ring as the log. A reader needs it to
-//! judge every other figure: a device that does 2,000 durable writes a second bounds them all.
+//! The raw disk: durable writes at several sizes and queue depths, through the same io_uring code as the log. These figures put
+//! an upper bound on all others.
 
 use std::path::Path;
 
@@ -19,15 +19,15 @@ use crate::report::{self, FORMAT, ProbeReport, Report};
 use crate::usage::{CpuUse, Usage};
 use crate::{progress, signals};
 
-/// Sizes of writes, bytes.
+/// Write sizes in bytes.
 const SIZES: [u32; 3] = [4 << 10, 16 << 10, 256 << 10];
 /// Writes in flight.
 const DEPTHS: [u32; 4] = [1, 2, 4, 8];
-/// Writes while the file is made.
+/// The write size for zeroing the file.
 const FILL_BYTES: u32 = 1 << 20;
 const FILL_IN_FLIGHT: u64 = 4;
 const FILE: &str = "probe";
-/// Before a long run the disk is measured for so long at each of [`BRIEF`].
+/// Seconds per [`BRIEF`] combination in the short probe that accompanies other benchmarks.
 const BRIEF_SECONDS: f64 = 0.4;
 const BRIEF: [(u32, u32); 3] = [(4 << 10, 1), (16 << 10, 4), (256 << 10, 4)];
 const BRIEF_FILE_BYTES: u64 = 64 << 20;
@@ -47,7 +47,7 @@ struct DiskReport {
 impl Report for DiskReport {
     fn title(&self) -> String {
         format!(
-            "logdrive-bench disk: durable writes into {} of zeroed file, {} s each",
+            "logdrive-bench disk: durable writes to a zeroed file of {}, {} s per combination",
             bytes(self.file_bytes as f64),
             self.seconds_each
         )
@@ -65,9 +65,9 @@ impl Report for DiskReport {
     }
     fn notes(&self) -> Vec<String> {
         vec![
-            "each write is on stable storage when it completes; `n x m`: writes of n bytes, m in flight".to_owned(),
-            "writes go to ascending offsets of one file that was written before, around and around; the bytes are \
-             random"
+            "each write is on stable storage when it completes; `n x m`: writes of n bytes, m in flight"
+                .to_owned(),
+            "random bytes are written sequentially to one preallocated file, wrapping around at its end"
                 .to_owned(),
         ]
     }
@@ -81,8 +81,8 @@ pub(crate) fn run(arguments: &DiskArgs) -> Result<()> {
     let free = environment::free_bytes(directory.path())?;
     if free < file_bytes * 2 {
         bail!(
-            "{} has {} free, the probe wants twice its file of {}: name another directory with --dir, or a smaller \
-             file with --file-mib",
+            "{} has {} free, but the probe needs twice its file size of {}: name another directory with \
+             --dir, or lower --file-mib",
             directory.path().display(),
             bytes(free as f64),
             bytes(file_bytes as f64)
@@ -112,7 +112,7 @@ pub(crate) fn run(arguments: &DiskArgs) -> Result<()> {
     report::deliver(&report, arguments.output.json.as_deref())
 }
 
-/// Measures the disk shortly, to print beside the result of a run; what was found out about it comes along.
+/// Returns the disk's properties and, if `measure` is set, a short measurement to show next to a benchmark's result.
 pub(crate) fn brief(directory: &Path, measure: bool) -> Result<(Vec<ProbeReport>, LogDisk)> {
     let path = directory.join("probe");
     let (mut disk, log_disk) = open(&path)?;
@@ -137,7 +137,7 @@ fn open(directory: &Path) -> Result<(RingDisk, LogDisk)> {
     Ok((disk, log_disk))
 }
 
-/// Makes the file, measures every combination of write size and writes in flight for `seconds`, removes the file.
+/// Creates the file, measures each combination of write size and queue depth for `seconds`, and removes the file.
 fn probe<D: Disk>(
     disk: &mut D,
     combinations: &[(u32, u32)],
@@ -148,7 +148,7 @@ fn probe<D: Disk>(
     let mut probe =
         Probe { disk, file: FileId(0), file_bytes, completions: Vec::new(), random: Random::new(1) };
     let open = Op::Open { name: FILE.to_owned(), mode: OpenMode::CreateNew };
-    let Done::Opened { file, .. } = probe.call(open)? else { bail!("the disk opened no file") };
+    let Done::Opened { file, .. } = probe.call(open)? else { bail!("the open returned no file") };
     probe.file = file;
     bar.set_message(format!("writing {} of zeros", bytes(file_bytes as f64)));
     probe.fill()?;
@@ -175,7 +175,7 @@ struct Probe<'d, D: Disk> {
 }
 
 impl<D: Disk> Probe<'_, D> {
-    /// One operation, nothing else under way.
+    /// Runs one operation to completion. No other may be in flight.
     fn call(&mut self, op: Op) -> Result<Done> {
         self.disk.submit(Token(0), op);
         self.completions.clear();
@@ -186,7 +186,7 @@ impl<D: Disk> Probe<'_, D> {
         if let Some(buffer) = completion.buffer {
             self.disk.recycle(buffer);
         }
-        completion.result.context("the disk failed")
+        completion.result.context("disk I/O failed")
     }
 
     fn fill(&mut self) -> Result<()> {
@@ -224,7 +224,8 @@ impl<D: Disk> Probe<'_, D> {
         buffer
     }
 
-    /// Keeps `depth` writes of `size` bytes in flight for `seconds`, then waits for the last ones, which do not count.
+    /// Keeps `depth` writes of `size` bytes in flight until the first completion after `seconds`, so that even a stalled disk
+    /// gives a figure. Later completions do not count.
     fn measure(&mut self, size: u32, depth: u32, seconds: f64, bar: &ProgressBar) -> Result<ProbeReport> {
         let places = self.file_bytes / u64::from(size);
         let mut latencies = Latencies::default();
@@ -276,13 +277,13 @@ impl<D: Disk> Probe<'_, D> {
     }
 }
 
-/// The buffer of a write that ended well. A short write is a failure.
+/// Returns the buffer of a successful write. A short write is an error.
 fn written(completion: Completion, len: u32) -> Result<Buffer> {
-    match completion.result.context("the disk failed")? {
+    match completion.result.context("disk I/O failed")? {
         Done::Transferred(bytes) if bytes == len => {}
         other => bail!("a write of {len} bytes ended with {other:?}"),
     }
-    completion.buffer.context("the disk gave no buffer back")
+    completion.buffer.context("the write returned no buffer")
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Where a figure was measured: machine, disk, build. A figure without it means nothing.
+//! The conditions of a measurement: machine, disk and build.
 
 use std::path::Path;
 
@@ -7,39 +7,39 @@ use serde::{Deserialize, Serialize};
 
 use crate::load::endpoint::redact;
 
-/// File systems that keep nothing over a power loss (statfs(2)).
+/// File systems that lose their contents on power loss (statfs(2)).
 const MEMORY_FILE_SYSTEMS: [(u64, &str); 2] = [(0x0102_1994, "tmpfs"), (0x8584_58F6, "ramfs")];
 /// `CAP_IPC_LOCK` (capabilities(7)): the limit on locked memory does not apply.
 const CAP_IPC_LOCK: u32 = 14;
 
-/// What a reader must know of the machine and the build.
+/// The machine and build that produced a result.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Environment {
     pub(crate) kernel: String,
     /// CPUs this process may run on.
     pub(crate) cores: usize,
     pub(crate) cpu_model: String,
-    /// The CPU says that it is virtual.
+    /// The CPU reports a hypervisor.
     pub(crate) virtual_machine: bool,
     /// Frequency governor, where the kernel has one.
     pub(crate) governor: Option<String>,
     pub(crate) memory_bytes: u64,
-    /// RLIMIT_MEMLOCK; absent: no limit applies to this process.
+    /// RLIMIT_MEMLOCK, or `None` if no limit applies to this process.
     pub(crate) memlock_bytes: Option<u64>,
-    /// Load of the machine over the minute before the start.
+    /// The one-minute load average at the start.
     pub(crate) load_average_before: f64,
     pub(crate) directory: String,
     /// Block device under the directory.
     pub(crate) disk: String,
     pub(crate) disk_model: Option<String>,
     pub(crate) disk_rotational: Option<bool>,
-    /// The device's cache: `write back` can lose what was not flushed.
+    /// The device's cache mode; `write back` can lose unflushed data.
     pub(crate) disk_write_cache: Option<String>,
     pub(crate) file_system: String,
     pub(crate) mount_options: String,
-    /// Reads and writes go past the page cache.
+    /// Reads and writes bypass the page cache.
     pub(crate) o_direct: bool,
-    /// An acknowledged write survives a power loss, as far as the device tells the truth.
+    /// Acknowledged writes survive a power loss, provided that the device honours flushes.
     pub(crate) durable: bool,
     /// How the log describes its disk.
     pub(crate) log_disk: String,
@@ -49,11 +49,11 @@ pub(crate) struct Environment {
     /// `release` or `debug`.
     pub(crate) build: String,
     pub(crate) command_line: Vec<String>,
-    /// Start, seconds since the Unix epoch.
+    /// The start time in seconds since the Unix epoch.
     pub(crate) started_unix_seconds: u64,
 }
 
-/// What the log itself found out about its disk.
+/// Disk properties as detected by the log.
 #[derive(Clone, Debug)]
 pub(crate) struct LogDisk {
     pub(crate) o_direct: bool,
@@ -62,7 +62,7 @@ pub(crate) struct LogDisk {
 }
 
 impl Environment {
-    /// Collects what can be found out; what cannot is `unknown`, never a reason to fail.
+    /// Never fails: anything that cannot be determined is `unknown`.
     pub(crate) fn collect(directory: &Path, log_disk: &LogDisk) -> Environment {
         let mount = mount_of(directory);
         let device = device_of(directory);
@@ -95,7 +95,7 @@ impl Environment {
         }
     }
 
-    /// Of a machine that only generates load.
+    /// For a machine that only generates load.
     pub(crate) fn without_disk() -> Environment {
         Environment::collect(
             Path::new(""),
@@ -111,18 +111,18 @@ impl Environment {
         format!("{} {}, commit {}", self.build, self.version, self.commit)
     }
 
-    /// What makes the figures worth less, and what to do about it.
+    /// Conditions that make the figures unreliable, with remedies.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         if is_memory_name(&self.file_system) {
             warnings.push(format!(
-                "{} is on {}, which is memory: no write is durable, the figures say nothing about a disk; name a \
-                 directory on a disk with --dir",
+                "{} is on {}, which is memory-backed: writes are not durable and the figures say nothing \
+                 about a disk; name a directory on a disk with --dir",
                 self.directory, self.file_system
             ));
         } else if self.has_disk() && !self.durable {
             warnings.push(format!(
-                "the log in {} is not durable ({}): an acknowledged write may be lost with the power",
+                "the log in {} is not durable ({}): a power failure may lose acknowledged writes",
                 self.directory, self.log_disk
             ));
         }
@@ -139,7 +139,8 @@ impl Environment {
             && governor != "performance"
         {
             warnings.push(format!(
-                "the frequency governor is `{governor}`: figures vary with the clock; set it to `performance`"
+                "the CPU frequency governor is `{governor}`, so the figures vary with the clock speed; set \
+                 it to `performance`"
             ));
         }
         warnings
@@ -150,14 +151,14 @@ fn unknown() -> String {
     "unknown".to_owned()
 }
 
-/// A file of one line.
+/// Reads a one-line file.
 fn read(path: impl AsRef<Path>) -> Option<String> {
     let text = std::fs::read_to_string(path).ok()?;
     let text = text.trim();
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-/// CPUs this process may run on (its affinity and its control group count).
+/// The number of CPUs available to this process, given its affinity and cgroup.
 pub(crate) fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
 }
@@ -173,14 +174,14 @@ fn memory_bytes() -> u64 {
     text.lines().find(|l| l.starts_with("MemTotal:")).and_then(kilobytes).map_or(0, |k| k * 1024)
 }
 
-/// Most memory this process had at once.
+/// This process's peak resident memory.
 pub(crate) fn memory_peak_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let kilobytes = |l: &str| l.split_ascii_whitespace().nth(1)?.parse::<u64>().ok();
     status.lines().find(|l| l.starts_with("VmHWM:")).and_then(kilobytes).map_or(0, |k| k * 1024)
 }
 
-/// Memory of this process now.
+/// This process's current resident memory.
 pub(crate) fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let kilobytes = |l: &str| l.split_ascii_whitespace().nth(1)?.parse::<u64>().ok();
@@ -193,7 +194,7 @@ pub(crate) fn file_descriptors() -> usize {
     std::fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count().saturating_sub(1))
 }
 
-/// What a directory takes on disk. Files that go away meanwhile are left out.
+/// A directory's disk usage. Files deleted during the scan are skipped.
 pub(crate) fn disk_use_bytes(directory: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
     let Ok(entries) = std::fs::read_dir(directory) else { return 0 };
@@ -205,7 +206,7 @@ pub(crate) fn disk_use_bytes(directory: &Path) -> u64 {
     entries.filter_map(Result::ok).map(bytes).sum()
 }
 
-/// RLIMIT_MEMLOCK, or nothing if no limit applies: unlimited, or this process may lock what it likes.
+/// RLIMIT_MEMLOCK, or `None` if it is unlimited or this process is exempt.
 pub(crate) fn memlock_bytes() -> Option<u64> {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current?;
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
@@ -228,16 +229,16 @@ fn is_memory_name(file_system: &str) -> bool {
     MEMORY_FILE_SYSTEMS.iter().any(|(_, name)| *name == file_system)
 }
 
-/// Whether a directory lies on a file system that is memory.
+/// Whether a directory is on an in-memory file system.
 pub(crate) fn is_memory(directory: &Path) -> Result<bool> {
     let kind = rustix::fs::statfs(directory)?.f_type as u64;
     Ok(MEMORY_FILE_SYSTEMS.iter().any(|(magic, _)| *magic == kind))
 }
 
-/// Bytes an unprivileged user may still write below a directory.
+/// The free space available to an unprivileged user.
 pub(crate) fn free_bytes(directory: &Path) -> Result<u64> {
     let stat = rustix::fs::statvfs(directory)
-        .with_context(|| format!("cannot ask for the free space of {}", directory.display()))?;
+        .with_context(|| format!("cannot get the free space of {}", directory.display()))?;
     Ok(stat.f_bavail * stat.f_frsize)
 }
 
@@ -252,8 +253,8 @@ fn mount_of(directory: &Path) -> Option<Mount> {
     parse_mounts(&std::fs::read_to_string("/proc/self/mountinfo").ok()?, &directory)
 }
 
-/// The mount a path lies in: the longest mount point above it, and of equal ones the last, which hides the others
-/// (proc_pid_mountinfo(5)).
+/// Finds the mount that contains a path: the longest matching mount point. On a tie the last one wins, because it hides the
+/// others (proc_pid_mountinfo(5)).
 fn parse_mounts(mountinfo: &str, directory: &Path) -> Option<Mount> {
     let mut found: Option<Mount> = None;
     for line in mountinfo.lines() {
@@ -285,14 +286,14 @@ struct Device {
     write_cache: Option<String>,
 }
 
-/// The block device under a directory, as sysfs knows it. Overlays and network file systems have none.
+/// Looks up a directory's block device in sysfs. Overlay and network file systems have none.
 fn device_of(directory: &Path) -> Option<Device> {
     use std::os::unix::fs::MetadataExt;
     let number = std::fs::metadata(directory).ok()?.dev();
     let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
     let path = Path::new("/sys/dev/block").join(format!("{major}:{minor}")).canonicalize().ok()?;
     let name = path.file_name()?.to_string_lossy().into_owned();
-    // A partition's settings are those of the disk it lies on, one directory up.
+    // A partition inherits the settings of its disk, one directory up.
     let disk = if path.join("queue").is_dir() { path.clone() } else { path.parent()?.to_owned() };
     Some(Device {
         name,

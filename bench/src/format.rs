@@ -1,4 +1,4 @@
-//! Numbers for people.
+//! Human-readable numbers.
 
 /// `1234567.8` as `1,234,568`.
 pub(crate) fn count(value: f64) -> String {
@@ -34,7 +34,7 @@ pub(crate) fn bytes(value: f64) -> String {
     if unit == 0 { format!("{value:.0} B") } else { format!("{value:.1} {}", units[unit]) }
 }
 
-/// Microseconds as a time that reads well: `812 us`, `4.31 ms`, `1.20 s`.
+/// Formats microseconds with a suitable unit: `812 us`, `4.31 ms`, `1.20 s`.
 pub(crate) fn micros(value: f64) -> String {
     if value < 1_000.0 {
         format!("{value:.0} us")
@@ -45,7 +45,7 @@ pub(crate) fn micros(value: f64) -> String {
     }
 }
 
-/// Nanoseconds as a time that reads well: `83 ns`, `4.10 us`, and from a millisecond on as [`micros`].
+/// Formats nanoseconds with a suitable unit: `83 ns`, `4.10 us`, then like [`micros`].
 pub(crate) fn nanos(value: f64) -> String {
     if value < 1_000.0 {
         format!("{value:.0} ns")
@@ -56,7 +56,7 @@ pub(crate) fn nanos(value: f64) -> String {
     }
 }
 
-/// `count` things: `1 core`, `3 cores`.
+/// A number with its noun: `1 core`, `3 cores`.
 pub(crate) fn plural(number: u64, thing: &str) -> String {
     let plural = if number == 1 { "" } else { "s" };
     format!("{} {thing}{plural}", count(number as f64))

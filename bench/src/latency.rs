@@ -1,4 +1,4 @@
-//! Latencies: recorded in nanoseconds, one histogram per core, added at the end, reported in microseconds.
+//! Latency histograms: recorded in nanoseconds per source, merged, and reported in microseconds.
 
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -8,16 +8,16 @@ use serde::{Deserialize, Serialize};
 
 /// More requests than any run can have; keeps sums of counts from overflowing.
 const COUNT_MAX: u64 = 1 << 50;
-/// Longest latency told apart, nanoseconds. Longer ones count as this.
+/// The top of the histogram's range; longer latencies are clamped to it.
 const LATENCY_NANOS_MAX: u64 = 100_000_000_000;
 /// Significant digits: a recorded value is at most 0.1 % off.
 const DIGITS: u8 = 3;
 
-/// Latencies of one core.
+/// A latency histogram.
 #[derive(Clone, Debug)]
 pub(crate) struct Latencies {
     histogram: Histogram<u64>,
-    /// The histogram's own figure for the maximum is rounded up; this one is exact.
+    /// The exact maximum; the histogram rounds its own up.
     max_nanos: u64,
 }
 
@@ -34,14 +34,14 @@ impl Latencies {
         self.record_n(nanos, 1);
     }
 
-    /// So many of the same latency.
+    /// Records the same latency `count` times.
     pub(crate) fn record_n(&mut self, nanos: u64, count: u64) {
         self.histogram.saturating_record_n(nanos.max(1), count);
         self.max_nanos = self.max_nanos.max(nanos);
     }
 
     pub(crate) fn add(&mut self, other: &Latencies) {
-        // Both have the same bounds, so that adding cannot fail; a lost histogram would be a wrong report.
+        // Ignoring an error here would silently falsify the report.
         self.histogram.add(&other.histogram).expect("all histograms have the same bounds");
         self.max_nanos = self.max_nanos.max(other.max_nanos);
     }
@@ -76,7 +76,7 @@ impl Latencies {
     }
 }
 
-/// Quantiles, microseconds. All zero if nothing was recorded.
+/// Percentiles in microseconds; all zero if nothing was recorded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct LatencySummary {
     pub(crate) p50: f64,
@@ -87,7 +87,7 @@ pub(crate) struct LatencySummary {
     pub(crate) mean: f64,
 }
 
-/// Latencies as they are stored.
+/// The serialised form of [`Latencies`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Distribution {
     pub(crate) us: LatencySummary,

@@ -1,4 +1,4 @@
-//! The state machines that a run can be done with, and a count of what they applied.
+//! The benchmarks' state machines, wrapped to count applied entries.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +15,7 @@ enum Machine {
     Kv(Box<KvMachine>),
 }
 
-/// One of the machines; it counts what it applies, so that the check at the end need not ask the node's own counters.
+/// Either machine, with its own count of applied entries so that the data check does not rely on the node's counters.
 pub(crate) struct Counted {
     machine: Machine,
     applied: Arc<AtomicU64>,
@@ -36,13 +36,13 @@ impl Counted {
     }
 }
 
-/// Keys of a group that the key-value machine's clients set: few, so that the machine's memory does not grow with the run.
+/// The default number of keys per group. It is small so that memory use does not grow during a run.
 pub(crate) const KEYS_PER_GROUP: u64 = 64;
 
-/// What a command takes beside its value, at most.
+/// The maximum size of a command, excluding its value.
 pub(crate) const COMMAND_BYTES: u32 = 64;
 
-/// Starts a node. All benchmarks do so here, because the engine is compiled anew for every type of state machine.
+/// Starts a node. All benchmarks share this one state machine type, because each further type would compile the engine again.
 pub(crate) fn start(
     settings: NodeSettings,
     kind: MachineKind,
@@ -98,7 +98,7 @@ pub(crate) enum Loading {
     Kv(Box<<KvMachine as StateMachine>::Loading>),
 }
 
-/// A run has one kind of machine, and all its views and loads are of this kind.
+/// A run uses one kind of machine, so views and loads always match it.
 const OTHER_KIND: &str = "a view or load goes back to the machine it came from";
 
 impl StateMachine for Counted {

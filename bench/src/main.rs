@@ -1,9 +1,9 @@
-//! Benchmarks of logdrive: a cluster under load, the log alone, snapshots alone, the disk alone.
+//! Benchmarks for logdrive: a cluster under load, and the log, snapshots and disk in isolation.
 //!
-//! Every figure comes with what a reader needs to believe it: the machine, the disk and what it does alone, whether writes are
-//! durable, the revision, what else the machine did meanwhile, and a check that what was acknowledged is there.
+//! Every result records its conditions: the machine, the disk's raw speed, whether writes are durable, the revision and other
+//! load on the machine. It also includes a check that the acknowledged writes are present.
 
-/// As in the `logdrive` binary: what is measured here is what runs there.
+/// The allocator of the `logdrive` binary, so that the figures apply to real nodes.
 #[path = "../../tools/src/allocator.rs"]
 #[allow(dead_code, reason = "only a node asks how much memory is in use")]
 mod allocator;
@@ -42,7 +42,7 @@ use tracing_subscriber::EnvFilter;
 
 use cli::{Cli, Command};
 
-/// Exit code of a benchmark that ran, and whose data was wrong at the end.
+/// Exit code of a benchmark whose final data check failed.
 const CHECK_FAILED: u8 = 2;
 /// Exit code of `compare --fail-if-worse`.
 const WORSE: u8 = 3;

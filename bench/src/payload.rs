@@ -1,12 +1,12 @@
-//! What proposals and entries carry: bytes that no layer can compress, each unlike all others.
+//! Unique, incompressible payloads.
 
 use logdrive_shard::Random;
 
-/// Payloads are slices of this many random bytes, plus their own length.
+/// Payloads are slices of a random pool, which has this size plus one payload.
 const POOL_BYTES: usize = 1 << 20;
-/// A number is at the start of each payload.
+/// Each payload starts with a sequence number.
 pub(crate) const SEQUENCE_BYTES: usize = 8;
-/// The source's number is above this bit of the sequence.
+/// The sequence number holds the source's id from this bit up.
 const SOURCE_SHIFT: u32 = 48;
 
 /// A source of payloads of one size.
@@ -19,7 +19,7 @@ pub(crate) struct Payloads {
 }
 
 impl Payloads {
-    /// Payloads of `len` bytes, at least 8; those of different `source` (below 65,536) differ.
+    /// `len` must be at least 8. Different sources produce different payloads.
     pub(crate) fn new(seed: u64, source: u16, len: usize) -> Payloads {
         assert!(len >= SEQUENCE_BYTES, "a payload of {len} bytes has no room for its number");
         let mut random = Random::new(seed ^ u64::from(source).wrapping_mul(0x9E37_79B9_7F4A_7C15));
@@ -30,8 +30,8 @@ impl Payloads {
         Payloads { pool, len, at: 0, sequence: u64::from(source) << SOURCE_SHIFT }
     }
 
-    /// The next one. Its number is written over the pool, which costs no copy; scrambled, one to one, so that the pool stays
-    /// as random as it was.
+    /// Returns the next payload. Its sequence number is written into the pool to avoid a copy, after a bijective scramble that
+    /// keeps the pool random.
     pub(crate) fn next(&mut self) -> &[u8] {
         self.sequence += 1;
         let number = Random::new(self.sequence).next_u64();
@@ -41,7 +41,7 @@ impl Payloads {
         payload
     }
 
-    /// The next one, beginning with `mark` instead of its number.
+    /// Returns the next payload, with `mark` in place of its sequence number.
     pub(crate) fn next_marked(&mut self, mark: [u8; SEQUENCE_BYTES]) -> &[u8] {
         self.next();
         let payload = &mut self.pool[self.at..self.at + self.len];

@@ -10,7 +10,7 @@ use crate::terminal;
 const SPARKLINE_SECONDS: usize = 20;
 const BAR_STEPS: u64 = 1000;
 
-/// A line on standard error; hidden where that is no terminal.
+/// A status line on standard error, shown only on a terminal.
 pub(crate) fn spinner(what: &'static str) -> ProgressBar {
     styled(ProgressBar::new_spinner().with_prefix(what), "{spinner} {prefix}: {msg:80!}")
 }
@@ -49,7 +49,7 @@ impl Progress {
         self.bar.set_message(text.to_owned());
     }
 
-    /// Prints a line that stays.
+    /// Prints a permanent line above the bar.
     pub(crate) fn say(&self, line: &str) {
         if !self.is_silent {
             self.bar.suspend(|| terminal::note(line));
@@ -68,7 +68,7 @@ impl Progress {
         self.advance(0.0);
     }
 
-    /// Finishes a step whose line need not stay on a terminal.
+    /// Finishes a step. On a terminal, its line only replaces the status.
     pub(crate) fn round(&mut self, line: &str) {
         self.finish_step();
         if self.bar.is_hidden() { self.say(line) } else { self.status(line) }

@@ -14,35 +14,35 @@ use crate::signals;
 use crate::terminal::{self, wrap};
 use crate::usage::{CpuUse, MachineUse};
 
-/// Counts up when a field of the JSON changes its meaning or goes away.
+/// Incremented when a JSON field is removed or changes its meaning.
 pub(crate) const FORMAT: u32 = 1;
 /// The label of a row that needs the full width.
 pub(crate) const WIDE: &str = " ";
-pub(crate) const INTERRUPTED: &str = "interrupted: the figures cover only what was measured until then";
+pub(crate) const INTERRUPTED: &str = "interrupted: the figures cover only part of the benchmark";
 
-/// What a log wrote in the measured time.
+/// Log activity during the measurement.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub(crate) struct LogReport {
-    /// Durable writes a second; several logs are added up.
+    /// The total for all logs.
     pub(crate) durable_writes_per_s: f64,
-    /// Bytes of one write, padding included.
+    /// The mean write size, including padding.
     pub(crate) mean_batch_bytes: f64,
     pub(crate) bytes_per_s: f64,
     /// Records (entries, states, compactions) per write.
     pub(crate) mean_batch_records: f64,
     pub(crate) writes_in_flight: u32,
     pub(crate) segment_bytes: u64,
-    /// Segments written with zeros before the measurement, per log.
+    /// Segments zeroed per log before the measurement.
     pub(crate) prepared_segments: u64,
     pub(crate) prepare_seconds: f64,
     /// In the fullest log at the end.
     pub(crate) used_bytes_max: u64,
-    /// The run needed more than was prepared, and was cut short.
+    /// The run was cut short because it used up the prepared segments.
     pub(crate) outgrown: bool,
 }
 
 impl LogReport {
-    /// From the counters of the measured time.
+    /// Derives rates and means from the counters' increase over `seconds`.
     pub(crate) fn from_counts(writes: u64, write_bytes: u64, records: u64, seconds: f64) -> LogReport {
         let per = |value: u64, by: f64| if by > 0.0 { value as f64 / by } else { 0.0 };
         LogReport {
@@ -55,7 +55,7 @@ impl LogReport {
     }
 }
 
-/// One line of the disk's own figures.
+/// The raw disk's figures for one write size and queue depth.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct ProbeReport {
     pub(crate) write_bytes: u64,
@@ -65,7 +65,7 @@ pub(crate) struct ProbeReport {
     pub(crate) latency_us: LatencySummary,
 }
 
-/// Whether what was acknowledged is there.
+/// The result of checking that all acknowledged writes are present.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct CheckReport {
     pub(crate) ok: bool,
@@ -77,13 +77,13 @@ pub(crate) struct CheckReport {
     pub(crate) found: Vec<u64>,
 }
 
-/// The error of a command that cannot go on because its data was wrong.
+/// A failed data check that ends a command.
 #[derive(Debug)]
 pub(crate) struct CheckFailed(pub(crate) String);
 
 impl std::fmt::Display for CheckFailed {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "the check of the data FAILED: {}", self.0)
+        write!(f, "the data check FAILED: {}", self.0)
     }
 }
 
@@ -91,13 +91,13 @@ impl std::error::Error for CheckFailed {}
 
 /// A report that can be printed and written.
 pub(crate) trait Report: Serialize {
-    /// What was run, in a line.
+    /// A one-line description of the benchmark.
     fn title(&self) -> String;
     /// Label and text of each line of the table.
     fn rows(&self) -> Vec<(&'static str, String)>;
     fn environment(&self) -> &Environment;
     fn warnings(&self) -> &[String];
-    /// How the figures are to be read.
+    /// Notes on how to read the figures.
     fn notes(&self) -> Vec<String>;
 }
 
@@ -106,7 +106,7 @@ pub(crate) fn labelled(rows: &[(&str, String)]) -> String {
     rows.iter().map(|(label, text)| wrap(&indent(label), text)).collect()
 }
 
-/// A table as rows of a report, with an empty one after it.
+/// Converts a table to report rows, followed by an empty row.
 pub(crate) fn table_rows(cells: &[Vec<String>]) -> Vec<(&'static str, String)> {
     terminal::table(cells)
         .split('\n')
@@ -114,7 +114,7 @@ pub(crate) fn table_rows(cells: &[Vec<String>]) -> Vec<(&'static str, String)> {
         .collect()
 }
 
-/// What follows the figures in every report.
+/// The environment, notes and warnings that end every report.
 pub(crate) fn footer(environment: &Environment, notes: &[String], warnings: &[String]) -> String {
     let mut text = format!("environment\n{}\nhow to read this\n", labelled(&environment_rows(environment)));
     text.extend(notes.iter().map(|note| wrap("  - ", note)));
@@ -138,7 +138,7 @@ pub(crate) fn latency_row(latency: &LatencySummary) -> String {
 }
 
 pub(crate) fn log_rows(log: &LogReport, logs: u64) -> Vec<(&'static str, String)> {
-    let of = if logs > 1 { format!(" ({logs} logs together)") } else { String::new() };
+    let of = if logs > 1 { format!(" (total of {logs} logs)") } else { String::new() };
     let outgrown = if log.outgrown { ", NOT enough: see the warning" } else { "" };
     vec![
         (
@@ -176,7 +176,7 @@ pub(crate) fn cpu_rows(cpu: &CpuUse, per_million: f64) -> Vec<(&'static str, Str
     rows
 }
 
-/// What else the machine did meanwhile.
+/// Machine-wide CPU usage during the measurement.
 pub(crate) fn machine_rows(cpu: &CpuUse) -> Vec<(&'static str, String)> {
     let text = |machine: &MachineUse| {
         format!(
@@ -200,7 +200,7 @@ pub(crate) fn probe_rows(probes: &[ProbeReport]) -> Vec<(&'static str, String)> 
             micros(p.latency_us.max)
         )
     };
-    let label = |n: usize| if n == 0 { "disk alone" } else { "" };
+    let label = |n: usize| if n == 0 { "raw disk" } else { "" };
     probes.iter().enumerate().map(|(n, probe)| (label(n), text(probe))).collect()
 }
 
@@ -237,7 +237,7 @@ pub(crate) fn environment_rows(environment: &Environment) -> Vec<(&'static str, 
     rows
 }
 
-/// Prints the report and writes it where the user wants it.
+/// Prints the report and writes the JSON file, if requested.
 pub(crate) fn deliver(report: &impl Report, json: Option<&Path>) -> Result<()> {
     let (mut warnings, mut value) = (report.warnings().to_vec(), serde_json::to_value(report)?);
     if signals::interrupted() {
@@ -253,7 +253,7 @@ pub(crate) fn check_json_path(path: Option<&Path>) -> Result<()> {
     check_path("--json", path)
 }
 
-/// Says before a long run that its result could not be written.
+/// Checks an output path up front, so that a long run does not lose its result.
 pub(crate) fn check_path(option: &str, path: Option<&Path>) -> Result<()> {
     let Some(path) = path else { return Ok(()) };
     if path.is_dir() || path.file_name().is_none() {
@@ -274,11 +274,11 @@ fn parent(path: &Path) -> &Path {
 }
 
 pub(crate) fn write_json(report: &impl Serialize, path: &Path) -> Result<()> {
-    let text = serde_json::to_string_pretty(report).context("cannot turn the report into JSON")? + "\n";
+    let text = serde_json::to_string_pretty(report).context("cannot encode the report as JSON")? + "\n";
     write_file(path, text.as_bytes())
 }
 
-/// An earlier file is replaced atomically and keeps its owner and permissions.
+/// An existing file is replaced atomically and keeps its owner and permissions.
 pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<()> {
     // A pipe or a device is written to; it must not be replaced by a file.
     let is_stream = path.exists() && !path.is_file();
@@ -293,7 +293,7 @@ fn replace(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let permissions = old.as_ref().map_or(PermissionsExt::from_mode(0o666), std::fs::Metadata::permissions);
     let mut new = tempfile::Builder::new().permissions(permissions).tempfile_in(parent(&path))?;
     if let Some(old) = old {
-        // Only root may give a file away.
+        // Best effort: only root can change the owner.
         let _ = fchown(&new, Some(old.uid()), Some(old.gid()));
         new.as_file().set_permissions(old.permissions())?;
     }
@@ -303,23 +303,23 @@ fn replace(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     Ok(())
 }
 
-/// What the use of the machine says about the figures.
+/// Warns if other load on the machine distorted the figures.
 pub(crate) fn machine_warnings(cpu: &CpuUse) -> Vec<String> {
-    /// Shares of the machine above which a figure is doubtful.
+    /// Warning thresholds, as percentages of all CPUs.
     const OTHERS_PERCENT_MAX: f64 = 15.0;
     const STOLEN_PERCENT_MAX: f64 = 2.0;
     let mut warnings = Vec::new();
     let Some(machine) = &cpu.machine else { return warnings };
     if machine.others_percent > OTHERS_PERCENT_MAX {
         warnings.push(format!(
-            "other processes and kernel threads used {:.0} % of the machine meanwhile: the figures are lower than \
-             they would be on a quiet one",
+            "other processes and kernel threads used {:.0} % of the CPU time: an idle machine would give \
+             better figures",
             machine.others_percent
         ));
     }
     if machine.stolen_percent > STOLEN_PERCENT_MAX {
         warnings.push(format!(
-            "the hypervisor took {:.0} % of the machine away meanwhile: repeat the run at another time",
+            "the hypervisor stole {:.0} % of the CPU time: repeat the run later",
             machine.stolen_percent
         ));
     }

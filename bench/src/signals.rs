@@ -7,9 +7,9 @@ use anyhow::{Context, Result, ensure};
 
 use crate::{clock, directory, terminal};
 
-/// Signals that ask a program to end.
+/// Termination signals.
 const ENDING: [libc::c_int; 3] = [libc::SIGINT, libc::SIGTERM, libc::SIGHUP];
-/// A repetition within this time is the same request: `timeout` signals both the process and its group.
+/// A second signal within this time is a duplicate: `timeout` signals both the process and its group.
 const REPEAT_MILLIS: u128 = 200;
 
 static KEEPS_RESULTS: AtomicBool = AtomicBool::new(false);
@@ -25,7 +25,7 @@ pub(crate) fn interrupted() -> bool {
     exit_code().is_some()
 }
 
-/// For waits that have nothing to report yet.
+/// Fails after an interrupt. For waits that have no partial result.
 pub(crate) fn check() -> Result<()> {
     ensure!(!interrupted(), "interrupted before anything was measured");
     Ok(())
@@ -36,8 +36,8 @@ pub(crate) fn exit_code() -> Option<u8> {
     Some(RECEIVED.load(Ordering::Relaxed)).filter(|signal| *signal != 0).map(|signal| 128 + signal as u8)
 }
 
-/// Blocks the signals on this thread and on all it starts later (so that no executor is interrupted in a system call), and
-/// waits for them on a thread of their own. To be called first.
+/// Handles termination signals on a dedicated thread and blocks them on all others, so that no executor's system call is
+/// interrupted. Call this before starting any thread.
 pub(crate) fn install() -> Result<()> {
     let set = mask(libc::SIG_BLOCK).context("cannot block signals")?;
     let next = move || {
@@ -63,9 +63,9 @@ pub(crate) fn install() -> Result<()> {
     std::thread::Builder::new()
         .name("signals".to_owned())
         .spawn(wait)
-        .context("cannot start the thread that waits for signals")?;
+        .context("cannot start the signal thread")?;
 
-    // Release builds abort on a panic: nothing is dropped then.
+    // A panic aborts the process without running destructors.
     let earlier = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         earlier(panic);

@@ -1,4 +1,4 @@
-//! How much log a run needs, and whether the disk has it.
+//! Estimates the log space that a run needs and checks that the disk has it.
 
 use std::path::Path;
 
@@ -7,25 +7,25 @@ use anyhow::{Result, bail};
 use crate::environment;
 use crate::format::bytes;
 
-/// Segments of its budget that a log keeps for votes, states and moving what is live.
+/// Segments that a log reserves for votes, states and rewriting live entries.
 pub(crate) const SEGMENTS_RESERVED: u32 = 3;
-/// Segments of a log at least: the reserve, the one that is written, one ahead, and two to be left when a run ends.
+/// The smallest log: the reserve, the active segment, one prepared segment and two spare at the end of a run.
 pub(crate) const SEGMENTS_MIN: u32 = 4 + SEGMENTS_RESERVED;
-/// Left free on the file system, beside what a run needs.
+/// Space to leave free on the file system.
 const SPARE_BYTES: u64 = 1 << 30;
-/// What an entry takes in the log beside its payload, bytes; generous.
+/// A generous estimate of the log's overhead per entry.
 const OVERHEAD_BYTES: f64 = 48.0;
-/// A durable write is padded to a block: so much is lost a second and log on a fast disk.
+/// Block padding that one log writes per second on a fast disk.
 const PADDING_BYTES_PER_S: f64 = 32e6;
-/// A closed loop is not faster than one answer per client in this time.
+/// The lowest plausible latency, which bounds a closed loop's rate.
 const LATENCY_SECONDS_MIN: f64 = 300e-6;
-/// Proposals a second and core of a node, and bytes a second and log, above which no run is expected.
+/// The highest plausible rates: proposals per second per core, and bytes per second per log.
 const RATE_PER_CORE_MAX: f64 = 1_500_000.0;
 const LOG_BYTES_PER_S_MAX: f64 = 700e6;
-/// The entries of leaders' terms, the drain, the start.
+/// An allowance for startup, new leaders' empty entries and the final drain.
 const EXTRA_SECONDS: f64 = 1.0;
 
-/// What one log of a cluster writes in a run at most, as far as one can tell beforehand.
+/// An upper estimate of the bytes that one log writes in a run.
 pub(crate) fn log_bytes(clients: u32, cores_per_node: u16, payload: u32, seconds: f64) -> u64 {
     let cores = f64::from(cores_per_node);
     let rate = (f64::from(clients) / LATENCY_SECONDS_MIN).min(RATE_PER_CORE_MAX * cores) / cores;
@@ -33,19 +33,20 @@ pub(crate) fn log_bytes(clients: u32, cores_per_node: u16, payload: u32, seconds
     (per_second.min(LOG_BYTES_PER_S_MAX) * (seconds + EXTRA_SECONDS)) as u64
 }
 
-/// Segments for so many bytes, the ones that the log keeps back included.
+/// The number of segments needed for `log_bytes`, including the reserve.
 pub(crate) fn segments(log_bytes: u64, segment_bytes: u64) -> u32 {
     let segments = log_bytes.div_ceil(segment_bytes).saturating_add(u64::from(SEGMENTS_MIN));
     u32::try_from(segments).unwrap_or(u32::MAX)
 }
 
-/// Refuses to start what the disk cannot hold.
+/// Fails if the disk lacks `needed` bytes. `options` names the options that reduce the need, if there are any.
 pub(crate) fn check(directory: &Path, needed: u64, options: &str) -> Result<()> {
     let free = environment::free_bytes(directory)?;
     if free < needed.saturating_add(SPARE_BYTES) {
+        let remedy = if options.is_empty() { String::new() } else { format!(", or lower {options}") };
         bail!(
-            "{} has {} free, this benchmark needs {} for its logs and leaves {} alone: name another directory with \
-             --dir, or ask for less with {options}",
+            "{} has {} free, but this benchmark needs {} plus {} of headroom: name another directory with \
+             --dir{remedy}",
             directory.display(),
             bytes(free as f64),
             bytes(needed as f64),

@@ -5,9 +5,9 @@
 
 use std::fmt;
 
-/// The numbers of pairs after which a verdict may be given.
+/// The pair counts at which a verdict may be given (the "looks" of a sequential test).
 pub(crate) const LOOKS: [usize; 3] = [10, 20, 40];
-/// The chance that an interval misses the truth, over all looks together.
+/// The probability, over all looks, that an interval misses the true ratio.
 const ALPHA: f64 = 0.01;
 /// Ratios within this factor count as equal.
 const MARGIN: f64 = 1.05;
@@ -63,7 +63,7 @@ impl Interval {
     pub(crate) fn paired(ratios: &[f64]) -> Interval {
         let averages = |(n, a): (usize, &f64)| ratios[n..].iter().map(|b| (a + b) / 2.0).collect::<Vec<_>>();
         let walsh: Vec<f64> = ratios.iter().enumerate().flat_map(averages).collect();
-        // The coefficients of the product of (1 + x^rank) count the ways to each sum of ranks.
+        // The coefficients of the product of (1 + x^rank) count the ways to reach each rank sum.
         let mut ways = vec![0.0; walsh.len() + 1];
         ways[0] = 1.0;
         for rank in 1..=ratios.len() {
@@ -101,7 +101,7 @@ impl Interval {
         Interval { low, estimate: median(values), high }
     }
 
-    /// The same estimate without any confidence, if it rests on a void point.
+    /// Makes the interval unbounded if it is based on a void point.
     pub(crate) fn unless_void(self, is_void: bool) -> Interval {
         if is_void { Interval { low: f64::NEG_INFINITY, high: f64::INFINITY, ..self } } else { self }
     }
@@ -110,7 +110,7 @@ impl Interval {
         Interval { low: -self.high, estimate: -self.estimate, high: -self.low }
     }
 
-    /// Of an interval in which higher is better.
+    /// Assumes that higher is better.
     pub(crate) fn verdict(self) -> Verdict {
         if self.low >= -MARGIN.ln() && self.high <= MARGIN.ln() {
             Verdict::Equal

@@ -1,4 +1,4 @@
-//! Text for a terminal: at most 100 columns, no control characters, and no failure when the reader has gone.
+//! Terminal output: at most 100 columns, no control characters, and no failure on a closed pipe.
 
 use std::io::{ErrorKind, IsTerminal, Write};
 
@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 
 pub(crate) const COLUMNS: usize = 100;
 
-/// Lines of `text`, the first after `prefix` and the others indented as far. Runs of spaces inside a line are kept.
+/// Wraps `text` after `prefix` with a hanging indent. Runs of spaces inside a line are kept.
 pub(crate) fn wrap(prefix: &str, text: &str) -> String {
     let printable =
         |text: &str| text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect::<Vec<_>>();
@@ -26,7 +26,7 @@ pub(crate) fn wrap(prefix: &str, text: &str) -> String {
     }
 }
 
-/// Aligned columns: the first to the left, the others to the right. A first cell that does not fit gets its own line.
+/// Left-aligns the first column and right-aligns the others. A first cell that does not fit gets its own line.
 pub(crate) fn table(rows: &[Vec<String>]) -> String {
     let width = |column| {
         rows.iter().filter_map(|row| row.get(column)).map(|cell: &String| cell.chars().count()).max()
@@ -55,7 +55,7 @@ pub(crate) fn sparkline(values: &[f64], width: usize) -> String {
     values.chunks(values.len().div_ceil(width).max(1)).map(|chunk| bar(highest(chunk))).collect()
 }
 
-/// Writes to standard output. A reader that has seen enough, such as `head`, is not an error.
+/// Writes to standard output. A closed pipe, as after `| head`, is not an error.
 pub(crate) fn print(text: &str) -> Result<()> {
     match std::io::stdout().write_all(text.as_bytes()) {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
@@ -80,7 +80,7 @@ pub(crate) fn error(text: &str) {
     }
 }
 
-/// Takes the engine's log, one message per write.
+/// The sink for the engine's log messages, one per write.
 pub(crate) struct Log;
 
 impl Write for Log {

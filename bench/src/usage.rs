@@ -1,10 +1,10 @@
-//! What the process and the machine spent: CPU time of ours, and how much of the machine others used meanwhile.
+//! CPU usage of this process and of the whole machine.
 
 use std::mem::MaybeUninit;
 
 use serde::Serialize;
 
-/// CPU time of this process, all threads, seconds.
+/// CPU seconds of all threads of this process.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct ProcessCpu {
     pub(crate) user: f64,
@@ -19,7 +19,7 @@ impl ProcessCpu {
         if result != 0 {
             return ProcessCpu::default();
         }
-        // SAFETY: the call succeeded, and the value was zeroed before, a valid rusage by itself.
+        // SAFETY: the call succeeded, and an all-zero rusage is valid anyway.
         let usage = unsafe { usage.assume_init() };
         let seconds = |t: libc::timeval| t.tv_sec as f64 + t.tv_usec as f64 / 1e6;
         ProcessCpu { user: seconds(usage.ru_utime), system: seconds(usage.ru_stime) }
@@ -42,7 +42,7 @@ struct MachineTicks {
     steal: u64,
 }
 
-/// Reads the `cpu` line: user nice system idle iowait irq softirq steal. Guest time is inside user.
+/// Parses the `cpu` line: user nice system idle iowait irq softirq steal. User time includes guest time.
 fn parse_stat(text: &str) -> Option<MachineTicks> {
     let line = text.lines().find(|l| l.starts_with("cpu "))?;
     let fields: Vec<u64> = line.split_ascii_whitespace().skip(1).map_while(|f| f.parse().ok()).collect();
@@ -53,7 +53,7 @@ fn parse_stat(text: &str) -> Option<MachineTicks> {
     Some(MachineTicks { busy: at(0) + at(1) + at(2) + at(5) + at(6), idle: at(3) + at(4), steal: at(7) })
 }
 
-/// Both at one moment.
+/// A sample of the process's and the machine's counters.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Usage {
     process: ProcessCpu,
@@ -66,7 +66,7 @@ impl Usage {
         Usage { process: ProcessCpu::now(), machine }
     }
 
-    /// What was spent between `earlier` and this.
+    /// The usage between `earlier` and this sample.
     pub(crate) fn since(&self, earlier: &Usage) -> CpuUse {
         let ours = self.process.since(earlier.process);
         let share = |before: MachineTicks, after: MachineTicks| {
@@ -92,12 +92,12 @@ fn ticks_per_second() -> f64 {
     if ticks > 0 { ticks as f64 } else { 100.0 }
 }
 
-/// CPU spent in a stretch of time.
+/// CPU usage over an interval.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(crate) struct CpuUse {
     pub(crate) user_seconds: f64,
     pub(crate) system_seconds: f64,
-    /// Absent where /proc/stat is.
+    /// `None` if /proc/stat is unavailable.
     pub(crate) machine: Option<MachineUse>,
 }
 
@@ -107,11 +107,11 @@ impl CpuUse {
     }
 }
 
-/// Shares of all CPUs of the machine.
+/// Percentages of the machine's total CPU time.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(crate) struct MachineUse {
     pub(crate) ours_percent: f64,
-    /// Other processes, and the kernel's own threads and interrupts, which may have worked for us.
+    /// Other processes, kernel threads and interrupts; the last two may be working for this process.
     pub(crate) others_percent: f64,
     pub(crate) idle_percent: f64,
     /// Taken by the hypervisor.

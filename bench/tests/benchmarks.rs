@@ -1,4 +1,4 @@
-//! The binary, run as a user runs it: what it prints, writes, refuses and leaves behind. Speeds are not judged.
+//! Runs the binary and checks its output, errors and cleanup, but not its speed.
 #![allow(clippy::unwrap_used)] // A test fails by panicking.
 
 use std::path::{Path, PathBuf};
@@ -47,7 +47,7 @@ fn wal_reports_our_log_beside_the_limit() {
         &["appends_per_s", "limit_bytes_per_s", "share_of_limit", "half_load_p50_us"],
     );
     assert_environment(&json);
-    assert!(table.contains("of it"), "{table}");
+    assert!(table.contains("log/raw"), "{table}");
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn a_result_that_could_not_be_written_is_refused_before_the_run() {
     assert_eq!(output.status.code(), Some(1));
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(errors.contains("there is no directory"), "{errors}");
-    assert!(!directory.path().join("data").exists(), "nothing was begun");
+    assert!(!directory.path().join("data").exists(), "nothing was started");
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn a_log_that_does_not_fit_on_the_disk_is_refused() {
 
 #[test]
 fn an_interrupt_removes_the_temporary_data() {
-    // Without --dir the data goes beside the build's output, where the binary lies.
+    // Without --dir, the data goes to the target directory that holds the binary.
     let target: PathBuf =
         Path::new(BINARY).ancestors().find(|p| p.join("CACHEDIR.TAG").is_file()).unwrap().to_owned();
     let mut command = Command::new(BINARY);

@@ -80,7 +80,7 @@ fn a_repeated_sweep_of_merged_generators_is_exported_without_loss() {
     assert!(
         workspace
             .run("report --merge r.json other.json --json twice.json", 0)
-            .starts_with("The check of the data FAILED")
+            .starts_with("The data check FAILED")
     );
     assert_eq!(number(&workspace.json("twice.json"), "/points/1/runs/0/offered_per_s"), 800.0);
     assert!(workspace.run("report r.json --csv r.json", 1).contains("would overwrite"));

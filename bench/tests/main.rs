@@ -1,5 +1,5 @@
-//! All integration tests of the crate, in one program: each program links everything once more.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+//! All integration tests, in one binary to save link time.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod benchmarks;
 mod common;

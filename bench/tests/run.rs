@@ -1,4 +1,4 @@
-//! `logdrive-bench run`, as a user runs it. Speeds are not judged.
+//! End-to-end tests of `logdrive-bench run`. They do not check speed.
 #![allow(clippy::unwrap_used)] // A test fails by panicking.
 
 use crate::common::{LATENCIES, LOG, assert_environment, assert_positive, report};
@@ -24,7 +24,7 @@ fn run_reports_a_small_cluster() {
         found.iter().all(|&f| f == found[0] && f >= check["acknowledged"].as_u64().unwrap()),
         "{check:#}"
     );
-    for words in ["committed", "p99.9", "every one of 3 nodes applied the same", "closed loop"] {
+    for words in ["committed", "p99.9", "3 nodes applied the same", "closed loop"] {
         assert!(table.contains(words), "{words} is not in\n{table}");
     }
 }
@@ -57,7 +57,7 @@ fn run_with_the_key_value_machine_and_two_cores_per_node_agrees() {
 
 #[test]
 fn a_run_that_outgrows_its_log_ends_early_and_says_so() {
-    // The smallest number of segments there is: few of them are left for entries.
+    // The minimum segment count leaves little room for entries.
     let arguments = [
         "run",
         "--seconds",

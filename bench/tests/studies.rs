@@ -1,4 +1,4 @@
-//! `compare`, `tune` and `failover` with real processes. How often verdicts are right is tested beside their code.
+//! `compare`, `tune` and `failover` with real processes. Unit tests cover the accuracy of the verdicts.
 
 use std::os::unix::fs::symlink;
 
@@ -31,7 +31,7 @@ fn compare_restarts_binaries_that_cannot_stay_up() {
     )
     .unwrap();
     let text = workspace.run("compare old old", 0);
-    assert!(text.contains("equal within 5 %") && text.contains("started anew"), "{text}");
+    assert!(text.contains("equal within 5 %") && text.contains("restarted"), "{text}");
     assert!(workspace.run("compare old old -- --reads 5%", 1).contains("unexpected argument '--reads'"));
 }
 
@@ -82,7 +82,7 @@ fn tune_keeps_the_defaults_if_nothing_holds_the_limit() {
     workspace.write("node.toml", file);
     let options = "--for throughput --limit p99=1us --round 0.1 --candidates 1 --write node.toml";
     let text = workspace.run(&format!("tune {options} -- {SMALL} --nodes 1 --clients 8"), 0);
-    assert!(text.contains("keep the defaults. No candidate holds the limit"), "{text}");
+    assert!(text.contains("keep the defaults. No candidate meets the limit"), "{text}");
     let written = workspace.read("node.toml");
     let evidence = written.strip_suffix(file).unwrap();
     assert!(

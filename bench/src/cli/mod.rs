@@ -16,12 +16,12 @@ use self::units::{count, positive_seconds, seconds, size};
 use crate::format::bytes;
 use crate::report::check_path;
 
-/// Benchmarks of logdrive: a whole cluster, the log alone, snapshots alone, the disk alone.
+/// Benchmarks for logdrive: a whole cluster, or the log, snapshots and disk in isolation.
 ///
-/// Data goes to a temporary directory on a real disk, which is removed at the end, unless --dir names one. A directory
-/// given with --dir is emptied at the start if an earlier benchmark made it, refused if it holds anything else, and kept.
+/// By default, data goes to a temporary directory on a real disk and is removed at the end. A directory named with --dir is
+/// kept. It must be new, empty, or left by an earlier benchmark, in which case it is emptied first.
 ///
-/// Exit codes: 1 an error, 2 a malformed option or a failed check of the data, 3 `compare --fail-if-worse`, 130 Ctrl-C.
+/// Exit codes: 1 error, 2 malformed option or failed data check, 3 `compare --fail-if-worse`, 130 Ctrl-C.
 #[derive(Debug, Parser)]
 #[command(name = "logdrive-bench", version, max_term_width = 100)]
 pub(crate) struct Cli {
@@ -38,12 +38,12 @@ pub(crate) enum Command {
     /// limit. Every option except the paths takes a list, as in --rate 10k,20k,50k; all combinations are measured. The data
     /// is checked at the end.
     Run(Box<RunArgs>),
-    /// Say whether NEW is better than OLD, worse, equal within 5 %, or that one cannot tell.
+    /// Compare two binaries or results. Verdicts: better, worse, equal within 5 %, cannot tell.
     ///
-    /// Two binaries stay up and take turns in random order until the verdict is 99 % certain. Two results need at least five
-    /// runs each (`run --repeat 5`).
+    /// Two binaries stay up and take turns in random order until there is a verdict at 99 % confidence. Two results need at
+    /// least five runs each (`run --repeat 5`).
     Compare(CompareArgs),
-    /// Find settings that beat the defaults on this machine and disk, or say to keep the defaults.
+    /// Find settings that beat the defaults on this machine and disk, or recommend keeping the defaults.
     Tune(TuneArgs),
     /// Turn results into one offline HTML file, CSV or an HdrHistogram log.
     Report(ReportArgs),
@@ -51,22 +51,22 @@ pub(crate) enum Command {
     Failover(FailoverArgs),
     /// The loops of all nodes' cores in one thread: real logs, no executors, no sockets. For profiles, beside `run`.
     Core(CoreArgs),
-    /// The log beside the limit of its disk (the same writes without a log) and raft-engine, in one run, in many shapes.
+    /// Compare the log with the raw disk (the same writes without a log) and with raft-engine.
     ///
-    /// Everything is measured in turn, several times over; the figures are medians. Appends are of one entry each and
-    /// count when they are durable. raft-engine is a program of its own, see bench/raft-engine-peer.
+    /// The three take turns for several rounds under each load shape, and the report shows medians. An append has one entry and
+    /// counts once it is durable. raft-engine is built separately; see bench/raft-engine-peer.
     Wal(WalArgs),
     /// The log alone in one shape, one thread, and whether what was acknowledged is read back.
     WalAlone(WalAloneArgs),
-    /// How many writes of the log in flight, and of what size, are best on this disk.
+    /// Find the best batch size and number of writes in flight for the log on this disk.
     WalSweep(WalSweepArgs),
-    /// Hot streams that write many times the log's budget, and cold ones that hold its oldest segments.
+    /// Measure the cost of reclaiming log space while cold streams pin the oldest segments.
     WalSoak(WalSoakArgs),
-    /// How long a log takes to open.
+    /// Measure how long a log takes to open.
     WalRecovery(WalRecoveryArgs),
-    /// Snapshots of the key-value machine: what freezing, writing to disk and loading cost, and what writes feel meanwhile.
+    /// Measure snapshots: freezing, writing, loading, transfer, and the effect on write latency.
     Snapshot(SnapshotArgs),
-    /// The disk alone: durable writes of several sizes, one or more in flight.
+    /// Measure the raw disk: durable writes at several sizes and queue depths.
     Disk(DiskArgs),
     /// A load generator, started by `run`.
     #[command(hide = true)]
@@ -90,7 +90,7 @@ pub(crate) struct Output {
     pub(crate) json: Option<PathBuf>,
 }
 
-/// Of the commands that have an HTML report.
+/// Output options of the commands that have an HTML report.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Outputs {
     #[command(flatten)]
@@ -111,20 +111,20 @@ impl Outputs {
 /// Settings of the log.
 #[derive(Args, Clone, Debug, PartialEq)]
 pub(crate) struct LogArgs {
-    /// Durable writes of one log under way at once.
+    /// Maximum number of concurrent durable writes per log.
     #[arg(long, default_value_t = 4, value_parser = value_parser!(u32).range(1..=64))]
     pub(crate) writes_in_flight: u32,
-    /// A batch of the log is closed at this size, bytes.
+    /// Maximum size of a log batch, in bytes.
     #[arg(long, default_value_t = 256 << 10, value_parser = size(4096..=16 << 20))]
     pub(crate) batch_bytes: u32,
-    /// While a write is under way, a batch smaller than this waits a little for more, bytes. 0: it never waits.
+    /// While a write is in flight, a batch below this size waits briefly for more entries; 0 disables the wait.
     #[arg(long, default_value_t = 0, value_parser = size(0..=16 << 20))]
     pub(crate) batch_bytes_min: u32,
-    /// Size of a segment file, MiB.
+    /// Size of a segment file, in MiB.
     #[arg(long, default_value_t = 64, value_parser = value_parser!(u64).range(2..=1024))]
     pub(crate) segment_mib: u64,
-    /// Segments written with zeros before the measurement, per log (default: `wal` 32, `wal-alone` 16, `core` enough for
-    /// the run; `run` starts with few and recycles them).
+    /// Segments to zero per log before measuring (default: `wal` 32, `wal --alone` 16, `run --on core` enough for the run;
+    /// otherwise `run` starts with one and recycles).
     #[arg(long, value_parser = value_parser!(u32).range(1..=65_536))]
     pub(crate) segments: Option<u32>,
 }
@@ -144,7 +144,7 @@ impl LogArgs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum MachineKind {
-    /// Folds every entry into a checksum of its group: the cheapest that can tell whether nodes agree.
+    /// Folds every entry into a per-group checksum: the cheapest way to verify that nodes agree.
     Digest,
     /// The in-memory key-value machine; every proposal sets a key.
     Kv,
@@ -170,7 +170,7 @@ pub(crate) struct CoreArgs {
     /// Seconds under load before that.
     #[arg(long, default_value_t = 1.0, value_parser = seconds)]
     pub(crate) warmup: f64,
-    /// Seed of all random choices.
+    /// Random seed.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
     #[command(flatten)]
@@ -179,41 +179,41 @@ pub(crate) struct CoreArgs {
     pub(crate) output: Output,
 }
 
-/// Which shapes of load are measured.
+/// The set of load shapes to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ShapeSet {
-    /// 256 appends of 128 bytes to 1,024 streams in flight, and each of the three numbers varied: 11 shapes.
+    /// 11 shapes: 256 appends in flight, 128 bytes and 1,024 streams, varying one of the three at a time.
     Default,
-    /// Every combination of 1, 16, 64, 256, 1,024 in flight, 16 to 16,384 bytes, 1 to 10,000 streams: 80 shapes.
+    /// 80 shapes: every combination of 1 to 1,024 in flight, 16 to 16,384 bytes and 1 to 10,000 streams.
     All,
-    /// The one that --in-flight, --payload and --groups name.
+    /// The shape given by --in-flight, --payload and --groups.
     One,
 }
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct WalArgs {
-    /// Shapes of load.
+    /// Load shapes to measure.
     #[arg(long, value_enum, default_value_t = ShapeSet::Default)]
     pub(crate) shapes: ShapeSet,
-    /// Of the one shape: streams that share the log.
+    /// Streams that share the log (with --shapes one or --alone).
     #[arg(long, default_value_t = 1024, value_parser = count::<u64>(1..=1_000_000))]
     pub(crate) groups: u64,
-    /// Of the one shape: bytes of an entry.
+    /// Entry size in bytes (with --shapes one or --alone).
     #[arg(long, default_value_t = 128, value_parser = size(8..=1 << 20))]
     pub(crate) payload: u32,
-    /// Of the one shape: appends outstanding at once, each of one entry to a random stream.
+    /// Appends in flight, each to a random stream (with --shapes one or --alone).
     #[arg(long, default_value_t = 256, value_parser = count::<u32>(1..=1_000_000))]
     pub(crate) in_flight: u32,
-    /// Seconds of each single measurement; each has a quarter of it as warm-up.
+    /// Seconds per measurement, after a warm-up a quarter as long (with --alone: 5, after --warmup).
     #[arg(long, default_value_t = 0.5, value_parser = positive_seconds)]
     pub(crate) seconds: f64,
-    /// Times that everything is measured; medians are reported.
+    /// Number of rounds; the report shows medians.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=99))]
     pub(crate) rounds: u32,
-    /// Seed of all random choices.
+    /// Random seed.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Leave raft-engine out.
+    /// Skip raft-engine.
     #[arg(long)]
     pub(crate) no_peers: bool,
     #[command(flatten)]
@@ -224,13 +224,13 @@ pub(crate) struct WalArgs {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct WalSweepArgs {
-    /// Seconds of each single measurement.
+    /// Seconds per measurement.
     #[arg(long, default_value_t = 1.0, value_parser = positive_seconds)]
     pub(crate) seconds: f64,
-    /// Times that everything is measured, in random order; medians and spread are reported.
+    /// Number of rounds, each in random order; the report shows medians and spread.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=99))]
     pub(crate) rounds: u32,
-    /// Seed of all random choices.
+    /// Random seed.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
     #[command(flatten)]
@@ -239,28 +239,28 @@ pub(crate) struct WalSweepArgs {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct WalSoakArgs {
-    /// How much is written, as a multiple of the budget.
+    /// Amount to write, as a multiple of the budget.
     #[arg(long, default_value_t = 20.0, value_parser = multiple)]
     pub(crate) budgets: f64,
-    /// Budget of the log, MiB.
+    /// Disk budget of the log, in MiB.
     #[arg(long, default_value_t = 1024, value_parser = value_parser!(u64).range(16..=65_536))]
     pub(crate) budget_mib: u64,
-    /// Size of a segment file, MiB.
+    /// Size of a segment file, in MiB.
     #[arg(long, default_value_t = 64, value_parser = value_parser!(u64).range(1..=1024))]
     pub(crate) segment_mib: u64,
-    /// Streams that are written, and compacted.
+    /// Streams that are continuously written and compacted.
     #[arg(long, default_value_t = 10, value_parser = count::<u64>(1..=100_000))]
     pub(crate) hot: u64,
-    /// Streams that are written once, in the beginning, and never compacted.
+    /// Streams that are written once at the start and never compacted.
     #[arg(long, default_value_t = 1000, value_parser = count::<u64>(0..=1_000_000))]
     pub(crate) cold: u64,
-    /// Entries of each cold stream.
+    /// Entries per cold stream.
     #[arg(long, default_value_t = 16, value_parser = count::<u64>(1..=100_000))]
     pub(crate) cold_entries: u64,
-    /// Bytes of an entry.
+    /// Entry size in bytes.
     #[arg(long, default_value_t = 1024, value_parser = size(8..=1 << 20))]
     pub(crate) payload: u32,
-    /// Appends outstanding at once.
+    /// Appends in flight.
     #[arg(long, default_value_t = 64, value_parser = count::<u32>(1..=1_000_000))]
     pub(crate) in_flight: u32,
     #[command(flatten)]
@@ -269,19 +269,19 @@ pub(crate) struct WalSoakArgs {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct WalRecoveryArgs {
-    /// Size of the log, GiB.
+    /// Size of the log, in GiB.
     #[arg(long, default_value_t = 4.0, value_parser = gibibytes)]
     pub(crate) gib: f64,
-    /// Streams in it.
+    /// Streams that share the log.
     #[arg(long, default_value_t = 1024, value_parser = count::<u64>(1..=1_000_000))]
     pub(crate) groups: u64,
-    /// Bytes of an entry.
+    /// Entry size in bytes.
     #[arg(long, default_value_t = 128, value_parser = size(8..=1 << 20))]
     pub(crate) payload: u32,
-    /// Times that the log is opened; the median is reported.
+    /// Number of times to open the log; the report shows the median.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=99))]
     pub(crate) rounds: u32,
-    /// Seed of all random choices.
+    /// Random seed.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
     #[command(flatten)]
@@ -305,7 +305,7 @@ pub(crate) struct WalAloneArgs {
     /// Seconds under load before that.
     #[arg(long, default_value_t = 1.0, value_parser = seconds)]
     pub(crate) warmup: f64,
-    /// Seed of all random choices.
+    /// Random seed.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
     /// Do not measure the disk before the run.
@@ -319,29 +319,29 @@ pub(crate) struct WalAloneArgs {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SnapshotArgs {
-    /// Keys of the group; several numbers with commas, up to 10 million and more as memory allows.
+    /// Number of keys in the group, or a comma-separated list; limited by memory.
     #[arg(long, value_delimiter = ',', default_value = "10000,100000,1000000", value_parser = count::<u64>(1..=1_000_000_000))]
     pub(crate) keys: Vec<u64>,
-    /// Bytes of a value.
+    /// Value size in bytes.
     #[arg(long, default_value_t = 128, value_parser = size(8..=1 << 20))]
     pub(crate) value: u32,
-    /// Foreground writes that are due each second.
+    /// Foreground writes per second.
     #[arg(long, default_value_t = 100_000, value_parser = count::<u64>(1..=100_000_000))]
     pub(crate) rate: u64,
-    /// Seconds of foreground writes without snapshots, and as many with, in each round.
+    /// Seconds of foreground writes per round: once without snapshots and once with.
     #[arg(long, default_value_t = 2.0, value_parser = positive_seconds)]
     pub(crate) seconds: f64,
-    /// Rounds of that.
+    /// Number of rounds.
     #[arg(long, default_value_t = 3, value_parser = count::<u32>(1..=1_000))]
     pub(crate) rounds: u32,
-    /// Time these writes and the slices between them by the processor time of their thread, so that what others take of the machine
-    /// does not count: on a machine that is shared, and only there, the better measure.
+    /// Time foreground writes and snapshot slices in thread CPU time, which excludes other processes. Use this only on a shared
+    /// machine.
     #[arg(long)]
     pub(crate) own_time: bool,
-    /// Seed of all random choices.
+    /// Random seed.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Do not measure the disk before.
+    /// Skip the raw disk measurement.
     #[arg(long)]
     pub(crate) no_probe: bool,
     #[command(flatten)]
@@ -353,7 +353,7 @@ pub(crate) struct DiskArgs {
     /// Seconds for each combination of size and writes in flight.
     #[arg(long, default_value_t = 0.5, value_parser = positive_seconds)]
     pub(crate) seconds: f64,
-    /// Size of the file that is written over and over, MiB.
+    /// Size of the test file, in MiB.
     #[arg(long, default_value_t = 256, value_parser = value_parser!(u64).range(16..=65_536))]
     pub(crate) file_mib: u64,
     #[command(flatten)]
@@ -375,12 +375,12 @@ pub(crate) fn words(options: &str) -> Vec<String> {
 
 fn gibibytes(text: &str) -> Result<f64, String> {
     let value: f64 = text.parse().map_err(|_| format!("`{text}` is not a number of GiB"))?;
-    if (0.05..=1024.0).contains(&value) { Ok(value) } else { Err("must be within 0.05..=1024".to_owned()) }
+    if (0.05..=1024.0).contains(&value) { Ok(value) } else { Err("must be from 0.05 to 1024".to_owned()) }
 }
 
 fn multiple(text: &str) -> Result<f64, String> {
     let value: f64 = text.parse().map_err(|_| format!("`{text}` is not a number"))?;
-    if (0.5..=10_000.0).contains(&value) { Ok(value) } else { Err("must be within 0.5..=10000".to_owned()) }
+    if (0.5..=10_000.0).contains(&value) { Ok(value) } else { Err("must be from 0.5 to 10000".to_owned()) }
 }
 
 #[cfg(test)]
@@ -418,7 +418,7 @@ mod tests {
     fn impossible_values_are_refused() {
         for bad in [["--seconds", "0"], ["--seconds", "nan"], ["--warmup", "-1"], ["--groups", "0"]] {
             let arguments = ["logdrive-bench", "run", bad[0], bad[1]];
-            assert!(Cli::try_parse_from(arguments).is_err(), "{bad:?} was taken");
+            assert!(Cli::try_parse_from(arguments).is_err(), "{bad:?} was accepted");
         }
     }
 }

@@ -14,16 +14,16 @@ use crate::load::{Arrivals, Keys, Policy, Sizes};
 #[derive(Parser, Clone, Debug)]
 #[command(name = "run", args_override_self = true)]
 pub(crate) struct RunArgs {
-    /// Seconds measured (default: 10; with --limit, 3 for each rate).
+    /// Seconds to measure (default: 10; with --limit, 3 for each rate).
     #[arg(long, value_parser = positive_seconds)]
     pub(crate) seconds: Option<f64>,
-    /// Minutes measured, instead of --seconds.
+    /// Minutes to measure, instead of --seconds.
     #[arg(long, value_parser = value_parser!(u32).range(1..=10_080), conflicts_with = "seconds")]
     pub(crate) minutes: Option<u32>,
     /// Seconds under load before the measurement (default: 3; with --limit, 1).
     #[arg(long, value_parser = seconds)]
     pub(crate) warmup: Option<f64>,
-    /// Runs of each point; the report shows medians and spread.
+    /// Runs per point; the report shows medians and spread.
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=1000))]
     pub(crate) repeat: u32,
     /// Print a line per minute with throughput, latency, disk use, memory and file descriptors.
@@ -32,16 +32,16 @@ pub(crate) struct RunArgs {
     /// Add two short rounds, during snapshots and through the front door (auto: with the default load and cluster).
     #[arg(long, value_enum, default_value_t = Switch::Auto)]
     pub(crate) extras: Switch,
-    /// Do not measure the disk by itself.
+    /// Skip the raw disk measurement.
     #[arg(long)]
     pub(crate) no_probe: bool,
     /// Start the load at this Unix time, in step with generators on other machines.
     #[arg(long, value_name = "SECONDS")]
     pub(crate) start_at: Option<u64>,
-    /// The program for `--on dev` (default: the `logdrive` beside this one).
+    /// The binary for `--on dev` and the front-door round (default: `logdrive` next to this program, then on PATH).
     #[arg(long, value_name = "FILE")]
     pub(crate) logdrive: Option<PathBuf>,
-    /// Seed of all random choices of the clients.
+    /// Random seed of the clients.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
     #[command(flatten)]
@@ -65,13 +65,13 @@ pub(crate) struct LoadArgs {
     /// Clients, each with one request in flight (default: 1024; in the open loop, up to 65536).
     #[arg(long, value_parser = count::<u32>(1..=1_000_000))]
     pub(crate) clients: Option<u32>,
-    /// Search for the highest rate that holds a latency limit such as p99=5ms, starting at --rate if given.
+    /// Search for the highest rate that meets a latency limit such as p99=5ms, starting at --rate if given.
     #[arg(long, value_parser = units::limit)]
     pub(crate) limit: Option<Limit>,
-    /// Rates that the search tries at most.
+    /// Maximum number of runs in a search.
     #[arg(long, default_value_t = 12, value_parser = value_parser!(u32).range(1..=100), requires = "limit")]
     pub(crate) steps: u32,
-    /// Share of the requests that are reads.
+    /// Percentage of requests that are reads.
     #[arg(long, default_value = "0%", value_parser = units::share)]
     pub(crate) reads: f64,
     /// How reads are answered.
@@ -92,7 +92,7 @@ pub(crate) struct LoadArgs {
     /// Generator processes that share the load; their results are merged (default: 1; a closed loop in this process needs none).
     #[arg(long, value_parser = value_parser!(u32).range(1..=64))]
     pub(crate) generators: Option<u32>,
-    /// Pin the generators to CPUs from this one on (default: those after the pinned nodes', if there are enough).
+    /// First CPU to pin the generators to (default: the one after the pinned nodes, if there are enough).
     #[arg(long, value_name = "CPU", value_parser = value_parser!(u16).range(0..=959))]
     pub(crate) generator_cpu: Option<u16>,
     /// Pipelined connections from each generator to each node.
@@ -105,10 +105,10 @@ const ON_HELP: &str = "What to load: `process` (nodes in this process), `dev` (a
 
 #[derive(Args, Clone, Debug, PartialEq)]
 pub(crate) struct ClusterArgs {
-    /// Nodes.
+    /// Number of nodes.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=7))]
     pub(crate) nodes: u32,
-    /// Executors of each node.
+    /// Executor threads per node.
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u16).range(1..=256))]
     pub(crate) cores_per_node: u16,
     /// Raft groups, each replicated on every node.
@@ -117,7 +117,7 @@ pub(crate) struct ClusterArgs {
     /// State machine of the groups (default: digest; with reads, kv).
     #[arg(long, value_enum)]
     pub(crate) machine: Option<MachineKind>,
-    /// Entries of a group between snapshots; 0 disables the triggers by entries and bytes.
+    /// Entries between snapshots of a group; 0 disables both the entry and the byte trigger.
     #[arg(long, default_value_t = 10_000, value_name = "ENTRIES", value_parser = count::<u64>(0..=1 << 40))]
     pub(crate) snapshot_every: u64,
     /// Pin each executor to a CPU (auto: if there are enough).
@@ -187,7 +187,7 @@ impl RunArgs {
 }
 
 impl ClusterArgs {
-    /// Executors of all nodes together.
+    /// The total number of executors.
     pub(crate) fn cores(&self) -> u32 {
         self.nodes * u32::from(self.cores_per_node)
     }

@@ -14,7 +14,7 @@ use crate::results::Figure;
 pub(crate) struct CompareArgs {
     /// A result of `run --json`, or a `logdrive-bench` or `logdrive` binary.
     pub(crate) old: PathBuf,
-    /// Another of the same kind.
+    /// The result or binary to compare with OLD.
     pub(crate) new: PathBuf,
     /// The figure that decides: throughput, p50, p90, p99, p99.9 or max (default: throughput; at a fixed --rate, p99).
     #[arg(long)]
@@ -58,19 +58,19 @@ pub(crate) struct TuneArgs {
     /// What to improve.
     #[arg(long = "for", value_enum)]
     pub(crate) goal: Goal,
-    /// A latency limit that the settings must hold, such as p99=5ms.
+    /// A latency limit that the settings must meet, such as p99=5ms.
     #[arg(long, value_parser = units::limit)]
     pub(crate) limit: Option<Limit>,
     /// Put the result into this node.toml, with the evidence as comments; the rest of the file is kept.
     #[arg(long, value_name = "FILE")]
     pub(crate) write: Option<PathBuf>,
-    /// The time that tuning may take.
+    /// Time limit for tuning.
     #[arg(long, default_value = "15m", value_parser = positive_seconds)]
     pub(crate) budget: f64,
     /// Length of a round (default: what fits the budget, at most 3s).
     #[arg(long, value_parser = positive_seconds)]
     pub(crate) round: Option<f64>,
-    /// Candidates to try at most.
+    /// Maximum number of candidates.
     #[arg(long, default_value_t = 8, value_parser = value_parser!(u8).range(1..=8))]
     pub(crate) candidates: u8,
     #[command(flatten)]
@@ -109,7 +109,7 @@ pub(crate) struct FailoverArgs {
     /// Seconds under load before the fault, and again after the recovery.
     #[arg(long, default_value_t = 2.0, value_parser = positive_seconds)]
     pub(crate) seconds: f64,
-    /// Times that each fault is injected.
+    /// Number of times to inject each fault.
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=100))]
     pub(crate) repeat: u32,
     #[command(flatten)]

@@ -15,7 +15,7 @@ const PATHS: [&str; 4] = ["--dir", "--json", "--html", "--logdrive"];
 pub(crate) struct Variant {
     /// The command line with one item in place of each list.
     pub(crate) arguments: Vec<OsString>,
-    /// What was chosen, such as `rate=50k`.
+    /// The chosen items, such as `rate=50k`.
     pub(crate) choices: Vec<String>,
 }
 

@@ -8,7 +8,7 @@ use crate::load::Sizes;
 
 /// The longest run, in seconds: a week.
 const SECONDS_MAX: f64 = 604_800.0;
-/// Values of a cluster's load. Each begins with an 8-byte number.
+/// Allowed value sizes. Every value begins with an 8-byte number.
 pub(crate) const VALUE_BYTES: RangeInclusive<u64> = 8..=4 << 20;
 
 /// Splits `1.5k` into the number and the lower-case unit.

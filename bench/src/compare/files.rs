@@ -1,4 +1,4 @@
-//! Compares two result files. Their runs are not paired, so a drift of the machine between them looks like a difference.
+//! Compares two result files. Their runs are not paired, so machine drift looks like a real difference.
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -67,8 +67,8 @@ pub(super) fn compare(arguments: &CompareArgs) -> Result<Verdict> {
         }
     }
     results.note(
-        "the interval is Wilcoxon's rank-sum interval; it cannot tell a change of the machine between the two results \
-         from a change of the software, as comparing two binaries can",
+        "the interval is Wilcoxon's rank-sum interval; it cannot separate machine drift from a software \
+         change, so compare two binaries if you can",
     );
     let verdict = conclude(&mut results, figure, change, &basis);
     results.verdict.extend(caveats);
@@ -99,7 +99,7 @@ fn caveats(old: &Results, new: &Results) -> Vec<&'static str> {
         (&a.cpu_model, a.cores, &a.disk, &a.build) != (&b.cpu_model, b.cores, &b.disk, &b.build);
     let loads = old.points[0].workload.zip(new.points[0].workload).filter(|_| old.searches.is_empty());
     let caveats = [
-        (is_elsewhere, " The machines, disks or kinds of build differ."),
+        (is_elsewhere, " The machines, disks or build profiles differ."),
         (loads.is_some_and(|(a, b)| a.describe() != b.describe()), " The loads differ."),
         (old.interrupted || new.interrupted, " A result was interrupted."),
     ];

@@ -1,4 +1,4 @@
-//! `compare`: is NEW better than OLD, by one figure that is chosen beforehand?
+//! `compare`: decides whether NEW is better than OLD on one figure, chosen in advance.
 
 mod files;
 pub(crate) mod pairs;
@@ -51,14 +51,14 @@ fn compare_binaries(arguments: &CompareArgs, mode: Mode) -> Result<Verdict> {
     warnings.into_iter().for_each(|warning| results.warn(warning));
     results.title = format!("{}; rounds of {} s", workload.describe(), arguments.round);
     let mut progress = Progress::new(2 * arguments.pairs);
-    progress.say(&format!("{figure} decides, after at most {} pairs of rounds", arguments.pairs));
+    progress.say(&format!("comparing {figure} in at most {} pairs of rounds", arguments.pairs));
     signals::keep_results();
     let start = |side: usize| {
         Subject::start(SIDES[side], binaries[side], mode, &options[side], directory.path().join(SIDES[side]))
     };
     let mut subjects = [start(0)?, start(1)?];
     if mode == Mode::Restart {
-        results.warn("a binary cannot stay up between rounds, so both were started anew for each".to_owned());
+        results.warn("a binary cannot stay up between rounds, so both were restarted for each".to_owned());
     } else {
         progress.status("warming up");
         subjects.iter_mut().try_for_each(|subject| subject.measure(arguments.round, None).map(drop))?;
@@ -102,8 +102,8 @@ fn conclude_pairs(results: &mut Results, figure: Figure, change: Interval, pairs
     results.fields.insert("pairs".to_owned(), json!(pairs));
     results.warn_if_busy();
     results.note(
-        "the two rounds of a pair ran in random order; the interval is Wilcoxon's signed-rank interval of the pairs' log \
-         ratios, at 99 % over the looks after 10, 20 and 40 pairs",
+        "each pair's rounds ran in random order; the interval is Wilcoxon's signed-rank interval of the \
+         pairs' log ratios, with 99 % confidence across the checks after 10, 20 and 40 pairs",
     );
     results.note("the interval covers noise between rounds, not between starts: repeat a comparison whose verdict is close");
     let verdict = conclude(results, figure, change, &format!("after {}", plural(pairs as u64, "pair")));
@@ -113,7 +113,7 @@ fn conclude_pairs(results: &mut Results, figure: Figure, change: Interval, pairs
     verdict
 }
 
-/// A gate must not pass what could not have failed it.
+/// `--fail-if-worse` must not pass when there is too little data to detect a regression.
 fn require_interval(arguments: &CompareArgs, change: Interval) -> Result<()> {
     ensure!(
         change.low.is_finite() || !arguments.fail_if_worse,

@@ -1,4 +1,4 @@
-//! Pairs of rounds in random order, judged only at fixed looks.
+//! Pairs of rounds in random order, evaluated only at the pair counts in [`LOOKS`].
 
 use anyhow::Result;
 use logdrive_shard::Random;
@@ -19,7 +19,7 @@ impl Pairs {
         Pairs { random: Random::new(seed), ratios: Vec::new() }
     }
 
-    /// The coin makes a ratio's sign random if the sides are equal, however the machine drifts. The test needs no more than that.
+    /// If the sides are equal, the random order makes each ratio's sign random despite any drift. That is all the test assumes.
     pub(crate) fn measure(&mut self, measure: &mut Measure<'_>) -> Result<()> {
         let (first, mut figures) = (self.random.below(2) as usize, [0.0; 2]);
         for side in [first, 1 - first] {

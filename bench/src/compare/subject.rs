@@ -17,7 +17,7 @@ use crate::run::worker::{Answer, Round};
 use crate::{clock, signals};
 
 const POLL: Duration = Duration::from_millis(50);
-/// What starting, draining or checking may take.
+/// The timeout for starting, draining or checking.
 const PATIENCE: Duration = Duration::from_secs(600);
 const HELP_MAX: Duration = Duration::from_secs(30);
 /// The log that a restarted binary prepares, per second of load.
@@ -117,7 +117,7 @@ impl Subject {
         }
         subject.worker = Some(Child::spawn(label, &mut command, Signal::KILL)?);
         let Answer::Ready { target, build } = subject.answer(PATIENCE)? else {
-            bail!("{label} did not get ready")
+            bail!("{label} did not become ready")
         };
         subject.point.target = target;
         subject.build = if mode == Mode::Dev { "through the front door".to_owned() } else { build };
@@ -125,7 +125,7 @@ impl Subject {
     }
 
     fn answer(&self, patience: Duration) -> Result<Answer> {
-        let (worker, label) = (self.worker.as_ref().context("no worker runs")?, &self.point.label);
+        let (worker, label) = (self.worker.as_ref().context("no worker is running")?, &self.point.label);
         let start = clock::now_nanos();
         loop {
             match worker.poll(POLL)? {
@@ -146,7 +146,7 @@ impl Subject {
         }
     }
 
-    /// A whole `run`, with only the options that every release knows beside the user's.
+    /// Executes a complete `run`, adding only options that every release supports.
     fn restart(&mut self, seconds: f64) -> Result<Run> {
         let (warmup, json) = (seconds / 3.0, self.directory.with_extension("json"));
         let mut command = Command::new(&self.binary);
@@ -168,14 +168,14 @@ impl Subject {
             signals::check()?;
             ensure!(
                 clock::since(start) < PATIENCE + Duration::from_secs_f64(2.0 * seconds),
-                "{name} does not finish"
+                "{name} timed out"
             );
         }
         if !json.exists() {
             let errors = std::fs::read_to_string(errors)?;
             let reason = errors.lines().find(|line| line.starts_with("error")).or(errors.lines().last());
             bail!(
-                "{name} failed (use only options and plain numbers that it knows): {}",
+                "{name} failed (use only options that it supports, and numbers without units): {}",
                 reason.unwrap_or_default()
             );
         }

@@ -1,4 +1,4 @@
-//! `failover`: takes a node's leaders away under load and times each group's recovery.
+//! `failover`: injects a fault into a node under load and times the recovery of each group that it led.
 
 pub(crate) mod node;
 mod trial;
@@ -28,13 +28,13 @@ struct FaultReport {
     groups: Vec<Recovery>,
 }
 
-/// The worst case by the timing settings, in milliseconds after the fault.
+/// The worst case implied by the timing settings, in milliseconds after the fault.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 struct Prediction {
     detection_ms: f64,
     election_ms: f64,
     first_commit_ms: f64,
-    /// What a split vote adds at most.
+    /// The most that a split vote adds.
     split_vote_ms: f64,
 }
 
@@ -44,7 +44,7 @@ impl Prediction {
             [timing.election_base, timing.election_spread, timing.heartbeat_interval]
                 .map(|time| time.as_millis() as f64);
         let (detection_ms, election_ms) = match fault {
-            // A transfer is given up after one election base.
+            // A leadership transfer times out after one election base.
             Fault::Drain => (base, base + rtt_ms),
             // Silence is checked once per heartbeat. A closed connection is noticed sooner, but followers have promised not to
             // vote for an election base. Pre-vote and vote take a round trip each.
@@ -143,8 +143,7 @@ fn run_options(arguments: &FailoverArgs) -> Result<(Vec<String>, RunArgs)> {
 
 fn conclude(results: &mut Results, reports: &[FaultReport], timing: &Config) {
     let show = |millis: f64| micros(millis * 1e3);
-    let heads =
-        ["time after the fault", "groups", "first", "median", "p99", "last", "predicted", "beyond it"];
+    let heads = ["time after the fault", "groups", "first", "median", "p99", "last", "predicted", "exceeded"];
     results.table.push(heads.map(str::to_owned).to_vec());
     let mut slowest = (0.0, "", 0.0);
     for FaultReport { fault, predicted, groups } in reports {
@@ -167,7 +166,7 @@ fn conclude(results: &mut Results, reports: &[FaultReport], timing: &Config) {
         }
     }
     let (last, fault, predicted) = slowest;
-    let caveat = if last > predicted { ", without split votes and the disk's time" } else { "" };
+    let caveat = if last > predicted { ", excluding split votes and disk latency" } else { "" };
     results.verdict = format!(
         "The slowest group committed again {} after a {fault}; the timing settings predict at most {}{caveat}.",
         show(last),
@@ -176,17 +175,20 @@ fn conclude(results: &mut Results, reports: &[FaultReport], timing: &Config) {
     results.warn_if_busy();
     results.fields.insert("faults".to_owned(), json!(reports));
     results.note(
-        "node 1 fails; detection: a group's next leader stops hearing it, or is told to take over; election: it leads; \
-         first commit: a write that it makes at once is acknowledged",
+        "node 1 fails; detection: a group's next leader loses contact with it or is asked to take over; \
+         election: that node becomes leader; first commit: a write that it proposes immediately is \
+         acknowledged",
     );
     results.note(&format!(
-        "predicted from an election base of {:?}, a spread of {:?} and a heartbeat of {:?}, for a first campaign that \
-         succeeds and without the disk's time; a split vote adds up to {}",
+        "the prediction uses an election base of {:?}, a spread of {:?} and a heartbeat of {:?}; it \
+         excludes disk latency and assumes that the first campaign succeeds; a split vote adds up to {}",
         timing.election_base,
         timing.election_spread,
         timing.heartbeat_interval,
         show(reports[0].predicted.split_vote_ms)
     ));
-    results.note("the latencies are those of the clients, which leave a silent node after one election base");
+    results.note(
+        "latencies are measured by the clients, which give up on a silent node after one election base",
+    );
     results.explain_runs();
 }

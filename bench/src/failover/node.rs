@@ -1,7 +1,7 @@
-//! A node of `failover`, in a process of its own so that it can really be killed or stopped.
+//! A `failover` node. It runs in its own process so that it can be killed or stopped.
 //!
-//! It starts in three exchanges with the parent: its address, then all peers' addresses against its gateways, then all gateways. After that it
-//! answers each [`Request`].
+//! At startup it sends its address, receives all peer addresses, sends its gateway addresses and receives those of all nodes.
+//! It then answers each [`Request`].
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -46,7 +46,7 @@ pub(super) struct Status {
     pub(super) installed: u64,
     pub(super) elections: u64,
     pub(super) applied: u64,
-    /// Those since the last status.
+    /// New milestones since the last status.
     pub(super) milestones: Vec<Milestone>,
 }
 
@@ -166,7 +166,7 @@ impl Watch {
     }
 }
 
-/// When this node first asked for votes after `since`. In a drain, that is when it was told to take over.
+/// When this node first asked for votes after `since`. In a drain, that is when it was asked to take over.
 async fn first_campaign(core: &CoreClient, group: GroupId, since: u64) -> Option<u64> {
     let history = core.group_status(group).await.ok()?.history;
     let is_campaign = |event| matches!(event, HistoryEvent::Rehearsed | HistoryEvent::Campaigned { .. });

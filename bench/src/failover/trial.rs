@@ -113,13 +113,13 @@ impl<'a> Trial<'a> {
         wait_for_leaders(self.arguments.cluster.groups, progress, &mut led)?;
         let job = sources::gateway_job(self.arguments, self.gateway);
         self.told.add(&sources::preload(&job, progress)?);
-        // A client that waited longer for a silent node would measure its own patience.
+        // With a longer timeout, the latencies would measure the client's timeout instead of the failover.
         let job = Job { timeout_nanos: timing.election_base.as_nanos() as u64, ..job };
         let seconds = 2.0 * self.calm_seconds + RECOVERY_SECONDS_MAX;
         let workload = Workload { warmup: self.calm_seconds.min(1.0), seconds, ..job.workload };
         let run = measure(Sources::generators(&job, workload, self.arguments)?, self, progress)?;
         self.told.add(&run.totals);
-        ensure!(self.injected_at.is_some(), "the run ended before node 1 could fail as a leader");
+        ensure!(self.injected_at.is_some(), "no fault was injected: the run ended before node 1 led a group");
         Ok(run)
     }
 

@@ -54,7 +54,7 @@ pub(super) struct Client<'a> {
     job: &'a Job,
     routes: Routes,
     setup: Vec<Vec<String>>,
-    /// `job.connections` places for each node; opened on demand.
+    /// `job.connections` entries per node, opened on demand.
     connections: Vec<Option<Connection>>,
     /// Refused requests, by the time of their next attempt. They count as outstanding, which bounds the queue.
     retries: VecDeque<(u64, Request)>,
@@ -150,7 +150,7 @@ impl<'a> Client<'a> {
         Ok(())
     }
 
-    /// Sends what is queued, waits for replies until `until` at most, and appends the requests that succeeded to `done`.
+    /// Sends queued requests, waits for replies no later than `until`, and appends the successful requests to `done`.
     pub(super) fn poll(&mut self, until: u64, done: &mut Vec<Request>) -> Result<()> {
         let now = clock::shared_nanos();
         while let Some((_, request)) = self.retries.pop_front_if(|(at, _)| *at <= now) {
@@ -227,7 +227,7 @@ impl<'a> Client<'a> {
                 self.routes.avoid(request.slot, node);
             }
             "BUSY" | "TRYAGAIN" | "LOADING" => refused.busy += 1,
-            // Somebody else's full disk ends the run instead.
+            // On an external server, a full disk ends the run instead.
             "OUTOFSPACE" if self.job.groups.is_some() || request.kind == Kind::Delete => {
                 refused.out_of_space += 1
             }
@@ -258,7 +258,7 @@ impl<'a> Client<'a> {
         }
     }
 
-    /// Gives up all outstanding requests and returns them.
+    /// Abandons all outstanding requests and returns them.
     pub(super) fn abandon(&mut self) -> Vec<Request> {
         if std::mem::take(&mut self.outstanding) > 0 {
             (0..self.connections.len()).for_each(|place| self.close(place, 0));
@@ -267,7 +267,7 @@ impl<'a> Client<'a> {
     }
 }
 
-/// What every value of a key begins with.
+/// The prefix of every value written to `key`.
 fn mark(key: u64) -> [u8; SEQUENCE_BYTES] {
     logdrive_shard::Random::new(key).next_u64().to_le_bytes()
 }

@@ -13,14 +13,14 @@ use super::resp;
 pub(super) struct Connection {
     stream: TcpStream,
     output: Vec<u8>,
-    /// Bytes of `output` that the socket has taken.
+    /// Bytes of `output` already written to the socket.
     written: usize,
-    /// Whether the socket ever took bytes, so that a request may have reached the server.
+    /// Whether any bytes were written, in which case a request may have reached the server.
     pub(super) has_sent: bool,
     pub(super) input: Vec<u8>,
-    /// What the next replies answer; `None` stands for a setup command.
+    /// Requests awaiting replies, in order; `None` is a setup command.
     pub(super) waiting: VecDeque<Option<Request>>,
-    /// When the last bytes came, or the wait for them began.
+    /// When bytes last arrived, or when the wait began.
     pub(super) silent_since: u64,
 }
 

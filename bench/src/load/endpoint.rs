@@ -40,7 +40,7 @@ impl Endpoint {
         let rest = match text.split_once("://") {
             Some(("redis", rest)) => rest,
             Some(("rediss", _)) => {
-                bail!("--on: the load generator does not speak TLS; name a port without it")
+                bail!("--on: the load generator does not support TLS; use a plaintext port")
             }
             None if text.contains(':') && !text.contains('@') => text,
             _ => bail!(expected),
@@ -90,7 +90,7 @@ impl Endpoint {
             match session.call(&words)? {
                 // This reply quotes the arguments, and with them the password.
                 Value::Error(error) if error.starts_with(b"ERR unknown") => {
-                    bail!("{name} does not know {}", words[0])
+                    bail!("{name} does not support {}", words[0])
                 }
                 Value::Error(error) => return Err(refusal(name, error)),
                 _ => {}
@@ -106,7 +106,7 @@ pub(crate) fn refusal(address: &dyn std::fmt::Display, error: &[u8]) -> anyhow::
     let remedy = if is_login {
         " (log in with --on redis://USER:PASSWORD@HOST:PORT)"
     } else if error.windows(3).any(|word| word == b"TLS") {
-        " (the load generator does not speak TLS: it needs a port that accepts plain connections)"
+        " (the load generator does not support TLS; use a plaintext port)"
     } else {
         ""
     };
@@ -136,7 +136,7 @@ impl Session {
             buffer.resize(self.input.len().max(16 << 10), 0);
             let read = self.stream.read(&mut buffer)?;
             ensure!(read > 0, "the connection was closed: name a client port without TLS");
-            ensure!(self.input.len() < REPLY_BYTES_MAX, "the reply does not end");
+            ensure!(self.input.len() < REPLY_BYTES_MAX, "the reply is too large");
             self.input.extend_from_slice(&buffer[..read]);
         }
         resp::take(&mut &self.input[..])?.context("the reply is incomplete")

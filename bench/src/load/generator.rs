@@ -1,4 +1,4 @@
-//! The load generator, a process of its own so that a stall of the nodes cannot stop it from sending.
+//! The load generator. It is a separate process, so that it keeps sending when the nodes stall.
 //!
 //! The parent sends a [`Job`], gets [`Event::Ready`], sends a [`Window`] and then reads events. Closing the pipe stops the load early.
 
@@ -23,9 +23,9 @@ const BURST_MAX: usize = 256;
 const CATCH_UP_NANOS: u64 = 1_000_000_000;
 /// After the window, replies are awaited for this long.
 const DRAIN_NANOS: u64 = 10_000_000_000;
-/// The last writes that are read back.
+/// The number of most recent writes to read back.
 const VERIFIED_KEYS: usize = 1000;
-/// Steps in which the latencies of requests that were never sent are recorded.
+/// The number of buckets used to record the latencies of unsent requests.
 const UNSENT_STEPS: u64 = 1000;
 const SLICE_NANOS: u64 = 100_000;
 
@@ -36,12 +36,12 @@ pub(crate) struct Job {
     pub(crate) endpoint: Endpoint,
     /// Set if the endpoint is a gateway of this program: the number of its groups.
     pub(crate) groups: Option<u64>,
-    /// Of the keys.
+    /// The key prefix.
     pub(crate) prefix: String,
     pub(crate) workload: Workload,
-    /// Delays the first request by this part of a gap, so that several generators interleave.
+    /// Delays the first request by this fraction of the interval, so that several generators interleave.
     pub(crate) phase: f64,
-    /// To each node.
+    /// Connections per node.
     pub(crate) connections: usize,
     /// A connection that stays silent for this long is replaced.
     pub(crate) timeout_nanos: u64,
@@ -51,7 +51,7 @@ pub(crate) struct Job {
 }
 
 impl Job {
-    /// Behind a gateway the nodes are compared with each other instead.
+    /// Whether values are read back. Behind a gateway, the nodes are compared with each other instead.
     pub(super) fn verifies(&self) -> bool {
         self.groups.is_none()
     }
@@ -60,7 +60,7 @@ impl Job {
 /// `logdrive-bench generator`.
 pub(crate) fn run() -> Result<()> {
     let job: Job = child::from_parent()?.context("no job was sent")?;
-    // Encoding histograms takes time that the schedule does not have.
+    // Encode histograms on another thread, to keep the sender on schedule.
     let (events, queue) = sync_channel::<Event>(64);
     let writer = std::thread::spawn(move || queue.iter().try_for_each(|event| child::to_parent(&event)));
     let emit = move |event| _ = events.send(event);
@@ -68,7 +68,7 @@ pub(crate) fn run() -> Result<()> {
         emit(Event::Failed(format!("{error:#}")));
     }
     drop(emit);
-    writer.join().ok().context("the writer of results panicked")?
+    writer.join().ok().context("the result writer panicked")?
 }
 
 fn generate(job: &Job, emit: impl Fn(Event) + 'static) -> Result<()> {
@@ -78,7 +78,11 @@ fn generate(job: &Job, emit: impl Fn(Event) + 'static) -> Result<()> {
         let mut writes =
             (0..job.workload.key_count).map(|key| (Kind::Write { bytes: sampler.value_bytes() }, key));
         let is_loaded = complete_all(&mut client, job, &mut writes)?;
-        ensure!(is_loaded, "{} stopped taking writes while the keys were being loaded", job.endpoint.address);
+        ensure!(
+            is_loaded,
+            "{} stopped accepting writes while the keys were being loaded",
+            job.endpoint.address
+        );
     }
     emit(Event::Ready(client.totals));
     let Some(window) = child::from_parent::<Window>()? else { return Ok(()) };
@@ -104,7 +108,7 @@ fn generate(job: &Job, emit: impl Fn(Event) + 'static) -> Result<()> {
     Ok(())
 }
 
-/// Deletes all keys that a job may have written. False if the server stopped answering.
+/// Deletes all keys that a job may have written. Returns false if the server stopped answering.
 pub(crate) fn delete_keys(job: &Job) -> Result<bool> {
     complete_all(
         &mut Client::connect(job)?,
@@ -113,7 +117,7 @@ pub(crate) fn delete_keys(job: &Job) -> Result<bool> {
     )
 }
 
-/// Does what this process may do to be woken on time. A higher priority would starve nodes that share its CPUs.
+/// Pins this thread and reduces its wake-up latency. It keeps its priority: a higher one would starve nodes on the same CPUs.
 fn claim_cpu(job: &Job) -> Result<()> {
     if let Some(cpu) = job.cpu {
         let mut set = CpuSet::new();
@@ -145,7 +149,7 @@ fn shorten_time_slice() {
     unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) };
 }
 
-/// Runs requests without measuring them. False if the server stopped answering.
+/// Runs requests without measuring them. Returns false if the server stopped answering.
 fn complete_all(
     client: &mut Client<'_>,
     job: &Job,
@@ -175,7 +179,7 @@ struct Generator<'a> {
     recorder: Recorder,
     /// When the next request is due, counted from the window's start.
     next_nanos: f64,
-    /// When all clients were last busy. Waiting for a free one is the server's doing, not lateness.
+    /// When all clients were last busy. The server causes that wait, so it does not count as lateness.
     unblocked_at: u64,
     written: VecDeque<u64>,
 }

@@ -50,7 +50,7 @@ pub(crate) enum Keys {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Policy {
-    /// By the leader, after a majority has confirmed it. On Redis: by the master.
+    /// By the leader, after a majority confirms its leadership. On Redis: by the master.
     Linearizable,
     /// By the leader under its lease (`--on process` only).
     Lease,
@@ -88,7 +88,7 @@ pub(crate) struct Workload {
     /// Requests per second of an open loop; `None` is a closed loop.
     pub(crate) rate: Option<f64>,
     pub(crate) arrivals: Arrivals,
-    /// Requests in flight: always in a closed loop, at most in an open one.
+    /// Requests in flight: the exact number in a closed loop, the maximum in an open one.
     pub(crate) clients: u32,
     pub(crate) reads: f64,
     pub(crate) read_policy: Policy,
@@ -106,7 +106,7 @@ impl Workload {
         let fitting = DATA_BYTES_MAX / u64::from(value.max);
         let is_open = load.rate.is_some() || load.limit.is_some();
         let clients = if is_open { OPEN_LOOP_CLIENTS.min(fitting as u32) } else { CLOSED_LOOP_CLIENTS };
-        // In this process every group gets a key, whatever that takes.
+        // In this process every group gets a key, even if that exceeds the size bound.
         let least = if load.on == "process" { groups } else { 1 };
         Workload {
             rate: load.rate.map(|rate| rate as f64),
@@ -123,7 +123,7 @@ impl Workload {
         }
     }
 
-    /// The part of the load that falls to source `number` of `sources`.
+    /// The share of the load for source `number` out of `sources`.
     pub(crate) fn share(&self, number: u32, sources: u32) -> Workload {
         Workload {
             rate: self.rate.map(|rate| rate / f64::from(sources)),

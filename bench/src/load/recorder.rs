@@ -18,7 +18,7 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    /// Starts shortly from now, so that all sources hear of it in time.
+    /// Starts in the near future, so that all sources receive it in time.
     pub(crate) fn soon(workload: &Workload) -> Window {
         let start = crate::clock::shared_nanos() + 10_000_000;
         let begin = start + (workload.warmup * 1e9) as u64;
@@ -142,7 +142,7 @@ impl Recorder {
         Recorder { window, slice, emit: Box::new(emit) }
     }
 
-    /// The slice for `now`, after handing in the earlier ones.
+    /// Emits all earlier slices and returns the one for `now`.
     pub(crate) fn at(&mut self, now: u64) -> &mut Slice {
         while self.slice.second < self.window.second(now) {
             self.hand_in();

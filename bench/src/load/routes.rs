@@ -17,7 +17,7 @@ pub(crate) struct Routes {
     groups: Option<u64>,
     /// Indexes into `nodes`, by slot: the leader first, then the replicas. Never empty.
     slots: Vec<Vec<usize>>,
-    /// The names that were resolved already.
+    /// A cache of resolved names.
     names: Vec<(String, u16, usize)>,
 }
 
@@ -102,7 +102,7 @@ impl Routes {
         self.slots[slot][0] = node;
     }
 
-    /// If `failed` is the slot's leader, tries the next node, which redirects if it knows better.
+    /// If `failed` is the slot's leader, switches to the next node, which will redirect if necessary.
     pub(super) fn avoid(&mut self, slot: usize, failed: usize) {
         if self.slots[slot][0] == failed {
             self.set_leader(slot, (failed + 1) % self.nodes.len());

@@ -37,13 +37,13 @@ pub(super) fn csv(results: &Results) -> String {
     text
 }
 
-/// A text cell that no spreadsheet takes for a formula.
+/// Quotes a cell so that spreadsheets do not treat it as a formula.
 fn quoted(text: &str) -> String {
     let guard = if text.starts_with(['=', '+', '-', '@', '\t', '\r']) { "'" } else { "" };
     format!("\"{guard}{}\"", text.replace('"', "\"\""))
 }
 
-/// A histogram of nanoseconds for each period, in the order of time, tagged with its point's label.
+/// One histogram of nanoseconds per period, in time order, tagged with its point's label.
 pub(super) fn hlog(results: &Results) -> Result<Vec<u8>> {
     let mut runs: Vec<_> =
         results.points.iter().flat_map(|point| point.runs.iter().map(move |run| (point, run))).collect();

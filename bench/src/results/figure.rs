@@ -21,7 +21,7 @@ impl Figure {
     pub(crate) fn of(self, run: &Run) -> f64 {
         match self {
             Figure::Throughput => run.per_s,
-            // A run in which nothing completed waited for all of its length.
+            // If nothing completed, the latency is at least the run's length.
             Figure::Latency(_) if run.latency.us.max == 0.0 && run.completed == 0 => run.totals.seconds * 1e6,
             Figure::Latency(percentile) => percentile.of(&run.latency.us),
         }

@@ -35,7 +35,7 @@ pub(crate) fn load(path: &Path) -> Result<Results> {
     Ok(results)
 }
 
-/// The one run of a file that has only top-level figures, as `core` and the first release write them.
+/// Reconstructs the single run of a file from the first release, which has only top-level figures.
 fn summary_run(results: &Results) -> Option<Run> {
     let number = |name: &str| results.fields.get(name).and_then(Value::as_f64);
     let (per_s, seconds) = (number("committed_per_s")?, number("measured_seconds").or(number("seconds"))?);

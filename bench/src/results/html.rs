@@ -4,7 +4,7 @@ use super::{Figure, Results, chart, text};
 use crate::report::environment_rows;
 
 const TEMPLATE: &str = include_str!("report.html");
-/// Further timelines start out folded.
+/// Timelines beyond this number start collapsed.
 const OPEN_TIMELINES: usize = 4;
 
 pub(super) fn page(results: &Results) -> String {
@@ -56,5 +56,5 @@ fn timelines(results: &Results) -> String {
         let (open, name) = (if index < OPEN_TIMELINES { " open" } else { "" }, escape(point.name()));
         html += &format!("<details{open}><summary>{name}</summary>{}</details>", chart::timeline(run));
     }
-    if html.is_empty() { "<p>This result has no figures by second.</p>".to_owned() } else { html }
+    if html.is_empty() { "<p>This result has no per-second figures.</p>".to_owned() } else { html }
 }

@@ -1,14 +1,14 @@
-//! Several result files as one.
+//! Combines several result files.
 
 use anyhow::{Context, Result, ensure};
 
 use super::{Period, Results, Run};
 use crate::latency::Distribution;
 
-/// Generators that shared less of their time than this did not really load the system together.
+/// Warn if generators overlapped for less than this fraction of the time.
 const OVERLAP_MIN: f64 = 0.9;
 
-/// What all files have to say, with the first file's machine.
+/// Collects the notes, warnings and checks of all files, with the first file's environment.
 fn combined(files: &[(String, Results)], joint: &str) -> Results {
     let mut all = Results::new("report", files[0].1.environment.clone());
     all.title = files.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(joint);
@@ -55,7 +55,11 @@ pub(super) fn add_up(files: Vec<(String, Results)>) -> Result<Results> {
             files[..index].iter().all(|(_, other)| identity(other) != identity(results)),
             "{name} has the same run as an earlier file"
         );
-        ensure!(shape(results) == shape(&all), "{name} has other points or repetitions than {}", files[0].0);
+        ensure!(
+            shape(results) == shape(&all),
+            "{name} differs in its points or repetitions from {}",
+            files[0].0
+        );
         let mut overlap = 1.0_f64;
         for (sum, part) in all.points.iter_mut().zip(&results.points) {
             if let Some((sum, part)) = sum.workload.as_mut().zip(part.workload) {
@@ -70,7 +74,7 @@ pub(super) fn add_up(files: Vec<(String, Results)>) -> Result<Results> {
         if overlap < OVERLAP_MIN {
             let percent = overlap * 100.0;
             all.warn(format!(
-                "{name} shared only {percent:.0} % of the time with the others: use `run --start-at`"
+                "{name} overlapped the others for only {percent:.0} % of the time: use `run --start-at`"
             ));
         }
     }

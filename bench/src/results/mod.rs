@@ -44,10 +44,10 @@ pub(crate) struct Results {
     /// Top-level fields that only one command has.
     #[serde(flatten)]
     pub(crate) fields: Map<String, Value>,
-    /// Labelled lines for people.
+    /// Labelled lines for the report.
     #[serde(default)]
     pub(crate) facts: Vec<(String, String)>,
-    /// Rows for people; the first has the column names.
+    /// A table for the report; the first row is the header.
     #[serde(default)]
     pub(crate) table: Vec<Vec<String>>,
     #[serde(default)]
@@ -65,9 +65,9 @@ pub(crate) struct Results {
 pub(crate) struct Search {
     pub(crate) label: String,
     pub(crate) limit: String,
-    /// One for each repetition; 0 if no run held the limit.
+    /// The result of each repetition; 0 if no rate met the limit.
     pub(crate) rates: Vec<f64>,
-    /// No valid run failed just above the rate, so the system may hold more.
+    /// No valid run failed just above the rate, so the system may sustain more.
     #[serde(default)]
     pub(crate) is_lower_bound: bool,
 }
@@ -80,7 +80,7 @@ pub(crate) struct Point {
     pub(crate) series: String,
     /// The system under load, in words.
     pub(crate) target: String,
-    /// A short round beside the main measurement.
+    /// A short round in addition to the main measurement.
     pub(crate) extra: bool,
     pub(crate) workload: Option<Workload>,
     pub(crate) runs: Vec<Run>,
@@ -158,7 +158,7 @@ impl Point {
         stats::median(self.values(figure))
     }
 
-    /// The figure that a load leaves free: at a fixed rate the latency, otherwise the throughput.
+    /// The figure of interest: latency at a fixed rate, otherwise throughput.
     pub(crate) fn figure(&self) -> Figure {
         if self.runs.iter().any(|run| run.offered_per_s.is_some()) { Figure::P99 } else { Figure::Throughput }
     }
@@ -230,13 +230,13 @@ impl Results {
         }
     }
 
-    /// Puts a failed check of the data before all figures.
+    /// Puts a failed data check at the start of the verdict.
     pub(crate) fn fail_check(&mut self, message: &str) {
         self.fields.entry("check").or_insert(serde_json::json!({ "ok": false, "message": message }));
-        self.verdict = format!("The check of the data FAILED: {message}. {}", self.verdict);
+        self.verdict = format!("The data check FAILED: {message}. {}", self.verdict);
     }
 
-    /// Why the check of the data failed, if it did.
+    /// Why the data check failed, if it did.
     pub(crate) fn failed_check(&self) -> Option<&str> {
         self.fields
             .get("check")
@@ -244,7 +244,7 @@ impl Results {
             .and_then(|check| check["message"].as_str())
     }
 
-    /// Delivers what was measured before `outcome`, then passes its error on unless that is an interrupt.
+    /// Delivers the results so far, then returns the error in `outcome` unless it was caused by an interrupt.
     pub(crate) fn deliver_after(&mut self, outcome: Result<()>, outputs: &Outputs) -> Result<()> {
         let outcome = if signals::interrupted() { Ok(()) } else { outcome };
         if let Err(error) = &outcome {
@@ -257,7 +257,7 @@ impl Results {
         outcome.and(self.deliver(outputs))
     }
 
-    /// Writes the files that were asked for and prints the report, even if they fail.
+    /// Writes the requested files and prints the report, even if writing fails.
     pub(crate) fn deliver(&mut self, outputs: &Outputs) -> Result<()> {
         if signals::interrupted() {
             self.interrupted = true;

@@ -10,7 +10,7 @@ use crate::terminal::{self, sparkline, wrap};
 const SPARKLINE_COLUMNS: usize = 56;
 
 impl Results {
-    /// Sets the verdict of a `run`, and adds what its reader must know.
+    /// Sets the verdict of a `run` and adds its notes and warnings.
     pub(crate) fn conclude(&mut self) {
         self.verdict = match &self.main_points()[..] {
             _ if !self.searches.is_empty() => {
@@ -39,12 +39,12 @@ impl Results {
             run.timeline.iter().take(run.totals.seconds as usize).any(|period| period.completed == 0)
         };
         if runs().any(|run| run.offered_per_s.is_none() && is_silent(run)) {
-            self.warn("the system stalled: in at least one whole second no request completed".to_owned());
+            self.warn("the system stalled: no request completed for at least one whole second".to_owned());
         }
         if open < all {
             self.note(
-                "closed loop: a client waits for its answer before it sends again, so a stall shows once per client, not \
-                 once per request that would have come meanwhile (coordinated omission); --rate avoids that",
+                "closed loop: each client waits for its answer, so a stall affects one request per client, \
+                 not all that would have arrived during it (coordinated omission); --rate avoids this",
             );
         }
         if open > 0 {
@@ -64,7 +64,8 @@ impl Results {
         }
         if unanswered > 0.0 {
             self.warn(format!(
-                "{} requests were due and never answered; they count with the time they had waited when their run ended",
+                "{} requests were never answered; their latency is the time they had waited when the run \
+                 ended",
                 count(unanswered)
             ));
         }
@@ -108,7 +109,7 @@ fn point_verdict(point: &Point) -> String {
         );
     }
     if point.is_void() {
-        format!("Void: the generator sent too late to vouch for {text}.")
+        format!("Void: measured {text}, but the generator sent too late for that to be reliable.")
     } else if is_overloaded(point) {
         format!("Overloaded: the system fell behind the load and reached {text}.")
     } else {
@@ -128,7 +129,7 @@ fn sweep_verdict(points: &[&Point]) -> String {
     {
         return format!("{} had the lowest latency: {}.", quickest.name(), figures(quickest));
     }
-    let most = format!("{} sustained the most: {}", fastest.name(), figures(fastest));
+    let most = format!("{} had the highest throughput: {}", fastest.name(), figures(fastest));
     if quickest.label == fastest.label {
         return most + ".";
     }

@@ -1,4 +1,4 @@
-//! After a run: did every node apply the same entries, and everything that was acknowledged?
+//! The data check after a run: all nodes must have applied the same entries, including every acknowledged one.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,17 +16,17 @@ use crate::format::{count, plural};
 use crate::load::recorder::Totals;
 use crate::report::CheckReport;
 
-/// Followers learn of the last commits after the load has ended; how long that may take.
+/// How long followers may take to apply the last commits after the load ends.
 pub(crate) const CATCH_UP_MAX: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(5);
-/// Groups named in the message if they differ.
+/// The maximum number of differing groups listed in the message.
 const NAMED_MAX: usize = 5;
 
-/// What the clients were told in the whole run.
+/// Write outcomes that the clients saw over the whole run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Told {
     pub(crate) acknowledged: u64,
-    /// May have been applied or not.
+    /// Writes that may or may not have been applied.
     pub(crate) unknown: u64,
 }
 
@@ -37,17 +37,17 @@ impl Told {
     }
 }
 
-/// The end of a group on one node: how far it applied, and the digest of its state.
+/// A group's applied index and state digest on one node.
 type GroupEnd = (u64, u64);
 
-/// Waits for the followers, then compares nodes with each other and with what the clients were told.
+/// Waits for the followers, then compares the nodes with each other and with the clients' counts.
 pub(super) fn check(nodes: &[Node], groups: u64, told: Told) -> Result<CheckReport> {
     let start = clock::now_nanos();
     let found = wait_for_followers(nodes, told.acknowledged);
     let mut pending: Vec<GroupId> = (1..=groups).map(GroupId).collect();
     let differences = loop {
-        // A new leader's first entry, which no client sent, may be on its way while nodes are asked one after the other: what
-        // was not equal is asked for again. The digest covers clients' entries only.
+        // A new leader's empty entry may still be replicating while the nodes are queried, so groups that differ are queried
+        // again. The digest covers only client entries.
         let differences =
             differences(&pending, &in_parallel(nodes.iter(), |node| group_ends(&node.engine, &pending))?);
         if differences.is_empty() || clock::since(start) > CATCH_UP_MAX {
@@ -63,7 +63,7 @@ pub(super) fn check(nodes: &[Node], groups: u64, told: Told) -> Result<CheckRepo
     Ok(report)
 }
 
-/// A group that was not the same on all nodes.
+/// A group that differs between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Difference {
     group: GroupId,
@@ -71,7 +71,7 @@ pub(crate) struct Difference {
     in_digest: bool,
 }
 
-/// `ends[node][n]` is how `groups[n]` is on a node.
+/// `ends[node][n]` is the final state of `groups[n]` on that node.
 pub(crate) fn differences(groups: &[GroupId], ends: &[Vec<GroupEnd>]) -> Vec<Difference> {
     let differs =
         |n: usize, of: fn(&GroupEnd) -> u64| ends.iter().any(|node| of(&node[n]) != of(&ends[0][n]));
@@ -87,7 +87,7 @@ pub(crate) fn differences(groups: &[GroupId], ends: &[Vec<GroupEnd>]) -> Vec<Dif
         .collect()
 }
 
-/// How a group is on every node, for whoever has to find out what went wrong.
+/// A group's status on every node, to help diagnose a failed check.
 fn describe(nodes: &[Node], group: GroupId) -> String {
     let mut text = format!("; group {group}:");
     for (node, Node { engine, .. }) in nodes.iter().enumerate() {
@@ -104,7 +104,7 @@ fn describe(nodes: &[Node], group: GroupId) -> String {
     text
 }
 
-/// Entries applied by each node once all agree, or when the patience ends.
+/// Returns each node's count of applied entries once all agree, or after a timeout.
 fn wait_for_followers(nodes: &[Node], acknowledged: u64) -> Vec<Option<u64>> {
     let start = clock::now_nanos();
     let mut quiet_since = None;
@@ -115,7 +115,7 @@ fn wait_for_followers(nodes: &[Node], acknowledged: u64) -> Vec<Option<u64>> {
         let found: Vec<Option<u64>> = nodes.iter().map(count).collect();
         let most = found.iter().flatten().fold(acknowledged, |most, &entries| most.max(entries));
         let same = found.iter().flatten().all(|&entries| entries == most);
-        // The same twice: an entry whose outcome is unknown may be on its way still.
+        // Require the same counts twice: an entry with an unknown outcome may still be in flight.
         if same && quiet_since.as_ref() == Some(&found) || clock::since(start) > CATCH_UP_MAX {
             return found;
         }
@@ -126,16 +126,16 @@ fn wait_for_followers(nodes: &[Node], acknowledged: u64) -> Vec<Option<u64>> {
 
 pub(crate) fn group_ends(engine: &Engine, groups: &[GroupId]) -> Result<Vec<GroupEnd>> {
     let end = |&id: &GroupId| {
-        let group = engine.group(id).with_context(|| format!("cannot ask for group {id}"))?;
+        let group = engine.group(id).with_context(|| format!("cannot look up group {id}"))?;
         let digest =
-            block_on(group.digest()).with_context(|| format!("group {id} does not tell its digest"))?;
+            block_on(group.digest()).with_context(|| format!("cannot get the digest of group {id}"))?;
         Ok((digest.applied.0, digest.digest))
     };
     groups.iter().map(end).collect()
 }
 
-/// `counts` are the entries that the nodes from `first_node` on applied. A node that caught up by snapshot has no count; equal digests
-/// vouch for it.
+/// `counts` holds the number of entries that each node applied, starting with `first_node`. A node that caught up by snapshot
+/// has no count and is checked by its digests alone.
 pub(crate) fn judge(
     counts: &[Option<u64>],
     first_node: usize,
@@ -172,7 +172,7 @@ pub(crate) fn judge(
             named.join(", ")
         ));
     };
-    name("the index applied", |d| d.in_index);
+    name("their applied index", |d| d.in_index);
     name("the digest of their state", |d| d.in_digest);
     let ok = faults.is_empty();
     let message = if ok && found.is_empty() {
@@ -181,10 +181,11 @@ pub(crate) fn judge(
     } else if ok {
         let unknown = match told.unknown {
             0 => String::new(),
-            unknown => format!(", {} of unknown outcome", count(unknown as f64)),
+            unknown => format!(", {} had an unknown outcome", count(unknown as f64)),
         };
         format!(
-            "every one of {} applied the same {} entries (index and digest of {} are equal); {} were acknowledged{unknown}",
+            "{} applied the same {} entries (indexes and digests match in {}); {} were \
+             acknowledged{unknown}",
             plural(found.len() as u64, "node"),
             count(found.first().copied().unwrap_or(0) as f64),
             plural(groups, "group"),

@@ -1,6 +1,6 @@
 //! The closed-loop clients of one core: each has one request in flight, to a group that its node leads.
 //!
-//! They run on the node's own executor, through the same batched API as the Redis front door: their cost is inside every figure.
+//! They run on the node's executor and use the same batched API as the Redis front door, so every figure includes their cost.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -21,18 +21,18 @@ use crate::load::{Keys, Sampler, Workload};
 use crate::machine::Requests;
 use crate::payload::Payloads;
 
-/// Between two looks at the order and at requests that wait to be sent again.
+/// The interval between checks for a stop request and for due retries.
 const TICK: Duration = Duration::from_millis(5);
 /// The table of led groups is rebuilt at most this often: with many groups that takes a while.
 const REFRESH_NANOS: u64 = 5_000_000;
-/// The pause after a request found its node not leading.
+/// The delay before a retry when this node is not the leader.
 const REPICK_NANOS: u64 = 1_000_000;
-/// Batches of answers taken in a row. Reads that are answered at once must not starve the node.
+/// Answer batches handled before yielding, so that reads that complete immediately cannot starve the node.
 const BATCHES_MAX: usize = 2;
-/// Keys drawn in search of one whose group this node leads.
+/// Attempts to draw a key whose group this node leads.
 const DRAWS_MAX: usize = 256;
 
-/// Carries out this core's share of every order until the node stops.
+/// Runs this core's share of each assignment until the node stops.
 pub(super) async fn serve(core: CoreClient, nodes: u32, machine: MachineKind, control: Arc<Control>) {
     let cores = u32::from(core.cores());
     let number = (core.node().0 - 1) * cores + u32::from(core.core().0);
@@ -80,7 +80,7 @@ struct Driver<'a> {
     order: &'a Order,
     workload: Workload,
     clients: Vec<Client>,
-    /// Clients whose request waits to be sent again, and when that is.
+    /// Clients waiting to retry, with the time of the retry.
     paused: Vec<(usize, u64)>,
     outstanding: usize,
     /// Groups that this node leads.
@@ -126,7 +126,7 @@ impl Driver<'_> {
         context.waker().wake_by_ref();
     }
 
-    /// Sends requests again whose pause is over; their latency counts from the first attempt.
+    /// Sends the retries that are due. Their latency counts from the first attempt.
     fn on_tick(&mut self, now: u64) {
         if self.order.stop.load(Ordering::Relaxed) {
             self.recorder.stop(now);
@@ -137,7 +137,7 @@ impl Driver<'_> {
     }
 
     fn on_answers(&mut self, answers: &Completions) {
-        // Read once for all answers of a turn, and before the next requests are sent: both count against the latency.
+        // The clock is read once per batch, before the next requests are sent, so the clients' own work counts as latency.
         let now = clock::shared_nanos();
         self.outstanding -= answers.len();
         let (is_inside, slice) = (now < self.recorder.window.end, self.recorder.at(now));
@@ -165,8 +165,7 @@ impl Driver<'_> {
             Error::OutOfSpace { .. } => refused.out_of_space += 1,
             Error::Stopped => return,
             other => {
-                let _ =
-                    self.order.events.send(Event::Failed(format!("a request was answered with: {other}")));
+                let _ = self.order.events.send(Event::Failed(format!("a request failed: {other}")));
                 return;
             }
         }

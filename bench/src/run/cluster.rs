@@ -28,7 +28,7 @@ use crate::report::{CheckReport, LogReport};
 use crate::results::Run;
 use crate::usage::Usage;
 
-/// Between two looks at the space that is left in the logs.
+/// The interval between checks of the logs' free space.
 const SPACE_POLL_SECONDS: f64 = 0.06;
 const SNAPSHOT_POLL: Duration = Duration::from_millis(2);
 
@@ -39,7 +39,7 @@ pub(super) struct Cluster<'a> {
     log: LogPlan,
     job: Job,
     told: Told,
-    /// A single run on logs of a given size ends before they are full, instead of measuring their reclaim.
+    /// With a fixed log size, end the run before the logs fill up instead of measuring reclaim.
     pub(super) ends_when_full: bool,
     prepare_seconds: f64,
     election_seconds: f64,
@@ -85,7 +85,8 @@ impl<'a> Cluster<'a> {
             self.observe(Sources::clients(&self.nodes.control, workload, self.arguments)?, progress)?;
         self.told.add(&run.totals);
         details.notes.push(
-            "clients run on the nodes' executors and cost CPU there; each sends to groups led by the node it is attached to",
+            "clients run on the nodes' executors and share their CPU time; each sends to groups that its \
+             own node leads",
         );
         Ok((run, details))
     }
@@ -154,7 +155,7 @@ impl<'a> Cluster<'a> {
                 sampled_seconds,
             )
         };
-        // The last second is there only in part if the time is not a whole number.
+        // Drop the last second if it is incomplete.
         watch.per_second.truncate(run.totals.seconds as usize);
         let outcome = Outcome {
             arguments: self.arguments,
@@ -205,7 +206,7 @@ struct Sample {
 
 impl Sample {
     fn take(nodes: &Nodes) -> Sample {
-        // The nodes are asked first, which takes a little while under load; the rest is read at one moment.
+        // Query the nodes first, which is slow under load, so that the clock and CPU usage are read together.
         let log = nodes.log_counts();
         Sample { at: clock::now_nanos(), usage: Usage::now(), log }
     }
@@ -238,7 +239,7 @@ impl Observer for Watch<'_> {
             self.outgrown = nodes.log_used_max() > log.used_bytes_max();
             ensure!(
                 !self.outgrown || seconds > 0.0,
-                "the logs were used up before the measurement began: raise --segments, or leave it out"
+                "the logs filled up during the warm-up: raise --segments or omit it"
             );
         }
         Ok(if self.outgrown { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })

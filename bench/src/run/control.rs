@@ -14,7 +14,7 @@ pub(super) struct Order {
     pub(super) window: Window,
     /// Set to end the run early.
     pub(super) stop: AtomicBool,
-    /// Takes one event per core and second, so the run's length bounds it.
+    /// Receives one event per core per second, so the run's length bounds the queue.
     pub(super) events: Sender<Event>,
 }
 
@@ -25,13 +25,13 @@ pub(super) struct Control {
 }
 
 impl Control {
-    /// The previous order must be finished.
+    /// The previous assignment must have finished.
     pub(super) fn issue(&self, order: Arc<Order>) {
         *self.order.lock().unwrap_or_else(PoisonError::into_inner) = Some(order);
         self.issued.fetch_add(1, Ordering::Release);
     }
 
-    /// The next order for a core that has taken `taken` so far.
+    /// The next assignment for a core that has received `taken` so far.
     pub(super) fn next(&self, taken: &mut u64) -> Option<Arc<Order>> {
         let issued = self.issued.load(Ordering::Acquire);
         if std::mem::replace(taken, issued) == issued {

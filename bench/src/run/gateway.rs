@@ -1,6 +1,7 @@
-//! How a generator process reaches the benchmark's own nodes: SET and GET over the Redis protocol, a listener on each core.
+//! Connects generator processes to the benchmark's nodes: SET and GET over the Redis protocol, with a listener per core.
 //!
-//! This is not the node's front door. It knows only the benchmark's keys, a slot is a group, and it parks nothing.
+//! This is not the node's front door. It accepts only the benchmark's keys, maps each slot to one group, and never holds a
+//! request back to wait for a leader.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -24,7 +25,7 @@ use crate::load::{KEY_PREFIX, Policy};
 use crate::machine::{self, Requests};
 
 const READ_BYTES: usize = 64 << 10;
-/// Reading pauses at this many unanswered requests, or unsent bytes, of a connection.
+/// A connection stops reading at this many unanswered requests or unsent bytes.
 const REQUESTS_MAX: usize = 4096;
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
 const INPUT_BYTES_MAX: usize = 8 << 20;
@@ -94,7 +95,7 @@ struct Connection {
 }
 
 impl Connection {
-    /// Does what can be done without waiting, and arranges to be woken.
+    /// Makes as much progress as possible without blocking, and registers the waker.
     fn turn(&mut self, context: &mut Context<'_>, answers: &mut Completions) -> Result<()> {
         while self.port.poll_answers(context, answers).is_ready() {
             self.on_answers(answers);
@@ -187,7 +188,7 @@ impl Connection {
         }
     }
 
-    /// All nodes have equally many cores and place their groups alike.
+    /// All nodes have the same number of cores and the same group placement.
     fn address(&self, node: NodeId, group: GroupId) -> Option<SocketAddr> {
         let cores = self.directory.get()?.get((node.0 as usize).checked_sub(1)?)?;
         cores.get(usize::from(self.core.core_of(group)?.0)).copied()
@@ -204,7 +205,7 @@ impl Connection {
             let members: Vec<SocketAddr> =
                 nodes.iter().filter_map(|&node| self.address(node, group)).collect();
             put_line(&mut out, format_args!("*{}\r\n:{slot}\r\n:{slot}", 2 + members.len()));
-            // An empty host stands for the one that was asked.
+            // An empty host means the host that the client connected to.
             members
                 .iter()
                 .for_each(|member| put_line(&mut out, format_args!("*2\r\n+\r\n:{}", member.port())));

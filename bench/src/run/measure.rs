@@ -1,4 +1,4 @@
-//! One run: merges what the sources of load report, second by second, with what the system did meanwhile.
+//! One run: merges the load sources' per-second reports with the system's counters.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -14,10 +14,10 @@ use crate::{clock, signals};
 
 /// Longer runs get longer periods.
 const PERIODS_MAX: f64 = 1800.0;
-/// After the load has ended, all sources finish within this time.
+/// How long the sources may take to finish after the load ends.
 const DRAIN_SECONDS_MAX: u64 = 60;
 
-/// Running counts of the system under load.
+/// Cumulative counters of the system under load.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) snapshots: u64,
@@ -92,7 +92,7 @@ struct Collector<'a> {
     window: Window,
     observer: &'a mut dyn Observer,
     progress: &'a mut Progress,
-    /// Seconds that not all sources have reported, with the number of those that have.
+    /// Incomplete seconds, each with the number of sources that have reported it.
     pending: BTreeMap<i64, (usize, Slice)>,
     whole: Slice,
     period: Slice,

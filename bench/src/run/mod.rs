@@ -49,12 +49,12 @@ impl Plan {
     }
 }
 
-/// Describes the machine. Opening the disk here also makes the one probe of durable writes, before any node runs.
+/// Describes the machine. Opening the disk also probes its durable write method, once and before any node starts.
 pub(crate) fn environment(directory: &DataDir) -> Result<Environment> {
     Ok(Environment::collect(directory.path(), &disk_probe::brief(directory.path(), false)?.1))
 }
 
-/// `logdrive-bench run`. False if a check of the data failed.
+/// `logdrive-bench run`. Returns false if a data check failed.
 pub(crate) fn run(plans: &mut [Plan]) -> Result<bool> {
     align(plans)?;
     let first = &plans[0].arguments;
@@ -103,7 +103,7 @@ pub(crate) fn run(plans: &mut [Plan]) -> Result<bool> {
     probed.transpose().map(|_| is_sound)
 }
 
-/// Makes the points of a sweep differ only in what it names, and refuses a list that would change nothing.
+/// Ensures that a sweep's points differ only in the listed options, and rejects lists that would have no effect.
 fn align(plans: &mut [Plan]) -> Result<()> {
     let varies_cluster = plans.iter().any(|plan| plan.arguments.cluster != plans[0].arguments.cluster);
     ensure!(
@@ -124,13 +124,13 @@ struct Session<'a> {
     progress: Progress,
     is_single: bool,
     has_extras: bool,
-    /// Of each run of the first point.
+    /// One for each run of the first point.
     details: Vec<Details>,
     checks: Vec<CheckReport>,
 }
 
 impl Session<'_> {
-    /// Repetitions go round all points, so that a drift of the machine affects them alike.
+    /// Interleaves the points' repetitions, so that machine drift affects all points equally.
     fn measure_all(&mut self, plans: &[Plan]) -> Result<()> {
         for repetition in 1..=plans.iter().map(|plan| plan.arguments.repeat).max().unwrap_or(1) {
             for plan in plans.iter().filter(|plan| repetition <= plan.arguments.repeat) {
@@ -189,7 +189,7 @@ impl Session<'_> {
             workload: Some(workload),
             runs: vec![run.clone()],
         };
-        // A fragment of a run is better than nothing, but must not pass for a whole one among others.
+        // Keep a run that was cut short early only if it is the only result.
         let is_fragment = signals::interrupted() && run.totals.seconds < workload.seconds / 2.0;
         if run.totals.seconds == 0.0 || is_fragment && !self.results.points.is_empty() {
             return Ok(run);
@@ -244,7 +244,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Returns the results, whose top-level fields are of the first point's median run, and whether all checks passed.
+    /// Returns the results and whether all checks passed. Top-level fields describe the first point's median run.
     fn conclude(self, plans: &[Plan]) -> (Results, bool) {
         let Session { mut results, mut details, checks, .. } = self;
         let typical = results.points[0].typical();

@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use crate::clock;
 
 const CHUNK_BYTES: usize = 64 << 10;
-/// Chunks under way in one direction of a connection.
+/// The maximum number of chunks queued in each direction of a connection.
 const CHUNKS_MAX: usize = 8192;
 const NOBODY: usize = usize::MAX;
 
@@ -59,7 +59,7 @@ impl Network {
         Ok(network)
     }
 
-    /// From now on, all bytes to and from this node vanish.
+    /// Drops all further traffic to and from this node.
     pub(crate) fn isolate(&self, node: usize) {
         self.state.isolated.store(node, Ordering::Release);
     }

@@ -19,9 +19,9 @@ use crate::{directory, environment, space, terminal};
 const BUDGET_BYTES: u64 = 2 << 30;
 /// Segments that are zeroed before the start; as on any node, the others follow in the background until recycling begins.
 const SEGMENTS_AHEAD: u32 = 1;
-/// A fully prepared log counts as used up when this much is left: what a fast disk writes until that is noticed.
+/// A fully prepared log counts as full when this much is left: a fast disk can write that much before the next check.
 const SPACE_LEFT_BYTES: u64 = 96 << 20;
-/// At the end nobody needs the leaders any more.
+/// There is no point in transferring leadership when the whole cluster stops.
 const HAND_OVER_MAX: Duration = Duration::from_millis(1);
 const LISTEN_MAX: Duration = Duration::from_secs(30);
 
@@ -46,7 +46,7 @@ impl LogPlan {
         Ok(LogPlan { segments, prepared, segment_bytes })
     }
 
-    /// Bytes in use, in whole segments, that still leave votes and followers the space to finish.
+    /// The highest usage, in whole segments, that leaves room for votes and for followers to catch up.
     pub(super) fn used_bytes_max(self) -> u64 {
         let usable = self.segments.saturating_sub(space::SEGMENTS_RESERVED);
         let left = u32::try_from(SPACE_LEFT_BYTES.div_ceil(self.segment_bytes)).unwrap_or(u32::MAX);
@@ -54,7 +54,7 @@ impl LogPlan {
     }
 }
 
-/// What all nodes of a cluster are started with.
+/// The settings shared by all nodes of a cluster.
 pub(crate) struct Blueprint<'a> {
     pub(crate) arguments: &'a RunArgs,
     pub(crate) directory: &'a Path,
@@ -64,7 +64,7 @@ pub(crate) struct Blueprint<'a> {
 
 pub(crate) struct Node {
     pub(crate) engine: Engine,
-    /// Clients' entries that its state machines applied.
+    /// The number of client entries that its state machines have applied.
     pub(crate) applied: Arc<AtomicU64>,
     /// By core.
     pub(crate) gateways: Vec<SocketAddr>,
@@ -122,7 +122,7 @@ impl Blueprint<'_> {
         core.wal.batch_bytes_min = cluster.log.batch_bytes_min;
         core.wal.segment_bytes = self.log.segment_bytes;
         core.wal.segments_ahead = self.log.prepared;
-        // Segments that become free are all kept, so that none is zeroed twice.
+        // Keep all freed segments, so that none is zeroed twice.
         core.wal.segments_ready_max = self.log.segments + self.log.prepared;
         core.wal.budget_bytes = u64::from(self.log.segments) * self.log.segment_bytes;
         core.snapshots.every_entries = cluster.snapshot_every;
@@ -143,7 +143,7 @@ impl Blueprint<'_> {
 }
 
 impl Node {
-    /// A counter of its cores, added up.
+    /// Sums a counter over the node's cores.
     pub(crate) fn sum(&self, counter: fn(&logdrive::core::CoreStatus) -> u64) -> u64 {
         self.engine.status().iter().map(counter).sum()
     }
@@ -158,7 +158,7 @@ mod tests {
         let used = |segments, mib: u64| {
             LogPlan { segments, prepared: segments, segment_bytes: mib << 20 }.used_bytes_max() / (mib << 20)
         };
-        assert_eq!(used(48, 64), 42, "three of the reserve, two to be left, and the one that is written");
+        assert_eq!(used(48, 64), 42, "three reserved, two spare and one active");
         assert_eq!(used(space::SEGMENTS_MIN, 64), 1);
         assert_eq!(used(space::SEGMENTS_MIN, 2), 1);
         assert_eq!(used(200, 2), 148);

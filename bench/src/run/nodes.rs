@@ -1,4 +1,4 @@
-//! All nodes in this process: started, waited for, asked, stopped.
+//! Starts, queries and stops the nodes in this process.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::format::{count, plural};
 use crate::progress::Progress;
 use crate::{clock, signals};
 
-/// The time for electing and spreading the leaders, plus a time for each group.
+/// The timeout for electing and balancing leaders: a fixed part, plus a part per group.
 const ELECTIONS_MAX: Duration = Duration::from_secs(60);
 const ELECTION_PER_GROUP_MAX: Duration = Duration::from_millis(2);
 const POLL: Duration = Duration::from_millis(20);
@@ -27,7 +27,7 @@ pub(super) struct Nodes {
     _network: Network,
 }
 
-/// Counters of all logs together.
+/// Counters summed over all logs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LogCounts {
     pub(super) writes: u64,
@@ -35,18 +35,18 @@ pub(super) struct LogCounts {
     pub(super) records: u64,
 }
 
-/// Snapshots of all nodes together.
+/// Snapshot counters summed over all nodes.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize)]
 pub(super) struct SnapshotCounts {
     /// Since the start.
     pub(super) written: u64,
     pub(super) failed: u64,
-    /// There now.
+    /// Currently on disk.
     pub(super) files: u64,
     pub(super) bytes: u64,
 }
 
-/// Does the same to all items at once.
+/// Runs `work` on every item, each in its own thread.
 pub(super) fn in_parallel<T: Send, R: Send>(
     items: impl Iterator<Item = T>,
     work: impl Fn(T) -> Result<R> + Sync,
@@ -57,7 +57,8 @@ pub(super) fn in_parallel<T: Send, R: Send>(
     })
 }
 
-/// Waits until every group has a leader and leaders are spread evenly; `led` counts each node's. Returns a warning if they stay uneven.
+/// Waits until every group has a leader and leaders are balanced. `led` returns each node's leader count. Returns a warning if
+/// they stay unbalanced.
 pub(crate) fn wait_for_leaders(
     groups: u64,
     progress: &Progress,

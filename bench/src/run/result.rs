@@ -13,23 +13,23 @@ use crate::report::{self, LogReport};
 use crate::results::Run;
 use crate::usage::CpuUse;
 
-/// Refused requests, of all, above which the figures are doubtful.
+/// Warn if more than this fraction of requests is refused.
 const REFUSED_SHARE_MAX: f64 = 0.01;
-/// Rates of single seconds further apart than this share of the mean are worth a warning.
+/// Warn if the per-second rates vary by more than this fraction of the mean.
 const SPREAD_SHARE_MAX: f64 = 0.2;
 
 pub(super) struct Outcome<'a> {
     pub(super) arguments: &'a RunArgs,
     pub(super) workload: Workload,
     pub(super) run: &'a Run,
-    /// Between the two samples of counters, which were taken close to the ends of the measured time.
+    /// The time between the two counter samples, taken near the start and end of the measurement.
     pub(super) sampled_seconds: f64,
     /// Requests in each whole second.
     pub(super) per_second: Vec<u64>,
     pub(super) cpu: CpuUse,
     pub(super) log: LogReport,
     pub(super) snapshots: SnapshotCounts,
-    /// Of a soak.
+    /// Empty without `--soak`.
     pub(super) minutes: Vec<MinuteReport>,
     pub(super) election_seconds: f64,
 }
@@ -92,12 +92,12 @@ impl Outcome<'_> {
         let cluster = &self.arguments.cluster;
         let mut rate = format!("{}/s", count(self.run.per_s));
         if let Some((low, high)) = self.slowest_and_fastest_second() {
-            rate += &format!("  (in single seconds {} to {})", count(low), count(high));
+            rate += &format!("  (slowest second {}, fastest {})", count(low), count(high));
         }
         let mut rows = vec![(if self.workload.reads > 0.0 { "completed" } else { "committed" }, rate)];
         rows.extend(report::cpu_rows(&self.cpu, self.cpu_seconds_per_million()));
         rows.push(("executors", if cluster.is_pinned() { "pinned" } else { "not pinned" }.to_owned()));
-        rows.push(("memory", format!("{} at most", bytes(environment::memory_peak_bytes() as f64))));
+        rows.push(("memory", format!("{} peak", bytes(environment::memory_peak_bytes() as f64))));
         rows.extend(report::log_rows(&self.log, cluster.cores().into()));
         let when = match cluster.snapshot_every {
             0 => "only when a log grows too long".to_owned(),
@@ -120,13 +120,13 @@ impl Outcome<'_> {
             let share = (run.totals.seconds + workload.warmup) / (workload.seconds + workload.warmup);
             let needed = self.log.prepared_segments as f64 / share.max(0.01) * 1.1;
             warnings.push(format!(
-                "the run outgrew its logs: they were nearly full after {:.1} s, and the figures are of that time only; repeat \
-                 it with --segments {needed:.0}, or without that option",
+                "the run outgrew its logs and ended after {:.1} s; repeat it with --segments {needed:.0}, \
+                 or without that option",
                 run.totals.seconds
             ));
         }
         if run.completed == 0 {
-            warnings.push("nothing was committed in the measured time".to_owned());
+            warnings.push("nothing was committed during the measurement".to_owned());
         }
         let refused = run.totals.refused;
         let refused = (refused.busy + refused.not_leader + refused.unknown + refused.out_of_space) as f64;
@@ -141,7 +141,7 @@ impl Outcome<'_> {
             && workload.rate.is_none()
         {
             warnings.push(format!(
-                "the rate was not steady: between {} and {} in single seconds",
+                "the rate was not steady: it ranged from {} to {} per second",
                 count(low),
                 count(high)
             ));

@@ -1,4 +1,4 @@
-//! The search for the highest rate that holds a latency limit: bracket it, then bisect.
+//! Finds the highest rate that meets a latency limit: bracket it, then bisect.
 
 /// The search ends when the rates that held and failed are within this factor.
 const PRECISION: f64 = 1.05;
@@ -28,8 +28,8 @@ impl RateSearch {
         self.next
     }
 
-    /// Takes the outcome at [`RateSearch::rate`]. Latency includes the generator's lateness, so a void run that holds the
-    /// limit has held it, while one that fails proves nothing.
+    /// Records the outcome at [`RateSearch::rate`]. Latency includes the generator's lateness, so a void run that meets the
+    /// limit counts, while one that misses it proves nothing.
     pub(super) fn record(&mut self, holds: bool, is_void: bool, is_overloaded: bool) {
         let Some(rate) = self.next else { return };
         // One hiccup must not cut off all higher rates.

@@ -28,10 +28,10 @@ use crate::results::Run;
 use crate::{clock, signals, terminal};
 
 const NOT_DURABLE: &str = "NOT durable when acknowledged";
-/// Keys are deleted by number, which is not worth it for a larger range that was hardly used.
+/// Cleanup deletes every key in the range, so it is skipped for a larger range that was barely used.
 const DELETED_KEYS_MAX: u64 = 10_000_000;
 const START_MAX: Duration = Duration::from_secs(180);
-/// Between two looks at a node's counters.
+/// The interval between polls of a node's counters.
 const POLL: Duration = Duration::from_millis(250);
 
 pub(super) struct Server<'a> {
@@ -40,12 +40,12 @@ pub(super) struct Server<'a> {
     job: Job,
     events: Arc<Events>,
     totals: Totals,
-    /// Changes with every run, so that none replays the keys of the one before.
+    /// Changes with every run, so that each gets a different key sequence.
     seed_offset: u64,
     dev: Option<Child>,
 }
 
-/// What the nodes reported since the watching began.
+/// Events that the nodes have reported since polling began.
 #[derive(Default)]
 struct Events {
     snapshots: AtomicU64,
@@ -83,7 +83,7 @@ impl<'a> Server<'a> {
         }
         let description =
             format!("{software} at {}, {}", endpoint.address, plural(leaders.len() as u64, "leading node"));
-        // Keys of its own: nothing from another run can pass for this one's writes, or be deleted by it.
+        // A unique prefix keeps this run from verifying or deleting another run's keys.
         let id = Random::new(clock::shared_nanos() ^ clock::unix_millis()).next_u64() as u32;
         let job = Job { prefix: format!("{KEY_PREFIX}{id:08x}:"), ..sources::job(arguments, endpoint) };
         if dev.is_none() {
@@ -196,7 +196,7 @@ fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
-/// The server's name and version, and for Redis what an acknowledgement is worth.
+/// The server's name and version and, for Redis, whether acknowledged writes are durable.
 fn identify(session: &mut Session) -> Result<String> {
     let info = session.text(&["INFO", "server"])?;
     let named = |name| Some(format!("{name} {}", field(&info, &format!("{name}_version"))?));
@@ -216,7 +216,7 @@ fn identify(session: &mut Session) -> Result<String> {
     Ok(format!("{software} ({durability})"))
 }
 
-/// Adds the growth of one node's counters to `events`, for as long as somebody holds them.
+/// Adds the increase in one node's counters to `events`, until `events` is dropped.
 fn watch(endpoint: &Endpoint, section: &str, events: &Weak<Events>) -> Result<()> {
     let (mut session, mut last) = (endpoint.connect()?, None);
     loop {

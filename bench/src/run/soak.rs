@@ -1,4 +1,4 @@
-//! A long run, minute by minute: what must stay flat.
+//! Per-minute figures of a long run, which reveal leaks and slowdowns.
 
 use std::path::Path;
 
@@ -14,17 +14,17 @@ use crate::progress::Progress;
 /// One minute of the measured time.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct MinuteReport {
-    /// From 1 on.
+    /// Starts at 1.
     minute: usize,
     committed_per_s: f64,
     latency_us: LatencySummary,
     /// In the fullest log at the end of the minute.
     log_used_bytes_max: u64,
-    /// Of all nodes, since the start.
+    /// The total for all nodes since the start.
     snapshots_written: u64,
-    /// Files of all nodes.
+    /// The total size of all nodes' snapshot files.
     snapshot_bytes: u64,
-    /// What the directory of all nodes takes on disk, segments that wait for use included.
+    /// Disk usage of all nodes, including spare segments.
     disk_bytes: u64,
     resident_bytes: u64,
     file_descriptors: usize,
@@ -73,7 +73,7 @@ impl<'a> Soak<'a> {
 }
 
 impl MinuteReport {
-    /// The names of a line's columns.
+    /// The header line.
     pub(super) fn heads() -> String {
         line([
             "minute",

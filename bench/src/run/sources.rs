@@ -1,4 +1,4 @@
-//! Load that is under way: from the clients on the executors, or from generator processes.
+//! The active load sources: clients on the executors, or generator processes.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -58,7 +58,7 @@ pub(crate) fn gateway_job(arguments: &RunArgs, gateway: SocketAddr) -> Job {
 
 /// Where the generators run, in words.
 pub(super) fn placement(job: &Job, arguments: &RunArgs) -> String {
-    let pinned = job.cpu.map_or("not pinned".to_owned(), |cpu| format!("pinned from CPU {cpu} on"));
+    let pinned = job.cpu.map_or("not pinned".to_owned(), |cpu| format!("pinned starting at CPU {cpu}"));
     format!(
         "{}, {pinned}; each is a process with {} connections per node",
         arguments.generators(),
@@ -79,7 +79,7 @@ fn start_generator(job: &Job) -> Result<(Child, Totals)> {
     let mut generator =
         Child::spawn("a load generator", Command::new(child::this_program()).arg("generator"), Signal::KILL)?;
     generator.send(job)?;
-    // The generator bounds its own waits.
+    // The generator has its own timeouts.
     loop {
         match generator.poll(POLL)? {
             Some(Event::Failed(reason)) => bail!(reason),
@@ -123,7 +123,7 @@ impl Sources {
         Ok(Sources { workload, window, count: generators.len(), clients: None, generators })
     }
 
-    /// Waits briefly and returns the events that came.
+    /// Waits briefly and returns any new events.
     pub(super) fn poll(&mut self) -> Result<Vec<Event>> {
         std::thread::sleep(POLL);
         let mut events: Vec<Event> = self.clients.iter().flat_map(|(_, events)| events.try_iter()).collect();

@@ -1,4 +1,4 @@
-//! The system under load, whatever `--on` names. It stays up for any number of runs.
+//! The system under load, selected by `--on`.
 
 use std::path::Path;
 
@@ -25,7 +25,7 @@ pub(super) enum Target<'a> {
     Server(Box<Server<'a>>),
 }
 
-/// What a target has to say about a run, beside its figures.
+/// Target-specific additions to a run's report.
 #[derive(Debug, Default)]
 pub(super) struct Details {
     /// An object of top-level JSON fields.
@@ -85,7 +85,7 @@ pub(crate) fn describe_cluster(cluster: &ClusterArgs) -> String {
     format!("{nodes} of {cores}, {}{rtt}", plural(cluster.groups, "group"))
 }
 
-/// Refuses options that cannot work together, and returns warnings about those that will not do what they say.
+/// Rejects conflicting options and returns warnings about ineffective ones.
 pub(crate) fn validate(arguments: &RunArgs) -> Result<Vec<String>> {
     let (load, cluster) = (&arguments.load, &arguments.cluster);
     cluster.log.check()?;
@@ -102,7 +102,7 @@ pub(crate) fn validate(arguments: &RunArgs) -> Result<Vec<String>> {
         server::find_logdrive(arguments)?;
         let ClusterArgs { nodes, cores_per_node, groups, timing, .. } = *cluster;
         effective = ClusterArgs { nodes, cores_per_node, groups, timing, ..effective };
-        "of the cluster options, --on dev applies only --nodes, --cores-per-node, --groups and --timing"
+        "--on dev ignores all cluster options except --nodes, --cores-per-node, --groups and --timing"
     } else {
         Endpoint::parse(&load.on)?;
         "cluster options do not apply to a running server, which keeps its own settings"
@@ -115,7 +115,7 @@ fn validate_process(arguments: &RunArgs) -> Result<Vec<String>> {
     let cores = cluster.cores();
     ensure!(
         cluster.pin != Switch::On || cluster.is_pinned(),
-        "--pin on needs {cores} CPUs and there are {cpus}"
+        "--pin on needs {cores} CPUs, but this machine has {cpus}"
     );
     let least = (u64::from(arguments.value().max + COMMAND_BYTES) * 2).div_ceil(1 << 20);
     ensure!(
@@ -132,7 +132,7 @@ fn validate_process(arguments: &RunArgs) -> Result<Vec<String>> {
     let mut warnings = resource_warnings(cores, cpus, environment::memlock_bytes());
     if cluster.spin_us > 0 && !cluster.is_pinned() {
         warnings.push(format!(
-            "--spin-us has no effect: only pinned executors spin, which takes --pin on and {cores} CPUs"
+            "--spin-us has no effect: only pinned executors spin, which requires --pin on and {cores} CPUs"
         ));
     }
     Ok(warnings)
@@ -142,8 +142,7 @@ fn resource_warnings(cores: u32, cpus: usize, memlock_bytes: Option<u64>) -> Vec
     let mut warnings = Vec::new();
     if cores as usize > cpus {
         warnings.push(format!(
-            "{} of nodes share {}: executors are not pinned, and nodes slow each other down as they would not on \
-             machines of their own",
+            "the nodes' {} share {}: executors are not pinned, and the nodes compete for CPU time",
             plural(cores.into(), "core"),
             plural(cpus as u64, "CPU")
         ));
@@ -153,8 +152,8 @@ fn resource_warnings(cores: u32, cpus: usize, memlock_bytes: Option<u64>) -> Vec
         && limit < wanted
     {
         warnings.push(format!(
-            "this process may lock {} of memory, {} executors want up to {}: buffers are not registered with io_uring \
-             and writes cost more CPU; raise it with `ulimit -l {}`",
+            "the locked memory limit is {}, but {} executors need up to {}: buffers are not registered with \
+             io_uring, so writes cost more CPU; raise it with `ulimit -l {}`",
             bytes(limit as f64),
             cores,
             bytes(wanted as f64),

@@ -13,12 +13,12 @@ use crate::load::Workload;
 use crate::progress::Progress;
 use crate::results::Run;
 
-/// Asks for a round. The end of the input asks for the check.
+/// Requests one round. Closing the input requests the data check.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Round {
     pub(crate) warmup: f64,
     pub(crate) seconds: f64,
-    /// Replaces the workload's.
+    /// Overrides the workload's client count.
     pub(crate) clients: Option<u32>,
 }
 

@@ -1,5 +1,5 @@
-//! A new node is brought up: two nodes of a cluster in this process, with everything that nodes have, over TCP on loopback. The first has
-//! one group with all the keys, and the second joins and becomes a learner of it, while a client writes.
+//! Measures how a new node catches up. Two complete nodes run in this process and talk over loopback TCP. The first holds one
+//! group with all the keys; the second joins it as a learner while a client writes.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
@@ -23,38 +23,37 @@ use crate::machine;
 use crate::payload::Payloads;
 
 const GROUP: GroupId = GroupId(1);
-/// What is filled in with one command, and how many of these are proposed at once.
+/// The size of each command that loads the keys, and the number proposed at once.
 const FILL_BYTES: u64 = 256 << 10;
 const FILL_AT_ONCE: u64 = 8;
 const POLL: Duration = Duration::from_millis(2);
-/// Until the group has a leader; until the new node is there.
+/// Timeouts for the election and for the catch-up.
 const ELECTION_MAX: Duration = Duration::from_secs(60);
 const CATCH_UP_MAX: Duration = Duration::from_secs(600);
 
-/// What was measured between two nodes.
+/// The results of the two-node measurement.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct CatchUp {
-    /// Of the chunks that the new node took.
+    /// Snapshot bytes that the new node received.
     pub(super) transfer_bytes: u64,
-    /// From the first byte that it took to the last.
+    /// From the first byte received to the last.
     pub(super) transfer_seconds: f64,
-    /// From the change that makes it a learner until it had applied what the leader had applied then: transfer, verification,
-    /// installation, and what of the log came after the snapshot.
+    /// From adding the learner until it reaches the index that the leader had applied at that time. Covers the transfer,
+    /// verification, installation and the log entries after the snapshot.
     pub(super) catch_up_seconds: f64,
-    /// A snapshot as a core takes it by itself, in slices beside a client's writes.
+    /// The mean time for a core to take a snapshot in slices between client writes.
     pub(super) beside_writes_seconds: f64,
-    /// Of a durable write by a client that has one under way: nothing else going on; while snapshots are written; while the new node
-    /// is brought up.
+    /// Durable write latency of a single client: on an idle node, during snapshots, and during the catch-up.
     pub(super) writes_us: LatencySummary,
     pub(super) writes_with_snapshots_us: LatencySummary,
     pub(super) writes_meanwhile_us: LatencySummary,
     /// The p99 without and with snapshots, round by round.
     pub(super) p99_rounds_us: Vec<(f64, f64)>,
-    /// Both nodes had the same at the end.
+    /// Both nodes ended with the same state.
     pub(super) ok: bool,
 }
 
-/// Two nodes, the second not started yet.
+/// Two nodes; the second starts later.
 struct Pair {
     engines: Vec<Engine>,
     second: Option<NodeSettings>,
@@ -83,7 +82,7 @@ impl Pair {
         let mut nodes = Vec::new();
         for node in [NodeId(1), NodeId(2)] {
             let listener = TcpListener::bind(any).context("cannot listen on loopback")?;
-            let peer = listener.local_addr().context("cannot ask for a port")?.to_string();
+            let peer = listener.local_addr().context("cannot get the listener's port")?.to_string();
             nodes.push((PeerAddress { node, client: peer.clone(), peer }, listener));
         }
         let known: Vec<PeerAddress> = nodes.iter().map(|node| node.0.clone()).collect();
@@ -96,14 +95,14 @@ impl Pair {
                     NodeSettings::new(arguments.seed | 1, own.node, path, any, known.to_vec(), 1);
                 settings.listener = Some(Arc::new(listener));
                 (settings.bootstrap, settings.join) = (own.node == NodeId(1), own.node != NodeId(1));
-                // All of the keys go through the log before the first snapshot is taken, which is on order.
+                // The log must hold all keys, because snapshots are only taken on request.
                 settings.core.wal.budget_bytes = (bytes * 2).max(1 << 30);
                 settings.core.payload_bytes_max += machine::COMMAND_BYTES;
                 let snapshots = &mut settings.core.snapshots;
                 (snapshots.every_entries, snapshots.every_bytes) = (0, 0);
                 snapshots.group_log_bytes_max = u64::MAX;
                 snapshots.keep_trailing_entries = 1;
-                // What a link and the machine give.
+                // Do not throttle the transfer.
                 snapshots.transfer_bytes_per_s = 0;
                 settings
             });
@@ -115,8 +114,8 @@ impl Pair {
     }
 
     fn bring_up(&mut self, found: &mut CatchUp) -> Result<()> {
-        self.engines[0].add_node(self.address.clone()).context("node 2 is not taken")?;
-        let settings = self.second.take().context("node 2 is brought up once")?;
+        self.engines[0].add_node(self.address.clone()).context("cannot add node 2")?;
+        let settings = self.second.take().context("node 2 has already been started")?;
         let engine = machine::start(settings, MachineKind::Kv, Arc::default(), Vec::new());
         self.engines.push(engine.context("node 2 did not start")?);
         let [first, second] = [self.engines[0].group(GROUP)?, self.engines[1].group(GROUP)?];
@@ -125,13 +124,13 @@ impl Pair {
         let target = block_on(first.status())?.applied;
         let begin = clock::now_nanos();
         let change = MembershipChange::of(&[MemberStep::AddLearner(NodeId(2))]);
-        block_on(first.change_membership(change)).context("node 2 was not made a learner")?;
+        block_on(first.change_membership(change)).context("cannot add node 2 as a learner")?;
         let (mut began, mut ended, mut looked) = (None, begin, begin);
-        wait_for("the new node to be brought up", CATCH_UP_MAX, || {
+        wait_for("the new node to catch up", CATCH_UP_MAX, || {
             let taken = self.engines[1].status().iter().map(|core| core.transfer_bytes_taken).sum();
             if taken > found.transfer_bytes {
                 (found.transfer_bytes, ended) = (taken, clock::now_nanos());
-                // It came after the look before.
+                // The first bytes arrived after the previous poll.
                 began.get_or_insert(looked);
             }
             looked = clock::now_nanos();
@@ -142,10 +141,10 @@ impl Pair {
         Ok(())
     }
 
-    /// Whether both have applied the same; nothing is written any more.
+    /// Whether both nodes reach the same state. Writes must have stopped.
     fn are_equal(&self) -> Result<bool> {
         let [first, second] = [self.engines[0].group(GROUP)?, self.engines[1].group(GROUP)?];
-        wait_for("the new node to apply all", CATCH_UP_MAX, || {
+        wait_for("the new node to apply all entries", CATCH_UP_MAX, || {
             let (ours, theirs) = (block_on(first.status())?.applied, block_on(second.status())?.applied);
             Ok((ours == theirs).then_some(()))
         })?;
@@ -176,7 +175,7 @@ fn fill(group: &Group, keys: u64, arguments: &SnapshotArgs) -> Result<()> {
     Ok(())
 }
 
-/// Sets keys at random, one after the other.
+/// Sets random keys, one at a time.
 struct Client<'a> {
     group: Group,
     keys: u64,
@@ -184,7 +183,7 @@ struct Client<'a> {
 }
 
 impl Client<'_> {
-    /// Writes without and with snapshots, turn about: what the machine and its disk do meanwhile meets both.
+    /// Alternates rounds with and without snapshots, so that machine noise affects both.
     fn beside_snapshots(&self) -> Result<CatchUp> {
         let seconds = Duration::from_secs_f64(self.arguments.seconds);
         let (mut quiet, mut busy) = (Latencies::default(), Latencies::default());
@@ -198,7 +197,7 @@ impl Client<'_> {
             let (with, taken) = self.while_busy(|| {
                 let mut taken = 0;
                 while taken == 0 || clock::since(begin) < seconds {
-                    block_on(self.group.snapshot()).context("a snapshot was not taken")?;
+                    block_on(self.group.snapshot()).context("cannot take a snapshot")?;
                     taken += 1;
                 }
                 Ok(taken)
@@ -256,7 +255,7 @@ fn wait_for<T>(what: &str, patience: Duration, mut ask: impl FnMut() -> Result<O
             return Ok(answer);
         }
         if clock::since(begin) > patience {
-            bail!("waited {} s for {what}", patience.as_secs());
+            bail!("timed out after {} s waiting for {what}", patience.as_secs());
         }
         std::thread::sleep(POLL);
     }

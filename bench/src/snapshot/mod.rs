@@ -1,8 +1,8 @@
-//! What snapshots of the key-value machine cost: freezing, writing to a real disk, loading, and what foreground writes feel of it.
+//! The cost of key-value snapshots: freezing, writing to disk, loading, and the effect on foreground writes.
 //!
-//! One group on one thread, with the state machine, the store of snapshots and the disk of the product, and without consensus: what
-//! is seen there is the share of the snapshot. Then two whole nodes, one of which is new and is brought up. `run --machine kv
-//! --snapshot-every` shows a cluster under load with snapshots.
+//! The first part isolates that cost: one group on one thread, with the real state machine, snapshot store and disk but no
+//! consensus. The second part adds a new node to a running one. For a cluster under load, use `run --machine kv
+//! --snapshot-every`.
 
 mod catch_up;
 mod subject;
@@ -23,41 +23,41 @@ use crate::report::{self, FORMAT, ProbeReport, Report};
 use crate::usage::{CpuUse, Usage};
 use crate::{signals, space};
 
-/// What a key has beside its value in memory and in a file, bytes; generous.
+/// A generous estimate of the overhead per key, in memory and on disk.
 const KEY_OVERHEAD_BYTES: u64 = 64;
-/// Files at once: the newest, the one that replaces it.
+/// Snapshot files that coexist: the newest and its replacement.
 const FILES: u64 = 2;
-/// And between nodes: the logs of both, which hold all keys and more, two files on one node and one on the other.
+/// Space for the two-node part, in snapshot sizes: both logs, two snapshots on one node and one on the other.
 const FILES_OF_NODES: u64 = 7;
 
-/// What was measured with one number of keys.
+/// The results for one key count.
 #[derive(Debug, Default, Serialize)]
 struct KeysReport {
     keys: u64,
-    /// Of the state machine, as it accounts for it.
+    /// As reported by the state machine.
     state_bytes: u64,
     file_bytes: u64,
     freeze_us: LatencySummary,
     digest_ms: f64,
-    /// From `freeze` until the file is durable under its name, nothing else going on.
+    /// From `freeze` until the file is durable under its final name, without other load.
     write_seconds: f64,
     write_bytes_per_s: f64,
     /// From opening the file until the loaded state is in place.
     load_seconds: f64,
     load_bytes_per_s: f64,
-    /// Of a single write, from when it was due until it was applied.
+    /// Write latency, from the intended start until the write is applied.
     foreground_us: LatencySummary,
-    /// The same while one snapshot after the other is written.
+    /// The same during back-to-back snapshots.
     foreground_with_snapshots_us: LatencySummary,
-    /// The p99 without and with snapshots in each round, and how many times one is the other.
+    /// Each round's p99 without and with snapshots.
     p99_rounds_us: Vec<(f64, f64)>,
     p99_ratios: Vec<f64>,
     foreground_per_s: f64,
     foreground_with_snapshots_per_s: f64,
     snapshots_meanwhile: u64,
-    /// What one slice took.
+    /// The duration of a snapshot slice.
     slices_us: LatencySummary,
-    /// At most while snapshots were written and keys changed.
+    /// The peak state size while keys changed during snapshots.
     state_bytes_max: u64,
     /// The loaded state has the same digest.
     ok: bool,
@@ -80,7 +80,7 @@ struct SnapshotReport {
     warnings: Vec<String>,
 }
 
-/// `logdrive-bench snapshot`. False if a loaded state was not the one that was written.
+/// `logdrive-bench snapshot`. Returns false if a loaded state differs from the original.
 pub(crate) fn run(arguments: &SnapshotArgs) -> Result<bool> {
     report::check_json_path(arguments.output.json.as_deref())?;
     let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
@@ -98,7 +98,7 @@ pub(crate) fn run(arguments: &SnapshotArgs) -> Result<bool> {
         let path = directory.path().join(format!("snapshots-{number}"));
         std::fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
         let mut found = measure(Subject::new(&path, number, arguments)?, arguments, &bar)?;
-        bar.set_message(format!("{}: a new node is brought up", plural(number, "key")));
+        bar.set_message(format!("{}: adding a node", plural(number, "key")));
         bar.tick();
         found.catch_up = catch_up::measure(&path, number, arguments)?;
         keys.push(found);
@@ -182,7 +182,7 @@ fn measure(
     })
 }
 
-/// How many times the p99 without snapshots the one with them was, in the middle of all rounds.
+/// Formats the per-round ratios of the p99 with snapshots to the p99 without, and their median.
 fn times(rounds: &[(f64, f64)]) -> String {
     let ratios: Vec<f64> = rounds.iter().map(|(without, with)| with / without.max(1e-3)).collect();
     let mut sorted = ratios.clone();
@@ -192,11 +192,12 @@ fn times(rounds: &[(f64, f64)]) -> String {
     format!("p99 {median:.2} x (median of {})", ratios.join(", "))
 }
 
-/// The state is there twice while one is loaded.
+/// Loading a snapshot keeps two copies of the state in memory.
 fn memory_warning(state_bytes: u64, memory_bytes: u64) -> Option<String> {
     (state_bytes * 3 > memory_bytes).then(|| {
         format!(
-            "the largest state takes {} or so, twice while it is loaded, and the machine has {}: it may swap",
+            "the largest state needs about {}, and twice that while loading, but the machine has {}: it may \
+             swap",
             bytes(state_bytes as f64 * 1.5),
             bytes(memory_bytes as f64)
         )
@@ -204,13 +205,13 @@ fn memory_warning(state_bytes: u64, memory_bytes: u64) -> Option<String> {
 }
 
 impl KeysReport {
-    /// What makes its latencies worth nothing.
+    /// A warning if writes fell behind their schedule, which invalidates the latencies.
     fn doubt(&self, rate: u64) -> Option<String> {
         let (quiet, busy) = (self.foreground_per_s, self.foreground_with_snapshots_per_s);
         if quiet < rate as f64 * 0.98 {
             return Some(format!(
-                "with {} this machine did {} writes/s of the {} that were due, without any snapshot: latencies are \
-                 those of a queue that grows; repeat with a lower --rate",
+                "with {}, this machine sustained only {} of {} writes/s even without snapshots, so the \
+                 latencies reflect a growing queue; lower --rate",
                 plural(self.keys, "key"),
                 count(quiet),
                 count(rate as f64)
@@ -218,7 +219,7 @@ impl KeysReport {
         }
         (busy < quiet * 0.98).then(|| {
             format!(
-                "with {} snapshots took so much of the core that writes fell behind: {} instead of {} a second",
+                "with {}, snapshots made writes fall behind: {} instead of {} per second",
                 plural(self.keys, "key"),
                 count(busy),
                 count(quiet)
@@ -230,7 +231,7 @@ impl KeysReport {
         let latency = |latency: &LatencySummary| {
             let [p50, p99, p999, max] =
                 [latency.p50, latency.p99, latency.p999, latency.max].map(|us| nanos(us * 1e3));
-            format!("p50 {p50}, p99 {p99}, p99.9 {p999}, longest {max}")
+            format!("p50 {p50}, p99 {p99}, p99.9 {p999}, max {max}")
         };
         let moved = &self.catch_up;
         let rate = |seconds: f64, rate: f64| format!("{} ({}/s)", micros(seconds * 1e6), bytes(rate));
@@ -248,7 +249,7 @@ impl KeysReport {
             (
                 "  meanwhile",
                 format!(
-                    "{}; {}; {}; {} in memory at most",
+                    "{}; {}; {}; {} peak memory",
                     latency(&self.foreground_with_snapshots_us),
                     times(&self.p99_rounds_us),
                     plural(self.snapshots_meanwhile, "snapshot"),
@@ -282,7 +283,7 @@ impl KeysReport {
             ),
             (
                 "  check",
-                if self.ok && moved.ok { "ok: loaded as it was written" } else { "FAILED: another state" }
+                if self.ok && moved.ok { "ok: the states match" } else { "FAILED: the states differ" }
                     .to_owned(),
             ),
         ]
@@ -316,31 +317,34 @@ impl Report for SnapshotReport {
     }
     fn notes(&self) -> Vec<String> {
         let slices = logdrive::api::SnapshotSettings::default();
-        let own_time = "writes, meanwhile and slices are in the processor time of their thread: what others took of the machine is not in it";
+        let own_time =
+            "writes, meanwhile and slices are measured in thread CPU time, which excludes other processes";
         let own_time = self.own_time.then(|| own_time.to_owned());
         let notes = vec![
-            "freeze: a single call, with a write before each; write: from freezing until the file is durable under its \
-             name, as fast as it goes; load: from opening the file until the state is in use"
+            "freeze: one call, each after a write; write: from freezing until the file is durable, \
+             unthrottled; load: from opening the file until the state is in use"
                 .to_owned(),
             format!(
-                "meanwhile: one snapshot after the other, in slices that take at most {} of each {} together, which is what \
-                 a busy core does by default; its rate is bound by that, and `write` is not. Rounds without and with are turn about. \
-                 slices: how long these took, which is what a write may have to wait for",
+                "meanwhile: write latency during back-to-back snapshots, throttled to {} in every {} as on \
+                 a busy core; rounds with and without snapshots alternate; slices: the duration of each \
+                 piece of snapshot work, which a write may have to wait for",
                 micros(slices.slice_time.as_secs_f64() * 1e6),
                 micros(slices.slice_interval.as_secs_f64() * 1e6)
             ),
-            "writes set keys at random and come at a fixed rate whatever happens (open loop): latency counts from when \
-             a write was due, so a stall shows in all that came meanwhile"
+            "writes set random keys at a fixed rate (open loop); latency counts from when a write was due, \
+             so a stall affects every write that arrives during it"
                 .to_owned(),
-            "so far one thread with the state machine, the snapshot files and their disk, no consensus: see `run --machine kv \
-             --snapshot-every` for a cluster under load"
+            "the rows up to slices use one thread with the state machine and snapshot store, without \
+             consensus; see `run --machine kv --snapshot-every` for a cluster under load"
                 .to_owned(),
-            "transfer to the end: two whole nodes in this process, TCP on loopback, no limit in bytes per second. transfer: from \
-             the first byte that a new learner takes to the last; catch-up: from the change that makes it one until it has \
-             applied what its leader had then; durable: writes of a client with one under way, alone; the same while snapshots are \
-             written one after the other, in rounds turn about; and while the new node starts and is brought up"
+            "the later rows use two nodes in this process over unthrottled loopback TCP. transfer: from the \
+             first byte that a new learner receives to the last; catch-up: from adding it until it reaches \
+             the leader's applied index of that time; durable: write latency of a single client; snapshots: \
+             the same during back-to-back snapshots, in alternating rounds; new node: the same while the \
+             learner starts and catches up"
                 .to_owned(),
-            "digest: the pass over all keys that `logdrive group digest` takes on each member, on the core of the group"
+            "digest: the scan of all keys that `logdrive group digest` runs on the group's core on each \
+             member"
                 .to_owned(),
         ];
         own_time.into_iter().chain(notes).collect()
@@ -372,7 +376,7 @@ mod tests {
 
     #[test]
     fn a_new_node_is_brought_up_by_a_snapshot_and_that_is_measured() {
-        // Where the build is there is a real disk.
+        // The target directory is on a real disk.
         let binary = std::env::current_exe().unwrap();
         let directory = tempfile::tempdir_in(binary.parent().unwrap()).unwrap();
         let line = ["logdrive-bench", "snapshot", "--keys", "3000", "--seconds", "0.2"];

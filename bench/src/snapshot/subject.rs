@@ -1,4 +1,4 @@
-//! One group with many keys, its snapshots on a disk, and the loop that a core would be.
+//! One group with many keys and its snapshot store, driven by a loop that mimics a core.
 
 use std::os::fd::BorrowedFd;
 use std::path::Path;
@@ -19,34 +19,34 @@ use crate::clock;
 use crate::latency::{Latencies, LatencySummary};
 use crate::payload::Payloads;
 
-/// Bytes of a key.
+/// The key size.
 pub(super) const KEY_BYTES: usize = 16;
 const GROUP: GroupId = GroupId(1);
-/// Where the group is, and where its snapshot is loaded.
+/// The group's slot, and the slot that its snapshot is loaded into.
 const SLOT: u32 = 0;
 const LOADED: u32 = 1;
 const FREEZES: u32 = 1_000;
-/// Writes that are applied before anything else has its turn.
+/// The maximum number of writes applied in one turn.
 const WRITES_PER_TURN: u64 = 256;
-/// Bytes between two looks at the clock in a slice, as in a core.
+/// Bytes written between clock checks within a slice, as in a core.
 const STEP_BYTES: usize = 2 << 10;
-/// Between slices the disk is asked for news so often: a core is woken for them and need not ask.
+/// The interval at which the disk is polled between slices. A real core is woken instead.
 const LOOK_NANOS: u64 = 20_000;
-/// A disk that says nothing for so long is asked again.
+/// The longest wait for the disk before polling again.
 const WAIT_MAX_NANOS: i64 = 5_000_000;
 
 type View = <KvMachine as StateMachine>::View;
 
-/// A snapshot under way.
+/// A snapshot in progress.
 struct Writing {
     write: WriteId,
     view: Option<View>,
-    /// What the store has not taken yet begins at `from`.
+    /// The store has yet to accept `rest[from..]`.
     rest: Vec<u8>,
     from: usize,
 }
 
-/// What foreground writes felt.
+/// Measurements of the foreground writes.
 pub(super) struct Foreground {
     pub(super) latencies: Latencies,
     pub(super) seconds: f64,
@@ -61,7 +61,7 @@ impl Foreground {
         Ok(Foreground { latencies, seconds: 0.0, snapshots: 0, slices, state_bytes_max: 0 })
     }
 
-    /// Another round of the same.
+    /// Merges another round.
     pub(super) fn add(&mut self, other: &Foreground) {
         self.latencies.add(&other.latencies);
         self.seconds += other.seconds;
@@ -102,14 +102,14 @@ pub(super) fn key(number: u64) -> [u8; KEY_BYTES] {
 impl Subject {
     pub(super) fn new(directory: &Path, keys: u64, arguments: &SnapshotArgs) -> Result<Subject> {
         let ring = RingOptions { buffers: 0, background: true, ..RingOptions::default() };
-        let disk = RingDisk::open(directory, ring).context("cannot open the disk of the snapshots")?;
+        let disk = RingDisk::open(directory, ring).context("cannot open the snapshot directory")?;
         let settings = SnapshotSettings {
-            // The files of before are of no use here.
+            // Older snapshots are not needed.
             files: SnapshotFileSettings { snapshots_kept: 0, ..SnapshotFileSettings::default() },
             ..SnapshotSettings::default()
         };
-        let (store, _) = SnapshotStore::open(disk, settings.files.clone())
-            .context("cannot open the store of snapshots")?;
+        let (store, _) =
+            SnapshotStore::open(disk, settings.files.clone()).context("cannot open the snapshot store")?;
         let share = Share::new(settings.slice_time, settings.slice_interval);
         let mut machine = KvMachine::new();
         machine.open(&[GROUP, GroupId(2)]);
@@ -162,7 +162,7 @@ impl Subject {
     pub(super) fn freeze(&mut self) -> Result<LatencySummary> {
         let mut latencies = Latencies::default();
         for _ in 0..FREEZES {
-            // Something in between, so that not all is in the caches.
+            // Write between freezes, so that the CPU caches are not unrealistically warm.
             self.set_any();
             let start = clock::now_nanos();
             let view = self.machine.freeze(SLOT);
@@ -178,19 +178,19 @@ impl Subject {
         clock::since(start)
     }
 
-    /// One snapshot as fast as it goes: how long it took, and the bytes of its file.
+    /// Writes one snapshot at full speed. Returns the duration and the file size.
     pub(super) fn write(&mut self) -> Result<(Duration, u64)> {
         let start = clock::now_nanos();
         self.begin_snapshot()?;
         self.write_to_the_end()?;
         let took = clock::since(start);
-        let header = self.store.newest(GROUP, 0).context("the snapshot is not good")?;
+        let header = self.store.newest(GROUP, 0).context("the snapshot is invalid")?;
         Ok((took, header.context("there is no snapshot")?.file_bytes()))
     }
 
-    /// Loads the newest snapshot into another slot: how long it took, and whether it is the same state.
+    /// Loads the newest snapshot into another slot. Returns the duration and whether the states match.
     pub(super) fn load(&mut self) -> Result<(Duration, bool)> {
-        let newest = self.store.newest(GROUP, 0).context("the snapshot is not good")?;
+        let newest = self.store.newest(GROUP, 0).context("the snapshot is invalid")?;
         let snapshot = newest.context("there is no snapshot")?.id;
         let start = clock::now_nanos();
         let read = self.store.begin_read(snapshot)?;
@@ -211,17 +211,17 @@ impl Subject {
         let took = clock::since(start);
         let same = self.machine.digest(LOADED) == self.machine.digest(SLOT);
         self.machine.forget(LOADED);
-        // What was given up is taken down beside the next writes, a few hundred keys with each: not while others are measured.
+        // Each write frees a few hundred keys of the forgotten state. Finish that now, before the next measurement.
         (0..self.keys / 128).for_each(|_| self.set_any());
         Ok((took, same))
     }
 
-    /// What foreground writes and slices are timed by.
+    /// The clock for foreground writes and slices.
     fn now(&self) -> u64 {
         if self.own_time { clock::own_nanos() } else { clock::now_nanos() }
     }
 
-    /// Writes at a fixed rate, in turns as a core takes them, with snapshots in between or without.
+    /// Applies writes at a fixed rate, in turns like a core, optionally with snapshot slices in between.
     pub(super) fn foreground(&mut self, rate: u64, seconds: f64, snapshots: bool) -> Result<Foreground> {
         let (mut latencies, mut slices) = (Latencies::default(), Latencies::default());
         let (mut sent, mut taken, mut state_bytes_max, mut next_look) = (0, 0, 0, 0);
@@ -265,7 +265,7 @@ impl Subject {
             taken += u64::from(self.writing.is_none());
         }
         let seconds = if self.own_time { seconds } else { clock::since(wall).as_secs_f64() };
-        // So that the next measurement begins with nothing under way.
+        // Finish the last snapshot, so that it does not affect the next measurement.
         self.write_to_the_end()?;
         Ok(Foreground { latencies, seconds, snapshots: taken, slices, state_bytes_max })
     }
@@ -286,9 +286,9 @@ impl Subject {
         Ok(())
     }
 
-    /// The next parts of the view go to the store, until the time is up or a slice is full. Whether there may be more now.
+    /// Writes the view to the store until the time is up or the slice is full. Returns whether more can be written right away.
     ///
-    /// Between two steps the cheap clock is read, as a core does: that of the processor time is a system call.
+    /// Like a core, this checks the monotonic clock between steps; reading the CPU time would cost a system call.
     fn slice(&mut self, granted: Duration) -> Result<bool> {
         let began = clock::now_nanos();
         let mut left = self.settings.slice_bytes as usize;
@@ -305,7 +305,7 @@ impl Subject {
         Ok(true)
     }
 
-    /// The next bytes of the view go to the store. 0 if the store has no room now, or has all.
+    /// Passes the view's next bytes to the store. Returns their count, or 0 if the store is full or the view is finished.
     fn step(&mut self, bytes_max: usize) -> Result<usize> {
         let Some(writing) = &mut self.writing else { return Ok(0) };
         if writing.from == writing.rest.len()
@@ -330,21 +330,21 @@ impl Subject {
         Ok(taken)
     }
 
-    /// Moves the files; whether there is more to do at once.
+    /// Advances the store's I/O. Returns whether more work is ready.
     fn poll(&mut self) -> Result<bool> {
         let more = self.store.poll(Moment(clock::now_nanos()), &mut self.events);
         for event in self.events.drain(..) {
             match event {
                 StoreEvent::Durable { .. } => self.writing = None,
-                StoreEvent::WriteFailed { failure, .. } => bail!("a snapshot was not written: {failure}"),
-                StoreEvent::ReadFailed { failure, .. } => bail!("a snapshot was not read: {failure}"),
+                StoreEvent::WriteFailed { failure, .. } => bail!("cannot write a snapshot: {failure}"),
+                StoreEvent::ReadFailed { failure, .. } => bail!("cannot read a snapshot: {failure}"),
                 StoreEvent::Writable { .. } | StoreEvent::Readable { .. } | StoreEvent::Chunk { .. } => {}
             }
         }
         Ok(more)
     }
 
-    /// Writes the snapshot that is under way as fast as it goes.
+    /// Finishes the current snapshot at full speed.
     fn write_to_the_end(&mut self) -> Result<()> {
         while self.writing.is_some() {
             let moved = self.slice(Duration::MAX)?;
@@ -360,7 +360,7 @@ impl Subject {
         self.poll_disk(Timespec { tv_sec: 0, tv_nsec: 0 })
     }
 
-    /// Until the disk has something to say.
+    /// Waits for a disk completion.
     fn wait(&mut self) {
         self.poll_disk(Timespec { tv_sec: 0, tv_nsec: WAIT_MAX_NANOS });
     }
@@ -370,7 +370,7 @@ impl Subject {
         // SAFETY: the descriptor is that of the store's disk, which outlives this call.
         let fd = unsafe { BorrowedFd::borrow_raw(raw) };
         let mut polled = [PollFd::from_borrowed_fd(fd, PollFlags::IN)];
-        // Whether it timed out or not: the next poll looks at everything.
+        // The result does not matter: the next poll checks everything.
         let _ = rustix::event::poll(&mut polled, Some(&timeout));
         let has_news = polled[0].revents().contains(PollFlags::IN);
         if has_news {

@@ -25,10 +25,10 @@ pub(super) const KNOBS: [Knob; 7] = [WRITES, BATCH, LINGER, SNAPSHOTS, CORES, PI
 pub(super) struct Candidate(pub(super) Vec<(Knob, i64)>);
 
 impl Candidate {
-    /// At most seven, the most promising first. `spare_cpus` is how many each node could have to itself.
+    /// At most seven candidates, the most promising first. `spare_cpus` is the number of CPUs available to each node.
     pub(super) fn list(goal: Goal, spare_cpus: usize, may_change_cores: bool) -> Vec<Candidate> {
         let for_latency = goal == Goal::Latency;
-        // On a disk that limits operations, fewer writes gain nothing unless each may be larger.
+        // On an IOPS-limited disk, fewer writes help only if each can be larger.
         let fewer_writes = if for_latency { vec![(WRITES, 1)] } else { vec![(WRITES, 1), (BATCH, 1 << 20)] };
         let mut list = vec![fewer_writes, vec![(BATCH, if for_latency { 64 << 10 } else { 1 << 20 })]];
         if spare_cpus >= 2 && may_change_cores {

@@ -11,12 +11,12 @@ use crate::progress::Progress;
 use crate::results::{Figure, Point, Results, Run};
 use crate::{child, clock};
 
-/// Short rounds before those that count; under a limit they find the number of clients.
+/// Short unmeasured rounds. Under a limit, they also find the client count.
 const WARMUP_ROUNDS: u32 = 4;
-/// The clients are steered towards this share of the limit, so that most rounds hold it.
+/// The client count is steered towards this fraction of the limit, so that most rounds meet it.
 const LIMIT_AIM: f64 = 0.8;
 const CLIENTS_MAX: f64 = 32_768.0;
-/// A round takes this much longer than its measured time, and a little more to drain.
+/// A round's wall time: a factor on its measured time, plus seconds to drain.
 const ROUND_OVERHEAD: (f64, f64) = (1.15, 0.05);
 
 pub(super) struct Clusters<'a> {
@@ -51,8 +51,8 @@ impl Clusters<'_> {
     }
 }
 
-/// The clients of the next round, given the limit over the last round's latency. Backing off faster than growing keeps most rounds within
-/// the limit although a percentile is noisy.
+/// The next round's client count; `headroom` is the limit divided by the last latency. Backing off faster than growing keeps
+/// most rounds within the limit despite noise.
 fn steer(clients: u32, headroom: f64) -> u32 {
     let (clients, factor) = (f64::from(clients), headroom * LIMIT_AIM);
     let next =

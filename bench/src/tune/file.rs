@@ -1,4 +1,4 @@
-//! The user's `node.toml`: gets the settings and the evidence, and keeps everything else.
+//! Writes the settings and the evidence into the user's `node.toml`, preserving everything else.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -64,7 +64,7 @@ impl NodeFile {
 
     pub(super) fn write(mut self, candidate: &Candidate, evidence: &[String]) -> Result<()> {
         for &(knob, number) in &candidate.0 {
-            // Which CPUs a pinned node has is the operator's choice.
+            // Keep the operator's choice of CPUs.
             if knob == PIN && self.document.contains_key(PIN.key) {
                 continue;
             }

@@ -1,4 +1,4 @@
-//! `tune`: finds settings that beat the defaults on this machine and disk, or says to keep the defaults.
+//! `tune`: finds settings that beat the defaults on this machine and disk, or recommends keeping the defaults.
 
 mod candidates;
 mod clusters;
@@ -25,10 +25,10 @@ use crate::results::{Figure, Results};
 use crate::run::target;
 use crate::{clock, environment, signals, stats};
 
-/// The budget is shared out in rounds: these many for each screening and for the confirmation, with time for the starts.
+/// The budget is divided into rounds: this many per screening and for the confirmation, including startup time.
 const SCREENING_ROUNDS: f64 = 22.0;
 const CONFIRMATION_ROUNDS: f64 = 124.0;
-/// Rounds of the defaults that spread more than this can hide a gain.
+/// A larger spread among the defaults' rounds can hide a gain.
 const SPREAD_MAX: f64 = 0.5;
 const LATENCY_CLIENTS: u32 = 16;
 
@@ -98,7 +98,7 @@ pub(crate) fn run(arguments: &TuneArgs) -> Result<()> {
     results.deliver_after(outcome, &arguments.output)
 }
 
-/// The options of the defaults' side: a node's state machine, the file's groups and cores, then the user's.
+/// The baseline's options: the key-value machine, the file's groups and cores, then the user's options.
 fn baseline_options(arguments: &TuneArgs, file: Option<&NodeFile>) -> Result<Vec<String>> {
     let is_given = |name| arguments.options.iter().any(|option| option.split('=').next() == Some(name));
     if let Some(knob) = KNOBS.iter().find(|knob| **knob != CORES && is_given(knob.option)) {
@@ -152,7 +152,7 @@ fn conclude(results: &mut Results, selection: &Selection, is_complete: bool) {
             keep("The generator sent too late to judge any candidate".to_owned())
         }
         None if screened.iter().all(|trial| trial.flaw.is_some()) => {
-            keep("No candidate holds the limit".to_owned())
+            keep("No candidate meets the limit".to_owned())
         }
         None => keep(format!(
             "None of {} looked more than 5 % better",
@@ -162,7 +162,7 @@ fn conclude(results: &mut Results, selection: &Selection, is_complete: bool) {
     let noise = stats::spread(&results.points[0].values(figure));
     if noise > SPREAD_MAX && selection.recommended().is_none() {
         results.verdict +=
-            &format!(" The defaults' own rounds spread by {:.0} %, which may hide a gain.", 100.0 * noise);
+            &format!(" The defaults' own rounds varied by {:.0} %, which may hide a gain.", 100.0 * noise);
     }
     tabulate(results, selection);
 }
@@ -228,7 +228,7 @@ fn write(path: &Path, selection: &Selection, results: &mut Results) -> Result<()
     let others = file.other_keys(&settings).join(", ");
     if !others.is_empty() {
         results.warn(format!(
-            "{} also sets {others}; delete that to get the settings that were measured",
+            "{} also sets {others}; remove these keys to match the measured settings",
             path.display()
         ));
     }

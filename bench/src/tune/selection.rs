@@ -1,6 +1,6 @@
 //! How `tune` chooses: screen every candidate briefly, then test only the best one on fresh runs.
 //!
-//! The best of eight noisy figures is too good by chance, so the screening never counts as evidence.
+//! The best of eight noisy figures is biased upwards, so the screening never counts as evidence.
 
 use anyhow::Result;
 
@@ -43,7 +43,7 @@ impl Flaw {
 #[derive(Clone, Debug)]
 pub(super) struct Trial {
     pub(super) candidate: Candidate,
-    /// Of the figure, from the defaults to the candidate.
+    /// The change in the figure from the defaults to the candidate.
     pub(super) change: Interval,
     pub(super) pairs: usize,
     pub(super) flaw: Option<Flaw>,
@@ -96,7 +96,7 @@ impl Selection {
         Ok(())
     }
 
-    /// The promising candidates together. A single one is paired with the next best, which may pay only beside it.
+    /// Combines the promising candidates. A single one is paired with the runner-up, which may help only in combination.
     fn combination(&self) -> Option<Candidate> {
         let (best, screened) =
             (self.promising().next()?, || self.screened.iter().map(|trial| &trial.candidate));

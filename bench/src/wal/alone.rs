@@ -1,4 +1,4 @@
-//! The log alone: one thread appends single entries to many streams, each durable before it counts.
+//! `wal --alone`: one load shape in detail, followed by a read-back of the log.
 
 use std::path::Path;
 
@@ -20,7 +20,7 @@ use crate::report::{self, CheckReport, FORMAT, LogReport, ProbeReport, Report};
 use crate::usage::CpuUse;
 use crate::{signals, space};
 
-/// Segments unless the user says otherwise. They are recycled, so that a few are enough however long the run is.
+/// The default segment count. Segments are recycled, so this is enough for a run of any length.
 const SEGMENTS: u32 = 16;
 
 #[derive(Debug, Serialize)]
@@ -34,7 +34,7 @@ struct WalReport {
     warmup_seconds: f64,
     seed: u64,
     appends_per_s: f64,
-    /// Payload of the appends.
+    /// Payload bytes only.
     bytes_per_s: f64,
     latency_us: LatencySummary,
     cpu_seconds_per_million: f64,
@@ -50,7 +50,8 @@ struct WalReport {
 impl Report for WalReport {
     fn title(&self) -> String {
         format!(
-            "logdrive-bench wal-alone: one log, {}, {} of {} each in flight, {:.1} s after {:.1} s of warm-up",
+            "logdrive-bench wal --alone: one log, {}, {} of {} each in flight, {:.1} s after {:.1} s of \
+             warm-up",
             plural(self.groups, "stream"),
             plural(self.in_flight.into(), "append"),
             bytes(self.payload_bytes.into()),
@@ -76,18 +77,19 @@ impl Report for WalReport {
     }
     fn notes(&self) -> Vec<String> {
         vec![
-            "an append counts when it and everything before it is durable; latency runs from handing it to the log \
-             until then (clock read once before each round of appends and once after each wait)"
+            "latency runs from submitting an append until it and all earlier ones are durable; the clock is \
+             read once before each round of appends and once after each wait"
                 .to_owned(),
-            "closed loop: an append that takes long delays the next one, so a stall shows once per append in flight, \
-             not once per append that would have come meanwhile (coordinated omission)"
+            "closed loop: a stall affects only the appends in flight, not those that would have arrived \
+             during it (coordinated omission)"
                 .to_owned(),
-            "streams are chosen at random; streams are compacted in turn, so that segments are recycled".to_owned(),
+            "appends go to random streams, which are compacted in turn so that segments are recycled"
+                .to_owned(),
         ]
     }
 }
 
-/// `logdrive-bench wal-alone`. False if the log did not hold what it acknowledged.
+/// Returns false if the log lost an acknowledged append.
 pub(crate) fn run(arguments: &WalAloneArgs) -> Result<bool> {
     report::check_json_path(arguments.output.json.as_deref())?;
     let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
@@ -161,7 +163,7 @@ pub(crate) fn run(arguments: &WalAloneArgs) -> Result<bool> {
     Ok(ok)
 }
 
-/// What a reopened log holds, by stream.
+/// The last index of each stream in a reopened log.
 struct Found {
     last: Vec<u64>,
     entries: u64,
@@ -186,7 +188,7 @@ impl Recovery for Found {
     }
 }
 
-/// Closes the log, opens it again and looks whether every stream reaches as far as was acknowledged.
+/// Reopens the log and checks that every stream ends at its last acknowledged append.
 fn close_and_check(driver: Driver, path: &Path, options: &Options) -> Result<CheckReport> {
     let Driver { wal, streams, acknowledged, .. } = driver;
     wal.close(clock::now_nanos()).context("cannot close the log")?;
@@ -196,7 +198,7 @@ fn close_and_check(driver: Driver, path: &Path, options: &Options) -> Result<Che
     let start = clock::now_nanos();
     let wal = open(path, &options, &mut found)?;
     let seconds = clock::since(start).as_secs_f64();
-    wal.close(clock::now_nanos()).context("cannot close the log again")?;
+    wal.close(clock::now_nanos()).context("cannot close the reopened log")?;
     let wrong = streams.iter().zip(&found.last).filter(|(stream, found)| stream.last != **found).count();
     let ok = wrong == 0;
     let message = if ok {
@@ -207,7 +209,7 @@ fn close_and_check(driver: Driver, path: &Path, options: &Options) -> Result<Che
             plural(acknowledged, "append")
         )
     } else {
-        format!("{} end elsewhere than at their last acknowledged append", plural(wrong as u64, "stream"))
+        format!("{} did not end at the last acknowledged append", plural(wrong as u64, "stream"))
     };
     Ok(CheckReport { ok, message, acknowledged, found: vec![found.last.iter().sum()] })
 }

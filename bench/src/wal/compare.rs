@@ -1,4 +1,4 @@
-//! Our log, the limit of its disk and raft-engine side by side: the same load on the same disk, in turn, several times over.
+//! Compares the log with the raw disk and raft-engine. They take turns under the same load on the same disk.
 
 use anyhow::{Context, Result};
 use logdrive_wal::{DurableWrites, RingOptions};
@@ -20,11 +20,10 @@ use crate::stats::median;
 use crate::usage::{CpuUse, Usage};
 use crate::{signals, space};
 
-/// Segments unless the user says otherwise: of the log, as many of the limit, and as many bytes of raft-engine. With ten
-/// thousand streams, one of them is chosen again only after 1.5 GiB of entries of 16 KiB: with less than that all three would have to
-/// move what is live.
+/// The default segment count; the raw disk and raft-engine get the same space. With 10,000 streams and 16 KiB entries, a stream
+/// can go 1.5 GiB between appends, so a smaller log would have to rewrite live entries.
 const SEGMENTS: u32 = 32;
-/// Of a measurement: warm-up before it.
+/// The warm-up time as a fraction of a measurement.
 const WARMUP_SHARE: f64 = 0.25;
 
 /// Medians of one shape.
@@ -39,24 +38,24 @@ struct ShapeReport {
     p99_us: f64,
     durable_writes_per_s: f64,
     mean_write_bytes: f64,
-    /// Writes under way at once, on average.
+    /// The time-weighted mean.
     mean_writes_in_flight: f64,
-    /// Bytes of writes, padding included.
+    /// Includes padding.
     written_bytes_per_s: f64,
-    /// The same writes without a log.
+    /// The raw disk's bandwidth for the same writes.
     limit_bytes_per_s: f64,
-    /// Median over the rounds of the share of the limit in the same round.
+    /// The log's bandwidth over the raw disk's: the median of the per-round ratios.
     share_of_limit: f64,
     cpu_us_per_append: f64,
-    /// At half the rate of the closed loop, appends coming evenly.
+    /// Latency of evenly spaced appends at half the closed loop's rate.
     half_load_p50_us: f64,
     half_load_p99_us: f64,
-    /// The limit's writes of the same size, coming evenly at half the rate of the log's.
+    /// Latency of evenly spaced raw writes of the same size, at half the log's write rate.
     limit_half_load_p50_us: f64,
     limit_half_load_p99_us: f64,
-    /// Every append by a thread of its own.
+    /// With one thread per append in flight.
     raft_engine: Option<PeerReport>,
-    /// A few threads that put batches together.
+    /// With a few threads that submit ready-made batches.
     raft_engine_batched: Option<PeerReport>,
 }
 
@@ -66,7 +65,7 @@ struct PeerReport {
     appends_per_s: f64,
     p50_us: f64,
     p99_us: f64,
-    /// Median over the rounds of our appends over its appends in the same round.
+    /// The log's append rate over raft-engine's: the median of the per-round ratios.
     ours_times: f64,
 }
 
@@ -91,7 +90,7 @@ struct CompareReport {
 impl Report for CompareReport {
     fn title(&self) -> String {
         format!(
-            "logdrive-bench wal: our log, the same writes without a log, raft-engine; medians of {} rounds of {} s each",
+            "logdrive-bench wal: the log, the raw disk and raft-engine; medians of {} rounds of {} s each",
             self.rounds, self.seconds_each
         )
     }
@@ -111,12 +110,12 @@ impl Report for CompareReport {
             rows.extend(report::table_rows(&lines));
         };
         table("appends/s|payload/s|p50|p99|cpu us", log_cells);
-        table("writes|limit/s|of it", limit_cells);
-        table("half p50|p99|ratio|lim. p50|p99", half_load_cells);
+        table("writes|raw disk/s|log/raw", limit_cells);
+        table("half p50|p99|ratio|raw p50|p99", half_load_cells);
         if self.shapes.iter().any(|shape| shape.raft_engine.is_some()) {
-            table("raft-eng/s|p50|ours x|batched/s|p50|ours x", peer_cells);
+            table("raft-eng/s|p50|speedup|batched/s|p50|speedup", peer_cells);
         }
-        rows.push(("durable", format!("{} of the log and of the limit", self.durable_writes)));
+        rows.push(("durable", format!("{}, for both the log and the raw disk", self.durable_writes)));
         rows.extend(report::machine_rows(&self.cpu));
         rows
     }
@@ -129,28 +128,31 @@ impl Report for CompareReport {
     fn notes(&self) -> Vec<String> {
         vec![
             format!(
-                "in flight: single-entry appends outstanding at once, in a closed loop, to streams chosen at random; an append \
-                 counts when it is durable. One thread; at most {} writes of at most {} under way",
+                "in flight: concurrent single-entry appends to random streams, in a closed loop; an append \
+                 counts once it is durable. The log uses one thread and up to {} concurrent writes of up to \
+                 {}",
                 self.writes_in_flight,
                 bytes(self.batch_bytes_max.into())
             ),
-            "writes: how many the log had under way on average, and their mean size; limit: the same ring, segments prepared \
-             in the same way, writes of this size, as many in flight (rounded up), nothing else; `of it`: the log's \
-             written bytes/s over the limit's"
+            "writes: the log's mean queue depth and write size; raw disk: the same size and depth (rounded \
+             up) through the same ring into identically prepared segments; log/raw: the ratio of their \
+             bandwidths"
                 .to_owned(),
-            "half: latencies with appends coming evenly at half the rate of the closed loop, counted from when each was \
-             due, by a thread that never sleeps but yields in each round; ratio: p99 / p50, only where the loop kept up; lim.: \
-             single writes of the limit, as large, evenly at half the rate of the log's: what of the ratio is the machine's"
+            "half: latency from the intended start for evenly spaced appends at half the closed loop's \
+             rate, from a thread that yields but never sleeps; ratio: p99 / p50, meaningful only if the \
+             loop kept up; raw: the same for raw writes at half the log's write rate, which shows the \
+             machine's part in that ratio"
                 .to_owned(),
-            "raft-eng: raft-engine 0.4, no compression, prepared and recycled files; every append by a thread of its own \
-             that waits for it, so that raft-engine puts the batches together, as our log does"
+            "raft-eng: raft-engine 0.4 without compression, with prepared and recycled files and one thread \
+             per append in flight, so that it does its own group commit like the log; speedup: the log's \
+             rate over its rate"
                 .to_owned(),
-            "batched: raft-engine with the work of group commit done by its callers: 1, 2, 4 or 16 threads, whichever \
-             was fastest in a trial, each writes its share of the appends as one batch"
+            "batched: raft-engine with group commit done by the callers: 1, 2, 4 or 16 threads (whichever \
+             was fastest in a trial) each write their share of the appends as one batch"
                 .to_owned(),
             format!(
-                "all of them keep {} segments of {} at most and give up old entries at the same pace; the shares and \
-                 multiples are medians of those of each round in which both moved; NaN: the disk stood still in all of them",
+                "all three use at most {} segments of {} and discard old entries at the same pace; ratios \
+                 are medians over the rounds in which both sides made progress, or NaN if there were none",
                 self.segments,
                 bytes(self.segment_bytes as f64)
             ),
@@ -193,13 +195,13 @@ fn peer_cells(shape: &ShapeReport) -> Vec<String> {
     shape.raft_engine.iter().chain(&shape.raft_engine_batched).flat_map(cells).collect()
 }
 
-/// All that takes part.
+/// The three systems being compared.
 struct Field {
     ours: Driver,
     limit: Limit,
     peer: Option<Peer>,
     arguments: WalArgs,
-    /// How the log and the limit make their writes durable.
+    /// The durable write method of both the log and the raw disk.
     durable_writes: String,
 }
 
@@ -210,7 +212,7 @@ pub(crate) fn run(arguments: &WalArgs) -> Result<bool> {
     let segments = arguments.log.segments.unwrap_or(SEGMENTS).max(space::SEGMENTS_MIN);
     let segment_bytes = arguments.log.segment_mib << 20;
     let log_bytes = u64::from(segments) * segment_bytes;
-    // The limit's segments, and raft-engine's prepared files and those in use.
+    // Space for the log, the raw disk's segments, and raft-engine's prepared and active files.
     space::check(directory.path(), 4 * log_bytes, "--segments or --segment-mib")?;
     let (_, log_disk) = disk_probe::brief(directory.path(), false)?;
     let environment = Environment::collect(directory.path(), &log_disk);
@@ -283,7 +285,7 @@ fn prepare(
     let ring = RingOptions {
         buffers: arguments.log.writes_in_flight,
         buffer_bytes: arguments.log.batch_bytes,
-        // The same writes: a probe of its own might choose the other way of making them durable.
+        // Use the log's method: a separate probe might choose the other one.
         durable_writes: if how.is_linked() { DurableWrites::Fsync } else { DurableWrites::Dsync },
         ..RingOptions::default()
     };
@@ -301,7 +303,7 @@ fn prepare(
 }
 
 impl Field {
-    /// One shape, once. `threads` are those of raft-engine, found out in the first round.
+    /// Measures one shape once. `threads` caches raft-engine's best thread count, found in the first round.
     fn measure(&mut self, shape: Load, threads: &mut u32) -> Result<ShapeReport> {
         let (seconds, seed) = (self.arguments.seconds, self.arguments.seed);
         let warmup = seconds * WARMUP_SHARE;
@@ -310,7 +312,7 @@ impl Field {
         let writes = closed.writes.writes.max(1) as f64;
         let written = closed.writes.write_bytes as f64;
         let in_flight_mean = closed.mean_in_flight;
-        // Rounded up, unless it is a whole number but for the time in which completions were on their way.
+        // Round up, but ignore a small excess caused by completions that had not been reaped yet.
         let in_flight = ((in_flight_mean - 0.1).ceil() as u32).clamp(1, self.arguments.log.writes_in_flight);
         let of_limit = Writes { mean_bytes: written / writes, in_flight };
         let limit_bytes_per_s = self.limit.measure(of_limit, warmup, seconds)?;

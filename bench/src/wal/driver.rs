@@ -1,4 +1,4 @@
-//! Load for a log: single-entry appends to streams chosen at random, closed loop or at a given rate.
+//! Generates load for a log: single-entry appends to random streams, in a closed loop or at a fixed rate.
 
 use std::collections::VecDeque;
 
@@ -14,29 +14,27 @@ use crate::payload::Payloads;
 use crate::usage::{CpuUse, Usage};
 use crate::{clock, signals};
 
-/// Streams are compacted so often that what they keep stays below this share of the budget.
+/// Compaction keeps the live entries below this fraction of the budget.
 const KEPT_SHARE: f64 = 1.0 / 8.0;
-/// Bytes that a record takes beside its payload, generously.
+/// A generous estimate of the overhead per record.
 const RECORD_BYTES: f64 = 40.0;
-/// Compactions per append: no more than so many, however little room there is, and no fewer however much.
+/// Bounds on the number of compactions per append.
 const COMPACTIONS_MAX: f64 = 4.0;
 const COMPACTIONS_MIN: f64 = 1.0 / 64.0;
-/// Appends at a given rate that wait for the disk at most, and their bytes, of which a core has a bound, too; what would go above it is
-/// late, and counted so.
+/// Bounds on the open loop's backlog, like those of a core. Further appends wait, and the wait counts as latency.
 const OPEN_LOOP_IN_FLIGHT: u64 = 1 << 17;
 const OPEN_LOOP_BACKLOG_BYTES: u64 = 4 << 20;
-/// Of these so many are handed over before the loop looks at the disk again, as a core looks between its turns.
+/// Appends submitted between polls of the disk, like one turn of a core.
 const ROUND_APPENDS_MAX: usize = 256;
-/// Streams are chosen so many appends ahead, and the log is asked to fetch what it knows of them: owners know their next
-/// messages, too.
+/// Streams are chosen and prefetched this many appends ahead, just as a core knows its next messages.
 const AHEAD: usize = 8;
-/// Compactions after an append that was refused, in one batch, and bytes of room that one takes.
+/// The number of compactions issued after a refused append, and the space that each needs.
 const REFUSED_COMPACTIONS: u32 = 256;
 const COMPACTION_BYTES: u64 = 64;
 /// How long the log may refuse appends for lack of space before that is an error.
 const REFUSED_NANOS_MAX: u64 = 10_000_000_000;
 
-/// A new log has nothing to recover; one that is used again is not asked.
+/// Discards everything that the log recovers.
 pub(super) struct Nothing;
 
 impl Recovery for Nothing {
@@ -45,7 +43,7 @@ impl Recovery for Nothing {
     fn compacted(&mut self, _: StreamId, _: u64) {}
 }
 
-/// What is asked of a log.
+/// The shape of a load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Load {
     pub(super) streams: u64,
@@ -54,20 +52,19 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Compactions per append that keep a log of this budget from filling up, if every one gives up all entries of the next
-    /// stream but its last.
+    /// The compactions per append that keep the log within its budget, if each trims the next stream to its last entry.
     pub(super) fn compactions_per_append(&self, budget_bytes: u64) -> f64 {
         let sweep_bytes = self.streams as f64 * (f64::from(self.payload) + RECORD_BYTES);
         (sweep_bytes / (budget_bytes as f64 * KEPT_SHARE)).clamp(COMPACTIONS_MIN, COMPACTIONS_MAX)
     }
 }
 
-/// What came out of the measured time.
+/// The result of a closed-loop measurement.
 pub(super) struct Measured {
     pub(super) seconds: f64,
     pub(super) latencies: Latencies,
     pub(super) writes: Stats,
-    /// Operations that the disk had at once, on average: the writes, but for a rename now and then.
+    /// The mean number of disk operations in flight: writes, plus an occasional rename.
     pub(super) mean_in_flight: f64,
     pub(super) cpu: CpuUse,
 }
@@ -77,7 +74,7 @@ pub(super) struct Stream {
     pub(super) last: u64,
 }
 
-/// Appends that became durable together, or will, and whose latency is counted from the same moment.
+/// Appends that share a ticket and a start time.
 struct Outstanding {
     ticket: Ticket,
     at: u64,
@@ -97,14 +94,14 @@ pub(super) struct Driver {
     outstanding: VecDeque<Outstanding>,
     in_flight: u64,
     pub(super) acknowledged: u64,
-    /// Appends that were refused for lack of space, and tried again; since when the log has refused all of them.
+    /// Appends that were refused for lack of space and retried.
     pub(super) refused: u64,
     refused_since: Option<u64>,
     /// The stream that is compacted next.
     compact_next: usize,
     compactions_per_append: f64,
     compactions_due: f64,
-    /// Nanoseconds, each counted as often as operations were under way, up to a moment, and how many are since then.
+    /// The integral of operations in flight over time, up to the last sample.
     in_flight_nanos: u64,
     seen: (u64, u32),
 }
@@ -132,7 +129,7 @@ impl Driver {
         }
     }
 
-    /// Changes the load. What an earlier one left in the log is given up first.
+    /// Switches to a new load, after compacting away all earlier entries.
     pub(super) fn set_load(&mut self, load: Load, seed: u64) -> Result<()> {
         self.drain()?;
         for stream in 0..self.streams.len() {
@@ -155,8 +152,8 @@ impl Driver {
         Ok(())
     }
 
-    /// A closed loop for so many seconds, of which the first `warmup` do not count; `shown` is called now and then with the
-    /// measured seconds and the appends so far.
+    /// Runs a closed loop for `warmup` seconds, then measures for `seconds` and at least one write. Periodically calls
+    /// `on_progress` with the seconds and appends measured so far.
     pub(super) fn closed_loop(
         &mut self,
         warmup: f64,
@@ -191,9 +188,8 @@ impl Driver {
         Ok(Measured { seconds, latencies, writes, mean_in_flight, cpu })
     }
 
-    /// Appends that come at a given rate, evenly, whatever the disk does. Latency runs from the moment an append was due, so
-    /// that a stall counts for every append that came meanwhile. As a core whose peers send all the time, the loop goes on
-    /// while writes are under way: it never sleeps.
+    /// Appends at a fixed rate, regardless of the disk. Latency counts from when an append was due, so a stall affects every
+    /// append that arrives during it. Like a busy core, the loop never sleeps. It runs until it has at least one sample.
     pub(super) fn open_loop(&mut self, rate: f64, warmup: f64, seconds: f64) -> Result<Latencies> {
         let mut latencies = Latencies::default();
         let begin = clock::now_nanos();
@@ -215,7 +211,7 @@ impl Driver {
             }
             self.wal.submit(now);
             self.wal.poll(now);
-            // The kernel ends writes on this processor, too, and would wait for the end of a slice of milliseconds.
+            // The kernel completes writes on this CPU too, and would otherwise wait milliseconds for the time slice to end.
             std::thread::yield_now();
             now = clock::now_nanos();
             self.settle(&mut |due, appends| {
@@ -228,8 +224,8 @@ impl Driver {
         Ok(latencies)
     }
 
-    /// Appends up to the bound, submits, waits for the disk; calls `done` with the latency of appends that became durable and how
-    /// many had it. Returns the time after the wait.
+    /// Tops up the appends in flight, submits them and waits for the disk. Calls `done` with the latency and count of those
+    /// that became durable. Returns the time after the wait.
     fn round(&mut self, now: u64, done: &mut dyn FnMut(u64, u64)) -> Result<u64> {
         while self.in_flight < u64::from(self.load.in_flight) {
             if !self.append(now, now)? {
@@ -248,7 +244,7 @@ impl Driver {
         self.seen.1 = self.wal.disk().in_flight();
     }
 
-    /// What is under way until now was so since the last look: what the disk has done meanwhile is not known before.
+    /// Samples the queue depth. Operations count as in flight until their completion is observed.
     fn see(&mut self, now: u64) {
         let (since, in_flight) = self.seen;
         self.in_flight_nanos += (now - since) * u64::from(in_flight);
@@ -264,7 +260,7 @@ impl Driver {
         Ok(after)
     }
 
-    /// Counts what is durable: from when, and how many appends.
+    /// Retires durable appends, calling `done` with their start time and count.
     fn settle(&mut self, done: &mut dyn FnMut(u64, u64)) -> Result<()> {
         let durable = self.durable()?;
         while let Some(run) = self.outstanding.pop_front_if(|run| run.ticket <= durable) {
@@ -282,7 +278,7 @@ impl Driver {
         Ok(self.wal.durable())
     }
 
-    /// Takes over what an earlier driver left in the log: so many streams, each going on where it ended.
+    /// Continues the first `streams` streams where an earlier driver left off.
     pub(super) fn skip_recovered(&mut self, streams: u64) -> Result<()> {
         for id in 0..streams {
             let slot = self.wal.stream(StreamId(id));
@@ -292,7 +288,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Appends without giving anything up until the log has grown by so many bytes; returns by how many it did.
+    /// Appends without compacting until the log has grown by `bytes`, or until Ctrl-C. Returns the actual growth.
     pub(super) fn fill(&mut self, bytes: u64, shown: &mut dyn FnMut(u64)) -> Result<u64> {
         self.compactions_per_append = 0.0;
         let before = self.wal.stats().write_bytes;
@@ -311,7 +307,7 @@ impl Driver {
         Ok(self.wal.stats().write_bytes - before)
     }
 
-    /// Closes the log, with what is in it.
+    /// Drains and closes the log.
     pub(super) fn close(mut self) -> Result<()> {
         self.drain()?;
         self.wal.close(clock::now_nanos()).context("cannot close the log")
@@ -325,7 +321,7 @@ impl Driver {
         Ok(())
     }
 
-    /// One append, whose latency counts from `at`; false if the log has no space for it now.
+    /// Appends one entry, whose latency counts from `at`. Returns false if the log is out of space for now.
     fn append(&mut self, now: u64, at: u64) -> Result<bool> {
         let chosen = self.choose();
         let stream = &mut self.streams[chosen];
@@ -336,7 +332,7 @@ impl Driver {
                 if self.compactions_per_append > 0.0
                     && now - *self.refused_since.get_or_insert(now) < REFUSED_NANOS_MAX =>
             {
-                // More is given up then, as far as there is space to say so, and it is tried again.
+                // Compact more, as long as there is room for the compaction records. The caller retries.
                 self.refused += 1;
                 for _ in 0..REFUSED_COMPACTIONS {
                     if !self.wal.has_reserve_room(COMPACTION_BYTES) {
@@ -346,9 +342,11 @@ impl Driver {
                 }
                 return Ok(false);
             }
-            Err(error) => return Err(error).context(
-                "the log takes no appends (more --segments may help: with many groups it takes long to compact all)",
-            ),
+            Err(error) => {
+                return Err(error).context(
+                    "the log refuses appends (try more --segments: compacting many groups takes a while)",
+                );
+            }
         };
         stream.last += 1;
         self.refused_since = None;
@@ -365,13 +363,13 @@ impl Driver {
         Ok(true)
     }
 
-    /// What a report says of appends that were refused, if any were.
+    /// A warning about refused appends, if there were any.
     pub(super) fn refusals(&mut self) -> Option<String> {
         let space = self.wal.space();
         (self.refused > 0).then(|| {
             format!(
-                "the log refused an append {} times, for its {} were used up, and it was tried again: the streams were given up \
-                 more slowly than the log grew",
+                "{} appends were refused and retried because the log's budget of {} was full: compaction \
+                 did not keep up",
                 count(self.refused as f64),
                 bytes(space.budget_bytes as f64)
             )
@@ -389,18 +387,18 @@ impl Driver {
         self.chosen.pop_front().unwrap_or(0)
     }
 
-    /// Gives up all entries but the last of the stream whose turn it is.
+    /// Compacts the next stream in turn down to its last entry.
     fn compact_one(&mut self) -> Result<()> {
         let next = self.compact_next;
         self.compact_next = (next + 1) % self.load.streams as usize;
         self.compact(next, 1)
     }
 
-    /// Gives up all entries of a stream but the last `kept`.
+    /// Compacts a stream down to its last `kept` entries.
     fn compact(&mut self, stream: usize, kept: u64) -> Result<()> {
         let stream = &self.streams[stream];
         if stream.last > kept {
-            self.wal.compact(stream.slot, stream.last - kept).context("the log took no compaction")?;
+            self.wal.compact(stream.slot, stream.last - kept).context("cannot compact a stream")?;
         }
         Ok(())
     }
@@ -436,7 +434,7 @@ mod tests {
         let error = driver.fill(1 << 30, &mut |_| ()).unwrap_err();
         assert!(format!("{error:#}").contains("out of space"), "{error:#}");
         assert_eq!(driver.refused, 0);
-        // Now streams may be given up.
+        // Now allow compaction.
         driver.compactions_per_append = 1.0;
         let before = driver.acknowledged;
         while driver.acknowledged < before + 10_000 {

@@ -1,5 +1,4 @@
-//! What the disk does without a log: the same ring, segments zeroed in the same way, durable writes of the same size, as many
-//! in flight.
+//! The baseline for the log: raw durable writes with the same ring, zeroed segments, write size and queue depth.
 
 use std::path::Path;
 
@@ -11,38 +10,38 @@ use crate::clock;
 use crate::latency::Latencies;
 
 const BLOCK: u64 = 4096;
-/// Where batches begin in a segment: behind the header.
+/// The offset of the first batch in a segment, after the header.
 const FIRST: u64 = BLOCK;
-/// Bytes of one write while segments are zeroed.
+/// The write size for zeroing segments.
 const FILL_BYTES: u64 = 1 << 20;
 
-/// Writes that the limit is measured with.
+/// The write pattern to reproduce.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Writes {
-    /// Mean bytes of a write; each one is a whole number of blocks, and together they come to this.
+    /// The mean write size. Each write is a whole number of blocks.
     pub(super) mean_bytes: f64,
     pub(super) in_flight: u32,
 }
 
-/// Segments without a log in them.
+/// Zeroed segment files that are written directly.
 pub(super) struct Limit {
     disk: RingDisk,
     files: Vec<FileId>,
     segment_bytes: u64,
     /// Where the next write goes: segment, and offset in it.
     at: (usize, u64),
-    /// Bytes by which the writes so far stay behind the mean.
+    /// How many bytes the writes so far fall short of the mean.
     owed: f64,
     idle: Vec<Buffer>,
     completions: Vec<Completion>,
 }
 
 impl Limit {
-    /// Makes the segments.
+    /// Creates the segments.
     pub(super) fn new(path: &Path, segments: u32, segment_bytes: u64, options: RingOptions) -> Result<Limit> {
         let write_bytes_max = options.buffer_bytes as usize;
         let buffers = options.buffers;
-        let disk = RingDisk::open(path, options).context("cannot open the disk of the limit")?;
+        let disk = RingDisk::open(path, options).context("cannot open the directory for raw writes")?;
         let mut limit = Limit {
             disk,
             files: Vec::new(),
@@ -55,7 +54,7 @@ impl Limit {
         for number in 0..segments {
             let name = format!("limit-{number}");
             let Done::Opened { file, .. } = limit.call(Op::Open { name, mode: OpenMode::CreateNew })? else {
-                bail!("the disk opened no file")
+                bail!("the open returned no file")
             };
             limit.files.push(file);
             limit.fill(file)?;
@@ -85,7 +84,7 @@ impl Limit {
         Ok(())
     }
 
-    /// One operation, nothing else under way.
+    /// Runs one operation to completion. No other may be in flight.
     fn call(&mut self, op: Op) -> Result<Done> {
         self.disk.submit(Token(0), op);
         self.completions.clear();
@@ -96,10 +95,10 @@ impl Limit {
         if let Some(buffer) = completion.buffer {
             self.disk.recycle(buffer);
         }
-        completion.result.context("the disk failed")
+        completion.result.context("disk I/O failed")
     }
 
-    /// Writes for so many seconds, of which the first `warmup` do not count. Returns bytes a second.
+    /// Writes for `warmup` seconds, then measures for `seconds` and at least one write. Returns bytes per second.
     pub(super) fn measure(&mut self, writes: Writes, warmup: f64, seconds: f64) -> Result<f64> {
         let largest = self.idle.iter().map(Buffer::capacity).min().unwrap_or(0) as u64;
         let depth = (writes.in_flight as usize).min(self.idle.len());
@@ -120,11 +119,11 @@ impl Limit {
             now = clock::now_nanos();
             for completion in std::mem::take(&mut self.completions) {
                 let len = completion.token.0;
-                match completion.result.context("the disk failed")? {
+                match completion.result.context("disk I/O failed")? {
                     Done::Transferred(done) if u64::from(done) == len => {}
                     other => bail!("a write of {len} bytes ended with {other:?}"),
                 }
-                self.idle.push(completion.buffer.context("the disk gave no buffer back")?);
+                self.idle.push(completion.buffer.context("the write returned no buffer")?);
                 in_flight -= 1;
                 if now >= measured && first == 0 {
                     first = now;
@@ -138,7 +137,7 @@ impl Limit {
         Ok(if bytes == 0 { f64::NAN } else { bytes as f64 / seconds })
     }
 
-    /// Writes that come evenly at half the rate at which the log made them. Latency runs from the moment a write was due.
+    /// Issues evenly spaced writes at `rate`, including all that a stall delays. Latency counts from when a write was due.
     pub(super) fn open_loop(
         &mut self,
         writes: Writes,
@@ -160,12 +159,12 @@ impl Limit {
             }
             self.completions.clear();
             self.disk.poll(&mut self.completions);
-            // As the log's loop does, and for the same reason.
+            // Let the kernel complete writes on this CPU, as the log's open loop does.
             std::thread::yield_now();
             now = clock::now_nanos();
             for completion in std::mem::take(&mut self.completions) {
-                completion.result.context("the disk failed")?;
-                self.idle.push(completion.buffer.context("the disk gave no buffer back")?);
+                completion.result.context("disk I/O failed")?;
+                self.idle.push(completion.buffer.context("the write returned no buffer")?);
                 in_flight -= 1;
                 if completion.token.0 >= measured {
                     latencies.record(now - completion.token.0);
@@ -175,8 +174,8 @@ impl Limit {
         Ok(latencies)
     }
 
-    /// One write, right behind the last, named by its length or as said. Sizes are whole blocks, two sizes in turn where the
-    /// mean lies between.
+    /// Submits the next sequential write. Its token is `name`, or else its length. Sizes alternate between whole block counts
+    /// to match the mean.
     fn submit(&mut self, buffer: Buffer, mean_bytes: f64, largest: u64, name: Option<u64>) {
         let wanted = mean_bytes + self.owed;
         let len = ((wanted / BLOCK as f64) as u64 * BLOCK).clamp(BLOCK, largest);
@@ -203,7 +202,7 @@ mod tests {
         let mut limit = Limit::new(directory.path(), 2, 1 << 20, options).unwrap();
         let writes = Writes { mean_bytes: 10_000.0, in_flight: 4 };
         assert!(limit.measure(writes, 0.05, 0.3).unwrap() > 0.0);
-        // More than fits: a write is never larger than a buffer.
+        // Writes are capped at the buffer size.
         let writes = Writes { mean_bytes: 1e9, in_flight: 2 };
         assert!(limit.measure(writes, 0.0, 0.1).unwrap() > 0.0);
         let paced = limit.open_loop(Writes { mean_bytes: 8192.0, in_flight: 4 }, 500.0, 0.02, 0.1).unwrap();

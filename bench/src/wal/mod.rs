@@ -1,4 +1,4 @@
-//! Benchmarks of the log by itself, without Raft and without a network.
+//! Benchmarks of the log in isolation, without Raft or a network.
 
 mod alone;
 mod compare;
@@ -23,7 +23,7 @@ pub(crate) use self::sweep::run as run_sweep;
 use crate::cli::LogArgs;
 use crate::clock;
 
-/// Opens the log in `path`, with registered buffers for the writes of its settings.
+/// Opens the log in `path`, with registered buffers sized for `options`.
 fn open(path: &Path, options: &Options, recovery: &mut dyn Recovery) -> Result<Wal<RingDisk>> {
     let ring_options = RingOptions {
         buffers: options.writes_in_flight + 2,
@@ -35,7 +35,7 @@ fn open(path: &Path, options: &Options, recovery: &mut dyn Recovery) -> Result<W
         .with_context(|| format!("cannot open the log in {}", path.display()))
 }
 
-/// Settings of a log whose `segments` segments are all prepared before it is measured.
+/// Options for a log whose segments are all prepared up front.
 fn options(log: &LogArgs, segments: u32) -> Options {
     let segment_bytes = log.segment_mib << 20;
     Options {

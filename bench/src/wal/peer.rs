@@ -1,7 +1,6 @@
-//! Another log under the same load, as a program of its own: raft-engine, the log of TiKV.
+//! Runs raft-engine, TiKV's log, under the same load in a child process.
 //!
-//! It is built apart from the workspace (bench/raft-engine-peer says why), so it may be missing: then it is left out, and the
-//! report says how to get it.
+//! The program is built outside the workspace (see bench/raft-engine-peer). If it is missing, the report says how to build it.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -13,15 +12,14 @@ use super::driver::Load;
 
 /// Name of the program.
 const PROGRAM: &str = "logdrive-bench-raft-engine";
-/// Where its source is, in the tree that this program was built from.
+/// Its source directory in the tree that this benchmark was built from.
 const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/raft-engine-peer");
-/// Threads of the peer at its best: each writes its share of the appends as one batch that its caller put together. The number
-/// that is fastest for a load is the one that is measured.
+/// Thread counts to try in batched mode, where each thread writes its share of the appends as one batch. The fastest is used.
 const THREADS: [u32; 4] = [1, 2, 4, 16];
-/// Threads at most when every append has a caller of its own.
+/// The maximum thread count when each append in flight has its own thread.
 const CALLERS_MAX: u32 = 1024;
 
-/// What the peer answers for one load.
+/// raft-engine's figures for one load.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Answer {
     pub(super) appends_per_s: f64,
@@ -29,7 +27,7 @@ pub(super) struct Answer {
     pub(super) p99_us: f64,
 }
 
-/// The program, running.
+/// The running child process.
 pub(super) struct Peer {
     child: Child,
     input: ChildStdin,
@@ -37,22 +35,22 @@ pub(super) struct Peer {
     budget_bytes: u64,
 }
 
-/// The program, if it was built: beside this one, or where its own build puts it.
+/// Looks for the program next to this one, then in its own target directory.
 pub(super) fn find() -> Option<PathBuf> {
     let beside = std::env::current_exe().ok().and_then(|path| Some(path.parent()?.join(PROGRAM)));
     let built = Path::new(SOURCE).join("target/release").join(PROGRAM);
     [beside, Some(built)].into_iter().flatten().find(|path| path.is_file())
 }
 
-/// How to get the program.
+/// Explains how to build the program.
 pub(super) fn advice() -> String {
     format!(
-        "raft-engine is left out: its program was not built. Once: cargo build --release --manifest-path {SOURCE}/Cargo.toml"
+        "raft-engine was skipped; build it with: cargo build --release --manifest-path {SOURCE}/Cargo.toml"
     )
 }
 
 impl Peer {
-    /// Starts the program on an empty directory, to keep at most so many bytes of log.
+    /// Starts the program in an empty directory, with a log of at most `budget_bytes`.
     pub(super) fn start(program: &Path, directory: &Path, budget_bytes: u64) -> Result<Peer> {
         let mut child = Command::new(program)
             .arg(directory)
@@ -67,27 +65,27 @@ impl Peer {
         let mut peer = Peer { child, input, output: BufReader::new(output), budget_bytes };
         let line = peer.line()?;
         if line != "ready" {
-            bail!("{} said `{line}` instead of `ready`", program.display());
+            bail!("{} printed `{line}` instead of `ready`", program.display());
         }
         Ok(peer)
     }
 
     fn line(&mut self) -> Result<String> {
         let mut line = String::new();
-        self.output.read_line(&mut line).context("cannot read from raft-engine's program")?;
+        self.output.read_line(&mut line).context("cannot read from raft-engine")?;
         if line.is_empty() {
-            let status = self.child.wait().context("cannot wait for raft-engine's program")?;
-            bail!("raft-engine's program ended: {status}");
+            let status = self.child.wait().context("cannot wait for raft-engine")?;
+            bail!("raft-engine exited: {status}");
         }
         Ok(line.trim_end().to_owned())
     }
 
-    /// Every append by a caller of its own, who waits for it: the peer puts batches together itself, as our log does.
+    /// One blocking thread per append in flight, so that raft-engine does its own group commit like our log.
     pub(super) fn callers(load: Load) -> u32 {
         load.in_flight.min(CALLERS_MAX)
     }
 
-    /// The threads that are fastest for a load, each tried for so many seconds.
+    /// Tries each thread count for `seconds` and returns the fastest.
     pub(super) fn fastest_threads(&mut self, load: Load, seconds: f64) -> Result<u32> {
         let mut best = (0.0, 1);
         for threads in
@@ -101,17 +99,17 @@ impl Peer {
         Ok(best.1)
     }
 
-    /// The load for so many seconds, after a warm-up.
+    /// Measures the load for `seconds`, after a warm-up.
     pub(super) fn measure(&mut self, load: Load, threads: u32, warmup: f64, seconds: f64) -> Result<Answer> {
         let Load { streams, payload, in_flight } = load;
         let compactions = load.compactions_per_append(self.budget_bytes);
         writeln!(self.input, "{threads} {in_flight} {payload} {streams} {compactions} {warmup} {seconds}")
             .and_then(|()| self.input.flush())
-            .context("cannot write to raft-engine's program")?;
+            .context("cannot write to raft-engine")?;
         let line = self.line()?;
         let numbers: Vec<f64> = line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
         let [appends_per_s, p50_us, p99_us] = numbers[..] else {
-            bail!("raft-engine's program answered `{line}`")
+            bail!("unexpected output from raft-engine: `{line}`")
         };
         Ok(Answer { appends_per_s, p50_us, p99_us })
     }
@@ -119,7 +117,7 @@ impl Peer {
 
 impl Drop for Peer {
     fn drop(&mut self) {
-        // It has nothing to lose: its directory is removed next.
+        // No clean shutdown is needed: its data is discarded.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -1,4 +1,4 @@
-//! How long a log takes to open: how fast it is read, checked and indexed, and the memory that takes.
+//! Measures opening a log: the time to read, verify and index it, and the size of the index.
 
 use anyhow::{Context, Result};
 use logdrive_wal::{EntryHeader, Recovery, StreamId};
@@ -19,7 +19,7 @@ use crate::stats::median;
 use crate::usage::{CpuUse, Usage};
 
 const SEGMENT_MIB: u64 = 64;
-/// Segments that are not filled: the reserve, and room for opening.
+/// Segments left empty for the reserve and for opening the log.
 const SEGMENTS_SPARE: u32 = 8;
 /// Appends in flight while the log is filled.
 const FILL_IN_FLIGHT: u32 = 4096;
@@ -33,7 +33,7 @@ struct RecoveryReport {
     payload_bytes: u32,
     rounds: u32,
     seconds: f64,
-    /// Of the files, as far as they are filled.
+    /// Counts only the used part of the files.
     bytes_per_s: f64,
     entries_per_s: f64,
     /// Memory of the index, per entry.
@@ -84,16 +84,15 @@ impl Report for RecoveryReport {
     }
     fn notes(&self) -> Vec<String> {
         vec![
-            "the owner takes the entries and keeps nothing of them; files are read with O_DIRECT, so nothing comes from \
-             the page cache"
+            "recovered entries are counted and discarded; files are read with O_DIRECT, bypassing the page \
+             cache"
                 .to_owned(),
-            "the time is that of the whole open: reading, checking, indexing, flushing, and the first fresh segment"
-                .to_owned(),
+            "the time covers reading, verifying, indexing, flushing and starting a new segment".to_owned(),
         ]
     }
 }
 
-/// Counts, as an owner that has nothing to do.
+/// Counts recovered entries and discards them.
 #[derive(Default)]
 struct Count {
     entries: u64,
@@ -115,7 +114,7 @@ impl Recovery for Count {
     }
 }
 
-/// `logdrive-bench wal-recovery`. False if an acknowledged entry was not recovered.
+/// `logdrive-bench wal-recovery`. Returns false if an acknowledged entry was not recovered.
 pub(crate) fn run(arguments: &WalRecoveryArgs) -> Result<bool> {
     report::check_json_path(arguments.output.json.as_deref())?;
     let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
@@ -167,8 +166,7 @@ pub(crate) fn run(arguments: &WalRecoveryArgs) -> Result<bool> {
     let seconds = median(seconds);
     let mut warnings = environment.warnings();
     warnings.extend(report::machine_warnings(&cpu));
-    let message =
-        format!("{} of {acknowledged} entries recovered, {wrong} streams or rounds differ", count.entries);
+    let message = format!("{} of {acknowledged} entries recovered, {wrong} mismatches", count.entries);
     let report = RecoveryReport {
         benchmark: "wal-recovery",
         format: FORMAT,

@@ -1,18 +1,18 @@
-//! The shapes of load that logs are compared in.
+//! The load shapes used to compare logs.
 
 use super::driver::Load;
 use crate::cli::ShapeSet;
 
 /// Appends in flight.
 const IN_FLIGHT: [u32; 5] = [1, 16, 64, 256, 1024];
-/// Bytes of an entry.
+/// Entry sizes in bytes.
 const PAYLOAD: [u32; 4] = [16, 128, 1024, 16384];
 /// Streams that share the log.
 const STREAMS: [u64; 4] = [1, 64, 1024, 10_000];
-/// The shape that the others are variations of.
+/// The shape from which the default set varies one dimension at a time.
 pub(super) const BASE: Load = Load { streams: 1024, payload: 128, in_flight: 256 };
 
-/// The shapes of a set, each once, the base first where it is among them.
+/// The distinct shapes of a set. The default set starts with the base.
 pub(super) fn shapes(set: ShapeSet, one: Load) -> Vec<Load> {
     match set {
         ShapeSet::One => vec![one],
@@ -31,7 +31,7 @@ pub(super) fn shapes(set: ShapeSet, one: Load) -> Vec<Load> {
             shapes.extend(PAYLOAD.map(|payload| Load { payload, ..BASE }));
             shapes.extend(STREAMS.map(|streams| Load { streams, ..BASE }));
             let mut number = 0;
-            // The base is in each of the three rows.
+            // Each of the three dimensions repeats the base.
             shapes.retain(|shape| {
                 number += 1;
                 number == 1 || *shape != BASE

@@ -1,6 +1,5 @@
-//! A soak: a few hot streams write many times the log's budget, a thousand cold ones hold the oldest segments all the while. How
-//! much disk does it take, and what does reclaim cost the writers? The same load runs in a log with so much budget that nothing is
-//! ever reclaimed, for comparison.
+//! Measures disk usage and the cost of reclaim. A few hot streams write many times the log's budget while many cold streams pin
+//! the oldest segments. The baseline is the same load on a log so large that it never reclaims.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -26,13 +25,13 @@ use crate::report::{self, FORMAT, Report};
 use crate::space;
 use crate::usage::{CpuUse, Usage};
 
-/// Entries that a hot stream keeps when it is compacted, and appends between two compactions of it.
+/// The entries that a hot stream keeps, and also the appends between its compactions.
 const KEPT: u64 = 64;
-/// Bytes written between two looks at the files on the disk.
+/// Bytes written between samples of the disk usage.
 const LOOK_BYTES: u64 = 8 << 20;
-/// The budget of the run without reclaim, as a multiple of what is written: less than half of it is ever used.
+/// The baseline's budget as a multiple of the bytes written, so that it stays less than half full.
 const WITHOUT_FACTOR: f64 = 2.6;
-/// How long a writer that was refused waits if the log does nothing meanwhile.
+/// The delay before retrying a refused append when the log is idle.
 const REFUSED_WAIT: Duration = Duration::from_millis(1);
 
 /// One of the two runs.
@@ -42,7 +41,7 @@ struct Run {
     written_bytes: u64,
     appends_per_s: f64,
     latency_us: LatencySummary,
-    /// Bytes of all segment files, at most, as listed from the directory.
+    /// The peak total size of the segment files.
     disk_bytes_max: u64,
     refused: u64,
     asked: u64,
@@ -98,13 +97,13 @@ impl Report for SoakReport {
             )
         };
         let disk = format!(
-            "{} at most, the budget is {}; {} recycled",
+            "{} peak, with a budget of {}; {} recycled",
             bytes(self.with.disk_bytes_max as f64),
             bytes(self.budget_bytes as f64),
             plural(self.with.segments_recycled, "segment")
         );
         let moved = format!(
-            "{} of cold streams, {} in all; owners were asked {} times; {} refused",
+            "{} of cold streams, {} in total; {} compaction requests; {} refused",
             plural(self.with.rewrites, "rewrite"),
             bytes(self.with.rewritten_bytes as f64),
             count(self.with.asked as f64),
@@ -113,7 +112,7 @@ impl Report for SoakReport {
         let mut rows = vec![
             ("with reclaim", rate(&self.with)),
             ("without", rate(&self.without)),
-            ("p99", format!("{:.2} x that without reclaim", self.p99_ratio)),
+            ("p99", format!("{:.2} x the p99 without reclaim", self.p99_ratio)),
             ("disk", disk),
             ("reclaim", moved),
             ("check", self.message.clone()),
@@ -130,19 +129,20 @@ impl Report for SoakReport {
     fn notes(&self) -> Vec<String> {
         vec![
             format!(
-                "cold streams have {} entries each, written first and never again, and are never compacted; a hot stream \
-                 keeps its last {KEPT} to {} entries",
+                "cold streams get {} entries each at the start and are never compacted; a hot stream keeps \
+                 its last {KEPT} to {} entries",
                 self.cold_entries,
                 2 * KEPT
             ),
-            "closed loop; an append counts when it is durable; of one that was refused, the latency runs from the first try"
+            "closed loop; an append counts once it is durable, and its latency includes any retries"
                 .to_owned(),
-            "without: the same load in a log whose budget is never half used; all its segments were zeroed before".to_owned(),
+            "without: the same load on a log that stays less than half full, with pre-zeroed segments"
+                .to_owned(),
         ]
     }
 }
 
-/// `logdrive-bench wal-soak`. False if the log did not hold what it acknowledged.
+/// `logdrive-bench wal-soak`. Returns false if the log lost an acknowledged entry.
 pub(crate) fn run(arguments: &WalSoakArgs) -> Result<bool> {
     report::check_json_path(arguments.output.json.as_deref())?;
     let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
@@ -204,17 +204,17 @@ pub(crate) fn run(arguments: &WalSoakArgs) -> Result<bool> {
     Ok(report.ok)
 }
 
-/// What was wanted and is not so.
+/// Warnings about missed targets.
 fn misses(with: &Run, without: &Run, budget_bytes: u64, p99_ratio: f64) -> Vec<String> {
     let mut misses = Vec::new();
     if with.disk_bytes_max > budget_bytes {
-        misses.push(format!("the disk use of {} passed the budget", bytes(with.disk_bytes_max as f64)));
+        misses.push(format!("disk usage reached {}, above the budget", bytes(with.disk_bytes_max as f64)));
     }
     if p99_ratio > 2.0 {
-        misses.push(format!("p99 with reclaim is {p99_ratio:.2} x that without: 2 is wanted"));
+        misses.push(format!("reclaim raised the p99 {p99_ratio:.2} x; the target is at most 2 x"));
     }
     if without.segments_recycled > 0 {
-        misses.push("the run without reclaim recycled segments: it is no comparison".to_owned());
+        misses.push("the run without reclaim recycled segments, so it is not a valid baseline".to_owned());
     }
     misses
 }
@@ -224,7 +224,7 @@ struct Checked {
     message: String,
 }
 
-/// One run: cold streams first, then a budget's worth of load that does not count, then the rest.
+/// One run: writes the cold streams, warms up with one budget's worth of appends, then measures `total` bytes.
 fn measure(
     arguments: &WalSoakArgs,
     path: &Path,
@@ -268,7 +268,7 @@ struct Soak<'a> {
     next_hot: usize,
     payload: Vec<u8>,
     outstanding: VecDeque<(Ticket, u64)>,
-    /// When the append that is refused was tried first.
+    /// The time of the first attempt of the currently refused append.
     refused_since: Option<u64>,
     refused: u64,
     asked: u64,
@@ -300,7 +300,7 @@ impl<'a> Soak<'a> {
                 let slot = self.wal.stream(StreamId(id));
                 let header = EntryHeader { index, tag: id, note: 0 };
                 cold_payload(&mut self.payload, id, index);
-                self.wal.append(slot, header, &self.payload).context("a cold stream's entry")?;
+                self.wal.append(slot, header, &self.payload).context("cannot append to a cold stream")?;
                 if self.wal.backlog_bytes() > 1 << 20 {
                     self.turn(&mut |_| ())?;
                 }
@@ -312,7 +312,7 @@ impl<'a> Soak<'a> {
         Ok(())
     }
 
-    /// A closed loop until so many bytes more are written.
+    /// Runs a closed loop until `total` more bytes are written, or until Ctrl-C.
     fn load(&mut self, total: u64, done: &mut dyn FnMut(u64), shown: &mut dyn FnMut(u64)) -> Result<()> {
         let before = self.wal.stats().write_bytes;
         let mut next_look = 0;
@@ -374,13 +374,13 @@ impl<'a> Soak<'a> {
         Ok(())
     }
 
-    /// What the log has on the disk, prepared and recycled files included.
+    /// Samples the log's disk usage, including prepared and recycled files.
     fn look(&mut self) -> Result<()> {
         let mut sum = 0;
         for entry in std::fs::read_dir(self.path).context("cannot list the log")? {
             let entry = entry?;
             if entry.file_name().to_string_lossy().starts_with("wal-") {
-                // It may be renamed or removed meanwhile.
+                // The file may have been renamed or removed since it was listed.
                 sum += entry.metadata().map_or(0, |metadata| metadata.len());
             }
         }
@@ -396,9 +396,9 @@ fn cold_payload(payload: &mut [u8], stream: u64, index: u64) {
     }
 }
 
-/// Cold entries as they come back.
+/// Verifies the cold entries during recovery.
 struct Found {
-    /// By stream: the next index that is expected.
+    /// The next expected index of each stream.
     next: Vec<u64>,
     wrong: u64,
     expected: Vec<u8>,
@@ -417,20 +417,24 @@ impl Recovery for Found {
     fn compacted(&mut self, _: StreamId, _: u64) {}
 }
 
-/// Opens the log again and compares every entry of the cold streams.
+/// Reopens the log and verifies every entry of the cold streams.
 fn check(arguments: &WalSoakArgs, path: &Path, options: &Options) -> Result<Checked> {
     let expected = vec![0; arguments.payload as usize];
     let mut found = Found { next: vec![1; arguments.cold as usize], wrong: 0, expected };
     let options = Options { segments_ahead: 1, ..options.clone() };
     let wal = open(path, &options, &mut found)?;
-    wal.close(clock::now_nanos()).context("cannot close the log again")?;
+    wal.close(clock::now_nanos()).context("cannot close the reopened log")?;
     let short = found.next.iter().filter(|&&next| next != arguments.cold_entries + 1).count();
     let ok = found.wrong == 0 && short == 0;
     let message = if ok {
         let entries = count((arguments.cold * arguments.cold_entries) as f64);
-        format!("read back: all {entries} entries of the cold streams are there, as written")
+        format!("ok: all {entries} entries of the cold streams were read back intact")
     } else {
-        format!("{} are wrong or out of order, {} short", found.wrong, plural(short as u64, "stream"))
+        format!(
+            "FAILED: {} entries wrong or out of order, {} incomplete",
+            found.wrong,
+            plural(short as u64, "stream")
+        )
     };
     Ok(Checked { ok, message })
 }

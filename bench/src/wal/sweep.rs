@@ -1,4 +1,4 @@
-//! Writes in flight and bytes of a batch: which are best on a disk, and what the others cost.
+//! Measures the log with each combination of batch size and writes in flight.
 
 use anyhow::{Context, Result};
 use rand::SeedableRng;
@@ -21,22 +21,22 @@ use crate::{signals, space};
 
 /// Durable writes in flight.
 const WRITES: [u32; 4] = [1, 2, 4, 8];
-/// Bytes at which a batch is closed.
+/// Maximum batch sizes in bytes.
 const BATCHES: [u32; 6] = [4 << 10, 16 << 10, 64 << 10, 256 << 10, 1 << 20, 4 << 20];
 const SEGMENTS: u32 = 12;
 const SEGMENT_MIB: u64 = 64;
-/// The load that fills every batch: entries of so many bytes, enough of them to have one batch more than is in flight.
+/// The entry size of the saturating load, which always has one full batch waiting.
 const FULL_PAYLOAD: u32 = 1024;
-/// The load that lets batches be as large as they become.
+/// A typical load, under which batches find their natural size.
 const USUAL: Load = Load { streams: 1024, payload: 128, in_flight: 256 };
-/// Rounds that are further apart than this share of their median get a warning.
+/// Warn if a setting's rounds vary by more than this fraction of their median.
 const SPREAD_MAX: f64 = 0.5;
 
 #[derive(Clone, Debug, Default, Serialize)]
 struct Cell {
     writes_in_flight: u32,
     batch_bytes_max: u32,
-    /// With more to write than fits: batches are full.
+    /// Under the saturating load.
     full_bytes_per_s: f64,
     full_p50_us: f64,
     full_p99_us: f64,
@@ -65,7 +65,7 @@ struct SweepReport {
 impl Report for SweepReport {
     fn title(&self) -> String {
         format!(
-            "logdrive-bench wal-sweep: durable writes in flight x bytes of a batch; medians of {} rounds of {} s each",
+            "logdrive-bench wal-sweep: batch size x writes in flight; medians of {} rounds of {} s each",
             self.rounds, self.seconds_each
         )
     }
@@ -99,14 +99,15 @@ impl Report for SweepReport {
     fn notes(&self) -> Vec<String> {
         vec![
             format!(
-                "full batches: entries of {FULL_PAYLOAD} bytes in 1,024 streams, so many outstanding that there is always one \
-                 full batch more than may be in flight; bytes/s as written, latency of an append"
+                "full batches: enough {FULL_PAYLOAD}-byte appends to 1,024 streams that a full batch is \
+                 always waiting; shows bytes written per second and append latency"
             ),
-            "256 x 128 B: so many appends outstanding, in 1,024 streams; a batch is what came while the writes before it \
-             were under way, and the setting only bounds it"
+            "256 x 128 B: 256 appends in flight to 1,024 streams; a batch holds whatever arrived during \
+             earlier writes, and the setting only caps its size"
                 .to_owned(),
-"spread: the range of a setting's rounds over their median; smaller differences are noise".to_owned(),
-            format!("{SEGMENTS} segments of {SEGMENT_MIB} MiB, prepared before and recycled"),
+            "spread: the range of a setting's rounds over their median; smaller differences are noise"
+                .to_owned(),
+            format!("{SEGMENTS} segments of {SEGMENT_MIB} MiB, prepared up front and recycled"),
         ]
     }
 }
@@ -115,7 +116,7 @@ impl Report for SweepReport {
 pub(crate) fn run(arguments: &WalSweepArgs) -> Result<bool> {
     report::check_json_path(arguments.output.json.as_deref())?;
     let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
-    space::check(directory.path(), u64::from(SEGMENTS) * (SEGMENT_MIB << 20), "another disk")?;
+    space::check(directory.path(), u64::from(SEGMENTS) * (SEGMENT_MIB << 20), "")?;
     let (_, log_disk) = disk_probe::brief(directory.path(), false)?;
     let environment = Environment::collect(directory.path(), &log_disk);
     let bar = progress::spinner("wal-sweep");
@@ -168,7 +169,7 @@ pub(crate) fn run(arguments: &WalSweepArgs) -> Result<bool> {
     Ok(true)
 }
 
-/// One setting under both loads, on the one log of the sweep, which is opened again with it.
+/// Reopens the sweep's log with one setting and measures both loads.
 fn measure(
     arguments: &WalSweepArgs,
     directory: &DataDir,

@@ -1,4 +1,4 @@
-//! Runs the binary as a user runs it.
+//! Helpers that run the binary.
 #![allow(dead_code)] // Each test file uses some of it.
 
 use std::path::Path;
@@ -14,7 +14,7 @@ pub(crate) fn bench(arguments: &[&str], directory: &Path) -> Output {
     command.output().unwrap()
 }
 
-/// Runs a benchmark that must end well; its JSON and its table.
+/// Runs a benchmark that must succeed. Returns its JSON and its text report.
 pub(crate) fn report(arguments: &[&str]) -> (Value, String) {
     let directory = tempfile::tempdir().unwrap();
     let json = directory.path().join("result.json");
