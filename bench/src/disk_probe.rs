@@ -152,14 +152,14 @@ fn probe<D: Disk>(
     probe.file = file;
     bar.set_message(format!("writing {} of zeros", bytes(file_bytes as f64)));
     probe.fill()?;
+    // The brief probe is not a result worth keeping on Ctrl-C.
+    if combinations != BRIEF {
+        signals::keep_results();
+    }
     let mut reports = Vec::with_capacity(combinations.len());
     for &(size, depth) in combinations.iter().take_while(|_| !signals::interrupted()) {
         bar.set_message(format!("{} x {depth}", bytes(f64::from(size))));
         reports.push(probe.measure(size, depth, seconds, bar)?);
-        // The brief probe is not the result that an interrupt should wait for.
-        if combinations != BRIEF {
-            signals::keep_results();
-        }
     }
     probe.call(Op::Close { file })?;
     probe.call(Op::Unlink { name: FILE.to_owned() })?;
@@ -235,9 +235,10 @@ impl<D: Disk> Probe<'_, D> {
         let (mut place, mut in_flight) = (0, 0);
         let start = clock::now_nanos();
         let end = start + (seconds * 1e9) as u64;
-        let mut now = start;
+        let (mut now, mut last) = (start, start);
         loop {
-            if now < end {
+            let is_running = latencies.count() == 0 || now < end && !signals::interrupted();
+            if is_running {
                 in_flight += idle.len();
                 for (slot, buffer) in idle.drain(..) {
                     submitted[slot] = now;
@@ -257,7 +258,8 @@ impl<D: Disk> Probe<'_, D> {
                 let slot = completion.token.0 as usize;
                 idle.push((slot, written(completion, size)?));
                 in_flight -= 1;
-                if now < end {
+                if is_running {
+                    last = now;
                     latencies.record(now - submitted[slot]);
                 }
             }
@@ -266,7 +268,7 @@ impl<D: Disk> Probe<'_, D> {
         for (_, buffer) in idle {
             self.disk.recycle(buffer);
         }
-        let rate = latencies.count() as f64 / seconds;
+        let rate = latencies.count() as f64 * 1e9 / (last - start) as f64;
         Ok(ProbeReport {
             write_bytes: u64::from(size),
             in_flight: depth,

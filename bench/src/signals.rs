@@ -21,6 +21,13 @@ pub(crate) fn keep_results() {
     KEEPS_RESULTS.store(true, Ordering::Relaxed);
 }
 
+/// Like [`keep_results`], and tells the user. For benchmarks that print nothing else for minutes when redirected.
+pub(crate) fn offer_early_stop(bar: &indicatif::ProgressBar) {
+    if !KEEPS_RESULTS.swap(true, Ordering::Relaxed) {
+        bar.suspend(|| terminal::note("running; Ctrl-C stops early and reports the results so far"));
+    }
+}
+
 pub(crate) fn interrupted() -> bool {
     exit_code().is_some()
 }

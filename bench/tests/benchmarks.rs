@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::common::{BINARY, LATENCIES, LOG, Running, assert_environment, assert_positive, bench, report};
+use crate::common::{
+    BINARY, LATENCIES, LOG, Running, Workspace, assert_environment, assert_positive, bench, report,
+};
 
 #[test]
 fn wal_reports_the_log_alone() {
@@ -117,4 +119,17 @@ fn an_interrupt_removes_the_temporary_data() {
     let status = running.0.wait().unwrap();
     assert_eq!(status.code(), Some(130));
     assert!(!data.exists());
+}
+
+#[test]
+fn an_interrupt_keeps_the_results_of_long_benchmarks() {
+    let workspace = Workspace::new();
+    let soak = workspace.interrupt("wal-soak --budget-mib 16 --segment-mib 1 --budgets 100 --cold 10");
+    assert_positive(&soak, &["with.appends_per_s"]);
+    assert_eq!(soak["ok"], true, "{soak}");
+    let recovery = workspace.interrupt("wal-recovery --gib 1 --rounds 99");
+    assert_positive(&recovery, &["entries_per_s"]);
+    assert!(recovery["check"]["ok"] == true && recovery["rounds"] != 99, "{recovery}");
+    let snapshot = workspace.interrupt("snapshot --keys 1000 --seconds 600 --no-probe");
+    assert_positive(&snapshot, &["keys.0.write_bytes_per_s", "keys.0.load_bytes_per_s"]);
 }

@@ -19,14 +19,15 @@ use super::subject::{KEY_BYTES, key};
 use crate::cli::{MachineKind, SnapshotArgs};
 use crate::clock;
 use crate::latency::{Latencies, LatencySummary};
-use crate::machine;
 use crate::payload::Payloads;
+use crate::{machine, signals};
 
 const GROUP: GroupId = GroupId(1);
 /// The size of each command that loads the keys, and the number proposed at once.
 const FILL_BYTES: u64 = 256 << 10;
 const FILL_AT_ONCE: u64 = 8;
 const POLL: Duration = Duration::from_millis(2);
+const INTERRUPT_POLL: Duration = Duration::from_millis(50);
 /// Timeouts for the election and for the catch-up.
 const ELECTION_MAX: Duration = Duration::from_secs(60);
 const CATCH_UP_MAX: Duration = Duration::from_secs(600);
@@ -127,6 +128,8 @@ impl Pair {
         block_on(first.change_membership(change)).context("cannot add node 2 as a learner")?;
         let (mut began, mut ended, mut looked) = (None, begin, begin);
         wait_for("the new node to catch up", CATCH_UP_MAX, || {
+            // Checked first, so that the last poll counts all bytes.
+            let has_caught_up = block_on(second.status())?.applied >= target;
             let taken = self.engines[1].status().iter().map(|core| core.transfer_bytes_taken).sum();
             if taken > found.transfer_bytes {
                 (found.transfer_bytes, ended) = (taken, clock::now_nanos());
@@ -134,7 +137,7 @@ impl Pair {
                 began.get_or_insert(looked);
             }
             looked = clock::now_nanos();
-            Ok((block_on(second.status())?.applied >= target).then_some(()))
+            Ok(has_caught_up.then_some(()))
         })?;
         found.catch_up_seconds = clock::since(begin).as_secs_f64();
         found.transfer_seconds = (ended - began.unwrap_or(ended)) as f64 / 1e9;
@@ -157,6 +160,7 @@ fn fill(group: &Group, keys: u64, arguments: &SnapshotArgs) -> Result<()> {
     let each = (FILL_BYTES / (u64::from(arguments.value) + KEY_BYTES as u64 + 8)).max(1);
     let mut next = 0;
     while next < keys {
+        signals::check()?;
         let mut commands = Vec::new();
         for _ in 0..FILL_AT_ONCE {
             let part = next..keys.min(next + each);
@@ -190,7 +194,11 @@ impl Client<'_> {
         let (mut rounds, mut snapshots, mut took) = (Vec::new(), 0, Duration::ZERO);
         for _ in 0..self.arguments.rounds {
             let (without, ()) = self.while_busy(|| {
-                std::thread::sleep(seconds);
+                let begin = clock::now_nanos();
+                while clock::since(begin) < seconds {
+                    signals::check()?;
+                    std::thread::sleep(INTERRUPT_POLL);
+                }
                 Ok(())
             })?;
             let begin = clock::now_nanos();
@@ -199,6 +207,7 @@ impl Client<'_> {
                 while taken == 0 || clock::since(begin) < seconds {
                     block_on(self.group.snapshot()).context("cannot take a snapshot")?;
                     taken += 1;
+                    signals::check()?;
                 }
                 Ok(taken)
             })?;
@@ -233,7 +242,7 @@ impl Client<'_> {
         let mut latencies = Latencies::default();
         let mut payloads = Payloads::new(self.arguments.seed, 2, self.arguments.value as usize);
         let mut random = Random::new(self.arguments.seed);
-        while !stop.load(Ordering::Relaxed) {
+        while !stop.load(Ordering::Relaxed) || latencies.count() == 0 {
             let (key, value) = (key(random.below(self.keys)), payloads.next());
             let mut command = Vec::new();
             Command::Set { key: &key, value, condition: Condition::Always, get: false }.encode(&mut command);
@@ -254,6 +263,7 @@ fn wait_for<T>(what: &str, patience: Duration, mut ask: impl FnMut() -> Result<O
         if let Some(answer) = ask()? {
             return Ok(answer);
         }
+        signals::check()?;
         if clock::since(begin) > patience {
             bail!("timed out after {} s waiting for {what}", patience.as_secs());
         }

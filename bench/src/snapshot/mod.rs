@@ -61,7 +61,8 @@ struct KeysReport {
     state_bytes_max: u64,
     /// The loaded state has the same digest.
     ok: bool,
-    catch_up: CatchUp,
+    /// `None` if Ctrl-C came before this part finished.
+    catch_up: Option<CatchUp>,
 }
 
 #[derive(Debug, Serialize)]
@@ -100,16 +101,16 @@ pub(crate) fn run(arguments: &SnapshotArgs) -> Result<bool> {
         let mut found = measure(Subject::new(&path, number, arguments)?, arguments, &bar)?;
         bar.set_message(format!("{}: adding a node", plural(number, "key")));
         bar.tick();
-        found.catch_up = catch_up::measure(&path, number, arguments)?;
+        let catch_up = signals::check().and_then(|()| catch_up::measure(&path, number, arguments));
+        found.catch_up = if signals::interrupted() { catch_up.ok() } else { Some(catch_up?) };
         keys.push(found);
-        signals::keep_results();
         std::fs::remove_dir_all(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     }
     let cpu = Usage::now().since(&usage);
     bar.finish_and_clear();
     warnings.extend(report::machine_warnings(&cpu));
     warnings.extend(keys.iter().filter_map(|keys| keys.doubt(arguments.rate)));
-    let ok = keys.iter().all(|keys| keys.ok && keys.catch_up.ok);
+    let ok = keys.iter().all(KeysReport::is_ok);
     let report = SnapshotReport {
         benchmark: "snapshot",
         format: FORMAT,
@@ -148,12 +149,17 @@ fn measure(
     let (written, file_bytes) = subject.write()?;
     say("loading");
     let (loaded, ok) = subject.load()?;
-    let (mut quiet, mut busy, mut rounds) = (Foreground::none()?, Foreground::none()?, Vec::new());
+    let (mut quiet, mut busy, mut rounds) = (Foreground::default(), Foreground::default(), Vec::new());
+    signals::offer_early_stop(bar);
     for round in 1..=arguments.rounds {
         say(&format!("writes without a snapshot, round {round}"));
         let without = subject.foreground(arguments.rate, arguments.seconds, false)?;
         say(&format!("writes with snapshots, round {round}"));
         let with = subject.foreground(arguments.rate, arguments.seconds, true)?;
+        // A round that was cut short would distort the ratio.
+        if signals::interrupted() {
+            break;
+        }
         rounds.push((without.latencies.summary().p99, with.latencies.summary().p99));
         quiet.add(&without);
         busy.add(&with);
@@ -178,7 +184,7 @@ fn measure(
         slices_us: busy.slices.summary(),
         state_bytes_max: busy.state_bytes_max,
         ok,
-        catch_up: CatchUp::default(),
+        catch_up: None,
     })
 }
 
@@ -204,7 +210,35 @@ fn memory_warning(state_bytes: u64, memory_bytes: u64) -> Option<String> {
     })
 }
 
+fn latency(latency: &LatencySummary) -> String {
+    let [p50, p99, p999, max] =
+        [latency.p50, latency.p99, latency.p999, latency.max].map(|us| nanos(us * 1e3));
+    format!("p50 {p50}, p99 {p99}, p99.9 {p999}, max {max}")
+}
+
+fn duration_and_rate(seconds: f64, bytes_per_s: f64) -> String {
+    format!("{} ({}/s)", micros(seconds * 1e6), bytes(bytes_per_s))
+}
+
+fn catch_up_rows(result: &CatchUp) -> [(&'static str, String); 5] {
+    let size = result.transfer_bytes as f64;
+    let transfer = duration_and_rate(result.transfer_seconds, size / result.transfer_seconds.max(1e-3));
+    let (ratios, each) = (times(&result.p99_rounds_us), micros(result.beside_writes_seconds * 1e6));
+    let slowdown = result.writes_meanwhile_us.p99 / result.writes_us.p99.max(1e-3);
+    [
+        ("  transfer", format!("{transfer}, {}", bytes(size))),
+        ("  catch-up", micros(result.catch_up_seconds * 1e6)),
+        ("  durable", latency(&result.writes_us)),
+        ("  snapshots", format!("{}; {ratios}; {each} each", latency(&result.writes_with_snapshots_us))),
+        ("  new node", format!("{}; p99 {slowdown:.2} x", latency(&result.writes_meanwhile_us))),
+    ]
+}
+
 impl KeysReport {
+    fn is_ok(&self) -> bool {
+        self.ok && self.catch_up.as_ref().is_none_or(|catch_up| catch_up.ok)
+    }
+
     /// A warning if writes fell behind their schedule, which invalidates the latencies.
     fn doubt(&self, rate: u64) -> Option<String> {
         let (quiet, busy) = (self.foreground_per_s, self.foreground_with_snapshots_per_s);
@@ -228,65 +262,32 @@ impl KeysReport {
     }
 
     fn rows(&self) -> Vec<(&'static str, String)> {
-        let latency = |latency: &LatencySummary| {
-            let [p50, p99, p999, max] =
-                [latency.p50, latency.p99, latency.p999, latency.max].map(|us| nanos(us * 1e3));
-            format!("p50 {p50}, p99 {p99}, p99.9 {p999}, max {max}")
-        };
-        let moved = &self.catch_up;
-        let rate = |seconds: f64, rate: f64| format!("{} ({}/s)", micros(seconds * 1e6), bytes(rate));
-        vec![
+        let write = duration_and_rate(self.write_seconds, self.write_bytes_per_s);
+        let mut rows = vec![
             ("keys", format!("{}, {} in memory", count(self.keys as f64), bytes(self.state_bytes as f64))),
             ("  freeze", latency(&self.freeze_us)),
-            (
-                "  write",
-                rate(self.write_seconds, self.write_bytes_per_s)
-                    + &format!(", a file of {}", bytes(self.file_bytes as f64)),
-            ),
-            ("  load", rate(self.load_seconds, self.load_bytes_per_s)),
+            ("  write", format!("{write}, a file of {}", bytes(self.file_bytes as f64))),
+            ("  load", duration_and_rate(self.load_seconds, self.load_bytes_per_s)),
             ("  digest", micros(self.digest_ms * 1e3)),
-            ("  writes", latency(&self.foreground_us)),
-            (
-                "  meanwhile",
-                format!(
-                    "{}; {}; {}; {} peak memory",
-                    latency(&self.foreground_with_snapshots_us),
-                    times(&self.p99_rounds_us),
-                    plural(self.snapshots_meanwhile, "snapshot"),
-                    bytes(self.state_bytes_max as f64)
-                ),
-            ),
-            ("  slices", latency(&self.slices_us)),
-            (
-                "  transfer",
-                rate(moved.transfer_seconds, moved.transfer_bytes as f64 / moved.transfer_seconds.max(1e-3))
-                    + &format!(", {}", bytes(moved.transfer_bytes as f64)),
-            ),
-            ("  catch-up", micros(moved.catch_up_seconds * 1e6)),
-            ("  durable", latency(&moved.writes_us)),
-            (
-                "  snapshots",
-                format!(
-                    "{}; {}; {} each",
-                    latency(&moved.writes_with_snapshots_us),
-                    times(&moved.p99_rounds_us),
-                    micros(moved.beside_writes_seconds * 1e6)
-                ),
-            ),
-            (
-                "  new node",
-                format!(
-                    "{}; p99 {:.2} x",
-                    latency(&moved.writes_meanwhile_us),
-                    moved.writes_meanwhile_us.p99 / moved.writes_us.p99.max(1e-3)
-                ),
-            ),
-            (
-                "  check",
-                if self.ok && moved.ok { "ok: the states match" } else { "FAILED: the states differ" }
-                    .to_owned(),
-            ),
-        ]
+        ];
+        if !self.p99_rounds_us.is_empty() {
+            let meanwhile = format!(
+                "{}; {}; {}; {} peak memory",
+                latency(&self.foreground_with_snapshots_us),
+                times(&self.p99_rounds_us),
+                plural(self.snapshots_meanwhile, "snapshot"),
+                bytes(self.state_bytes_max as f64)
+            );
+            rows.extend([
+                ("  writes", latency(&self.foreground_us)),
+                ("  meanwhile", meanwhile),
+                ("  slices", latency(&self.slices_us)),
+            ]);
+        }
+        rows.extend(self.catch_up.iter().flat_map(catch_up_rows));
+        let check = if self.is_ok() { "ok: the states match" } else { "FAILED: the states differ" };
+        rows.push(("  check", check.to_owned()));
+        rows
     }
 }
 
@@ -359,17 +360,22 @@ mod tests {
 
     #[test]
     fn a_small_snapshot_is_measured_from_freezing_to_loading() {
-        let directory = tempfile::tempdir().unwrap();
-        let line = ["logdrive-bench", "snapshot", "--keys", "3000", "--rate", "1000", "--seconds", "0.2"];
-        let Command::Snapshot(arguments) = Cli::parse_from(line).command else { panic!("not snapshot") };
-        let subject = Subject::new(directory.path(), 3000, &arguments).unwrap();
-        let found = measure(subject, &arguments, &indicatif::ProgressBar::hidden()).unwrap();
+        let run = |seconds| {
+            let directory = tempfile::tempdir().unwrap();
+            let line =
+                ["logdrive-bench", "snapshot", "--keys", "3000", "--rate", "1000", "--seconds", seconds];
+            let Command::Snapshot(arguments) = Cli::parse_from(line).command else { panic!("not snapshot") };
+            let subject = Subject::new(directory.path(), 3000, &arguments).unwrap();
+            measure(subject, &arguments, &indicatif::ProgressBar::hidden()).unwrap()
+        };
+        // A slow machine needs longer rounds to finish a snapshot.
+        let found =
+            ["0.2", "2", "20"].into_iter().map(run).find(|found| found.snapshots_meanwhile > 0).unwrap();
         assert!(found.ok, "{found:?}");
         assert_eq!(found.keys, 3000);
         assert!(found.file_bytes > 3000 * 144, "{found:?}");
         assert!(found.write_bytes_per_s > 0.0 && found.load_bytes_per_s > 0.0, "{found:?}");
         assert!(found.freeze_us.max > 0.0 && found.foreground_us.p50 > 0.0, "{found:?}");
-        assert!(found.snapshots_meanwhile > 0, "{found:?}");
         let rows = found.rows();
         assert!(rows.iter().any(|(label, text)| *label == "  meanwhile" && text.contains("snapshot")));
     }

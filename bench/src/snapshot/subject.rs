@@ -15,9 +15,9 @@ use logdrive_wal::{RingDisk, RingOptions};
 use rustix::event::{PollFd, PollFlags, Timespec};
 
 use crate::cli::SnapshotArgs;
-use crate::clock;
 use crate::latency::{Latencies, LatencySummary};
 use crate::payload::Payloads;
+use crate::{clock, signals};
 
 /// The key size.
 pub(super) const KEY_BYTES: usize = 16;
@@ -47,6 +47,7 @@ struct Writing {
 }
 
 /// Measurements of the foreground writes.
+#[derive(Default)]
 pub(super) struct Foreground {
     pub(super) latencies: Latencies,
     pub(super) seconds: f64,
@@ -56,11 +57,6 @@ pub(super) struct Foreground {
 }
 
 impl Foreground {
-    pub(super) fn none() -> Result<Foreground> {
-        let (latencies, slices) = (Latencies::default(), Latencies::default());
-        Ok(Foreground { latencies, seconds: 0.0, snapshots: 0, slices, state_bytes_max: 0 })
-    }
-
     /// Merges another round.
     pub(super) fn add(&mut self, other: &Foreground) {
         self.latencies.add(&other.latencies);
@@ -228,11 +224,11 @@ impl Subject {
         let due_nanos = |n: u64| (u128::from(n) * 1_000_000_000 / u128::from(rate)) as u64;
         let length = (seconds * 1e9) as u64;
         self.share = Share::new(self.settings.slice_time, self.settings.slice_interval);
-        let (wall, start) = (clock::now_nanos(), self.now());
+        let start = self.now();
         let mut written_at = start;
         loop {
             let now = self.now() - start;
-            if now >= length {
+            if sent > 0 && (now >= length || signals::interrupted()) {
                 break;
             }
             let turn = sent + WRITES_PER_TURN;
@@ -264,7 +260,7 @@ impl Subject {
             }
             taken += u64::from(self.writing.is_none());
         }
-        let seconds = if self.own_time { seconds } else { clock::since(wall).as_secs_f64() };
+        let seconds = (self.now() - start) as f64 / 1e9;
         // Finish the last snapshot, so that it does not affect the next measurement.
         self.write_to_the_end()?;
         Ok(Foreground { latencies, seconds, snapshots: taken, slices, state_bytes_max })

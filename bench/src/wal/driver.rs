@@ -163,7 +163,7 @@ impl Driver {
         let mut latencies = Latencies::default();
         let mut now = clock::now_nanos();
         let start = now + (warmup * 1e9) as u64;
-        while now < start {
+        while now < start && !signals::interrupted() {
             now = self.round(now, &mut |_, _| ())?;
         }
         let (begin, stats, usage) = (now, self.wal.stats(), Usage::now());
@@ -171,7 +171,7 @@ impl Driver {
         self.in_flight_nanos = 0;
         let end = begin + (seconds * 1e9) as u64;
         let mut next_shown = begin;
-        while now < end {
+        while now < end || latencies.count() == 0 || self.wal.stats().writes == stats.writes {
             now = self.round(now, &mut |nanos, appends| latencies.record_n(nanos, appends))?;
             if now >= next_shown {
                 next_shown = now + 200_000_000;
@@ -196,7 +196,7 @@ impl Driver {
         let (measured, end) = (begin + (warmup * 1e9) as u64, begin + ((warmup + seconds) * 1e9) as u64);
         let due_at = |number: u64| begin + (number as f64 / rate * 1e9) as u64;
         let (mut number, mut now) = (0u64, begin);
-        while now < end {
+        while (now < end || latencies.count() == 0) && !signals::interrupted() {
             for _ in 0..ROUND_APPENDS_MAX {
                 let due = due_at(number);
                 let full = self.in_flight >= OPEN_LOOP_IN_FLIGHT
@@ -301,6 +301,9 @@ impl Driver {
             if now >= next_shown {
                 next_shown = now + 200_000_000;
                 shown(done);
+            }
+            if signals::interrupted() {
+                break;
             }
         }
         self.drain()?;

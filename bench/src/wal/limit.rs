@@ -6,8 +6,8 @@ use anyhow::{Context, Result, bail};
 use logdrive_shard::Random;
 use logdrive_wal::{Buffer, Completion, Disk, Done, FileId, Op, OpenMode, RingDisk, RingOptions, Token};
 
-use crate::clock;
 use crate::latency::Latencies;
+use crate::{clock, signals};
 
 const BLOCK: u64 = 4096;
 /// The offset of the first batch in a segment, after the header.
@@ -104,9 +104,10 @@ impl Limit {
         let depth = (writes.in_flight as usize).min(self.idle.len());
         let begin = clock::now_nanos();
         let (measured, end) = (begin + (warmup * 1e9) as u64, begin + ((warmup + seconds) * 1e9) as u64);
-        let (mut now, mut first, mut in_flight, mut bytes) = (begin, 0, 0, 0u64);
+        let (mut first, mut last, mut in_flight, mut bytes) = (0, 0, 0, 0u64);
         loop {
-            while now < end && in_flight < depth {
+            let is_running = last < end && !signals::interrupted();
+            while is_running && in_flight < depth {
                 let Some(buffer) = self.idle.pop() else { break };
                 self.submit(buffer, writes.mean_bytes, largest, None);
                 in_flight += 1;
@@ -116,7 +117,7 @@ impl Limit {
             }
             self.completions.clear();
             self.disk.wait(&mut self.completions);
-            now = clock::now_nanos();
+            let now = clock::now_nanos();
             for completion in std::mem::take(&mut self.completions) {
                 let len = completion.token.0;
                 match completion.result.context("disk I/O failed")? {
@@ -127,14 +128,12 @@ impl Limit {
                 in_flight -= 1;
                 if now >= measured && first == 0 {
                     first = now;
-                } else if first > 0 && now < end {
-                    bytes += len;
+                } else if first > 0 && now > first && is_running {
+                    (bytes, last) = (bytes + len, now);
                 }
             }
         }
-        let seconds = end.saturating_sub(first) as f64 / 1e9;
-        // A disk that stood still all the time has shown no limit.
-        Ok(if bytes == 0 { f64::NAN } else { bytes as f64 / seconds })
+        Ok(bytes as f64 * 1e9 / (last.saturating_sub(first) as f64).max(1.0))
     }
 
     /// Issues evenly spaced writes at `rate`, including all that a stall delays. Latency counts from when a write was due.
@@ -151,8 +150,9 @@ impl Limit {
         let (measured, end) = (begin + (warmup * 1e9) as u64, begin + ((warmup + seconds) * 1e9) as u64);
         let due_at = |number: u64| begin + (number as f64 / rate * 1e9) as u64;
         let (mut number, mut now, mut in_flight) = (0u64, begin, 0u32);
-        while now < end || in_flight > 0 {
-            while now < end && due_at(number) <= now {
+        let is_wanted = |number: u64| due_at(number) < end && !signals::interrupted();
+        while is_wanted(number) || in_flight > 0 {
+            while is_wanted(number) && due_at(number) <= now {
                 let Some(buffer) = self.idle.pop() else { break };
                 self.submit(buffer, writes.mean_bytes, largest, Some(due_at(number)));
                 (number, in_flight) = (number + 1, in_flight + 1);
@@ -206,7 +206,7 @@ mod tests {
         let writes = Writes { mean_bytes: 1e9, in_flight: 2 };
         assert!(limit.measure(writes, 0.0, 0.1).unwrap() > 0.0);
         let paced = limit.open_loop(Writes { mean_bytes: 8192.0, in_flight: 4 }, 500.0, 0.02, 0.1).unwrap();
-        assert!((20..=50).contains(&paced.count()), "{}", paced.count());
+        assert_eq!(paced.count(), 50);
         assert_eq!(limit.idle.len(), 4, "every buffer came back");
     }
 }

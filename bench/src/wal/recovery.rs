@@ -1,12 +1,12 @@
 //! Measures opening a log: the time to read, verify and index it, and the size of the index.
 
 use anyhow::{Context, Result};
-use logdrive_wal::{EntryHeader, Recovery, StreamId};
+use logdrive_wal::{EntryHeader, Options, Recovery, StreamId};
 use serde::Serialize;
 
 use super::driver::{Driver, Load, Nothing};
-use super::{open, options};
-use crate::cli::{LogArgs, WalRecoveryArgs};
+use super::open;
+use crate::cli::WalRecoveryArgs;
 use crate::clock;
 use crate::directory::DataDir;
 use crate::disk_probe;
@@ -14,9 +14,9 @@ use crate::environment::Environment;
 use crate::format::{bytes, count, plural};
 use crate::progress;
 use crate::report::{self, CheckReport, FORMAT, Report};
-use crate::space;
 use crate::stats::median;
 use crate::usage::{CpuUse, Usage};
+use crate::{signals, space};
 
 const SEGMENT_MIB: u64 = 64;
 /// Segments left empty for the reserve and for opening the log.
@@ -125,20 +125,15 @@ pub(crate) fn run(arguments: &WalRecoveryArgs) -> Result<bool> {
     let environment = Environment::collect(directory.path(), &log_disk);
     let path = directory.path().join("wal");
     std::fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
-    let log = LogArgs {
-        writes_in_flight: 4,
-        batch_bytes: 256 << 10,
-        batch_bytes_min: 0,
-        segment_mib: SEGMENT_MIB,
-        segments: Some(segments),
-    };
-    let mut settings = options(&log, segments);
-    settings.segments_ahead = 2;
+    let segment_bytes = SEGMENT_MIB << 20;
+    let budget_bytes = u64::from(segments) * segment_bytes;
+    let settings = Options { segment_bytes, budget_bytes, segments_ahead: 2, ..Options::default() };
     let bar = progress::spinner("wal-recovery");
     bar.set_message(format!("writing {}", bytes(wanted as f64)));
     let mut driver = Driver::new(open(&path, &settings, &mut Nothing)?, arguments.seed);
     let load = Load { streams: arguments.groups, payload: arguments.payload, in_flight: FILL_IN_FLIGHT };
     driver.set_load(load, arguments.seed)?;
+    signals::offer_early_stop(&bar);
     let written = driver.fill(wanted, &mut |done| {
         bar.set_message(format!("wrote {} of {}", bytes(done as f64), bytes(wanted as f64)));
         bar.tick();
@@ -149,7 +144,8 @@ pub(crate) fn run(arguments: &WalRecoveryArgs) -> Result<bool> {
 
     let usage = Usage::now();
     let (mut seconds, mut wrong, mut count, mut index_bytes) = (Vec::new(), 0, Count::default(), 0);
-    for round in 0..arguments.rounds {
+    // After Ctrl-C, the log written so far is still opened once.
+    for round in (0..arguments.rounds).take_while(|&round| round == 0 || !signals::interrupted()) {
         bar.set_message(format!("opening, round {}", round + 1));
         bar.tick();
         count = Count { lasts: vec![0; lasts.len()], ..Count::default() };
@@ -163,7 +159,7 @@ pub(crate) fn run(arguments: &WalRecoveryArgs) -> Result<bool> {
     }
     let cpu = Usage::now().since(&usage);
     bar.finish_and_clear();
-    let seconds = median(seconds);
+    let (rounds, seconds) = (seconds.len() as u32, median(seconds));
     let mut warnings = environment.warnings();
     warnings.extend(report::machine_warnings(&cpu));
     let message = format!("{} of {acknowledged} entries recovered, {wrong} mismatches", count.entries);
@@ -173,7 +169,7 @@ pub(crate) fn run(arguments: &WalRecoveryArgs) -> Result<bool> {
         log_bytes: written,
         streams: arguments.groups,
         payload_bytes: arguments.payload,
-        rounds: arguments.rounds,
+        rounds,
         seconds,
         bytes_per_s: written as f64 / seconds,
         entries_per_s: count.entries as f64 / seconds,

@@ -3,9 +3,12 @@
 
 use std::collections::VecDeque;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use indicatif::ProgressBar;
 use logdrive_wal::{
     AppendError, EntryHeader, Health, Options, Recovery, RingDisk, StreamId, StreamSlot, Ticket, Wal,
 };
@@ -22,8 +25,8 @@ use crate::format::{bytes, count, micros, plural};
 use crate::latency::{Latencies, LatencySummary};
 use crate::progress;
 use crate::report::{self, FORMAT, Report};
-use crate::space;
 use crate::usage::{CpuUse, Usage};
+use crate::{signals, space};
 
 /// The entries that a hot stream keeps, and also the appends between its compactions.
 const KEPT: u64 = 64;
@@ -33,6 +36,7 @@ const LOOK_BYTES: u64 = 8 << 20;
 const WITHOUT_FACTOR: f64 = 2.6;
 /// The delay before retrying a refused append when the log is idle.
 const REFUSED_WAIT: Duration = Duration::from_millis(1);
+const POLL: Duration = Duration::from_millis(20);
 
 /// One of the two runs.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -63,8 +67,9 @@ struct SoakReport {
     payload_bytes: u32,
     in_flight: u32,
     with: Run,
-    without: Run,
-    p99_ratio: f64,
+    /// `None` if Ctrl-C came before the baseline was measured.
+    without: Option<Run>,
+    p99_ratio: Option<f64>,
     ok: bool,
     message: String,
     cpu: CpuUse,
@@ -111,12 +116,10 @@ impl Report for SoakReport {
         );
         let mut rows = vec![
             ("with reclaim", rate(&self.with)),
-            ("without", rate(&self.without)),
-            ("p99", format!("{:.2} x the p99 without reclaim", self.p99_ratio)),
-            ("disk", disk),
-            ("reclaim", moved),
-            ("check", self.message.clone()),
+            ("without", self.without.as_ref().map_or("not measured".to_owned(), rate)),
         ];
+        rows.extend(self.p99_ratio.map(|ratio| ("p99", format!("{ratio:.2} x the p99 without reclaim"))));
+        rows.extend([("disk", disk), ("reclaim", moved), ("check", self.message.clone())]);
         rows.extend(report::machine_rows(&self.cpu));
         rows
     }
@@ -155,31 +158,26 @@ pub(crate) fn run(arguments: &WalSoakArgs) -> Result<bool> {
     let environment = Environment::collect(directory.path(), &log_disk);
     let bar = progress::spinner("wal-soak");
     let usage = Usage::now();
-    let (with, found) = {
-        let options = Options { segment_bytes, budget_bytes, ..Options::default() };
-        measure(arguments, &directory.path().join("with"), &options, total, &mut |done| {
-            bar.set_message(format!("with reclaim: {} of {}", bytes(done as f64), bytes(total as f64)));
-            bar.tick();
-        })?
+    let (path, options) =
+        (directory.path().join("with"), Options { segment_bytes, budget_bytes, ..Options::default() });
+    let with = measure(arguments, &path, &options, total, &mut |done| {
+        signals::offer_early_stop(&bar);
+        show_progress(&bar, "with reclaim", done, total);
+    })?;
+    let found = check(arguments, &path, &options)?;
+    directory.clear()?;
+    let options = Options {
+        budget_bytes: (written * WITHOUT_FACTOR) as u64,
+        segments_ahead: u32::try_from(zeroed / segment_bytes).unwrap_or(u32::MAX),
+        ..options
     };
-    let (without, _) = {
-        let options = Options {
-            segment_bytes,
-            budget_bytes: (written * WITHOUT_FACTOR) as u64,
-            segments_ahead: u32::try_from(zeroed / segment_bytes).unwrap_or(u32::MAX),
-            ..Options::default()
-        };
-        measure(arguments, &directory.path().join("without"), &options, total, &mut |done| {
-            bar.set_message(format!("without: {} of {}", bytes(done as f64), bytes(total as f64)));
-            bar.tick();
-        })?
-    };
+    let without = measure_baseline(arguments, &directory, options, total, &bar)?;
     let cpu = Usage::now().since(&usage);
     bar.finish_and_clear();
-    let p99_ratio = with.latency_us.p99 / without.latency_us.p99.max(1.0);
+    let p99_ratio = without.as_ref().map(|without| with.latency_us.p99 / without.latency_us.p99.max(1.0));
     let mut warnings = environment.warnings();
     warnings.extend(report::machine_warnings(&cpu));
-    warnings.extend(misses(&with, &without, budget_bytes, p99_ratio));
+    warnings.extend(misses(&with, without.as_ref(), budget_bytes, p99_ratio));
     let report = SoakReport {
         benchmark: "wal-soak",
         format: FORMAT,
@@ -204,16 +202,54 @@ pub(crate) fn run(arguments: &WalSoakArgs) -> Result<bool> {
     Ok(report.ok)
 }
 
+fn show_progress(bar: &ProgressBar, label: &str, done: u64, total: u64) {
+    bar.set_message(format!("{label}: {} of {}", bytes(done as f64), bytes(total as f64)));
+    bar.tick();
+}
+
+/// The run without reclaim. Zeroing its log can take minutes and cannot be interrupted, so it runs on a thread that is
+/// abandoned if Ctrl-C comes before the measurement starts.
+fn measure_baseline(
+    arguments: &WalSoakArgs,
+    directory: &DataDir,
+    options: Options,
+    total: u64,
+    bar: &ProgressBar,
+) -> Result<Option<Run>> {
+    if signals::interrupted() {
+        return Ok(None);
+    }
+    bar.set_message("without reclaim: preparing segments");
+    let has_started = Arc::new(AtomicBool::new(false));
+    let (arguments, path) = (arguments.clone(), directory.path().join("without"));
+    let (bar, started) = (bar.clone(), Arc::clone(&has_started));
+    let thread = std::thread::spawn(move || {
+        measure(&arguments, &path, &options, total, &mut |done| {
+            started.store(true, Ordering::Relaxed);
+            show_progress(&bar, "without reclaim", done, total);
+        })
+    });
+    while !thread.is_finished() {
+        if signals::interrupted() && !has_started.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        std::thread::sleep(POLL);
+    }
+    let run = thread.join().ok().context("the baseline run panicked")??;
+    directory.clear()?;
+    Ok(Some(run))
+}
+
 /// Warnings about missed targets.
-fn misses(with: &Run, without: &Run, budget_bytes: u64, p99_ratio: f64) -> Vec<String> {
+fn misses(with: &Run, without: Option<&Run>, budget_bytes: u64, p99_ratio: Option<f64>) -> Vec<String> {
     let mut misses = Vec::new();
     if with.disk_bytes_max > budget_bytes {
         misses.push(format!("disk usage reached {}, above the budget", bytes(with.disk_bytes_max as f64)));
     }
-    if p99_ratio > 2.0 {
+    if let Some(p99_ratio) = p99_ratio.filter(|ratio| *ratio > 2.0) {
         misses.push(format!("reclaim raised the p99 {p99_ratio:.2} x; the target is at most 2 x"));
     }
-    if without.segments_recycled > 0 {
+    if without.is_some_and(|without| without.segments_recycled > 0) {
         misses.push("the run without reclaim recycled segments, so it is not a valid baseline".to_owned());
     }
     misses
@@ -231,7 +267,7 @@ fn measure(
     options: &Options,
     total: u64,
     shown: &mut dyn FnMut(u64),
-) -> Result<(Run, Checked)> {
+) -> Result<Run> {
     std::fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))?;
     let mut soak = Soak::new(open(path, options, &mut Nothing)?, path, arguments);
     soak.write_cold()?;
@@ -255,9 +291,7 @@ fn measure(
         segments_recycled: after.segments_recycled,
     };
     soak.wal.close(clock::now_nanos()).context("cannot close the log")?;
-    let checked = check(arguments, path, options)?;
-    std::fs::remove_dir_all(path).with_context(|| format!("cannot remove {}", path.display()))?;
-    Ok((run, checked))
+    Ok(run)
 }
 
 struct Soak<'a> {
@@ -323,7 +357,7 @@ impl<'a> Soak<'a> {
                 self.look()?;
                 shown(written);
             }
-            if written >= total {
+            if written >= total || written >= LOOK_BYTES && signals::interrupted() {
                 return Ok(());
             }
             self.append_all()?;

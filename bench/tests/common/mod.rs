@@ -1,9 +1,11 @@
 //! Helpers that run the binary.
 #![allow(dead_code)] // Each test file uses some of it.
 
+use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_logdrive-bench");
@@ -83,6 +85,18 @@ impl Workspace {
             assert_plain(&text);
         }
         unwrapped(&text)
+    }
+
+    /// Presses Ctrl-C once the command offers to stop early. Returns its JSON result.
+    pub(crate) fn interrupt(&self, line: &str) -> Value {
+        let mut running = Running(self.command(&format!("{line} --json r.json")).spawn().unwrap());
+        let errors = BufReader::new(running.0.stderr.take().unwrap());
+        assert!(errors.lines().any(|line| line.unwrap().contains("Ctrl-C stops early")), "{line}");
+        kill_process(Pid::from_child(&running.0), Signal::INT).unwrap();
+        assert_eq!(running.0.wait().unwrap().code(), Some(130), "{line}");
+        let json = self.json("r.json");
+        assert_eq!(json["interrupted"], true, "{line}");
+        json
     }
 
     pub(crate) fn read(&self, name: &str) -> String {
