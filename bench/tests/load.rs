@@ -102,7 +102,7 @@ fn reads_wait_for_the_network_only_where_their_policy_asks_for_it() {
 fn a_limit_that_cannot_be_held_is_reported_as_such() {
     let line = format!("run {SMALL} --nodes 1 --limit p50=1us --rate 200 --seconds 0.1 --warmup 0");
     let text = Workspace::new().run(&line, 0);
-    assert!(text.contains("No run held p50 <= 1 us") && text.contains("rate=50"), "{text}");
+    assert!(text.contains("No rate met p50 <= 1 us") && text.contains("rate=50"), "{text}");
 }
 
 #[test]

@@ -69,7 +69,7 @@ pub(crate) struct LoadArgs {
     #[arg(long, value_parser = units::limit)]
     pub(crate) limit: Option<Limit>,
     /// Maximum number of runs in a search.
-    #[arg(long, default_value_t = 12, value_parser = value_parser!(u32).range(1..=100), requires = "limit")]
+    #[arg(long, default_value_t = 16, value_parser = value_parser!(u32).range(1..=100), requires = "limit")]
     pub(crate) steps: u32,
     /// Percentage of requests that are reads.
     #[arg(long, default_value = "0%", value_parser = units::share)]

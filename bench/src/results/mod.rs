@@ -61,12 +61,14 @@ pub(crate) struct Results {
 }
 
 /// The searches for the highest rate under one latency limit.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Search {
     pub(crate) label: String,
     pub(crate) limit: String,
     /// The result of each repetition; 0 if no rate met the limit.
     pub(crate) rates: Vec<f64>,
+    /// The overall result: a measured rate whose median meets the limit, or 0.
+    pub(crate) rate: f64,
     /// No valid run failed just above the rate, so the system may sustain more.
     #[serde(default)]
     pub(crate) is_lower_bound: bool,
@@ -148,6 +150,10 @@ impl Point {
     /// Whether most runs are void. Single void runs are not dropped: they tend to be the fast ones, so the rest would be biased.
     pub(crate) fn is_void(&self) -> bool {
         self.runs.iter().filter(|run| run.void).count() * 2 > self.runs.len()
+    }
+
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.runs.iter().filter(|run| run.overloaded).count() * 2 > self.runs.len()
     }
 
     pub(crate) fn values(&self, figure: Figure) -> Vec<f64> {

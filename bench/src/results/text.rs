@@ -74,17 +74,17 @@ impl Results {
 
 fn search_verdict(search: &Search) -> String {
     let prefix = if search.label.is_empty() { String::new() } else { format!("{}: ", search.label) };
-    let (rate, (low, high)) = (stats::median(search.rates.clone()), stats::range(&search.rates));
+    let (rate, (low, high)) = (search.rate, stats::range(&search.rates));
     let range = match search.rates.len() {
         1 => String::new(),
-        searches => format!(" (median of {searches} searches, {} to {})", count(low), count(high)),
+        searches => format!(" ({searches} searches found {} to {})", count(low), count(high)),
     };
-    if high > 0.0 {
+    if rate > 0.0 {
         let bound = if search.is_lower_bound { "at least " } else { "" };
-        format!("{prefix}The highest rate that holds {} is {bound}{}/s{range}.", search.limit, count(rate))
+        format!("{prefix}The highest rate that meets {} is {bound}{}/s{range}.", search.limit, count(rate))
     } else {
         let doubt = if search.is_lower_bound { ", but the generator was too late to be sure" } else { "" };
-        format!("{prefix}No run held {}{doubt}.", search.limit)
+        format!("{prefix}No rate met {}{range}{doubt}.", search.limit)
     }
 }
 
@@ -110,7 +110,7 @@ fn point_verdict(point: &Point) -> String {
     }
     if point.is_void() {
         format!("Void: measured {text}, but the generator sent too late for that to be reliable.")
-    } else if is_overloaded(point) {
+    } else if point.is_overloaded() {
         format!("Overloaded: the system fell behind the load and reached {text}.")
     } else {
         text + "."
@@ -118,7 +118,7 @@ fn point_verdict(point: &Point) -> String {
 }
 
 fn sweep_verdict(points: &[&Point]) -> String {
-    let valid = || points.iter().filter(|point| !point.is_void() && !is_overloaded(point));
+    let valid = || points.iter().filter(|point| !point.is_void() && !point.is_overloaded());
     let fastest = valid().max_by_key(|point| point.median(Figure::Throughput) as u64);
     let quickest = valid().min_by_key(|point| point.median(Figure::P99) as u64);
     let Some((fastest, quickest)) = fastest.zip(quickest) else {
@@ -136,10 +136,6 @@ fn sweep_verdict(points: &[&Point]) -> String {
     format!("{most}; {} had the lowest p99, {}.", quickest.name(), micros(quickest.median(Figure::P99)))
 }
 
-fn is_overloaded(point: &Point) -> bool {
-    point.runs.iter().filter(|run| run.overloaded).count() * 2 > point.runs.len()
-}
-
 /// A row for each point under a row of column names. Columns without any value are left out.
 pub(super) fn points_table(points: &[Point]) -> Vec<Vec<String>> {
     let heads = ["", "requests/s", "p50", "p99", "p99.9", "service p99", "late p99", "runs", "spread", ""];
@@ -151,8 +147,9 @@ pub(super) fn points_table(points: &[Point]) -> Vec<Vec<String>> {
             if values.is_empty() { String::new() } else { micros(stats::median(values)) }
         };
         let values = point.values(point.figure());
-        let flag =
-            [(point.is_void(), "void"), (is_overloaded(point), "overloaded")].into_iter().find(|flag| flag.0);
+        let flag = [(point.is_void(), "void"), (point.is_overloaded(), "overloaded")]
+            .into_iter()
+            .find(|flag| flag.0);
         rows.push(vec![
             point.name().to_owned(),
             count(point.median(Figure::Throughput)),

@@ -228,19 +228,17 @@ impl Session<'_> {
                 .warn("the search ran out of --steps before it had narrowed the rate to 5 %".to_owned());
         }
         let label = plan.choices.join(" ");
-        match self.results.searches.iter_mut().find(|known| known.label == label) {
-            Some(_) if signals::interrupted() => {}
-            Some(known) => {
-                known.rates.push(search.best);
-                known.is_lower_bound |= search.is_lower_bound;
-            }
-            None => self.results.searches.push(Search {
-                label,
-                limit: limit.to_string(),
-                rates: vec![search.best],
-                is_lower_bound: search.is_lower_bound,
-            }),
+        let searches = &mut self.results.searches;
+        let index = searches.iter().position(|known| known.label == label).unwrap_or(searches.len());
+        if index == searches.len() {
+            searches.push(Search { label, limit: limit.to_string(), ..Search::default() });
         }
+        let summary = &mut searches[index];
+        if summary.rates.is_empty() || !signals::interrupted() {
+            summary.rates.push(search.best);
+            summary.is_lower_bound |= search.is_lower_bound;
+        }
+        summary.rate = search::confirmed_rate(summary, limit, &self.results.points);
         Ok(())
     }
 
