@@ -92,6 +92,13 @@ impl Child {
         }
     }
 
+    /// Signals the child and the processes that it started.
+    pub(crate) fn signal_group(&mut self, signal: Signal) {
+        if matches!(self.process.try_wait(), Ok(None)) {
+            let _ = rustix::process::kill_process_group(Pid::from_child(&self.process), signal);
+        }
+    }
+
     /// Returns whether the child exited in time.
     pub(crate) fn wait(&mut self, patience: Duration) -> bool {
         self.ignore_output();

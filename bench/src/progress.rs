@@ -39,6 +39,11 @@ impl Progress {
         Progress { bar, is_silent: false, steps, ..Progress::silent() }
     }
 
+    /// For one more step after the first figures have been shown.
+    pub(crate) fn follow_up() -> Progress {
+        Progress { has_shown_figures: true, ..Progress::new(1) }
+    }
+
     /// For a child process, whose parent shows the progress.
     pub(crate) fn silent() -> Progress {
         let bar = ProgressBar::hidden();
@@ -78,8 +83,12 @@ impl Progress {
     pub(crate) fn second(&mut self, is_warmup: bool, rate: f64, p99: f64) {
         self.p99s.push(p99);
         self.p99s.drain(..self.p99s.len().saturating_sub(SPARKLINE_SECONDS));
-        let figures =
-            format!("{}{}/s, p99 {}", if is_warmup { "warm-up: " } else { "" }, count(rate), micros(p99));
+        let phase = if is_warmup { "warm-up: " } else { "" };
+        let figures = if p99 > 0.0 {
+            format!("{phase}{}/s, p99 {}", count(rate), micros(p99))
+        } else {
+            format!("{phase}no request completed")
+        };
         if self.bar.is_hidden() && !std::mem::replace(&mut self.has_shown_figures, true) {
             self.say(&format!("first second, {figures}"));
         }

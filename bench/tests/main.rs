@@ -3,6 +3,7 @@
 
 mod benchmarks;
 mod common;
+mod front_door;
 mod load;
 mod run;
 mod studies;

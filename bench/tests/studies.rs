@@ -2,11 +2,9 @@
 
 use std::os::unix::fs::symlink;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::common::{SMALL, Workspace, number};
-
-const RELEASED_RESULT: &str = include_str!("fixtures/run-251487c.json");
+use crate::common::{RELEASED_RESULT, SMALL, Workspace, lengthen_until, number};
 
 #[test]
 fn compare_measures_two_binaries_in_pairs() {
@@ -54,25 +52,6 @@ fn compare_judges_results_only_if_they_have_enough_runs() {
             .contains("New is worse: throughput -10.0 %")
     );
     assert!(workspace.run("compare slow.json fast.json --fail-if-worse", 0).contains("New is better"));
-}
-
-fn assert_has_fields(released: &Value, now: &Value) {
-    for (name, value) in released.as_object().into_iter().flatten() {
-        assert_has_fields(value, now.get(name).unwrap_or_else(|| panic!("{name} is missing")));
-    }
-}
-
-#[test]
-fn a_run_has_the_released_fields_and_shows_snapshots_and_the_front_door() {
-    let workspace = Workspace::new();
-    let options =
-        "--nodes 1 --clients 8 --seconds 0.3 --warmup 0 --extras on --logdrive missing --json r.json";
-    let text = workspace.run(&format!("run {SMALL} {options}"), 0);
-    assert!(
-        ["during snapshots", "front door (stand-in)", "proves little"].iter().all(|part| text.contains(part)),
-        "{text}"
-    );
-    assert_has_fields(&serde_json::from_str(RELEASED_RESULT).unwrap(), &workspace.json("r.json"));
 }
 
 #[test]

@@ -41,6 +41,9 @@ pub(crate) struct RunArgs {
     /// The binary for `--on dev` and the front-door round (default: `logdrive` next to this program, then on PATH).
     #[arg(long, value_name = "FILE")]
     pub(crate) logdrive: Option<PathBuf>,
+    /// Under `cargo run`, do not build `logdrive` for the front-door round.
+    #[arg(long)]
+    pub(crate) no_build: bool,
     /// Random seed of the clients.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,

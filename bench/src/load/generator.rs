@@ -123,7 +123,7 @@ fn claim_cpu(job: &Job) -> Result<()> {
         let mut set = CpuSet::new();
         set.set(cpu);
         rustix::thread::sched_setaffinity(None, &set)
-            .with_context(|| format!("cannot pin a generator to CPU {cpu}: change --generator-cpu"))?;
+            .with_context(|| format!("cannot pin a generator to CPU {cpu} (change --generator-cpu)"))?;
     }
     if job.workload.rate.is_some() {
         // All of this is best effort; the reported lateness shows whether it was enough.

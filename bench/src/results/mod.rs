@@ -265,13 +265,22 @@ impl Results {
 
     /// Writes the requested files and prints the report, even if writing fails.
     pub(crate) fn deliver(&mut self, outputs: &Outputs) -> Result<()> {
+        self.save(outputs).and(self.print())
+    }
+
+    pub(crate) fn print(&self) -> Result<()> {
+        terminal::print(&text::page(self))
+    }
+
+    /// Writes the requested files.
+    pub(crate) fn save(&mut self, outputs: &Outputs) -> Result<()> {
         if signals::interrupted() {
             self.interrupted = true;
             self.warn(crate::report::INTERRUPTED.to_owned());
         }
         let json = outputs.data.json.as_ref().map_or(Ok(()), |path| write_json(self, path));
         let html = outputs.html.as_ref().map_or(Ok(()), |path| write_file(path, html::page(self).as_bytes()));
-        terminal::print(&text::page(self)).and(json).and(html)
+        json.and(html)
     }
 }
 

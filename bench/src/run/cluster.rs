@@ -91,7 +91,7 @@ impl<'a> Cluster<'a> {
         Ok((run, details))
     }
 
-    pub(super) fn measure_through_gateway(
+    fn measure_through_gateway(
         &mut self,
         workload: Workload,
         progress: &mut Progress,

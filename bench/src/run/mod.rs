@@ -12,6 +12,7 @@ mod gateway;
 pub(crate) mod measure;
 pub(crate) mod network;
 pub(crate) mod node;
+mod node_binary;
 pub(crate) mod nodes;
 mod result;
 mod search;
@@ -81,7 +82,7 @@ pub(crate) fn run(plans: &mut [Plan]) -> Result<bool> {
     let mut session = Session {
         directory: directory.as_ref(),
         results,
-        progress: Progress::new(steps + 2 * usize::from(has_extras)),
+        progress: Progress::new(steps + usize::from(has_extras)),
         is_single: steps == 1,
         has_extras,
         details: Vec::new(),
@@ -99,8 +100,12 @@ pub(crate) fn run(plans: &mut [Plan]) -> Result<bool> {
     let probes = probed.iter().flatten().flat_map(|(probes, _)| probes.clone()).collect::<Vec<_>>();
     report::probe_rows(&probes).into_iter().for_each(|(label, text)| results.fact(label, text));
     results.fields.insert("disk_probe".to_owned(), json!(probes));
-    results.deliver_after(outcome, &first.output)?;
-    probed.transpose().map(|_| is_sound)
+    let wants_front_door = has_extras && is_sound && outcome.is_ok() && !signals::interrupted();
+    match directory.as_ref().filter(|_| wants_front_door) {
+        Some(directory) => extras::deliver_with_front_door(first, directory.path(), &mut results)?,
+        None => results.deliver_after(outcome, &first.output)?,
+    }
+    probed.transpose().map(|_| results.failed_check().is_none())
 }
 
 /// Ensures that a sweep's points differ only in the listed options, and rejects lists that would have no effect.
@@ -154,20 +159,16 @@ impl Session<'_> {
             }
             self.measure(&mut target, &plan.choices, Workload::new(arguments))?;
         }
-        let mut extra_check = None;
         if let Target::Process(cluster) = &mut target
             && self.has_extras
             && is_last
             && !signals::interrupted()
+            && let Err(error) = extras::measure_snapshots(cluster, &mut self.results, &mut self.progress)
         {
-            match extras::measure(cluster, path, &mut self.results, &mut self.progress) {
-                Ok(check) => extra_check = check.filter(|check| !check.ok),
-                Err(error) => self.results.warn(format!("an extra round is missing: {error:#}")),
-            }
+            self.results.warn(format!("the round during snapshots failed: {error:#}"));
         }
         self.progress.status("checking the data");
         self.checks.push(target.finish()?);
-        self.checks.extend(extra_check);
         Ok(())
     }
 

@@ -1,19 +1,20 @@
 //! A system that is reached over the Redis protocol: a logdrive cluster, Redis, or a `logdrive dev` started for the run.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use logdrive_shard::Random;
 use rustix::process::Signal;
 
 use super::measure::{Counters, Observer, measure};
 use super::sources::{self, Sources};
 use super::target::{Details, describe_cluster};
-use crate::child::{self, Child};
+use crate::child::Child;
 use crate::cli::RunArgs;
 use crate::format::{bytes, count, plural};
 use crate::load::endpoint::{Endpoint, Session};
@@ -31,6 +32,7 @@ const NOT_DURABLE: &str = "NOT durable when acknowledged";
 /// Cleanup deletes every key in the range, so it is skipped for a larger range that was barely used.
 const DELETED_KEYS_MAX: u64 = 10_000_000;
 const START_MAX: Duration = Duration::from_secs(180);
+const LOG_TAIL_LINES: usize = 20;
 /// The interval between polls of a node's counters.
 const POLL: Duration = Duration::from_millis(250);
 
@@ -43,6 +45,8 @@ pub(super) struct Server<'a> {
     /// Changes with every run, so that each gets a different key sequence.
     seed_offset: u64,
     dev: Option<Child>,
+    /// Where `dev` logs; shown only after a failure.
+    dev_log: Option<PathBuf>,
 }
 
 /// Events that the nodes have reported since polling began.
@@ -50,16 +54,6 @@ pub(super) struct Server<'a> {
 struct Events {
     snapshots: AtomicU64,
     elections: AtomicU64,
-}
-
-pub(super) fn find_logdrive(arguments: &RunArgs) -> Result<PathBuf> {
-    let path = arguments.logdrive.clone().unwrap_or_else(|| child::this_program().with_file_name("logdrive"));
-    path.canonicalize().with_context(|| {
-        format!(
-            "--on dev needs {} (run `cargo build --release`, or name the program with --logdrive)",
-            path.display()
-        )
-    })
 }
 
 impl<'a> Server<'a> {
@@ -96,19 +90,29 @@ impl<'a> Server<'a> {
         }
         // Generators on several machines must not send in lockstep.
         let seed_offset = if arguments.start_at.is_some() { id.into() } else { 0 };
-        let mut server =
-            Server { arguments, description, job, events, totals: Totals::default(), seed_offset, dev };
+        let mut server = Server {
+            arguments,
+            description,
+            job,
+            events,
+            totals: Totals::default(),
+            seed_offset,
+            dev,
+            dev_log: None,
+        };
         server.totals = sources::preload(&server.job, progress)?;
         Ok(server)
     }
 
     pub(super) fn start_dev(
         arguments: &'a RunArgs,
+        program: &Path,
         directory: &Path,
         progress: &Progress,
     ) -> Result<Server<'a>> {
-        let (cluster, program) = (&arguments.cluster, find_logdrive(arguments)?);
-        let mut command = Command::new(&program);
+        let (cluster, log) = (&arguments.cluster, directory.join("dev.log"));
+        let mut command = Command::new(program);
+        command.stderr(File::create(&log).with_context(|| format!("cannot create {}", log.display()))?);
         command.args(["dev", "--port", "0", "--dir"]).arg(directory.join("dev")).args([
             format!("--nodes={}", cluster.nodes),
             format!("--groups={}", cluster.groups),
@@ -116,30 +120,20 @@ impl<'a> Server<'a> {
             format!("--timing={}", crate::cli::timing_name(cluster.timing)),
         ]);
         let mut dev = Child::spawn("`logdrive dev`", &mut command, Signal::TERM)?;
-        let start = clock::now_nanos();
-        let address = loop {
-            signals::check()?;
-            ensure!(
-                clock::since(start) < START_MAX,
-                "`logdrive dev` was not ready after {} s",
-                START_MAX.as_secs()
-            );
-            let line = dev.poll_line(POLL)?.unwrap_or_default();
-            if let Some(address) = line.strip_prefix("ready: ").and_then(|rest| rest.split(' ').next()) {
-                break address.to_owned();
-            }
-        };
+        let address = wait_until_ready(&dev).inspect_err(|_| show_log_tail(&log))?;
         dev.ignore_output();
         let mut server =
             Server::connect(arguments, Endpoint { address, setup: Vec::new() }, Some(dev), progress)?;
         server.description = format!("{} dev, {}", program.display(), describe_cluster(cluster));
+        server.dev_log = Some(log);
         Ok(server)
     }
 
     pub(super) fn measure(&mut self, workload: Workload, progress: &mut Progress) -> Result<(Run, Details)> {
         let workload = Workload { seed: workload.seed.wrapping_add(self.seed_offset), ..workload };
         self.seed_offset += 1 << 32;
-        let run = measure(Sources::generators(&self.job, workload, self.arguments)?, self, progress)?;
+        let run = measure(Sources::generators(&self.job, workload, self.arguments)?, self, progress)
+            .inspect_err(|_| self.dev_log.iter().for_each(|log| show_log_tail(log)))?;
         self.totals.add(&run.totals);
         let mut details = Details::default();
         details.facts.push(("generators", sources::placement(&self.job, self.arguments)));
@@ -190,6 +184,27 @@ impl Observer for Server<'_> {
             elections: elections.load(Ordering::Relaxed),
         })
     }
+}
+
+/// Returns the client address that `logdrive dev` prints once it is ready.
+fn wait_until_ready(dev: &Child) -> Result<String> {
+    let start = clock::now_nanos();
+    while clock::since(start) < START_MAX {
+        signals::check()?;
+        let line = dev.poll_line(POLL)?.unwrap_or_default();
+        if let Some(address) = line.strip_prefix("ready: ").and_then(|rest| rest.split(' ').next()) {
+            return Ok(address.to_owned());
+        }
+    }
+    bail!("`logdrive dev` was not ready after {} s", START_MAX.as_secs())
+}
+
+fn show_log_tail(log: &Path) {
+    if signals::interrupted() {
+        return;
+    }
+    let text = std::fs::read_to_string(log).unwrap_or_default();
+    text.lines().skip(text.lines().count().saturating_sub(LOG_TAIL_LINES)).for_each(terminal::note);
 }
 
 fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {

@@ -6,7 +6,8 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 
 use super::cluster::Cluster;
-use super::server::{self, Server};
+use super::node_binary;
+use super::server::Server;
 use crate::cli::{ClusterArgs, RunArgs, Switch};
 use crate::environment;
 use crate::format::{bytes, plural};
@@ -44,7 +45,10 @@ impl<'a> Target<'a> {
         progress.status("starting");
         Ok(match arguments.load.on.as_str() {
             "process" => Target::Process(Box::new(Cluster::start(arguments, directory, progress)?)),
-            "dev" => Target::Server(Box::new(Server::start_dev(arguments, directory, progress)?)),
+            "dev" => {
+                let program = node_binary::find(arguments)?;
+                Target::Server(Box::new(Server::start_dev(arguments, &program, directory, progress)?))
+            }
             address => Target::Server(Box::new(Server::connect(
                 arguments,
                 Endpoint::parse(address)?,
@@ -99,7 +103,7 @@ pub(crate) fn validate(arguments: &RunArgs) -> Result<Vec<String>> {
     ensure!(!arguments.soak, "--soak watches the nodes in this process: leave out --soak or --on");
     let mut effective = RunArgs::from_options(&[])?.cluster;
     let warning = if load.on == "dev" {
-        server::find_logdrive(arguments)?;
+        node_binary::find(arguments)?;
         let ClusterArgs { nodes, cores_per_node, groups, timing, .. } = *cluster;
         effective = ClusterArgs { nodes, cores_per_node, groups, timing, ..effective };
         "--on dev ignores all cluster options except --nodes, --cores-per-node, --groups and --timing"

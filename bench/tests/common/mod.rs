@@ -8,10 +8,12 @@ use std::process::{Command, Output, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+pub(crate) const RELEASED_RESULT: &str = include_str!("../fixtures/run-251487c.json");
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_logdrive-bench");
 
 pub(crate) fn bench(arguments: &[&str], directory: &Path) -> Output {
     let mut command = Command::new(BINARY);
+    command.env_remove("CARGO");
     command.args(arguments).arg("--dir").arg(directory).stdin(Stdio::null());
     command.output().unwrap()
 }
@@ -31,6 +33,16 @@ pub(crate) fn report(arguments: &[&str]) -> (Value, String) {
     let json = std::fs::read_to_string(json).unwrap();
     assert_plain(&table);
     (serde_json::from_str(&json).unwrap(), unwrapped(&table))
+}
+
+/// Repeats a measurement with longer windows until one has enough samples: a busy machine can stall through a short one.
+pub(crate) fn lengthen_until(
+    seconds: f64,
+    measure: impl Fn(f64) -> (Value, String),
+    has_samples: impl Fn(&Value) -> bool,
+) -> (Value, String) {
+    let mut results = [1.0, 4.0].into_iter().map(|factor| measure(seconds * factor));
+    results.find(|(json, _)| has_samples(json)).unwrap_or_else(|| measure(seconds * 32.0))
 }
 
 pub(crate) fn assert_positive(json: &Value, fields: &[&str]) {
@@ -71,6 +83,7 @@ impl Workspace {
     /// `BINARY` in the line stands for the program.
     pub(crate) fn command(&self, line: &str) -> Command {
         let mut command = Command::new(BINARY);
+        command.env_remove("CARGO");
         command.args(line.split_whitespace().map(|word| word.replace("BINARY", BINARY)));
         command.current_dir(&self.0).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
@@ -78,7 +91,12 @@ impl Workspace {
 
     /// Runs a command, checks its exit code and that its output is plain and narrow, and returns that on one line.
     pub(crate) fn run(&self, line: &str, code: i32) -> String {
-        let output = self.command(line).output().unwrap();
+        self.run_with(line, &[], code)
+    }
+
+    /// Like [`Workspace::run`], with additional environment variables.
+    pub(crate) fn run_with(&self, line: &str, variables: &[(&str, &str)], code: i32) -> String {
+        let output = self.command(line).envs(variables.iter().copied()).output().unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert_eq!(output.status.code(), Some(code), "{line}\n{text}");
         if code != 1 {
