@@ -11,7 +11,6 @@ mod child;
 mod cli;
 mod clock;
 mod compare;
-mod core_bench;
 mod directory;
 mod disk_probe;
 mod environment;
@@ -65,7 +64,7 @@ fn main() -> ExitCode {
 
 /// Returns the exit code.
 fn execute() -> Result<u8> {
-    let variants = cli::sweep::expand(std::env::args_os().collect())?;
+    let variants = cli::sweep::expand(cli::resolve_alias(std::env::args_os().collect()))?;
     signals::install()?;
     let is_sound = match &Cli::parse_from(&variants[0].arguments).command {
         Command::Run(_) => run::run(&mut variants.into_iter().filter_map(plan).collect::<Vec<_>>()),
@@ -76,9 +75,7 @@ fn execute() -> Result<u8> {
         Command::Tune(arguments) => tune::run(arguments).map(|()| true),
         Command::Report(arguments) => results::report(arguments).map(|()| true),
         Command::Failover(arguments) => failover::run(arguments).map(|()| true),
-        Command::Core(arguments) => arguments.log.check().and_then(|()| core_bench::run(arguments)),
-        Command::Wal(arguments) => arguments.log.check().and_then(|()| wal::run_compare(arguments)),
-        Command::WalAlone(arguments) => arguments.log.check().and_then(|()| wal::run_alone(arguments)),
+        Command::Wal(arguments) => wal::run(arguments),
         Command::WalSweep(arguments) => wal::run_sweep(arguments),
         Command::WalSoak(arguments) => wal::run_soak(arguments),
         Command::WalRecovery(arguments) => wal::run_recovery(arguments),

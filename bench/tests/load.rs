@@ -123,6 +123,7 @@ fn contradictions_are_refused_before_anything_starts() {
     for (line, reason) in [
         ("run --batch-bytes-min 1m", "is above --batch-bytes"),
         ("wal-alone --batch-bytes-min 1m", "is above --batch-bytes"),
+        ("core --rate 1k", "closed loop of writes"),
         ("run --on nowhere", "--on takes process"),
         ("run --on dev --read-policy lease", "need --on process"),
         ("run --rtt 200ms --timing lan", "slower --timing"),

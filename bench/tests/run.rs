@@ -1,7 +1,17 @@
 //! End-to-end tests of `logdrive-bench run`. They do not check speed.
 #![allow(clippy::unwrap_used)] // A test fails by panicking.
 
-use crate::common::{LATENCIES, LOG, assert_environment, assert_positive, report};
+use serde_json::Value;
+
+use crate::common::{LATENCIES, LOG, assert_environment, assert_positive, lengthen_until, number, report};
+
+/// Runs `line` for `seconds`, or longer if the machine stalled for all of that time.
+fn report_with_commits(line: &str, seconds: f64) -> (Value, String) {
+    let measure = |seconds| report(&format!("{line} --seconds {seconds}").split(' ').collect::<Vec<_>>());
+    lengthen_until(seconds, measure, |json| {
+        number(json, "/committed") > 0.0 && number(json, "/log/durable_writes_per_s") > 0.0
+    })
+}
 
 #[test]
 fn run_reports_a_small_cluster() {
@@ -81,4 +91,19 @@ fn a_run_that_outgrows_its_log_ends_early_and_says_so() {
     assert!(json["measured_seconds"].as_f64().unwrap() < 60.0);
     assert_eq!(json["check"]["ok"], true, "{:#}", json["check"]);
     assert!(table.contains("outgrew") && table.contains("--segments"), "{table}");
+}
+
+#[test]
+fn core_is_a_target_of_run_and_keeps_its_released_fields() {
+    let line =
+        "core --nodes 1 --groups 4 --clients 8 --payload 64 --warmup 0.1 --segment-mib 4 --segments 16";
+    let (json, _) = report_with_commits(line, 0.2);
+    assert_positive(
+        &json,
+        &["nodes", "groups", "clients", "payload_bytes", "seconds", "warmup_seconds", "seed"],
+    );
+    assert_positive(&json, &["committed_per_s", "cpu_seconds_per_million", "points.0.runs.0.per_s"]);
+    assert_positive(&json, &LATENCIES);
+    assert_positive(&json, &LOG);
+    assert!(json["benchmark"] == "core" && json["check"]["ok"] == true, "{json:#}");
 }

@@ -5,12 +5,13 @@ mod studies;
 pub(crate) mod sweep;
 mod units;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use anyhow::ensure;
 use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
 
-pub(crate) use self::run::{ClusterArgs, RunArgs, Switch};
+pub(crate) use self::run::{ClusterArgs, LoadArgs, RunArgs, Switch};
 pub(crate) use self::studies::{ChildArgs, CompareArgs, FailoverArgs, Fault, Goal, ReportArgs, TuneArgs};
 use self::units::{count, positive_seconds, seconds, size};
 use crate::format::bytes;
@@ -20,6 +21,8 @@ use crate::report::check_path;
 ///
 /// By default, data goes to a temporary directory on a real disk and is removed at the end. A directory named with --dir is
 /// kept. It must be new, empty, or left by an earlier benchmark, in which case it is emptied first.
+///
+/// `core` is short for `run --on core --seconds 5 --warmup 1 --no-probe`, and `wal-alone` for `wal --alone`.
 ///
 /// Exit codes: 1 error, 2 malformed option or failed data check, 3 `compare --fail-if-worse`, 130 Ctrl-C.
 #[derive(Debug, Parser)]
@@ -37,6 +40,7 @@ pub(crate) enum Command {
     /// answer (a closed loop). --rate sends on a schedule instead, and --limit searches for the highest rate under a latency
     /// limit. Every option except the paths takes a list, as in --rate 10k,20k,50k; all combinations are measured. The data
     /// is checked at the end.
+    #[command(alias = "core")]
     Run(Box<RunArgs>),
     /// Compare two binaries or results. Verdicts: better, worse, equal within 5 %, cannot tell.
     ///
@@ -49,15 +53,12 @@ pub(crate) enum Command {
     Report(ReportArgs),
     /// Kill, pause, partition or drain a node under load, and time the recovery of each group that it led.
     Failover(FailoverArgs),
-    /// The loops of all nodes' cores in one thread: real logs, no executors, no sockets. For profiles, beside `run`.
-    Core(CoreArgs),
     /// Compare the log with the raw disk (the same writes without a log) and with raft-engine.
     ///
     /// The three take turns for several rounds under each load shape, and the report shows medians. An append has one entry and
     /// counts once it is durable. raft-engine is built separately; see bench/raft-engine-peer.
+    #[command(alias = "wal-alone")]
     Wal(WalArgs),
-    /// The log alone in one shape, one thread, and whether what was acknowledged is read back.
-    WalAlone(WalAloneArgs),
     /// Find the best batch size and number of writes in flight for the log on this disk.
     WalSweep(WalSweepArgs),
     /// Measure the cost of reclaiming log space while cold streams pin the oldest segments.
@@ -150,35 +151,6 @@ pub(crate) enum MachineKind {
     Kv,
 }
 
-#[derive(Args, Clone, Debug)]
-pub(crate) struct CoreArgs {
-    /// Nodes.
-    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=7))]
-    pub(crate) nodes: u32,
-    /// Raft groups, each replicated on every node.
-    #[arg(long, default_value_t = 1024, value_parser = count::<u64>(1..=1_000_000))]
-    pub(crate) groups: u64,
-    /// Bytes of a proposal.
-    #[arg(long, default_value_t = 128, value_parser = size(8..=1 << 20))]
-    pub(crate) payload: u32,
-    /// Clients, each with one proposal in flight.
-    #[arg(long, default_value_t = 1024, value_parser = count::<u32>(1..=65_536))]
-    pub(crate) clients: u32,
-    /// Seconds measured.
-    #[arg(long, default_value_t = 5.0, value_parser = positive_seconds)]
-    pub(crate) seconds: f64,
-    /// Seconds under load before that.
-    #[arg(long, default_value_t = 1.0, value_parser = seconds)]
-    pub(crate) warmup: f64,
-    /// Random seed.
-    #[arg(long, default_value_t = 1)]
-    pub(crate) seed: u64,
-    #[command(flatten)]
-    pub(crate) log: LogArgs,
-    #[command(flatten)]
-    pub(crate) output: Output,
-}
-
 /// The set of load shapes to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ShapeSet {
@@ -192,6 +164,9 @@ pub(crate) enum ShapeSet {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct WalArgs {
+    /// Measure only the log, with one load shape in detail, then read it back to verify it.
+    #[arg(long, conflicts_with_all = ["shapes", "rounds"])]
+    pub(crate) alone: bool,
     /// Load shapes to measure.
     #[arg(long, value_enum, default_value_t = ShapeSet::Default)]
     pub(crate) shapes: ShapeSet,
@@ -205,8 +180,14 @@ pub(crate) struct WalArgs {
     #[arg(long, default_value_t = 256, value_parser = count::<u32>(1..=1_000_000))]
     pub(crate) in_flight: u32,
     /// Seconds per measurement, after a warm-up a quarter as long (with --alone: 5, after --warmup).
-    #[arg(long, default_value_t = 0.5, value_parser = positive_seconds)]
+    #[arg(long, default_value_t = 0.5, default_value_if("alone", "true", "5"), value_parser = positive_seconds)]
     pub(crate) seconds: f64,
+    /// Seconds under load before the measurement (with --alone).
+    #[arg(long, default_value_t = 1.0, value_parser = seconds, requires = "alone")]
+    pub(crate) warmup: f64,
+    /// Skip the raw disk measurement (with --alone).
+    #[arg(long, requires = "alone")]
+    pub(crate) no_probe: bool,
     /// Number of rounds; the report shows medians.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=99))]
     pub(crate) rounds: u32,
@@ -289,35 +270,6 @@ pub(crate) struct WalRecoveryArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub(crate) struct WalAloneArgs {
-    /// Streams that share the log.
-    #[arg(long, default_value_t = 1024, value_parser = count::<u64>(1..=1_000_000))]
-    pub(crate) groups: u64,
-    /// Bytes of an entry.
-    #[arg(long, default_value_t = 128, value_parser = size(8..=1 << 20))]
-    pub(crate) payload: u32,
-    /// Appends outstanding at once, each of one entry to a random stream.
-    #[arg(long, default_value_t = 256, value_parser = count::<u32>(1..=1_000_000))]
-    pub(crate) in_flight: u32,
-    /// Seconds measured.
-    #[arg(long, default_value_t = 5.0, value_parser = positive_seconds)]
-    pub(crate) seconds: f64,
-    /// Seconds under load before that.
-    #[arg(long, default_value_t = 1.0, value_parser = seconds)]
-    pub(crate) warmup: f64,
-    /// Random seed.
-    #[arg(long, default_value_t = 1)]
-    pub(crate) seed: u64,
-    /// Do not measure the disk before the run.
-    #[arg(long)]
-    pub(crate) no_probe: bool,
-    #[command(flatten)]
-    pub(crate) log: LogArgs,
-    #[command(flatten)]
-    pub(crate) output: Output,
-}
-
-#[derive(Args, Clone, Debug)]
 pub(crate) struct SnapshotArgs {
     /// Number of keys in the group, or a comma-separated list; limited by memory.
     #[arg(long, value_delimiter = ',', default_value = "10000,100000,1000000", value_parser = count::<u64>(1..=1_000_000_000))]
@@ -358,6 +310,17 @@ pub(crate) struct DiskArgs {
     pub(crate) file_mib: u64,
     #[command(flatten)]
     pub(crate) output: Output,
+}
+
+/// Replaces `core` and `wal-alone` with the commands that they stand for.
+pub(crate) fn resolve_alias(mut line: Vec<OsString>) -> Vec<OsString> {
+    let command = match line.get(1).and_then(|command| command.to_str()) {
+        Some("core") => "run --on=core --seconds=5 --warmup=1 --no-probe",
+        Some("wal-alone") => "wal --alone",
+        _ => return line,
+    };
+    line.splice(1..2, command.split(' ').map(OsString::from));
+    line
 }
 
 /// How a value is spelled on the command line.
@@ -406,9 +369,9 @@ mod tests {
         let line = ["logdrive-bench", "run", "--soak", "--minutes", "20", "--snapshot-every", "500"];
         let Command::Run(run) = Cli::parse_from(line).command else { panic!("not run") };
         assert_eq!((run.seconds(), run.cluster.snapshot_every, run.soak), (1200.0, 500, true));
-        let Command::WalAlone(wal) = Cli::parse_from(["logdrive-bench", "wal-alone"]).command else {
-            panic!("not wal-alone")
-        };
+        let line = resolve_alias(vec!["logdrive-bench".into(), "wal-alone".into()]);
+        let Command::Wal(wal) = Cli::parse_from(line).command else { panic!("not wal") };
+        assert!(wal.alone);
         assert_eq!((wal.groups, wal.payload, wal.in_flight, wal.seconds), (1024, 128, 256, 5.0));
         let Command::Wal(wal) = Cli::parse_from(["logdrive-bench", "wal"]).command else { panic!("not wal") };
         assert_eq!((wal.shapes, wal.rounds, wal.seconds), (ShapeSet::Default, 3, 0.5));

@@ -103,8 +103,9 @@ pub(crate) struct LoadArgs {
     pub(crate) connections: u32,
 }
 
-const ON_HELP: &str = "What to load: `process` (nodes in this process), `dev` (a `logdrive dev` started for the run), \
-                       HOST:PORT (a running cluster) or redis://[USER:PASSWORD@]HOST[:PORT][/DB]";
+const ON_HELP: &str = "What to load: `process` (nodes in this process), `core` (their cores in one thread, without \
+    executors or sockets), `dev` (a `logdrive dev` started for the run), HOST:PORT (a running cluster) \
+    or redis://[USER:PASSWORD@]HOST[:PORT][/DB]";
 
 #[derive(Args, Clone, Debug, PartialEq)]
 pub(crate) struct ClusterArgs {

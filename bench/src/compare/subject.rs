@@ -91,7 +91,9 @@ pub(crate) fn parse_options(options: &[String]) -> Result<RunArgs> {
             "{name} cannot follow `--`, which takes the load and the cluster; --help lists this command's own options"
         );
     }
-    RunArgs::from_options(options)
+    let arguments = RunArgs::from_options(options)?;
+    ensure!(arguments.load.on != "core", "only `run` supports --on core; you can compare its --json results");
+    Ok(arguments)
 }
 
 impl Subject {

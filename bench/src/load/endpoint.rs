@@ -36,7 +36,7 @@ pub(crate) fn redact(text: &str) -> String {
 impl Endpoint {
     /// Parses `host:port` or `redis://[user:password@]host[:port][/database]`.
     pub(crate) fn parse(text: &str) -> Result<Endpoint> {
-        let expected = "--on takes process, dev, HOST:PORT or redis://[USER:PASSWORD@]HOST[:PORT][/DB]";
+        let expected = "--on takes process, core, dev, HOST:PORT or redis://[USER:PASSWORD@]HOST[:PORT][/DB]";
         let rest = match text.split_once("://") {
             Some(("redis", rest)) => rest,
             Some(("rediss", _)) => {

@@ -1,12 +1,13 @@
 //! `run`: a load on a target, for every point of a sweep and every repetition.
 //!
-//! A [`target`] is a [`cluster`] in this process or a [`server`]. [`sources`] of load are the [`clients`] on the executors or
-//! generator processes, and [`measure`] turns what they report into a run.
+//! A [`target`] is a [`cluster`] in this process, its bare [`cores`], or a [`server`]. [`sources`] of load are the [`clients`] on
+//! the executors or generator processes, and [`measure`] turns what they report into a run.
 
 pub(crate) mod check;
 mod clients;
 mod cluster;
 mod control;
+mod cores;
 mod extras;
 mod gateway;
 pub(crate) mod measure;
@@ -46,7 +47,7 @@ pub(crate) struct Plan {
 
 impl Plan {
     fn is_local(&self) -> bool {
-        matches!(self.arguments.load.on.as_str(), "process" | "dev")
+        matches!(self.arguments.load.on.as_str(), "process" | "core" | "dev")
     }
 }
 
@@ -73,8 +74,9 @@ pub(crate) fn run(plans: &mut [Plan]) -> Result<bool> {
     // A generator's machine needs neither a disk nor io_uring.
     let is_local = plans.iter().any(Plan::is_local);
     let directory = is_local.then(|| DataDir::prepare(first.output.data.dir.as_deref())).transpose()?;
+    let name = if plans.iter().all(|plan| plan.arguments.load.on == "core") { "core" } else { "run" };
     let mut results =
-        Results::new("run", directory.as_ref().map_or(Ok(Environment::without_disk()), environment)?);
+        Results::new(name, directory.as_ref().map_or(Ok(Environment::without_disk()), environment)?);
     warnings.into_iter().flatten().for_each(|warning| results.warn(warning));
     let has_extras = plans.len() == 1 && extras::are_wanted(first)?;
     let steps_of = |a: &RunArgs| a.repeat as usize * a.load.limit.map_or(1, |_| a.load.steps as usize);

@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 
 use super::cluster::Cluster;
+use super::cores::{self, Cores};
 use super::node_binary;
 use super::server::Server;
 use crate::cli::{ClusterArgs, RunArgs, Switch};
@@ -23,6 +24,7 @@ const LOCKED_BYTES_PER_CORE: u64 = 4 << 20;
 
 pub(super) enum Target<'a> {
     Process(Box<Cluster<'a>>),
+    Cores(Box<Cores<'a>>),
     Server(Box<Server<'a>>),
 }
 
@@ -45,6 +47,7 @@ impl<'a> Target<'a> {
         progress.status("starting");
         Ok(match arguments.load.on.as_str() {
             "process" => Target::Process(Box::new(Cluster::start(arguments, directory, progress)?)),
+            "core" => Target::Cores(Box::new(Cores::start(arguments, directory, progress)?)),
             "dev" => {
                 let program = node_binary::find(arguments)?;
                 Target::Server(Box::new(Server::start_dev(arguments, &program, directory, progress)?))
@@ -61,6 +64,7 @@ impl<'a> Target<'a> {
     pub(super) fn describe(&self) -> String {
         match self {
             Target::Process(cluster) => describe_cluster(&cluster.arguments.cluster),
+            Target::Cores(cores) => format!("{}, in one thread", describe_cluster(&cores.arguments.cluster)),
             Target::Server(server) => server.description.clone(),
         }
     }
@@ -68,6 +72,7 @@ impl<'a> Target<'a> {
     pub(super) fn measure(&mut self, workload: Workload, progress: &mut Progress) -> Result<(Run, Details)> {
         match self {
             Target::Process(cluster) => cluster.measure(workload, progress),
+            Target::Cores(cores) => cores.measure(workload, progress),
             Target::Server(server) => server.measure(workload, progress),
         }
     }
@@ -76,6 +81,7 @@ impl<'a> Target<'a> {
     pub(super) fn finish(self) -> Result<CheckReport> {
         match self {
             Target::Process(cluster) => cluster.finish(),
+            Target::Cores(mut cores) => cores.check(),
             Target::Server(server) => server.check(),
         }
     }
@@ -93,8 +99,10 @@ pub(crate) fn describe_cluster(cluster: &ClusterArgs) -> String {
 pub(crate) fn validate(arguments: &RunArgs) -> Result<Vec<String>> {
     let (load, cluster) = (&arguments.load, &arguments.cluster);
     cluster.log.check()?;
-    if load.on == "process" {
-        return validate_process(arguments);
+    match load.on.as_str() {
+        "process" => return validate_process(arguments),
+        "core" => return cores::validate(arguments).map(|()| Vec::new()),
+        _ => {}
     }
     ensure!(
         matches!(load.read_policy, Policy::Linearizable | Policy::Local),

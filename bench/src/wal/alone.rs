@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::driver::{Driver, Load, Nothing};
 use super::{open, options};
-use crate::cli::WalAloneArgs;
+use crate::cli::WalArgs;
 use crate::clock;
 use crate::directory::DataDir;
 use crate::disk_probe;
@@ -90,7 +90,7 @@ impl Report for WalReport {
 }
 
 /// Returns false if the log lost an acknowledged append.
-pub(crate) fn run(arguments: &WalAloneArgs) -> Result<bool> {
+pub(super) fn run(arguments: &WalArgs, load: Load) -> Result<bool> {
     report::check_json_path(arguments.output.json.as_deref())?;
     let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
     let segments = arguments.log.segments.unwrap_or(SEGMENTS).max(space::SEGMENTS_MIN);
@@ -108,7 +108,6 @@ pub(crate) fn run(arguments: &WalAloneArgs) -> Result<bool> {
     let wal = open(&path, &options, &mut Nothing)?;
     let prepare_seconds = clock::since(start).as_secs_f64();
     let mut driver = Driver::new(wal, arguments.seed);
-    let load = Load { streams: arguments.groups, payload: arguments.payload, in_flight: arguments.in_flight };
     driver.set_load(load, arguments.seed)?;
     let measured = driver.closed_loop(arguments.warmup, arguments.seconds, &mut |seconds, appends| {
         signals::keep_results();

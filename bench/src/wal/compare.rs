@@ -205,8 +205,8 @@ struct Field {
     durable_writes: String,
 }
 
-/// `logdrive-bench wal`.
-pub(crate) fn run(arguments: &WalArgs) -> Result<bool> {
+/// `one` is the load for `--shapes one`.
+pub(super) fn run(arguments: &WalArgs, one: Load) -> Result<bool> {
     report::check_json_path(arguments.output.json.as_deref())?;
     let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
     let segments = arguments.log.segments.unwrap_or(SEGMENTS).max(space::SEGMENTS_MIN);
@@ -216,7 +216,6 @@ pub(crate) fn run(arguments: &WalArgs) -> Result<bool> {
     space::check(directory.path(), 4 * log_bytes, "--segments or --segment-mib")?;
     let (_, log_disk) = disk_probe::brief(directory.path(), false)?;
     let environment = Environment::collect(directory.path(), &log_disk);
-    let one = Load { streams: arguments.groups, payload: arguments.payload, in_flight: arguments.in_flight };
     let shapes = shapes(arguments.shapes, one);
     let mut warnings = environment.warnings();
     let bar = progress::spinner("wal");

@@ -15,13 +15,22 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use logdrive_wal::{Options, Recovery, RingDisk, RingOptions, Wal};
 
-pub(crate) use self::alone::run as run_alone;
-pub(crate) use self::compare::run as run_compare;
 pub(crate) use self::recovery::run as run_recovery;
 pub(crate) use self::soak::run as run_soak;
 pub(crate) use self::sweep::run as run_sweep;
-use crate::cli::LogArgs;
+use crate::cli::{LogArgs, WalArgs};
 use crate::clock;
+
+/// `logdrive-bench wal`. Returns false if the data check failed.
+pub(crate) fn run(arguments: &WalArgs) -> Result<bool> {
+    arguments.log.check()?;
+    let load = driver::Load {
+        streams: arguments.groups,
+        payload: arguments.payload,
+        in_flight: arguments.in_flight,
+    };
+    if arguments.alone { alone::run(arguments, load) } else { compare::run(arguments, load) }
+}
 
 /// Opens the log in `path`, with registered buffers sized for `options`.
 fn open(path: &Path, options: &Options, recovery: &mut dyn Recovery) -> Result<Wal<RingDisk>> {

@@ -7,162 +7,54 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use logdrive::api::{Completions, CoreSettings};
 use logdrive::core::{Core, CoreId, CoreOptions, Disks, Event, GroupSetup, LinkId, PortId, Slot};
 use logdrive_shard::{GroupId, Moment, NodeId, Random};
 use logdrive_wal::{RingDisk, RingOptions};
 use rustix::event::{PollFd, PollFlags, Timespec};
-use serde::Serialize;
+use serde_json::json;
 
-use crate::cli::{CoreArgs, MachineKind};
-use crate::clock;
-use crate::directory::DataDir;
-use crate::disk_probe;
-use crate::environment::Environment;
+use super::target::Details;
+use crate::cli::{ClusterArgs, LoadArgs, MachineKind, RunArgs};
 use crate::format::{bytes, count, plural};
-use crate::latency::{Latencies, LatencySummary};
+use crate::latency::Latencies;
+use crate::load::Workload;
+use crate::load::recorder::Totals;
 use crate::machine::Counted;
 use crate::payload::Payloads;
-use crate::progress;
-use crate::report::{self, CheckReport, FORMAT, LogReport, Report};
+use crate::progress::Progress;
+use crate::report::{self, CheckReport, LogReport};
+use crate::results::{Period, Run};
 use crate::usage::{CpuUse, Usage};
-use crate::{signals, space};
+use crate::{clock, signals, space};
 
 /// The timeout for every group to elect its preferred leader.
 const ELECTIONS_MAX: Duration = Duration::from_secs(60);
 /// The timeout for all proposals to be answered and applied on every node.
-const SETTLE_MAX: Duration = Duration::from_secs(30);
+const DRAIN_MAX: Duration = Duration::from_secs(30);
 /// The longest sleep when idle.
 const SLEEP_MAX_NANOS: u64 = 5_000_000;
 
 type BenchCore = Core<RingDisk, Counted>;
 
-#[derive(Debug, Serialize)]
-struct CoreReport {
-    benchmark: &'static str,
-    format: u32,
-    nodes: u32,
-    groups: u64,
-    clients: u32,
-    payload_bytes: u32,
-    seconds: f64,
-    warmup_seconds: f64,
-    seed: u64,
-    committed_per_s: f64,
-    latency_us: LatencySummary,
-    cpu_seconds_per_million: f64,
-    cpu: CpuUse,
-    log: LogReport,
-    check: CheckReport,
-    environment: Environment,
-    warnings: Vec<String>,
-}
-
-impl Report for CoreReport {
-    fn title(&self) -> String {
-        format!(
-            "logdrive-bench core: the loops of {} in one thread, {}, {} with one proposal of {} in flight each, \
-             {:.1} s after {:.1} s of warm-up",
-            plural(self.nodes.into(), "node"),
-            plural(self.groups, "group"),
-            plural(self.clients.into(), "client"),
-            bytes(self.payload_bytes.into()),
-            self.seconds,
-            self.warmup_seconds
-        )
-    }
-    fn rows(&self) -> Vec<(&'static str, String)> {
-        let mut rows = vec![
-            ("committed", format!("{}/s", count(self.committed_per_s))),
-            ("latency", report::latency_row(&self.latency_us)),
-        ];
-        rows.extend(report::cpu_rows(&self.cpu, self.cpu_seconds_per_million));
-        rows.extend(report::log_rows(&self.log, self.nodes.into()));
-        rows.push(report::check_row(&self.check));
-        rows
-    }
-    fn environment(&self) -> &Environment {
-        &self.environment
-    }
-    fn warnings(&self) -> &[String] {
-        &self.warnings
-    }
-    fn notes(&self) -> Vec<String> {
-        vec![
-            "no executors, no sockets: frames are handed from core to core in memory; compare with `run`"
-                .to_owned(),
-            "logs and durable writes are real; closed loop, as in `run`".to_owned(),
-        ]
-    }
-}
-
-/// `logdrive-bench core`. Returns false if the nodes disagree.
-pub(crate) fn run(arguments: &CoreArgs) -> Result<bool> {
-    report::check_json_path(arguments.output.json.as_deref())?;
-    let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
-    let segment_bytes = arguments.log.segment_mib << 20;
-    let seconds = arguments.seconds + arguments.warmup;
-    let estimate =
-        || space::segments(space::log_bytes(arguments.clients, 1, arguments.payload, seconds), segment_bytes);
-    let segments = arguments.log.segments.unwrap_or_else(estimate).max(space::SEGMENTS_MIN);
-    let needed = u64::from(segments) * segment_bytes * u64::from(arguments.nodes);
-    space::check(directory.path(), needed, "--seconds, --segments or --clients")?;
-    let (_, log_disk) = disk_probe::brief(directory.path(), false)?;
-    let environment = Environment::collect(directory.path(), &log_disk);
-
-    let bar = progress::spinner("core");
-    bar.set_message(format!("preparing {segments} segments of {} per node", bytes(segment_bytes as f64)));
-    bar.tick();
-    let start = clock::now_nanos();
-    let mut bench = Bench::open(arguments, directory.path(), segments, segment_bytes)?;
-    let prepare_seconds = clock::since(start).as_secs_f64();
-    bar.set_message("electing leaders");
-    bar.tick();
-    bench.elect()?;
-    bar.set_message("measuring");
-    bar.tick();
-    let measured = bench.measure(arguments)?;
-    let check = bench.settle_and_check()?;
-    bar.finish_and_clear();
-
-    let mut log = measured.log;
-    log.writes_in_flight = arguments.log.writes_in_flight;
-    log.segment_bytes = segment_bytes;
-    log.prepared_segments = segments.into();
-    log.prepare_seconds = prepare_seconds;
-    let committed = measured.latencies.count() as f64;
-    let mut warnings = environment.warnings();
-    warnings.extend(report::machine_warnings(&measured.cpu));
-    let ok = check.ok;
-    let report = CoreReport {
-        benchmark: "core",
-        format: FORMAT,
-        nodes: arguments.nodes,
-        groups: arguments.groups,
-        clients: arguments.clients,
-        payload_bytes: arguments.payload,
-        seconds: measured.seconds,
-        warmup_seconds: arguments.warmup,
-        seed: arguments.seed,
-        committed_per_s: committed / measured.seconds,
-        latency_us: measured.latencies.summary(),
-        cpu_seconds_per_million: measured.cpu.seconds() / committed.max(1.0) * 1e6,
-        cpu: measured.cpu,
-        log,
-        check,
-        environment,
-        warnings,
-    };
-    report::deliver(&report, arguments.output.json.as_deref())?;
-    Ok(ok)
-}
-
-struct Measured {
-    seconds: f64,
-    latencies: Latencies,
-    cpu: CpuUse,
-    log: LogReport,
+/// Rejects the options that need executors, sockets or a key-value machine.
+pub(super) fn validate(arguments: &RunArgs) -> Result<()> {
+    let (defaults, sizes) = (RunArgs::from_options(&[])?, arguments.value());
+    let LoadArgs { on, clients, value, payload, .. } = arguments.load.clone();
+    let ClusterArgs { nodes, groups, log, .. } = arguments.cluster.clone();
+    let is_supported = arguments.load == LoadArgs { on, clients, value, payload, ..defaults.load }
+        && arguments.cluster == ClusterArgs { nodes, groups, log, ..defaults.cluster }
+        && sizes.min == sizes.max
+        && !arguments.soak
+        && arguments.start_at.is_none();
+    ensure!(
+        is_supported,
+        "--on core runs a closed loop of writes: it supports --clients, one --value size, --nodes, \
+         --groups and the log options"
+    );
+    ensure!(groups >= nodes.into(), "every node must lead a group: use --groups {nodes} or more");
+    Ok(())
 }
 
 struct Member {
@@ -176,7 +68,10 @@ struct Member {
     idle: Vec<u32>,
 }
 
-struct Bench {
+pub(super) struct Cores<'a> {
+    pub(super) arguments: &'a RunArgs,
+    /// The logs' settings and preparation time.
+    log: LogReport,
     members: Vec<Member>,
     /// `links[a][b]` is the link from node a to node b.
     links: Vec<Vec<LinkId>>,
@@ -189,30 +84,72 @@ struct Bench {
     outstanding: u64,
 }
 
-impl Bench {
-    fn open(arguments: &CoreArgs, directory: &Path, segments: u32, segment_bytes: u64) -> Result<Bench> {
+impl<'a> Cores<'a> {
+    /// Prepares enough log for the whole run and elects the leaders.
+    pub(super) fn start(arguments: &'a RunArgs, directory: &Path, progress: &Progress) -> Result<Cores<'a>> {
+        let (cluster, load) = (&arguments.cluster, Workload::new(arguments));
+        let segment_bytes = cluster.log.segment_mib << 20;
+        let estimate = space::log_bytes(load.clients, 1, load.value.max, load.seconds + load.warmup);
+        let segments =
+            cluster.log.segments.unwrap_or(space::segments(estimate, segment_bytes)).max(space::SEGMENTS_MIN);
+        let needed = u64::from(segments) * segment_bytes * u64::from(cluster.nodes);
+        space::check(directory, needed, "--seconds, --segments or --clients")?;
+        progress
+            .status(&format!("preparing {segments} segments of {} per node", bytes(segment_bytes as f64)));
+        let start = clock::now_nanos();
+        let members = Self::open(arguments, directory, segments, segment_bytes)?;
+        let log = LogReport {
+            writes_in_flight: cluster.log.writes_in_flight,
+            segment_bytes,
+            prepared_segments: segments.into(),
+            prepare_seconds: clock::since(start).as_secs_f64(),
+            ..LogReport::default()
+        };
+        let mut cores = Cores {
+            arguments,
+            log,
+            members,
+            links: Vec::new(),
+            spare: Vec::new(),
+            answers: Completions::default(),
+            groups: cluster.groups,
+            random: Random::new(load.seed),
+            payloads: Payloads::new(load.seed, 0, load.value.max as usize),
+            acknowledged: 0,
+            outstanding: 0,
+        };
+        cores.connect()?;
+        progress.status("electing leaders");
+        cores.elect()?;
+        Ok(cores)
+    }
+
+    fn open(arguments: &RunArgs, directory: &Path, segments: u32, segment_bytes: u64) -> Result<Vec<Member>> {
+        let (cluster, load) = (&arguments.cluster, Workload::new(arguments));
         let mut settings = CoreSettings::default();
-        settings.wal.writes_in_flight = arguments.log.writes_in_flight;
-        settings.wal.batch_bytes_max = arguments.log.batch_bytes;
-        settings.wal.batch_bytes_min = arguments.log.batch_bytes_min;
+        settings.payload_bytes_max = settings.payload_bytes_max.max(load.value.max);
+        settings.wal.writes_in_flight = cluster.log.writes_in_flight;
+        settings.wal.batch_bytes_max = cluster.log.batch_bytes;
+        settings.wal.batch_bytes_min = cluster.log.batch_bytes_min;
         settings.wal.segment_bytes = segment_bytes;
         settings.wal.segments_ahead = segments;
         settings.wal.budget_bytes = u64::from(segments) * segment_bytes;
-        let voters: Vec<NodeId> = (1..=arguments.nodes).map(NodeId).collect();
-        let groups: Vec<GroupSetup> = (1..=arguments.groups)
+        let voters: Vec<NodeId> = (1..=cluster.nodes).map(NodeId).collect();
+        let groups: Vec<GroupSetup> = (1..=cluster.groups)
             .map(|id| GroupSetup {
                 id: GroupId(id),
                 founders: voters.clone(),
-                preferred_leader: voters[(id % u64::from(arguments.nodes)) as usize],
+                preferred_leader: voters[(id % u64::from(cluster.nodes)) as usize],
             })
             .collect();
         let mut members = Vec::new();
-        for node in 0..arguments.nodes {
+        for node in 0..cluster.nodes {
+            signals::check()?;
             let path = directory.join(format!("node-{}", node + 1));
             std::fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
             let ring = RingOptions {
-                buffers: arguments.log.writes_in_flight + 2,
-                buffer_bytes: arguments.log.batch_bytes,
+                buffers: cluster.log.writes_in_flight + 2,
+                buffer_bytes: cluster.log.batch_bytes,
                 ..RingOptions::default()
             };
             let log = RingDisk::open(&path, ring).context("cannot open a log's disk")?;
@@ -234,8 +171,7 @@ impl Bench {
             let mut core = Core::open(now, options, Disks { log, snapshots }, machine, &mut |_, _| ())
                 .context("cannot open a core")?;
             let port = core.add_port();
-            let clients =
-                arguments.clients / arguments.nodes + u32::from(node < arguments.clients % arguments.nodes);
+            let clients = load.clients / cluster.nodes + u32::from(node < load.clients % cluster.nodes);
             members.push(Member {
                 core,
                 port,
@@ -245,19 +181,7 @@ impl Bench {
                 idle: (0..clients).collect(),
             });
         }
-        let mut bench = Bench {
-            members,
-            links: Vec::new(),
-            spare: Vec::new(),
-            answers: Completions::default(),
-            groups: arguments.groups,
-            random: Random::new(arguments.seed),
-            payloads: Payloads::new(arguments.seed, 0, arguments.payload as usize),
-            acknowledged: 0,
-            outstanding: 0,
-        };
-        bench.connect()?;
-        Ok(bench)
+        Ok(members)
     }
 
     fn connect(&mut self) -> Result<()> {
@@ -398,37 +322,80 @@ impl Bench {
             if placed {
                 break;
             }
+            signals::check()?;
             if clock::since(start) > ELECTIONS_MAX {
                 bail!("some groups still lack their preferred leader after {} s", ELECTIONS_MAX.as_secs());
             }
         }
         for member in &mut self.members {
             member.led = (0..self.groups as u32).map(Slot).filter(|&s| member.core.is_leader(s)).collect();
-            if member.led.is_empty() {
-                bail!("a node leads no group: use at least as many groups as nodes");
-            }
         }
         Ok(())
     }
 
-    fn measure(&mut self, arguments: &CoreArgs) -> Result<Measured> {
-        let begin = clock::now_nanos() + (arguments.warmup * 1e9) as u64;
+    /// The loop records a single histogram and shows no progress, so that a profile contains little but the cores.
+    pub(super) fn measure(&mut self, workload: Workload, progress: &Progress) -> Result<(Run, Details)> {
+        progress.status("measuring");
+        let begin = clock::now_nanos() + (workload.warmup * 1e9) as u64;
         while clock::now_nanos() < begin {
+            signals::check()?;
             self.round(true, |_, _| ())?;
         }
-        let (usage, log) = (Usage::now(), self.log_counts());
+        let (usage, before, started_unix_ms) = (Usage::now(), self.log_counts(), clock::unix_millis());
         let begin = clock::now_nanos();
-        let end = begin + (arguments.seconds * 1e9) as u64;
+        let end = begin + (workload.seconds * 1e9) as u64;
         let mut latencies = Latencies::default();
-        signals::keep_results();
         while clock::now_nanos() < end && !signals::interrupted() {
             self.round(true, |_, nanos| latencies.record(nanos))?;
         }
         let seconds = clock::since(begin).as_secs_f64();
         let cpu = Usage::now().since(&usage);
         let after = self.log_counts();
-        let log = LogReport::from_counts(after.0 - log.0, after.1 - log.1, after.2 - log.2, seconds);
-        Ok(Measured { seconds, latencies, cpu, log })
+        let log = LogReport::from_counts(after.0 - before.0, after.1 - before.1, after.2 - before.2, seconds);
+        let (completed, latency) = (latencies.count(), latencies.encode());
+        let run = Run {
+            started_unix_ms,
+            completed,
+            period_seconds: seconds.ceil() as u32,
+            timeline: vec![Period { completed, latency: latency.clone(), ..Period::default() }],
+            latency,
+            totals: Totals { seconds, acknowledged: self.acknowledged, ..Totals::default() },
+            ..Run::default()
+        }
+        .judged();
+        let details = self.details(&workload, &run, &cpu, log);
+        Ok((run, details))
+    }
+
+    fn details(&self, workload: &Workload, run: &Run, cpu: &CpuUse, rates: LogReport) -> Details {
+        let LogReport { writes_in_flight, segment_bytes, prepared_segments, prepare_seconds, .. } = self.log;
+        let used_bytes_max = self.members.iter().map(|m| m.core.status().log_used_bytes).max().unwrap_or(0);
+        let log = LogReport {
+            writes_in_flight,
+            segment_bytes,
+            prepared_segments,
+            prepare_seconds,
+            used_bytes_max,
+            ..rates
+        };
+        let per_million = cpu.seconds() / run.completed.max(1) as f64 * 1e6;
+        let fields = json!({
+            "nodes": self.members.len(),
+            "groups": self.groups,
+            "clients": workload.clients,
+            "payload_bytes": workload.value.max,
+            "seconds": run.totals.seconds,
+            "warmup_seconds": workload.warmup,
+            "seed": workload.seed,
+            "cpu_seconds_per_million": per_million,
+            "cpu": cpu,
+            "log": log,
+        });
+        let mut facts = vec![("committed", format!("{}/s", count(run.per_s)))];
+        facts.extend(report::cpu_rows(cpu, per_million));
+        facts.extend(report::log_rows(&log, self.members.len() as u64));
+        let notes = vec!["--on core: the logs are real, but frames pass between the cores in memory"];
+        Details { fields, facts, notes, warnings: report::machine_warnings(cpu) }
     }
 
     fn log_counts(&self) -> (u64, u64, u64) {
@@ -438,7 +405,8 @@ impl Bench {
         })
     }
 
-    fn settle_and_check(&mut self) -> Result<CheckReport> {
+    /// Waits for the outstanding proposals, then compares the nodes.
+    pub(super) fn check(&mut self) -> Result<CheckReport> {
         let start = clock::now_nanos();
         let slots = 0..self.groups as u32;
         loop {
@@ -450,7 +418,7 @@ impl Bench {
             if self.outstanding == 0 && slots.clone().map(Slot).all(same) {
                 break;
             }
-            if clock::since(start) > SETTLE_MAX {
+            if clock::since(start) > DRAIN_MAX {
                 bail!("the nodes did not converge; {} unanswered", plural(self.outstanding, "proposal"));
             }
         }
