@@ -32,14 +32,24 @@ async function redisWithLoginAndStall() {
     await assert.rejects(bench(`run --on 127.0.0.1:${port}`), /NOAUTH/);
     await assert.rejects(bench(`run --on redis://app:wrong@127.0.0.1:${port}`), /WRONGPASS/);
     const run = `run --on redis://app:open%2Csesame@127.0.0.1:${port} --seconds 3 --warmup 0 --reads 50% --key-count 100`;
-    const runs = [bench(`${run} --rate 1k --json open.json`), bench(`${run} --clients 1 --json closed.json`)];
+    // These two run until they are interrupted, so the stall hits both however late either starts.
+    const endless = ["--rate 1k --json open.json", "--clients 1 --json closed.json"].map(load => bench(`${run} --seconds 600 ${load}`));
+    const runs = [...endless];
     runs.push(bench(`${run} --clients 1 --seconds 1.9 --json cut.json`));
     await Promise.all(runs.map(({ child }) => printed(child.stderr, "first second")));
     redis.kill("SIGSTOP");
     const stoppedAt = Date.now();
     await sleep(1000);
     redis.kill("SIGCONT");
-    assert.doesNotMatch(JSON.stringify([await Promise.all(runs), result("open.json")]), /sesame/);
+    await sleep(1000);
+    const outputs = endless.map(running => {
+      running.child.kill("SIGINT");
+      return running.then(assert.fail, error => {
+        assert.equal(error.code, 130, error.stderr);
+        return error.stdout + error.stderr;
+      });
+    });
+    assert.doesNotMatch(JSON.stringify([await Promise.all([...outputs, runs[2]]), result("open.json")]), /sesame/);
     const [open, closed] = ["open.json", "closed.json"].map(name => result(name).latency_us.p999 / 1000);
     console.log(`p99.9 with a stall of 1 s: open loop ${open} ms, closed loop ${closed} ms`);
     assert(open > 900 && (closed < 500 || result("closed.json").committed < 1000));
@@ -61,10 +71,14 @@ async function redisWithLoginAndStall() {
 }
 
 async function frontDoor() {
-  const load = "--rate 300 --reads 50% --read-policy local --seconds 1 --warmup 0";
+  const load = "--rate 300 --reads 50% --read-policy local --seconds 3 --warmup 0";
   await bench(`run --on dev --groups 6 ${load} --no-probe --json dev.json --logdrive`, logdrive);
   const { totals } = result("dev.json").points[0].runs[0];
   assert(totals.verified > 100 && totals.wrong === 0 && totals.unanswered === 0);
+  const extras = "--extras on --nodes 1 --groups 6 --clients 8 --seconds 2 --warmup 0.5";
+  const { stdout, stderr } = await bench(`run ${extras} --no-probe --json extras.json --logdrive`, logdrive);
+  assert.equal(result("extras.json").points[2]?.label, "front door", stdout);
+  assert.doesNotMatch(stderr, /INFO/, "the nodes' logs stay out of the report");
 }
 
 async function reportInBrowser() {

@@ -191,7 +191,12 @@ fn remove_left_behind(parent: &Path) {
         }
         let path = parent.join(&name);
         let Ok(marker) = File::open(path.join(MARKER)) else { continue };
-        if flock(&marker, FlockOperation::NonBlockingLockExclusive).is_ok() && remove(&path).is_ok() {
+        // An empty marker belongs to a benchmark that is about to lock it.
+        let was_locked = marker.metadata().is_ok_and(|marker| marker.len() > 0);
+        if was_locked
+            && flock(&marker, FlockOperation::NonBlockingLockExclusive).is_ok()
+            && remove(&path).is_ok()
+        {
             terminal::note(&format!(
                 "removed {}, left behind by a benchmark that was killed",
                 path.display()
@@ -277,10 +282,13 @@ mod tests {
         let parent = tempfile::tempdir_in(binary.parent().unwrap()).unwrap();
         let left = parent.path().join(format!("{TEMPORARY_PREFIX}1"));
         fs::create_dir(&left).unwrap();
-        fs::write(left.join(MARKER), "").unwrap();
+        drop(mark(&left).unwrap());
         fs::write(left.join("log"), "").unwrap();
         let foreign = parent.path().join(format!("{TEMPORARY_PREFIX}2"));
         fs::create_dir(&foreign).unwrap();
+        let starting = parent.path().join(format!("{TEMPORARY_PREFIX}0"));
+        fs::create_dir(&starting).unwrap();
+        fs::write(starting.join(MARKER), "").unwrap();
 
         let memory = PathBuf::from("/dev/shm");
         let directory = DataDir::temporary(&[memory, parent.path().to_owned()]).unwrap();
@@ -288,6 +296,7 @@ mod tests {
         assert!(directory.temporary);
         assert!(path.starts_with(parent.path()));
         assert!(!left.exists());
+        assert!(starting.exists(), "its owner has not locked the marker yet");
         assert!(foreign.exists(), "a directory without a marker is not ours");
         fs::write(path.join("log"), "").unwrap();
         drop(directory);

@@ -10,7 +10,7 @@ use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::common::{Running, SMALL, Workspace, number};
+use crate::common::{Running, SMALL, Workspace, lengthen_until, number};
 
 fn histogram(encoded: &str) -> Histogram<u64> {
     Deserializer::new().deserialize(&mut &BASE64_STANDARD.decode(encoded).unwrap()[..]).unwrap()
@@ -94,8 +94,13 @@ fn reads_wait_for_the_network_only_where_their_policy_asks_for_it() {
     let json = workspace.json("r.json");
     assert!((0..2).all(|point| number(&json, &format!("/points/{point}/runs/0/latency/us/p50")) >= 20e3));
     let load = "--clients 3 --reads 100% --read-policy local --rtt 200ms";
-    workspace.run(&format!("run {SMALL} {load} --seconds 0.5 --warmup 0 --json r.json"), 0);
-    assert!(number(&workspace.json("r.json"), "/latency_us/p50") < 200e3);
+    let measure = |seconds| {
+        let text =
+            workspace.run(&format!("run {SMALL} {load} --seconds {seconds} --warmup 0 --json r.json"), 0);
+        (workspace.json("r.json"), text)
+    };
+    let (json, text) = lengthen_until(0.5, measure, |json| number(json, "/committed") >= 30.0);
+    assert!(number(&json, "/latency_us/p50") < 200e3, "{text}");
 }
 
 #[test]

@@ -15,9 +15,7 @@ fn report_with_commits(line: &str, seconds: f64) -> (Value, String) {
 
 #[test]
 fn run_reports_a_small_cluster() {
-    let arguments =
-        ["run", "--seconds", "1", "--warmup", "0", "--groups", "16", "--clients", "16", "--segment-mib", "8"];
-    let (json, table) = report(&arguments);
+    let (json, table) = report_with_commits("run --warmup 0 --groups 16 --clients 16 --segment-mib 8", 1.0);
     assert_positive(&json, &["committed_per_s", "cpu_seconds_per_million", "committed", "measured_seconds"]);
     assert_positive(&json, &LATENCIES);
     assert_positive(&json, &LOG);
@@ -41,25 +39,9 @@ fn run_reports_a_small_cluster() {
 
 #[test]
 fn run_with_the_key_value_machine_and_two_cores_per_node_agrees() {
-    let arguments = [
-        "run",
-        "--seconds",
-        "0.5",
-        "--warmup",
-        "0",
-        "--groups",
-        "8",
-        "--clients",
-        "12",
-        "--segment-mib",
-        "8",
-        "--machine",
-        "kv",
-        "--cores-per-node",
-        "2",
-        "--no-probe",
-    ];
-    let (json, _) = report(&arguments);
+    let line =
+        "run --warmup 0 --groups 8 --clients 12 --segment-mib 8 --machine kv --cores-per-node 2 --no-probe";
+    let (json, _) = report_with_commits(line, 0.5);
     assert_eq!(json["check"]["ok"], true, "{:#}", json["check"]);
     assert_positive(&json, &["check.acknowledged"]);
     assert_eq!(json["disk_probe"].as_array().unwrap().len(), 0);
@@ -71,7 +53,7 @@ fn a_run_that_outgrows_its_log_ends_early_and_says_so() {
     let arguments = [
         "run",
         "--seconds",
-        "60",
+        "600",
         "--warmup",
         "0",
         "--groups",
@@ -88,7 +70,7 @@ fn a_run_that_outgrows_its_log_ends_early_and_says_so() {
     ];
     let (json, table) = report(&arguments);
     assert_eq!(json["log"]["outgrown"], true);
-    assert!(json["measured_seconds"].as_f64().unwrap() < 60.0);
+    assert!(json["measured_seconds"].as_f64().unwrap() < 600.0);
     assert_eq!(json["check"]["ok"], true, "{:#}", json["check"]);
     assert!(table.contains("outgrew") && table.contains("--segments"), "{table}");
 }

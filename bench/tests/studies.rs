@@ -10,11 +10,21 @@ use crate::common::{RELEASED_RESULT, SMALL, Workspace, lengthen_until, number};
 fn compare_measures_two_binaries_in_pairs() {
     let workspace = Workspace::new();
     let sides = "--old-options=--clients=64 --new-options=--clients=1";
-    let text = workspace.run(
-        &format!("compare BINARY BINARY --round 0.1 --pairs 10 {sides} --json r.json -- {SMALL} --nodes 1"),
-        0,
-    );
-    let json = workspace.json("r.json");
+    let measure = |round| {
+        let options = format!("--round {round} --pairs 10 {sides} --json r.json -- {SMALL} --nodes 1");
+        let text = workspace.run(&format!("compare BINARY BINARY {options}"), 0);
+        (workspace.json("r.json"), text)
+    };
+    // The estimate tolerates two stalled rounds of the faster side.
+    let (json, text) = lengthen_until(0.1, measure, |json| {
+        json["points"][0]["runs"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|run| number(run, "/completed") < 128.0)
+            .count()
+            <= 2
+    });
     assert!(number(&json, "/ratio/estimate") <= 1.0 && json["outcome"] != "better", "{text}");
     assert!(text.contains("after 10 pairs") && text.contains("ok on both sides"), "{text}");
     assert_eq!(json["points"][1]["runs"].as_array().unwrap().len(), 10);

@@ -234,7 +234,8 @@ impl Observer for Watch<'_> {
         if seconds >= 0.0 {
             self.before.get_or_insert_with(|| Sample::take(nodes));
         }
-        if *ends_when_full && seconds > self.space_seen_at + SPACE_POLL_SECONDS {
+        let has_started = seconds >= -self.cluster.arguments.warmup();
+        if *ends_when_full && has_started && seconds > self.space_seen_at + SPACE_POLL_SECONDS {
             self.space_seen_at = seconds;
             self.outgrown = nodes.log_used_max() > log.used_bytes_max();
             ensure!(
