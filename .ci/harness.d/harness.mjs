@@ -70,14 +70,14 @@ async function redisWithLoginAndStall() {
   }
 }
 
-async function frontDoor() {
+async function frontend() {
   const load = "--rate 300 --reads 50% --read-policy local --seconds 3 --warmup 0";
   await bench(`run --on dev --groups 6 ${load} --no-probe --json dev.json --logdrive`, logdrive);
   const { totals } = result("dev.json").points[0].runs[0];
   assert(totals.verified > 100 && totals.wrong === 0 && totals.unanswered === 0);
   const extras = "--extras on --nodes 1 --groups 6 --clients 8 --seconds 2 --warmup 0.5";
   const { stdout, stderr } = await bench(`run ${extras} --no-probe --json extras.json --logdrive`, logdrive);
-  assert.equal(result("extras.json").points[2]?.label, "front door", stdout);
+  assert.equal(result("extras.json").points[2]?.label, "frontend", stdout);
   assert.doesNotMatch(stderr, /INFO/, "the nodes' logs stay out of the report");
 }
 
@@ -114,6 +114,6 @@ async function reportInBrowser() {
 
 await redisWithLoginAndStall();
 const failover = "failover --fault kill --groups 6 --rate 300 --seconds 1 --json failover.json -- --snapshot-every 50 --segment-mib 4";
-await Promise.all([frontDoor(), bench(failover)]);
+await Promise.all([frontend(), bench(failover)]);
 await reportInBrowser();
 console.log("the harness and its report work");

@@ -100,11 +100,11 @@ impl Child {
     }
 
     /// Returns whether the child exited in time.
-    pub(crate) fn wait(&mut self, patience: Duration) -> bool {
+    pub(crate) fn wait(&mut self, timeout: Duration) -> bool {
         self.ignore_output();
         let start = clock::now_nanos();
         while matches!(self.process.try_wait(), Ok(None)) {
-            if clock::since(start) > patience {
+            if clock::since(start) > timeout {
                 return false;
             }
             std::thread::sleep(POLL);

@@ -18,7 +18,7 @@ pub(crate) fn since(earlier: u64) -> Duration {
 }
 
 /// This thread's CPU time in nanoseconds.
-pub(crate) fn own_nanos() -> u64 {
+pub(crate) fn thread_cpu_nanos() -> u64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }

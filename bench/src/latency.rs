@@ -148,12 +148,12 @@ impl Percentile {
 
 /// The highest acceptable value of a percentile.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Limit {
+pub(crate) struct LatencyLimit {
     pub(crate) percentile: Percentile,
     pub(crate) micros: f64,
 }
 
-impl std::fmt::Display for Limit {
+impl std::fmt::Display for LatencyLimit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} <= {}", self.percentile.name(), crate::format::micros(self.micros))
     }

@@ -10,24 +10,24 @@ use logdrive_shard::GroupId;
 
 use crate::cli::MachineKind;
 
-enum Machine {
+enum AnyMachine {
     Digest(DigestMachine),
     Kv(Box<KvMachine>),
 }
 
 /// Either machine, with its own count of applied entries so that the data check does not rely on the node's counters.
-pub(crate) struct Counted {
-    machine: Machine,
+pub(crate) struct CountingMachine {
+    machine: AnyMachine,
     applied: Arc<AtomicU64>,
 }
 
-impl Counted {
-    pub(crate) fn new(kind: MachineKind, applied: Arc<AtomicU64>) -> Counted {
+impl CountingMachine {
+    pub(crate) fn new(kind: MachineKind, applied: Arc<AtomicU64>) -> CountingMachine {
         let machine = match kind {
-            MachineKind::Digest => Machine::Digest(DigestMachine::new()),
-            MachineKind::Kv => Machine::Kv(Box::new(KvMachine::new())),
+            MachineKind::Digest => AnyMachine::Digest(DigestMachine::new()),
+            MachineKind::Kv => AnyMachine::Kv(Box::new(KvMachine::new())),
         };
-        Counted { machine, applied }
+        CountingMachine { machine, applied }
     }
 
     /// Entries applied so far.
@@ -49,7 +49,7 @@ pub(crate) fn start(
     applied: Arc<AtomicU64>,
     services: Vec<Box<Service>>,
 ) -> Result<Engine, StartError> {
-    Engine::start(settings, move |_| Counted::new(kind, Arc::clone(&applied)), services)
+    Engine::start(settings, move |_| CountingMachine::new(kind, Arc::clone(&applied)), services)
 }
 
 /// The group of a workload's key, and the key's number within that group.
@@ -101,92 +101,92 @@ pub(crate) enum Loading {
 /// A run uses one kind of machine, so views and loads always match it.
 const OTHER_KIND: &str = "a view or load goes back to the machine it came from";
 
-impl StateMachine for Counted {
+impl StateMachine for CountingMachine {
     type View = View;
     type Loading = Loading;
 
     fn open(&mut self, groups: &[GroupId]) {
         match &mut self.machine {
-            Machine::Digest(machine) => machine.open(groups),
-            Machine::Kv(machine) => machine.open(groups),
+            AnyMachine::Digest(machine) => machine.open(groups),
+            AnyMachine::Kv(machine) => machine.open(groups),
         }
     }
     fn forget(&mut self, slot: u32) {
         match &mut self.machine {
-            Machine::Digest(machine) => machine.forget(slot),
-            Machine::Kv(machine) => machine.forget(slot),
+            AnyMachine::Digest(machine) => machine.forget(slot),
+            AnyMachine::Kv(machine) => machine.forget(slot),
         }
     }
     fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
         match &mut self.machine {
-            Machine::Digest(machine) => machine.apply(entries, replies),
-            Machine::Kv(machine) => machine.apply(entries, replies),
+            AnyMachine::Digest(machine) => machine.apply(entries, replies),
+            AnyMachine::Kv(machine) => machine.apply(entries, replies),
         }
         // One addition per turn of a core, not per entry.
         self.applied.fetch_add(entries.len() as u64, Ordering::Release);
     }
     fn costly(&self) -> Option<fn(&[u8]) -> bool> {
         match &self.machine {
-            Machine::Digest(machine) => machine.costly(),
-            Machine::Kv(machine) => machine.costly(),
+            AnyMachine::Digest(machine) => machine.costly(),
+            AnyMachine::Kv(machine) => machine.costly(),
         }
     }
     fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {
         match &self.machine {
-            Machine::Digest(machine) => machine.query(slot, request, reply),
-            Machine::Kv(machine) => machine.query(slot, request, reply),
+            AnyMachine::Digest(machine) => machine.query(slot, request, reply),
+            AnyMachine::Kv(machine) => machine.query(slot, request, reply),
         }
     }
     fn digest(&self, slot: u32) -> u64 {
         match &self.machine {
-            Machine::Digest(machine) => machine.digest(slot),
-            Machine::Kv(machine) => machine.digest(slot),
+            AnyMachine::Digest(machine) => machine.digest(slot),
+            AnyMachine::Kv(machine) => machine.digest(slot),
         }
     }
     fn freeze(&mut self, slot: u32) -> View {
         match &mut self.machine {
-            Machine::Digest(machine) => View::Digest(machine.freeze(slot)),
-            Machine::Kv(machine) => View::Kv(machine.freeze(slot)),
+            AnyMachine::Digest(machine) => View::Digest(machine.freeze(slot)),
+            AnyMachine::Kv(machine) => View::Kv(machine.freeze(slot)),
         }
     }
     fn write_view(&self, view: &mut View, bytes_max: usize, out: &mut Vec<u8>) -> bool {
         match (&self.machine, view) {
-            (Machine::Digest(machine), View::Digest(view)) => machine.write_view(view, bytes_max, out),
-            (Machine::Kv(machine), View::Kv(view)) => machine.write_view(view, bytes_max, out),
+            (AnyMachine::Digest(machine), View::Digest(view)) => machine.write_view(view, bytes_max, out),
+            (AnyMachine::Kv(machine), View::Kv(view)) => machine.write_view(view, bytes_max, out),
             _ => unreachable!("{OTHER_KIND}"),
         }
     }
     fn release(&mut self, view: View) {
         match (&mut self.machine, view) {
-            (Machine::Digest(machine), View::Digest(view)) => machine.release(view),
-            (Machine::Kv(machine), View::Kv(view)) => machine.release(view),
+            (AnyMachine::Digest(machine), View::Digest(view)) => machine.release(view),
+            (AnyMachine::Kv(machine), View::Kv(view)) => machine.release(view),
             _ => unreachable!("{OTHER_KIND}"),
         }
     }
     fn begin_load(&mut self, slot: u32) -> Loading {
         match &mut self.machine {
-            Machine::Digest(machine) => Loading::Digest(machine.begin_load(slot)),
-            Machine::Kv(machine) => Loading::Kv(Box::new(machine.begin_load(slot))),
+            AnyMachine::Digest(machine) => Loading::Digest(machine.begin_load(slot)),
+            AnyMachine::Kv(machine) => Loading::Kv(Box::new(machine.begin_load(slot))),
         }
     }
     fn load_part(&mut self, loading: &mut Loading, bytes: &[u8]) -> Result<(), BadSnapshot> {
         match (&mut self.machine, loading) {
-            (Machine::Digest(machine), Loading::Digest(loading)) => machine.load_part(loading, bytes),
-            (Machine::Kv(machine), Loading::Kv(loading)) => machine.load_part(loading, bytes),
+            (AnyMachine::Digest(machine), Loading::Digest(loading)) => machine.load_part(loading, bytes),
+            (AnyMachine::Kv(machine), Loading::Kv(loading)) => machine.load_part(loading, bytes),
             _ => unreachable!("{OTHER_KIND}"),
         }
     }
     fn finish_load(&mut self, slot: u32, loading: Loading) -> Result<(), BadSnapshot> {
         match (&mut self.machine, loading) {
-            (Machine::Digest(machine), Loading::Digest(loading)) => machine.finish_load(slot, loading),
-            (Machine::Kv(machine), Loading::Kv(loading)) => machine.finish_load(slot, *loading),
+            (AnyMachine::Digest(machine), Loading::Digest(loading)) => machine.finish_load(slot, loading),
+            (AnyMachine::Kv(machine), Loading::Kv(loading)) => machine.finish_load(slot, *loading),
             _ => unreachable!("{OTHER_KIND}"),
         }
     }
     fn state_bytes(&self, slot: u32) -> u64 {
         match &self.machine {
-            Machine::Digest(machine) => machine.state_bytes(slot),
-            Machine::Kv(machine) => machine.state_bytes(slot),
+            AnyMachine::Digest(machine) => machine.state_bytes(slot),
+            AnyMachine::Kv(machine) => machine.state_bytes(slot),
         }
     }
 }
@@ -200,7 +200,7 @@ mod tests {
     fn both_machines_count_and_digest_what_they_apply() {
         for kind in [MachineKind::Digest, MachineKind::Kv] {
             let applied = Arc::new(AtomicU64::new(0));
-            let mut machine = Counted::new(kind, Arc::clone(&applied));
+            let mut machine = CountingMachine::new(kind, Arc::clone(&applied));
             machine.open(&[GroupId(1), GroupId(2)]);
             let empty = machine.digest(1);
             let command = Requests::new(kind).write(7, b"value").to_vec();

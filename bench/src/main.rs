@@ -52,7 +52,7 @@ fn main() -> ExitCode {
     tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn")))
         .with_ansi(false)
-        .with_writer(|| terminal::Log)
+        .with_writer(|| terminal::StderrLog)
         .init();
     let code = execute().unwrap_or_else(|error| {
         terminal::error(&format!("logdrive-bench: {error:#}"));
@@ -66,7 +66,7 @@ fn main() -> ExitCode {
 fn execute() -> Result<u8> {
     let variants = cli::sweep::expand(cli::resolve_alias(std::env::args_os().collect()))?;
     signals::install()?;
-    let is_sound = match &Cli::parse_from(&variants[0].arguments).command {
+    let check_passed = match &Cli::parse_from(&variants[0].arguments).command {
         Command::Run(_) => run::run(&mut variants.into_iter().filter_map(plan).collect::<Vec<_>>()),
         Command::Compare(arguments) => {
             let is_worse = compare::run(arguments)? == stats::Verdict::Worse;
@@ -85,10 +85,10 @@ fn execute() -> Result<u8> {
         Command::Worker(arguments) => run::worker::run(arguments).map(|()| true),
         Command::Node(arguments) => failover::node::run(arguments).map(|()| true),
     }?;
-    Ok(if is_sound { 0 } else { CHECK_FAILED })
+    Ok(if check_passed { 0 } else { CHECK_FAILED })
 }
 
-fn plan(variant: cli::sweep::Variant) -> Option<run::Plan> {
+fn plan(variant: cli::sweep::Variant) -> Option<run::PointPlan> {
     let Command::Run(arguments) = Cli::parse_from(&variant.arguments).command else { return None };
-    Some(run::Plan { arguments: *arguments, choices: variant.choices })
+    Some(run::PointPlan { arguments: *arguments, choices: variant.choices })
 }

@@ -23,7 +23,7 @@ fn styled(bar: ProgressBar, template: &str) -> ProgressBar {
 }
 
 /// A bar over the steps of a command, with the figures of the last seconds.
-pub(crate) struct Progress {
+pub(crate) struct ProgressDisplay {
     bar: ProgressBar,
     is_silent: bool,
     steps: usize,
@@ -32,22 +32,29 @@ pub(crate) struct Progress {
     has_shown_figures: bool,
 }
 
-impl Progress {
-    pub(crate) fn new(steps: usize) -> Progress {
+impl ProgressDisplay {
+    pub(crate) fn new(steps: usize) -> ProgressDisplay {
         let bar = styled(ProgressBar::new(BAR_STEPS), "[{bar:14}] {elapsed:>3} {msg:58!}");
         bar.enable_steady_tick(Duration::from_millis(250));
-        Progress { bar, is_silent: false, steps, ..Progress::silent() }
+        ProgressDisplay { bar, is_silent: false, steps, ..ProgressDisplay::silent() }
     }
 
     /// For one more step after the first figures have been shown.
-    pub(crate) fn follow_up() -> Progress {
-        Progress { has_shown_figures: true, ..Progress::new(1) }
+    pub(crate) fn follow_up() -> ProgressDisplay {
+        ProgressDisplay { has_shown_figures: true, ..ProgressDisplay::new(1) }
     }
 
     /// For a child process, whose parent shows the progress.
-    pub(crate) fn silent() -> Progress {
+    pub(crate) fn silent() -> ProgressDisplay {
         let bar = ProgressBar::hidden();
-        Progress { bar, is_silent: true, steps: 1, done: 0, p99s: Vec::new(), has_shown_figures: false }
+        ProgressDisplay {
+            bar,
+            is_silent: true,
+            steps: 1,
+            done: 0,
+            p99s: Vec::new(),
+            has_shown_figures: false,
+        }
     }
 
     pub(crate) fn status(&self, text: &str) {

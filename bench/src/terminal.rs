@@ -81,9 +81,9 @@ pub(crate) fn error(text: &str) {
 }
 
 /// The sink for the engine's log messages, one per write.
-pub(crate) struct Log;
+pub(crate) struct StderrLog;
 
-impl Write for Log {
+impl Write for StderrLog {
     fn write(&mut self, message: &[u8]) -> std::io::Result<usize> {
         note(&String::from_utf8_lossy(message));
         Ok(message.len())

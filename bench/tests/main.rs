@@ -3,7 +3,7 @@
 
 mod benchmarks;
 mod common;
-mod front_door;
+mod frontend;
 mod load;
 mod run;
 mod studies;

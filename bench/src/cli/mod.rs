@@ -1,7 +1,7 @@
 //! The command line.
 
+mod analysis;
 mod run;
-mod studies;
 pub(crate) mod sweep;
 mod units;
 
@@ -11,8 +11,10 @@ use std::path::PathBuf;
 use anyhow::ensure;
 use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
 
+pub(crate) use self::analysis::{
+    ChildArgs, CompareArgs, FailoverArgs, FailoverFault, ReportArgs, TuneArgs, TuningGoal,
+};
 pub(crate) use self::run::{ClusterArgs, LoadArgs, RunArgs, Switch};
-pub(crate) use self::studies::{ChildArgs, CompareArgs, FailoverArgs, Fault, Goal, ReportArgs, TuneArgs};
 use self::units::{count, positive_seconds, seconds, size};
 use crate::format::bytes;
 use crate::report::check_path;
@@ -82,7 +84,7 @@ pub(crate) enum Command {
 
 /// Where data and results go.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Output {
+pub(crate) struct OutputArgs {
     /// Directory for the data (default: a temporary one on a real disk).
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
@@ -93,15 +95,15 @@ pub(crate) struct Output {
 
 /// Output options of the commands that have an HTML report.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Outputs {
+pub(crate) struct ReportOutputArgs {
     #[command(flatten)]
-    pub(crate) data: Output,
+    pub(crate) data: OutputArgs,
     /// Also write the report to this file, as HTML.
     #[arg(long, value_name = "FILE")]
     pub(crate) html: Option<PathBuf>,
 }
 
-impl Outputs {
+impl ReportOutputArgs {
     pub(crate) fn check(&self) -> anyhow::Result<()> {
         ensure!(self.html.is_none() || self.html != self.data.json, "--json and --html name the same file");
         check_path("--json", self.data.json.as_deref())?;
@@ -200,7 +202,7 @@ pub(crate) struct WalArgs {
     #[command(flatten)]
     pub(crate) log: LogArgs,
     #[command(flatten)]
-    pub(crate) output: Output,
+    pub(crate) output: OutputArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -215,7 +217,7 @@ pub(crate) struct WalSweepArgs {
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
     #[command(flatten)]
-    pub(crate) output: Output,
+    pub(crate) output: OutputArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -245,7 +247,7 @@ pub(crate) struct WalSoakArgs {
     #[arg(long, default_value_t = 64, value_parser = count::<u32>(1..=1_000_000))]
     pub(crate) in_flight: u32,
     #[command(flatten)]
-    pub(crate) output: Output,
+    pub(crate) output: OutputArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -266,7 +268,7 @@ pub(crate) struct WalRecoveryArgs {
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
     #[command(flatten)]
-    pub(crate) output: Output,
+    pub(crate) output: OutputArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -297,7 +299,7 @@ pub(crate) struct SnapshotArgs {
     #[arg(long)]
     pub(crate) no_probe: bool,
     #[command(flatten)]
-    pub(crate) output: Output,
+    pub(crate) output: OutputArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -309,7 +311,7 @@ pub(crate) struct DiskArgs {
     #[arg(long, default_value_t = 256, value_parser = value_parser!(u64).range(16..=65_536))]
     pub(crate) file_mib: u64,
     #[command(flatten)]
-    pub(crate) output: Output,
+    pub(crate) output: OutputArgs,
 }
 
 /// Replaces `core` and `wal-alone` with the commands that they stand for.

@@ -7,9 +7,9 @@ use clap::{Args, Parser, ValueEnum, value_parser};
 use logdrive::api::TimingPreset;
 
 use super::units::{self, VALUE_BYTES, count, positive_seconds, seconds, size};
-use super::{LogArgs, MachineKind, Outputs};
-use crate::latency::Limit;
-use crate::load::{Arrivals, Keys, Policy, Sizes};
+use super::{LogArgs, MachineKind, ReportOutputArgs};
+use crate::latency::LatencyLimit;
+use crate::load::{Arrivals, KeyDistribution, ReadMode, Sizes};
 
 #[derive(Parser, Clone, Debug)]
 #[command(name = "run", args_override_self = true)]
@@ -29,7 +29,7 @@ pub(crate) struct RunArgs {
     /// Print a line per minute with throughput, latency, disk use, memory and file descriptors.
     #[arg(long)]
     pub(crate) soak: bool,
-    /// Add two short rounds, during snapshots and through the front door (auto: with the default load and cluster).
+    /// Add two short rounds, during snapshots and through the Redis frontend (auto: with the default load and cluster).
     #[arg(long, value_enum, default_value_t = Switch::Auto)]
     pub(crate) extras: Switch,
     /// Skip the raw disk measurement.
@@ -38,17 +38,17 @@ pub(crate) struct RunArgs {
     /// Start the load at this Unix time, in step with generators on other machines.
     #[arg(long, value_name = "SECONDS")]
     pub(crate) start_at: Option<u64>,
-    /// The binary for `--on dev` and the front-door round (default: `logdrive` next to this program, then on PATH).
+    /// The binary for `--on dev` and the frontend round (default: `logdrive` next to this program, then on PATH).
     #[arg(long, value_name = "FILE")]
     pub(crate) logdrive: Option<PathBuf>,
-    /// Under `cargo run`, do not build `logdrive` for the front-door round.
+    /// Under `cargo run`, do not build `logdrive` for the frontend round.
     #[arg(long)]
     pub(crate) no_build: bool,
     /// Random seed of the clients.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
     #[command(flatten)]
-    pub(crate) output: Outputs,
+    pub(crate) output: ReportOutputArgs,
     #[command(flatten, next_help_heading = "Load")]
     pub(crate) load: LoadArgs,
     #[command(flatten, next_help_heading = "Cluster")]
@@ -70,7 +70,7 @@ pub(crate) struct LoadArgs {
     pub(crate) clients: Option<u32>,
     /// Search for the highest rate that meets a latency limit such as p99=5ms, starting at --rate if given.
     #[arg(long, value_parser = units::limit)]
-    pub(crate) limit: Option<Limit>,
+    pub(crate) limit: Option<LatencyLimit>,
     /// Maximum number of runs in a search.
     #[arg(long, default_value_t = 16, value_parser = value_parser!(u32).range(1..=100), requires = "limit")]
     pub(crate) steps: u32,
@@ -78,11 +78,11 @@ pub(crate) struct LoadArgs {
     #[arg(long, default_value = "0%", value_parser = units::share)]
     pub(crate) reads: f64,
     /// How reads are answered.
-    #[arg(long, value_enum, default_value_t = Policy::Linearizable)]
-    pub(crate) read_policy: Policy,
+    #[arg(long, value_enum, default_value_t = ReadMode::Linearizable)]
+    pub(crate) read_policy: ReadMode,
     /// Distribution of the keys.
-    #[arg(long, value_enum, default_value_t = Keys::Uniform)]
-    pub(crate) keys: Keys,
+    #[arg(long, value_enum, default_value_t = KeyDistribution::Uniform)]
+    pub(crate) keys: KeyDistribution,
     /// Distinct keys (default: 64 per group; fewer if their values would exceed 256 MiB).
     #[arg(long, value_parser = count::<u64>(1..=1_000_000_000))]
     pub(crate) key_count: Option<u64>,

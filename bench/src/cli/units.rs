@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use crate::format;
-use crate::latency::{Limit, Percentile};
+use crate::latency::{LatencyLimit, Percentile};
 use crate::load::Sizes;
 
 /// The longest run, in seconds: a week.
@@ -104,13 +104,13 @@ pub(crate) fn share(text: &str) -> Result<f64, String> {
 }
 
 /// `p99=5ms`.
-pub(crate) fn limit(text: &str) -> Result<Limit, String> {
+pub(crate) fn limit(text: &str) -> Result<LatencyLimit, String> {
     let expected = "expected p50, p90, p99, p99.9 or max with a time, as in p99=5ms";
     let (name, time) = text.split_once('=').ok_or(expected)?;
     let percentile = Percentile::named(name).ok_or(expected)?;
     let micros = delay(time)? * 1e6;
     if micros > 0.0 {
-        Ok(Limit { percentile, micros })
+        Ok(LatencyLimit { percentile, micros })
     } else {
         Err("the limit must be above zero".to_owned())
     }
@@ -140,7 +140,7 @@ mod tests {
         assert_eq!(["3", "500ms", "2m"].map(|text| seconds(text).unwrap()), [3.0, 0.5, 120.0]);
         assert_eq!((share("90%"), share("0.5")), (Ok(0.9), Ok(0.5)));
         assert!(share("90").is_err() && share("101%").is_err());
-        assert_eq!(limit("p99.9=5ms"), Ok(Limit { percentile: Percentile::P999, micros: 5000.0 }));
+        assert_eq!(limit("p99.9=5ms"), Ok(LatencyLimit { percentile: Percentile::P999, micros: 5000.0 }));
         assert_eq!(limit("p99=5"), Err("add a unit, as in 5ms".to_owned()));
         assert!(limit("p42=5ms").is_err() && limit("p99=0").is_err());
     }

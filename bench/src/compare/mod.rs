@@ -2,19 +2,19 @@
 
 mod files;
 pub(crate) mod pairs;
-pub(crate) mod subject;
+pub(crate) mod side;
 
 use anyhow::{Result, bail, ensure};
 use serde_json::json;
 
 use self::pairs::Pairs;
-use self::subject::{Mode, Subject, parse_options};
+use self::side::{LaunchMode, Side, parse_options};
 use crate::cli::{self, CompareArgs};
 use crate::directory::DataDir;
 use crate::format::plural;
 use crate::load::Workload;
 use crate::load::endpoint::redact;
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use crate::results::{Figure, Point, Results};
 use crate::run::target;
 use crate::stats::{Interval, Verdict};
@@ -25,18 +25,18 @@ const SIDES: [&str; 2] = ["old", "new"];
 /// `logdrive-bench compare`.
 pub(crate) fn run(arguments: &CompareArgs) -> Result<Verdict> {
     arguments.output.check()?;
-    match (Mode::detect(&arguments.old)?, Mode::detect(&arguments.new)?) {
+    match (LaunchMode::detect(&arguments.old)?, LaunchMode::detect(&arguments.new)?) {
         (None, None) => files::compare(arguments),
         (Some(old), Some(new)) if old == new => compare_binaries(arguments, old),
         // Both sides must be measured in the same way.
-        (Some(old), Some(new)) if old != Mode::Dev && new != Mode::Dev => {
-            compare_binaries(arguments, Mode::Restart)
+        (Some(old), Some(new)) if old != LaunchMode::Dev && new != LaunchMode::Dev => {
+            compare_binaries(arguments, LaunchMode::Restart)
         }
         _ => bail!("OLD and NEW must be two results, two logdrive-bench binaries or two logdrive binaries"),
     }
 }
 
-fn compare_binaries(arguments: &CompareArgs, mode: Mode) -> Result<Verdict> {
+fn compare_binaries(arguments: &CompareArgs, mode: LaunchMode) -> Result<Verdict> {
     let (binaries, own) =
         ([&arguments.old, &arguments.new], [&arguments.old_options, &arguments.new_options]);
     let own = own.map(|options| options.as_deref().unwrap_or_default());
@@ -50,35 +50,35 @@ fn compare_binaries(arguments: &CompareArgs, mode: Mode) -> Result<Verdict> {
     let mut results = Results::new("compare", crate::run::environment(&directory)?);
     warnings.into_iter().for_each(|warning| results.warn(warning));
     results.title = format!("{}; rounds of {} s", workload.describe(), arguments.round);
-    let mut progress = Progress::new(2 * arguments.pairs);
+    let mut progress = ProgressDisplay::new(2 * arguments.pairs);
     progress.say(&format!("comparing {figure} in at most {} pairs of rounds", arguments.pairs));
     signals::keep_results();
     let start = |side: usize| {
-        Subject::start(SIDES[side], binaries[side], mode, &options[side], directory.path().join(SIDES[side]))
+        Side::start(SIDES[side], binaries[side], mode, &options[side], directory.path().join(SIDES[side]))
     };
-    let mut subjects = [start(0)?, start(1)?];
-    if mode == Mode::Restart {
+    let mut sides = [start(0)?, start(1)?];
+    if mode == LaunchMode::Restart {
         results.warn("a binary cannot stay up between rounds, so both were restarted for each".to_owned());
     } else {
         progress.status("warming up");
-        subjects.iter_mut().try_for_each(|subject| subject.measure(arguments.round, None).map(drop))?;
+        sides.iter_mut().try_for_each(|subject| subject.measure(arguments.round, None).map(drop))?;
     }
     let mut pairs = Pairs::new(clock::shared_nanos());
     let mut measure = |side: usize| {
-        let run = subjects[side].measure(arguments.round, None)?;
-        let (value, runs) = (figure.of(&run), &mut subjects[side].point.runs);
+        let run = sides[side].measure(arguments.round, None)?;
+        let (value, runs) = (figure.of(&run), &mut sides[side].point.runs);
         progress.round(&format!("pair {}, {}: {}", runs.len() + 1, SIDES[side], run.line()));
         runs.push(run);
         Ok(value)
     };
     let outcome =
         pairs.decide(arguments.pairs, &mut measure, &|change| change.verdict() != Verdict::CannotTell);
-    let outcome = outcome.and_then(|()| subjects.iter_mut().try_for_each(Subject::finish));
+    let outcome = outcome.and_then(|()| sides.iter_mut().try_for_each(Side::finish));
     drop(progress);
     if pairs.ratios.is_empty() {
         return outcome.map(|()| Verdict::CannotTell);
     }
-    for (side, subject) in subjects.into_iter().enumerate() {
+    for (side, subject) in sides.into_iter().enumerate() {
         let parts = [
             binaries[side].display().to_string(),
             redact(own[side]),

@@ -8,13 +8,13 @@ use logdrive_shard::Config;
 use serde::Serialize;
 use serde_json::json;
 
-use self::trial::{Recovery, Trial};
-use crate::cli::{self, FailoverArgs, Fault, RunArgs};
-use crate::compare::subject::parse_options;
+use self::trial::{FaultTrial, GroupRecovery};
+use crate::cli::{self, FailoverArgs, FailoverFault, RunArgs};
+use crate::compare::side::parse_options;
 use crate::directory::DataDir;
 use crate::format::{micros, plural};
 use crate::load::Workload;
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use crate::report::CheckFailed;
 use crate::results::{Point, Results};
 use crate::run::target;
@@ -25,7 +25,7 @@ use crate::{signals, stats};
 struct FaultReport {
     fault: String,
     predicted: Prediction,
-    groups: Vec<Recovery>,
+    groups: Vec<GroupRecovery>,
 }
 
 /// The worst case implied by the timing settings, in milliseconds after the fault.
@@ -39,13 +39,13 @@ struct Prediction {
 }
 
 impl Prediction {
-    fn new(fault: Fault, timing: &Config, rtt_ms: f64) -> Prediction {
+    fn new(fault: FailoverFault, timing: &Config, rtt_ms: f64) -> Prediction {
         let [base, spread, heartbeat] =
             [timing.election_base, timing.election_spread, timing.heartbeat_interval]
                 .map(|time| time.as_millis() as f64);
         let (detection_ms, election_ms) = match fault {
             // A leadership transfer times out after one election base.
-            Fault::Drain => (base, base + rtt_ms),
+            FailoverFault::Drain => (base, base + rtt_ms),
             // Silence is checked once per heartbeat. A closed connection is noticed sooner, but followers have promised not to
             // vote for an election base. Pre-vote and vote take a round trip each.
             _ => (base + heartbeat + rtt_ms / 2.0, base + heartbeat + spread + 2.5 * rtt_ms),
@@ -70,7 +70,7 @@ pub(crate) fn run(arguments: &FailoverArgs) -> Result<()> {
     let nodes = target::describe_cluster(cluster);
     results.title = format!("{nodes}, {} timing; {}", cli::timing_name(cluster.timing), workload.describe());
     let (mut reports, mut progress) =
-        (Vec::new(), Progress::new(arguments.fault.len() * arguments.repeat as usize));
+        (Vec::new(), ProgressDisplay::new(arguments.fault.len() * arguments.repeat as usize));
     signals::keep_results();
     let outcome = arguments.fault.iter().try_for_each(|&fault| {
         let (name, index) = (cli::name(&fault), reports.len());
@@ -78,7 +78,7 @@ pub(crate) fn run(arguments: &FailoverArgs) -> Result<()> {
         reports.push(FaultReport { fault: name.clone(), predicted, groups: Vec::new() });
         for _ in 0..arguments.repeat {
             directory.clear()?;
-            let mut trial = Trial::start(&parsed, &options, directory.path(), fault, arguments.seconds)?;
+            let mut trial = FaultTrial::start(&parsed, &options, directory.path(), fault, arguments.seconds)?;
             let run = trial.run(&timing, &mut progress)?;
             signals::check()?;
             progress.finish_step();
@@ -143,11 +143,12 @@ fn run_options(arguments: &FailoverArgs) -> Result<(Vec<String>, RunArgs)> {
 
 fn conclude(results: &mut Results, reports: &[FaultReport], timing: &Config) {
     let show = |millis: f64| micros(millis * 1e3);
-    let heads = ["time after the fault", "groups", "first", "median", "p99", "last", "predicted", "exceeded"];
-    results.table.push(heads.map(str::to_owned).to_vec());
+    let header =
+        ["time after the fault", "groups", "first", "median", "p99", "last", "predicted", "exceeded"];
+    results.table.push(header.map(str::to_owned).to_vec());
     let mut slowest = (0.0, "", 0.0);
     for FaultReport { fault, predicted, groups } in reports {
-        let mut row = |step: &str, bound: f64, time: fn(&Recovery) -> f64| {
+        let mut row = |step: &str, bound: f64, time: fn(&GroupRecovery) -> f64| {
             let mut times: Vec<f64> = groups.iter().map(time).collect();
             times.sort_by(f64::total_cmp);
             let ((first, last), p99) = (stats::range(&times), times[(times.len() * 99).div_ceil(100) - 1]);

@@ -1,7 +1,7 @@
 //! A `failover` node. It runs in its own process so that it can be killed or stopped.
 //!
 //! At startup it sends its address, receives all peer addresses, sends its gateway addresses and receives those of all nodes.
-//! It then answers each [`Request`].
+//! It then answers each [`NodeRequest`].
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -19,7 +19,7 @@ use crate::cli::{ChildArgs, MachineKind, RunArgs};
 use crate::clock;
 use crate::machine::Requests;
 use crate::run::check;
-use crate::run::node::{Blueprint, LogPlan, listen};
+use crate::run::node::{LogPlan, NodeLauncher, listen};
 
 /// The node that fails.
 pub(super) const VICTIM: NodeId = NodeId(1);
@@ -27,7 +27,7 @@ pub(super) const VICTIM: NodeId = NodeId(1);
 const TICK: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Request {
+pub(super) enum NodeRequest {
     /// Answered with a [`Status`], like `Watch` and `Drain`.
     Status,
     /// Time the recovery of these groups.
@@ -60,16 +60,16 @@ pub(super) enum Milestone {
 }
 
 #[derive(Default)]
-struct Watch {
+struct RecoveryWatch {
     /// The groups, and when the watch began.
-    order: OnceLock<(Vec<u64>, u64)>,
+    groups: OnceLock<(Vec<u64>, u64)>,
     milestones: Mutex<Vec<Milestone>>,
 }
 
 /// `logdrive-bench node`.
 pub(crate) fn run(child: &ChildArgs) -> Result<()> {
     let (arguments, directory) = (&RunArgs::from_options(&child.options)?, &child.dir);
-    let blueprint = Blueprint {
+    let launcher = NodeLauncher {
         arguments,
         directory,
         log: LogPlan::new(&arguments.cluster, directory)?,
@@ -78,14 +78,14 @@ pub(crate) fn run(child: &ChildArgs) -> Result<()> {
     let listener = listen()?;
     to_parent(&listener.local_addr()?)?;
     let (index, peers): (usize, Vec<SocketAddr>) = from_parent()?.context("no peers were sent")?;
-    let watch = Arc::new(Watch::default());
+    let watch = Arc::new(RecoveryWatch::default());
     let (shared, machine) = (Arc::clone(&watch), arguments.machine());
     let service: Box<Service> =
         Box::new(move |core| Box::pin(time_recovery(core, machine, Arc::clone(&shared))));
-    let node = blueprint.start(index, listener, &peers, service)?;
+    let node = launcher.start(index, listener, &peers, service)?;
     to_parent(&node.gateways)?;
     let gateways = from_parent()?.context("no gateways were sent")?;
-    blueprint.gateways.get_or_init(|| gateways);
+    launcher.gateways.get_or_init(|| gateways);
     let groups: Vec<GroupId> = (1..=arguments.cluster.groups).map(GroupId).collect();
     let status = || Status {
         leaders: node.sum(|core| core.leaders.into()),
@@ -97,21 +97,21 @@ pub(crate) fn run(child: &ChildArgs) -> Result<()> {
     };
     while let Some(request) = from_parent()? {
         match request {
-            Request::Status => to_parent(&status())?,
-            Request::Watch(groups) => {
-                watch.order.get_or_init(|| (groups, clock::shared_nanos()));
+            NodeRequest::Status => to_parent(&status())?,
+            NodeRequest::Watch(groups) => {
+                watch.groups.get_or_init(|| (groups, clock::shared_nanos()));
                 to_parent(&status())?;
             }
-            Request::Drain => {
+            NodeRequest::Drain => {
                 node.engine.drain(true);
                 to_parent(&status())?;
             }
-            Request::Led => {
+            NodeRequest::Led => {
                 let led =
                     groups.iter().filter(|&&group| node.engine.leader_of(group).0 as usize == index + 1);
                 to_parent(&led.map(|group| group.0).collect::<Vec<_>>())?;
             }
-            Request::Digests => to_parent(&check::group_ends(&node.engine, &groups)?)?,
+            NodeRequest::Digests => to_parent(&check::final_states(&node.engine, &groups)?)?,
         }
     }
     Ok(())
@@ -119,10 +119,10 @@ pub(crate) fn run(child: &ChildArgs) -> Result<()> {
 
 /// Writes to each watched group of this core as soon as this node leads it, so that the time of the first commit does not depend on when
 /// the load happens to pick the group.
-async fn time_recovery(core: CoreClient, machine: MachineKind, watch: Arc<Watch>) {
+async fn time_recovery(core: CoreClient, machine: MachineKind, watch: Arc<RecoveryWatch>) {
     let (groups, since) = loop {
-        match watch.order.get() {
-            Some(order) => break order,
+        match watch.groups.get() {
+            Some(groups) => break groups,
             None => core.sleep(TICK).await,
         }
     };
@@ -160,7 +160,7 @@ async fn time_recovery(core: CoreClient, machine: MachineKind, watch: Arc<Watch>
     }
 }
 
-impl Watch {
+impl RecoveryWatch {
     fn push(&self, milestone: Milestone) {
         self.milestones.lock().unwrap_or_else(PoisonError::into_inner).push(milestone);
     }

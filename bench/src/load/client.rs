@@ -6,11 +6,11 @@ use std::io::Write;
 use anyhow::{Context, Result};
 use rustix::event::{PollFd, Timespec};
 
-use super::connection::Connection;
+use super::connection::PipelinedConnection;
 use super::endpoint::refusal;
-use super::generator::Job;
-use super::recorder::Totals;
-use super::resp::{self, Value};
+use super::generator::GeneratorJob;
+use super::recorder::RunTotals;
+use super::resp::{self, RespValue};
 use super::routes::Routes;
 use crate::clock;
 use crate::payload::{Payloads, SEQUENCE_BYTES};
@@ -28,7 +28,7 @@ const BATCH_REQUESTS: usize = 128;
 const WAIT_NANOS_MAX: u64 = 10_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum Operation {
     Write {
         bytes: u32,
     },
@@ -39,8 +39,8 @@ pub(super) enum Kind {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Request {
-    pub(super) kind: Kind,
+pub(super) struct LoadRequest {
+    pub(super) kind: Operation,
     pub(super) key: u64,
     /// The intended start.
     pub(super) due: u64,
@@ -50,14 +50,14 @@ pub(super) struct Request {
     redirects: u8,
 }
 
-pub(super) struct Client<'a> {
-    job: &'a Job,
+pub(super) struct ClusterClient<'a> {
+    job: &'a GeneratorJob,
     routes: Routes,
     setup: Vec<Vec<String>>,
     /// `job.connections` entries per node, opened on demand.
-    connections: Vec<Option<Connection>>,
+    connections: Vec<Option<PipelinedConnection>>,
     /// Refused requests, by the time of their next attempt. They count as outstanding, which bounds the queue.
-    retries: VecDeque<(u64, Request)>,
+    retries: VecDeque<(u64, LoadRequest)>,
     /// Rotates requests over connections and replicas.
     turn: usize,
     reads: usize,
@@ -65,11 +65,11 @@ pub(super) struct Client<'a> {
     name: Vec<u8>,
     scratch: Vec<u8>,
     pub(super) outstanding: usize,
-    pub(super) totals: Totals,
+    pub(super) totals: RunTotals,
 }
 
-impl<'a> Client<'a> {
-    pub(super) fn connect(job: &'a Job) -> Result<Client<'a>> {
+impl<'a> ClusterClient<'a> {
+    pub(super) fn connect(job: &'a GeneratorJob) -> Result<ClusterClient<'a>> {
         let routes = Routes::discover(&job.endpoint, job.groups)?;
         let mut setup = job.endpoint.setup.clone();
         if job.groups.is_some() {
@@ -77,7 +77,7 @@ impl<'a> Client<'a> {
         } else if routes.is_cluster && !job.workload.read_policy.needs_leader() {
             setup.push(vec!["READONLY".to_owned()]);
         }
-        let mut client = Client {
+        let mut client = ClusterClient {
             job,
             routes,
             setup,
@@ -89,7 +89,7 @@ impl<'a> Client<'a> {
             name: Vec::new(),
             scratch: vec![0; 256 << 10],
             outstanding: 0,
-            totals: Totals::default(),
+            totals: RunTotals::default(),
         };
         for node in client.routes.leaders() {
             for place in node * job.connections..(node + 1) * job.connections {
@@ -106,26 +106,27 @@ impl<'a> Client<'a> {
     fn open(&mut self, place: usize, now: u64) -> Result<()> {
         self.connections.resize_with(self.routes.nodes.len() * self.job.connections, || None);
         if self.connections[place].is_none() {
-            let opened = Connection::open(self.routes.nodes[place / self.job.connections], &self.setup, now);
+            let opened =
+                PipelinedConnection::open(self.routes.nodes[place / self.job.connections], &self.setup, now);
             self.connections[place] = Some(opened.context("cannot open a socket (lower --connections?)")?);
         }
         Ok(())
     }
 
-    /// Queues a new request; [`Client::poll`] sends it.
-    pub(super) fn start(&mut self, kind: Kind, key: u64, due: u64, now: u64) -> Result<()> {
+    /// Queues a new request; [`ClusterClient::poll`] sends it.
+    pub(super) fn start(&mut self, kind: Operation, key: u64, due: u64, now: u64) -> Result<()> {
         self.outstanding += 1;
-        self.send(Request { kind, key, due, sent: now, slot: 0, redirects: 0 }, None, now)
+        self.send(LoadRequest { kind, key, due, sent: now, slot: 0, redirects: 0 }, None, now)
     }
 
     /// `importer` is the node that an ASK redirect named.
-    fn send(&mut self, mut request: Request, importer: Option<usize>, now: u64) -> Result<()> {
+    fn send(&mut self, mut request: LoadRequest, importer: Option<usize>, now: u64) -> Result<()> {
         self.name.clear();
         write!(self.name, "{}{}", self.job.prefix, request.key)?;
         request.slot = self.routes.slot(request.key, &self.name);
         let members = self.routes.members(request.slot);
         let mut node = members[0];
-        if request.kind == Kind::Read
+        if request.kind == Operation::Read
             && request.redirects == 0
             && !self.job.workload.read_policy.needs_leader()
         {
@@ -140,18 +141,18 @@ impl<'a> Client<'a> {
         if importer.is_some() {
             connection.push(&["ASKING"], None, now);
         }
-        if let Kind::Write { bytes } = request.kind {
+        if let Operation::Write { bytes } = request.kind {
             let value = &self.payloads.next_marked(mark(request.key))[..bytes as usize];
             connection.push(&[b"SET", &self.name[..], value], Some(request), now);
         } else {
-            let command = if request.kind == Kind::Delete { b"DEL" } else { b"GET" };
+            let command = if request.kind == Operation::Delete { b"DEL" } else { b"GET" };
             connection.push(&[command, &self.name[..]], Some(request), now);
         }
         Ok(())
     }
 
     /// Sends queued requests, waits for replies no later than `until`, and appends the successful requests to `done`.
-    pub(super) fn poll(&mut self, until: u64, done: &mut Vec<Request>) -> Result<()> {
+    pub(super) fn poll(&mut self, until: u64, done: &mut Vec<LoadRequest>) -> Result<()> {
         let now = clock::shared_nanos();
         while let Some((_, request)) = self.retries.pop_front_if(|(at, _)| *at <= now) {
             self.send(request, None, now)?;
@@ -181,7 +182,7 @@ impl<'a> Client<'a> {
         ready.into_iter().try_for_each(|place| self.read(place, done))
     }
 
-    fn read(&mut self, place: usize, done: &mut Vec<Request>) -> Result<()> {
+    fn read(&mut self, place: usize, done: &mut Vec<LoadRequest>) -> Result<()> {
         let (now, node) = (clock::shared_nanos(), place / self.job.connections);
         let Some(connection) = &mut self.connections[place] else { return Ok(()) };
         if connection.fill(&mut self.scratch, now).is_err() {
@@ -191,9 +192,9 @@ impl<'a> Client<'a> {
         let (mut rest, mut refused) = (&connection.input[..], Vec::new());
         while let Some(reply) = resp::take(&mut rest)? {
             match (connection.waiting.pop_front().flatten(), reply) {
-                (None, Value::Error(error)) => return Err(refusal(&self.routes.nodes[node], error)),
+                (None, RespValue::Error(error)) => return Err(refusal(&self.routes.nodes[node], error)),
                 (None, _) => {}
-                (Some(request), Value::Error(error)) => {
+                (Some(request), RespValue::Error(error)) => {
                     refused.push((request, String::from_utf8_lossy(error).into_owned()));
                 }
                 (Some(request), reply) => {
@@ -207,7 +208,7 @@ impl<'a> Client<'a> {
         refused.into_iter().try_for_each(|(request, error)| self.on_refusal(request, node, &error, now))
     }
 
-    fn on_refusal(&mut self, mut request: Request, node: usize, error: &str, now: u64) -> Result<()> {
+    fn on_refusal(&mut self, mut request: LoadRequest, node: usize, error: &str, now: u64) -> Result<()> {
         let refused = &mut self.totals.refused;
         match error.split(' ').next().unwrap_or_default() {
             code @ ("MOVED" | "ASK") => {
@@ -228,7 +229,7 @@ impl<'a> Client<'a> {
             }
             "BUSY" | "TRYAGAIN" | "LOADING" => refused.busy += 1,
             // On an external server, a full disk ends the run instead.
-            "OUTOFSPACE" if self.job.groups.is_some() || request.kind == Kind::Delete => {
+            "OUTOFSPACE" if self.job.groups.is_some() || request.kind == Operation::Delete => {
                 refused.out_of_space += 1
             }
             // SET is idempotent, so it may be repeated.
@@ -240,7 +241,7 @@ impl<'a> Client<'a> {
     }
 
     /// Retries are paced, so that a server that refuses everything does not get many times the load.
-    fn retry(&mut self, request: Request, now: u64) {
+    fn retry(&mut self, request: LoadRequest, now: u64) {
         let per_s = self.job.workload.rate.map_or(RETRIES_PER_S, |rate| rate * RETRIES_PER_REQUEST);
         let gap = (1e9 / per_s.max(RETRIES_PER_S_MIN)) as u64;
         let paced = self.retries.back().map_or(0, |(at, _)| at + gap);
@@ -252,14 +253,14 @@ impl<'a> Client<'a> {
         let Some(connection) = self.connections[place].take() else { return };
         for request in connection.waiting.into_iter().flatten() {
             self.totals.refused.unknown +=
-                u64::from(connection.has_sent && matches!(request.kind, Kind::Write { .. }));
+                u64::from(connection.has_sent && matches!(request.kind, Operation::Write { .. }));
             self.routes.avoid(request.slot, place / self.job.connections);
             self.retry(request, now);
         }
     }
 
     /// Abandons all outstanding requests and returns them.
-    pub(super) fn abandon(&mut self) -> Vec<Request> {
+    pub(super) fn abandon(&mut self) -> Vec<LoadRequest> {
         if std::mem::take(&mut self.outstanding) > 0 {
             (0..self.connections.len()).for_each(|place| self.close(place, 0));
         }
@@ -272,16 +273,16 @@ fn mark(key: u64) -> [u8; SEQUENCE_BYTES] {
     logdrive_shard::Random::new(key).next_u64().to_le_bytes()
 }
 
-fn count_reply(totals: &mut Totals, job: &Job, request: &Request, reply: &Value<'_>) {
+fn count_reply(totals: &mut RunTotals, job: &GeneratorJob, request: &LoadRequest, reply: &RespValue<'_>) {
     match (request.kind, reply) {
-        (Kind::Write { .. }, _) => totals.acknowledged += 1,
-        (Kind::Delete, _) => {}
+        (Operation::Write { .. }, _) => totals.acknowledged += 1,
+        (Operation::Delete, _) => {}
         // A replica may not have the key yet.
-        (Kind::Read, Value::Nil) if !job.workload.read_policy.needs_leader() => {}
+        (Operation::Read, RespValue::Nil) if !job.workload.read_policy.needs_leader() => {}
         _ if job.verifies() => {
             totals.verified += 1;
             totals.wrong +=
-                u64::from(!matches!(reply, Value::Text(value) if value.starts_with(&mark(request.key))));
+                u64::from(!matches!(reply, RespValue::Text(value) if value.starts_with(&mark(request.key))));
         }
         _ => {}
     }

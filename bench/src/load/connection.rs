@@ -7,10 +7,10 @@ use std::net::{SocketAddr, TcpStream};
 use rustix::event::{PollFd, PollFlags};
 use socket2::{Domain, Socket, Type};
 
-use super::client::Request;
+use super::client::LoadRequest;
 use super::resp;
 
-pub(super) struct Connection {
+pub(super) struct PipelinedConnection {
     stream: TcpStream,
     output: Vec<u8>,
     /// Bytes of `output` already written to the socket.
@@ -19,19 +19,23 @@ pub(super) struct Connection {
     pub(super) has_sent: bool,
     pub(super) input: Vec<u8>,
     /// Requests awaiting replies, in order; `None` is a setup command.
-    pub(super) waiting: VecDeque<Option<Request>>,
+    pub(super) waiting: VecDeque<Option<LoadRequest>>,
     /// When bytes last arrived, or when the wait began.
     pub(super) silent_since: u64,
 }
 
-impl Connection {
+impl PipelinedConnection {
     /// Begins to connect. A node that is down must not hold up the requests for the others.
-    pub(super) fn open(address: SocketAddr, setup: &[Vec<String>], now: u64) -> io::Result<Connection> {
+    pub(super) fn open(
+        address: SocketAddr,
+        setup: &[Vec<String>],
+        now: u64,
+    ) -> io::Result<PipelinedConnection> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
         socket.set_tcp_nodelay(true)?;
         // A failure shows at the first read or write.
         let _ = socket.connect(&address.into());
-        let mut connection = Connection {
+        let mut connection = PipelinedConnection {
             stream: socket.into(),
             output: Vec::new(),
             written: 0,
@@ -44,7 +48,7 @@ impl Connection {
         Ok(connection)
     }
 
-    pub(super) fn push(&mut self, words: &[impl AsRef<[u8]>], request: Option<Request>, now: u64) {
+    pub(super) fn push(&mut self, words: &[impl AsRef<[u8]>], request: Option<LoadRequest>, now: u64) {
         if self.waiting.is_empty() {
             self.silent_since = now;
         }

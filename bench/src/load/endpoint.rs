@@ -8,7 +8,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 
-use super::resp::{self, Value};
+use super::resp::{self, RespValue};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const REPLY_BYTES_MAX: usize = 256 << 20;
@@ -75,7 +75,7 @@ impl Endpoint {
     }
 
     /// Connects and logs in.
-    pub(crate) fn connect(&self) -> Result<Session> {
+    pub(crate) fn connect(&self) -> Result<BlockingConnection> {
         let name = &self.address;
         let mut connected = Err(std::io::ErrorKind::NotFound.into());
         for address in name.to_socket_addrs().with_context(|| format!("cannot resolve {name}"))? {
@@ -84,19 +84,19 @@ impl Endpoint {
         let stream =
             connected.with_context(|| format!("cannot connect to {name} (is a server running there?)"))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
-        let mut session = Session { address: stream.peer_addr()?, stream, input: Vec::new() };
+        let mut connection = BlockingConnection { address: stream.peer_addr()?, stream, input: Vec::new() };
         for command in &self.setup {
             let words: Vec<&str> = command.iter().map(String::as_str).collect();
-            match session.call(&words)? {
+            match connection.call(&words)? {
                 // This reply quotes the arguments, and with them the password.
-                Value::Error(error) if error.starts_with(b"ERR unknown") => {
+                RespValue::Error(error) if error.starts_with(b"ERR unknown") => {
                     bail!("{name} does not support {}", words[0])
                 }
-                Value::Error(error) => return Err(refusal(name, error)),
+                RespValue::Error(error) => return Err(refusal(name, error)),
                 _ => {}
             }
         }
-        Ok(session)
+        Ok(connection)
     }
 }
 
@@ -114,19 +114,19 @@ pub(crate) fn refusal(address: &dyn std::fmt::Display, error: &[u8]) -> anyhow::
 }
 
 /// A blocking connection.
-pub(crate) struct Session {
+pub(crate) struct BlockingConnection {
     pub(crate) address: SocketAddr,
     stream: TcpStream,
     input: Vec<u8>,
 }
 
-impl Session {
-    pub(crate) fn call(&mut self, words: &[&str]) -> Result<Value<'_>> {
+impl BlockingConnection {
+    pub(crate) fn call(&mut self, words: &[&str]) -> Result<RespValue<'_>> {
         let address = self.address;
         self.exchange(words).with_context(|| format!("no answer to {} from {address}", words[0]))
     }
 
-    fn exchange(&mut self, words: &[&str]) -> Result<Value<'_>> {
+    fn exchange(&mut self, words: &[&str]) -> Result<RespValue<'_>> {
         let mut buffer = Vec::new();
         resp::put_command(&mut buffer, words);
         self.stream.write_all(&buffer)?;
@@ -145,7 +145,7 @@ impl Session {
     /// The reply as text; empty if the server refuses the command.
     pub(crate) fn text(&mut self, words: &[&str]) -> Result<String> {
         Ok(match self.call(words)? {
-            Value::Text(text) => String::from_utf8_lossy(text).into_owned(),
+            RespValue::Text(text) => String::from_utf8_lossy(text).into_owned(),
             _ => String::new(),
         })
     }

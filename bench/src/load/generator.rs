@@ -1,6 +1,6 @@
 //! The load generator. It is a separate process, so that it keeps sending when the nodes stall.
 //!
-//! The parent sends a [`Job`], gets [`Event::Ready`], sends a [`Window`] and then reads events. Closing the pipe stops the load early.
+//! The parent sends a [`GeneratorJob`], gets [`LoadEvent::Ready`], sends a [`RunWindow`] and then reads events. Closing the pipe stops the load early.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
@@ -11,9 +11,9 @@ use anyhow::{Context, Result, ensure};
 use rustix::thread::CpuSet;
 use serde::{Deserialize, Serialize};
 
-use super::client::{Client, Kind, Request};
+use super::client::{ClusterClient, LoadRequest, Operation};
 use super::endpoint::Endpoint;
-use super::recorder::{Event, Recorder, Window};
+use super::recorder::{LoadEvent, Recorder, RunWindow};
 use super::{DATA_BYTES_MAX, Sampler, Workload};
 use crate::{child, clock};
 
@@ -32,7 +32,7 @@ const SLICE_NANOS: u64 = 100_000;
 static STOP: AtomicBool = AtomicBool::new(false);
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Job {
+pub(crate) struct GeneratorJob {
     pub(crate) endpoint: Endpoint,
     /// Set if the endpoint is a gateway of this program: the number of its groups.
     pub(crate) groups: Option<u64>,
@@ -50,7 +50,7 @@ pub(crate) struct Job {
     pub(crate) cpu: Option<usize>,
 }
 
-impl Job {
+impl GeneratorJob {
     /// Whether values are read back. Behind a gateway, the nodes are compared with each other instead.
     pub(super) fn verifies(&self) -> bool {
         self.groups.is_none()
@@ -59,24 +59,24 @@ impl Job {
 
 /// `logdrive-bench generator`.
 pub(crate) fn run() -> Result<()> {
-    let job: Job = child::from_parent()?.context("no job was sent")?;
+    let job: GeneratorJob = child::from_parent()?.context("no job was sent")?;
     // Encode histograms on another thread, to keep the sender on schedule.
-    let (events, queue) = sync_channel::<Event>(64);
+    let (events, queue) = sync_channel::<LoadEvent>(64);
     let writer = std::thread::spawn(move || queue.iter().try_for_each(|event| child::to_parent(&event)));
     let emit = move |event| _ = events.send(event);
     if let Err(error) = generate(&job, emit.clone()) {
-        emit(Event::Failed(format!("{error:#}")));
+        emit(LoadEvent::Failed(format!("{error:#}")));
     }
     drop(emit);
     writer.join().ok().context("the result writer panicked")?
 }
 
-fn generate(job: &Job, emit: impl Fn(Event) + 'static) -> Result<()> {
+fn generate(job: &GeneratorJob, emit: impl Fn(LoadEvent) + 'static) -> Result<()> {
     claim_cpu(job)?;
-    let (mut client, mut sampler) = (Client::connect(job)?, Sampler::new(&job.workload));
+    let (mut client, mut sampler) = (ClusterClient::connect(job)?, Sampler::new(&job.workload));
     if job.preload {
         let mut writes =
-            (0..job.workload.key_count).map(|key| (Kind::Write { bytes: sampler.value_bytes() }, key));
+            (0..job.workload.key_count).map(|key| (Operation::Write { bytes: sampler.value_bytes() }, key));
         let is_loaded = complete_all(&mut client, job, &mut writes)?;
         ensure!(
             is_loaded,
@@ -84,10 +84,10 @@ fn generate(job: &Job, emit: impl Fn(Event) + 'static) -> Result<()> {
             job.endpoint.address
         );
     }
-    emit(Event::Ready(client.totals));
-    let Some(window) = child::from_parent::<Window>()? else { return Ok(()) };
+    emit(LoadEvent::Ready(client.totals));
+    let Some(window) = child::from_parent::<RunWindow>()? else { return Ok(()) };
     std::thread::spawn(|| {
-        let _ = child::from_parent::<Window>();
+        let _ = child::from_parent::<RunWindow>();
         STOP.store(true, Ordering::Relaxed);
     });
     let mut generator = Generator {
@@ -102,23 +102,23 @@ fn generate(job: &Job, emit: impl Fn(Event) + 'static) -> Result<()> {
     generator.run()?;
     let Generator { mut client, mut recorder, written, .. } = generator;
     if job.verifies() {
-        complete_all(&mut client, job, &mut written.into_iter().map(|key| (Kind::Verify, key)))?;
+        complete_all(&mut client, job, &mut written.into_iter().map(|key| (Operation::Verify, key)))?;
     }
     recorder.finish(client.totals);
     Ok(())
 }
 
 /// Deletes all keys that a job may have written. Returns false if the server stopped answering.
-pub(crate) fn delete_keys(job: &Job) -> Result<bool> {
+pub(crate) fn delete_keys(job: &GeneratorJob) -> Result<bool> {
     complete_all(
-        &mut Client::connect(job)?,
+        &mut ClusterClient::connect(job)?,
         job,
-        &mut (0..job.workload.key_count).map(|key| (Kind::Delete, key)),
+        &mut (0..job.workload.key_count).map(|key| (Operation::Delete, key)),
     )
 }
 
 /// Pins this thread and reduces its wake-up latency. It keeps its priority: a higher one would starve nodes on the same CPUs.
-fn claim_cpu(job: &Job) -> Result<()> {
+fn claim_cpu(job: &GeneratorJob) -> Result<()> {
     if let Some(cpu) = job.cpu {
         let mut set = CpuSet::new();
         set.set(cpu);
@@ -151,9 +151,9 @@ fn shorten_time_slice() {
 
 /// Runs requests without measuring them. Returns false if the server stopped answering.
 fn complete_all(
-    client: &mut Client<'_>,
-    job: &Job,
-    requests: &mut dyn Iterator<Item = (Kind, u64)>,
+    client: &mut ClusterClient<'_>,
+    job: &GeneratorJob,
+    requests: &mut dyn Iterator<Item = (Operation, u64)>,
 ) -> Result<bool> {
     let depth = (DATA_BYTES_MAX / 16 / u64::from(job.workload.value.max)).min(2048) as usize;
     let (mut done, mut progress_at) = (Vec::new(), clock::shared_nanos());
@@ -174,7 +174,7 @@ fn complete_all(
 
 struct Generator<'a> {
     workload: Workload,
-    client: Client<'a>,
+    client: ClusterClient<'a>,
     sampler: Sampler,
     recorder: Recorder,
     /// When the next request is due, counted from the window's start.
@@ -229,8 +229,11 @@ impl Generator<'_> {
                 return Ok(Some(due));
             }
             let sampler = &mut self.sampler;
-            let kind =
-                if sampler.is_read() { Kind::Read } else { Kind::Write { bytes: sampler.value_bytes() } };
+            let kind = if sampler.is_read() {
+                Operation::Read
+            } else {
+                Operation::Write { bytes: sampler.value_bytes() }
+            };
             self.client.start(kind, sampler.key(), due, now)?;
             if let Some(rate) = self.workload.rate {
                 self.next_nanos += sampler.gap_nanos(rate);
@@ -244,16 +247,16 @@ impl Generator<'_> {
         Ok(Some(0))
     }
 
-    fn record(&mut self, done: &mut Vec<Request>, now: u64) {
+    fn record(&mut self, done: &mut Vec<LoadRequest>, now: u64) {
         let (is_open, is_inside) = (self.workload.rate.is_some(), now < self.recorder.window.end);
         let slice = self.recorder.at(now);
         for request in done.drain(..) {
             slice.completed += u64::from(is_inside);
-            slice.record(now - request.due, request.kind == Kind::Read);
+            slice.record(now - request.due, request.kind == Operation::Read);
             if is_open {
                 slice.service.get_or_insert_default().record(now - request.sent);
             }
-            if request.kind != Kind::Read {
+            if request.kind != Operation::Read {
                 self.written.truncate(VERIFIED_KEYS - 1);
                 self.written.push_front(request.key);
             }

@@ -1,6 +1,6 @@
 //! Load: what is requested and when, and the generator process that sends it over the Redis protocol.
 //!
-//! Every source of load, a generator or the clients on an executor, reports [`recorder::Event`]s.
+//! Every source of load, a generator or the clients on an executor, reports [`recorder::LoadEvent`]s.
 
 mod client;
 mod connection;
@@ -42,14 +42,14 @@ pub(crate) enum Arrivals {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Keys {
+pub(crate) enum KeyDistribution {
     Uniform,
     Zipf,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Policy {
+pub(crate) enum ReadMode {
     /// By the leader, after a majority confirms its leadership. On Redis: by the master.
     Linearizable,
     /// By the leader under its lease (`--on process` only).
@@ -60,17 +60,17 @@ pub(crate) enum Policy {
     Local,
 }
 
-impl Policy {
+impl ReadMode {
     pub(crate) fn needs_leader(self) -> bool {
-        matches!(self, Policy::Linearizable | Policy::Lease)
+        matches!(self, ReadMode::Linearizable | ReadMode::Lease)
     }
 
     pub(crate) fn for_engine(self) -> ReadPolicy {
         match self {
-            Policy::Linearizable => ReadPolicy::Linearizable,
-            Policy::Lease => ReadPolicy::LeaderLease,
-            Policy::Follower => ReadPolicy::Follower,
-            Policy::Local => ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO },
+            ReadMode::Linearizable => ReadPolicy::Linearizable,
+            ReadMode::Lease => ReadPolicy::LeaderLease,
+            ReadMode::Follower => ReadPolicy::Follower,
+            ReadMode::Local => ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO },
         }
     }
 }
@@ -91,8 +91,8 @@ pub(crate) struct Workload {
     /// Requests in flight: the exact number in a closed loop, the maximum in an open one.
     pub(crate) clients: u32,
     pub(crate) reads: f64,
-    pub(crate) read_policy: Policy,
-    pub(crate) keys: Keys,
+    pub(crate) read_policy: ReadMode,
+    pub(crate) keys: KeyDistribution,
     pub(crate) key_count: u64,
     pub(crate) value: Sizes,
     pub(crate) seed: u64,
@@ -162,8 +162,9 @@ pub(crate) struct Sampler {
 
 impl Sampler {
     pub(crate) fn new(workload: &Workload) -> Sampler {
-        let zipf =
-            Zipf::new(workload.key_count as f64, ZIPF_EXPONENT).ok().filter(|_| workload.keys == Keys::Zipf);
+        let zipf = Zipf::new(workload.key_count as f64, ZIPF_EXPONENT)
+            .ok()
+            .filter(|_| workload.keys == KeyDistribution::Zipf);
         Sampler { workload: *workload, random: SmallRng::seed_from_u64(workload.seed), zipf }
     }
 

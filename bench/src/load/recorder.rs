@@ -9,7 +9,7 @@ const SECOND_NANOS: i64 = 1_000_000_000;
 
 /// The times of a run on [`crate::clock::shared_nanos`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Window {
+pub(crate) struct RunWindow {
     /// The warm-up starts.
     pub(crate) start: u64,
     /// The measurement begins.
@@ -17,12 +17,12 @@ pub(crate) struct Window {
     pub(crate) end: u64,
 }
 
-impl Window {
+impl RunWindow {
     /// Starts in the near future, so that all sources receive it in time.
-    pub(crate) fn soon(workload: &Workload) -> Window {
+    pub(crate) fn soon(workload: &Workload) -> RunWindow {
         let start = crate::clock::shared_nanos() + 10_000_000;
         let begin = start + (workload.warmup * 1e9) as u64;
-        Window { start, begin, end: begin + (workload.seconds * 1e9) as u64 }
+        RunWindow { start, begin, end: begin + (workload.seconds * 1e9) as u64 }
     }
 
     /// The second of the measurement that a moment falls in; negative during the warm-up.
@@ -38,11 +38,11 @@ impl Window {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Event {
+pub(crate) enum LoadEvent {
     /// A generator is connected and waits for its window. The totals are those of loading the keys.
-    Ready(Totals),
+    Ready(RunTotals),
     Slice(Box<Slice>),
-    Done(Totals),
+    Done(RunTotals),
     Failed(String),
 }
 
@@ -97,7 +97,7 @@ pub(crate) struct Refusals {
 /// Counts of a whole run, warm-up included.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Totals {
+pub(crate) struct RunTotals {
     /// The measured time; less than planned if the run was stopped.
     pub(crate) seconds: f64,
     /// Writes.
@@ -111,8 +111,8 @@ pub(crate) struct Totals {
     pub(crate) wrong: u64,
 }
 
-impl Totals {
-    pub(crate) fn add(&mut self, other: &Totals) {
+impl RunTotals {
+    pub(crate) fn add(&mut self, other: &RunTotals) {
         self.seconds = self.seconds.max(other.seconds);
         for (sum, part) in [
             (&mut self.acknowledged, other.acknowledged),
@@ -131,13 +131,13 @@ impl Totals {
 
 /// Cuts a source's requests into slices. Every second gets one, even an empty one.
 pub(crate) struct Recorder {
-    pub(crate) window: Window,
+    pub(crate) window: RunWindow,
     slice: Box<Slice>,
-    emit: Box<dyn Fn(Event)>,
+    emit: Box<dyn Fn(LoadEvent)>,
 }
 
 impl Recorder {
-    pub(crate) fn new(window: Window, emit: impl Fn(Event) + 'static) -> Recorder {
+    pub(crate) fn new(window: RunWindow, emit: impl Fn(LoadEvent) + 'static) -> Recorder {
         let slice = Box::new(Slice { second: window.second(window.start), ..Slice::default() });
         Recorder { window, slice, emit: Box::new(emit) }
     }
@@ -145,7 +145,7 @@ impl Recorder {
     /// Emits all earlier slices and returns the one for `now`.
     pub(crate) fn at(&mut self, now: u64) -> &mut Slice {
         while self.slice.second < self.window.second(now) {
-            self.hand_in();
+            self.emit_slice();
         }
         &mut self.slice
     }
@@ -155,16 +155,16 @@ impl Recorder {
         self.window.end = self.window.end.min(now);
     }
 
-    pub(crate) fn finish(&mut self, totals: Totals) {
+    pub(crate) fn finish(&mut self, totals: RunTotals) {
         self.at(self.window.end);
-        self.hand_in();
+        self.emit_slice();
         let seconds = self.window.end.saturating_sub(self.window.begin) as f64 / 1e9;
-        (self.emit)(Event::Done(Totals { seconds, ..totals }));
+        (self.emit)(LoadEvent::Done(RunTotals { seconds, ..totals }));
     }
 
-    fn hand_in(&mut self) {
+    fn emit_slice(&mut self) {
         let next = Box::new(Slice { second: self.slice.second + 1, ..Slice::default() });
-        (self.emit)(Event::Slice(std::mem::replace(&mut self.slice, next)));
+        (self.emit)(LoadEvent::Slice(std::mem::replace(&mut self.slice, next)));
     }
 }
 
@@ -175,15 +175,15 @@ mod tests {
     #[test]
     fn silent_seconds_are_reported_and_stragglers_fall_into_the_last_one() {
         let at = |seconds: f64| (seconds * 1e9) as u64;
-        let window = Window { start: at(9.5), begin: at(10.0), end: at(13.0) };
+        let window = RunWindow { start: at(9.5), begin: at(10.0), end: at(13.0) };
         let (sender, events) = std::sync::mpsc::channel();
         let mut recorder = Recorder::new(window, move |event| sender.send(event).unwrap());
         for moment in [9.6, 10.0, 12.5, 20.0] {
             recorder.at(at(moment)).record(1, false);
         }
-        recorder.finish(Totals::default());
+        recorder.finish(RunTotals::default());
         let slices = events.try_iter().filter_map(|event| match event {
-            Event::Slice(slice) => Some((slice.second, slice.latency.count())),
+            LoadEvent::Slice(slice) => Some((slice.second, slice.latency.count())),
             _ => None,
         });
         assert_eq!(slices.collect::<Vec<_>>(), [(-1, 1), (0, 1), (1, 0), (2, 2)]);

@@ -10,24 +10,24 @@ const DEPTH_MAX: u32 = 8;
 const NOT_RESP: &str = "the server does not speak the Redis protocol: name a client port without TLS";
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Value<'a> {
+pub(crate) enum RespValue<'a> {
     /// A simple or a bulk string.
     Text(&'a [u8]),
     Error(&'a [u8]),
     Integer(i64),
     Nil,
-    Array(Vec<Value<'a>>),
+    Array(Vec<RespValue<'a>>),
 }
 
-impl<'a> Value<'a> {
+impl<'a> RespValue<'a> {
     /// The items of an array; none for anything else.
-    pub(crate) fn items(&self) -> &[Value<'a>] {
-        if let Value::Array(items) = self { items } else { &[] }
+    pub(crate) fn items(&self) -> &[RespValue<'a>] {
+        if let RespValue::Array(items) = self { items } else { &[] }
     }
 }
 
 /// Takes one value off the front of `input`, or leaves `input` alone if the value is incomplete.
-pub(crate) fn take<'a>(input: &mut &'a [u8]) -> Result<Option<Value<'a>>> {
+pub(crate) fn take<'a>(input: &mut &'a [u8]) -> Result<Option<RespValue<'a>>> {
     let mut rest = *input;
     let value = parse(&mut rest, 0)?;
     if value.is_some() {
@@ -36,7 +36,7 @@ pub(crate) fn take<'a>(input: &mut &'a [u8]) -> Result<Option<Value<'a>>> {
     Ok(value)
 }
 
-fn parse<'a>(input: &mut &'a [u8], depth: u32) -> Result<Option<Value<'a>>> {
+fn parse<'a>(input: &mut &'a [u8], depth: u32) -> Result<Option<RespValue<'a>>> {
     let Some((&kind, rest)) = input.split_first() else { return Ok(None) };
     ensure!(b"+-:$*".contains(&kind) && depth < DEPTH_MAX, NOT_RESP);
     let Some(end) = rest.windows(2).position(|pair| pair == b"\r\n") else {
@@ -46,19 +46,19 @@ fn parse<'a>(input: &mut &'a [u8], depth: u32) -> Result<Option<Value<'a>>> {
     let line = &rest[..end];
     *input = &rest[end + 2..];
     let number: i64 = match kind {
-        b'+' => return Ok(Some(Value::Text(line))),
-        b'-' => return Ok(Some(Value::Error(line))),
+        b'+' => return Ok(Some(RespValue::Text(line))),
+        b'-' => return Ok(Some(RespValue::Error(line))),
         _ => str::from_utf8(line).ok().and_then(|line| line.parse().ok()).context(NOT_RESP)?,
     };
     Ok(match (kind, number) {
-        (b':', _) => Some(Value::Integer(number)),
-        (_, -1) => Some(Value::Nil),
+        (b':', _) => Some(RespValue::Integer(number)),
+        (_, -1) => Some(RespValue::Nil),
         (b'$', 0..=LENGTH_MAX) => {
-            input.split_off(..number as usize + 2).map(|text| Value::Text(&text[..number as usize]))
+            input.split_off(..number as usize + 2).map(|text| RespValue::Text(&text[..number as usize]))
         }
         (_, 0..=LENGTH_MAX) => {
             let items: Result<Option<Vec<_>>> = (0..number).map(|_| parse(input, depth + 1)).collect();
-            items?.map(Value::Array)
+            items?.map(RespValue::Array)
         }
         _ => bail!(NOT_RESP),
     })
@@ -96,7 +96,7 @@ mod tests {
         let value = take(&mut &whole[..]).unwrap().unwrap();
         assert_eq!(
             value.items(),
-            [Value::Text(b"a\r\n"), Value::Integer(-7), Value::Nil, Value::Error(b"NO")]
+            [RespValue::Text(b"a\r\n"), RespValue::Integer(-7), RespValue::Nil, RespValue::Error(b"NO")]
         );
     }
 

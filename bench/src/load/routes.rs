@@ -5,7 +5,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use anyhow::{Context, Result, bail, ensure};
 
 use super::endpoint::{Endpoint, refusal};
-use super::resp::Value;
+use super::resp::RespValue;
 
 const HASH_SLOTS: u64 = 16_384;
 const NODES_MAX: usize = 2048;
@@ -23,16 +23,16 @@ pub(crate) struct Routes {
 
 impl Routes {
     pub(crate) fn discover(endpoint: &Endpoint, groups: Option<u64>) -> Result<Routes> {
-        let mut session = endpoint.connect()?;
-        let (nodes, slots) = (vec![session.address], vec![vec![0]; groups.unwrap_or(HASH_SLOTS) as usize]);
+        let mut connection = endpoint.connect()?;
+        let (nodes, slots) = (vec![connection.address], vec![vec![0]; groups.unwrap_or(HASH_SLOTS) as usize]);
         let mut routes = Routes { nodes, is_cluster: false, groups, slots, names: Vec::new() };
-        match session.call(&["CLUSTER", "SLOTS"])? {
-            Value::Array(ranges) => {
+        match connection.call(&["CLUSTER", "SLOTS"])? {
+            RespValue::Array(ranges) => {
                 routes.is_cluster = true;
                 let added = ranges.iter().try_for_each(|range| routes.add_range(range.items()));
                 added.with_context(|| format!("cannot use the slots that {} reports", endpoint.address))?;
             }
-            Value::Error(error) if error.starts_with(b"NOAUTH") => {
+            RespValue::Error(error) if error.starts_with(b"NOAUTH") => {
                 return Err(refusal(&endpoint.address, error));
             }
             // A single server.
@@ -41,13 +41,15 @@ impl Routes {
         Ok(routes)
     }
 
-    fn add_range(&mut self, range: &[Value<'_>]) -> Result<()> {
-        let [Value::Integer(first), Value::Integer(last), _, ..] = range else { bail!("a malformed range") };
+    fn add_range(&mut self, range: &[RespValue<'_>]) -> Result<()> {
+        let [RespValue::Integer(first), RespValue::Integer(last), _, ..] = range else {
+            bail!("a malformed range")
+        };
         let mut members = Vec::new();
         for member in &range[2..] {
             let (host, port) = match member.items() {
-                [Value::Text(host), Value::Integer(port), ..] => (str::from_utf8(host)?, port),
-                [Value::Nil, Value::Integer(port), ..] => ("", port),
+                [RespValue::Text(host), RespValue::Integer(port), ..] => (str::from_utf8(host)?, port),
+                [RespValue::Nil, RespValue::Integer(port), ..] => ("", port),
                 _ => bail!("a malformed address"),
             };
             members.push(self.node_named(host, u16::try_from(*port)?)?);

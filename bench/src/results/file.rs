@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{Point, Results, Run, export, html, merge};
 use crate::cli::ReportArgs;
 use crate::latency::Distribution;
-use crate::load::recorder::Totals;
+use crate::load::recorder::RunTotals;
 use crate::report::{FORMAT, check_path, write_file, write_json};
 use crate::terminal;
 
@@ -45,7 +45,7 @@ fn summary_run(results: &Results) -> Option<Run> {
         completed: (per_s * seconds).round() as u64,
         per_s,
         latency: Distribution { us, histogram: String::new() },
-        totals: Totals { seconds, ..Totals::default() },
+        totals: RunTotals { seconds, ..RunTotals::default() },
         ..Run::default()
     })
 }

@@ -16,12 +16,12 @@ use serde_json::{Map, Value};
 
 pub(crate) use self::figure::Figure;
 pub(crate) use self::file::{load, report};
-use crate::cli::Outputs;
+use crate::cli::ReportOutputArgs;
 use crate::environment::Environment;
 use crate::format::{count, micros};
 use crate::latency::Distribution;
 use crate::load::Workload;
-use crate::load::recorder::Totals;
+use crate::load::recorder::RunTotals;
 use crate::report::{CheckFailed, FORMAT, write_file, write_json};
 use crate::{signals, stats, terminal};
 
@@ -51,7 +51,7 @@ pub(crate) struct Results {
     #[serde(default)]
     pub(crate) table: Vec<Vec<String>>,
     #[serde(default)]
-    pub(crate) searches: Vec<Search>,
+    pub(crate) searches: Vec<SearchSummary>,
     #[serde(default)]
     pub(crate) points: Vec<Point>,
     pub(crate) environment: Environment,
@@ -62,7 +62,7 @@ pub(crate) struct Results {
 
 /// The searches for the highest rate under one latency limit.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Search {
+pub(crate) struct SearchSummary {
     pub(crate) label: String,
     pub(crate) limit: String,
     /// The result of each repetition; 0 if no rate met the limit.
@@ -104,7 +104,7 @@ pub(crate) struct Run {
     /// From the actual start.
     pub(crate) service: Option<Distribution>,
     pub(crate) lateness: Option<Distribution>,
-    pub(crate) totals: Totals,
+    pub(crate) totals: RunTotals,
     /// The length of the timeline's periods: 1, except in very long runs.
     pub(crate) period_seconds: u32,
     pub(crate) timeline: Vec<Period>,
@@ -251,7 +251,7 @@ impl Results {
     }
 
     /// Delivers the results so far, then returns the error in `outcome` unless it was caused by an interrupt.
-    pub(crate) fn deliver_after(&mut self, outcome: Result<()>, outputs: &Outputs) -> Result<()> {
+    pub(crate) fn deliver_after(&mut self, outcome: Result<()>, outputs: &ReportOutputArgs) -> Result<()> {
         let outcome = if signals::interrupted() { Ok(()) } else { outcome };
         if let Err(error) = &outcome {
             self.fields.remove("outcome");
@@ -264,7 +264,7 @@ impl Results {
     }
 
     /// Writes the requested files and prints the report, even if writing fails.
-    pub(crate) fn deliver(&mut self, outputs: &Outputs) -> Result<()> {
+    pub(crate) fn deliver(&mut self, outputs: &ReportOutputArgs) -> Result<()> {
         self.save(outputs).and(self.print())
     }
 
@@ -273,7 +273,7 @@ impl Results {
     }
 
     /// Writes the requested files.
-    pub(crate) fn save(&mut self, outputs: &Outputs) -> Result<()> {
+    pub(crate) fn save(&mut self, outputs: &ReportOutputArgs) -> Result<()> {
         if signals::interrupted() {
             self.interrupted = true;
             self.warn(crate::report::INTERRUPTED.to_owned());
@@ -293,7 +293,7 @@ mod tests {
             us: crate::latency::LatencySummary { p99, ..Default::default() },
             ..Default::default()
         };
-        let totals = Totals { seconds: 10.0, ..Totals::default() };
+        let totals = RunTotals { seconds: 10.0, ..RunTotals::default() };
         let (latency, lateness) = (at(p99), Some(at(lateness)));
         Run { completed, offered_per_s: Some(1000.0), latency, lateness, totals, ..Run::default() }.judged()
     }

@@ -1,6 +1,6 @@
 //! Results in words: the verdict, the table of points and the page for the terminal.
 
-use super::{Figure, Point, Results, Run, Search};
+use super::{Figure, Point, Results, Run, SearchSummary};
 use crate::format::{count, micros};
 use crate::latency::{Distribution, Percentile};
 use crate::report::{self, latency_row};
@@ -72,7 +72,7 @@ impl Results {
     }
 }
 
-fn search_verdict(search: &Search) -> String {
+fn search_verdict(search: &SearchSummary) -> String {
     let prefix = if search.label.is_empty() { String::new() } else { format!("{}: ", search.label) };
     let (rate, (low, high)) = (search.rate, stats::range(&search.rates));
     let range = match search.rates.len() {
@@ -138,8 +138,8 @@ fn sweep_verdict(points: &[&Point]) -> String {
 
 /// A row for each point under a row of column names. Columns without any value are left out.
 pub(super) fn points_table(points: &[Point]) -> Vec<Vec<String>> {
-    let heads = ["", "requests/s", "p50", "p99", "p99.9", "service p99", "late p99", "runs", "spread", ""];
-    let mut rows = vec![heads.map(str::to_owned).to_vec()];
+    let header = ["", "requests/s", "p50", "p99", "p99.9", "service p99", "late p99", "runs", "spread", ""];
+    let mut rows = vec![header.map(str::to_owned).to_vec()];
     for point in points {
         let p99 = |of: fn(&Run) -> &Option<Distribution>| {
             let values: Vec<f64> =
@@ -163,7 +163,7 @@ pub(super) fn points_table(points: &[Point]) -> Vec<Vec<String>> {
             flag.map_or("", |flag| flag.1).to_owned(),
         ]);
     }
-    for column in (1..heads.len()).rev() {
+    for column in (1..header.len()).rev() {
         if rows[1..].iter().all(|row| row[column].is_empty()) {
             rows.iter_mut().for_each(|row| _ = row.remove(column));
         }

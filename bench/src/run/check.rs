@@ -9,11 +9,11 @@ use logdrive::core::GroupStatus;
 use logdrive::runtime::Engine;
 use logdrive_shard::GroupId;
 
-use super::node::Node;
+use super::node::BenchNode;
 use super::nodes::in_parallel;
 use crate::clock;
 use crate::format::{count, plural};
-use crate::load::recorder::Totals;
+use crate::load::recorder::RunTotals;
 use crate::report::CheckReport;
 
 /// How long followers may take to apply the last commits after the load ends.
@@ -24,39 +24,39 @@ const NAMED_MAX: usize = 5;
 
 /// Write outcomes that the clients saw over the whole run.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Told {
+pub(crate) struct WriteCounts {
     pub(crate) acknowledged: u64,
     /// Writes that may or may not have been applied.
     pub(crate) unknown: u64,
 }
 
-impl Told {
-    pub(crate) fn add(&mut self, totals: &Totals) {
+impl WriteCounts {
+    pub(crate) fn add(&mut self, totals: &RunTotals) {
         self.acknowledged += totals.acknowledged;
         self.unknown += totals.refused.unknown;
     }
 }
 
 /// A group's applied index and state digest on one node.
-type GroupEnd = (u64, u64);
+type FinalState = (u64, u64);
 
 /// Waits for the followers, then compares the nodes with each other and with the clients' counts.
-pub(super) fn check(nodes: &[Node], groups: u64, told: Told) -> Result<CheckReport> {
+pub(super) fn check(nodes: &[BenchNode], groups: u64, write_counts: WriteCounts) -> Result<CheckReport> {
     let start = clock::now_nanos();
-    let found = wait_for_followers(nodes, told.acknowledged);
+    let found = wait_for_followers(nodes, write_counts.acknowledged);
     let mut pending: Vec<GroupId> = (1..=groups).map(GroupId).collect();
     let differences = loop {
         // A new leader's empty entry may still be replicating while the nodes are queried, so groups that differ are queried
         // again. The digest covers only client entries.
         let differences =
-            differences(&pending, &in_parallel(nodes.iter(), |node| group_ends(&node.engine, &pending))?);
+            differences(&pending, &in_parallel(nodes.iter(), |node| final_states(&node.engine, &pending))?);
         if differences.is_empty() || clock::since(start) > CATCH_UP_MAX {
             break differences;
         }
         pending = differences.iter().map(|d| d.group).collect();
         std::thread::sleep(POLL);
     };
-    let mut report = judge(&found, 1, groups, &differences, told);
+    let mut report = judge(&found, 1, groups, &differences, write_counts);
     if let Some(first) = differences.first() {
         report.message.push_str(&describe(nodes, first.group));
     }
@@ -72,9 +72,9 @@ pub(crate) struct Difference {
 }
 
 /// `ends[node][n]` is the final state of `groups[n]` on that node.
-pub(crate) fn differences(groups: &[GroupId], ends: &[Vec<GroupEnd>]) -> Vec<Difference> {
+pub(crate) fn differences(groups: &[GroupId], ends: &[Vec<FinalState>]) -> Vec<Difference> {
     let differs =
-        |n: usize, of: fn(&GroupEnd) -> u64| ends.iter().any(|node| of(&node[n]) != of(&ends[0][n]));
+        |n: usize, of: fn(&FinalState) -> u64| ends.iter().any(|node| of(&node[n]) != of(&ends[0][n]));
     groups
         .iter()
         .enumerate()
@@ -88,9 +88,9 @@ pub(crate) fn differences(groups: &[GroupId], ends: &[Vec<GroupEnd>]) -> Vec<Dif
 }
 
 /// A group's status on every node, to help diagnose a failed check.
-fn describe(nodes: &[Node], group: GroupId) -> String {
+fn describe(nodes: &[BenchNode], group: GroupId) -> String {
     let mut text = format!("; group {group}:");
-    for (node, Node { engine, .. }) in nodes.iter().enumerate() {
+    for (node, BenchNode { engine, .. }) in nodes.iter().enumerate() {
         let status = engine.group(group).and_then(|group| block_on(group.status()));
         let one = match status {
             Ok(GroupStatus { raft, applied, .. }) => format!(
@@ -105,11 +105,11 @@ fn describe(nodes: &[Node], group: GroupId) -> String {
 }
 
 /// Returns each node's count of applied entries once all agree, or after a timeout.
-fn wait_for_followers(nodes: &[Node], acknowledged: u64) -> Vec<Option<u64>> {
+fn wait_for_followers(nodes: &[BenchNode], acknowledged: u64) -> Vec<Option<u64>> {
     let start = clock::now_nanos();
     let mut quiet_since = None;
     loop {
-        let count = |node: &Node| {
+        let count = |node: &BenchNode| {
             (node.sum(|core| core.snapshots_installed) == 0).then(|| node.applied.load(Ordering::Acquire))
         };
         let found: Vec<Option<u64>> = nodes.iter().map(count).collect();
@@ -124,7 +124,7 @@ fn wait_for_followers(nodes: &[Node], acknowledged: u64) -> Vec<Option<u64>> {
     }
 }
 
-pub(crate) fn group_ends(engine: &Engine, groups: &[GroupId]) -> Result<Vec<GroupEnd>> {
+pub(crate) fn final_states(engine: &Engine, groups: &[GroupId]) -> Result<Vec<FinalState>> {
     let end = |&id: &GroupId| {
         let group = engine.group(id).with_context(|| format!("cannot look up group {id}"))?;
         let digest =
@@ -141,21 +141,21 @@ pub(crate) fn judge(
     first_node: usize,
     groups: u64,
     differences: &[Difference],
-    told: Told,
+    write_counts: WriteCounts,
 ) -> CheckReport {
     let mut faults = Vec::new();
     let most = counts.iter().copied().max().flatten();
     let found: Vec<u64> = counts.iter().filter_map(|count| count.or(most)).collect();
     for (node, &entries) in (first_node..).zip(&found) {
-        if entries < told.acknowledged {
-            let lost = count((told.acknowledged - entries) as f64);
+        if entries < write_counts.acknowledged {
+            let lost = count((write_counts.acknowledged - entries) as f64);
             faults.push(format!("node {node} lacks {lost} of the acknowledged entries"));
         }
-        if entries > told.acknowledged + told.unknown {
+        if entries > write_counts.acknowledged + write_counts.unknown {
             faults.push(format!(
                 "node {node} applied {} entries, more than the {} that clients sent",
                 count(entries as f64),
-                count((told.acknowledged + told.unknown) as f64)
+                count((write_counts.acknowledged + write_counts.unknown) as f64)
             ));
         }
     }
@@ -179,7 +179,7 @@ pub(crate) fn judge(
         "all nodes have equal indexes and digests; each caught up by snapshot, so entries were not counted"
             .to_owned()
     } else if ok {
-        let unknown = match told.unknown {
+        let unknown = match write_counts.unknown {
             0 => String::new(),
             unknown => format!(", {} had an unknown outcome", count(unknown as f64)),
         };
@@ -189,24 +189,24 @@ pub(crate) fn judge(
             plural(found.len() as u64, "node"),
             count(found.first().copied().unwrap_or(0) as f64),
             plural(groups, "group"),
-            count(told.acknowledged as f64)
+            count(write_counts.acknowledged as f64)
         )
     } else {
         faults.join("; ")
     };
-    CheckReport { ok, message, acknowledged: told.acknowledged, found }
+    CheckReport { ok, message, acknowledged: write_counts.acknowledged, found }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const TOLD: Told = Told { acknowledged: 10, unknown: 2 };
+    const WRITES: WriteCounts = WriteCounts { acknowledged: 10, unknown: 2 };
 
     #[test]
     fn equal_nodes_with_everything_acknowledged_are_well() {
         for found in [10, 11, 12] {
-            let report = judge(&[found; 3].map(Some), 1, 2, &[], TOLD);
+            let report = judge(&[found; 3].map(Some), 1, 2, &[], WRITES);
             assert!(report.ok, "{}", report.message);
             assert!(
                 report.message.contains("3 nodes") && report.message.contains("unknown"),
@@ -218,16 +218,16 @@ mod tests {
 
     #[test]
     fn lost_and_invented_entries_are_faults() {
-        let lost = judge(&[10, 9, 10].map(Some), 1, 2, &[], TOLD);
+        let lost = judge(&[10, 9, 10].map(Some), 1, 2, &[], WRITES);
         assert!(!lost.ok && lost.message.contains("node 2 lacks 1 "), "{}", lost.message);
-        let invented = judge(&[13, 13, 13].map(Some), 1, 2, &[], TOLD);
+        let invented = judge(&[13, 13, 13].map(Some), 1, 2, &[], WRITES);
         assert!(!invented.ok && invented.message.contains("more than the 12"), "{}", invented.message);
     }
 
     #[test]
     fn a_node_that_caught_up_by_snapshot_is_judged_by_the_others() {
-        assert!(judge(&[Some(10), None], 1, 2, &[], TOLD).ok);
-        assert!(!judge(&[Some(9), None], 1, 2, &[], TOLD).ok);
+        assert!(judge(&[Some(10), None], 1, 2, &[], WRITES).ok);
+        assert!(!judge(&[Some(9), None], 1, 2, &[], WRITES).ok);
     }
 
     #[test]
@@ -237,7 +237,7 @@ mod tests {
         assert!(differences(&groups, &ends[..2]).is_empty());
         let found = differences(&groups, &ends);
         assert_eq!(found, [Difference { group: GroupId(2), in_index: false, in_digest: true }]);
-        let report = judge(&[10; 3].map(Some), 1, 2, &found, TOLD);
+        let report = judge(&[10; 3].map(Some), 1, 2, &found, WRITES);
         assert!(!report.ok, "{}", report.message);
         assert!(
             report.message.contains("1 of 2 groups differ between nodes in the digest"),

@@ -1,6 +1,6 @@
 //! The closed-loop clients of one core: each has one request in flight, to a group that its node leads.
 //!
-//! They run on the node's executor and use the same batched API as the Redis front door, so every figure includes their cost.
+//! They run on the node's executor and use the same batched API as the Redis frontend, so every figure includes their cost.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -13,11 +13,11 @@ use logdrive::api::{Completions, Error, Retry};
 use logdrive::runtime::{CoreClient, Port};
 use logdrive_shard::GroupId;
 
-use super::control::{Control, Order};
+use super::assignment::{Assignment, AssignmentSlot};
 use crate::cli::MachineKind;
 use crate::clock;
-use crate::load::recorder::{Event, Recorder, Totals};
-use crate::load::{Keys, Sampler, Workload};
+use crate::load::recorder::{LoadEvent, Recorder, RunTotals};
+use crate::load::{KeyDistribution, Sampler, Workload};
 use crate::machine::Requests;
 use crate::payload::Payloads;
 
@@ -33,53 +33,59 @@ const BATCHES_MAX: usize = 2;
 const DRAWS_MAX: usize = 256;
 
 /// Runs this core's share of each assignment until the node stops.
-pub(super) async fn serve(core: CoreClient, nodes: u32, machine: MachineKind, control: Arc<Control>) {
+pub(super) async fn serve(
+    core: CoreClient,
+    nodes: u32,
+    machine: MachineKind,
+    assignments: Arc<AssignmentSlot>,
+) {
     let cores = u32::from(core.cores());
     let number = (core.node().0 - 1) * cores + u32::from(core.core().0);
     let mut taken = 0;
     while !core.is_stopping() {
-        let Some(order) = control.next(&mut taken) else {
+        let Some(assignment) = assignments.next(&mut taken) else {
             core.sleep(TICK).await;
             continue;
         };
-        let (workload, events) = (order.workload.share(number, nodes * cores), order.events.clone());
-        let driver = Driver {
+        let (workload, events) =
+            (assignment.workload.share(number, nodes * cores), assignment.events.clone());
+        let driver = ClientPool {
             core: &core,
             port: core.open_port(),
-            order: &order,
+            assignment: &assignment,
             workload,
-            clients: vec![Client::default(); workload.clients as usize],
+            clients: vec![ClientState::default(); workload.clients as usize],
             paused: Vec::new(),
             outstanding: 0,
             led: Vec::new(),
             led_epoch: u64::MAX,
             led_refreshed: 0,
-            keys_per_group: (workload.keys == Keys::Uniform
+            keys_per_group: (workload.keys == KeyDistribution::Uniform
                 && workload.key_count.is_multiple_of(core.groups()))
             .then(|| workload.key_count / core.groups()),
             sampler: Sampler::new(&workload),
             payloads: Payloads::new(workload.seed, number as u16, workload.value.max as usize),
             requests: Requests::new(machine),
-            recorder: Recorder::new(order.window, move |event| _ = events.send(event)),
-            totals: Totals::default(),
+            recorder: Recorder::new(assignment.window, move |event| _ = events.send(event)),
+            totals: RunTotals::default(),
         };
         driver.run().await;
     }
 }
 
 #[derive(Clone, Copy, Default)]
-struct Client {
+struct ClientState {
     /// When its request was first sent.
     started: u64,
     is_reading: bool,
 }
 
-struct Driver<'a> {
+struct ClientPool<'a> {
     core: &'a CoreClient,
     port: Port,
-    order: &'a Order,
+    assignment: &'a Assignment,
     workload: Workload,
-    clients: Vec<Client>,
+    clients: Vec<ClientState>,
     /// Clients waiting to retry, with the time of the retry.
     paused: Vec<(usize, u64)>,
     outstanding: usize,
@@ -93,13 +99,14 @@ struct Driver<'a> {
     payloads: Payloads,
     requests: Requests,
     recorder: Recorder,
-    totals: Totals,
+    totals: RunTotals,
 }
 
-impl Driver<'_> {
+impl ClientPool<'_> {
     async fn run(mut self) {
         let core = self.core;
-        core.sleep(Duration::from_nanos(self.order.window.start.saturating_sub(clock::shared_nanos()))).await;
+        core.sleep(Duration::from_nanos(self.assignment.window.start.saturating_sub(clock::shared_nanos())))
+            .await;
         let mut now = clock::shared_nanos();
         (0..self.clients.len()).for_each(|client| self.start(client, now));
         let mut answers = Completions::default();
@@ -128,7 +135,7 @@ impl Driver<'_> {
 
     /// Sends the retries that are due. Their latency counts from the first attempt.
     fn on_tick(&mut self, now: u64) {
-        if self.order.stop.load(Ordering::Relaxed) {
+        if self.assignment.stop.load(Ordering::Relaxed) {
             self.recorder.stop(now);
         }
         self.recorder.at(now);
@@ -142,7 +149,7 @@ impl Driver<'_> {
         self.outstanding -= answers.len();
         let (is_inside, slice) = (now < self.recorder.window.end, self.recorder.at(now));
         for (answer, _) in answers.iter().filter(|(answer, _)| answer.result.is_ok()) {
-            let Client { started, is_reading } = self.clients[answer.token as usize];
+            let ClientState { started, is_reading } = self.clients[answer.token as usize];
             self.totals.acknowledged += u64::from(!is_reading);
             slice.completed += u64::from(is_inside);
             slice.record(now.saturating_sub(started), is_reading);
@@ -165,7 +172,7 @@ impl Driver<'_> {
             Error::OutOfSpace { .. } => refused.out_of_space += 1,
             Error::Stopped => return,
             other => {
-                let _ = self.order.events.send(Event::Failed(format!("a request failed: {other}")));
+                let _ = self.assignment.events.send(LoadEvent::Failed(format!("a request failed: {other}")));
                 return;
             }
         }
@@ -175,7 +182,7 @@ impl Driver<'_> {
     }
 
     fn start(&mut self, client: usize, now: u64) {
-        self.clients[client] = Client { started: now, is_reading: self.sampler.is_read() };
+        self.clients[client] = ClientState { started: now, is_reading: self.sampler.is_read() };
         self.send(client, now);
     }
 

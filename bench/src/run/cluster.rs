@@ -10,20 +10,20 @@ use futures_lite::future::{block_on, poll_once};
 use logdrive::runtime::Engine;
 use logdrive_shard::GroupId;
 
-use super::check::{self, Told};
-use super::measure::{Counters, Observer, measure};
-use super::node::{Blueprint, LogPlan};
-use super::nodes::{LogCounts, Nodes};
-use super::result::Outcome;
-use super::soak::Soak;
+use super::check::{self, WriteCounts};
+use super::measure::{EventCounts, RunObserver, measure};
+use super::node::{LogPlan, NodeLauncher};
+use super::node_stats::NodeStats;
+use super::nodes::{LogCounts, NodeSet};
+use super::soak::MinuteLog;
 use super::sources::{self, Sources};
 use super::target::Details;
 use crate::cli::RunArgs;
 use crate::clock;
 use crate::load::Workload;
-use crate::load::generator::Job;
+use crate::load::generator::GeneratorJob;
 use crate::load::recorder::Slice;
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use crate::report::{CheckReport, LogReport};
 use crate::results::Run;
 use crate::usage::Usage;
@@ -32,13 +32,13 @@ use crate::usage::Usage;
 const SPACE_POLL_SECONDS: f64 = 0.06;
 const SNAPSHOT_POLL: Duration = Duration::from_millis(2);
 
-pub(super) struct Cluster<'a> {
+pub(super) struct InProcessCluster<'a> {
     pub(super) arguments: &'a RunArgs,
     directory: &'a Path,
-    nodes: Nodes,
+    nodes: NodeSet,
     log: LogPlan,
-    job: Job,
-    told: Told,
+    job: GeneratorJob,
+    write_counts: WriteCounts,
     /// With a fixed log size, end the run before the logs fill up instead of measuring reclaim.
     pub(super) ends_when_full: bool,
     prepare_seconds: f64,
@@ -46,29 +46,30 @@ pub(super) struct Cluster<'a> {
     uneven_leaders: Option<String>,
 }
 
-impl<'a> Cluster<'a> {
+impl<'a> InProcessCluster<'a> {
     pub(super) fn start(
         arguments: &'a RunArgs,
         directory: &'a Path,
-        progress: &Progress,
-    ) -> Result<Cluster<'a>> {
+        progress: &ProgressDisplay,
+    ) -> Result<InProcessCluster<'a>> {
         let log = LogPlan::new(&arguments.cluster, directory)?;
         let start = clock::now_nanos();
-        let nodes = Nodes::start(&Blueprint { arguments, directory, log, gateways: Default::default() })?;
+        let nodes =
+            NodeSet::start(&NodeLauncher { arguments, directory, log, gateways: Default::default() })?;
         let prepare_seconds = clock::since(start).as_secs_f64();
         let uneven_leaders = nodes.wait_for_leaders(arguments.cluster.groups, progress)?;
         let election_seconds = clock::since(start).as_secs_f64() - prepare_seconds;
         let job = sources::gateway_job(arguments, nodes.members[0].gateways[0]);
-        let mut told = Told::default();
-        told.add(&sources::preload(&job, progress)?);
+        let mut write_counts = WriteCounts::default();
+        write_counts.add(&sources::preload(&job, progress)?);
         let ends_when_full = false;
-        Ok(Cluster {
+        Ok(InProcessCluster {
             arguments,
             directory,
             nodes,
             log,
             job,
-            told,
+            write_counts,
             ends_when_full,
             prepare_seconds,
             election_seconds,
@@ -76,14 +77,18 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    pub(super) fn measure(&mut self, workload: Workload, progress: &mut Progress) -> Result<(Run, Details)> {
+    pub(super) fn measure(
+        &mut self,
+        workload: Workload,
+        progress: &mut ProgressDisplay,
+    ) -> Result<(Run, Details)> {
         let load = &self.arguments.load;
         if workload.rate.is_some() || load.limit.is_some() || load.generators.is_some() {
             return self.measure_through_gateway(workload, progress);
         }
         let (run, mut details) =
-            self.observe(Sources::clients(&self.nodes.control, workload, self.arguments)?, progress)?;
-        self.told.add(&run.totals);
+            self.observe(Sources::clients(&self.nodes.assignments, workload, self.arguments)?, progress)?;
+        self.write_counts.add(&run.totals);
         details.notes.push(
             "clients run on the nodes' executors and share their CPU time; each sends to groups that its \
              own node leads",
@@ -94,13 +99,13 @@ impl<'a> Cluster<'a> {
     fn measure_through_gateway(
         &mut self,
         workload: Workload,
-        progress: &mut Progress,
+        progress: &mut ProgressDisplay,
     ) -> Result<(Run, Details)> {
         let (run, mut details) =
             self.observe(Sources::generators(&self.job, workload, self.arguments)?, progress)?;
-        self.told.add(&run.totals);
+        self.write_counts.add(&run.totals);
         details.facts.push(("generators", sources::placement(&self.job, self.arguments)));
-        details.notes.push("generators reach the nodes through a minimal Redis-protocol gateway; --on dev has the real front door");
+        details.notes.push("generators reach the nodes through a minimal Redis-protocol gateway; --on dev has the real Redis frontend");
         Ok((run, details))
     }
 
@@ -108,9 +113,9 @@ impl<'a> Cluster<'a> {
     pub(super) fn measure_during_snapshots(
         &mut self,
         workload: Workload,
-        progress: &mut Progress,
+        progress: &mut ProgressDisplay,
     ) -> Result<Run> {
-        let sources = Sources::clients(&self.nodes.control, workload, self.arguments)?;
+        let sources = Sources::clients(&self.nodes.assignments, workload, self.arguments)?;
         let (done, groups) = (&AtomicBool::new(false), self.arguments.cluster.groups);
         let (run, _) = std::thread::scope(|scope| {
             for node in &self.nodes.members {
@@ -120,20 +125,20 @@ impl<'a> Cluster<'a> {
             done.store(true, Ordering::Relaxed);
             measured
         })?;
-        self.told.add(&run.totals);
+        self.write_counts.add(&run.totals);
         Ok(run)
     }
 
-    fn observe(&self, sources: Sources, progress: &mut Progress) -> Result<(Run, Details)> {
+    fn observe(&self, sources: Sources, progress: &mut ProgressDisplay) -> Result<(Run, Details)> {
         let workload = sources.workload;
-        let mut watch = Watch {
+        let mut watch = ClusterObserver {
             cluster: self,
             before: None,
             after: None,
             space_seen_at: f64::MIN,
             outgrown: false,
             per_second: Vec::new(),
-            soak: self.arguments.soak.then(|| Soak::new(self.directory)),
+            soak: self.arguments.soak.then(|| MinuteLog::new(self.directory)),
         };
         let run = measure(sources, &mut watch, progress)?;
         let Some((before, after)) = watch.before.zip(watch.after) else {
@@ -157,7 +162,7 @@ impl<'a> Cluster<'a> {
         };
         // Drop the last second if it is incomplete.
         watch.per_second.truncate(run.totals.seconds as usize);
-        let outcome = Outcome {
+        let outcome = NodeStats {
             arguments: self.arguments,
             workload,
             run: &run,
@@ -175,7 +180,7 @@ impl<'a> Cluster<'a> {
     }
 
     pub(super) fn finish(self) -> Result<CheckReport> {
-        let check = check::check(&self.nodes.members, self.arguments.cluster.groups, self.told)?;
+        let check = check::check(&self.nodes.members, self.arguments.cluster.groups, self.write_counts)?;
         self.nodes.stop()?;
         Ok(check)
     }
@@ -205,32 +210,32 @@ struct Sample {
 }
 
 impl Sample {
-    fn take(nodes: &Nodes) -> Sample {
+    fn take(nodes: &NodeSet) -> Sample {
         // Query the nodes first, which is slow under load, so that the clock and CPU usage are read together.
         let log = nodes.log_counts();
         Sample { at: clock::now_nanos(), usage: Usage::now(), log }
     }
 }
 
-struct Watch<'a> {
-    cluster: &'a Cluster<'a>,
+struct ClusterObserver<'a> {
+    cluster: &'a InProcessCluster<'a>,
     before: Option<Sample>,
     after: Option<Sample>,
     space_seen_at: f64,
     outgrown: bool,
     per_second: Vec<u64>,
-    soak: Option<Soak<'a>>,
+    soak: Option<MinuteLog<'a>>,
 }
 
-impl Observer for Watch<'_> {
-    fn counters(&mut self) -> Result<Counters> {
+impl RunObserver for ClusterObserver<'_> {
+    fn counters(&mut self) -> Result<EventCounts> {
         let nodes = &self.cluster.nodes;
         let elections = nodes.members.iter().map(|node| node.engine.leadership_epoch()).sum();
-        Ok(Counters { snapshots: nodes.snapshot_counts().written, elections })
+        Ok(EventCounts { snapshots: nodes.snapshot_counts().written, elections })
     }
 
     fn on_tick(&mut self, seconds: f64) -> Result<ControlFlow<()>> {
-        let Cluster { nodes, log, ends_when_full, .. } = self.cluster;
+        let InProcessCluster { nodes, log, ends_when_full, .. } = self.cluster;
         if seconds >= 0.0 {
             self.before.get_or_insert_with(|| Sample::take(nodes));
         }
@@ -250,7 +255,7 @@ impl Observer for Watch<'_> {
         self.after = Some(Sample::take(&self.cluster.nodes));
     }
 
-    fn on_second(&mut self, slice: &Slice, progress: &Progress) {
+    fn on_second(&mut self, slice: &Slice, progress: &ProgressDisplay) {
         self.per_second.push(slice.completed);
         if let Some(soak) = &mut self.soak {
             soak.on_second(slice, &self.cluster.nodes, progress);

@@ -20,10 +20,10 @@ use crate::cli::{ClusterArgs, LoadArgs, MachineKind, RunArgs};
 use crate::format::{bytes, count, plural};
 use crate::latency::Latencies;
 use crate::load::Workload;
-use crate::load::recorder::Totals;
-use crate::machine::Counted;
+use crate::load::recorder::RunTotals;
+use crate::machine::CountingMachine;
 use crate::payload::Payloads;
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use crate::report::{self, CheckReport, LogReport};
 use crate::results::{Period, Run};
 use crate::usage::{CpuUse, Usage};
@@ -36,7 +36,7 @@ const DRAIN_MAX: Duration = Duration::from_secs(30);
 /// The longest sleep when idle.
 const SLEEP_MAX_NANOS: u64 = 5_000_000;
 
-type BenchCore = Core<RingDisk, Counted>;
+type BenchCore = Core<RingDisk, CountingMachine>;
 
 /// Rejects the options that need executors, sockets or a key-value machine.
 pub(super) fn validate(arguments: &RunArgs) -> Result<()> {
@@ -57,7 +57,7 @@ pub(super) fn validate(arguments: &RunArgs) -> Result<()> {
     Ok(())
 }
 
-struct Member {
+struct DrivenCore {
     core: BenchCore,
     port: PortId,
     /// Incoming frames with their links. The buffers return to `spare`.
@@ -72,7 +72,7 @@ pub(super) struct Cores<'a> {
     pub(super) arguments: &'a RunArgs,
     /// The logs' settings and preparation time.
     log: LogReport,
-    members: Vec<Member>,
+    members: Vec<DrivenCore>,
     /// `links[a][b]` is the link from node a to node b.
     links: Vec<Vec<LinkId>>,
     spare: Vec<Vec<u8>>,
@@ -86,7 +86,11 @@ pub(super) struct Cores<'a> {
 
 impl<'a> Cores<'a> {
     /// Prepares enough log for the whole run and elects the leaders.
-    pub(super) fn start(arguments: &'a RunArgs, directory: &Path, progress: &Progress) -> Result<Cores<'a>> {
+    pub(super) fn start(
+        arguments: &'a RunArgs,
+        directory: &Path,
+        progress: &ProgressDisplay,
+    ) -> Result<Cores<'a>> {
         let (cluster, load) = (&arguments.cluster, Workload::new(arguments));
         let segment_bytes = cluster.log.segment_mib << 20;
         let estimate = space::log_bytes(load.clients, 1, load.value.max, load.seconds + load.warmup);
@@ -124,7 +128,12 @@ impl<'a> Cores<'a> {
         Ok(cores)
     }
 
-    fn open(arguments: &RunArgs, directory: &Path, segments: u32, segment_bytes: u64) -> Result<Vec<Member>> {
+    fn open(
+        arguments: &RunArgs,
+        directory: &Path,
+        segments: u32,
+        segment_bytes: u64,
+    ) -> Result<Vec<DrivenCore>> {
         let (cluster, load) = (&arguments.cluster, Workload::new(arguments));
         let mut settings = CoreSettings::default();
         settings.payload_bytes_max = settings.payload_bytes_max.max(load.value.max);
@@ -166,13 +175,13 @@ impl<'a> Cores<'a> {
                 groups: groups.clone(),
                 settings: settings.clone(),
             };
-            let machine = Counted::new(MachineKind::Digest, Arc::new(AtomicU64::new(0)));
+            let machine = CountingMachine::new(MachineKind::Digest, Arc::new(AtomicU64::new(0)));
             let now = Moment(clock::now_nanos());
             let mut core = Core::open(now, options, Disks { log, snapshots }, machine, &mut |_, _| ())
                 .context("cannot open a core")?;
             let port = core.add_port();
             let clients = load.clients / cluster.nodes + u32::from(node < load.clients % cluster.nodes);
-            members.push(Member {
+            members.push(DrivenCore {
                 core,
                 port,
                 inbox: Vec::new(),
@@ -334,7 +343,11 @@ impl<'a> Cores<'a> {
     }
 
     /// The loop records a single histogram and shows no progress, so that a profile contains little but the cores.
-    pub(super) fn measure(&mut self, workload: Workload, progress: &Progress) -> Result<(Run, Details)> {
+    pub(super) fn measure(
+        &mut self,
+        workload: Workload,
+        progress: &ProgressDisplay,
+    ) -> Result<(Run, Details)> {
         progress.status("measuring");
         let begin = clock::now_nanos() + (workload.warmup * 1e9) as u64;
         while clock::now_nanos() < begin {
@@ -359,7 +372,7 @@ impl<'a> Cores<'a> {
             period_seconds: seconds.ceil() as u32,
             timeline: vec![Period { completed, latency: latency.clone(), ..Period::default() }],
             latency,
-            totals: Totals { seconds, acknowledged: self.acknowledged, ..Totals::default() },
+            totals: RunTotals { seconds, acknowledged: self.acknowledged, ..RunTotals::default() },
             ..Run::default()
         }
         .judged();
@@ -423,7 +436,7 @@ impl<'a> Cores<'a> {
             }
         }
         let found: Vec<u64> = self.members.iter().map(|m| m.core.machine().applied()).collect();
-        let digest = |member: &Member, slot| member.core.group_digest(Slot(slot)).digest;
+        let digest = |member: &DrivenCore, slot| member.core.group_digest(Slot(slot)).digest;
         let differ = slots
             .filter(|&slot| self.members.iter().any(|m| digest(m, slot) != digest(&self.members[0], slot)))
             .count();

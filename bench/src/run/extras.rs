@@ -1,22 +1,22 @@
-//! Two short rounds that show what the main figure leaves out: snapshots and the front door.
+//! Two short rounds that show what the main figure leaves out: snapshots and the frontend.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 
-use super::cluster::Cluster;
+use super::cluster::InProcessCluster;
 use super::node_binary;
 use super::server::Server;
 use crate::cli::{RunArgs, Switch};
 use crate::load::Workload;
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use crate::report;
 use crate::results::{Point, Results, Run};
 use crate::{signals, terminal};
 
 const SECONDS: f64 = 2.0;
 const WARMUP: f64 = 0.5;
-const FRONT_DOOR: &str = "front door";
+const FRONTEND: &str = "frontend";
 
 pub(super) fn are_wanted(arguments: &RunArgs) -> Result<bool> {
     let (defaults, load) = (RunArgs::from_options(&[])?, &arguments.load);
@@ -30,9 +30,9 @@ pub(super) fn are_wanted(arguments: &RunArgs) -> Result<bool> {
 }
 
 pub(super) fn measure_snapshots(
-    cluster: &mut Cluster<'_>,
+    cluster: &mut InProcessCluster<'_>,
     results: &mut Results,
-    progress: &mut Progress,
+    progress: &mut ProgressDisplay,
 ) -> Result<()> {
     let workload = short_workload(cluster.arguments);
     let run = cluster.measure_during_snapshots(workload, progress)?;
@@ -41,50 +41,50 @@ pub(super) fn measure_snapshots(
     Ok(())
 }
 
-/// Adds the front-door round and delivers the results. If `logdrive` has to be built, which can take minutes, the report
+/// Adds the frontend round and delivers the results. If `logdrive` has to be built, which can take minutes, the report
 /// is printed first and the round follows it.
-pub(super) fn deliver_with_front_door(
+pub(super) fn deliver_with_frontend(
     arguments: &RunArgs,
     directory: &Path,
     results: &mut Results,
 ) -> Result<()> {
     let Some(cargo) = node_binary::cargo(arguments) else {
-        add_front_door(arguments, node_binary::find(arguments), directory, results);
+        add_frontend(arguments, node_binary::find(arguments), directory, results);
         return results.deliver(&arguments.output);
     };
     let (printed, known) = (results.print(), results.warnings.clone());
     terminal::note("");
     terminal::note(
-        "building logdrive for one more round, through its front door; Ctrl-C or --no-build skips it",
+        "building logdrive for one more round, through its frontend; Ctrl-C or --no-build skips it",
     );
-    let line = add_front_door(arguments, node_binary::build(cargo), directory, results);
+    let line = add_frontend(arguments, node_binary::build(cargo), directory, results);
     let warnings = results.warnings.iter().filter(|warning| !known.contains(warning));
-    let mut text = format!("\n{}", report::labelled(&[(FRONT_DOOR, line)]));
+    let mut text = format!("\n{}", report::labelled(&[(FRONTEND, line)]));
     text.extend(warnings.map(|warning| terminal::wrap("warning: ", warning)));
     results.save(&arguments.output).and(printed).and(terminal::print(&text))
 }
 
 /// Returns the round's figures in a line, or the reason why there are none.
-fn add_front_door(
+fn add_frontend(
     arguments: &RunArgs,
     program: Result<PathBuf>,
     directory: &Path,
     results: &mut Results,
 ) -> String {
     let line = program
-        .and_then(|program| measure_front_door(arguments, &program, directory, results))
+        .and_then(|program| measure_frontend(arguments, &program, directory, results))
         .unwrap_or_else(|error| format!("not measured: {error:#}"));
-    results.fact(FRONT_DOOR, line.clone());
+    results.fact(FRONTEND, line.clone());
     line
 }
 
-fn measure_front_door(
+fn measure_frontend(
     arguments: &RunArgs,
     program: &Path,
     directory: &Path,
     results: &mut Results,
 ) -> Result<String> {
-    let (workload, mut progress) = (short_workload(arguments), Progress::follow_up());
+    let (workload, mut progress) = (short_workload(arguments), ProgressDisplay::follow_up());
     progress.status("starting logdrive dev");
     let mut server = Server::start_dev(arguments, program, directory, &progress)?;
     let (run, _) = server.measure(workload, &mut progress)?;
@@ -95,7 +95,7 @@ fn measure_front_door(
         results.fail_check(&check.message);
     }
     let line = format!("{} over the Redis protocol; check {}", run.line(), report::check_row(&check).1);
-    add_round(results, FRONT_DOOR, workload, run, &format!("on {}", server.description));
+    add_round(results, FRONTEND, workload, run, &format!("on {}", server.description));
     results.explain_runs();
     Ok(line)
 }

@@ -1,6 +1,6 @@
 //! Connects generator processes to the benchmark's nodes: SET and GET over the Redis protocol, with a listener per core.
 //!
-//! This is not the node's front door. It accepts only the benchmark's keys, maps each slot to one group, and never holds a
+//! This is not the node's frontend. It accepts only the benchmark's keys, maps each slot to one group, and never holds a
 //! request back to wait for a leader.
 
 use std::collections::VecDeque;
@@ -20,8 +20,8 @@ use logdrive::runtime::{CoreClient, Port};
 use logdrive_shard::{GroupId, NodeId};
 
 use crate::cli::MachineKind;
-use crate::load::resp::{self, Value, put_bulk, put_line};
-use crate::load::{KEY_PREFIX, Policy};
+use crate::load::resp::{self, RespValue, put_bulk, put_line};
+use crate::load::{KEY_PREFIX, ReadMode};
 use crate::machine::{self, Requests};
 
 const READ_BYTES: usize = 64 << 10;
@@ -31,13 +31,13 @@ const OUTPUT_BYTES_MAX: usize = 1 << 20;
 const INPUT_BYTES_MAX: usize = 8 << 20;
 
 /// The gateways' addresses by node and core; set once all nodes run.
-pub(crate) type Directory = Arc<OnceLock<Vec<Vec<SocketAddr>>>>;
+pub(crate) type GatewayAddresses = Arc<OnceLock<Vec<Vec<SocketAddr>>>>;
 
 /// Reports this core's address through `bound`, then accepts connections until the node stops.
 pub(super) async fn serve(
     core: CoreClient,
     machine: MachineKind,
-    directory: Directory,
+    directory: GatewayAddresses,
     bound: Sender<(u16, SocketAddr)>,
 ) {
     let listening = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
@@ -50,13 +50,13 @@ pub(super) async fn serve(
     let accept = async {
         while let Ok(stream) = listener.accept().await {
             let _ = stream.set_nodelay(true);
-            let mut connection = Connection {
+            let mut connection = GatewayConnection {
                 stream,
                 core: core.clone(),
                 port: core.open_port(),
                 directory: Arc::clone(&directory),
                 requests: Requests::new(machine),
-                policy: Policy::Linearizable,
+                policy: ReadMode::Linearizable,
                 scratch: vec![0; READ_BYTES],
                 input: Vec::new(),
                 output: Vec::new(),
@@ -73,36 +73,38 @@ pub(super) async fn serve(
     future::or(core.stopping(), accept).await;
 }
 
-enum Reply {
+enum GatewayReply {
     Pending { group: GroupId, is_read: bool },
     Ok,
     Encoded(Vec<u8>),
 }
 
-struct Connection {
+struct GatewayConnection {
     stream: TcpStream,
     core: CoreClient,
     port: Port,
-    directory: Directory,
+    directory: GatewayAddresses,
     requests: Requests,
-    policy: Policy,
+    policy: ReadMode,
     scratch: Vec<u8>,
     input: Vec<u8>,
     output: Vec<u8>,
     /// In the order of the requests; the first has `first_token`.
-    waiting: VecDeque<Reply>,
+    waiting: VecDeque<GatewayReply>,
     first_token: u64,
 }
 
-impl Connection {
+impl GatewayConnection {
     /// Makes as much progress as possible without blocking, and registers the waker.
     fn turn(&mut self, context: &mut Context<'_>, answers: &mut Completions) -> Result<()> {
         while self.port.poll_answers(context, answers).is_ready() {
             self.on_answers(answers);
         }
-        while let Some(reply) = self.waiting.pop_front_if(|reply| !matches!(reply, Reply::Pending { .. })) {
+        while let Some(reply) =
+            self.waiting.pop_front_if(|reply| !matches!(reply, GatewayReply::Pending { .. }))
+        {
             self.first_token += 1;
-            self.output.extend_from_slice(if let Reply::Encoded(bytes) = &reply {
+            self.output.extend_from_slice(if let GatewayReply::Encoded(bytes) = &reply {
                 bytes
             } else {
                 b"+OK\r\n"
@@ -133,28 +135,28 @@ impl Connection {
         Ok(())
     }
 
-    fn execute(&mut self, command: &[Value<'_>]) -> Result<Reply> {
+    fn execute(&mut self, command: &[RespValue<'_>]) -> Result<GatewayReply> {
         let token = self.first_token + self.waiting.len() as u64;
         let place = |key: &[u8]| {
             let number = str::from_utf8(key)?.strip_prefix(KEY_PREFIX).context("a foreign key")?.parse()?;
             anyhow::Ok(machine::place(number, self.core.groups()))
         };
         Ok(match command {
-            [Value::Text(b"SET"), Value::Text(key), Value::Text(value)] => {
+            [RespValue::Text(b"SET"), RespValue::Text(key), RespValue::Text(value)] => {
                 let (group, key) = place(key)?;
                 self.port.propose(token, group, self.requests.write(key, value));
-                Reply::Pending { group, is_read: false }
+                GatewayReply::Pending { group, is_read: false }
             }
-            [Value::Text(b"GET"), Value::Text(key)] => {
+            [RespValue::Text(b"GET"), RespValue::Text(key)] => {
                 let (group, key) = place(key)?;
                 self.port.read(token, group, self.policy.for_engine(), self.requests.read(key));
-                Reply::Pending { group, is_read: true }
+                GatewayReply::Pending { group, is_read: true }
             }
-            [Value::Text(b"READPOLICY"), Value::Text(name)] => {
-                self.policy = Policy::from_str(str::from_utf8(name)?, false).map_err(anyhow::Error::msg)?;
-                Reply::Ok
+            [RespValue::Text(b"READPOLICY"), RespValue::Text(name)] => {
+                self.policy = ReadMode::from_str(str::from_utf8(name)?, false).map_err(anyhow::Error::msg)?;
+                GatewayReply::Ok
             }
-            [Value::Text(b"CLUSTER"), Value::Text(b"SLOTS")] => Reply::Encoded(self.slots()),
+            [RespValue::Text(b"CLUSTER"), RespValue::Text(b"SLOTS")] => GatewayReply::Encoded(self.slots()),
             _ => bail!("an unknown command"),
         })
     }
@@ -162,14 +164,14 @@ impl Connection {
     fn on_answers(&mut self, answers: &Completions) {
         for (answer, bytes) in answers.iter() {
             let index = (answer.token - self.first_token) as usize;
-            let Reply::Pending { group, is_read } = self.waiting[index] else { continue };
+            let GatewayReply::Pending { group, is_read } = self.waiting[index] else { continue };
             let mut out = Vec::new();
             match answer.result {
                 Ok(_) if is_read => put_bulk(&mut out, bytes),
                 Ok(_) => {}
                 Err(error) => put_line(&mut out, format_args!("-{}", self.refusal(group, error))),
             }
-            self.waiting[index] = if out.is_empty() { Reply::Ok } else { Reply::Encoded(out) };
+            self.waiting[index] = if out.is_empty() { GatewayReply::Ok } else { GatewayReply::Encoded(out) };
         }
     }
 

@@ -7,8 +7,8 @@ use anyhow::{Result, bail, ensure};
 
 use super::sources::Sources;
 use crate::latency::Latencies;
-use crate::load::recorder::{Event, Slice, Totals, Window};
-use crate::progress::Progress;
+use crate::load::recorder::{LoadEvent, RunTotals, RunWindow, Slice};
+use crate::progress::ProgressDisplay;
 use crate::results::{Period, Run};
 use crate::{clock, signals};
 
@@ -19,14 +19,14 @@ const DRAIN_SECONDS_MAX: u64 = 60;
 
 /// Cumulative counters of the system under load.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Counters {
+pub(crate) struct EventCounts {
     pub(crate) snapshots: u64,
     pub(crate) elections: u64,
 }
 
 /// Watches the system during a run.
-pub(crate) trait Observer {
-    fn counters(&mut self) -> Result<Counters>;
+pub(crate) trait RunObserver {
+    fn counters(&mut self) -> Result<EventCounts>;
 
     /// Called every few milliseconds with the seconds measured so far, negative in the warm-up. `Break` ends the run.
     fn on_tick(&mut self, _seconds: f64) -> Result<ControlFlow<()>> {
@@ -37,13 +37,13 @@ pub(crate) trait Observer {
     fn on_end(&mut self) {}
 
     /// All sources have reported a second of the measured time.
-    fn on_second(&mut self, _slice: &Slice, _progress: &Progress) {}
+    fn on_second(&mut self, _slice: &Slice, _progress: &ProgressDisplay) {}
 }
 
 pub(crate) fn measure(
     mut sources: Sources,
-    observer: &mut dyn Observer,
-    progress: &mut Progress,
+    observer: &mut dyn RunObserver,
+    progress: &mut ProgressDisplay,
 ) -> Result<Run> {
     let window = sources.window;
     let started_unix_ms = clock::unix_millis() + window.begin / 1_000_000 - clock::shared_nanos() / 1_000_000;
@@ -58,7 +58,7 @@ pub(crate) fn measure(
         samples: Vec::new(),
         run: Run { started_unix_ms, period_seconds, offered_per_s: sources.workload.rate, ..Run::default() },
     };
-    let (mut running, mut ended_at, mut totals) = (sources.count, None, Totals::default());
+    let (mut running, mut ended_at, mut totals) = (sources.count, None, RunTotals::default());
     while running > 0 || ended_at.is_none() {
         let now = clock::shared_nanos();
         if let Some(ended_at) = ended_at {
@@ -75,13 +75,13 @@ pub(crate) fn measure(
         }
         for event in sources.poll()? {
             match event {
-                Event::Slice(slice) => collector.on_slice(&slice, sources.count),
-                Event::Done(part) => {
+                LoadEvent::Slice(slice) => collector.on_slice(&slice, sources.count),
+                LoadEvent::Done(part) => {
                     totals.add(&part);
                     running -= 1;
                 }
-                Event::Failed(reason) => bail!(reason),
-                Event::Ready(_) => {}
+                LoadEvent::Failed(reason) => bail!(reason),
+                LoadEvent::Ready(_) => {}
             }
         }
     }
@@ -89,21 +89,21 @@ pub(crate) fn measure(
 }
 
 struct Collector<'a> {
-    window: Window,
-    observer: &'a mut dyn Observer,
-    progress: &'a mut Progress,
+    window: RunWindow,
+    observer: &'a mut dyn RunObserver,
+    progress: &'a mut ProgressDisplay,
     /// Incomplete seconds, each with the number of sources that have reported it.
     pending: BTreeMap<i64, (usize, Slice)>,
     whole: Slice,
     period: Slice,
     /// Taken at the start of each period, and at the end.
-    samples: Vec<Counters>,
+    samples: Vec<EventCounts>,
     run: Run,
 }
 
 impl Collector<'_> {
     fn watch(&mut self, now: u64) -> Result<ControlFlow<()>> {
-        let Window { start, begin, end } = self.window;
+        let RunWindow { start, begin, end } = self.window;
         self.progress.advance(now.saturating_sub(start) as f64 / (end - start) as f64);
         while self.samples.len() as i64 * i64::from(self.run.period_seconds) <= self.window.second(now) {
             self.samples.push(self.observer.counters()?);
@@ -143,7 +143,7 @@ impl Collector<'_> {
         self.run.timeline.push(Period { completed, latency: latency.encode(), ..Period::default() });
     }
 
-    fn finish(mut self, totals: Totals) -> Run {
+    fn finish(mut self, totals: RunTotals) -> Run {
         // Sources that were stopped may have ended in different seconds.
         std::mem::take(&mut self.pending).values().for_each(|(_, slice)| self.on_second(slice));
         self.close_period();

@@ -3,10 +3,10 @@
 //! A [`target`] is a [`cluster`] in this process, its bare [`cores`], or a [`server`]. [`sources`] of load are the [`clients`] on
 //! the executors or generator processes, and [`measure`] turns what they report into a run.
 
+mod assignment;
 pub(crate) mod check;
 mod clients;
 mod cluster;
-mod control;
 mod cores;
 mod extras;
 mod gateway;
@@ -14,8 +14,8 @@ pub(crate) mod measure;
 pub(crate) mod network;
 pub(crate) mod node;
 mod node_binary;
+mod node_stats;
 pub(crate) mod nodes;
-mod result;
 mod search;
 mod server;
 mod soak;
@@ -31,21 +31,21 @@ use self::target::{Details, Target};
 use crate::cli::{MachineKind, RunArgs};
 use crate::directory::DataDir;
 use crate::environment::Environment;
-use crate::latency::Limit;
+use crate::latency::LatencyLimit;
 use crate::load::{CLOSED_LOOP_CLIENTS, Workload};
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use crate::report::{self, CheckReport};
-use crate::results::{Figure, Point, Results, Run, Search};
+use crate::results::{Figure, Point, Results, Run, SearchSummary};
 use crate::{clock, disk_probe, signals};
 
 /// The options of one point.
-pub(crate) struct Plan {
+pub(crate) struct PointPlan {
     pub(crate) arguments: RunArgs,
     /// What sets it apart from the others, such as `rate=50k`.
     pub(crate) choices: Vec<String>,
 }
 
-impl Plan {
+impl PointPlan {
     fn is_local(&self) -> bool {
         matches!(self.arguments.load.on.as_str(), "process" | "core" | "dev")
     }
@@ -57,7 +57,7 @@ pub(crate) fn environment(directory: &DataDir) -> Result<Environment> {
 }
 
 /// `logdrive-bench run`. Returns false if a data check failed.
-pub(crate) fn run(plans: &mut [Plan]) -> Result<bool> {
+pub(crate) fn run(plans: &mut [PointPlan]) -> Result<bool> {
     align(plans)?;
     let first = &plans[0].arguments;
     first.output.check()?;
@@ -72,7 +72,7 @@ pub(crate) fn run(plans: &mut [Plan]) -> Result<bool> {
     );
     let warnings = plans.iter().map(|plan| target::validate(&plan.arguments)).collect::<Result<Vec<_>>>()?;
     // A generator's machine needs neither a disk nor io_uring.
-    let is_local = plans.iter().any(Plan::is_local);
+    let is_local = plans.iter().any(PointPlan::is_local);
     let directory = is_local.then(|| DataDir::prepare(first.output.data.dir.as_deref())).transpose()?;
     let name = if plans.iter().all(|plan| plan.arguments.load.on == "core") { "core" } else { "run" };
     let mut results =
@@ -81,40 +81,40 @@ pub(crate) fn run(plans: &mut [Plan]) -> Result<bool> {
     let has_extras = plans.len() == 1 && extras::are_wanted(first)?;
     let steps_of = |a: &RunArgs| a.repeat as usize * a.load.limit.map_or(1, |_| a.load.steps as usize);
     let steps: usize = plans.iter().map(|plan| steps_of(&plan.arguments)).sum();
-    let mut session = Session {
+    let mut sweep = Sweep {
         directory: directory.as_ref(),
         results,
-        progress: Progress::new(steps + usize::from(has_extras)),
+        progress: ProgressDisplay::new(steps + usize::from(has_extras)),
         is_single: steps == 1,
         has_extras,
         details: Vec::new(),
         checks: Vec::new(),
     };
     signals::keep_results();
-    let outcome = session.measure_all(plans);
-    if session.results.points.is_empty() {
+    let outcome = sweep.measure_all(plans);
+    if sweep.results.points.is_empty() {
         return outcome.and(signals::check()).map(|()| true);
     }
-    let (mut results, is_sound) = session.conclude(plans);
+    let (mut results, check_passed) = sweep.conclude(plans);
     let wants_probe = !first.no_probe && outcome.is_ok() && !signals::interrupted();
     let probed =
         directory.as_ref().filter(|_| wants_probe).map(|directory| disk_probe::brief(directory.path(), true));
     let probes = probed.iter().flatten().flat_map(|(probes, _)| probes.clone()).collect::<Vec<_>>();
     report::probe_rows(&probes).into_iter().for_each(|(label, text)| results.fact(label, text));
     results.fields.insert("disk_probe".to_owned(), json!(probes));
-    let wants_front_door = has_extras && is_sound && outcome.is_ok() && !signals::interrupted();
-    match directory.as_ref().filter(|_| wants_front_door) {
-        Some(directory) => extras::deliver_with_front_door(first, directory.path(), &mut results)?,
+    let wants_frontend = has_extras && check_passed && outcome.is_ok() && !signals::interrupted();
+    match directory.as_ref().filter(|_| wants_frontend) {
+        Some(directory) => extras::deliver_with_frontend(first, directory.path(), &mut results)?,
         None => results.deliver_after(outcome, &first.output)?,
     }
     probed.transpose().map(|_| results.failed_check().is_none())
 }
 
 /// Ensures that a sweep's points differ only in the listed options, and rejects lists that would have no effect.
-fn align(plans: &mut [Plan]) -> Result<()> {
+fn align(plans: &mut [PointPlan]) -> Result<()> {
     let varies_cluster = plans.iter().any(|plan| plan.arguments.cluster != plans[0].arguments.cluster);
     ensure!(
-        !varies_cluster || plans.iter().any(Plan::is_local),
+        !varies_cluster || plans.iter().any(PointPlan::is_local),
         "a running server keeps its own settings: they cannot be swept"
     );
     if plans.iter().any(|plan| plan.arguments.load.reads > 0.0) {
@@ -125,10 +125,10 @@ fn align(plans: &mut [Plan]) -> Result<()> {
     Ok(())
 }
 
-struct Session<'a> {
+struct Sweep<'a> {
     directory: Option<&'a DataDir>,
     results: Results,
-    progress: Progress,
+    progress: ProgressDisplay,
     is_single: bool,
     has_extras: bool,
     /// One for each run of the first point.
@@ -136,9 +136,9 @@ struct Session<'a> {
     checks: Vec<CheckReport>,
 }
 
-impl Session<'_> {
+impl Sweep<'_> {
     /// Interleaves the points' repetitions, so that machine drift affects all points equally.
-    fn measure_all(&mut self, plans: &[Plan]) -> Result<()> {
+    fn measure_all(&mut self, plans: &[PointPlan]) -> Result<()> {
         for repetition in 1..=plans.iter().map(|plan| plan.arguments.repeat).max().unwrap_or(1) {
             for plan in plans.iter().filter(|plan| repetition <= plan.arguments.repeat) {
                 signals::check()?;
@@ -148,7 +148,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    fn measure_plan(&mut self, plan: &Plan, is_last: bool) -> Result<()> {
+    fn measure_plan(&mut self, plan: &PointPlan, is_last: bool) -> Result<()> {
         let arguments = &plan.arguments;
         self.directory.map_or(Ok(()), DataDir::clear)?;
         let path = self.directory.map_or("".as_ref(), DataDir::path);
@@ -209,7 +209,7 @@ impl Session<'_> {
         Ok(run)
     }
 
-    fn search(&mut self, target: &mut Target<'_>, plan: &Plan, limit: Limit) -> Result<()> {
+    fn search(&mut self, target: &mut Target<'_>, plan: &PointPlan, limit: LatencyLimit) -> Result<()> {
         let workload = Workload::new(&plan.arguments);
         let clients = workload.clients.min(CLOSED_LOOP_CLIENTS);
         let closed = Workload { clients, seconds: workload.seconds.min(1.0), ..workload };
@@ -234,7 +234,7 @@ impl Session<'_> {
         let searches = &mut self.results.searches;
         let index = searches.iter().position(|known| known.label == label).unwrap_or(searches.len());
         if index == searches.len() {
-            searches.push(Search { label, limit: limit.to_string(), ..Search::default() });
+            searches.push(SearchSummary { label, limit: limit.to_string(), ..SearchSummary::default() });
         }
         let summary = &mut searches[index];
         if summary.rates.is_empty() || !signals::interrupted() {
@@ -246,8 +246,8 @@ impl Session<'_> {
     }
 
     /// Returns the results and whether all checks passed. Top-level fields describe the first point's median run.
-    fn conclude(self, plans: &[Plan]) -> (Results, bool) {
-        let Session { mut results, mut details, checks, .. } = self;
+    fn conclude(self, plans: &[PointPlan]) -> (Results, bool) {
+        let Sweep { mut results, mut details, checks, .. } = self;
         let typical = results.points[0].typical();
         let (run, details) = (&results.points[0].runs[typical], details.swap_remove(typical));
         let failed = checks.iter().find(|check| !check.ok);
@@ -287,7 +287,7 @@ impl Session<'_> {
 }
 
 /// Puts what all points share into the title, and lists their targets if those differ.
-fn describe(results: &mut Results, plans: &[Plan]) {
+fn describe(results: &mut Results, plans: &[PointPlan]) {
     let points = results.main_points();
     let shared = |describe: &dyn Fn(&Point, Workload) -> String| {
         let mut texts = points.iter().filter_map(|point| Some(describe(point, point.workload?)));

@@ -15,16 +15,16 @@ use crate::clock;
 const CHUNK_BYTES: usize = 64 << 10;
 /// The maximum number of chunks queued in each direction of a connection.
 const CHUNKS_MAX: usize = 8192;
-const NOBODY: usize = usize::MAX;
+const NO_NODE: usize = usize::MAX;
 
 pub(crate) struct Network {
     /// `routes[a][b]` is where the node with index `a` reaches the one with index `b`.
     pub(crate) routes: Vec<Vec<SocketAddr>>,
     relays: Vec<SocketAddr>,
-    state: Arc<State>,
+    state: Arc<RelayState>,
 }
 
-struct State {
+struct RelayState {
     delay: Duration,
     isolated: AtomicUsize,
     closed: AtomicBool,
@@ -34,8 +34,11 @@ impl Network {
     /// Without a round-trip time (in seconds) or the need to partition, nodes connect directly.
     pub(crate) fn new(nodes: &[SocketAddr], rtt: f64, can_partition: bool) -> Result<Network> {
         let delay = Duration::from_secs_f64(rtt / 2.0);
-        let state =
-            Arc::new(State { delay, isolated: AtomicUsize::new(NOBODY), closed: AtomicBool::new(false) });
+        let state = Arc::new(RelayState {
+            delay,
+            isolated: AtomicUsize::new(NO_NODE),
+            closed: AtomicBool::new(false),
+        });
         let mut network = Network { routes: vec![nodes.to_vec(); nodes.len()], relays: Vec::new(), state };
         if delay.is_zero() && !can_partition {
             return Ok(network);
@@ -73,13 +76,18 @@ impl Drop for Network {
     }
 }
 
-fn relay(caller: TcpStream, target: SocketAddr, ends: [usize; 2], state: &Arc<State>) -> io::Result<()> {
+fn relay(caller: TcpStream, target: SocketAddr, ends: [usize; 2], state: &Arc<RelayState>) -> io::Result<()> {
     let callee = TcpStream::connect(target)?;
     forward(caller.try_clone()?, callee.try_clone()?, ends, Arc::clone(state))?;
     forward(callee, caller, ends, Arc::clone(state))
 }
 
-fn forward(mut from: TcpStream, mut to: TcpStream, ends: [usize; 2], state: Arc<State>) -> io::Result<()> {
+fn forward(
+    mut from: TcpStream,
+    mut to: TcpStream,
+    ends: [usize; 2],
+    state: Arc<RelayState>,
+) -> io::Result<()> {
     to.set_nodelay(true)?;
     let (sender, chunks) = sync_channel(CHUNKS_MAX);
     thread::Builder::new().spawn(move || {

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use logdrive::runtime::{Engine, Hooks, NodeSettings, PeerAddress, Service};
 use logdrive_shard::NodeId;
 
-use super::gateway::{self, Directory};
+use super::gateway::{self, GatewayAddresses};
 use crate::cli::{ClusterArgs, RunArgs};
 use crate::machine::{self, COMMAND_BYTES};
 use crate::{directory, environment, space, terminal};
@@ -55,14 +55,14 @@ impl LogPlan {
 }
 
 /// The settings shared by all nodes of a cluster.
-pub(crate) struct Blueprint<'a> {
+pub(crate) struct NodeLauncher<'a> {
     pub(crate) arguments: &'a RunArgs,
     pub(crate) directory: &'a Path,
     pub(crate) log: LogPlan,
-    pub(crate) gateways: Directory,
+    pub(crate) gateways: GatewayAddresses,
 }
 
-pub(crate) struct Node {
+pub(crate) struct BenchNode {
     pub(crate) engine: Engine,
     /// The number of client entries that its state machines have applied.
     pub(crate) applied: Arc<AtomicU64>,
@@ -75,7 +75,7 @@ pub(crate) fn listen() -> Result<TcpListener> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("cannot listen on loopback")
 }
 
-impl Blueprint<'_> {
+impl NodeLauncher<'_> {
     /// Starts the node with this index in `peers`, with a gateway and `service` on each core.
     pub(crate) fn start(
         &self,
@@ -83,7 +83,7 @@ impl Blueprint<'_> {
         listener: TcpListener,
         peers: &[SocketAddr],
         service: Box<Service>,
-    ) -> Result<Node> {
+    ) -> Result<BenchNode> {
         let mut settings = self.settings(index, peers);
         settings.listener = Some(Arc::new(listener));
         let (kind, directory) = (self.arguments.machine(), Arc::clone(&self.gateways));
@@ -96,7 +96,11 @@ impl Blueprint<'_> {
         let gateways = (0..self.arguments.cluster.cores_per_node).map(|_| addresses.recv_timeout(LISTEN_MAX));
         let mut gateways = gateways.collect::<Result<Vec<_>, _>>().context("a gateway did not start")?;
         gateways.sort_unstable_by_key(|(core, _)| *core);
-        Ok(Node { engine, applied, gateways: gateways.into_iter().map(|(_, address)| address).collect() })
+        Ok(BenchNode {
+            engine,
+            applied,
+            gateways: gateways.into_iter().map(|(_, address)| address).collect(),
+        })
     }
 
     fn settings(&self, index: usize, peers: &[SocketAddr]) -> NodeSettings {
@@ -142,7 +146,7 @@ impl Blueprint<'_> {
     }
 }
 
-impl Node {
+impl BenchNode {
     /// Sums a counter over the node's cores.
     pub(crate) fn sum(&self, counter: fn(&logdrive::core::CoreStatus) -> u64) -> u64 {
         self.engine.status().iter().map(counter).sum()

@@ -1,4 +1,4 @@
-//! Finds or builds the `logdrive` binary, which has the real front door.
+//! Finds or builds the `logdrive` binary, which has the real Redis frontend.
 //!
 //! The benchmark does not link that code, so that it compiles sooner from a fresh clone.
 

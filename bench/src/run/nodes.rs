@@ -8,12 +8,12 @@ use anyhow::{Context, Result, ensure};
 use logdrive::core::CoreStatus;
 use logdrive::runtime::Service;
 
+use super::assignment::AssignmentSlot;
 use super::clients;
-use super::control::Control;
 use super::network::Network;
-use super::node::{self, Blueprint, Node};
+use super::node::{self, BenchNode, NodeLauncher};
 use crate::format::{count, plural};
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use crate::{clock, signals};
 
 /// The timeout for electing and balancing leaders: a fixed part, plus a part per group.
@@ -21,9 +21,9 @@ const ELECTIONS_MAX: Duration = Duration::from_secs(60);
 const ELECTION_PER_GROUP_MAX: Duration = Duration::from_millis(2);
 const POLL: Duration = Duration::from_millis(20);
 
-pub(super) struct Nodes {
-    pub(super) members: Vec<Node>,
-    pub(super) control: Arc<Control>,
+pub(super) struct NodeSet {
+    pub(super) members: Vec<BenchNode>,
+    pub(super) assignments: Arc<AssignmentSlot>,
     _network: Network,
 }
 
@@ -61,11 +61,11 @@ pub(super) fn in_parallel<T: Send, R: Send>(
 /// they stay unbalanced.
 pub(crate) fn wait_for_leaders(
     groups: u64,
-    progress: &Progress,
+    progress: &ProgressDisplay,
     led: &mut dyn FnMut() -> Result<Vec<u64>>,
 ) -> Result<Option<String>> {
     let start = clock::now_nanos();
-    let patience = ELECTIONS_MAX + ELECTION_PER_GROUP_MAX * u32::try_from(groups).unwrap_or(u32::MAX);
+    let timeout = ELECTIONS_MAX + ELECTION_PER_GROUP_MAX * u32::try_from(groups).unwrap_or(u32::MAX);
     loop {
         let led = led()?;
         let all: u64 = led.iter().sum();
@@ -74,11 +74,11 @@ pub(crate) fn wait_for_leaders(
         }
         let text = led.iter().map(|&leaders| count(leaders as f64)).collect::<Vec<_>>().join(" + ");
         progress.status(&format!("electing leaders: {text} of {}", count(groups as f64)));
-        if clock::since(start) > patience {
+        if clock::since(start) > timeout {
             ensure!(
                 all >= groups,
                 "after {} s only {} have a leader ({text})",
-                patience.as_secs(),
+                timeout.as_secs(),
                 plural(all, "group")
             );
             return Ok(Some(format!("leaders are not spread evenly ({text}), so the load is uneven too")));
@@ -88,24 +88,25 @@ pub(crate) fn wait_for_leaders(
     }
 }
 
-impl Nodes {
-    pub(super) fn start(blueprint: &Blueprint<'_>) -> Result<Nodes> {
-        let (cluster, machine) = (&blueprint.arguments.cluster, blueprint.arguments.machine());
+impl NodeSet {
+    pub(super) fn start(launcher: &NodeLauncher<'_>) -> Result<NodeSet> {
+        let (cluster, machine) = (&launcher.arguments.cluster, launcher.arguments.machine());
         let listeners = (0..cluster.nodes).map(|_| node::listen()).collect::<Result<Vec<_>>>()?;
         let addresses = listeners.iter().map(TcpListener::local_addr).collect::<Result<Vec<_>, _>>()?;
         let network = Network::new(&addresses, cluster.rtt, false)?;
-        let control = Arc::default();
+        let assignments = Arc::default();
         let members = in_parallel(listeners.into_iter().enumerate(), |(index, listener)| {
-            let (control, nodes) = (Arc::clone(&control), cluster.nodes);
-            let clients: Box<Service> =
-                Box::new(move |core| Box::pin(clients::serve(core, nodes, machine, Arc::clone(&control))));
-            blueprint.start(index, listener, &network.routes[index], clients)
+            let (assignments, nodes) = (Arc::clone(&assignments), cluster.nodes);
+            let clients: Box<Service> = Box::new(move |core| {
+                Box::pin(clients::serve(core, nodes, machine, Arc::clone(&assignments)))
+            });
+            launcher.start(index, listener, &network.routes[index], clients)
         })?;
-        blueprint.gateways.get_or_init(|| members.iter().map(|node| node.gateways.clone()).collect());
-        Ok(Nodes { members, control, _network: network })
+        launcher.gateways.get_or_init(|| members.iter().map(|node| node.gateways.clone()).collect());
+        Ok(NodeSet { members, assignments, _network: network })
     }
 
-    pub(super) fn wait_for_leaders(&self, groups: u64, progress: &Progress) -> Result<Option<String>> {
+    pub(super) fn wait_for_leaders(&self, groups: u64, progress: &ProgressDisplay) -> Result<Option<String>> {
         let mut led = || Ok(self.members.iter().map(|node| node.sum(|core| core.leaders.into())).collect());
         wait_for_leaders(groups, progress, &mut led).map_err(|error| {
             let refusals =

@@ -1,7 +1,7 @@
 //! Finds the highest rate that meets a latency limit: bracket it, then bisect.
 
-use crate::latency::Limit;
-use crate::results::{Figure, Point, Search};
+use crate::latency::LatencyLimit;
+use crate::results::{Figure, Point, SearchSummary};
 use crate::stats;
 
 /// The search ends when the rates that held and failed are within this factor.
@@ -62,7 +62,7 @@ impl RateSearch {
 
 /// The result of all repetitions: the highest measured rate, up to their median, whose row in the report meets the limit.
 /// Repetitions that try the same rate share a row, so a rate can pass in one of them and still fail overall.
-pub(super) fn confirmed_rate(search: &Search, limit: Limit, points: &[Point]) -> f64 {
+pub(super) fn confirmed_rate(search: &SearchSummary, limit: LatencyLimit, points: &[Point]) -> f64 {
     let median = stats::median(search.rates.clone());
     let confirmed = |point: &Point| {
         let rate = point.runs.first()?.offered_per_s?;
@@ -130,8 +130,9 @@ mod tests {
             Point { label: format!("rate={rate}"), runs, ..Point::default() }
         };
         let points = [point(100.0, &[1.0]), point(200.0, &[4.0, 4.0, 9.0, 9.0]), point(400.0, &[4.0])];
-        let search = Search { rates: vec![100.0, 200.0, 400.0], ..Search::default() };
-        let rate = |micros| confirmed_rate(&search, Limit { percentile: Percentile::P99, micros }, &points);
+        let search = SearchSummary { rates: vec![100.0, 200.0, 400.0], ..SearchSummary::default() };
+        let rate =
+            |micros| confirmed_rate(&search, LatencyLimit { percentile: Percentile::P99, micros }, &points);
         assert_eq!([0.5, 5.0, 7.0].map(rate), [0.0, 100.0, 200.0]);
     }
 }

@@ -11,19 +11,19 @@ use anyhow::{Context, Result, bail};
 use logdrive_shard::Random;
 use rustix::process::Signal;
 
-use super::measure::{Counters, Observer, measure};
+use super::measure::{EventCounts, RunObserver, measure};
 use super::sources::{self, Sources};
 use super::target::{Details, describe_cluster};
 use crate::child::Child;
 use crate::cli::RunArgs;
 use crate::format::{bytes, count, plural};
-use crate::load::endpoint::{Endpoint, Session};
-use crate::load::generator::{self, Job};
-use crate::load::recorder::Totals;
-use crate::load::resp::Value;
+use crate::load::endpoint::{BlockingConnection, Endpoint};
+use crate::load::generator::{self, GeneratorJob};
+use crate::load::recorder::RunTotals;
+use crate::load::resp::RespValue;
 use crate::load::routes::Routes;
 use crate::load::{KEY_PREFIX, Workload};
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use crate::report::CheckReport;
 use crate::results::Run;
 use crate::{clock, signals, terminal};
@@ -39,9 +39,9 @@ const POLL: Duration = Duration::from_millis(250);
 pub(super) struct Server<'a> {
     arguments: &'a RunArgs,
     pub(super) description: String,
-    job: Job,
-    events: Arc<Events>,
-    totals: Totals,
+    job: GeneratorJob,
+    events: Arc<ServerCounters>,
+    totals: RunTotals,
     /// Changes with every run, so that each gets a different key sequence.
     seed_offset: u64,
     dev: Option<Child>,
@@ -51,7 +51,7 @@ pub(super) struct Server<'a> {
 
 /// Events that the nodes have reported since polling began.
 #[derive(Default)]
-struct Events {
+struct ServerCounters {
     snapshots: AtomicU64,
     elections: AtomicU64,
 }
@@ -61,7 +61,7 @@ impl<'a> Server<'a> {
         arguments: &'a RunArgs,
         endpoint: Endpoint,
         dev: Option<Child>,
-        progress: &Progress,
+        progress: &ProgressDisplay,
     ) -> Result<Server<'a>> {
         let routes = Routes::discover(&endpoint, None)?;
         let (software, leaders) = (identify(&mut endpoint.connect()?)?, routes.leaders());
@@ -79,7 +79,8 @@ impl<'a> Server<'a> {
             format!("{software} at {}, {}", endpoint.address, plural(leaders.len() as u64, "leading node"));
         // A unique prefix keeps this run from verifying or deleting another run's keys.
         let id = Random::new(clock::shared_nanos() ^ clock::unix_millis()).next_u64() as u32;
-        let job = Job { prefix: format!("{KEY_PREFIX}{id:08x}:"), ..sources::job(arguments, endpoint) };
+        let job =
+            GeneratorJob { prefix: format!("{KEY_PREFIX}{id:08x}:"), ..sources::job(arguments, endpoint) };
         if dev.is_none() {
             let Workload { key_count, value, .. } = job.workload;
             let (keys, size) = (
@@ -95,7 +96,7 @@ impl<'a> Server<'a> {
             description,
             job,
             events,
-            totals: Totals::default(),
+            totals: RunTotals::default(),
             seed_offset,
             dev,
             dev_log: None,
@@ -108,7 +109,7 @@ impl<'a> Server<'a> {
         arguments: &'a RunArgs,
         program: &Path,
         directory: &Path,
-        progress: &Progress,
+        progress: &ProgressDisplay,
     ) -> Result<Server<'a>> {
         let (cluster, log) = (&arguments.cluster, directory.join("dev.log"));
         let mut command = Command::new(program);
@@ -129,7 +130,11 @@ impl<'a> Server<'a> {
         Ok(server)
     }
 
-    pub(super) fn measure(&mut self, workload: Workload, progress: &mut Progress) -> Result<(Run, Details)> {
+    pub(super) fn measure(
+        &mut self,
+        workload: Workload,
+        progress: &mut ProgressDisplay,
+    ) -> Result<(Run, Details)> {
         let workload = Workload { seed: workload.seed.wrapping_add(self.seed_offset), ..workload };
         self.seed_offset += 1 << 32;
         let run = measure(Sources::generators(&self.job, workload, self.arguments)?, self, progress)
@@ -150,7 +155,7 @@ impl<'a> Server<'a> {
     }
 
     pub(super) fn check(&self) -> Result<CheckReport> {
-        let Totals { acknowledged, verified, wrong, .. } = self.totals;
+        let RunTotals { acknowledged, verified, wrong, .. } = self.totals;
         let read = plural(verified, "value");
         let message = match (verified, wrong) {
             (0, _) => bail!("the server stopped answering, so its data could not be checked"),
@@ -176,10 +181,10 @@ impl Drop for Server<'_> {
     }
 }
 
-impl Observer for Server<'_> {
-    fn counters(&mut self) -> Result<Counters> {
-        let Events { snapshots, elections } = &*self.events;
-        Ok(Counters {
+impl RunObserver for Server<'_> {
+    fn counters(&mut self) -> Result<EventCounts> {
+        let ServerCounters { snapshots, elections } = &*self.events;
+        Ok(EventCounts {
             snapshots: snapshots.load(Ordering::Relaxed),
             elections: elections.load(Ordering::Relaxed),
         })
@@ -212,15 +217,15 @@ fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// The server's name and version and, for Redis, whether acknowledged writes are durable.
-fn identify(session: &mut Session) -> Result<String> {
-    let info = session.text(&["INFO", "server"])?;
+fn identify(connection: &mut BlockingConnection) -> Result<String> {
+    let info = connection.text(&["INFO", "server"])?;
     let named = |name| Some(format!("{name} {}", field(&info, &format!("{name}_version"))?));
     if let Some(logdrive) = named("logdrive") {
         return Ok(logdrive);
     }
     let software = named("valkey").or(named("redis")).unwrap_or("a server".to_owned());
-    let mut setting = |name| match session.call(&["CONFIG", "GET", name])?.items() {
-        [_, Value::Text(value)] => anyhow::Ok(String::from_utf8_lossy(value).into_owned()),
+    let mut setting = |name| match connection.call(&["CONFIG", "GET", name])?.items() {
+        [_, RespValue::Text(value)] => anyhow::Ok(String::from_utf8_lossy(value).into_owned()),
         _ => Ok(String::new()),
     };
     let durability = match (setting("appendonly")?.as_str(), setting("appendfsync")?.as_str()) {
@@ -232,14 +237,14 @@ fn identify(session: &mut Session) -> Result<String> {
 }
 
 /// Adds the increase in one node's counters to `events`, until `events` is dropped.
-fn watch(endpoint: &Endpoint, section: &str, events: &Weak<Events>) -> Result<()> {
-    let (mut session, mut last) = (endpoint.connect()?, None);
+fn watch(endpoint: &Endpoint, section: &str, events: &Weak<ServerCounters>) -> Result<()> {
+    let (mut connection, mut last) = (endpoint.connect()?, None);
     loop {
-        let info = session.text(&["INFO", section])? + "\n" + &session.text(&["CLUSTER", "INFO"])?;
+        let info = connection.text(&["INFO", section])? + "\n" + &connection.text(&["CLUSTER", "INFO"])?;
         let number =
             |name| field(&info, name).and_then(|value| value.parse::<u32>().ok()).map_or(0, u64::from);
         let snapshots = number("snapshots_written") + number("rdb_saves") + number("aof_rewrites");
-        let now = Counters { snapshots, elections: number("cluster_current_epoch") };
+        let now = EventCounts { snapshots, elections: number("cluster_current_epoch") };
         let before = last.replace(now).unwrap_or(now);
         match events.upgrade() {
             Some(events) => {

@@ -4,12 +4,12 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use super::nodes::Nodes;
+use super::nodes::NodeSet;
 use crate::environment;
 use crate::format::{bytes, count, micros};
 use crate::latency::LatencySummary;
 use crate::load::recorder::Slice;
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 
 /// One minute of the measured time.
 #[derive(Clone, Debug, Serialize)]
@@ -31,28 +31,28 @@ pub(super) struct MinuteReport {
 }
 
 /// The minutes so far.
-pub(super) struct Soak<'a> {
+pub(super) struct MinuteLog<'a> {
     directory: &'a Path,
     current: Slice,
     pub(super) minutes: Vec<MinuteReport>,
 }
 
-impl<'a> Soak<'a> {
-    pub(super) fn new(directory: &'a Path) -> Soak<'a> {
-        Soak { directory, current: Slice::default(), minutes: Vec::new() }
+impl<'a> MinuteLog<'a> {
+    pub(super) fn new(directory: &'a Path) -> MinuteLog<'a> {
+        MinuteLog { directory, current: Slice::default(), minutes: Vec::new() }
     }
 
     /// Prints a line at the end of each minute; the report repeats them.
-    pub(super) fn on_second(&mut self, slice: &Slice, nodes: &Nodes, progress: &Progress) {
+    pub(super) fn on_second(&mut self, slice: &Slice, nodes: &NodeSet, progress: &ProgressDisplay) {
         self.current.add(slice);
         if slice.second == 0 {
-            progress.say(&MinuteReport::heads());
+            progress.say(&MinuteReport::header());
         } else if slice.second % 60 == 59 {
             progress.say(&self.take(nodes));
         }
     }
 
-    fn take(&mut self, nodes: &Nodes) -> String {
+    fn take(&mut self, nodes: &NodeSet) -> String {
         let minute = std::mem::take(&mut self.current);
         let snapshots = nodes.snapshot_counts();
         let report = MinuteReport {
@@ -74,7 +74,7 @@ impl<'a> Soak<'a> {
 
 impl MinuteReport {
     /// The header line.
-    pub(super) fn heads() -> String {
+    pub(super) fn header() -> String {
         line([
             "minute",
             "committed/s",
@@ -134,8 +134,8 @@ mod tests {
             resident_bytes: 512 << 20,
             file_descriptors: 77,
         };
-        let (heads, line) = (MinuteReport::heads(), report.line());
-        assert_eq!(heads.len(), line.len());
+        let (header, line) = (MinuteReport::header(), report.line());
+        assert_eq!(header.len(), line.len());
         for text in ["1,234,567", "812 us", "4.31 ms", "12.00 ms", "1.0 GiB", "12,345", "4.0 GiB", "77"] {
             assert!(line.contains(text), "{text} is not in {line}");
         }

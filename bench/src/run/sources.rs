@@ -10,14 +10,14 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use rustix::process::Signal;
 
-use super::control::{Control, Order};
+use super::assignment::{Assignment, AssignmentSlot};
 use crate::child::{self, Child};
 use crate::cli::RunArgs;
 use crate::load::endpoint::Endpoint;
-use crate::load::generator::Job;
-use crate::load::recorder::{Event, Totals, Window};
+use crate::load::generator::GeneratorJob;
+use crate::load::recorder::{LoadEvent, RunTotals, RunWindow};
 use crate::load::{KEY_PREFIX, Workload};
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use crate::{clock, environment, signals};
 
 const POLL: Duration = Duration::from_millis(10);
@@ -25,16 +25,16 @@ const TIMEOUT_NANOS: u64 = 15_000_000_000;
 
 pub(crate) struct Sources {
     pub(super) workload: Workload,
-    pub(super) window: Window,
+    pub(super) window: RunWindow,
     pub(super) count: usize,
-    clients: Option<(Arc<Order>, Receiver<Event>)>,
+    clients: Option<(Arc<Assignment>, Receiver<LoadEvent>)>,
     /// Those that have not finished.
     generators: Vec<Child>,
 }
 
 /// The job of generators that load a server.
-pub(super) fn job(arguments: &RunArgs, endpoint: Endpoint) -> Job {
-    Job {
+pub(super) fn job(arguments: &RunArgs, endpoint: Endpoint) -> GeneratorJob {
+    GeneratorJob {
         endpoint,
         groups: None,
         prefix: KEY_PREFIX.to_owned(),
@@ -48,16 +48,20 @@ pub(super) fn job(arguments: &RunArgs, endpoint: Endpoint) -> Job {
 }
 
 /// The job of generators that load the benchmark's own nodes.
-pub(crate) fn gateway_job(arguments: &RunArgs, gateway: SocketAddr) -> Job {
+pub(crate) fn gateway_job(arguments: &RunArgs, gateway: SocketAddr) -> GeneratorJob {
     let (cluster, job) =
         (&arguments.cluster, job(arguments, Endpoint { address: gateway.to_string(), setup: Vec::new() }));
     let has_room =
         cluster.is_pinned() && (cluster.cores() + arguments.generators()) as usize <= environment::cores();
-    Job { groups: Some(cluster.groups), cpu: job.cpu.or(has_room.then_some(cluster.cores() as usize)), ..job }
+    GeneratorJob {
+        groups: Some(cluster.groups),
+        cpu: job.cpu.or(has_room.then_some(cluster.cores() as usize)),
+        ..job
+    }
 }
 
 /// Where the generators run, in words.
-pub(super) fn placement(job: &Job, arguments: &RunArgs) -> String {
+pub(super) fn placement(job: &GeneratorJob, arguments: &RunArgs) -> String {
     let pinned = job.cpu.map_or("not pinned".to_owned(), |cpu| format!("pinned starting at CPU {cpu}"));
     format!(
         "{}, {pinned}; each is a process with {} connections per node",
@@ -67,23 +71,23 @@ pub(super) fn placement(job: &Job, arguments: &RunArgs) -> String {
 }
 
 /// Writes every key once if the workload reads, so that its reads find values.
-pub(crate) fn preload(job: &Job, progress: &Progress) -> Result<Totals> {
+pub(crate) fn preload(job: &GeneratorJob, progress: &ProgressDisplay) -> Result<RunTotals> {
     if job.workload.reads == 0.0 {
-        return Ok(Totals::default());
+        return Ok(RunTotals::default());
     }
     progress.status("loading the keys");
-    Ok(start_generator(&Job { preload: true, ..job.clone() })?.1)
+    Ok(start_generator(&GeneratorJob { preload: true, ..job.clone() })?.1)
 }
 
-fn start_generator(job: &Job) -> Result<(Child, Totals)> {
+fn start_generator(job: &GeneratorJob) -> Result<(Child, RunTotals)> {
     let mut generator =
         Child::spawn("a load generator", Command::new(child::this_program()).arg("generator"), Signal::KILL)?;
     generator.send(job)?;
     // The generator has its own timeouts.
     loop {
         match generator.poll(POLL)? {
-            Some(Event::Failed(reason)) => bail!(reason),
-            Some(Event::Ready(totals)) => return Ok((generator, totals)),
+            Some(LoadEvent::Failed(reason)) => bail!(reason),
+            Some(LoadEvent::Ready(totals)) => return Ok((generator, totals)),
             _ => signals::check()?,
         }
     }
@@ -98,18 +102,22 @@ fn wait_for_start(arguments: &RunArgs) -> Result<()> {
 }
 
 impl Sources {
-    pub(super) fn clients(control: &Control, workload: Workload, arguments: &RunArgs) -> Result<Sources> {
+    pub(super) fn clients(
+        assignments: &AssignmentSlot,
+        workload: Workload,
+        arguments: &RunArgs,
+    ) -> Result<Sources> {
         wait_for_start(arguments)?;
-        let ((events, receiver), window) = (channel(), Window::soon(&workload));
-        let order = Arc::new(Order { workload, window, stop: false.into(), events });
-        control.issue(Arc::clone(&order));
+        let ((events, receiver), window) = (channel(), RunWindow::soon(&workload));
+        let assignment = Arc::new(Assignment { workload, window, stop: false.into(), events });
+        assignments.issue(Arc::clone(&assignment));
         let count = arguments.cluster.cores() as usize;
-        Ok(Sources { workload, window, count, clients: Some((order, receiver)), generators: Vec::new() })
+        Ok(Sources { workload, window, count, clients: Some((assignment, receiver)), generators: Vec::new() })
     }
 
-    pub(crate) fn generators(job: &Job, workload: Workload, arguments: &RunArgs) -> Result<Sources> {
+    pub(crate) fn generators(job: &GeneratorJob, workload: Workload, arguments: &RunArgs) -> Result<Sources> {
         let count = arguments.generators().min(workload.clients);
-        let share = |number: u32| Job {
+        let share = |number: u32| GeneratorJob {
             workload: workload.share(number, count),
             phase: f64::from(number) / f64::from(count),
             cpu: job.cpu.map(|first| first + number as usize),
@@ -118,18 +126,19 @@ impl Sources {
         let mut generators =
             (0..count).map(|number| Ok(start_generator(&share(number))?.0)).collect::<Result<Vec<_>>>()?;
         wait_for_start(arguments)?;
-        let window = Window::soon(&workload);
+        let window = RunWindow::soon(&workload);
         generators.iter_mut().try_for_each(|generator| generator.send(&window))?;
         Ok(Sources { workload, window, count: generators.len(), clients: None, generators })
     }
 
     /// Waits briefly and returns any new events.
-    pub(super) fn poll(&mut self) -> Result<Vec<Event>> {
+    pub(super) fn poll(&mut self) -> Result<Vec<LoadEvent>> {
         std::thread::sleep(POLL);
-        let mut events: Vec<Event> = self.clients.iter().flat_map(|(_, events)| events.try_iter()).collect();
+        let mut events: Vec<LoadEvent> =
+            self.clients.iter().flat_map(|(_, events)| events.try_iter()).collect();
         for generator in std::mem::take(&mut self.generators) {
             let event = generator.poll(Duration::ZERO)?;
-            if !matches!(event, Some(Event::Done(_))) {
+            if !matches!(event, Some(LoadEvent::Done(_))) {
                 self.generators.push(generator);
             }
             events.extend(event);
@@ -139,7 +148,7 @@ impl Sources {
 
     /// Ends the load early; the sources still report.
     pub(super) fn stop(&mut self) {
-        self.clients.iter().for_each(|(order, _)| order.stop.store(true, Ordering::Relaxed));
+        self.clients.iter().for_each(|(assignment, _)| assignment.stop.store(true, Ordering::Relaxed));
         self.generators.iter_mut().for_each(Child::close_input);
     }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use serde_json::Value;
 
-use super::cluster::Cluster;
+use super::cluster::InProcessCluster;
 use super::cores::{self, Cores};
 use super::node_binary;
 use super::server::Server;
@@ -13,9 +13,9 @@ use crate::cli::{ClusterArgs, RunArgs, Switch};
 use crate::environment;
 use crate::format::{bytes, plural};
 use crate::load::endpoint::Endpoint;
-use crate::load::{Policy, Workload};
+use crate::load::{ReadMode, Workload};
 use crate::machine::COMMAND_BYTES;
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use crate::report::CheckReport;
 use crate::results::Run;
 
@@ -23,7 +23,7 @@ use crate::results::Run;
 const LOCKED_BYTES_PER_CORE: u64 = 4 << 20;
 
 pub(super) enum Target<'a> {
-    Process(Box<Cluster<'a>>),
+    Process(Box<InProcessCluster<'a>>),
     Cores(Box<Cores<'a>>),
     Server(Box<Server<'a>>),
 }
@@ -42,11 +42,11 @@ impl<'a> Target<'a> {
     pub(super) fn start(
         arguments: &'a RunArgs,
         directory: &'a Path,
-        progress: &Progress,
+        progress: &ProgressDisplay,
     ) -> Result<Target<'a>> {
         progress.status("starting");
         Ok(match arguments.load.on.as_str() {
-            "process" => Target::Process(Box::new(Cluster::start(arguments, directory, progress)?)),
+            "process" => Target::Process(Box::new(InProcessCluster::start(arguments, directory, progress)?)),
             "core" => Target::Cores(Box::new(Cores::start(arguments, directory, progress)?)),
             "dev" => {
                 let program = node_binary::find(arguments)?;
@@ -69,7 +69,11 @@ impl<'a> Target<'a> {
         }
     }
 
-    pub(super) fn measure(&mut self, workload: Workload, progress: &mut Progress) -> Result<(Run, Details)> {
+    pub(super) fn measure(
+        &mut self,
+        workload: Workload,
+        progress: &mut ProgressDisplay,
+    ) -> Result<(Run, Details)> {
         match self {
             Target::Process(cluster) => cluster.measure(workload, progress),
             Target::Cores(cores) => cores.measure(workload, progress),
@@ -105,7 +109,7 @@ pub(crate) fn validate(arguments: &RunArgs) -> Result<Vec<String>> {
         _ => {}
     }
     ensure!(
-        matches!(load.read_policy, Policy::Linearizable | Policy::Local),
+        matches!(load.read_policy, ReadMode::Linearizable | ReadMode::Local),
         "the Redis protocol offers only --read-policy linearizable and local; the others need --on process"
     );
     ensure!(!arguments.soak, "--soak watches the nodes in this process: leave out --soak or --on");

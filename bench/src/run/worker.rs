@@ -10,12 +10,12 @@ use crate::child::{from_parent, to_parent};
 use crate::cli::{ChildArgs, RunArgs};
 use crate::directory::DataDir;
 use crate::load::Workload;
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use crate::results::Run;
 
 /// Requests one round. Closing the input requests the data check.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Round {
+pub(crate) struct RoundRequest {
     pub(crate) warmup: f64,
     pub(crate) seconds: f64,
     /// Overrides the workload's client count.
@@ -23,7 +23,7 @@ pub(crate) struct Round {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Answer {
+pub(crate) enum WorkerReply {
     Ready { target: String, build: String },
     Measured(Box<Run>),
     Checked { ok: bool, message: String },
@@ -32,21 +32,21 @@ pub(crate) enum Answer {
 
 /// `logdrive-bench worker`.
 pub(crate) fn run(arguments: &ChildArgs) -> Result<()> {
-    to_parent(&serve(arguments).unwrap_or_else(|error| Answer::Failed(format!("{error:#}"))))
+    to_parent(&serve(arguments).unwrap_or_else(|error| WorkerReply::Failed(format!("{error:#}"))))
 }
 
-fn serve(child: &ChildArgs) -> Result<Answer> {
-    let (arguments, mut progress) = (RunArgs::from_options(&child.options)?, Progress::silent());
+fn serve(child: &ChildArgs) -> Result<WorkerReply> {
+    let (arguments, mut progress) = (RunArgs::from_options(&child.options)?, ProgressDisplay::silent());
     target::validate(&arguments)?;
     let directory = DataDir::prepare(Some(&child.dir))?;
     let build = super::environment(&directory)?.describe_build();
     let mut target = Target::start(&arguments, directory.path(), &progress)?;
-    to_parent(&Answer::Ready { target: target.describe(), build })?;
+    to_parent(&WorkerReply::Ready { target: target.describe(), build })?;
     let workload = Workload::new(&arguments);
-    while let Some(Round { warmup, seconds, clients }) = from_parent()? {
+    while let Some(RoundRequest { warmup, seconds, clients }) = from_parent()? {
         let workload = Workload { warmup, seconds, clients: clients.unwrap_or(workload.clients), ..workload };
-        to_parent(&Answer::Measured(Box::new(target.measure(workload, &mut progress)?.0)))?;
+        to_parent(&WorkerReply::Measured(Box::new(target.measure(workload, &mut progress)?.0)))?;
     }
     let check = target.finish()?;
-    Ok(Answer::Checked { ok: check.ok, message: check.message })
+    Ok(WorkerReply::Checked { ok: check.ok, message: check.message })
 }

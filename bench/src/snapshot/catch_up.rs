@@ -15,7 +15,7 @@ use logdrive::runtime::{Engine, Group, NodeSettings, PeerAddress};
 use logdrive_shard::{GroupId, MemberStep, MembershipChange, NodeId, Random};
 use serde::Serialize;
 
-use super::subject::{KEY_BYTES, key};
+use super::single_group::{KEY_BYTES, key};
 use crate::cli::{MachineKind, SnapshotArgs};
 use crate::clock;
 use crate::latency::{Latencies, LatencySummary};
@@ -55,20 +55,20 @@ pub(super) struct CatchUp {
 }
 
 /// Two nodes; the second starts later.
-struct Pair {
+struct NodePair {
     engines: Vec<Engine>,
     second: Option<NodeSettings>,
     address: PeerAddress,
 }
 
 pub(super) fn measure(path: &Path, keys: u64, arguments: &SnapshotArgs) -> Result<CatchUp> {
-    let mut pair = Pair::start(path, keys, arguments)?;
+    let mut pair = NodePair::start(path, keys, arguments)?;
     let first = pair.engines[0].group(GROUP)?;
     wait_for("a leader", ELECTION_MAX, || Ok((first.leader() == NodeId(1)).then_some(())))?;
     fill(&first, keys, arguments)?;
-    let client = Client { group: first.clone(), keys, arguments };
+    let client = WriteClient { group: first.clone(), keys, arguments };
     let mut found = client.beside_snapshots()?;
-    let (meanwhile, ()) = client.while_busy(|| pair.bring_up(&mut found))?;
+    let (meanwhile, ()) = client.while_busy(|| pair.add_learner(&mut found))?;
     found.writes_meanwhile_us = meanwhile.summary();
     found.ok = pair.are_equal()?;
     for engine in pair.engines {
@@ -77,8 +77,8 @@ pub(super) fn measure(path: &Path, keys: u64, arguments: &SnapshotArgs) -> Resul
     Ok(found)
 }
 
-impl Pair {
-    fn start(path: &Path, keys: u64, arguments: &SnapshotArgs) -> Result<Pair> {
+impl NodePair {
+    fn start(path: &Path, keys: u64, arguments: &SnapshotArgs) -> Result<NodePair> {
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let mut nodes = Vec::new();
         for node in [NodeId(1), NodeId(2)] {
@@ -111,22 +111,24 @@ impl Pair {
         drop(settings);
         let engine = machine::start(first, MachineKind::Kv, Arc::default(), Vec::new())
             .context("node 1 did not start")?;
-        Ok(Pair { engines: vec![engine], second, address })
+        Ok(NodePair { engines: vec![engine], second, address })
     }
 
-    fn bring_up(&mut self, found: &mut CatchUp) -> Result<()> {
+    fn add_learner(&mut self, found: &mut CatchUp) -> Result<()> {
         self.engines[0].add_node(self.address.clone()).context("cannot add node 2")?;
         let settings = self.second.take().context("node 2 has already been started")?;
         let engine = machine::start(settings, MachineKind::Kv, Arc::default(), Vec::new());
         self.engines.push(engine.context("node 2 did not start")?);
         let [first, second] = [self.engines[0].group(GROUP)?, self.engines[1].group(GROUP)?];
-        let way = |engine: &Engine| engine.status().iter().all(|core| core.links_alive > 0);
-        wait_for("a connection between the nodes", ELECTION_MAX, || Ok(way(&self.engines[0]).then_some(())))?;
+        let is_connected = |engine: &Engine| engine.status().iter().all(|core| core.links_alive > 0);
+        wait_for("a connection between the nodes", ELECTION_MAX, || {
+            Ok(is_connected(&self.engines[0]).then_some(()))
+        })?;
         let target = block_on(first.status())?.applied;
         let begin = clock::now_nanos();
         let change = MembershipChange::of(&[MemberStep::AddLearner(NodeId(2))]);
         block_on(first.change_membership(change)).context("cannot add node 2 as a learner")?;
-        let (mut began, mut ended, mut looked) = (None, begin, begin);
+        let (mut began, mut ended, mut polled_at) = (None, begin, begin);
         wait_for("the new node to catch up", CATCH_UP_MAX, || {
             // Checked first, so that the last poll counts all bytes.
             let has_caught_up = block_on(second.status())?.applied >= target;
@@ -134,9 +136,9 @@ impl Pair {
             if taken > found.transfer_bytes {
                 (found.transfer_bytes, ended) = (taken, clock::now_nanos());
                 // The first bytes arrived after the previous poll.
-                began.get_or_insert(looked);
+                began.get_or_insert(polled_at);
             }
-            looked = clock::now_nanos();
+            polled_at = clock::now_nanos();
             Ok(has_caught_up.then_some(()))
         })?;
         found.catch_up_seconds = clock::since(begin).as_secs_f64();
@@ -180,13 +182,13 @@ fn fill(group: &Group, keys: u64, arguments: &SnapshotArgs) -> Result<()> {
 }
 
 /// Sets random keys, one at a time.
-struct Client<'a> {
+struct WriteClient<'a> {
     group: Group,
     keys: u64,
     arguments: &'a SnapshotArgs,
 }
 
-impl Client<'_> {
+impl WriteClient<'_> {
     /// Alternates rounds with and without snapshots, so that machine noise affects both.
     fn beside_snapshots(&self) -> Result<CatchUp> {
         let seconds = Duration::from_secs_f64(self.arguments.seconds);
@@ -257,15 +259,15 @@ impl Client<'_> {
     }
 }
 
-fn wait_for<T>(what: &str, patience: Duration, mut ask: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+fn wait_for<T>(what: &str, timeout: Duration, mut ask: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let begin = clock::now_nanos();
     loop {
         if let Some(answer) = ask()? {
             return Ok(answer);
         }
         signals::check()?;
-        if clock::since(begin) > patience {
-            bail!("timed out after {} s waiting for {what}", patience.as_secs());
+        if clock::since(begin) > timeout {
+            bail!("timed out after {} s waiting for {what}", timeout.as_secs());
         }
         std::thread::sleep(POLL);
     }

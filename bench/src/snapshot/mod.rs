@@ -5,13 +5,13 @@
 //! --snapshot-every`.
 
 mod catch_up;
-mod subject;
+mod single_group;
 
 use anyhow::{Context, Result};
 use serde::Serialize;
 
 use self::catch_up::CatchUp;
-use self::subject::{Foreground, Subject};
+use self::single_group::{Foreground, SingleGroup};
 use crate::cli::SnapshotArgs;
 use crate::directory::DataDir;
 use crate::disk_probe;
@@ -98,7 +98,7 @@ pub(crate) fn run(arguments: &SnapshotArgs) -> Result<bool> {
     for &number in arguments.keys.iter().take_while(|_| !signals::interrupted()) {
         let path = directory.path().join(format!("snapshots-{number}"));
         std::fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
-        let mut found = measure(Subject::new(&path, number, arguments)?, arguments, &bar)?;
+        let mut found = measure(SingleGroup::new(&path, number, arguments)?, arguments, &bar)?;
         bar.set_message(format!("{}: adding a node", plural(number, "key")));
         bar.tick();
         let catch_up = signals::check().and_then(|()| catch_up::measure(&path, number, arguments));
@@ -109,7 +109,7 @@ pub(crate) fn run(arguments: &SnapshotArgs) -> Result<bool> {
     let cpu = Usage::now().since(&usage);
     bar.finish_and_clear();
     warnings.extend(report::machine_warnings(&cpu));
-    warnings.extend(keys.iter().filter_map(|keys| keys.doubt(arguments.rate)));
+    warnings.extend(keys.iter().filter_map(|keys| keys.lag_warning(arguments.rate)));
     let ok = keys.iter().all(KeysReport::is_ok);
     let report = SnapshotReport {
         benchmark: "snapshot",
@@ -130,32 +130,32 @@ pub(crate) fn run(arguments: &SnapshotArgs) -> Result<bool> {
 }
 
 fn measure(
-    mut subject: Subject,
+    mut single_group: SingleGroup,
     arguments: &SnapshotArgs,
     bar: &indicatif::ProgressBar,
 ) -> Result<KeysReport> {
-    let keys = subject.keys();
+    let keys = single_group.keys();
     let say = |what: &str| {
         bar.set_message(format!("{}: {what}", plural(keys, "key")));
         bar.tick();
     };
     say("filling");
-    subject.fill();
+    single_group.fill();
     say("freezing");
-    let freeze_us = subject.freeze()?;
-    let digest_ms = subject.digest().as_secs_f64() * 1e3;
-    let state_bytes = subject.state_bytes();
+    let freeze_us = single_group.freeze()?;
+    let digest_ms = single_group.digest().as_secs_f64() * 1e3;
+    let state_bytes = single_group.state_bytes();
     say("writing");
-    let (written, file_bytes) = subject.write()?;
+    let (written, file_bytes) = single_group.write()?;
     say("loading");
-    let (loaded, ok) = subject.load()?;
+    let (loaded, ok) = single_group.load()?;
     let (mut quiet, mut busy, mut rounds) = (Foreground::default(), Foreground::default(), Vec::new());
     signals::offer_early_stop(bar);
     for round in 1..=arguments.rounds {
         say(&format!("writes without a snapshot, round {round}"));
-        let without = subject.foreground(arguments.rate, arguments.seconds, false)?;
+        let without = single_group.foreground(arguments.rate, arguments.seconds, false)?;
         say(&format!("writes with snapshots, round {round}"));
-        let with = subject.foreground(arguments.rate, arguments.seconds, true)?;
+        let with = single_group.foreground(arguments.rate, arguments.seconds, true)?;
         // A round that was cut short would distort the ratio.
         if signals::interrupted() {
             break;
@@ -189,7 +189,7 @@ fn measure(
 }
 
 /// Formats the per-round ratios of the p99 with snapshots to the p99 without, and their median.
-fn times(rounds: &[(f64, f64)]) -> String {
+fn p99_ratio_text(rounds: &[(f64, f64)]) -> String {
     let ratios: Vec<f64> = rounds.iter().map(|(without, with)| with / without.max(1e-3)).collect();
     let mut sorted = ratios.clone();
     sorted.sort_by(f64::total_cmp);
@@ -223,7 +223,7 @@ fn duration_and_rate(seconds: f64, bytes_per_s: f64) -> String {
 fn catch_up_rows(result: &CatchUp) -> [(&'static str, String); 5] {
     let size = result.transfer_bytes as f64;
     let transfer = duration_and_rate(result.transfer_seconds, size / result.transfer_seconds.max(1e-3));
-    let (ratios, each) = (times(&result.p99_rounds_us), micros(result.beside_writes_seconds * 1e6));
+    let (ratios, each) = (p99_ratio_text(&result.p99_rounds_us), micros(result.beside_writes_seconds * 1e6));
     let slowdown = result.writes_meanwhile_us.p99 / result.writes_us.p99.max(1e-3);
     [
         ("  transfer", format!("{transfer}, {}", bytes(size))),
@@ -240,7 +240,7 @@ impl KeysReport {
     }
 
     /// A warning if writes fell behind their schedule, which invalidates the latencies.
-    fn doubt(&self, rate: u64) -> Option<String> {
+    fn lag_warning(&self, rate: u64) -> Option<String> {
         let (quiet, busy) = (self.foreground_per_s, self.foreground_with_snapshots_per_s);
         if quiet < rate as f64 * 0.98 {
             return Some(format!(
@@ -274,7 +274,7 @@ impl KeysReport {
             let meanwhile = format!(
                 "{}; {}; {}; {} peak memory",
                 latency(&self.foreground_with_snapshots_us),
-                times(&self.p99_rounds_us),
+                p99_ratio_text(&self.p99_rounds_us),
                 plural(self.snapshots_meanwhile, "snapshot"),
                 bytes(self.state_bytes_max as f64)
             );
@@ -296,7 +296,7 @@ impl Report for SnapshotReport {
         format!(
             "logdrive-bench snapshot: one group, keys of {}, values of {}, {} writes/s for {} s without and {} s with \
              snapshots, {}",
-            bytes(subject::KEY_BYTES as f64),
+            bytes(single_group::KEY_BYTES as f64),
             bytes(self.value_bytes.into()),
             count(self.rate as f64),
             self.seconds_each,
@@ -365,8 +365,8 @@ mod tests {
             let line =
                 ["logdrive-bench", "snapshot", "--keys", "3000", "--rate", "1000", "--seconds", seconds];
             let Command::Snapshot(arguments) = Cli::parse_from(line).command else { panic!("not snapshot") };
-            let subject = Subject::new(directory.path(), 3000, &arguments).unwrap();
-            measure(subject, &arguments, &indicatif::ProgressBar::hidden()).unwrap()
+            let single_group = SingleGroup::new(directory.path(), 3000, &arguments).unwrap();
+            measure(single_group, &arguments, &indicatif::ProgressBar::hidden()).unwrap()
         };
         // A slow machine needs longer rounds to finish a snapshot.
         let found =
@@ -401,9 +401,9 @@ mod tests {
             foreground_with_snapshots_per_s: busy,
             ..KeysReport::default()
         };
-        assert_eq!(report(1000.0, 999.0).doubt(1000), None);
-        assert!(report(500.0, 500.0).doubt(1000).unwrap().contains("--rate"));
-        assert!(report(1000.0, 900.0).doubt(1000).unwrap().contains("900 instead of 1,000"));
+        assert_eq!(report(1000.0, 999.0).lag_warning(1000), None);
+        assert!(report(500.0, 500.0).lag_warning(1000).unwrap().contains("--rate"));
+        assert!(report(1000.0, 900.0).lag_warning(1000).unwrap().contains("900 instead of 1,000"));
         assert!(memory_warning(1 << 30, 2 << 30).unwrap().contains("swap"));
         assert_eq!(memory_warning(1 << 20, 2 << 30), None);
     }

@@ -1,6 +1,6 @@
 //! The settings that `tune` tries.
 
-use crate::cli::Goal;
+use crate::cli::TuningGoal;
 
 /// A key of `node.toml` and the option of `run` that has the same effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,12 +22,16 @@ pub(super) const KNOBS: [Knob; 7] = [WRITES, BATCH, LINGER, SNAPSHOTS, CORES, PI
 
 /// Changes to the defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Candidate(pub(super) Vec<(Knob, i64)>);
+pub(super) struct CandidateSettings(pub(super) Vec<(Knob, i64)>);
 
-impl Candidate {
+impl CandidateSettings {
     /// At most seven candidates, the most promising first. `spare_cpus` is the number of CPUs available to each node.
-    pub(super) fn list(goal: Goal, spare_cpus: usize, may_change_cores: bool) -> Vec<Candidate> {
-        let for_latency = goal == Goal::Latency;
+    pub(super) fn list(
+        goal: TuningGoal,
+        spare_cpus: usize,
+        may_change_cores: bool,
+    ) -> Vec<CandidateSettings> {
+        let for_latency = goal == TuningGoal::Latency;
         // On an IOPS-limited disk, fewer writes help only if each can be larger.
         let fewer_writes = if for_latency { vec![(WRITES, 1)] } else { vec![(WRITES, 1), (BATCH, 1 << 20)] };
         let mut list = vec![fewer_writes, vec![(BATCH, if for_latency { 64 << 10 } else { 1 << 20 })]];
@@ -42,13 +46,13 @@ impl Candidate {
                 .map(|setting| vec![setting]),
         );
         list.push(if for_latency { vec![(WRITES, 8)] } else { vec![(WRITES, 1), (BATCH, 4 << 20)] });
-        list.into_iter().take(7).map(Candidate).collect()
+        list.into_iter().take(7).map(CandidateSettings).collect()
     }
 
     /// All settings of these candidates; where they disagree, the earlier one wins.
-    pub(super) fn combine<'a>(candidates: impl Iterator<Item = &'a Candidate>) -> Candidate {
+    pub(super) fn combine<'a>(candidates: impl Iterator<Item = &'a CandidateSettings>) -> CandidateSettings {
         let settings: Vec<(Knob, i64)> = candidates.flat_map(|candidate| candidate.0.clone()).collect();
-        Candidate(
+        CandidateSettings(
             KNOBS.iter().filter_map(|knob| settings.iter().find(|(set, _)| set == knob).copied()).collect(),
         )
     }
@@ -76,10 +80,10 @@ mod tests {
 
     #[test]
     fn candidates_fit_the_machine_and_are_valid_options() {
-        for goal in [Goal::Latency, Goal::Throughput] {
+        for goal in [TuningGoal::Latency, TuningGoal::Throughput] {
             for cpus in [0, 1, 8] {
-                let mut list = Candidate::list(goal, cpus, true);
-                let all = Candidate::combine(list.iter());
+                let mut list = CandidateSettings::list(goal, cpus, true);
+                let all = CandidateSettings::combine(list.iter());
                 let has = |knob| all.0.iter().any(|(set, _)| *set == knob);
                 assert!([WRITES, BATCH, LINGER, SNAPSHOTS].into_iter().all(has));
                 assert_eq!((list.len(), has(PIN), has(CORES)), (7, cpus >= 1, cpus >= 2));
@@ -91,7 +95,7 @@ mod tests {
 
     #[test]
     fn the_baseline_is_what_a_node_does_by_default() {
-        let cluster = RunArgs::from_options(&Candidate::default().options()).unwrap().cluster;
+        let cluster = RunArgs::from_options(&CandidateSettings::default().options()).unwrap().cluster;
         let (node, log) = (logdrive::api::CoreSettings::default(), &cluster.log);
         assert_eq!(
             (log.writes_in_flight, log.batch_bytes, log.batch_bytes_min, cluster.snapshot_every),

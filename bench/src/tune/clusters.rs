@@ -2,12 +2,12 @@
 
 use anyhow::Result;
 
-use super::candidates::Candidate;
-use super::selection::{Arena, Flaw};
-use crate::compare::subject::{Mode, Subject};
+use super::candidates::CandidateSettings;
+use super::selection::{Disqualification, Testbed};
+use crate::compare::side::{LaunchMode, Side};
 use crate::directory::DataDir;
-use crate::latency::Limit;
-use crate::progress::Progress;
+use crate::latency::LatencyLimit;
+use crate::progress::ProgressDisplay;
 use crate::results::{Figure, Point, Results, Run};
 use crate::{child, clock};
 
@@ -23,15 +23,15 @@ pub(super) struct Clusters<'a> {
     pub(super) directory: &'a DataDir,
     pub(super) options: &'a [String],
     pub(super) figure: Figure,
-    pub(super) limit: Option<Limit>,
+    pub(super) limit: Option<LatencyLimit>,
     pub(super) round_seconds: f64,
     pub(super) budget_seconds: f64,
     pub(super) started: u64,
     /// The clients of each side.
     pub(super) clients: [u32; 2],
-    pub(super) sides: Vec<Subject>,
+    pub(super) sides: Vec<Side>,
     pub(super) results: &'a mut Results,
-    pub(super) progress: Progress,
+    pub(super) progress: ProgressDisplay,
 }
 
 impl Clusters<'_> {
@@ -60,17 +60,17 @@ fn steer(clients: u32, headroom: f64) -> u32 {
     next.clamp(1.0, CLIENTS_MAX) as u32
 }
 
-impl Arena for Clusters<'_> {
-    fn begin(&mut self, candidate: &Candidate) -> Result<()> {
+impl Testbed for Clusters<'_> {
+    fn begin(&mut self, candidate: &CandidateSettings) -> Result<()> {
         self.progress.status(&format!("starting {}", candidate.name()));
         self.directory.clear()?;
-        for (settings, place) in [(&Candidate::default(), "defaults"), (candidate, "candidate")] {
+        for (settings, place) in [(&CandidateSettings::default(), "defaults"), (candidate, "candidate")] {
             let (options, place) =
                 ([self.options, &settings.options()].concat(), self.directory.path().join(place));
-            self.sides.push(Subject::start(
+            self.sides.push(Side::start(
                 &settings.name(),
                 &child::this_program(),
-                Mode::Worker,
+                LaunchMode::Worker,
                 &options,
                 place,
             )?);
@@ -86,8 +86,8 @@ impl Arena for Clusters<'_> {
         Ok(value)
     }
 
-    fn end(&mut self, is_final: bool) -> Result<Option<Flaw>> {
-        self.sides.iter_mut().try_for_each(Subject::finish)?;
+    fn end(&mut self, is_final: bool) -> Result<Option<Disqualification>> {
+        self.sides.iter_mut().try_for_each(Side::finish)?;
         let (defaults, candidate) = (&self.sides[0].point, &self.sides[1].point);
         let holds = self
             .limit
@@ -98,11 +98,15 @@ impl Arena for Clusters<'_> {
                 [defaults, candidate].map(|point| self.figure.show(point.median(self.figure)));
             self.progress.say(&format!("{}: {} {ours}, defaults {theirs}", candidate.label, self.figure));
         }
-        for Subject { point, .. } in self.sides.drain(..) {
+        for Side { point, .. } in self.sides.drain(..) {
             let label = if is_final { format!("fresh: {}", point.label) } else { point.label };
             self.results.add(Point { series: label.clone(), label, ..point });
         }
-        Ok(if is_void { Some(Flaw::Void) } else { (!holds).then_some(Flaw::MissesLimit) })
+        Ok(if is_void {
+            Some(Disqualification::Void)
+        } else {
+            (!holds).then_some(Disqualification::MissesLimit)
+        })
     }
 
     fn used_after(&self, pairs: usize) -> f64 {

@@ -6,21 +6,21 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use toml_edit::{DocumentMut, Item, Value};
 
-use super::candidates::{CORES, Candidate, KNOBS, Knob, PIN};
+use super::candidates::{CORES, CandidateSettings, KNOBS, Knob, PIN};
 use crate::report::{check_path, write_file};
 use crate::terminal;
 
 /// Begins the comment lines that the next `tune` replaces.
 const MARK: &str = "# tune: ";
 
-pub(super) struct NodeFile {
+pub(super) struct NodeToml {
     path: PathBuf,
     document: DocumentMut,
 }
 
-impl NodeFile {
+impl NodeToml {
     /// A file that does not exist counts as empty.
-    pub(super) fn read(path: &Path) -> Result<NodeFile> {
+    pub(super) fn read(path: &Path) -> Result<NodeToml> {
         check_path("--write", Some(path))?;
         let name = path.display();
         let text = match std::fs::read_to_string(path) {
@@ -34,7 +34,7 @@ impl NodeFile {
                 "--write {name}: `{table}` must be a table"
             );
         }
-        Ok(NodeFile { path: path.to_owned(), document })
+        Ok(NodeToml { path: path.to_owned(), document })
     }
 
     pub(super) fn number(&self, key: &str) -> Option<i64> {
@@ -53,7 +53,7 @@ impl NodeFile {
     }
 
     /// The tunable keys that the file sets and the candidate does not.
-    pub(super) fn other_keys(&self, candidate: &Candidate) -> Vec<&'static str> {
+    pub(super) fn other_keys(&self, candidate: &CandidateSettings) -> Vec<&'static str> {
         let is_set = |knob: &Knob| {
             let table = knob.table.map_or(Some(self.document.as_item()), |table| self.document.get(table));
             table.is_some_and(|table| table.get(knob.key).is_some())
@@ -62,7 +62,7 @@ impl NodeFile {
         KNOBS.into_iter().filter(is_other).filter(is_set).map(|knob| knob.key).collect()
     }
 
-    pub(super) fn write(mut self, candidate: &Candidate, evidence: &[String]) -> Result<()> {
+    pub(super) fn write(mut self, candidate: &CandidateSettings, evidence: &[String]) -> Result<()> {
         for &(knob, number) in &candidate.0 {
             // Keep the operator's choice of CPUs.
             if knob == PIN && self.document.contains_key(PIN.key) {
@@ -104,9 +104,9 @@ mod tests {
         .unwrap();
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o600)).unwrap();
         std::os::unix::fs::symlink(&path, &link).unwrap();
-        let candidate = Candidate(vec![(WRITES, 1), (CORES, 2), (PIN, 0)]);
+        let candidate = CandidateSettings(vec![(WRITES, 1), (CORES, 2), (PIN, 0)]);
         for evidence in ["first", "second\nnode = 7"] {
-            let file = NodeFile::read(&link).unwrap();
+            let file = NodeToml::read(&link).unwrap();
             assert_eq!(file.other_keys(&candidate), ["batch_bytes"]);
             file.write(&candidate, &[evidence.to_owned()]).unwrap();
         }
@@ -122,7 +122,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         for text in ["log = 3", "[[snapshots]]", "node ="] {
             std::fs::write(&file, text).unwrap();
-            assert!(NodeFile::read(file.path()).is_err(), "{text}");
+            assert!(NodeToml::read(file.path()).is_err(), "{text}");
         }
     }
 }

@@ -11,16 +11,16 @@ use std::path::Path;
 use anyhow::{Result, bail, ensure};
 use serde_json::json;
 
-use self::candidates::{CORES, Candidate, KNOBS};
+use self::candidates::{CORES, CandidateSettings, KNOBS};
 use self::clusters::Clusters;
-use self::file::NodeFile;
-use self::selection::{Flaw, Selection, Trial};
-use crate::cli::{self, Goal, TuneArgs};
-use crate::compare::subject::parse_options;
+use self::file::NodeToml;
+use self::selection::{CandidateResult, Disqualification, Selection};
+use crate::cli::{self, TuneArgs, TuningGoal};
+use crate::compare::side::parse_options;
 use crate::directory::DataDir;
 use crate::format::plural;
 use crate::load::Workload;
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use crate::results::{Figure, Results};
 use crate::run::target;
 use crate::{clock, environment, signals, stats};
@@ -35,13 +35,13 @@ const LATENCY_CLIENTS: u32 = 16;
 /// `logdrive-bench tune`.
 pub(crate) fn run(arguments: &TuneArgs) -> Result<()> {
     arguments.output.check()?;
-    let file = arguments.write.as_deref().map(NodeFile::read).transpose()?;
+    let file = arguments.write.as_deref().map(NodeToml::read).transpose()?;
     let options = baseline_options(arguments, file.as_ref())?;
     let baseline = parse_options(&options)?;
     let (workload, cluster) = (Workload::new(&baseline), &baseline.cluster);
     let directory = DataDir::prepare(arguments.output.data.dir.as_deref())?;
     if let Some(data) =
-        file.as_ref().and_then(NodeFile::data_directory).filter(|_| arguments.output.data.dir.is_none())
+        file.as_ref().and_then(NodeToml::data_directory).filter(|_| arguments.output.data.dir.is_none())
     {
         let is_same_disk = device(&data) == device(directory.path());
         ensure!(
@@ -53,8 +53,8 @@ pub(crate) fn run(arguments: &TuneArgs) -> Result<()> {
     let mut results = Results::new("tune", crate::run::environment(&directory)?);
     target::validate(&baseline)?.into_iter().for_each(|warning| results.warn(warning));
     let figure = match arguments.goal {
-        Goal::Throughput => Figure::Throughput,
-        Goal::Latency => arguments.limit.map_or(Figure::P99, |limit| Figure::Latency(limit.percentile)),
+        TuningGoal::Throughput => Figure::Throughput,
+        TuningGoal::Latency => arguments.limit.map_or(Figure::P99, |limit| Figure::Latency(limit.percentile)),
     };
     let rounds = SCREENING_ROUNDS * f64::from(arguments.candidates) + CONFIRMATION_ROUNDS;
     let round_seconds = arguments.round.unwrap_or((arguments.budget / rounds).clamp(0.1, 3.0));
@@ -63,9 +63,12 @@ pub(crate) fn run(arguments: &TuneArgs) -> Result<()> {
     let load = if is_adaptive { workload.describe_requests() } else { workload.describe() };
     let (goal, nodes) = (cli::name(&arguments.goal), target::describe_cluster(cluster));
     results.title = format!("for {goal}{under}; {nodes}; {load}; rounds of {round_seconds:.1} s");
-    let may_change_cores = cluster.cores_per_node == 1 && !file.as_ref().is_some_and(NodeFile::has_data);
-    let candidates =
-        Candidate::list(arguments.goal, environment::cores() / cluster.cores() as usize, may_change_cores);
+    let may_change_cores = cluster.cores_per_node == 1 && !file.as_ref().is_some_and(NodeToml::has_data);
+    let candidates = CandidateSettings::list(
+        arguments.goal,
+        environment::cores() / cluster.cores() as usize,
+        may_change_cores,
+    );
     let mut selection = Selection::new(figure, clock::shared_nanos());
     signals::keep_results();
     let mut clusters = Clusters {
@@ -79,7 +82,7 @@ pub(crate) fn run(arguments: &TuneArgs) -> Result<()> {
         started: clock::now_nanos(),
         sides: Vec::new(),
         results: &mut results,
-        progress: Progress::new(1),
+        progress: ProgressDisplay::new(1),
     };
     clusters.progress.say(&format!(
         "tuning {figure} for at most {:.0} s in {}",
@@ -99,7 +102,7 @@ pub(crate) fn run(arguments: &TuneArgs) -> Result<()> {
 }
 
 /// The baseline's options: the key-value machine, the file's groups and cores, then the user's options.
-fn baseline_options(arguments: &TuneArgs, file: Option<&NodeFile>) -> Result<Vec<String>> {
+fn baseline_options(arguments: &TuneArgs, file: Option<&NodeToml>) -> Result<Vec<String>> {
     let is_given = |name| arguments.options.iter().any(|option| option.split('=').next() == Some(name));
     if let Some(knob) = KNOBS.iter().find(|knob| **knob != CORES && is_given(knob.option)) {
         bail!("tune chooses {} itself; test a value of your own with `compare --new-options`", knob.option);
@@ -110,14 +113,14 @@ fn baseline_options(arguments: &TuneArgs, file: Option<&NodeFile>) -> Result<Vec
         "tune starts its own nodes: leave out --on, and run it on a node's machine"
     );
     ensure!(
-        load.rate.is_none() || arguments.goal == Goal::Latency,
+        load.rate.is_none() || arguments.goal == TuningGoal::Latency,
         "a fixed --rate leaves no throughput to tune"
     );
     let mut options = vec!["--machine=kv".to_owned()];
     for (key, option) in [("groups", "--groups"), (CORES.key, CORES.option)] {
         options.extend(file.and_then(|file| file.number(key)).map(|number| format!("{option}={number}")));
     }
-    if arguments.goal == Goal::Latency && load.rate.is_none() {
+    if arguments.goal == TuningGoal::Latency && load.rate.is_none() {
         options.push(format!("--clients={LATENCY_CLIENTS}"));
     }
     Ok([options, arguments.options.clone()].concat())
@@ -129,8 +132,9 @@ fn device(path: &Path) -> Option<u64> {
 
 fn conclude(results: &mut Results, selection: &Selection, is_complete: bool) {
     let (figure, screened) = (selection.figure, &selection.screened);
-    let evidence =
-        |trial: &Trial| format!("{figure} {} in {}", trial.change, plural(trial.pairs as u64, "fresh pair"));
+    let evidence = |trial: &CandidateResult| {
+        format!("{figure} {} in {}", trial.change, plural(trial.pairs as u64, "fresh pair"))
+    };
     let keep = |reason: String| format!("Recommendation: keep the defaults. {reason}.");
     results.verdict = match &selection.confirmation {
         Some(trial) if selection.recommended().is_some() => {
@@ -144,11 +148,11 @@ fn conclude(results: &mut Results, selection: &Selection, is_complete: bool) {
             keep(format!("{} looked better but could not be confirmed", trial.candidate.name()))
         }
         Some(trial) => {
-            let flaw = trial.flaw.map_or("is not clearly more than 5 % better", Flaw::describe);
+            let flaw = trial.flaw.map_or("is not clearly more than 5 % better", Disqualification::describe);
             keep(format!("The best candidate, {}, {flaw}: {}", trial.candidate.name(), evidence(trial)))
         }
         None if !is_complete => keep("Tuning ended before a candidate was confirmed".to_owned()),
-        None if screened.iter().all(|trial| trial.flaw == Some(Flaw::Void)) => {
+        None if screened.iter().all(|trial| trial.flaw == Some(Disqualification::Void)) => {
             keep("The generator sent too late to judge any candidate".to_owned())
         }
         None if screened.iter().all(|trial| trial.flaw.is_some()) => {
@@ -177,7 +181,7 @@ fn tabulate(results: &mut Results, selection: &Selection) {
         String::new(),
     ]);
     for trial in screened {
-        let flag = trial.flaw.map_or("", Flaw::describe).to_owned();
+        let flag = trial.flaw.map_or("", Disqualification::describe).to_owned();
         results.table.push(vec![
             trial.candidate.name(),
             stats::percent(trial.change.estimate),
@@ -204,7 +208,7 @@ fn tabulate(results: &mut Results, selection: &Selection) {
 
 fn write(path: &Path, selection: &Selection, results: &mut Results) -> Result<()> {
     // Read again: the file may have been edited while the clusters ran.
-    let (file, machine) = (NodeFile::read(path)?, &results.environment);
+    let (file, machine) = (NodeToml::read(path)?, &results.environment);
     let settings = selection.recommended().cloned().unwrap_or_default();
     let mut evidence = vec![
         results.verdict.clone(),

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use logdrive_wal::{EntryHeader, Options, Recovery, StreamId};
 use serde::Serialize;
 
-use super::driver::{Driver, Load, Nothing};
+use super::driver::{DiscardRecovered, LoadShape, LogDriver};
 use super::{open, options};
 use crate::cli::WalArgs;
 use crate::clock;
@@ -90,7 +90,7 @@ impl Report for WalReport {
 }
 
 /// Returns false if the log lost an acknowledged append.
-pub(super) fn run(arguments: &WalArgs, load: Load) -> Result<bool> {
+pub(super) fn run(arguments: &WalArgs, load: LoadShape) -> Result<bool> {
     report::check_json_path(arguments.output.json.as_deref())?;
     let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
     let segments = arguments.log.segments.unwrap_or(SEGMENTS).max(space::SEGMENTS_MIN);
@@ -105,9 +105,9 @@ pub(super) fn run(arguments: &WalArgs, load: Load) -> Result<bool> {
     let bar = progress::spinner("wal");
     bar.set_message(format!("preparing {segments} segments of {}", bytes(segment_bytes as f64)));
     let start = clock::now_nanos();
-    let wal = open(&path, &options, &mut Nothing)?;
+    let wal = open(&path, &options, &mut DiscardRecovered)?;
     let prepare_seconds = clock::since(start).as_secs_f64();
-    let mut driver = Driver::new(wal, arguments.seed);
+    let mut driver = LogDriver::new(wal, arguments.seed);
     driver.set_load(load, arguments.seed)?;
     let measured = driver.closed_loop(arguments.warmup, arguments.seconds, &mut |seconds, appends| {
         signals::keep_results();
@@ -163,12 +163,12 @@ pub(super) fn run(arguments: &WalArgs, load: Load) -> Result<bool> {
 }
 
 /// The last index of each stream in a reopened log.
-struct Found {
+struct LastIndexes {
     last: Vec<u64>,
     entries: u64,
 }
 
-impl Found {
+impl LastIndexes {
     fn reach(&mut self, stream: StreamId, index: u64) {
         if let Some(last) = self.last.get_mut(stream.0 as usize) {
             *last = (*last).max(index);
@@ -176,7 +176,7 @@ impl Found {
     }
 }
 
-impl Recovery for Found {
+impl Recovery for LastIndexes {
     fn entry(&mut self, stream: StreamId, header: EntryHeader, _: &[u8]) {
         self.entries += 1;
         self.reach(stream, header.index);
@@ -188,10 +188,10 @@ impl Recovery for Found {
 }
 
 /// Reopens the log and checks that every stream ends at its last acknowledged append.
-fn close_and_check(driver: Driver, path: &Path, options: &Options) -> Result<CheckReport> {
-    let Driver { wal, streams, acknowledged, .. } = driver;
+fn close_and_check(driver: LogDriver, path: &Path, options: &Options) -> Result<CheckReport> {
+    let LogDriver { wal, streams, acknowledged, .. } = driver;
     wal.close(clock::now_nanos()).context("cannot close the log")?;
-    let mut found = Found { last: vec![0; streams.len()], entries: 0 };
+    let mut found = LastIndexes { last: vec![0; streams.len()], entries: 0 };
     // Nothing needs to be prepared for reading.
     let options = Options { segments_ahead: 1, budget_bytes: 0, ..options.clone() };
     let start = clock::now_nanos();

@@ -4,9 +4,9 @@ use anyhow::{Context, Result};
 use logdrive_wal::{DurableWrites, RingOptions};
 use serde::Serialize;
 
-use super::driver::{Driver, Load, Nothing};
-use super::limit::{Limit, Writes};
-use super::peer::{self, Peer};
+use super::driver::{DiscardRecovered, LoadShape, LogDriver};
+use super::raft_engine::{self, RaftEngine};
+use super::raw_disk::{RawDisk, WritePattern};
 use super::shapes::shapes;
 use super::{open, options};
 use crate::cli::WalArgs;
@@ -54,13 +54,13 @@ struct ShapeReport {
     limit_half_load_p50_us: f64,
     limit_half_load_p99_us: f64,
     /// With one thread per append in flight.
-    raft_engine: Option<PeerReport>,
+    raft_engine: Option<RaftEngineReport>,
     /// With a few threads that submit ready-made batches.
-    raft_engine_batched: Option<PeerReport>,
+    raft_engine_batched: Option<RaftEngineReport>,
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
-struct PeerReport {
+struct RaftEngineReport {
     threads: u32,
     appends_per_s: f64,
     p50_us: f64,
@@ -96,9 +96,9 @@ impl Report for CompareReport {
     }
     fn rows(&self) -> Vec<(&'static str, String)> {
         let mut rows = Vec::new();
-        let mut table = |heads: &str, cells: fn(&ShapeReport) -> Vec<String>| {
+        let mut table = |header: &str, cells: fn(&ShapeReport) -> Vec<String>| {
             let mut lines =
-                vec![format!("in flight|bytes|streams|{heads}").split('|').map(str::to_owned).collect()];
+                vec![format!("in flight|bytes|streams|{header}").split('|').map(str::to_owned).collect()];
             for shape in &self.shapes {
                 let load = vec![
                     shape.in_flight.to_string(),
@@ -110,10 +110,10 @@ impl Report for CompareReport {
             rows.extend(report::table_rows(&lines));
         };
         table("appends/s|payload/s|p50|p99|cpu us", log_cells);
-        table("writes|raw disk/s|log/raw", limit_cells);
+        table("writes|raw disk/s|log/raw", raw_disk_cells);
         table("half p50|p99|ratio|raw p50|p99", half_load_cells);
         if self.shapes.iter().any(|shape| shape.raft_engine.is_some()) {
-            table("raft-eng/s|p50|speedup|batched/s|p50|speedup", peer_cells);
+            table("raft-eng/s|p50|speedup|batched/s|p50|speedup", raft_engine_cells);
         }
         rows.push(("durable", format!("{}, for both the log and the raw disk", self.durable_writes)));
         rows.extend(report::machine_rows(&self.cpu));
@@ -170,7 +170,7 @@ fn log_cells(shape: &ShapeReport) -> Vec<String> {
     ]
 }
 
-fn limit_cells(shape: &ShapeReport) -> Vec<String> {
+fn raw_disk_cells(shape: &ShapeReport) -> Vec<String> {
     vec![
         format!("{:.1} x {}", shape.mean_writes_in_flight, bytes(shape.mean_write_bytes)),
         bytes(shape.limit_bytes_per_s),
@@ -188,25 +188,29 @@ fn half_load_cells(shape: &ShapeReport) -> Vec<String> {
     ]
 }
 
-fn peer_cells(shape: &ShapeReport) -> Vec<String> {
-    let cells = |peer: &PeerReport| {
-        [count(peer.appends_per_s), micros(peer.p50_us), format!("{:.1}", peer.ours_times)]
+fn raft_engine_cells(shape: &ShapeReport) -> Vec<String> {
+    let cells = |raft_engine: &RaftEngineReport| {
+        [
+            count(raft_engine.appends_per_s),
+            micros(raft_engine.p50_us),
+            format!("{:.1}", raft_engine.ours_times),
+        ]
     };
     shape.raft_engine.iter().chain(&shape.raft_engine_batched).flat_map(cells).collect()
 }
 
 /// The three systems being compared.
-struct Field {
-    ours: Driver,
-    limit: Limit,
-    peer: Option<Peer>,
+struct Contenders {
+    ours: LogDriver,
+    raw_disk: RawDisk,
+    raft_engine: Option<RaftEngine>,
     arguments: WalArgs,
     /// The durable write method of both the log and the raw disk.
     durable_writes: String,
 }
 
 /// `one` is the load for `--shapes one`.
-pub(super) fn run(arguments: &WalArgs, one: Load) -> Result<bool> {
+pub(super) fn run(arguments: &WalArgs, one: LoadShape) -> Result<bool> {
     report::check_json_path(arguments.output.json.as_deref())?;
     let directory = DataDir::prepare(arguments.output.dir.as_deref())?;
     let segments = arguments.log.segments.unwrap_or(SEGMENTS).max(space::SEGMENTS_MIN);
@@ -220,7 +224,7 @@ pub(super) fn run(arguments: &WalArgs, one: Load) -> Result<bool> {
     let mut warnings = environment.warnings();
     let bar = progress::spinner("wal");
     bar.set_message("preparing segments");
-    let mut field = prepare(arguments, &directory, segments, &mut warnings)?;
+    let mut contenders = prepare(arguments, &directory, segments, &mut warnings)?;
     let mut rounds: Vec<Vec<ShapeReport>> = vec![Vec::new(); shapes.len()];
     let mut threads = vec![0; shapes.len()];
     let usage = Usage::now();
@@ -234,7 +238,7 @@ pub(super) fn run(arguments: &WalArgs, one: Load) -> Result<bool> {
                 shapes.len()
             ));
             bar.tick();
-            let measured = field.measure(shape, &mut threads[number]);
+            let measured = contenders.measure(shape, &mut threads[number]);
             if !signals::interrupted() {
                 rounds[number].push(measured?);
             }
@@ -242,9 +246,9 @@ pub(super) fn run(arguments: &WalArgs, one: Load) -> Result<bool> {
         }
     }
     let cpu = Usage::now().since(&usage);
-    let durable_writes = field.durable_writes.clone();
-    warnings.extend(field.ours.refusals());
-    drop(field);
+    let durable_writes = contenders.durable_writes.clone();
+    warnings.extend(contenders.ours.refusals());
+    drop(contenders);
     bar.finish_and_clear();
     warnings.extend(report::machine_warnings(&cpu));
     let report = CompareReport {
@@ -272,14 +276,15 @@ fn prepare(
     directory: &DataDir,
     segments: u32,
     warnings: &mut Vec<String>,
-) -> Result<Field> {
+) -> Result<Contenders> {
     let subdirectory = |name: &str| {
         let path = directory.path().join(name);
         std::fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
         anyhow::Ok(path)
     };
     let options = options(&arguments.log, segments);
-    let mut ours = Driver::new(open(&subdirectory("ours")?, &options, &mut Nothing)?, arguments.seed);
+    let mut ours =
+        LogDriver::new(open(&subdirectory("ours")?, &options, &mut DiscardRecovered)?, arguments.seed);
     let how = ours.wal.disk().facts().durable_writes;
     let ring = RingOptions {
         buffers: arguments.log.writes_in_flight,
@@ -288,22 +293,24 @@ fn prepare(
         durable_writes: if how.is_linked() { DurableWrites::Fsync } else { DurableWrites::Dsync },
         ..RingOptions::default()
     };
-    let limit = Limit::new(&subdirectory("limit")?, segments, options.segment_bytes, ring)?;
-    let peer = match peer::find() {
+    let raw_disk = RawDisk::new(&subdirectory("limit")?, segments, options.segment_bytes, ring)?;
+    let raft_engine = match raft_engine::find() {
         _ if arguments.no_peers => None,
-        Some(program) => Some(Peer::start(&program, &subdirectory("raft-engine")?, options.budget_bytes)?),
+        Some(program) => {
+            Some(RaftEngine::start(&program, &subdirectory("raft-engine")?, options.budget_bytes)?)
+        }
         None => {
-            warnings.push(peer::advice());
+            warnings.push(raft_engine::advice());
             None
         }
     };
     let durable_writes = how.to_string();
-    Ok(Field { ours, limit, peer, arguments: arguments.clone(), durable_writes })
+    Ok(Contenders { ours, raw_disk, raft_engine, arguments: arguments.clone(), durable_writes })
 }
 
-impl Field {
+impl Contenders {
     /// Measures one shape once. `threads` caches raft-engine's best thread count, found in the first round.
-    fn measure(&mut self, shape: Load, threads: &mut u32) -> Result<ShapeReport> {
+    fn measure(&mut self, shape: LoadShape, threads: &mut u32) -> Result<ShapeReport> {
         let (seconds, seed) = (self.arguments.seconds, self.arguments.seed);
         let warmup = seconds * WARMUP_SHARE;
         self.ours.set_load(shape, seed)?;
@@ -313,12 +320,12 @@ impl Field {
         let in_flight_mean = closed.mean_in_flight;
         // Round up, but ignore a small excess caused by completions that had not been reaped yet.
         let in_flight = ((in_flight_mean - 0.1).ceil() as u32).clamp(1, self.arguments.log.writes_in_flight);
-        let of_limit = Writes { mean_bytes: written / writes, in_flight };
-        let limit_bytes_per_s = self.limit.measure(of_limit, warmup, seconds)?;
+        let pattern = WritePattern { mean_bytes: written / writes, in_flight };
+        let limit_bytes_per_s = self.raw_disk.measure(pattern, warmup, seconds)?;
         let appends_per_s = closed.latencies.count() as f64 / closed.seconds;
         let half = self.ours.open_loop(appends_per_s / 2.0, warmup, seconds)?.summary();
         let half_rate = writes / closed.seconds / 2.0;
-        let limit_half = self.limit.open_loop(of_limit, half_rate, warmup, seconds)?.summary();
+        let raw_half = self.raw_disk.open_loop(pattern, half_rate, warmup, seconds)?.summary();
         let latency = closed.latencies.summary();
         let mut report = ShapeReport {
             in_flight: shape.in_flight,
@@ -337,19 +344,19 @@ impl Field {
             cpu_us_per_append: closed.cpu.seconds() * 1e6 / closed.latencies.count().max(1) as f64,
             half_load_p50_us: half.p50,
             half_load_p99_us: half.p99,
-            limit_half_load_p50_us: limit_half.p50,
-            limit_half_load_p99_us: limit_half.p99,
+            limit_half_load_p50_us: raw_half.p50,
+            limit_half_load_p99_us: raw_half.p99,
             raft_engine: None,
             raft_engine_batched: None,
         };
-        if let Some(peer) = &mut self.peer {
+        if let Some(raft_engine) = &mut self.raft_engine {
             if *threads == 0 {
-                *threads = peer.fastest_threads(shape, seconds / 2.0)?;
+                *threads = raft_engine.fastest_threads(shape, seconds / 2.0)?;
             }
-            let mut with = |threads| -> Result<Option<PeerReport>> {
-                let answer = peer.measure(shape, threads, warmup, seconds)?;
+            let mut with = |threads| -> Result<Option<RaftEngineReport>> {
+                let answer = raft_engine.measure(shape, threads, warmup, seconds)?;
                 let theirs = if answer.appends_per_s > 0.0 { answer.appends_per_s } else { f64::NAN };
-                Ok(Some(PeerReport {
+                Ok(Some(RaftEngineReport {
                     threads,
                     appends_per_s: answer.appends_per_s,
                     p50_us: answer.p50_us,
@@ -357,7 +364,7 @@ impl Field {
                     ours_times: appends_per_s / theirs,
                 }))
             };
-            report.raft_engine = with(Peer::callers(shape))?;
+            report.raft_engine = with(RaftEngine::callers(shape))?;
             report.raft_engine_batched = with(*threads)?;
         }
         Ok(report)
@@ -384,16 +391,18 @@ fn median_of(rounds: &[ShapeReport]) -> ShapeReport {
         half_load_p99_us: of(|r| r.half_load_p99_us),
         limit_half_load_p50_us: of(|r| r.limit_half_load_p50_us),
         limit_half_load_p99_us: of(|r| r.limit_half_load_p99_us),
-        raft_engine: median_of_peer(rounds.iter().filter_map(|r| r.raft_engine.as_ref())),
-        raft_engine_batched: median_of_peer(rounds.iter().filter_map(|r| r.raft_engine_batched.as_ref())),
+        raft_engine: median_of_raft_engine(rounds.iter().filter_map(|r| r.raft_engine.as_ref())),
+        raft_engine_batched: median_of_raft_engine(
+            rounds.iter().filter_map(|r| r.raft_engine_batched.as_ref()),
+        ),
         ..first
     }
 }
 
-fn median_of_peer<'a>(rounds: impl Iterator<Item = &'a PeerReport>) -> Option<PeerReport> {
-    let rounds: Vec<&PeerReport> = rounds.collect();
-    let of = |figure: fn(&PeerReport) -> f64| median(rounds.iter().map(|r| figure(r)).collect());
-    rounds.first().map(|first| PeerReport {
+fn median_of_raft_engine<'a>(rounds: impl Iterator<Item = &'a RaftEngineReport>) -> Option<RaftEngineReport> {
+    let rounds: Vec<&RaftEngineReport> = rounds.collect();
+    let of = |figure: fn(&RaftEngineReport) -> f64| median(rounds.iter().map(|r| figure(r)).collect());
+    rounds.first().map(|first| RaftEngineReport {
         threads: first.threads,
         appends_per_s: of(|r| r.appends_per_s),
         p50_us: of(|r| r.p50_us),
@@ -414,7 +423,7 @@ mod tests {
         assert_eq!(median(vec![4.0, 1.0, 2.0, 3.0]), 2.5);
         let round = |appends_per_s, ours_times| ShapeReport {
             appends_per_s,
-            raft_engine: Some(PeerReport { ours_times, ..PeerReport::default() }),
+            raft_engine: Some(RaftEngineReport { ours_times, ..RaftEngineReport::default() }),
             ..ShapeReport::default()
         };
         let middle = median_of(&[round(5.0, 9.0), round(1.0, 2.0), round(3.0, 4.0)]);

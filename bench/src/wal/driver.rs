@@ -35,9 +35,9 @@ const COMPACTION_BYTES: u64 = 64;
 const REFUSED_NANOS_MAX: u64 = 10_000_000_000;
 
 /// Discards everything that the log recovers.
-pub(super) struct Nothing;
+pub(super) struct DiscardRecovered;
 
-impl Recovery for Nothing {
+impl Recovery for DiscardRecovered {
     fn entry(&mut self, _: StreamId, _: EntryHeader, _: &[u8]) {}
     fn state(&mut self, _: StreamId, _: &[u8]) {}
     fn compacted(&mut self, _: StreamId, _: u64) {}
@@ -45,13 +45,13 @@ impl Recovery for Nothing {
 
 /// The shape of a load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Load {
+pub(super) struct LoadShape {
     pub(super) streams: u64,
     pub(super) payload: u32,
     pub(super) in_flight: u32,
 }
 
-impl Load {
+impl LoadShape {
     /// The compactions per append that keep the log within its budget, if each trims the next stream to its last entry.
     pub(super) fn compactions_per_append(&self, budget_bytes: u64) -> f64 {
         let sweep_bytes = self.streams as f64 * (f64::from(self.payload) + RECORD_BYTES);
@@ -60,7 +60,7 @@ impl Load {
 }
 
 /// The result of a closed-loop measurement.
-pub(super) struct Measured {
+pub(super) struct ClosedLoopResult {
     pub(super) seconds: f64,
     pub(super) latencies: Latencies,
     pub(super) writes: Stats,
@@ -69,7 +69,7 @@ pub(super) struct Measured {
     pub(super) cpu: CpuUse,
 }
 
-pub(super) struct Stream {
+pub(super) struct DrivenStream {
     slot: StreamSlot,
     pub(super) last: u64,
 }
@@ -82,10 +82,10 @@ struct Outstanding {
 }
 
 /// A log under load.
-pub(super) struct Driver {
+pub(super) struct LogDriver {
     pub(super) wal: Wal<RingDisk>,
-    pub(super) streams: Vec<Stream>,
-    load: Load,
+    pub(super) streams: Vec<DrivenStream>,
+    load: LoadShape,
     random: Random,
     payloads: Payloads,
     /// The streams of the next appends.
@@ -103,13 +103,13 @@ pub(super) struct Driver {
     compactions_due: f64,
     /// The integral of operations in flight over time, up to the last sample.
     in_flight_nanos: u64,
-    seen: (u64, u32),
+    last_sample: (u64, u32),
 }
 
-impl Driver {
-    pub(super) fn new(wal: Wal<RingDisk>, seed: u64) -> Driver {
-        let load = Load { streams: 0, payload: 8, in_flight: 0 };
-        Driver {
+impl LogDriver {
+    pub(super) fn new(wal: Wal<RingDisk>, seed: u64) -> LogDriver {
+        let load = LoadShape { streams: 0, payload: 8, in_flight: 0 };
+        LogDriver {
             wal,
             streams: Vec::new(),
             load,
@@ -125,12 +125,12 @@ impl Driver {
             compactions_per_append: 0.0,
             compactions_due: 0.0,
             in_flight_nanos: 0,
-            seen: (0, 0),
+            last_sample: (0, 0),
         }
     }
 
     /// Switches to a new load, after compacting away all earlier entries.
-    pub(super) fn set_load(&mut self, load: Load, seed: u64) -> Result<()> {
+    pub(super) fn set_load(&mut self, load: LoadShape, seed: u64) -> Result<()> {
         self.drain()?;
         for stream in 0..self.streams.len() {
             self.compact(stream, 0)?;
@@ -141,7 +141,7 @@ impl Driver {
         self.drain()?;
         for id in self.streams.len() as u64..load.streams {
             let slot = self.wal.stream(StreamId(id));
-            self.streams.push(Stream { slot, last: 0 });
+            self.streams.push(DrivenStream { slot, last: 0 });
         }
         if load.payload != self.load.payload {
             self.payloads = Payloads::new(seed, 0, load.payload as usize);
@@ -158,8 +158,8 @@ impl Driver {
         &mut self,
         warmup: f64,
         seconds: f64,
-        shown: &mut dyn FnMut(f64, u64),
-    ) -> Result<Measured> {
+        on_progress: &mut dyn FnMut(f64, u64),
+    ) -> Result<ClosedLoopResult> {
         let mut latencies = Latencies::default();
         let mut now = clock::now_nanos();
         let start = now + (warmup * 1e9) as u64;
@@ -167,15 +167,15 @@ impl Driver {
             now = self.round(now, &mut |_, _| ())?;
         }
         let (begin, stats, usage) = (now, self.wal.stats(), Usage::now());
-        self.see(begin);
+        self.sample_depth(begin);
         self.in_flight_nanos = 0;
         let end = begin + (seconds * 1e9) as u64;
-        let mut next_shown = begin;
+        let mut next_progress = begin;
         while now < end || latencies.count() == 0 || self.wal.stats().writes == stats.writes {
             now = self.round(now, &mut |nanos, appends| latencies.record_n(nanos, appends))?;
-            if now >= next_shown {
-                next_shown = now + 200_000_000;
-                shown((now - begin) as f64 / 1e9, latencies.count());
+            if now >= next_progress {
+                next_progress = now + 200_000_000;
+                on_progress((now - begin) as f64 / 1e9, latencies.count());
                 if signals::interrupted() {
                     break;
                 }
@@ -185,7 +185,7 @@ impl Driver {
         let (cpu, writes) = (Usage::now().since(&usage), difference(&self.wal.stats(), &stats));
         let mean_in_flight = self.in_flight_nanos as f64 / 1e9 / seconds;
         self.drain()?;
-        Ok(Measured { seconds, latencies, writes, mean_in_flight, cpu })
+        Ok(ClosedLoopResult { seconds, latencies, writes, mean_in_flight, cpu })
     }
 
     /// Appends at a fixed rate, regardless of the disk. Latency counts from when an append was due, so a stall affects every
@@ -214,7 +214,7 @@ impl Driver {
             // The kernel completes writes on this CPU too, and would otherwise wait milliseconds for the time slice to end.
             std::thread::yield_now();
             now = clock::now_nanos();
-            self.settle(&mut |due, appends| {
+            self.retire_durable(&mut |due, appends| {
                 if due >= measured {
                     latencies.record_n(now - due, appends);
                 }
@@ -239,29 +239,29 @@ impl Driver {
     }
 
     fn submit(&mut self, now: u64) {
-        self.see(now);
+        self.sample_depth(now);
         self.wal.submit(now);
-        self.seen.1 = self.wal.disk().in_flight();
+        self.last_sample.1 = self.wal.disk().in_flight();
     }
 
     /// Samples the queue depth. Operations count as in flight until their completion is observed.
-    fn see(&mut self, now: u64) {
-        let (since, in_flight) = self.seen;
+    fn sample_depth(&mut self, now: u64) {
+        let (since, in_flight) = self.last_sample;
         self.in_flight_nanos += (now - since) * u64::from(in_flight);
-        self.seen = (now, self.wal.disk().in_flight());
+        self.last_sample = (now, self.wal.disk().in_flight());
     }
 
     fn turn(&mut self, now: u64, done: &mut dyn FnMut(u64, u64)) -> Result<u64> {
         self.submit(now);
         self.wal.wait(clock::now_nanos);
         let after = clock::now_nanos();
-        self.see(after);
-        self.settle(&mut |at, appends| done(after - at, appends))?;
+        self.sample_depth(after);
+        self.retire_durable(&mut |at, appends| done(after - at, appends))?;
         Ok(after)
     }
 
     /// Retires durable appends, calling `done` with their start time and count.
-    fn settle(&mut self, done: &mut dyn FnMut(u64, u64)) -> Result<()> {
+    fn retire_durable(&mut self, done: &mut dyn FnMut(u64, u64)) -> Result<()> {
         let durable = self.durable()?;
         while let Some(run) = self.outstanding.pop_front_if(|run| run.ticket <= durable) {
             self.acknowledged += run.appends;
@@ -283,24 +283,24 @@ impl Driver {
         for id in 0..streams {
             let slot = self.wal.stream(StreamId(id));
             let last = self.wal.entries(slot).map_or(0, |(_, last)| last);
-            self.streams.push(Stream { slot, last: last.max(self.wal.compacted(slot)) });
+            self.streams.push(DrivenStream { slot, last: last.max(self.wal.compacted(slot)) });
         }
         Ok(())
     }
 
     /// Appends without compacting until the log has grown by `bytes`, or until Ctrl-C. Returns the actual growth.
-    pub(super) fn fill(&mut self, bytes: u64, shown: &mut dyn FnMut(u64)) -> Result<u64> {
+    pub(super) fn fill(&mut self, bytes: u64, on_progress: &mut dyn FnMut(u64)) -> Result<u64> {
         self.compactions_per_append = 0.0;
         let before = self.wal.stats().write_bytes;
         let mut now = clock::now_nanos();
-        let mut next_shown = now;
+        let mut next_progress = now;
         let mut done = 0;
         while done < bytes {
             now = self.round(now, &mut |_, _| ())?;
             done = self.wal.stats().write_bytes - before;
-            if now >= next_shown {
-                next_shown = now + 200_000_000;
-                shown(done);
+            if now >= next_progress {
+                next_progress = now + 200_000_000;
+                on_progress(done);
             }
             if signals::interrupted() {
                 break;
@@ -431,9 +431,9 @@ mod tests {
             segments_ahead: 8,
             ..logdrive_wal::Options::default()
         };
-        let wal = crate::wal::open(directory.path(), &options, &mut Nothing).unwrap();
-        let mut driver = Driver::new(wal, 1);
-        driver.set_load(Load { streams: 2000, payload: 4096, in_flight: 64 }, 1).unwrap();
+        let wal = crate::wal::open(directory.path(), &options, &mut DiscardRecovered).unwrap();
+        let mut driver = LogDriver::new(wal, 1);
+        driver.set_load(LoadShape { streams: 2000, payload: 4096, in_flight: 64 }, 1).unwrap();
         let error = driver.fill(1 << 30, &mut |_| ()).unwrap_err();
         assert!(format!("{error:#}").contains("out of space"), "{error:#}");
         assert_eq!(driver.refused, 0);
@@ -448,7 +448,7 @@ mod tests {
 
     #[test]
     fn streams_are_compacted_as_often_as_the_budget_asks() {
-        let load = |streams, payload| Load { streams, payload, in_flight: 1 };
+        let load = |streams, payload| LoadShape { streams, payload, in_flight: 1 };
         let small = load(1, 16).compactions_per_append(1 << 30);
         assert_eq!(small, COMPACTIONS_MIN);
         // 10,000 entries of 16 KiB are more than an eighth of a GiB: more than one compaction per append.

@@ -3,8 +3,8 @@
 mod alone;
 mod compare;
 mod driver;
-mod limit;
-mod peer;
+mod raft_engine;
+mod raw_disk;
 mod recovery;
 mod shapes;
 mod soak;
@@ -24,7 +24,7 @@ use crate::clock;
 /// `logdrive-bench wal`. Returns false if the data check failed.
 pub(crate) fn run(arguments: &WalArgs) -> Result<bool> {
     arguments.log.check()?;
-    let load = driver::Load {
+    let load = driver::LoadShape {
         streams: arguments.groups,
         payload: arguments.payload,
         in_flight: arguments.in_flight,

@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use logdrive_wal::{EntryHeader, Options, Recovery, StreamId};
 use serde::Serialize;
 
-use super::driver::{Driver, Load, Nothing};
+use super::driver::{DiscardRecovered, LoadShape, LogDriver};
 use super::open;
 use crate::cli::WalRecoveryArgs;
 use crate::clock;
@@ -94,13 +94,13 @@ impl Report for RecoveryReport {
 
 /// Counts recovered entries and discards them.
 #[derive(Default)]
-struct Count {
+struct EntryCounter {
     entries: u64,
     lasts: Vec<u64>,
     reports: u64,
 }
 
-impl Recovery for Count {
+impl Recovery for EntryCounter {
     fn entry(&mut self, stream: StreamId, header: EntryHeader, _: &[u8]) {
         self.entries += 1;
         if let Some(last) = self.lasts.get_mut(stream.0 as usize) {
@@ -130,8 +130,8 @@ pub(crate) fn run(arguments: &WalRecoveryArgs) -> Result<bool> {
     let settings = Options { segment_bytes, budget_bytes, segments_ahead: 2, ..Options::default() };
     let bar = progress::spinner("wal-recovery");
     bar.set_message(format!("writing {}", bytes(wanted as f64)));
-    let mut driver = Driver::new(open(&path, &settings, &mut Nothing)?, arguments.seed);
-    let load = Load { streams: arguments.groups, payload: arguments.payload, in_flight: FILL_IN_FLIGHT };
+    let mut driver = LogDriver::new(open(&path, &settings, &mut DiscardRecovered)?, arguments.seed);
+    let load = LoadShape { streams: arguments.groups, payload: arguments.payload, in_flight: FILL_IN_FLIGHT };
     driver.set_load(load, arguments.seed)?;
     signals::offer_early_stop(&bar);
     let written = driver.fill(wanted, &mut |done| {
@@ -143,12 +143,12 @@ pub(crate) fn run(arguments: &WalRecoveryArgs) -> Result<bool> {
     driver.close()?;
 
     let usage = Usage::now();
-    let (mut seconds, mut wrong, mut count, mut index_bytes) = (Vec::new(), 0, Count::default(), 0);
+    let (mut seconds, mut wrong, mut count, mut index_bytes) = (Vec::new(), 0, EntryCounter::default(), 0);
     // After Ctrl-C, the log written so far is still opened once.
     for round in (0..arguments.rounds).take_while(|&round| round == 0 || !signals::interrupted()) {
         bar.set_message(format!("opening, round {}", round + 1));
         bar.tick();
-        count = Count { lasts: vec![0; lasts.len()], ..Count::default() };
+        count = EntryCounter { lasts: vec![0; lasts.len()], ..EntryCounter::default() };
         let start = clock::now_nanos();
         let wal = open(&path, &settings, &mut count)?;
         seconds.push(clock::since(start).as_secs_f64());

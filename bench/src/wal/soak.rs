@@ -14,7 +14,7 @@ use logdrive_wal::{
 };
 use serde::Serialize;
 
-use super::driver::Nothing;
+use super::driver::DiscardRecovered;
 use super::open;
 use crate::cli::WalSoakArgs;
 use crate::clock;
@@ -31,16 +31,16 @@ use crate::{signals, space};
 /// The entries that a hot stream keeps, and also the appends between its compactions.
 const KEPT: u64 = 64;
 /// Bytes written between samples of the disk usage.
-const LOOK_BYTES: u64 = 8 << 20;
+const SAMPLE_BYTES: u64 = 8 << 20;
 /// The baseline's budget as a multiple of the bytes written, so that it stays less than half full.
-const WITHOUT_FACTOR: f64 = 2.6;
+const BASELINE_BUDGET_FACTOR: f64 = 2.6;
 /// The delay before retrying a refused append when the log is idle.
 const REFUSED_WAIT: Duration = Duration::from_millis(1);
 const POLL: Duration = Duration::from_millis(20);
 
 /// One of the two runs.
 #[derive(Clone, Debug, Default, Serialize)]
-struct Run {
+struct SoakRun {
     seconds: f64,
     written_bytes: u64,
     appends_per_s: f64,
@@ -66,9 +66,9 @@ struct SoakReport {
     cold_entries: u64,
     payload_bytes: u32,
     in_flight: u32,
-    with: Run,
+    with: SoakRun,
     /// `None` if Ctrl-C came before the baseline was measured.
-    without: Option<Run>,
+    without: Option<SoakRun>,
     p99_ratio: Option<f64>,
     ok: bool,
     message: String,
@@ -90,7 +90,7 @@ impl Report for SoakReport {
         )
     }
     fn rows(&self) -> Vec<(&'static str, String)> {
-        let rate = |run: &Run| {
+        let rate = |run: &SoakRun| {
             format!(
                 "{} in {:.1} s, {}/s; p50 {}, p99 {}, max {}",
                 bytes(run.written_bytes as f64),
@@ -167,7 +167,7 @@ pub(crate) fn run(arguments: &WalSoakArgs) -> Result<bool> {
     let found = check(arguments, &path, &options)?;
     directory.clear()?;
     let options = Options {
-        budget_bytes: (written * WITHOUT_FACTOR) as u64,
+        budget_bytes: (written * BASELINE_BUDGET_FACTOR) as u64,
         segments_ahead: u32::try_from(zeroed / segment_bytes).unwrap_or(u32::MAX),
         ..options
     };
@@ -177,7 +177,7 @@ pub(crate) fn run(arguments: &WalSoakArgs) -> Result<bool> {
     let p99_ratio = without.as_ref().map(|without| with.latency_us.p99 / without.latency_us.p99.max(1.0));
     let mut warnings = environment.warnings();
     warnings.extend(report::machine_warnings(&cpu));
-    warnings.extend(misses(&with, without.as_ref(), budget_bytes, p99_ratio));
+    warnings.extend(missed_targets(&with, without.as_ref(), budget_bytes, p99_ratio));
     let report = SoakReport {
         benchmark: "wal-soak",
         format: FORMAT,
@@ -215,7 +215,7 @@ fn measure_baseline(
     options: Options,
     total: u64,
     bar: &ProgressBar,
-) -> Result<Option<Run>> {
+) -> Result<Option<SoakRun>> {
     if signals::interrupted() {
         return Ok(None);
     }
@@ -241,21 +241,28 @@ fn measure_baseline(
 }
 
 /// Warnings about missed targets.
-fn misses(with: &Run, without: Option<&Run>, budget_bytes: u64, p99_ratio: Option<f64>) -> Vec<String> {
-    let mut misses = Vec::new();
+fn missed_targets(
+    with: &SoakRun,
+    without: Option<&SoakRun>,
+    budget_bytes: u64,
+    p99_ratio: Option<f64>,
+) -> Vec<String> {
+    let mut missed_targets = Vec::new();
     if with.disk_bytes_max > budget_bytes {
-        misses.push(format!("disk usage reached {}, above the budget", bytes(with.disk_bytes_max as f64)));
+        missed_targets
+            .push(format!("disk usage reached {}, above the budget", bytes(with.disk_bytes_max as f64)));
     }
     if let Some(p99_ratio) = p99_ratio.filter(|ratio| *ratio > 2.0) {
-        misses.push(format!("reclaim raised the p99 {p99_ratio:.2} x; the target is at most 2 x"));
+        missed_targets.push(format!("reclaim raised the p99 {p99_ratio:.2} x; the target is at most 2 x"));
     }
     if without.is_some_and(|without| without.segments_recycled > 0) {
-        misses.push("the run without reclaim recycled segments, so it is not a valid baseline".to_owned());
+        missed_targets
+            .push("the run without reclaim recycled segments, so it is not a valid baseline".to_owned());
     }
-    misses
+    missed_targets
 }
 
-struct Checked {
+struct ColdCheck {
     ok: bool,
     message: String,
 }
@@ -266,19 +273,19 @@ fn measure(
     path: &Path,
     options: &Options,
     total: u64,
-    shown: &mut dyn FnMut(u64),
-) -> Result<Run> {
+    on_progress: &mut dyn FnMut(u64),
+) -> Result<SoakRun> {
     std::fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))?;
-    let mut soak = Soak::new(open(path, options, &mut Nothing)?, path, arguments);
+    let mut soak = SoakDriver::new(open(path, options, &mut DiscardRecovered)?, path, arguments);
     soak.write_cold()?;
     soak.load(arguments.budget_mib << 20, &mut |_| (), &mut |_| ())?;
     let mut latencies = Latencies::default();
     let (before, begin) = (soak.wal.stats(), clock::now_nanos());
     (soak.refused, soak.asked) = (0, 0);
-    soak.load(total, &mut |nanos| latencies.record(nanos), shown)?;
+    soak.load(total, &mut |nanos| latencies.record(nanos), on_progress)?;
     let seconds = clock::since(begin).as_secs_f64();
     let after = soak.wal.stats();
-    let run = Run {
+    let run = SoakRun {
         seconds,
         written_bytes: after.write_bytes - before.write_bytes,
         appends_per_s: latencies.count() as f64 / seconds,
@@ -294,7 +301,7 @@ fn measure(
     Ok(run)
 }
 
-struct Soak<'a> {
+struct SoakDriver<'a> {
     wal: Wal<RingDisk>,
     path: &'a Path,
     arguments: &'a WalSoakArgs,
@@ -309,11 +316,11 @@ struct Soak<'a> {
     disk_bytes_max: u64,
 }
 
-impl<'a> Soak<'a> {
-    fn new(mut wal: Wal<RingDisk>, path: &'a Path, arguments: &'a WalSoakArgs) -> Soak<'a> {
+impl<'a> SoakDriver<'a> {
+    fn new(mut wal: Wal<RingDisk>, path: &'a Path, arguments: &'a WalSoakArgs) -> SoakDriver<'a> {
         let ids = arguments.cold..arguments.cold + arguments.hot;
         let hot = ids.map(|id| (wal.stream(StreamId(id)), 0)).collect();
-        Soak {
+        SoakDriver {
             wal,
             path,
             arguments,
@@ -347,17 +354,22 @@ impl<'a> Soak<'a> {
     }
 
     /// Runs a closed loop until `total` more bytes are written, or until Ctrl-C.
-    fn load(&mut self, total: u64, done: &mut dyn FnMut(u64), shown: &mut dyn FnMut(u64)) -> Result<()> {
+    fn load(
+        &mut self,
+        total: u64,
+        done: &mut dyn FnMut(u64),
+        on_progress: &mut dyn FnMut(u64),
+    ) -> Result<()> {
         let before = self.wal.stats().write_bytes;
-        let mut next_look = 0;
+        let mut next_sample = 0;
         loop {
             let written = self.wal.stats().write_bytes - before;
-            if written >= next_look {
-                next_look = written + LOOK_BYTES;
-                self.look()?;
-                shown(written);
+            if written >= next_sample {
+                next_sample = written + SAMPLE_BYTES;
+                self.sample_disk_usage()?;
+                on_progress(written);
             }
-            if written >= total || written >= LOOK_BYTES && signals::interrupted() {
+            if written >= total || written >= SAMPLE_BYTES && signals::interrupted() {
                 return Ok(());
             }
             self.append_all()?;
@@ -409,7 +421,7 @@ impl<'a> Soak<'a> {
     }
 
     /// Samples the log's disk usage, including prepared and recycled files.
-    fn look(&mut self) -> Result<()> {
+    fn sample_disk_usage(&mut self) -> Result<()> {
         let mut sum = 0;
         for entry in std::fs::read_dir(self.path).context("cannot list the log")? {
             let entry = entry?;
@@ -431,14 +443,14 @@ fn cold_payload(payload: &mut [u8], stream: u64, index: u64) {
 }
 
 /// Verifies the cold entries during recovery.
-struct Found {
+struct ColdVerifier {
     /// The next expected index of each stream.
     next: Vec<u64>,
     wrong: u64,
     expected: Vec<u8>,
 }
 
-impl Recovery for Found {
+impl Recovery for ColdVerifier {
     fn entry(&mut self, stream: StreamId, header: EntryHeader, payload: &[u8]) {
         let Some(next) = self.next.get_mut(stream.0 as usize) else { return };
         cold_payload(&mut self.expected, stream.0, header.index);
@@ -452,9 +464,9 @@ impl Recovery for Found {
 }
 
 /// Reopens the log and verifies every entry of the cold streams.
-fn check(arguments: &WalSoakArgs, path: &Path, options: &Options) -> Result<Checked> {
+fn check(arguments: &WalSoakArgs, path: &Path, options: &Options) -> Result<ColdCheck> {
     let expected = vec![0; arguments.payload as usize];
-    let mut found = Found { next: vec![1; arguments.cold as usize], wrong: 0, expected };
+    let mut found = ColdVerifier { next: vec![1; arguments.cold as usize], wrong: 0, expected };
     let options = Options { segments_ahead: 1, ..options.clone() };
     let wal = open(path, &options, &mut found)?;
     wal.close(clock::now_nanos()).context("cannot close the reopened log")?;
@@ -470,5 +482,5 @@ fn check(arguments: &WalSoakArgs, path: &Path, options: &Options) -> Result<Chec
             plural(short as u64, "stream")
         )
     };
-    Ok(Checked { ok, message })
+    Ok(ColdCheck { ok, message })
 }

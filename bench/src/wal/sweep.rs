@@ -6,7 +6,7 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use serde::Serialize;
 
-use super::driver::{Driver, Load, Nothing};
+use super::driver::{DiscardRecovered, LoadShape, LogDriver};
 use super::{open, options};
 use crate::cli::{LogArgs, WalSweepArgs};
 use crate::directory::DataDir;
@@ -28,12 +28,12 @@ const SEGMENT_MIB: u64 = 64;
 /// The entry size of the saturating load, which always has one full batch waiting.
 const FULL_PAYLOAD: u32 = 1024;
 /// A typical load, under which batches find their natural size.
-const USUAL: Load = Load { streams: 1024, payload: 128, in_flight: 256 };
+const USUAL: LoadShape = LoadShape { streams: 1024, payload: 128, in_flight: 256 };
 /// Warn if a setting's rounds vary by more than this fraction of their median.
 const SPREAD_MAX: f64 = 0.5;
 
 #[derive(Clone, Debug, Default, Serialize)]
-struct Cell {
+struct SweepCell {
     writes_in_flight: u32,
     batch_bytes_max: u32,
     /// Under the saturating load.
@@ -56,7 +56,7 @@ struct SweepReport {
     seconds_each: f64,
     rounds: u32,
     seed: u64,
-    cells: Vec<Cell>,
+    cells: Vec<SweepCell>,
     cpu: CpuUse,
     environment: Environment,
     warnings: Vec<String>,
@@ -70,10 +70,10 @@ impl Report for SweepReport {
         )
     }
     fn rows(&self) -> Vec<(&'static str, String)> {
-        let heads = ["batch", "in flight", "full batches", "spread", "p99", "256 x 128 B", "spread", "p99"];
+        let header = ["batch", "in flight", "full batches", "spread", "p99", "256 x 128 B", "spread", "p99"];
         let percent =
             |spread: Option<f64>| spread.map_or("?".to_owned(), |spread| format!("{:.0} %", 100.0 * spread));
-        let mut lines = vec![heads.map(str::to_owned).to_vec()];
+        let mut lines = vec![header.map(str::to_owned).to_vec()];
         lines.extend(self.cells.iter().map(|cell| {
             vec![
                 bytes(cell.batch_bytes_max.into()),
@@ -143,9 +143,10 @@ pub(crate) fn run(arguments: &WalSweepArgs) -> Result<bool> {
             signals::keep_results();
         }
     }
-    let cells: Vec<Cell> = rounds.iter().filter_map(|rounds| summarise(rounds)).collect();
-    let is_doubtful =
-        |cell: &&Cell| [cell.full_spread, cell.usual_spread].iter().any(|s| s.is_none_or(|s| s > SPREAD_MAX));
+    let cells: Vec<SweepCell> = rounds.iter().filter_map(|rounds| summarise(rounds)).collect();
+    let is_doubtful = |cell: &&SweepCell| {
+        [cell.full_spread, cell.usual_spread].iter().any(|s| s.is_none_or(|s| s > SPREAD_MAX))
+    };
     if let doubtful @ 1.. = cells.iter().filter(is_doubtful).count() {
         warnings.push(format!(
             "{doubtful} settings have a spread that is unknown or above 50 %: raise --rounds and --seconds"
@@ -175,7 +176,7 @@ fn measure(
     directory: &DataDir,
     writes: u32,
     batch: u32,
-) -> Result<(Cell, Option<String>)> {
+) -> Result<(SweepCell, Option<String>)> {
     let path = directory.path().join("wal");
     std::fs::create_dir_all(&path).with_context(|| format!("cannot create {}", path.display()))?;
     let log = LogArgs {
@@ -185,10 +186,11 @@ fn measure(
         segment_mib: SEGMENT_MIB,
         segments: Some(SEGMENTS),
     };
-    let mut driver = Driver::new(open(&path, &options(&log, SEGMENTS), &mut Nothing)?, arguments.seed);
+    let mut driver =
+        LogDriver::new(open(&path, &options(&log, SEGMENTS), &mut DiscardRecovered)?, arguments.seed);
     driver.skip_recovered(1024)?;
     let outstanding = (u64::from(batch) * u64::from(writes + 1)).div_ceil(u64::from(FULL_PAYLOAD));
-    let full = Load { streams: 1024, payload: FULL_PAYLOAD, in_flight: outstanding.max(8) as u32 };
+    let full = LoadShape { streams: 1024, payload: FULL_PAYLOAD, in_flight: outstanding.max(8) as u32 };
     let warmup = arguments.seconds / 4.0;
     driver.set_load(full, arguments.seed)?;
     let full = driver.closed_loop(warmup, arguments.seconds, &mut |_, _| ())?;
@@ -197,7 +199,7 @@ fn measure(
     let refusals = driver.refusals();
     driver.close()?;
     let (of_full, of_usual) = (full.latencies.summary(), usual.latencies.summary());
-    let cell = Cell {
+    let cell = SweepCell {
         writes_in_flight: writes,
         batch_bytes_max: batch,
         full_bytes_per_s: full.writes.write_bytes as f64 / full.seconds,
@@ -206,15 +208,15 @@ fn measure(
         usual_appends_per_s: usual.latencies.count() as f64 / usual.seconds,
         usual_p50_us: of_usual.p50,
         usual_p99_us: of_usual.p99,
-        ..Cell::default()
+        ..SweepCell::default()
     };
     Ok((cell, refusals))
 }
 
 /// The medians and spreads of one setting's rounds.
-fn summarise(rounds: &[Cell]) -> Option<Cell> {
-    let all = |figure: fn(&Cell) -> f64| rounds.iter().map(figure).collect::<Vec<_>>();
-    Some(Cell {
+fn summarise(rounds: &[SweepCell]) -> Option<SweepCell> {
+    let all = |figure: fn(&SweepCell) -> f64| rounds.iter().map(figure).collect::<Vec<_>>();
+    Some(SweepCell {
         full_bytes_per_s: median(all(|c| c.full_bytes_per_s)),
         full_p50_us: median(all(|c| c.full_p50_us)),
         full_p99_us: median(all(|c| c.full_p99_us)),
@@ -234,8 +236,8 @@ mod tests {
 
     #[test]
     fn a_disturbed_round_shows_in_the_spread_and_not_in_the_figure() {
-        let rounds =
-            [12e3, 600e3, 612e3].map(|usual_appends_per_s| Cell { usual_appends_per_s, ..Cell::default() });
+        let rounds = [12e3, 600e3, 612e3]
+            .map(|usual_appends_per_s| SweepCell { usual_appends_per_s, ..SweepCell::default() });
         let cell = summarise(&rounds).unwrap();
         assert_eq!((cell.usual_appends_per_s, cell.usual_spread), (600e3, Some(1.0)));
         assert_eq!(summarise(&rounds[..1]).unwrap().usual_spread, None);

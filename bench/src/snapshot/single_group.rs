@@ -31,14 +31,14 @@ const WRITES_PER_TURN: u64 = 256;
 /// Bytes written between clock checks within a slice, as in a core.
 const STEP_BYTES: usize = 2 << 10;
 /// The interval at which the disk is polled between slices. A real core is woken instead.
-const LOOK_NANOS: u64 = 20_000;
+const POLL_NANOS: u64 = 20_000;
 /// The longest wait for the disk before polling again.
 const WAIT_MAX_NANOS: i64 = 5_000_000;
 
 type View = <KvMachine as StateMachine>::View;
 
 /// A snapshot in progress.
-struct Writing {
+struct ActiveSnapshot {
     write: WriteId,
     view: Option<View>,
     /// The store has yet to accept `rest[from..]`.
@@ -71,7 +71,7 @@ impl Foreground {
     }
 }
 
-pub(super) struct Subject {
+pub(super) struct SingleGroup {
     machine: KvMachine,
     replies: Replies,
     command: Vec<u8>,
@@ -83,7 +83,7 @@ pub(super) struct Subject {
     events: Vec<StoreEvent>,
     settings: SnapshotSettings,
     share: Share,
-    writing: Option<Writing>,
+    writing: Option<ActiveSnapshot>,
     own_time: bool,
 }
 
@@ -95,8 +95,8 @@ pub(super) fn key(number: u64) -> [u8; KEY_BYTES] {
     key
 }
 
-impl Subject {
-    pub(super) fn new(directory: &Path, keys: u64, arguments: &SnapshotArgs) -> Result<Subject> {
+impl SingleGroup {
+    pub(super) fn new(directory: &Path, keys: u64, arguments: &SnapshotArgs) -> Result<SingleGroup> {
         let ring = RingOptions { buffers: 0, background: true, ..RingOptions::default() };
         let disk = RingDisk::open(directory, ring).context("cannot open the snapshot directory")?;
         let settings = SnapshotSettings {
@@ -109,7 +109,7 @@ impl Subject {
         let share = Share::new(settings.slice_time, settings.slice_interval);
         let mut machine = KvMachine::new();
         machine.open(&[GROUP, GroupId(2)]);
-        Ok(Subject {
+        Ok(SingleGroup {
             machine,
             replies: Replies::default(),
             command: Vec::new(),
@@ -214,13 +214,13 @@ impl Subject {
 
     /// The clock for foreground writes and slices.
     fn now(&self) -> u64 {
-        if self.own_time { clock::own_nanos() } else { clock::now_nanos() }
+        if self.own_time { clock::thread_cpu_nanos() } else { clock::now_nanos() }
     }
 
     /// Applies writes at a fixed rate, in turns like a core, optionally with snapshot slices in between.
     pub(super) fn foreground(&mut self, rate: u64, seconds: f64, snapshots: bool) -> Result<Foreground> {
         let (mut latencies, mut slices) = (Latencies::default(), Latencies::default());
-        let (mut sent, mut taken, mut state_bytes_max, mut next_look) = (0, 0, 0, 0);
+        let (mut sent, mut taken, mut state_bytes_max, mut next_poll) = (0, 0, 0, 0);
         let due_nanos = |n: u64| (u128::from(n) * 1_000_000_000 / u128::from(rate)) as u64;
         let length = (seconds * 1e9) as u64;
         self.share = Share::new(self.settings.slice_time, self.settings.slice_interval);
@@ -252,9 +252,9 @@ impl Subject {
                 let took = self.now() - began;
                 self.share.spend(Duration::from_nanos(took));
                 slices.record(took);
-            } else if now >= next_look {
-                next_look = now + LOOK_NANOS;
-                if self.disk_has_news() {
+            } else if now >= next_poll {
+                next_poll = now + POLL_NANOS;
+                if self.has_completions() {
                     self.poll()?;
                 }
             }
@@ -278,7 +278,7 @@ impl Subject {
             sessions: Vec::new(),
         };
         let write = self.store.begin_write(meta, 0)?;
-        self.writing = Some(Writing { write, view: Some(view), rest: Vec::new(), from: 0 });
+        self.writing = Some(ActiveSnapshot { write, view: Some(view), rest: Vec::new(), from: 0 });
         Ok(())
     }
 
@@ -352,7 +352,7 @@ impl Subject {
     }
 
     /// Whether the disk has completed something.
-    fn disk_has_news(&self) -> bool {
+    fn has_completions(&self) -> bool {
         self.poll_disk(Timespec { tv_sec: 0, tv_nsec: 0 })
     }
 
@@ -368,10 +368,10 @@ impl Subject {
         let mut polled = [PollFd::from_borrowed_fd(fd, PollFlags::IN)];
         // The result does not matter: the next poll checks everything.
         let _ = rustix::event::poll(&mut polled, Some(&timeout));
-        let has_news = polled[0].revents().contains(PollFlags::IN);
-        if has_news {
+        let is_ready = polled[0].revents().contains(PollFlags::IN);
+        if is_ready {
             let _ = rustix::io::read(fd, &mut [0u8; 8]);
         }
-        has_news
+        is_ready
     }
 }

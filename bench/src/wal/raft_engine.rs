@@ -8,7 +8,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use anyhow::{Context, Result, bail};
 
-use super::driver::Load;
+use super::driver::LoadShape;
 
 /// Name of the program.
 const PROGRAM: &str = "logdrive-bench-raft-engine";
@@ -21,14 +21,14 @@ const CALLERS_MAX: u32 = 1024;
 
 /// raft-engine's figures for one load.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Answer {
+pub(super) struct RaftEngineFigures {
     pub(super) appends_per_s: f64,
     pub(super) p50_us: f64,
     pub(super) p99_us: f64,
 }
 
 /// The running child process.
-pub(super) struct Peer {
+pub(super) struct RaftEngine {
     child: Child,
     input: ChildStdin,
     output: BufReader<ChildStdout>,
@@ -49,9 +49,9 @@ pub(super) fn advice() -> String {
     )
 }
 
-impl Peer {
+impl RaftEngine {
     /// Starts the program in an empty directory, with a log of at most `budget_bytes`.
-    pub(super) fn start(program: &Path, directory: &Path, budget_bytes: u64) -> Result<Peer> {
+    pub(super) fn start(program: &Path, directory: &Path, budget_bytes: u64) -> Result<RaftEngine> {
         let mut child = Command::new(program)
             .arg(directory)
             .arg(budget_bytes.to_string())
@@ -62,12 +62,12 @@ impl Peer {
         let (Some(input), Some(output)) = (child.stdin.take(), child.stdout.take()) else {
             bail!("{} has no pipes", program.display())
         };
-        let mut peer = Peer { child, input, output: BufReader::new(output), budget_bytes };
-        let line = peer.line()?;
+        let mut raft_engine = RaftEngine { child, input, output: BufReader::new(output), budget_bytes };
+        let line = raft_engine.line()?;
         if line != "ready" {
             bail!("{} printed `{line}` instead of `ready`", program.display());
         }
-        Ok(peer)
+        Ok(raft_engine)
     }
 
     fn line(&mut self) -> Result<String> {
@@ -81,12 +81,12 @@ impl Peer {
     }
 
     /// One blocking thread per append in flight, so that raft-engine does its own group commit like our log.
-    pub(super) fn callers(load: Load) -> u32 {
+    pub(super) fn callers(load: LoadShape) -> u32 {
         load.in_flight.min(CALLERS_MAX)
     }
 
     /// Tries each thread count for `seconds` and returns the fastest.
-    pub(super) fn fastest_threads(&mut self, load: Load, seconds: f64) -> Result<u32> {
+    pub(super) fn fastest_threads(&mut self, load: LoadShape, seconds: f64) -> Result<u32> {
         let mut best = (0.0, 1);
         for threads in
             THREADS.into_iter().filter(|&t| t == 1 || (t <= load.in_flight && u64::from(t) <= load.streams))
@@ -100,8 +100,14 @@ impl Peer {
     }
 
     /// Measures the load for `seconds`, after a warm-up.
-    pub(super) fn measure(&mut self, load: Load, threads: u32, warmup: f64, seconds: f64) -> Result<Answer> {
-        let Load { streams, payload, in_flight } = load;
+    pub(super) fn measure(
+        &mut self,
+        load: LoadShape,
+        threads: u32,
+        warmup: f64,
+        seconds: f64,
+    ) -> Result<RaftEngineFigures> {
+        let LoadShape { streams, payload, in_flight } = load;
         let compactions = load.compactions_per_append(self.budget_bytes);
         writeln!(self.input, "{threads} {in_flight} {payload} {streams} {compactions} {warmup} {seconds}")
             .and_then(|()| self.input.flush())
@@ -111,11 +117,11 @@ impl Peer {
         let [appends_per_s, p50_us, p99_us] = numbers[..] else {
             bail!("unexpected output from raft-engine: `{line}`")
         };
-        Ok(Answer { appends_per_s, p50_us, p99_us })
+        Ok(RaftEngineFigures { appends_per_s, p50_us, p99_us })
     }
 }
 
-impl Drop for Peer {
+impl Drop for RaftEngine {
     fn drop(&mut self) {
         // No clean shutdown is needed: its data is discarded.
         let _ = self.child.kill();

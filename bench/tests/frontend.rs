@@ -68,7 +68,7 @@ fn a_run_has_the_released_fields_and_shows_snapshots_and_the_front_door() {
     let workspace = Workspace::new();
     let measure = |seconds| run_under_cargo(&workspace, &format!("--seconds {seconds}"));
     let (json, text) = lengthen_until(0.3, measure, |json| json["points"][2].is_object());
-    assert_eq!(json["points"][2]["label"], "front door", "{text}");
+    assert_eq!(json["points"][2]["label"], "frontend", "{text}");
     let parts =
         ["proves little", "during snapshots", "how to read this", "over the Redis protocol; check ok"];
     assert!(parts.map(|part| text.find(part).expect(&text)).is_sorted(), "{text}");
@@ -79,10 +79,10 @@ fn a_run_has_the_released_fields_and_shows_snapshots_and_the_front_door() {
 }
 
 #[test]
-fn without_the_binary_the_front_door_has_no_figure() {
+fn without_the_binary_the_frontend_has_no_figure() {
     let workspace = Workspace::new();
     let (json, text) = run_under_cargo(&workspace, "--seconds 0.1 --logdrive missing");
-    assert!(text.contains("front door not measured: --logdrive missing"), "{text}");
+    assert!(text.contains("frontend not measured: --logdrive missing"), "{text}");
     assert_eq!(json["points"].as_array().unwrap().len(), 2);
     assert!(!workspace.0.path().join("cargo-arguments").exists());
 }

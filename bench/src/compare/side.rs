@@ -13,30 +13,30 @@ use crate::cli::RunArgs;
 use crate::load::Workload;
 use crate::report::CheckFailed;
 use crate::results::{self, Point, Run};
-use crate::run::worker::{Answer, Round};
+use crate::run::worker::{RoundRequest, WorkerReply};
 use crate::{clock, signals};
 
 const POLL: Duration = Duration::from_millis(50);
 /// The timeout for starting, draining or checking.
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 const HELP_MAX: Duration = Duration::from_secs(30);
 /// The log that a restarted binary prepares, per second of load.
 const RESTART_MIB_PER_S: f64 = 96.0;
 
 /// How a binary can be measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub(crate) enum LaunchMode {
     /// A `logdrive-bench` that stays up between rounds.
     Worker,
     /// A `logdrive-bench` that is started for each round, which is all that the first release can do.
     Restart,
-    /// A `logdrive`, loaded through its front door by this program.
+    /// A `logdrive`, loaded through its frontend by this program.
     Dev,
 }
 
-impl Mode {
+impl LaunchMode {
     /// `None` if the file is not a program.
-    pub(super) fn detect(path: &Path) -> Result<Option<Mode>> {
+    pub(super) fn detect(path: &Path) -> Result<Option<LaunchMode>> {
         let (name, mut start) = (path.display(), Vec::new());
         std::fs::File::open(path)
             .and_then(|file| file.take(4).read_to_end(&mut start))
@@ -51,15 +51,15 @@ impl Mode {
             anyhow::Ok(child.poll_line(HELP_MAX).ok().flatten())
         };
         Ok(Some(match first_line(&["--version"])?.unwrap_or_default().split(' ').next() {
-            Some("logdrive") => Mode::Dev,
-            Some("logdrive-bench") if first_line(&["worker", "--help"])?.is_some() => Mode::Worker,
-            Some("logdrive-bench") => Mode::Restart,
+            Some("logdrive") => LaunchMode::Dev,
+            Some("logdrive-bench") if first_line(&["worker", "--help"])?.is_some() => LaunchMode::Worker,
+            Some("logdrive-bench") => LaunchMode::Restart,
             _ => bail!("{name} is neither logdrive-bench nor logdrive, according to its --version"),
         }))
     }
 }
 
-pub(crate) struct Subject {
+pub(crate) struct Side {
     binary: PathBuf,
     options: Vec<String>,
     directory: PathBuf,
@@ -96,54 +96,54 @@ pub(crate) fn parse_options(options: &[String]) -> Result<RunArgs> {
     Ok(arguments)
 }
 
-impl Subject {
+impl Side {
     pub(crate) fn start(
         label: &str,
         binary: &Path,
-        mode: Mode,
+        mode: LaunchMode,
         options: &[String],
         directory: PathBuf,
-    ) -> Result<Subject> {
+    ) -> Result<Side> {
         let workload = Some(Workload::new(&parse_options(options)?));
         let point = Point { label: label.to_owned(), series: label.to_owned(), workload, ..Point::default() };
         let (binary, options) = (std::path::absolute(binary)?, options.to_vec());
-        let mut subject = Subject { binary, options, directory, worker: None, build: String::new(), point };
-        if mode == Mode::Restart {
-            return Ok(subject);
+        let mut side = Side { binary, options, directory, worker: None, build: String::new(), point };
+        if mode == LaunchMode::Restart {
+            return Ok(side);
         }
         let mut command =
-            Command::new(if mode == Mode::Dev { child::this_program() } else { subject.binary.clone() });
-        command.args(["worker", "--dir"]).arg(&subject.directory).arg("--").args(&subject.options);
-        if mode == Mode::Dev {
-            command.args(["--on", "dev", "--logdrive"]).arg(&subject.binary);
+            Command::new(if mode == LaunchMode::Dev { child::this_program() } else { side.binary.clone() });
+        command.args(["worker", "--dir"]).arg(&side.directory).arg("--").args(&side.options);
+        if mode == LaunchMode::Dev {
+            command.args(["--on", "dev", "--logdrive"]).arg(&side.binary);
         }
-        subject.worker = Some(Child::spawn(label, &mut command, Signal::KILL)?);
-        let Answer::Ready { target, build } = subject.answer(PATIENCE)? else {
+        side.worker = Some(Child::spawn(label, &mut command, Signal::KILL)?);
+        let WorkerReply::Ready { target, build } = side.answer(TIMEOUT)? else {
             bail!("{label} did not become ready")
         };
-        subject.point.target = target;
-        subject.build = if mode == Mode::Dev { "through the front door".to_owned() } else { build };
-        Ok(subject)
+        side.point.target = target;
+        side.build = if mode == LaunchMode::Dev { "through the Redis frontend".to_owned() } else { build };
+        Ok(side)
     }
 
-    fn answer(&self, patience: Duration) -> Result<Answer> {
+    fn answer(&self, timeout: Duration) -> Result<WorkerReply> {
         let (worker, label) = (self.worker.as_ref().context("no worker is running")?, &self.point.label);
         let start = clock::now_nanos();
         loop {
             match worker.poll(POLL)? {
-                Some(Answer::Failed(reason)) => bail!("{label}: {reason}"),
+                Some(WorkerReply::Failed(reason)) => bail!("{label}: {reason}"),
                 Some(answer) => return Ok(answer),
                 None => signals::check()?,
             }
-            ensure!(clock::since(start) < patience, "{label} did not answer within {} s", patience.as_secs());
+            ensure!(clock::since(start) < timeout, "{label} did not answer within {} s", timeout.as_secs());
         }
     }
 
     pub(crate) fn measure(&mut self, seconds: f64, clients: Option<u32>) -> Result<Run> {
         let Some(worker) = &mut self.worker else { return self.restart(seconds) };
-        worker.send(&Round { warmup: seconds / 10.0, seconds, clients })?;
-        match self.answer(PATIENCE + Duration::from_secs_f64(2.0 * seconds))? {
-            Answer::Measured(run) => Ok(*run),
+        worker.send(&RoundRequest { warmup: seconds / 10.0, seconds, clients })?;
+        match self.answer(TIMEOUT + Duration::from_secs_f64(2.0 * seconds))? {
+            WorkerReply::Measured(run) => Ok(*run),
             _ => bail!("{} did not measure its round", self.point.label),
         }
     }
@@ -169,7 +169,7 @@ impl Subject {
         while !child.wait(POLL) {
             signals::check()?;
             ensure!(
-                clock::since(start) < PATIENCE + Duration::from_secs_f64(2.0 * seconds),
+                clock::since(start) < TIMEOUT + Duration::from_secs_f64(2.0 * seconds),
                 "{name} timed out"
             );
         }
@@ -194,11 +194,13 @@ impl Subject {
     pub(crate) fn finish(&mut self) -> Result<()> {
         let Some(worker) = &mut self.worker else { return Ok(()) };
         worker.close_input();
-        let answer = self.answer(PATIENCE)?;
+        let answer = self.answer(TIMEOUT)?;
         self.worker = None;
         match answer {
-            Answer::Checked { ok: true, .. } => Ok(()),
-            Answer::Checked { message, .. } => bail!(CheckFailed(format!("{}: {message}", self.point.label))),
+            WorkerReply::Checked { ok: true, .. } => Ok(()),
+            WorkerReply::Checked { message, .. } => {
+                bail!(CheckFailed(format!("{}: {message}", self.point.label)))
+            }
             _ => bail!("{} did not check its data", self.point.label),
         }
     }

@@ -18,7 +18,7 @@ const REFUSED_SHARE_MAX: f64 = 0.01;
 /// Warn if the per-second rates vary by more than this fraction of the mean.
 const SPREAD_SHARE_MAX: f64 = 0.2;
 
-pub(super) struct Outcome<'a> {
+pub(super) struct NodeStats<'a> {
     pub(super) arguments: &'a RunArgs,
     pub(super) workload: Workload,
     pub(super) run: &'a Run,
@@ -34,7 +34,7 @@ pub(super) struct Outcome<'a> {
     pub(super) election_seconds: f64,
 }
 
-impl Outcome<'_> {
+impl NodeStats<'_> {
     pub(super) fn details(&self) -> Details {
         let notes = vec![
             "committed: durable in the logs of a majority, applied by the leader, and seen by the client; a request that \
@@ -46,7 +46,7 @@ impl Outcome<'_> {
                 MachineKind::Kv => "the key-value machine sets a key with every write",
             },
         ];
-        Details { fields: self.fields(), facts: self.facts(), notes, warnings: self.doubts() }
+        Details { fields: self.fields(), facts: self.facts(), notes, warnings: self.warnings() }
     }
 
     fn cpu_seconds_per_million(&self) -> f64 {
@@ -107,13 +107,13 @@ impl Outcome<'_> {
         let (written, size) = (count(written as f64), bytes(size as f64));
         rows.push(("snapshots", format!("{when}: {written} written, {failed} failed, {size} on disk")));
         if !self.minutes.is_empty() {
-            rows.push((report::WIDE, MinuteReport::heads()));
+            rows.push((report::WIDE, MinuteReport::header()));
             rows.extend(self.minutes.iter().map(|minute| (report::WIDE, minute.line())));
         }
         rows
     }
 
-    fn doubts(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<String> {
         let (run, workload) = (self.run, &self.workload);
         let mut warnings = report::machine_warnings(&self.cpu);
         if self.log.outgrown {
@@ -158,7 +158,7 @@ mod tests {
         let arguments = RunArgs::from_options(&[]).unwrap();
         let mut run = Run { completed: 1_000_000, ..Run::default() };
         run.totals.seconds = 2.0;
-        let outcome = Outcome {
+        let outcome = NodeStats {
             arguments: &arguments,
             workload: Workload::new(&arguments),
             run: &run.judged(),

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum, value_parser};
 use logdrive::api::TimingPreset;
 
-use super::Outputs;
+use super::ReportOutputArgs;
 use super::units::{self, count, positive_seconds};
-use crate::latency::Limit;
+use crate::latency::LatencyLimit;
 use crate::results::Figure;
 
 #[derive(Args, Clone, Debug)]
@@ -35,7 +35,7 @@ pub(crate) struct CompareArgs {
     #[arg(long)]
     pub(crate) fail_if_worse: bool,
     #[command(flatten)]
-    pub(crate) output: Outputs,
+    pub(crate) output: ReportOutputArgs,
     /// Options of `run` for both binaries.
     #[arg(last = true, value_name = "RUN OPTIONS")]
     pub(crate) options: Vec<String>,
@@ -46,7 +46,7 @@ fn pairs(text: &str) -> Result<usize, &'static str> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Goal {
+pub(crate) enum TuningGoal {
     /// The lowest p99, with 16 clients unless the load is given.
     Latency,
     /// The most requests per second.
@@ -57,10 +57,10 @@ pub(crate) enum Goal {
 pub(crate) struct TuneArgs {
     /// What to improve.
     #[arg(long = "for", value_enum)]
-    pub(crate) goal: Goal,
+    pub(crate) goal: TuningGoal,
     /// A latency limit that the settings must meet, such as p99=5ms.
     #[arg(long, value_parser = units::limit)]
-    pub(crate) limit: Option<Limit>,
+    pub(crate) limit: Option<LatencyLimit>,
     /// Put the result into this node.toml, with the evidence as comments; the rest of the file is kept.
     #[arg(long, value_name = "FILE")]
     pub(crate) write: Option<PathBuf>,
@@ -74,14 +74,14 @@ pub(crate) struct TuneArgs {
     #[arg(long, default_value_t = 8, value_parser = value_parser!(u8).range(1..=8))]
     pub(crate) candidates: u8,
     #[command(flatten)]
-    pub(crate) output: Outputs,
+    pub(crate) output: ReportOutputArgs,
     /// Options of `run` that describe your load and cluster.
     #[arg(last = true, value_name = "RUN OPTIONS")]
     pub(crate) options: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Fault {
+pub(crate) enum FailoverFault {
     /// SIGKILL: the node's connections close.
     Kill,
     /// SIGSTOP: its connections stay open and silent.
@@ -96,7 +96,7 @@ pub(crate) enum Fault {
 pub(crate) struct FailoverArgs {
     /// What happens to the node; each fault gets a new cluster.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "kill,pause,partition,drain")]
-    pub(crate) fault: Vec<Fault>,
+    pub(crate) fault: Vec<FailoverFault>,
     /// Raft timing: default, lan, cross-zone or wan.
     #[arg(long, default_value = "default", value_parser = super::run::timing)]
     pub(crate) timing: TimingPreset,
@@ -113,7 +113,7 @@ pub(crate) struct FailoverArgs {
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=100))]
     pub(crate) repeat: u32,
     #[command(flatten)]
-    pub(crate) output: Outputs,
+    pub(crate) output: ReportOutputArgs,
     /// Further options of `run`, such as --nodes 5 or --rtt 200ms.
     #[arg(last = true, value_name = "RUN OPTIONS")]
     pub(crate) options: Vec<String>,

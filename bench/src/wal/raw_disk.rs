@@ -17,58 +17,64 @@ const FILL_BYTES: u64 = 1 << 20;
 
 /// The write pattern to reproduce.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Writes {
+pub(super) struct WritePattern {
     /// The mean write size. Each write is a whole number of blocks.
     pub(super) mean_bytes: f64,
     pub(super) in_flight: u32,
 }
 
 /// Zeroed segment files that are written directly.
-pub(super) struct Limit {
+pub(super) struct RawDisk {
     disk: RingDisk,
     files: Vec<FileId>,
     segment_bytes: u64,
     /// Where the next write goes: segment, and offset in it.
     at: (usize, u64),
     /// How many bytes the writes so far fall short of the mean.
-    owed: f64,
+    shortfall: f64,
     idle: Vec<Buffer>,
     completions: Vec<Completion>,
 }
 
-impl Limit {
+impl RawDisk {
     /// Creates the segments.
-    pub(super) fn new(path: &Path, segments: u32, segment_bytes: u64, options: RingOptions) -> Result<Limit> {
+    pub(super) fn new(
+        path: &Path,
+        segments: u32,
+        segment_bytes: u64,
+        options: RingOptions,
+    ) -> Result<RawDisk> {
         let write_bytes_max = options.buffer_bytes as usize;
         let buffers = options.buffers;
         let disk = RingDisk::open(path, options).context("cannot open the directory for raw writes")?;
-        let mut limit = Limit {
+        let mut raw_disk = RawDisk {
             disk,
             files: Vec::new(),
             segment_bytes,
             at: (0, FIRST),
-            owed: 0.0,
+            shortfall: 0.0,
             idle: Vec::new(),
             completions: Vec::new(),
         };
         for number in 0..segments {
             let name = format!("limit-{number}");
-            let Done::Opened { file, .. } = limit.call(Op::Open { name, mode: OpenMode::CreateNew })? else {
+            let Done::Opened { file, .. } = raw_disk.call(Op::Open { name, mode: OpenMode::CreateNew })?
+            else {
                 bail!("the open returned no file")
             };
-            limit.files.push(file);
-            limit.fill(file)?;
+            raw_disk.files.push(file);
+            raw_disk.fill(file)?;
         }
-        limit.call(Op::SyncDir)?;
+        raw_disk.call(Op::SyncDir)?;
         let mut random = Random::new(1);
         for _ in 0..buffers {
-            let mut buffer = limit.disk.buffer(write_bytes_max);
+            let mut buffer = raw_disk.disk.buffer(write_bytes_max);
             for word in buffer.as_mut_slice().chunks_exact_mut(8) {
                 word.copy_from_slice(&random.next_u64().to_le_bytes());
             }
-            limit.idle.push(buffer);
+            raw_disk.idle.push(buffer);
         }
-        Ok(limit)
+        Ok(raw_disk)
     }
 
     fn fill(&mut self, file: FileId) -> Result<()> {
@@ -99,7 +105,7 @@ impl Limit {
     }
 
     /// Writes for `warmup` seconds, then measures for `seconds` and at least one write. Returns bytes per second.
-    pub(super) fn measure(&mut self, writes: Writes, warmup: f64, seconds: f64) -> Result<f64> {
+    pub(super) fn measure(&mut self, writes: WritePattern, warmup: f64, seconds: f64) -> Result<f64> {
         let largest = self.idle.iter().map(Buffer::capacity).min().unwrap_or(0) as u64;
         let depth = (writes.in_flight as usize).min(self.idle.len());
         let begin = clock::now_nanos();
@@ -139,7 +145,7 @@ impl Limit {
     /// Issues evenly spaced writes at `rate`, including all that a stall delays. Latency counts from when a write was due.
     pub(super) fn open_loop(
         &mut self,
-        writes: Writes,
+        writes: WritePattern,
         rate: f64,
         warmup: f64,
         seconds: f64,
@@ -177,9 +183,9 @@ impl Limit {
     /// Submits the next sequential write. Its token is `name`, or else its length. Sizes alternate between whole block counts
     /// to match the mean.
     fn submit(&mut self, buffer: Buffer, mean_bytes: f64, largest: u64, name: Option<u64>) {
-        let wanted = mean_bytes + self.owed;
+        let wanted = mean_bytes + self.shortfall;
         let len = ((wanted / BLOCK as f64) as u64 * BLOCK).clamp(BLOCK, largest);
-        self.owed = (wanted - len as f64).clamp(-(BLOCK as f64), BLOCK as f64);
+        self.shortfall = (wanted - len as f64).clamp(-(BLOCK as f64), BLOCK as f64);
         if self.at.1 + len > self.segment_bytes {
             self.at = ((self.at.0 + 1) % self.files.len(), FIRST);
         }
@@ -199,14 +205,15 @@ mod tests {
     fn the_limit_writes_around_its_segments() {
         let directory = tempfile::tempdir().unwrap();
         let options = RingOptions { buffers: 4, buffer_bytes: 64 << 10, ..RingOptions::default() };
-        let mut limit = Limit::new(directory.path(), 2, 1 << 20, options).unwrap();
-        let writes = Writes { mean_bytes: 10_000.0, in_flight: 4 };
-        assert!(limit.measure(writes, 0.05, 0.3).unwrap() > 0.0);
+        let mut raw_disk = RawDisk::new(directory.path(), 2, 1 << 20, options).unwrap();
+        let writes = WritePattern { mean_bytes: 10_000.0, in_flight: 4 };
+        assert!(raw_disk.measure(writes, 0.05, 0.3).unwrap() > 0.0);
         // Writes are capped at the buffer size.
-        let writes = Writes { mean_bytes: 1e9, in_flight: 2 };
-        assert!(limit.measure(writes, 0.0, 0.1).unwrap() > 0.0);
-        let paced = limit.open_loop(Writes { mean_bytes: 8192.0, in_flight: 4 }, 500.0, 0.02, 0.1).unwrap();
+        let writes = WritePattern { mean_bytes: 1e9, in_flight: 2 };
+        assert!(raw_disk.measure(writes, 0.0, 0.1).unwrap() > 0.0);
+        let paced =
+            raw_disk.open_loop(WritePattern { mean_bytes: 8192.0, in_flight: 4 }, 500.0, 0.02, 0.1).unwrap();
         assert_eq!(paced.count(), 50);
-        assert_eq!(limit.idle.len(), 4, "every buffer came back");
+        assert_eq!(raw_disk.idle.len(), 4, "every buffer came back");
     }
 }
