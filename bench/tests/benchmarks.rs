@@ -124,7 +124,7 @@ fn an_interrupt_removes_the_temporary_data() {
 #[test]
 fn an_interrupt_keeps_the_results_of_long_benchmarks() {
     let workspace = Workspace::new();
-    let soak = workspace.interrupt("wal-soak --budget-mib 16 --segment-mib 1 --budgets 100 --cold 10");
+    let soak = workspace.interrupt("wal-soak --budget-mib 32 --segment-mib 2 --budgets 50 --cold 10");
     assert_positive(&soak, &["with.appends_per_s"]);
     assert_eq!(soak["ok"], true, "{soak}");
     let recovery = workspace.interrupt("wal-recovery --gib 1 --rounds 99");

@@ -77,8 +77,7 @@ fn a_run_that_outgrows_its_log_ends_early_and_says_so() {
 
 #[test]
 fn core_is_a_target_of_run_and_keeps_its_released_fields() {
-    let line =
-        "core --nodes 1 --groups 4 --clients 8 --payload 64 --warmup 0.1 --segment-mib 4 --segments 16";
+    let line = "core --nodes 1 --groups 4 --clients 8 --payload 64 --warmup 0.1 --segment-mib 8";
     let (json, _) = report_with_commits(line, 0.2);
     assert_positive(
         &json,

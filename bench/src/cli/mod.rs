@@ -229,7 +229,7 @@ pub(crate) struct WalSoakArgs {
     #[arg(long, default_value_t = 1024, value_parser = value_parser!(u64).range(16..=65_536))]
     pub(crate) budget_mib: u64,
     /// Size of a segment file, in MiB.
-    #[arg(long, default_value_t = 64, value_parser = value_parser!(u64).range(1..=1024))]
+    #[arg(long, default_value_t = 64, value_parser = value_parser!(u64).range(2..=1024))]
     pub(crate) segment_mib: u64,
     /// Streams that are continuously written and compacted.
     #[arg(long, default_value_t = 10, value_parser = count::<u64>(1..=100_000))]
