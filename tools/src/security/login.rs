@@ -236,9 +236,17 @@ mod tests {
     }
 
     /// The verdict and its time in milliseconds.
-    fn attempt((logins, pool): &(Logins, Pool), ms: u64, from: u32, password: &str) -> (Verdict, u64) {
-        let attempt =
-            Attempt { from: Some(from.to_be_bytes().into()), user: "app".into(), password: password.into() };
+    fn attempt(logins: &(Logins, Pool), ms: u64, from: u32, password: &str) -> (Verdict, u64) {
+        attempt_from(logins, ms, from.to_be_bytes().into(), password)
+    }
+
+    fn attempt_from(
+        (logins, pool): &(Logins, Pool),
+        ms: u64,
+        from: IpAddr,
+        password: &str,
+    ) -> (Verdict, u64) {
+        let attempt = Attempt { from: Some(from), user: "app".into(), password: password.into() };
         let (verdict, at) =
             futures_lite::future::block_on(logins.check(pool, Moment(ms * 1_000_000), attempt));
         (verdict, at.0 / 1_000_000)
@@ -254,6 +262,22 @@ mod tests {
         assert_eq!(attempt(&logins, 0, 2, "new"), (Accepted, 0));
         assert_eq!(attempt(&logins, 4_000, 1, "new"), (Accepted, 4_000));
         assert_eq!(attempt(&logins, 70_000, 1, "f"), (Wrong, 70_250));
+    }
+
+    #[test]
+    fn ipv6_addresses_share_a_delay_per_64_and_mapped_ipv4_addresses_do_not() {
+        let logins = logins();
+        let from =
+            |address: &str, password: &str| attempt_from(&logins, 0, address.parse().unwrap(), password);
+        assert_eq!(from("2001:db8:0:2::1", "a"), (Wrong, 250));
+        // These differ from it in the first bit after the prefix, and in the last bit of the prefix.
+        assert_eq!(from("2001:db8:0:2:8000::9", "b"), (Wrong, 750));
+        assert_eq!(from("2001:db8:0:3::1", "new"), (Accepted, 0));
+
+        // A dual-stack socket maps all IPv4 clients into one /64.
+        assert_eq!(from("::ffff:192.0.2.1", "c"), (Wrong, 250));
+        assert_eq!(from("192.0.2.1", "new"), (Accepted, 250));
+        assert_eq!(from("::ffff:192.0.2.2", "new"), (Accepted, 0));
     }
 
     #[test]
