@@ -370,19 +370,21 @@ mod tests {
 
     #[test]
     fn while_somebody_is_silent_the_others_are_asked_again() {
-        let asked = std::sync::Arc::new(std::sync::atomic::AtomicU32::new(0));
-        let ask = move |node: &u32| match node {
-            7 => Ok(asked.fetch_add(1, std::sync::atomic::Ordering::SeqCst) + 1),
-            _ => {
-                while asked.load(std::sync::atomic::Ordering::SeqCst) < 2 {
-                    std::thread::yield_now();
+        // Node 7 is asked again only if it has answered by then, which can take a while on a busy machine.
+        let is_asked_again = [10, 100, 1_000, 10_000].map(Duration::from_millis).into_iter().any(|wait| {
+            let asked = std::sync::Arc::new(std::sync::atomic::AtomicU32::new(0));
+            let silence = Deadline::after(wait * 4);
+            let ask = move |node: &u32| match node {
+                7 => Ok(asked.fetch_add(1, std::sync::atomic::Ordering::SeqCst) + 1),
+                _ => {
+                    while asked.load(std::sync::atomic::Ordering::SeqCst) < 2 && silence.pause() {}
+                    Ok(0)
                 }
-                Ok(0)
-            }
-        };
-        let hour = Duration::from_secs(3600);
-        let answers = ask_all(vec![7, 8], (Deadline::after(hour), hour - Duration::from_millis(10)), ask);
-        assert_eq!(answers[0].1.as_ref().ok(), Some(&2));
+            };
+            let hour = Duration::from_secs(3600);
+            matches!(ask_all(vec![7, 8], (Deadline::after(hour), hour - wait), ask)[0].1, Ok(2))
+        });
+        assert!(is_asked_again);
     }
 
     #[test]

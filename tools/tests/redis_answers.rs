@@ -7,8 +7,10 @@
 use std::fmt::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use crate::redis_common::{Client, Cluster, Reply};
+use crate::process::cluster::now;
+use crate::redis_common::{Client, Cluster, Reply, is_aged_ttl};
 
 /// The words of a line. Those with spaces are in quotes.
 fn words(line: &str) -> Vec<String> {
@@ -82,6 +84,20 @@ fn answered_by(address: SocketAddr, text: &str) -> String {
     out
 }
 
+/// Replaces each reply to TTL with the expected one if the time that the run took explains the difference.
+fn undo_ageing(found: &str, expected: &str, elapsed: Duration) -> String {
+    let entries = |text: &str| -> Vec<String> {
+        text.replace("\n  ", "\0").lines().map(|entry| entry.replace('\0', "\n  ") + "\n").collect()
+    };
+    let number = |line: &str| line.split_whitespace().next_back().unwrap_or_default().to_owned();
+    let choose = |(found, expected): (String, String)| {
+        let is_aged = found.starts_with("TTL ")
+            && found.lines().skip(1).all(|reply| is_aged_ttl(&number(reply), &number(&expected), elapsed));
+        if is_aged { expected } else { found }
+    };
+    entries(found).into_iter().zip(entries(expected)).map(choose).collect()
+}
+
 fn files() -> Vec<PathBuf> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/answers");
     let mut files: Vec<PathBuf> = dir.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -98,7 +114,9 @@ fn commands_are_answered_as_redis_answers_them() {
             expected = answered_by(redis.parse().unwrap(), &expected);
             std::fs::write(&path, &expected).unwrap();
         }
+        let started = now();
         let found = answered_by(cluster.address(1), &expected);
+        let found = undo_ageing(&found, &expected, started.elapsed());
         let differs = expected.lines().zip(found.lines()).position(|(expected, found)| expected != found);
         if let Some(line) = differs {
             let near =

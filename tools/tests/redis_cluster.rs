@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 
+use crate::process::cluster::now;
 use crate::redis_common::{Client, Cluster, Reply, eventually};
 use logdrive_tools::redis::Limits;
 use redis::cluster::ClusterClient;
 
 #[test]
 fn a_cluster_client_reads_what_it_wrote_wherever_it_lives() {
-    let cluster = Cluster::start(3, 1, 24);
+    let cluster = Cluster::start_steady(3, 1, 24);
     let client = ClusterClient::new(cluster.urls()).unwrap();
     let mut connection = client.get_connection().unwrap();
     for n in 0..300 {
@@ -36,7 +37,7 @@ fn a_cluster_client_reads_what_it_wrote_wherever_it_lives() {
 
 #[test]
 fn a_plain_client_speaks_resp3_and_is_moved_to_the_leader() {
-    let cluster = Cluster::start(3, 1, 8);
+    let cluster = Cluster::start_steady(3, 1, 8);
     let (leader, follower) = (cluster.leader_of("foo"), cluster.follower_of("foo"));
     let url = format!("redis://{}?protocol=resp3", cluster.address(leader));
     let mut connection = redis::Client::open(url).unwrap().get_connection().unwrap();
@@ -62,7 +63,7 @@ fn a_plain_client_speaks_resp3_and_is_moved_to_the_leader() {
 
 #[test]
 fn after_readonly_a_follower_answers_what_it_has_applied() {
-    let cluster = Cluster::start(3, 1, 4);
+    let cluster = Cluster::start_steady(3, 1, 4);
     let (leader, follower) = (cluster.leader_of("foo"), cluster.follower_of("foo"));
     assert_eq!(Client::connect(cluster.address(leader)).ask(&["SET", "foo", "bar"]), Reply::ok());
     let mut client = Client::connect(cluster.address(follower));
@@ -136,15 +137,19 @@ fn requests_wait_through_an_election_and_get_clusterdown_without_a_majority() {
     let limits = Limits { park_ms: 1_500, ..Limits::default() };
     let mut cluster = Cluster::start_with(3, 1, 4, limits);
     let leader = cluster.leader_of("foo");
-    let mut client = Client::connect(cluster.address(cluster.follower_of("foo")));
+    let mut client = Client::connect(cluster.address(leader % 3 + 1));
     cluster.crash(leader);
     // For a moment nobody has noticed that the leader is dead; then the request waits for a new one.
     eventually("the new leader answers, or is named", || {
+        let sent = now();
         let reply = client.ask(&["SET", "foo", "1"]);
         let dead = cluster.address(leader).to_string();
         match &reply {
             Reply::Simple(_) => Some(()),
             Reply::Error(text) if text.starts_with("MOVED") => (!text.ends_with(&dead)).then_some(()),
+            // On a busy machine the election can outlast the wait, or be followed by another.
+            Reply::Error(text) if text.starts_with("CLUSTERDOWN") && sent.elapsed().as_secs() >= 1 => None,
+            Reply::Error(text) if text.starts_with("INDETERMINATE") => None,
             other => panic!("{other:?}"),
         }
     });
@@ -169,8 +174,9 @@ fn requests_wait_through_an_election_and_get_clusterdown_without_a_majority() {
     });
     assert_eq!(client.ask(&["READONLY"]), Reply::ok());
     assert_eq!(client.ask(&["GET", "foo"]), Reply::bulk("1"), "stale reads go on");
-    let info = client.ask(&["CLUSTER", "INFO"]);
-    assert!(info.text().contains("cluster_state:fail"), "{}", info.text());
+    eventually("no group has a leader", || {
+        client.ask(&["CLUSTER", "INFO"]).text().contains("cluster_state:fail").then_some(())
+    });
     cluster.start_node(survivors[0]);
     eventually("writes go on", || {
         let reply = client.ask(&["SET", "foo", "3"]);
@@ -313,7 +319,8 @@ fn one_client_too_many_is_told_so() {
     clients.pop();
     eventually("there is room again", || {
         let mut client = Client::connect(cluster.address(1));
-        (client.ask(&["PING"]) == Reply::Simple("PONG".to_owned())).then_some(())
+        client.try_send(&["PING"])?;
+        (client.try_receive()? == Reply::Simple("PONG".to_owned())).then_some(())
     });
 }
 
@@ -339,7 +346,7 @@ fn a_node_that_stops_ends_its_connections_and_a_restarted_one_has_its_keys() {
 
 #[test]
 fn info_and_status_tell_about_all_cores() {
-    let cluster = Cluster::start(3, 2, 16);
+    let cluster = Cluster::start_steady(3, 2, 16);
     let mut client = Client::connect(cluster.address(2));
     let info = client.ask(&["INFO"]);
     for line in

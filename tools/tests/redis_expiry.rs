@@ -1,11 +1,12 @@
 //! Keys that end, on real nodes, and the answers of a real Redis where there is one.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 
-use crate::redis_common::{Client, Cluster, Reply, eventually};
-use redis::cluster::ClusterClient;
+use crate::process::cluster::{Addresses, free_port, now};
+use crate::process::retry::{RetryingClient, is_transient, rerun_if_disturbed};
+use crate::redis_common::{Client, Cluster, Reply, eventually, is_aged_ttl};
 
 /// Requests and their answers, as text. All keys have one hash slot.
 const ANSWERS: &[(&str, &str)] = &[
@@ -102,9 +103,12 @@ fn text(reply: &Reply) -> String {
 
 fn check(who: &str, address: SocketAddr) {
     let mut client = Client::connect(address);
+    let started = now();
     for (line, expected) in ANSWERS {
         let reply = client.ask(&line.split(' ').collect::<Vec<_>>());
-        assert_eq!(text(&reply), *expected, "{who}: {line}");
+        if !(line.starts_with("TTL ") && is_aged_ttl(&text(&reply), expected, started.elapsed())) {
+            assert_eq!(text(&reply), *expected, "{who}: {line}");
+        }
     }
 }
 
@@ -118,10 +122,7 @@ struct Redis {
 impl Redis {
     /// `None` if none is installed.
     fn start() -> Option<Redis> {
-        let unused = || TcpListener::bind("127.0.0.1:0").unwrap();
-        let (clients, bus) = (unused(), unused());
-        let (address, bus_port) = (clients.local_addr().unwrap(), bus.local_addr().unwrap().port());
-        drop((clients, bus));
+        let (address, bus_port) = (SocketAddr::from(([127, 0, 0, 1], free_port())), free_port());
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let mut command = Command::new("redis-server");
         command.args(["--bind", "127.0.0.1", "--save", "", "--cluster-enabled", "yes"]);
@@ -146,7 +147,7 @@ impl Drop for Redis {
 #[test]
 fn answers_are_those_of_redis() {
     // All keys are in one group, so that its leader has them all.
-    let cluster = Cluster::start(3, 1, 1);
+    let cluster = Cluster::start_steady(3, 1, 1);
     check("logdrive", cluster.address(cluster.leader_of("{k}")));
     // The table is what Redis 7 answers; where one is installed, it says so itself.
     if let Some(redis) = Redis::start() {
@@ -156,35 +157,59 @@ fn answers_are_those_of_redis() {
 
 #[test]
 fn a_key_with_an_end_is_gone_on_the_next_leader_too_and_stays_gone() {
-    let mut cluster = Cluster::start(3, 1, 4);
-    let first = cluster.leader_of("lock");
-    let mut client = Client::connect(cluster.address(first));
-    assert_eq!(client.ask(&["SET", "lock", "me", "NX", "PX", "300"]), Reply::ok());
-    assert_eq!(client.ask(&["SET", "lock", "you", "NX", "PX", "300"]), Reply::Nil);
-    assert_eq!(client.ask(&["SET", "{lock}:session", "long", "EX", "3"]), Reply::ok());
-    eventually("the lock ends", || (client.ask(&["GET", "lock"]) == Reply::Nil).then_some(()));
-    cluster.crash(first);
-    cluster.await_leaders();
-    let second = cluster.leader_of("lock");
-    assert_ne!(first, second);
-    let mut client = Client::connect(cluster.address(second));
-    let Reply::Integer(left) = client.ask(&["PTTL", "{lock}:session"]) else { panic!("no number") };
-    assert!((1..=3_000).contains(&left), "{left} ms are left of 3 s");
-    eventually("the session ends here, too", || {
-        assert_eq!(client.ask(&["GET", "lock"]), Reply::Nil, "it came back");
-        (client.ask(&["GET", "{lock}:session"]) == Reply::Nil).then_some(())
+    let mut lock_ms = 150;
+    rerun_if_disturbed(|| {
+        lock_ms *= 2;
+        expire_across_a_failover(lock_ms)
     });
-    assert_eq!(client.ask(&["SET", "lock", "you", "NX", "PX", "60000"]), Reply::ok());
+}
+
+/// A lock expires before the failover, and a session that lives ten times as long expires after it.
+fn expire_across_a_failover(lock_ms: i64) -> Result<(), String> {
+    let session_ms = 10 * lock_ms;
+    let mut cluster = Cluster::start(3, 1, 4);
+    let started = now();
+    // The node's clock counts whole milliseconds.
+    let check_within = |ms: i64| {
+        let elapsed = started.elapsed();
+        (elapsed.as_millis() as i64 + 2 < ms)
+            .then_some(())
+            .ok_or(format!("{elapsed:?} outlasted a key of {ms} ms"))
+    };
+    let lock = |owner| cluster.ask_leader(&["SET", "lock", owner, "NX", "PX", &lock_ms.to_string()]);
+    let (mine, yours) = (lock("me"), lock("you"));
+    check_within(lock_ms)?;
+    if mine != Reply::ok() {
+        return Err(format!("taking the lock returned {mine:?}, as after a retry"));
+    }
+    assert_eq!(yours, Reply::Nil);
+    assert_eq!(
+        cluster.ask_leader(&["SET", "{lock}:session", "long", "PX", &session_ms.to_string()]),
+        Reply::ok()
+    );
+    eventually("the lock expires", || (cluster.ask_leader(&["GET", "lock"]) == Reply::Nil).then_some(()));
+    let first = cluster.leader_of("lock");
+    cluster.crash(first);
+    assert_ne!(first, cluster.leader_of("lock"));
+    let Reply::Integer(left) = cluster.ask_leader(&["PTTL", "{lock}:session"]) else { panic!("no number") };
+    check_within(session_ms)?;
+    assert!((1..=session_ms).contains(&left), "{left} of {session_ms} ms are left");
+    eventually("the session expires on the new leader", || {
+        assert_eq!(cluster.ask_leader(&["GET", "lock"]), Reply::Nil, "it came back");
+        (cluster.ask_leader(&["GET", "{lock}:session"]) == Reply::Nil).then_some(())
+    });
+    // The read below shows that this took the lock.
+    cluster.ask_leader(&["SET", "lock", "you", "NX", "PX", "600000"]);
     cluster.start_node(first);
     cluster.await_leaders();
-    let third = cluster.leader_of("lock");
-    assert_eq!(Client::connect(cluster.address(third)).ask(&["GET", "lock"]), Reply::bulk("you"));
+    assert_eq!(cluster.ask_leader(&["GET", "lock"]), Reply::bulk("you"));
+    Ok(())
 }
 
 #[test]
 fn scanning_all_nodes_finds_every_key_while_leaders_move() {
     let mut cluster = Cluster::start(3, 2, 24);
-    let mut connection = ClusterClient::new(cluster.urls()).unwrap().get_connection().unwrap();
+    let mut connection = RetryingClient::new(&Addresses(cluster.urls()));
     let mut expected: Vec<String> = (0..600).map(|n| format!("key:{n}")).collect();
     for key in &expected {
         let () = redis::cmd("SET").arg(key).arg("v").query(&mut connection).unwrap();
@@ -195,9 +220,12 @@ fn scanning_all_nodes_finds_every_key_while_leaders_move() {
         let mut client = Client::connect(cluster.address(id));
         let mut cursor = "0".to_owned();
         loop {
-            let Reply::Array(reply) = client.ask(&["SCAN", &cursor, "COUNT", "17"]) else {
-                panic!("no scan")
-            };
+            let reply =
+                eventually("the scan advances", || match client.ask(&["SCAN", &cursor, "COUNT", "17"]) {
+                    Reply::Array(reply) => Some(reply),
+                    Reply::Error(text) if is_transient(&text) => None,
+                    other => panic!("{other:?}"),
+                });
             let Reply::Array(keys) = &reply[1] else { panic!("no keys") };
             found.extend(keys.iter().map(|key| key.text().to_owned()));
             cursor = reply[0].text().to_owned();

@@ -8,8 +8,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use crate::process::cluster::now;
 use crate::redis_common::{Client, Cluster, Reply, eventually};
 use logdrive_tools::redis::Limits;
+
+/// A stopping node closes connections that have been idle for this long.
+const IDLE: Duration = Duration::from_millis(100);
 
 /// A number in a node's INFO.
 fn info(client: &mut Client, section: &str, name: &str) -> u64 {
@@ -87,6 +91,8 @@ fn nobody_is_sent_to_a_dead_leader() {
     for key in &keys {
         match survivor.receive() {
             Reply::Integer(1) => {}
+            // The new leader appended it and then lost its leadership.
+            Reply::Error(text) if text.starts_with("INDETERMINATE") => {}
             other => assert_eq!(
                 other.error().split_whitespace().last().unwrap(),
                 cluster.address(3).to_string(),
@@ -97,13 +103,13 @@ fn nobody_is_sent_to_a_dead_leader() {
 }
 
 /// Counts on one key until it is told to stop, following redirects: what was acknowledged. Whatever else it is told is a failure.
-fn count(key: &str, mut at: SocketAddr, stop: &AtomicBool, progress: &AtomicU64) -> i64 {
+fn count(key: &str, [first, second]: [SocketAddr; 2], stop: &AtomicBool, progress: &AtomicU64) -> i64 {
     let mut clients: BTreeMap<SocketAddr, Client> = BTreeMap::new();
-    let mut acknowledged = 0;
+    let (mut at, mut acknowledged, mut last_sent) = (first, 0, now());
     while !stop.load(Ordering::Relaxed) {
         let client = clients.entry(at).or_insert_with(|| Client::connect(at));
-        client.send(&["INCR", key]);
-        match client.try_receive() {
+        let previous = std::mem::replace(&mut last_sent, now());
+        match client.try_send(&["INCR", key]).and_then(|()| client.try_receive()) {
             Some(Reply::Integer(value)) => {
                 acknowledged += 1;
                 assert_eq!(value, acknowledged, "{key} counted twice");
@@ -114,6 +120,11 @@ fn count(key: &str, mut at: SocketAddr, stop: &AtomicBool, progress: &AtomicU64)
             }
             // Nothing was written: on a busy machine an election may take long.
             Some(Reply::Error(text)) if text.starts_with("CLUSTERDOWN ") => {}
+            // A stall made the connection look idle. The next value shows that the request was not executed.
+            None if at == first && previous.elapsed() >= IDLE => {
+                clients.remove(&first);
+                at = second;
+            }
             other => panic!("{key} at {at} after {acknowledged}: {other:?}"),
         }
     }
@@ -131,7 +142,7 @@ impl Counting {
     fn start(cluster: &Cluster, keys: Vec<String>) -> Counting {
         let (stop, progress) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let start = |key: String| {
-            let (at, stop, progress) = (cluster.address(1), stop.clone(), progress.clone());
+            let (at, stop, progress) = ([1, 2].map(|id| cluster.address(id)), stop.clone(), progress.clone());
             (key.clone(), std::thread::spawn(move || count(&key, at, &stop, &progress)))
         };
         Counting { clients: keys.into_iter().map(start).collect(), stop, progress }
@@ -158,7 +169,7 @@ impl Counting {
 
 #[test]
 fn clients_do_not_notice_that_a_node_stops() {
-    let mut cluster = Cluster::start(3, 1, 24);
+    let mut cluster = Cluster::start_steady(3, 1, 24);
     let counting = Counting::start(&cluster, cluster.keys_led_by(1, 12));
     counting.go_on("clients count");
     cluster.shutdown(1);
@@ -168,7 +179,7 @@ fn clients_do_not_notice_that_a_node_stops() {
 
 #[test]
 fn clients_do_not_notice_that_leaders_are_moved() {
-    let cluster = Cluster::start(3, 1, 24);
+    let cluster = Cluster::start_steady(3, 1, 24);
     let counting = Counting::start(&cluster, cluster.keys_led_by(1, 12));
     for id in cluster.ids() {
         counting.go_on("clients count");

@@ -22,7 +22,7 @@ fn stdout(output: &Output) -> String {
 
 #[test]
 fn redis_cli_follows_leaders() {
-    let cluster = Cluster::start(3, 1, 12);
+    let cluster = Cluster::start_steady(3, 1, 12);
     let port = cluster.address(1).port().to_string();
     let cli = |arguments: &[&str]| stdout(&run("redis-cli", &[&["-c", "-p", &port], arguments].concat()));
     for n in 0..20 {
@@ -43,7 +43,7 @@ fn redis_cli_follows_leaders() {
 
 #[test]
 fn redis_benchmark_runs_in_cluster_mode() {
-    let cluster = Cluster::start(3, 1, 48);
+    let cluster = Cluster::start_steady(3, 1, 48);
     let port = cluster.address(1).port().to_string();
     let requests = "20000";
     let output = run(

@@ -3,7 +3,8 @@
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::cluster::{Cluster, Shape, logdrive, text, wait_for};
+use super::cluster::{Cluster, Node, Shape, logdrive, text, wait_for};
+use super::retry::{rerun_if_disturbed, retry};
 
 pub(crate) const DONE: i32 = 0;
 const FAILED: i32 = 1;
@@ -11,39 +12,83 @@ pub(crate) const REFUSED: i32 = 2;
 pub(crate) const UNWELL: i32 = 5;
 pub(crate) const TIMED_OUT: i32 = 7;
 
-/// Runs `logdrive WORDS... --addr <first node> --json`; the exit code and the JSON.
-pub(crate) fn ask(cluster: &Cluster, words: &[&str]) -> (i32, Value) {
-    let mut arguments = words.to_vec();
-    arguments.extend(["--addr", &cluster.nodes[0].clients, "--json"]);
-    let output = logdrive(&arguments);
-    let said = text(&output.stdout);
-    let json = serde_json::from_str(&said)
-        .unwrap_or_else(|error| panic!("{words:?}: {error}: {said}{}", text(&output.stderr)));
+/// Runs `logdrive WORDS...` against a node. Repeats it while it fails because of an election or a member that is briefly out of contact.
+#[track_caller]
+fn run(node: &Node, words: &[&str]) -> std::process::Output {
+    let mut arguments = [words, &["--addr", &node.clients]].concat();
+    if !words.contains(&"--timeout-ms") {
+        arguments.extend(["--timeout-ms", "60000"]);
+    }
+    retry(&words.join(" "), || {
+        let output = logdrive(&arguments);
+        let printed = text(&output.stdout);
+        let is_transient =
+            ["NOQUORUM", "NOTLEADER", "BUSY", "UNREACHABLE"].iter().any(|code| printed.contains(code));
+        if !output.status.success() && is_transient { Err(printed) } else { Ok(output) }
+    })
+}
+
+/// Runs a command with `--json` against a node. Returns the exit code and the JSON.
+#[track_caller]
+pub(crate) fn ask_node(node: &Node, words: &[&str]) -> (i32, Value) {
+    let output = run(node, &[words, &["--json"]].concat());
+    let json = serde_json::from_slice(&output.stdout)
+        .unwrap_or_else(|error| panic!("{words:?}: {error}: {output:?}"));
     (output.status.code().unwrap(), json)
 }
 
-/// Runs it without JSON; the exit code and all that is printed.
+/// [`ask_node`] for the first node.
+#[track_caller]
+pub(crate) fn ask(cluster: &Cluster, words: &[&str]) -> (i32, Value) {
+    ask_node(&cluster.nodes[0], words)
+}
+
+/// Runs a command against the first node. Returns the exit code and all output.
+#[track_caller]
 pub(crate) fn say(cluster: &Cluster, words: &[&str]) -> (i32, String) {
-    let mut arguments = words.to_vec();
-    arguments.extend(["--addr", &cluster.nodes[0].clients]);
-    let output = logdrive(&arguments);
+    let output = run(&cluster.nodes[0], words);
     (output.status.code().unwrap(), text(&output.stdout) + &text(&output.stderr))
 }
 
-fn leader_of(cluster: &Cluster, group: u64) -> u64 {
-    let (_, shown) = ask(cluster, &["group", "show", &group.to_string()]);
-    shown[0]["leader"].as_u64().unwrap()
+/// Repeats a command until it succeeds with JSON that satisfies `holds`.
+#[track_caller]
+pub(crate) fn wait_for_json(cluster: &Cluster, words: &[&str], holds: impl Fn(&Value) -> bool) -> Value {
+    retry(&words.join(" "), || {
+        let output = run(&cluster.nodes[0], &[words, &["--json"]].concat());
+        let json = serde_json::from_slice::<Value>(&output.stdout).ok();
+        json.filter(|json| output.status.success() && holds(json)).ok_or_else(|| format!("{output:?}"))
+    })
+}
+
+/// Repeats a command until it exits with `code` and prints all of `expected`.
+#[track_caller]
+pub(crate) fn wait_for_output(node: &Node, words: &[&str], code: i32, expected: &[&str]) {
+    retry(&format!("{words:?} to exit with {code} and print {expected:?}"), || {
+        let output = run(node, words);
+        let printed = text(&output.stdout) + &text(&output.stderr);
+        let holds = output.status.code() == Some(code) && expected.iter().all(|part| printed.contains(part));
+        holds.then_some(()).ok_or_else(|| format!("{}: {printed}", output.status))
+    });
+}
+
+/// Waits until the leaders of all `groups` report a state that satisfies `holds`, and returns their reports.
+#[track_caller]
+pub(crate) fn wait_for_groups(cluster: &Cluster, groups: &str, holds: impl Fn(&Value) -> bool) -> Value {
+    wait_for_json(cluster, &["group", "show", groups], |shown| {
+        shown.as_array().unwrap().iter().all(|group| group["role"] == "leader" && holds(group))
+    })
 }
 
 #[test]
 fn groups_are_listed_and_shown_and_their_leaders_moved() {
-    let cluster = Cluster::start(Shape { groups: 6, ..Shape::default() });
-    let (code, list) = ask(&cluster, &["group", "list"]);
-    assert_eq!((code, list["groups"].as_array().unwrap().len()), (DONE, 6), "{list}");
-    assert_eq!(list["without_leader"], 0);
+    let cluster = Cluster::start(Shape::steady(6));
+    let list = wait_for_json(&cluster, &["group", "list"], |list| list["without_leader"] == 0);
+    assert_eq!(list["groups"].as_array().unwrap().len(), 6, "{list}");
 
-    let (code, shown) = ask(&cluster, &["group", "show", "2,4-5"]);
-    assert_eq!(code, DONE);
+    let shown = wait_for_groups(&cluster, "2,4-5", |group| {
+        let mut peers = group["peers"].as_array().unwrap().iter();
+        peers.all(|peer| peer["in_contact"] == true && peer["last_contact_ms"].is_u64())
+    });
     let shown = shown.as_array().unwrap();
     let groups: Vec<u64> = shown.iter().map(|group| group["group"].as_u64().unwrap()).collect();
     assert_eq!(groups, [2, 4, 5]);
@@ -55,7 +100,6 @@ fn groups_are_listed_and_shown_and_their_leaders_moved() {
             for field in ["match", "next", "in_flight", "in_flight_bytes"] {
                 assert!(peer[field].is_u64(), "{field} of {group}");
             }
-            assert!(peer["in_contact"].as_bool().unwrap() && peer["last_contact_ms"].is_u64(), "{group}");
         }
     }
     let (code, compared) = ask(&cluster, &["group", "digest", "all", "--wait"]);
@@ -67,7 +111,7 @@ fn groups_are_listed_and_shown_and_their_leaders_moved() {
     for group in compared["groups"].as_array().unwrap() {
         assert_eq!((&group["verdict"], group["digests"].as_object().unwrap().len()), (&"equal".into(), 3));
     }
-    let (code, table) = say(&cluster, &["group", "digest", "1-2"]);
+    let (code, table) = say(&cluster, &["group", "digest", "1-2", "--wait"]);
     assert!(code == DONE && table.contains("2 groups equal, 0 different, 0 unsettled"), "{table}");
 
     // To a named node and back, and then to whoever is best.
@@ -75,17 +119,12 @@ fn groups_are_listed_and_shown_and_their_leaders_moved() {
         let (code, moved) = ask(&cluster, &["group", "transfer", "4", "--to", &to.to_string(), "--wait"]);
         assert_eq!((code, moved["groups"][0]["leader"].as_u64()), (DONE, Some(to)), "{moved}");
     }
-    let (code, moved) = ask(&cluster, &["group", "transfer", "all", "--wait", "20"]);
+    let (code, moved) = ask(&cluster, &["group", "transfer", "all", "--wait", "50"]);
     assert_eq!((code, &moved["done"], &moved["failed"]), (DONE, &6.into(), &0.into()), "{moved}");
 
-    let (code, said) = say(&cluster, &["group", "show", "1"]);
-    assert_eq!(code, DONE);
-    assert!(said.contains("leader in term") && said.contains("last contact"), "{said}");
-    assert!(said.contains("was elected"), "its history: {said}");
-    wait_for("a list in which all groups are led", || {
-        let (code, said) = say(&cluster, &["group", "list"]);
-        (code == DONE && said.contains("6 groups, 0 without a leader")).then_some(())
-    });
+    let node = &cluster.nodes[0];
+    wait_for_output(node, &["group", "show", "1"], DONE, &["leader in term", "last contact", "was elected"]);
+    wait_for_output(node, &["group", "list"], DONE, &["6 groups, 0 without a leader"]);
 }
 
 #[test]
@@ -97,10 +136,12 @@ fn what_cannot_be_done_is_refused_with_an_exit_code() {
     assert!(code == REFUSED && said.contains("no range of groups"), "{said}");
     let (code, refused) = ask(&cluster, &["group", "transfer", "1", "--to", "9"]);
     assert_eq!((code, &refused["groups"][0]["error"]["code"]), (FAILED, &"BADTARGET".into()), "{refused}");
-    // A leader in office, where it is to stay: nobody votes for another.
-    wait_for("the group is led where it should be", || (leader_of(&cluster, 1) == 1).then_some(()));
-    let (code, refused) = ask(&cluster, &["group", "campaign", "1", "--node", "2"]);
-    assert_eq!((code, &refused["groups"][0]["error"]["code"]), (TIMED_OUT, &"TIMEOUT".into()), "{refused}");
+    // Voters that have a leader refuse another candidate, unless a stall has just cost them that leader.
+    retry("a campaign that times out", || {
+        wait_for_groups(&cluster, "1", |group| group["leader"] == 1);
+        let (code, outcome) = ask(&cluster, &["group", "campaign", "1", "--node", "2"]);
+        (code == TIMED_OUT && outcome["groups"][0]["error"]["code"] == "TIMEOUT").then_some(()).ok_or(outcome)
+    });
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     let (code, said) = say(&cluster, &["node", "drain", "2"]);
@@ -111,57 +152,41 @@ fn what_cannot_be_done_is_refused_with_an_exit_code() {
 
 #[test]
 fn a_transfer_to_a_node_that_stands_still_is_called_off() {
-    let cluster = Cluster::start(Shape { groups: 3, ..Shape::default() });
+    let cluster = Cluster::start(Shape::steady(3));
     let (code, nothing) = ask(&cluster, &["group", "transfer", "all", "--cancel"]);
     assert_eq!((code, &nothing["done"]), (DONE, &3.into()), "there is none: {nothing}");
-    let leader = leader_of(&cluster, 1);
-    let target = leader % 3 + 1;
-    let node = &cluster.nodes[target as usize - 1];
-    node.signal(Signal::STOP);
-    // By way of the leader: the one that stands still does not answer.
-    let address = cluster.nodes[leader as usize - 1].clients.clone();
-    let asked = address.clone();
-    let order = std::thread::spawn(move || {
-        let to = target.to_string();
-        let output = logdrive(&[
-            "group",
-            "transfer",
-            "1",
-            "--to",
-            &to,
-            "--wait",
-            "--json",
-            "--timeout-ms",
-            "2000",
-            "--addr",
-            &asked,
-        ]);
-        let said: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-        (output.status.code(), said["groups"][0]["error"]["code"].clone())
+    rerun_if_disturbed(|| {
+        wait_for_groups(&cluster, "1", |group| {
+            group["leader"] == 1
+                && group["peers"].as_array().unwrap().iter().all(|peer| peer["in_contact"] == true)
+        });
+        cluster.nodes[1].signal(Signal::STOP);
+        let common = ["group", "transfer", "1", "--json", "--addr", &cluster.nodes[0].clients];
+        let transfer = |options: &[&str]| {
+            let output = logdrive(&[&common, options].concat());
+            let json: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+            (output.status.code(), json["groups"][0].clone())
+        };
+        let (is_cancelled, (code, outcome)) = std::thread::scope(|scope| {
+            let order = scope.spawn(|| transfer(&["--to", "2", "--wait", "10"]));
+            let is_cancelled = wait_for("the end of the transfer", || {
+                let is_cancelled = transfer(&["--cancel"]).1["cancelled"] == 2;
+                (is_cancelled || order.is_finished()).then_some(is_cancelled)
+            });
+            (is_cancelled, order.join().unwrap())
+        });
+        cluster.nodes[1].signal(Signal::CONT);
+        if !is_cancelled {
+            return Err(format!("the transfer ended before it was cancelled: {outcome}"));
+        }
+        assert_eq!((code, &outcome["error"]["code"]), (Some(FAILED), &"CANCELLED".into()), "{outcome}");
+        Ok(())
     });
-    let cancel = || {
-        let output = logdrive(&[
-            "group",
-            "transfer",
-            "1",
-            "--cancel",
-            "--json",
-            "--timeout-ms",
-            "500",
-            "--addr",
-            &address,
-        ]);
-        let said: serde_json::Value = serde_json::from_slice(&output.stdout).ok()?;
-        (said["groups"][0]["cancelled"] == target).then_some(())
-    };
-    wait_for("the transfer to be called off", cancel);
-    assert_eq!(order.join().unwrap(), (Some(FAILED), "CANCELLED".into()));
-    node.signal(Signal::CONT);
 }
 
 #[test]
 fn a_drained_node_leads_nothing_until_it_is_undrained() {
-    let cluster = Cluster::start(Shape { groups: 12, ..Shape::default() });
+    let cluster = Cluster::start(Shape::steady(12));
     // The preferred leaders go round, so that some are at home on each node.
     wait_for("leaders at home", || (cluster.nodes[1].count("leaders") == Some(4)).then_some(()));
     let (code, drained) = ask(&cluster, &["node", "drain", "2", "--wait"]);

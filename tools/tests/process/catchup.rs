@@ -1,10 +1,10 @@
 //! Nodes that the others' logs do not reach any more: one that was away for too long, and one that is new and empty. Both are brought up by
 //! snapshots while clients write.
 
-use super::admin::{DONE, ask, say};
+use super::admin::{DONE, say, wait_for_groups};
 use super::cluster::{Cluster, Shape, wait_for};
 use super::crash::{check_cluster, check_node, wait_for_writes};
-use super::members::{all_done, has_voters, join_another, under_load};
+use super::members::{all_done, join_another, under_load, wait_for_voters};
 
 /// Logs are cut behind snapshots that come soon.
 fn shape() -> Shape {
@@ -17,7 +17,7 @@ fn shape() -> Shape {
 
 /// Of each group: where the log begins on its leader, and where it ends.
 pub(crate) fn logs(cluster: &Cluster) -> Vec<(u64, u64)> {
-    let (_, shown) = ask(cluster, &["group", "show", "all"]);
+    let shown = wait_for_groups(cluster, "all", |_| true);
     let number = |value: &serde_json::Value| value.as_u64().unwrap();
     let groups = shown.as_array().unwrap().iter();
     groups.map(|group| (number(&group["snapshot"]["log_first"]), number(&group["last"]))).collect()
@@ -65,7 +65,7 @@ fn a_member_is_replaced_by_a_new_and_empty_one_that_only_snapshots_bring_up() {
         wait_for_writes(acknowledged);
         all_done(cluster, &["group", "replace", "all", "2", "4", "--wait"]);
     });
-    assert!(has_voters(&cluster, &[1, 3, 4]));
+    wait_for_voters(&cluster, &[1, 3, 4]);
     cluster.wait_for_leaders();
     cluster.wait_for_equal_digests_of(&[0, 2, 3]);
     check_cluster(&cluster.addresses(), &written);

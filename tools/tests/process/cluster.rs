@@ -10,7 +10,10 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use logdrive::node::LEVEL_MAX;
 use rustix::process::{Pid, Signal, kill_process};
+
+use super::retry::{RetryingClient, retry};
 
 /// Long enough for a machine that runs other things as well; nothing waits this long when all is well. `LOGDRIVE_PATIENCE_S` if
 /// set, for tests that were made large.
@@ -28,15 +31,9 @@ pub(crate) fn now() -> Instant {
 }
 
 /// Asks until there is an answer; fails the test if none comes.
+#[track_caller]
 pub(crate) fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
-    let deadline = now() + patience();
-    loop {
-        if let Some(answer) = ask() {
-            return answer;
-        }
-        assert!(now() < deadline, "waited {} s for {what}", patience().as_secs());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    retry(what, || ask().ok_or("timed out"))
 }
 
 /// A directory on the disk of the build, removed when dropped.
@@ -47,12 +44,17 @@ pub(crate) fn temp_dir() -> tempfile::TempDir {
 /// A port that nothing listens on, below those that the kernel gives to outgoing connections: a node that is restarted
 /// finds its port free.
 pub(crate) fn free_port() -> u16 {
+    free_listener().local_addr().unwrap().port()
+}
+
+/// A listener on a [`free_port`].
+pub(crate) fn free_listener() -> TcpListener {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = 12_000 + (std::process::id() % 1000) as u16 * 20;
     for _ in 0..20_000 {
         let port = 12_000 + (start - 12_000 + NEXT.fetch_add(1, Ordering::Relaxed)) % 20_000;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
+        if let Ok(listener) = TcpListener::bind(("127.0.0.1", port)) {
+            return listener;
         }
     }
     panic!("no port is free");
@@ -72,6 +74,13 @@ pub(crate) struct Shape {
 impl Default for Shape {
     fn default() -> Shape {
         Shape { nodes: 3, groups: 64, cores: 1, timing: "lan", more: "" }
+    }
+}
+
+impl Shape {
+    /// For tests that need no failover: a node must stall for seconds to lose its leaders.
+    pub(crate) fn steady(groups: u64) -> Shape {
+        Shape { groups, timing: "wan", ..Shape::default() }
     }
 }
 
@@ -175,16 +184,30 @@ impl Node {
     /// A connection to this node alone, which follows no redirects.
     pub(crate) fn connect(&self) -> Option<redis::Connection> {
         let client = redis::Client::open(format!("redis://{}", self.clients)).unwrap();
-        let connection = client.get_connection_with_timeout(Duration::from_secs(2)).ok()?;
-        connection.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        let connection = client.get_connection_with_timeout(patience()).ok()?;
+        connection.set_read_timeout(Some(patience())).unwrap();
         Some(connection)
     }
 
-    /// A count summed over the node's cores, if it answers.
-    pub(crate) fn count(&self, name: &str) -> Option<u64> {
+    /// The reply to LOGDRIVE STATUS, if the node is reachable.
+    fn status(&self) -> Option<serde_json::Value> {
         let json: String = redis::cmd("LOGDRIVE").arg("STATUS").query(&mut self.connect()?).ok()?;
-        let status: serde_json::Value = serde_json::from_str(&json).unwrap();
-        let cores = status["cores"].as_array().unwrap_or_else(|| panic!("no cores in {json}"));
+        Some(serde_json::from_str(&json).unwrap())
+    }
+
+    /// Waits until the node is connected to exactly `count` peers.
+    pub(crate) fn wait_for_peers(&self, count: usize) {
+        wait_for(&format!("node {} to have {count} connected peers", self.id), || {
+            let status = self.status()?;
+            let connected = status["peers"].as_array()?.iter().filter(|peer| peer["links"] != 0);
+            (connected.count() == count).then_some(())
+        });
+    }
+
+    /// A counter's total over the node's cores, if the node is reachable.
+    pub(crate) fn count(&self, name: &str) -> Option<u64> {
+        let json = self.status()?;
+        let cores = json["cores"].as_array().unwrap_or_else(|| panic!("no cores in {json}"));
         Some(
             cores
                 .iter()
@@ -269,11 +292,15 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
-    /// A cluster that runs and has a leader for every group.
+    /// A running cluster: fully connected, at the highest level, and with a leader for every group.
     pub(crate) fn start(shape: Shape) -> Cluster {
         let mut cluster = Cluster::prepare(shape);
         cluster.nodes.iter_mut().for_each(|node| node.spawn(true));
         cluster.nodes.iter_mut().for_each(Node::wait_ready);
+        for node in &cluster.nodes {
+            node.wait_for_peers(cluster.nodes.len() - 1);
+            wait_for("the highest level", || node.status().filter(|status| status["level"] == LEVEL_MAX));
+        }
         cluster.wait_for_leaders();
         cluster
     }
@@ -292,12 +319,18 @@ impl Cluster {
         Addresses(self.nodes.iter().map(|node| format!("redis://{}", node.clients)).collect())
     }
 
-    /// One digest per group, as this node has it.
+    /// A cluster client for idempotent commands, which retries through elections.
+    pub(crate) fn client(&self) -> RetryingClient {
+        RetryingClient::new(&self.addresses())
+    }
+
+    /// This node's digest of each group.
     pub(crate) fn digests(&self, node: usize) -> Vec<String> {
         let mut connection = self.nodes[node].connect().unwrap();
         let mut digest = |group: u64| {
-            let answer = redis::cmd("LOGDRIVE").arg("DIGEST").arg(group).query(&mut connection);
-            answer.unwrap_or_else(|error| panic!("digest of group {group}: {error}"))
+            retry("a digest", || {
+                redis::cmd("LOGDRIVE").arg("DIGEST").arg(group).query::<String>(&mut connection)
+            })
         };
         (1..=self.shape.groups).map(&mut digest).collect()
     }
@@ -318,7 +351,7 @@ impl Cluster {
 
 /// The client addresses of a cluster.
 #[derive(Clone, Debug)]
-pub(crate) struct Addresses(Vec<String>);
+pub(crate) struct Addresses(pub(crate) Vec<String>);
 
 impl Addresses {
     /// A client that knows the whole cluster, as applications use it.

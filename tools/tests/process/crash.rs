@@ -6,6 +6,7 @@ use redis::Commands;
 use rustix::process::Signal;
 
 use super::cluster::{Addresses, Cluster, Node, Shape, wait_for};
+use super::retry::{RetryingClient, final_reply, retry};
 
 pub(crate) const WRITERS: u64 = 8;
 /// Kills, each of a random node.
@@ -73,7 +74,7 @@ pub(crate) fn check_node(node: &Node, written: &[Vec<u64>]) {
             for n in chunk {
                 pipe.get(key(writer, *n));
             }
-            let values: Vec<Option<String>> = pipe.query(&mut connection).unwrap();
+            let values: Vec<Option<String>> = retry("the values", || pipe.query(&mut connection));
             for (n, found) in chunk.iter().zip(values) {
                 let lost = format!("acknowledged, but not on node {}: {}", node.id, key(writer, *n));
                 assert_eq!(found, Some(value(writer, *n)), "{lost}");
@@ -84,7 +85,7 @@ pub(crate) fn check_node(node: &Node, written: &[Vec<u64>]) {
 
 /// Every acknowledged write, as the cluster's leaders answer.
 pub(crate) fn check_cluster(addresses: &Addresses, written: &[Vec<u64>]) {
-    let mut client = addresses.client();
+    let mut client = RetryingClient::new(addresses);
     for (writer, numbers) in (0..).zip(written) {
         for n in numbers {
             let found: Option<String> = client.get(key(writer, *n)).unwrap();
@@ -158,7 +159,7 @@ fn nothing_acknowledged_is_lost_when_all_nodes_are_killed_at_once() {
 #[test]
 fn with_two_of_three_killed_stale_reads_go_on_and_one_restart_restores_writes() {
     let mut cluster = Cluster::start(Shape::default());
-    cluster.addresses().client().set::<_, _, ()>("key", "value").unwrap();
+    cluster.client().set::<_, _, ()>("key", "value").unwrap();
     cluster.wait_for_equal_digests();
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
@@ -176,9 +177,9 @@ fn with_two_of_three_killed_stale_reads_go_on_and_one_restart_restores_writes() 
     });
     assert!(["CLUSTERDOWN", "INDETERMINATE"].contains(&refused.as_str()), "{refused}");
     redis::cmd("READONLY").exec(&mut survivor).unwrap();
-    assert_eq!(survivor.get::<_, String>("key").unwrap(), "value");
+    assert_eq!(final_reply(|| survivor.get::<_, String>("key")).unwrap(), "value");
     cluster.nodes[0].spawn(false);
     cluster.nodes[0].wait_ready();
     cluster.wait_for_leaders();
-    cluster.addresses().client().set::<_, _, ()>("key", "new").unwrap();
+    cluster.client().set::<_, _, ()>("key", "new").unwrap();
 }

@@ -6,7 +6,8 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::cluster::{logdrive, temp_dir, text, wait_for};
+use super::cluster::{Addresses, logdrive, temp_dir, text, wait_for};
+use super::retry::{RetryingClient, retry};
 
 /// What is said once the leaders are spread.
 const EVEN: &str = "all 48 groups have a leader: node 1 leads 16, node 2 leads 16, node 3 leads 16";
@@ -75,6 +76,8 @@ impl Dev {
     /// The client addresses, once the cluster is ready.
     fn wait_ready(&mut self) -> Vec<String> {
         let rest = self.wait_for_line("ready: ", 1);
+        // Other threads forward the output of the nodes.
+        wait_for("the ready line of each node", || (self.pids().len() >= 3).then_some(()));
         rest.split(' ').filter(|word| word.starts_with("127.")).map(str::to_owned).collect()
     }
 
@@ -108,13 +111,15 @@ fn a_cluster_starts_serves_and_stops_without_a_trace() {
     assert_eq!(addresses.len(), 3);
     dev.wait_for_line(EVEN, 1);
     let urls: Vec<String> = addresses.iter().map(|address| format!("redis://{address}")).collect();
-    let mut client = redis::cluster::ClusterClient::new(urls).unwrap().get_connection().unwrap();
+    let mut client = RetryingClient::new(&Addresses(urls));
     redis::cmd("SET").arg("key").arg("value").exec(&mut client).unwrap();
     let value: String = redis::cmd("GET").arg("key").query(&mut client).unwrap();
     assert_eq!(value, "value");
-    let status = logdrive(&["status", "--addr", &addresses[1]]);
-    assert!(status.status.success(), "{}", text(&status.stdout));
-    assert!(text(&status.stdout).contains("48 groups, 0 without a leader; 3 of 3 nodes answer"));
+    let status = retry("a healthy status", || {
+        let status = logdrive(&["status", "--addr", &addresses[1]]);
+        if status.status.success() { Ok(text(&status.stdout)) } else { Err(format!("{status:?}")) }
+    });
+    assert!(status.contains("48 groups, 0 without a leader; 3 of 3 nodes answer"), "{status}");
 
     let pids = dev.pids();
     assert_eq!(pids.len(), 3);
@@ -129,6 +134,7 @@ fn a_cluster_starts_serves_and_stops_without_a_trace() {
 fn a_dead_node_is_reported_restarted_and_leads_again() {
     let mut dev = Dev::start(&["--restart"]);
     dev.wait_ready();
+    dev.wait_for_line(EVEN, 1);
     signal(dev.pids()[1], Signal::KILL);
     dev.wait_for_line("node 2 (pid", 1);
     dev.wait_for_line("node 2: starting it again", 1);
@@ -156,10 +162,7 @@ fn a_kept_directory_is_used_again() {
     let mut dev = Dev::start(&["--dir", dir]);
     let address = dev.wait_ready().remove(0);
     let set = |address: &str, command: &str| -> Option<String> {
-        let mut client = redis::cluster::ClusterClient::new([format!("redis://{address}")])
-            .unwrap()
-            .get_connection()
-            .ok()?;
+        let mut client = RetryingClient::new(&Addresses(vec![format!("redis://{address}")]));
         redis::cmd(command).arg("key").arg((command == "SET").then_some("kept")).query(&mut client).ok()
     };
     set(&address, "SET").unwrap();

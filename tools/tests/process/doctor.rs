@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::cluster::{Cluster, Node, Shape, edit, logdrive, text, wait_for};
 use super::mounted::Mounted;
 use super::relay::Relay;
+use super::retry::retry;
 use super::secured::{AS_ROOT, Secured};
 
 /// A few groups with a small log, which start quickly.
@@ -33,7 +34,7 @@ fn json(command: &str, node: &Node) -> Value {
 }
 
 fn with_code<'a>(list: &'a Value, code: &str) -> Option<&'a Value> {
-    list.as_array().unwrap().iter().find(|item| item["code"] == code)
+    list.as_array()?.iter().find(|item| item["code"] == code)
 }
 
 /// Waits until one run of `doctor` has all these findings, each with its words.
@@ -118,13 +119,14 @@ fn a_partition_a_dead_node_and_a_wiped_one_are_told_apart() {
         &cluster.nodes[0],
         &[("link_down", "node 1 to node 3: no connection"), ("term_drift", "on node 3")],
     );
-    let points = &wait_for("a failover", || {
-        Some(json("check", &cluster.nodes[0])["points"].take())
-            .filter(|points| with_code(points, "failover").unwrap()["outcome"] == "pass")
+    retry("the checklist after a failover", || {
+        let points = json("check", &cluster.nodes[0])["points"].take();
+        let expected = [("failover", "pass"), ("health", "fail"), ("members", "pass"), ("zones", "fail")];
+        let holds = expected.iter().all(|(code, outcome)| {
+            with_code(&points, code).is_some_and(|point| point["outcome"] == *outcome)
+        });
+        holds.then_some(()).ok_or(points)
     });
-    for (code, outcome) in [("health", "fail"), ("members", "pass"), ("zones", "fail")] {
-        assert_eq!(with_code(points, code).unwrap()["outcome"], outcome, "{code}: {points}");
-    }
 
     cluster.nodes[1].kill();
     wait_for_findings(
@@ -189,7 +191,7 @@ fn doctor_logs_in_over_tls_and_says_what_its_account_may_not_compare() {
     secured.run(0, "cert --config node-1.toml --valid-for 50h");
     secured.run(0, "account add viewer --rights read --password-file password");
     let secured = secured.start();
-    let doctor = format!("doctor --addr {}", secured.cluster.nodes[0].clients);
+    let doctor = format!("doctor --timeout-ms 60000 --addr {}", secured.cluster.nodes[0].clients);
     secured.expect(5, &doctor, "add --ca FILE");
     let said = secured.run(5, &format!("{doctor} {}", AS_ROOT.replace("root", "viewer")));
     assert!(said.contains("--user 'viewer'") && said.contains("No digests were compared"), "{said}");

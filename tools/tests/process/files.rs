@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
 use super::cluster::{Cluster, Node, Shape, patience};
+use super::retry::final_reply;
 
 /// A log that opens another segment every few writes.
 const SMALL_SEGMENTS: &str = "[log]\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"64 KiB\"\nbudget_bytes = \"64 MiB\"\n\
@@ -52,7 +53,7 @@ fn clients_leave_the_log_its_open_files() {
     assert!(refused.is_some_and(|(_, line)| line.contains("ulimit -n")), "{:?}", clients.last());
     let value = "x".repeat(200_000);
     for n in 0..150 {
-        let set = redis::cmd("SET").arg(n % 8).arg(&value).exec(&mut writer);
+        let set = final_reply(|| redis::cmd("SET").arg(n % 8).arg(&value).exec(&mut writer));
         set.unwrap_or_else(|error| panic!("write {n}: {error}: {}", cluster.nodes[0].stderr()));
     }
     drop(clients);

@@ -1,11 +1,9 @@
 //! Nodes on small file systems, which fill up.
 
-use std::time::Duration;
-
 use redis::Commands;
 
 use super::admin::{DONE, ask};
-use super::cluster::{Cluster, Node, Shape, logdrive, now, text, wait_for};
+use super::cluster::{Cluster, Node, Shape, logdrive, now, patience, text, wait_for};
 use super::mounted::Mounted;
 
 /// A log that needs no more than a small file system has.
@@ -56,7 +54,6 @@ fn a_node_starts_on_a_full_disk_follows_and_reads_and_leads_again_when_there_is_
 /// The log's budget in [`SMALL`].
 const BUDGET_BYTES: u64 = 10 << 20;
 const GROUPS: u64 = 8;
-const MOMENT: Duration = Duration::from_secs(10);
 
 /// Keys of all groups but the last.
 fn keys_of_healthy_groups(node: &Node) -> Vec<String> {
@@ -96,7 +93,7 @@ fn one_orphaned_group_and_one_lost_node_stop_nobody_however_much_is_overwritten(
     for n in 0..20 * BUDGET_BYTES / value.len() as u64 {
         let key = &keys[n as usize % keys.len()];
         // Such a small log may be full for a moment, while a busy machine takes snapshots.
-        let until = now() + MOMENT;
+        let until = now() + patience();
         while let Err(error) = client.set::<_, _, ()>(key, &value) {
             let status = logdrive(&["status", "--addr", &cluster.nodes[1].clients]);
             assert!(now() < until, "write {n}: {error}: {}", text(&status.stdout));

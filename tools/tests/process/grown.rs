@@ -8,7 +8,7 @@ use super::admin::{DONE, ask};
 use super::catchup::{logs, wait_for_cuts};
 use super::cluster::{Addresses, Cluster, Shape, now, wait_for};
 use super::crash::{check_cluster, check_node, wait_for_writes};
-use super::members::{has_voters, join_another, under_load};
+use super::members::{join_another, under_load, wait_for_voters};
 
 const VALUE_BYTES: usize = 1024;
 /// Keys in one pipeline.
@@ -150,7 +150,7 @@ fn a_node_that_was_away_and_a_new_one_are_brought_up_by_snapshots_while_clients_
         wait_until_brought_up(cluster, 3);
         wait_for_writes(acknowledged);
     });
-    assert!(has_voters(&cluster, &[1, 3, 4]));
+    wait_for_voters(&cluster, &[1, 3, 4]);
     cluster.wait_for_leaders();
     timed("the digests of all groups are equal", || cluster.wait_for_equal_digests_of(&[0, 2, 3]));
     timed("every key is read back", || {

@@ -3,7 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use super::cluster::{Cluster, Shape, edit, logdrive, text, wait_for};
+use super::admin::wait_for_output;
+use super::cluster::{Cluster, Shape, edit, wait_for};
 
 /// The exit code for a refused data directory.
 const DIRECTORY: i32 = 3;
@@ -88,7 +89,7 @@ fn two_processes_on_one_directory_are_refused() {
 #[test]
 fn a_node_that_lost_its_disk_is_refused_by_its_peers() {
     let mut cluster = Cluster::start(Shape { nodes: 3, ..one_node() });
-    let mut client = cluster.addresses().client();
+    let mut client = cluster.client();
     let mut set = |n: u32| redis::cmd("SET").arg(format!("key:{n}")).arg(n).exec(&mut client);
     set(1).unwrap();
     cluster.nodes[0].kill();
@@ -100,9 +101,12 @@ fn a_node_that_lost_its_disk_is_refused_by_its_peers() {
         let said: String = cluster.nodes.iter().map(|node| node.stderr()).collect();
         said.contains("refused by the peer").then_some(())
     });
-    let status = logdrive(&["status", "--addr", &cluster.nodes[1].clients]);
-    assert_eq!(status.status.code(), Some(UNWELL), "{}", text(&status.stdout));
-    assert_says(&text(&status.stdout), &["node 2 has no connection to node 1", "refuse"]);
+    wait_for_output(
+        &cluster.nodes[1],
+        &["status"],
+        UNWELL,
+        &["node 2 has no connection to node 1", "refuse"],
+    );
     // The others go on without it, and it never leads anything.
     cluster.wait_for_leaders();
     wait_for("a write", || set(2).ok());
@@ -127,7 +131,7 @@ fn field_29_a_backup_that_was_put_back_is_refused_by_the_peers_of_its_node() {
     let mut cluster = Cluster::start(Shape { nodes: 3, ..one_node() });
     let set = |cluster: &Cluster, n: u32| {
         cluster.wait_for_leaders();
-        let mut client = cluster.addresses().client();
+        let mut client = cluster.client();
         redis::cmd("SET").arg(format!("key:{n}")).arg(n).exec(&mut client).unwrap();
     };
     set(&cluster, 1);
@@ -136,6 +140,8 @@ fn field_29_a_backup_that_was_put_back_is_refused_by_the_peers_of_its_node() {
     copy(&cluster.nodes[0].dir, &backup);
     cluster.nodes[0].spawn(false);
     cluster.nodes[0].wait_ready();
+    // Both peers must meet this boot, or they cannot recognize the backup as older.
+    cluster.nodes.iter().for_each(|node| node.wait_for_peers(2));
     set(&cluster, 2);
     cluster.wait_for_equal_digests();
     cluster.nodes[0].kill();
@@ -147,9 +153,12 @@ fn field_29_a_backup_that_was_put_back_is_refused_by_the_peers_of_its_node() {
         let said: String = cluster.nodes.iter().map(|node| node.stderr()).collect();
         said.contains("boot 2 of node 1 was known as").then_some(())
     });
-    let status = logdrive(&["status", "--addr", &cluster.nodes[1].clients]);
-    assert_eq!(status.status.code(), Some(UNWELL), "{}", text(&status.stdout));
-    assert_says(&text(&status.stdout), &["node 2 has no connection to node 1", "restored backup"]);
+    wait_for_output(
+        &cluster.nodes[1],
+        &["status"],
+        UNWELL,
+        &["node 2 has no connection to node 1", "restored backup"],
+    );
     // The others go on without it, and it leads nothing.
     let leaders = |node: usize| cluster.nodes[node].count("leaders");
     wait_for("leaders", || (leaders(1)? + leaders(2)? == cluster.shape.groups).then_some(()));

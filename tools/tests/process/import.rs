@@ -15,10 +15,10 @@ fn import(from: &redis_common::Cluster, to: &Cluster, more: &[&str]) -> (i32, St
 
 #[test]
 fn all_keys_arrive_with_what_they_hold_and_when_they_end() {
-    let from = redis_common::Cluster::start(2, 1, 4);
-    let to = Cluster::start(Shape { nodes: 2, groups: 4, ..Shape::default() });
+    let from = redis_common::Cluster::start_steady(2, 1, 4);
+    let to = Cluster::start(Shape { nodes: 2, ..Shape::steady(4) });
     let mut there = ClusterClient::new(from.urls()).unwrap().get_connection().unwrap();
-    let mut here = to.addresses().client();
+    let mut here = to.client();
     let elements: Vec<String> = (0..5_000).map(|n| format!("element {n} {}", "x".repeat(n % 50))).collect();
     let pairs: Vec<(String, f64)> =
         elements.iter().zip(0_u32..).map(|(name, n)| (name.clone(), f64::from(n) / 2.0)).collect();

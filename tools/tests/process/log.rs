@@ -5,7 +5,9 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
+use super::admin::wait_for_output;
 use super::cluster::{Cluster, Shape, logdrive, text, wait_for};
+use super::retry::RetryingClient;
 
 const DIRECTORY: i32 = 3;
 const UNWELL: i32 = 5;
@@ -48,7 +50,7 @@ fn durable_writes_are_made_as_set_and_the_log_says_so() {
         ("[log]\ndurable_writes = \"auto\"\n", "us with RWF_DSYNC"),
     ] {
         let cluster = Cluster::start(one_node(setting));
-        let mut client = cluster.addresses().client();
+        let mut client = cluster.client();
         redis::cmd("SET").arg("a").arg("1").exec(&mut client).unwrap();
         let stderr = cluster.nodes[0].stderr();
         assert!(stderr.contains(said), "{setting}: {stderr}");
@@ -58,7 +60,7 @@ fn durable_writes_are_made_as_set_and_the_log_says_so() {
 #[test]
 fn wal_verify_accepts_a_stopped_node_and_names_damage() {
     let mut cluster = Cluster::start(one_node(TINY));
-    let mut client = cluster.addresses().client();
+    let mut client = cluster.client();
     for n in 0..200 {
         redis::cmd("SET")
             .arg(format!("key:{n}"))
@@ -125,7 +127,7 @@ fn wal_verify_accepts_a_stopped_node_and_names_damage() {
         (cluster.nodes[0].count("leaders") == Some(4 - missing.len() as u64)).then_some(())
     });
     let address = cluster.nodes[0].clients.to_string();
-    let status = logdrive(&["status", "--addr", &address]);
+    let status = logdrive(&["status", "--timeout-ms", "60000", "--addr", &address]);
     assert_eq!(status.status.code(), Some(UNWELL), "{}", text(&status.stdout));
     assert!(text(&status.stdout).contains("has lost a part of the logs of"), "{}", text(&status.stdout));
     let shown = logdrive(&["group", "show", &group.to_string(), "--node", "1", "--addr", &address]);
@@ -172,10 +174,10 @@ fn looks_into_a_log(dir: &str, segment: &str) {
 #[test]
 fn at_the_end_of_the_budget_writes_are_refused_and_reads_go_on() {
     let mut cluster = Cluster::start(Shape { nodes: 3, ..one_node(TINY_WITHOUT_SNAPSHOTS) });
-    let mut client = cluster.addresses().client();
+    let mut client = cluster.client();
     let value = "v".repeat(8 << 10);
     let (mut written, mut refused) = (0, 0);
-    let status = loop {
+    loop {
         let set: redis::RedisResult<()> =
             redis::cmd("SET").arg(format!("key:{written}")).arg(&value).query(&mut client);
         match set {
@@ -183,10 +185,12 @@ fn at_the_end_of_the_budget_writes_are_refused_and_reads_go_on() {
             Err(error) => {
                 assert_eq!(error.code(), Some("OUTOFSPACE"), "{error}");
                 refused += 1;
-                let status = logdrive(&["status", "--addr", &cluster.nodes[0].clients]);
+                let status =
+                    logdrive(&["status", "--timeout-ms", "60000", "--addr", &cluster.nodes[0].clients]);
                 // While the log moves what is live it takes less for a moment; at the end of the budget it stays so.
-                if status.status.code() == Some(UNWELL) {
-                    break status;
+                // An election causes the same exit code.
+                if status.status.code() == Some(UNWELL) && text(&status.stdout).contains("out of space") {
+                    break;
                 }
                 assert!(
                     refused < 200,
@@ -196,26 +200,25 @@ fn at_the_end_of_the_budget_writes_are_refused_and_reads_go_on() {
             }
         }
         assert!(written < 2000, "16 MiB were written into a budget of 8 MiB");
-    };
+    }
     assert!(written > 100, "only {written} writes fitted into the budget");
 
-    let check = |client: &mut redis::cluster::ClusterConnection| {
+    let check = |client: &mut RetryingClient| {
         for n in 0..written {
             let found: Option<String> = redis::cmd("GET").arg(format!("key:{n}")).query(client).unwrap();
             assert_eq!(found.as_deref(), Some(value.as_str()), "key:{n}");
         }
     };
     check(&mut client);
-    assert!(text(&status.stdout).contains("out of space"), "{}", text(&status.stdout));
     let held = "KiB of it, and snapshots are taken on order only: `logdrive group snapshot ";
-    assert!(text(&status.stdout).contains(held), "{}", text(&status.stdout));
+    wait_for_output(&cluster.nodes[0], &["status"], UNWELL, &["out of space", held]);
 
     // A restart changes nothing about it: there are leaders, reads and refusals.
     cluster.nodes.iter_mut().for_each(|node| node.stop());
     cluster.nodes.iter_mut().for_each(|node| node.spawn(false));
     cluster.nodes.iter_mut().for_each(|node| node.wait_ready());
     cluster.wait_for_leaders();
-    let mut client = cluster.addresses().client();
+    let mut client = cluster.client();
     check(&mut client);
     // What is left of the segment that was begun takes a few more.
     let refused = (0..200).find_map(|n| {

@@ -4,9 +4,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use rustix::process::Signal;
 
-use super::admin::{DONE, UNWELL, ask, say};
-use super::cluster::{Cluster, Node, Shape, wait_for};
+use super::admin::{DONE, UNWELL, ask, say, wait_for_groups, wait_for_output};
+use super::cluster::{Addresses, Cluster, Node, Shape, wait_for};
 use super::crash::{StopGuard, WRITERS, check_cluster, check_node, wait_for_writes, write};
+use super::retry::RetryingClient;
 
 pub(crate) const GROUPS: u64 = 12;
 const MISMATCH: i32 = 6;
@@ -35,17 +36,17 @@ pub(crate) fn all_done(cluster: &Cluster, words: &[&str]) {
     assert_eq!((code, &outcome["done"]), (DONE, &GROUPS.into()), "{words:?}: {outcome}");
 }
 
-/// Every group has exactly these voters and no other member.
-pub(crate) fn has_voters(cluster: &Cluster, expected: &[u64]) -> bool {
-    let (_, shown) = ask(cluster, &["group", "show", "all"]);
-    shown.as_array().unwrap().iter().all(|group| {
+/// Waits until every group has exactly these voters and no other member.
+#[track_caller]
+pub(crate) fn wait_for_voters(cluster: &Cluster, expected: &[u64]) {
+    wait_for_groups(cluster, "all", |group| {
         let configuration = &group["configuration"];
         let voters: Vec<u64> =
             configuration["voters"].as_array().unwrap().iter().map(|node| node.as_u64().unwrap()).collect();
         voters == expected
             && configuration["settled"] == true
             && configuration["learners"] == serde_json::json!([])
-    })
+    });
 }
 
 /// Writes while `events` happen; returns what was acknowledged, by writer.
@@ -84,8 +85,7 @@ fn clients_that_know_only_a_node_without_groups_find_the_others() {
         let line = nodes.lines().find(|line| line.contains(&format!(":{port}@"))).unwrap();
         (line.ends_with("connected") && says(new, "INFO").contains("cluster_slots_ok:16384")).then_some(())
     });
-    let client = redis::cluster::ClusterClient::new([format!("redis://{}", new.clients)]).unwrap();
-    let mut connection = client.get_connection().unwrap();
+    let mut connection = RetryingClient::new(&Addresses(vec![format!("redis://{}", new.clients)]));
     for n in 0..10 * GROUPS {
         let () = redis::cmd("SET").arg(format!("key:{n}")).arg(n).query(&mut connection).unwrap();
     }
@@ -117,7 +117,7 @@ fn a_fourth_node_takes_the_place_of_an_old_one_under_load_with_kills_in_between(
         cluster.nodes[1].spawn(false);
         cluster.nodes[1].wait_ready();
     });
-    assert!(has_voters(&cluster, &[1, 2, 4]));
+    wait_for_voters(&cluster, &[1, 2, 4]);
     cluster.wait_for_leaders();
     cluster.wait_for_equal_digests_of(&[0, 1, 3]);
     check_cluster(&cluster.addresses(), &written);
@@ -143,13 +143,12 @@ fn a_dead_node_is_replaced_in_one_call() {
         // It was done; doing it again does nothing.
         all_done(cluster, &["group", "replace", "all", "2", "4"]);
     });
-    assert!(has_voters(&cluster, &[1, 3, 4]));
+    wait_for_voters(&cluster, &[1, 3, 4]);
     cluster.wait_for_leaders();
     cluster.wait_for_equal_digests_of(&[0, 2, 3]);
     check_cluster(&cluster.addresses(), &written);
     check_node(&cluster.nodes[3], &written);
-    let (code, said) = say(&cluster, &["group", "show", "1"]);
-    assert!(code == DONE && said.contains("voters 1 3 4"), "{said}");
+    wait_for_output(&cluster.nodes[0], &["group", "show", "1"], DONE, &["voters 1 3 4"]);
     // All nodes are restarted: who belongs to what is in the logs.
     for node in [0, 2, 3] {
         cluster.nodes[node].stop();
@@ -157,12 +156,12 @@ fn a_dead_node_is_replaced_in_one_call() {
         cluster.nodes[node].wait_ready();
     }
     cluster.wait_for_leaders();
-    assert!(has_voters(&cluster, &[1, 3, 4]));
+    wait_for_voters(&cluster, &[1, 3, 4]);
 }
 
 #[test]
 fn changes_that_cannot_be_made_change_nothing() {
-    let mut cluster = Cluster::start(shape());
+    let mut cluster = Cluster::start(Shape::steady(GROUPS));
     join_another(&mut cluster);
     let (code, refused) = ask(&cluster, &["group", "add-learner", "1", "4", "--expect", "5"]);
     let error = &refused["groups"][0]["error"];

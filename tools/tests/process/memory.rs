@@ -1,6 +1,7 @@
 //! A node that has no memory left refuses what would take more, and goes on.
 
 use super::cluster::{Cluster, Shape};
+use super::retry::final_reply;
 
 #[test]
 fn a_node_without_memory_takes_reads_and_deletes_and_writes_again_after_them() {
@@ -8,7 +9,9 @@ fn a_node_without_memory_takes_reads_and_deletes_and_writes_again_after_them() {
     let mut cluster = Cluster::start(Shape { nodes: 1, groups: 4, more, ..Shape::default() });
     let mut client = cluster.nodes[0].connect().unwrap();
     let value = "x".repeat(500_000);
-    let set = |client: &mut redis::Connection, n: u32| redis::cmd("SET").arg(n).arg(&value).exec(client);
+    let set = |client: &mut redis::Connection, n: u32| {
+        final_reply(|| redis::cmd("SET").arg(n).arg(&value).exec(client))
+    };
     let (taken, refused) = (0..1_000)
         .find_map(|n| set(&mut client, n).err().map(|error| (n, error)))
         .expect("memory has an end");

@@ -37,10 +37,18 @@ fn get(address: &str, path: &str) -> (u16, String) {
     send(address, &format!("GET {path} HTTP/1.1\r\nHost: {address}\r\n\r\n"))
 }
 
+/// The body of `/metrics`. A node leaves most series out while a core is slow to respond.
+fn complete_metrics(address: &str, query: &str) -> String {
+    wait_for("metrics from all cores", || {
+        let (status, body) = get(address, &format!("/metrics{query}"));
+        assert_eq!(status, 200);
+        body.contains("logdrive_groups_without_leader").then_some(body)
+    })
+}
+
 /// Values by series, without the common prefix.
 fn scrape(address: &str, query: &str) -> BTreeMap<String, f64> {
-    let (status, body) = get(address, &format!("/metrics{query}"));
-    assert_eq!(status, 200);
+    let body = complete_metrics(address, query);
     let samples = body.lines().filter_map(|line| line.strip_prefix("logdrive_")?.rsplit_once(' '));
     samples.map(|(series, value)| (series.to_owned(), value.parse().unwrap())).collect()
 }
@@ -76,7 +84,9 @@ fn scrapes_during_load_count_every_request_in_a_bounded_number_of_series() {
     }
     scraper.join().unwrap();
 
-    let series = scrape(&addresses[0], "");
+    let series = wait_for("a sample of the durable writes", || {
+        Some(scrape(&addresses[0], "")).filter(|series| series["durable_write_p99_seconds"] > 0.0)
+    });
     assert_eq!([series["writes_total"], series["reads_total"]], [writes, 2.0 * writes]);
     assert_eq!(series[r#"write_duration_seconds_bucket{le="+Inf"}"#], writes);
     assert_eq!(
@@ -116,7 +126,7 @@ fn probes_need_no_quorum_and_survive_bad_and_idle_clients() {
 
     let mut idle: Vec<TcpStream> = (0..100).map(|_| TcpStream::connect(address).unwrap()).collect();
     assert_eq!(get(address, "/live"), (200, "live\n".to_owned()));
-    assert_eq!(get(address, "/ready"), (200, "ready\n".to_owned()));
+    wait_for("readiness", || (get(address, "/ready") == (200, "ready\n".to_owned())).then_some(()));
     idle[0].set_nonblocking(true).unwrap();
     assert_eq!(idle[0].read(&mut [0]).unwrap(), 0, "the oldest idle connection was closed");
     assert_eq!(send(address, "HEAD / HTTP/1.0\r\n\r\n"), (200, String::new()));
@@ -126,7 +136,9 @@ fn probes_need_no_quorum_and_survive_bad_and_idle_clients() {
         ["/nothing", "/metrics?groups=many", &"/long".repeat(7_000)].map(|path| get(address, path).0),
         [404, 400, 431]
     );
-    assert!(get(address, "/status.json").1.contains("Nobody reaches nodes 2, 3"));
+    wait_for("the finding", || {
+        get(address, "/status.json").1.contains("Nobody reaches nodes 2, 3").then_some(())
+    });
     assert!(text(&logdrive(&["doctor", "--addr", address]).stderr).contains("is it the HTTP port"));
 
     // Pages that wait for a node that hangs are limited, so they cannot take all connections.
@@ -137,10 +149,20 @@ fn probes_need_no_quorum_and_survive_bad_and_idle_clients() {
         stream.set_nonblocking(true).unwrap();
         stream
     };
-    let viewers: Vec<TcpStream> = (0..40).map(viewer).collect();
-    let mut head = [0; 12];
-    wait_for("a viewer that is turned away", || {
-        viewers.iter().find(|it| it.peek(&mut head).is_ok() && head.ends_with(b"429"))
+    let _viewers = wait_for("a viewer that is turned away", || {
+        let viewers: Vec<TcpStream> = (0..40).map(viewer).collect();
+        // If this thread stalls between connections, all of them may be served.
+        let is_refused = wait_for("a refusal, or a response to every viewer", || {
+            let (mut head, mut is_waiting) = ([0; 12], false);
+            for viewer in &viewers {
+                is_waiting |= viewer.peek(&mut head).is_err();
+                if head.ends_with(b"429") {
+                    return Some(true);
+                }
+            }
+            (!is_waiting).then_some(false)
+        });
+        is_refused.then_some(viewers)
     });
     assert_eq!(["/live", "/metrics"].map(|path| get(address, path).0), [200; 2]);
 }
@@ -149,7 +171,7 @@ fn probes_need_no_quorum_and_survive_bad_and_idle_clients() {
 fn alerts_dashboard_and_manual_name_the_metrics_that_a_node_serves() {
     let (mut cluster, addresses) = prepare(Shape { nodes: 1, ..small("lan") });
     bootstrap(&mut cluster);
-    let (_, body) = get(&addresses[0], "/metrics?groups=1");
+    let body = complete_metrics(&addresses[0], "?groups=1");
     let names = |text: &str| -> BTreeSet<String> {
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         words.filter(|word| word.starts_with("logdrive_")).map(str::to_owned).collect()

@@ -5,7 +5,7 @@
 mod accounts;
 mod admin;
 mod catchup;
-mod cluster;
+pub(crate) mod cluster;
 mod config;
 mod config_files;
 mod crash;
@@ -25,6 +25,7 @@ mod refusals;
 mod relay;
 mod removals;
 mod replicas;
+pub(crate) mod retry;
 mod secured;
 mod sleepers;
 mod snapshot;

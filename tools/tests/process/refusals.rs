@@ -10,7 +10,8 @@ use serde_json::Value;
 use super::admin::{DONE, ask};
 use super::cluster::{Cluster, Node, Shape, logdrive, text, wait_for};
 use super::members::join_another;
-use super::transfers::{show, snapshot, write};
+use super::retry::rerun_if_disturbed;
+use super::transfers::{before_install, show, snapshot, write};
 
 /// Snapshots on order only, and logs that are cut behind them.
 const ON_ORDER: &str = "[snapshots]\nevery_entries = 0\nevery_bytes = 0\nkeep_trailing_entries = 2\nkept = 0\ncompression = \"off\"\n";
@@ -110,6 +111,10 @@ fn is_replaced(file: &Path) {
 #[test]
 fn a_snapshot_that_the_receiver_can_make_nothing_of_is_refused_and_both_ends_say_so_until_another_one_comes()
 {
+    rerun_if_disturbed(refuse_an_unloadable_snapshot);
+}
+
+fn refuse_an_unloadable_snapshot() -> Result<(), String> {
     let (mut cluster, file) = one_node();
     // The first bytes of the state, which say what it is.
     let state_at = |file: &File| HEADER_BYTES + CHUNK_HEAD_BYTES + number(file, SESSIONS_BYTES_AT);
@@ -117,19 +122,20 @@ fn a_snapshot_that_the_receiver_can_make_nothing_of_is_refused_and_both_ends_say
     assert!(is_intact(&file), "no checksum sees it");
     add_learner(&mut cluster);
 
-    let why = wait_for("the receiver to say why", || failure(&cluster.nodes[1]));
+    let why = before_install(&cluster.nodes[1], "the receiver to say why", || failure(&cluster.nodes[1]))?;
     assert!(why.contains("magic"), "{why}");
     let is_refused = |transfer: &Value| {
         transfer["outgoing"] == true && transfer["peer"] == 2 && transfer["step"] == "refused"
     };
-    wait_for("the sender to say that it is refused", || {
+    before_install(&cluster.nodes[1], "the sender to say that it is refused", || {
         let shown = show(&cluster.nodes[0], 1)?;
         shown["transfers"].as_array()?.iter().any(is_refused).then_some(())
-    });
+    })?;
     assert!(cluster.nodes[0].count("transfers_refused") >= Some(1));
     is_brought_up(&cluster);
     assert!(cluster.nodes[1].stderr().contains("could not be installed"));
     is_replaced(&file);
+    Ok(())
 }
 
 #[test]

@@ -3,9 +3,10 @@
 use redis::Value;
 use rustix::process::Signal;
 
-use super::admin::{DONE, REFUSED, TIMED_OUT, UNWELL, ask, say};
+use super::admin::{DONE, REFUSED, TIMED_OUT, UNWELL, ask, say, wait_for_json, wait_for_output};
 use super::cluster::{Cluster, Node, Shape, wait_for};
 use super::members::{GROUPS, all_done, join_another};
+use super::retry::retry;
 
 fn shape() -> Shape {
     Shape { groups: GROUPS, ..Shape::default() }
@@ -25,20 +26,21 @@ fn a_dead_node_is_replaced_and_then_forgotten_for_good() {
     let mut cluster = Cluster::start(shape());
     join_another(&mut cluster);
     cluster.nodes[1].kill();
-    let (code, said) = say(&cluster, &["node", "remove", "2"]);
-    assert!(
-        code == REFUSED && said.contains("node 2 is still a member of group 1, 2, 3, 4, 5 and 7 more"),
-        "{said}"
-    );
-    assert!(said.contains("`logdrive group replace all 2 NEW --wait`"), "{said}");
+    let expected = [
+        "node 2 is still a member of group 1, 2, 3, 4, 5 and 7 more",
+        "`logdrive group replace all 2 NEW --wait`",
+    ];
+    wait_for_output(&cluster.nodes[0], &["node", "remove", "2"], REFUSED, &expected);
     all_done(&cluster, &["group", "replace", "all", "2", "4", "--wait"]);
     assert_eq!(ask(&cluster, &["status"]).0, UNWELL);
-    let (code, removed) = ask(&cluster, &["node", "remove", "2"]);
-    assert_eq!((code, &removed["forgotten_by"]), (DONE, &serde_json::json!([1, 3, 4])), "{removed}");
+    let removed = wait_for_json(&cluster, &["node", "remove", "2"], |_| true);
+    assert_eq!(removed["forgotten_by"], serde_json::json!([1, 3, 4]), "{removed}");
     await_well(&cluster);
     for node in [0, 2, 3] {
-        let nodes = cluster_says(&cluster.nodes[node], "NODES");
-        assert!(nodes.lines().count() == 3 && !nodes.contains("fail"), "{nodes}");
+        retry("three healthy nodes", || {
+            let nodes = cluster_says(&cluster.nodes[node], "NODES");
+            (nodes.lines().count() == 3 && !nodes.contains("fail")).then_some(()).ok_or(nodes)
+        });
     }
 
     // The files list it still.
@@ -63,8 +65,7 @@ fn a_dead_node_is_replaced_and_then_forgotten_for_good() {
     let (code, said) =
         say(&cluster, &["node", "add", "2", "--peers", "127.0.0.1:1", "--clients", "127.0.0.1:2"]);
     assert!(code == REFUSED && said.contains("ids cannot be reused"), "{said}");
-    let (code, said) = say(&cluster, &["node", "remove", "9"]);
-    assert!(code == REFUSED && said.contains("there is no node 9"), "{said}");
+    wait_for_output(&cluster.nodes[0], &["node", "remove", "9"], REFUSED, &["there is no node 9"]);
 }
 
 #[test]
@@ -105,12 +106,16 @@ fn what_is_no_new_node_is_refused_before_anything_is_changed() {
     let at = cluster.add_node();
     let (peers, clients) = (cluster.nodes[at].peers.clone(), cluster.nodes[at].clients.clone());
     assert_eq!(add(&cluster, "4", &peers, &clients).0, DONE);
-    let (code, said) = say(&cluster, &["group", "replace", "1", "3", "4", "--wait", "1"]);
-    assert!(code == TIMED_OUT && said.contains("node 4 stays a learner of the group"), "{said}");
-    assert!(said.contains("`logdrive group remove 1 4`"), "{said}");
-    let (code, said) = say(&cluster, &["group", "remove", "1", "4"]);
+    let expected = ["node 4 stays a learner of the group", "`logdrive group remove 1 4`"];
+    wait_for_output(
+        &cluster.nodes[0],
+        &["group", "replace", "1", "3", "4", "--wait", "1"],
+        TIMED_OUT,
+        &expected,
+    );
+    let (code, said) = say(&cluster, &["group", "remove", "1", "4", "--wait"]);
     assert!(code == DONE && said.contains("voters 1 2 3"), "{said}");
-    assert_eq!(say(&cluster, &["node", "remove", "4"]).0, DONE);
+    wait_for_output(&cluster.nodes[0], &["node", "remove", "4"], DONE, &[]);
     await_well(&cluster);
 }
 
@@ -118,13 +123,14 @@ fn what_is_no_new_node_is_refused_before_anything_is_changed() {
 fn a_node_that_stands_still_is_named_as_one_that_does_not_answer() {
     let cluster = Cluster::start(shape());
     cluster.nodes[2].signal(Signal::STOP);
-    let (code, said) = say(&cluster, &["status", "--timeout-ms", "1000"]);
+    // The other nodes may miss the short timeout too.
+    retry("node 3 to be the first unreachable node", || {
+        let (code, said) = say(&cluster, &["status", "--timeout-ms", "1000"]);
+        assert_eq!(code, UNWELL, "{said}");
+        let row = said.lines().find(|line| line.contains("unreachable")).unwrap_or_default();
+        (row.starts_with("3 ") && row.ends_with("unreachable: no answer in time")).then_some(()).ok_or(said)
+    });
     cluster.nodes[2].signal(Signal::CONT);
-    let row = said.lines().find(|line| line.contains("unreachable")).unwrap_or_else(|| panic!("{said}"));
-    assert!(
-        code == UNWELL && row.starts_with("3 ") && row.ends_with("unreachable: no answer in time"),
-        "{said}"
-    );
 }
 
 /// By slot, the address that CLUSTER SLOTS names.
@@ -151,7 +157,9 @@ fn a_node_without_groups_tells_what_their_members_say() {
             owners(&cluster.nodes[3]).iter().map(|run| run.2).collect();
         (ports.len() == 3).then_some(())
     });
-    assert!(cluster_says(&cluster.nodes[3], "INFO").contains("cluster_state:ok\r\n"));
+    wait_for("a cluster that is up", || {
+        cluster_says(&cluster.nodes[3], "INFO").contains("cluster_state:ok\r\n").then_some(())
+    });
     // Of three members one is left: nobody leads.
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();

@@ -1,11 +1,11 @@
 //! Clients that read from replicas find them, each under one address with one role.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use redis::Value;
 
-use super::cluster::{Cluster, Node, Shape, edit, free_port, wait_for};
+use super::cluster::{Cluster, Node, Shape, edit, free_port, patience, wait_for};
+use super::retry::{final_reply, retry};
 
 /// A cluster whose nodes have addresses as replicas, and these.
 fn start() -> (Cluster, Vec<String>) {
@@ -40,23 +40,26 @@ fn roles(slots: &Value) -> [BTreeSet<String>; 2] {
 fn cluster_clients_read_from_replicas() {
     let (mut cluster, replicas) = start();
     let mut connection = cluster.nodes[0].connect().unwrap();
-    let slots: Value = redis::cmd("CLUSTER").arg("SLOTS").query(&mut connection).unwrap();
-    let [masters, others] = roles(&slots);
-    assert_eq!(masters, cluster.nodes.iter().map(|node| node.clients.clone()).collect());
-    assert_eq!(others, replicas.iter().cloned().collect());
+    let expected: [BTreeSet<String>; 2] =
+        [cluster.nodes.iter().map(|node| node.clients.clone()).collect(), replicas.iter().cloned().collect()];
+    retry("every node as a master and as a replica", || {
+        let found = roles(&redis::cmd("CLUSTER").arg("SLOTS").query(&mut connection).unwrap());
+        assert!(found[0].is_subset(&expected[0]) && found[1].is_subset(&expected[1]), "{found:?}");
+        (found == expected).then_some(()).ok_or_else(|| format!("{found:?}"))
+    });
 
-    let mut client = cluster.addresses().client();
+    let mut client = cluster.client();
     for n in 0..50 {
         redis::cmd("SET").arg(format!("key:{n}")).arg(n).exec(&mut client).unwrap();
     }
     // Whoever leads a key's group, all three answer.
     for replica in &replicas {
         let client = redis::Client::open(format!("redis://{replica}")).unwrap();
-        let mut connection = client.get_connection_with_timeout(Duration::from_secs(5)).unwrap();
+        let mut connection = client.get_connection_with_timeout(patience()).unwrap();
         for n in 0..50 {
             wait_for("the write on the replica", || {
                 let value: Option<u32> =
-                    redis::cmd("GET").arg(format!("key:{n}")).query(&mut connection).unwrap();
+                    final_reply(|| redis::cmd("GET").arg(format!("key:{n}")).query(&mut connection)).unwrap();
                 (value == Some(n)).then_some(())
             });
         }
@@ -66,9 +69,10 @@ fn cluster_clients_read_from_replicas() {
         .read_routing_strategy(redis::cluster_read_routing::RandomReplicaStrategy)
         .build()
         .unwrap();
-    let mut client = client.get_connection().unwrap();
+    let mut client = retry("a connection", || client.get_connection());
     for n in 0..50 {
-        let value: u32 = redis::cmd("GET").arg(format!("key:{n}")).query(&mut client).unwrap();
+        let value: u32 =
+            final_reply(|| redis::cmd("GET").arg(format!("key:{n}")).query(&mut client)).unwrap();
         assert_eq!(value, n);
     }
     cluster.nodes.iter_mut().for_each(|node| node.stop());

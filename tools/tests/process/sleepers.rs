@@ -1,18 +1,9 @@
 //! Nodes that sleep while the cluster changes around them.
 
-use super::admin::{DONE, UNWELL};
-use super::cluster::{Cluster, Shape, logdrive, text, wait_for};
+use super::admin::{DONE, UNWELL, ask_node};
+use super::cluster::{Cluster, Shape, wait_for};
 use super::crash::{check_cluster, check_node, wait_for_writes};
 use super::members::{GROUPS, under_load};
-
-/// Runs `logdrive WORDS...` by way of a node; the exit code and the JSON.
-fn ask(cluster: &Cluster, node: usize, words: &[&str]) -> (i32, serde_json::Value) {
-    let mut arguments = words.to_vec();
-    arguments.extend(["--addr", &cluster.nodes[node].clients, "--json"]);
-    let output = logdrive(&arguments);
-    let json = serde_json::from_slice(&output.stdout);
-    (output.status.code().unwrap(), json.unwrap_or_else(|error| panic!("{error}: {}", text(&output.stderr))))
-}
 
 /// Starts one more node, which those that answer are told of.
 fn join(cluster: &mut Cluster, by_way_of: usize) -> usize {
@@ -20,7 +11,7 @@ fn join(cluster: &mut Cluster, by_way_of: usize) -> usize {
     let node = &cluster.nodes[at];
     let (id, peers, clients) = (node.id.to_string(), node.peers.clone(), node.clients.clone());
     let (code, added) =
-        ask(cluster, by_way_of, &["node", "add", &id, "--peers", &peers, "--clients", &clients]);
+        ask_node(&cluster.nodes[by_way_of], &["node", "add", &id, "--peers", &peers, "--clients", &clients]);
     assert_eq!(code, UNWELL, "somebody sleeps and is not told: {added}");
     cluster.nodes[at].spawn_to_join();
     cluster.nodes[at].wait_ready();
@@ -28,12 +19,13 @@ fn join(cluster: &mut Cluster, by_way_of: usize) -> usize {
 }
 
 fn replace(cluster: &Cluster, by_way_of: usize, old: &str, new: &str) {
-    let (code, outcome) = ask(cluster, by_way_of, &["group", "replace", "all", old, new, "--wait"]);
+    let (code, outcome) =
+        ask_node(&cluster.nodes[by_way_of], &["group", "replace", "all", old, new, "--wait"]);
     assert_eq!((code, &outcome["done"]), (DONE, &GROUPS.into()), "{outcome}");
 }
 
 fn links(cluster: &Cluster, from: usize, to: u64) -> Option<u64> {
-    let (_, status) = ask(cluster, from, &["status"]);
+    let (_, status) = ask_node(&cluster.nodes[from], &["status"]);
     let id = cluster.nodes[from].id;
     let report = status["nodes"].as_array()?.iter().find(|node| node["report"]["node"] == id)?;
     report["report"]["peers"].as_array()?.iter().find(|peer| peer["node"] == to)?["links"].as_u64()

@@ -9,6 +9,7 @@ use redis::Commands;
 use super::admin::{DONE, ask};
 use super::cluster::{Addresses, Cluster, Node, Shape, logdrive, text, wait_for};
 use super::crash::StopGuard;
+use super::retry::final_reply;
 
 /// Far below the defaults, so that all of it happens in seconds: the log holds 10 MiB at most.
 const OFTEN: &str = "[log]\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"64 KiB\"\nbudget_bytes = \"10 MiB\"\n\
@@ -69,7 +70,7 @@ fn check(node: &Node, written: &[BTreeMap<u64, Written>]) {
     let mut connection = node.connect().unwrap();
     for (writer, keys) in (0..).zip(written) {
         for (&n, entry) in keys {
-            let found: Option<String> = connection.get(key(writer, n)).unwrap();
+            let found: Option<String> = final_reply(|| connection.get(key(writer, n))).unwrap();
             let may_be = [entry.acknowledged].into_iter().chain(entry.unknown.iter().copied().map(Some));
             let known = may_be.map(|n| n.map(|n| value(writer, n))).any(|value| found == value);
             let found = found.map(|value| value.chars().take(20).collect::<String>());

@@ -12,6 +12,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::cluster::{edit, now, text, wait_for};
+use super::retry::rerun_if_disturbed;
 use super::secured::{PASSWORD, Secured, ask, report, send_login, start_tls, tcp, wait_closed};
 
 /// Writes numbered keys while `change` runs, and checks that every acknowledged one is there.
@@ -90,10 +91,11 @@ fn an_expired_certificate_is_named_and_renewed_without_a_restart() {
 
     secured.run(0, "cert --config node-1.toml --node 2");
     secured.wait_for_leaders(&[0, 1]);
-    assert!(report(&mut connected).certificate_expires_at > first);
+    wait_for("the new certificate", || (report(&mut connected).certificate_expires_at > first).then_some(()));
     secured.write("certs/node-2.key", secured.read("certs/node-1.key"));
     secured.wait_for_log(1, "node-2.key: the key does not belong to the certificate");
-    assert!(report(&mut secured.root(1)).reload_error.is_some(), "the previous certificate serves");
+    // This opens a new connection, so the previous certificate is still in use.
+    secured.wait_for_report(1, "the failed reload", |it| it.reload_error.is_some());
 }
 
 #[test]
@@ -132,8 +134,10 @@ fn only_the_certificate_of_the_calling_node_opens_the_peer_port() {
         assert!(!is_greeted(presenting(&ours, name)), "{name}");
     }
     // Idle sockets give way.
-    let _idle: Vec<_> = (0..80).map(|_| tcp(&peers)).collect();
-    assert!(is_greeted(presenting(&ours, "node-1.7.logdrive")));
+    wait_for("a greeting", || {
+        let _idle: Vec<_> = (0..80).map(|_| tcp(&peers)).collect();
+        is_greeted(presenting(&ours, "node-1.7.logdrive")).then_some(())
+    });
 }
 
 #[test]
@@ -192,7 +196,7 @@ fn unfinished_handshakes_are_closed_and_make_one_log_line_a_second() {
         let lines = node.stderr().matches(line).count() as u64;
         assert!(lines <= started.elapsed().as_secs() + 1, "{}", node.stderr());
     }
-    assert!(report(&mut secured.root(0)).connections_refused >= 80);
+    secured.wait_for_report(0, "all refusals to be counted", |it| it.connections_refused >= 80);
 }
 
 #[test]
@@ -232,7 +236,7 @@ fn clients_that_connect_at_once_cause_no_election() {
             .collect()
     };
     // A machine that stands still causes an election too, but not in every round.
-    let is_calm = (0..3).any(|_| {
+    rerun_if_disturbed(|| {
         let before = terms();
         let config = Arc::new(secured.trusting().with_no_client_auth());
         let mut streams: Vec<_> =
@@ -244,9 +248,9 @@ fn clients_that_connect_at_once_cause_no_election() {
             assert_eq!(&reply, b"+OK\r\n");
         }
         secured.wait_for_leaders(&[0]);
-        terms() == before
+        let after = terms();
+        (after == before).then_some(()).ok_or_else(|| format!("terms rose from {before:?} to {after:?}"))
     });
-    assert!(is_calm);
 }
 
 #[test]

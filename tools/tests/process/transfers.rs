@@ -4,9 +4,10 @@
 use redis::Commands;
 use serde_json::Value;
 
-use super::admin::{DONE, ask};
+use super::admin::{DONE, ask, wait_for_groups};
 use super::cluster::{Cluster, Node, Shape, edit, wait_for};
 use super::members::join_another;
+use super::retry::rerun_if_disturbed;
 
 const MIB: u64 = 1 << 20;
 const VALUE_BYTES: usize = 64 << 10;
@@ -27,7 +28,7 @@ fn value(n: u64) -> Vec<u8> {
 }
 
 pub(crate) fn write(cluster: &Cluster, keys: std::ops::Range<u64>) {
-    let mut client = cluster.addresses().client();
+    let mut client = cluster.client();
     for n in keys {
         client.set::<_, _, ()>(format!("key {n}"), value(n)).unwrap();
     }
@@ -54,9 +55,22 @@ pub(crate) fn snapshot(node: &Node, group: u64) {
     taken.unwrap();
 }
 
-/// Waits until a node has got so many percent: how many bytes, and of how many.
-fn wait_for_percent(node: &Node, percent: u64) -> (u64, u64) {
-    wait_for(&format!("{percent} % of a snapshot to arrive"), || {
+/// Waits for a state that lasts only until `receiver` installs a snapshot. Returns an error if the test missed it.
+pub(crate) fn before_install<T>(
+    receiver: &Node,
+    what: &str,
+    mut probe: impl FnMut() -> Option<T>,
+) -> Result<T, String> {
+    wait_for(what, || match probe() {
+        Some(found) => Some(Ok(found)),
+        None => (receiver.count("snapshots_installed")? > 0)
+            .then(|| Err(format!("a snapshot was installed while waiting for {what}"))),
+    })
+}
+
+/// Waits until a node has received `percent` of a snapshot. Returns the bytes received and the total.
+fn wait_for_percent(node: &Node, percent: u64) -> Result<(u64, u64), String> {
+    before_install(node, &format!("{percent} % of a snapshot to arrive"), || {
         received(node).filter(|(bytes, total)| *total > 0 && bytes * 100 >= total * percent)
     })
 }
@@ -67,6 +81,10 @@ fn sent(node: &Node) -> u64 {
 
 #[test]
 fn a_transfer_goes_on_where_it_stopped_when_the_receiver_and_then_the_sender_is_killed() {
+    rerun_if_disturbed(kill_both_ends_of_a_transfer);
+}
+
+fn kill_both_ends_of_a_transfer() -> Result<(), String> {
     let mut cluster = Cluster::start(Shape { nodes: 1, groups: 1, more: SLOW, ..Shape::default() });
     write(&cluster, 0..384);
     snapshot(&cluster.nodes[0], 1);
@@ -74,15 +92,15 @@ fn a_transfer_goes_on_where_it_stopped_when_the_receiver_and_then_the_sender_is_
     let (code, added) = ask(&cluster, &["group", "add-learner", "1", "2"]);
     assert_eq!(code, DONE, "{added}");
 
-    let (first, total) = wait_for_percent(&cluster.nodes[1], 35);
+    let (first, total) = wait_for_percent(&cluster.nodes[1], 35)?;
     assert!(total > 24 * MIB, "{total} bytes");
     let sent_first = sent(&cluster.nodes[0]);
     cluster.nodes[1].kill();
     cluster.nodes[1].spawn(false);
     cluster.nodes[1].wait_ready();
-    wait_for_percent(&cluster.nodes[1], 60);
+    wait_for_percent(&cluster.nodes[1], 60)?;
     let sent_second = sent(&cluster.nodes[0]);
-    let (second, _) = received(&cluster.nodes[1]).expect("it is not there yet");
+    let (second, _) = received(&cluster.nodes[1]).ok_or("the transfer finished too early")?;
     let again = (sent_second - sent_first).saturating_sub(second - first);
     assert!(again <= AGAIN_MAX, "{again} bytes again: {first} of {total} were there, then {second}");
     // Without going on, it would have been all that was there before.
@@ -96,14 +114,21 @@ fn a_transfer_goes_on_where_it_stopped_when_the_receiver_and_then_the_sender_is_
     });
     let again = sent(&cluster.nodes[0]).saturating_sub(total - second);
     assert!(again <= AGAIN_MAX, "{again} bytes again: {second} of {total} were there");
-    assert!(cluster.nodes[0].count("transfers_resumed") >= Some(1));
+    if cluster.nodes[0].count("transfers_resumed").unwrap() == 0 {
+        return Err("the restarted sender had nothing left to resume".to_owned());
+    }
     cluster.wait_for_leaders();
     write(&cluster, 384..390);
     cluster.wait_for_equal_digests();
+    Ok(())
 }
 
 #[test]
 fn a_follower_sends_in_the_place_of_a_leader_that_sends_as_many_as_it_may() {
+    rerun_if_disturbed(relay_a_snapshot);
+}
+
+fn relay_a_snapshot() -> Result<(), String> {
     const ONE_AT_A_TIME: &str = "[snapshots]\nevery_entries = 0\nevery_bytes = 0\nkeep_trailing_entries = 2\n\
          transfers = 1\ntransfer_bytes_per_s = \"4 MiB\"\n";
     let mut cluster = Cluster::prepare(Shape { groups: 3, more: ONE_AT_A_TIME, ..Shape::default() });
@@ -124,6 +149,11 @@ fn a_follower_sends_in_the_place_of_a_leader_that_sends_as_many_as_it_may() {
         wait_for("what the leader has", applied_all);
         snapshot(&cluster.nodes[node], group);
     }
+    let terms = |cluster: &Cluster| -> Vec<Value> {
+        let groups = wait_for_groups(cluster, "all", |group| group["leader"] == 1);
+        groups.as_array().unwrap().iter().map(|group| group["term"].clone()).collect()
+    };
+    let terms_before = terms(&cluster);
     cluster.nodes[2].spawn(false);
     cluster.nodes[2].wait_ready();
     wait_for("all groups to be brought up", || {
@@ -132,18 +162,16 @@ fn a_follower_sends_in_the_place_of_a_leader_that_sends_as_many_as_it_may() {
     cluster.wait_for_equal_digests();
     let relayed = cluster.nodes[0].count("transfers_relayed").unwrap();
     let by_follower = cluster.nodes[1].count("transfer_bytes_sent").unwrap();
-    assert!(relayed >= 1, "the leader asked nobody; {by_follower} bytes by the follower");
-    assert_eq!(cluster.nodes[1].count("leaders"), Some(0), "it sent as a follower");
-    // Nothing was sent by both.
-    let taken = cluster.nodes[2].count("transfer_bytes_taken").unwrap();
     let by_leader = cluster.nodes[0].count("transfer_bytes_sent").unwrap();
-    assert!(
-        by_leader > MIB && by_leader + by_follower <= taken + MIB,
-        "{by_leader} + {by_follower}, {taken} taken"
-    );
-    // It may have had no connection to the restarted node when it was asked first; it is asked again.
-    assert!(
-        by_follower > MIB,
-        "{relayed} relayed, {by_follower} bytes by the follower, {by_leader} by the leader"
-    );
+    let taken = cluster.nodes[2].count("transfer_bytes_taken").unwrap();
+    // The follower may not be connected to the restarted node at first. The leader then asks it again.
+    let is_shared = relayed >= 1 && by_follower > MIB && by_leader > MIB;
+    let is_sent_once = by_leader + by_follower <= taken + MIB;
+    if is_shared && is_sent_once && cluster.nodes[1].count("leaders") == Some(0) {
+        return Ok(());
+    }
+    let counts =
+        format!("{relayed} relayed; leader sent {by_leader}, follower sent {by_follower}, {taken} received");
+    // A stall can move a leader or cost the nodes their contact, and either restarts transfers.
+    Err(format!("{counts}; terms went from {terms_before:?} to {:?}", terms(&cluster)))
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 use logdrive::node::LEVEL_MAX;
 
 use super::admin::{DONE, REFUSED, UNWELL, ask, say};
-use super::cluster::{Cluster, Shape, edit, wait_for};
+use super::cluster::{Cluster, Shape, edit, now, wait_for};
 
 /// The level of a cluster whose nodes all run this program.
 const HIGHEST: u64 = LEVEL_MAX as u64;
@@ -95,7 +95,7 @@ fn the_directories_of_the_released_program_are_opened_and_upgraded_with_every_ke
     assert_eq!(identity_version(&cluster, 0), 2);
 
     let set_for_a_minute = |cluster: &Cluster| -> redis::RedisResult<i64> {
-        let mut client = cluster.addresses().client();
+        let mut client = cluster.client();
         let () = redis::cmd("SET").arg("count:3").arg(4).arg("EX").arg(60).query(&mut client)?;
         redis::cmd("TTL").arg("count:3").query(&mut client)
     };
@@ -104,6 +104,7 @@ fn the_directories_of_the_released_program_are_opened_and_upgraded_with_every_ke
 
     // A node that is off may run whatever it will.
     cluster.nodes[2].stop();
+    cluster.nodes[..2].iter().for_each(|node| node.wait_for_peers(1));
     let (code, held) = ask(&cluster, &["cluster", "upgrade"]);
     assert_eq!(
         (code, &held["level"], &held["held_back_by"][0]["node"]),
@@ -136,8 +137,9 @@ fn the_directories_of_the_released_program_are_opened_and_upgraded_with_every_ke
     cluster.wait_for_leaders();
     assert_eq!(levels(&cluster), (HIGHEST, vec![HIGHEST; 3]));
     check(&cluster);
+    let started = now();
     let left = set_for_a_minute(&cluster).unwrap();
-    assert!((50..=60).contains(&left), "{left}");
+    assert!((59 - started.elapsed().as_secs() as i64..=60).contains(&left), "{left}");
 }
 
 /// The version of a node's `identity`, by which earlier programs refuse a directory.

@@ -9,12 +9,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use logdrive::api::TimingPreset;
+use logdrive::node::LEVEL_MAX;
 use logdrive::runtime::{Engine, NodeSettings, PeerAddress};
 use logdrive_shard::{GroupId, NodeId};
 use logdrive_tools::redis::{FrontDoorConfig, Limits, Machine, service, service_on};
 use tempfile::TempDir;
 
+use crate::process::cluster::{free_listener, patience};
+use crate::process::retry::{is_transient, retry};
+
 const CLUSTER: u64 = 0x10_67;
+/// The election timeout of [`Cluster::start_steady`]. The first election takes up to an eighth of it.
+const STEADY_ELECTION: Duration = Duration::from_secs(10);
 
 /// Polls until `done` says something, for a minute at most.
 #[track_caller]
@@ -30,6 +36,14 @@ pub fn eventually<T>(what: &str, mut done: impl FnMut() -> Option<T>) -> T {
     }
 }
 
+/// Whether `found` can be the reply to TTL at most `elapsed` after a key was given `set` seconds to live.
+pub fn is_aged_ttl(found: &str, set: &str, elapsed: Duration) -> bool {
+    let (Ok(found), Ok(set)) = (found.parse::<u64>(), set.parse::<u64>()) else { return false };
+    // TTL rounds to the nearest second.
+    let lost_max = (elapsed + Duration::from_millis(510)).as_secs();
+    (set.saturating_sub(lost_max)..=set).contains(&found)
+}
+
 /// A node's settings, its front door's, and the node while it runs.
 struct Node {
     settings: NodeSettings,
@@ -43,17 +57,45 @@ pub struct Cluster {
     _dir: TempDir,
 }
 
+/// Limits under which a request outlasts a slow election or a busy engine.
+fn patient_limits() -> Limits {
+    Limits { park_ms: 30_000, busy_ms: 30_000, ..Limits::default() }
+}
+
 impl Cluster {
-    /// A running cluster whose groups all have leaders.
+    /// A running cluster that fails over quickly. With several nodes, a leader can change at any moment.
     pub fn start(nodes: u32, cores: u16, groups: u64) -> Cluster {
-        Cluster::start_with(nodes, cores, groups, Limits::default())
+        Cluster::start_with(nodes, cores, groups, patient_limits())
     }
 
     pub fn start_with(nodes: u32, cores: u16, groups: u64, limits: Limits) -> Cluster {
+        Cluster::prepare(nodes, cores, groups, limits).run()
+    }
+
+    /// A running cluster whose leaders stay in place even if a node stalls for seconds. For tests that need no failover.
+    pub fn start_steady(nodes: u32, cores: u16, groups: u64) -> Cluster {
+        let mut cluster = Cluster::prepare(nodes, cores, groups, patient_limits());
+        for node in &mut cluster.nodes {
+            let shard = &mut node.settings.core.shard;
+            (shard.election_base, shard.election_spread) = (STEADY_ELECTION, STEADY_ELECTION);
+        }
+        let cluster = cluster.run();
+        // Balancing moves any other leader.
+        for (group, preferred) in (1..=groups).zip(cluster.ids().cycle()) {
+            eventually("the preferred node leads", || {
+                cluster
+                    .engines()
+                    .all(|engine| engine.leader_of(GroupId(group)) == NodeId(preferred))
+                    .then_some(())
+            });
+        }
+        cluster
+    }
+
+    fn prepare(nodes: u32, cores: u16, groups: u64, limits: Limits) -> Cluster {
         let dir = tempfile::Builder::new().prefix("redis-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        let listen = || TcpListener::bind("127.0.0.1:0").unwrap();
-        let peers: Vec<TcpListener> = (0..nodes).map(|_| listen()).collect();
-        let clients: Vec<TcpListener> = (0..nodes).map(|_| listen()).collect();
+        let peers: Vec<TcpListener> = (0..nodes).map(|_| free_listener()).collect();
+        let clients: Vec<TcpListener> = (0..nodes).map(|_| free_listener()).collect();
         let addresses: Vec<PeerAddress> = (1..=nodes)
             .zip(peers.iter().zip(&clients))
             .map(|(id, (peer, client))| PeerAddress {
@@ -73,6 +115,8 @@ impl Cluster {
             settings.runtime.dial_backoff_max = Duration::from_millis(100);
             settings.core.wal.segment_bytes = 4 << 20;
             settings.core.wal.budget_bytes = 256 << 20;
+            // Other tests share the disk.
+            settings.core.disk_stall = patience();
             TimingPreset::Lan.apply_to(&mut settings.core.shard);
             let front_door = FrontDoorConfig {
                 cluster: CLUSTER,
@@ -84,24 +128,35 @@ impl Cluster {
             };
             Node { settings, front_door, client_listener: Some(client), engine: None }
         });
-        let mut cluster = Cluster { nodes: nodes.collect(), _dir: dir };
-        for id in 1..=cluster.nodes.len() as u32 {
-            cluster.start_node(id);
+        Cluster { nodes: nodes.collect(), _dir: dir }
+    }
+
+    fn run(mut self) -> Cluster {
+        self.ids().for_each(|id| self.start_node(id));
+        for engine in self.engines() {
+            eventually("the node is fully connected and at the highest level", || {
+                let connected = engine.peers().iter().filter(|peer| peer.links > 0).count();
+                (connected == self.nodes.len() - 1 && engine.level() == LEVEL_MAX).then_some(())
+            });
         }
-        cluster.await_leaders();
-        cluster
+        self.await_leaders();
+        self
     }
 
     #[track_caller]
     pub fn start_node(&mut self, id: u32) {
         let node = &mut self.nodes[id as usize - 1];
-        let front_door = match node.client_listener.take() {
-            Some(listener) => service_on(listener, node.front_door.clone()),
-            None => service(node.front_door.clone()),
-        };
-        let services = vec![front_door.unwrap()];
-        let engine = Engine::start(node.settings.clone(), |_| Machine::new(), services);
-        node.engine = Some(engine.unwrap());
+        // A child that another test has just forked holds the old sockets and the directory lock until it calls exec.
+        let engine = retry("the node to start", || {
+            let frontend = match node.client_listener.take() {
+                Some(listener) => service_on(listener, node.front_door.clone()),
+                None => service(node.front_door.clone()),
+            };
+            let services = vec![frontend.map_err(|error| error.to_string())?];
+            Engine::start(node.settings.clone(), |_| Machine::new(), services)
+                .map_err(|error| error.to_string())
+        });
+        node.engine = Some(engine);
         node.settings.listener = None;
         node.settings.bootstrap = false;
     }
@@ -136,6 +191,21 @@ impl Cluster {
 
     fn engine(&self, id: u32) -> Option<&Engine> {
         self.nodes[id as usize - 1].engine.as_ref()
+    }
+
+    fn engines(&self) -> impl Iterator<Item = &Engine> {
+        self.nodes.iter().filter_map(|node| node.engine.as_ref())
+    }
+
+    /// Sends a command to the leader of its first key and retries through elections, so it may execute twice.
+    #[track_caller]
+    pub fn ask_leader(&self, arguments: &[&str]) -> Reply {
+        retry("a reply from the leader", || {
+            match Client::connect(self.address(self.leader_of(arguments[1]))).ask(arguments) {
+                Reply::Error(text) if is_transient(&text) => Err(text),
+                reply => Ok(reply),
+            }
+        })
     }
 
     /// Waits until every running node knows one and the same running leader of each group.
@@ -188,6 +258,10 @@ impl Cluster {
 
     /// Keys whose groups a node leads.
     pub fn keys_led_by(&self, id: u32, count: usize) -> Vec<String> {
+        eventually("the node leads a group", || self.try_keys_led_by(id, count))
+    }
+
+    fn try_keys_led_by(&self, id: u32, count: usize) -> Option<Vec<String>> {
         let mut client = Client::connect(self.address(id));
         let mut led = [false; 16_384];
         let Reply::Array(runs) = client.ask(&["CLUSTER", "SLOTS"]) else { panic!("no slots") };
@@ -202,6 +276,9 @@ impl Cluster {
                 led[*start as usize..=*end as usize].fill(true);
             }
         }
+        if !led.contains(&true) {
+            return None;
+        }
         let mut keys = Vec::new();
         for n in 0.. {
             let key = format!("key:{n}");
@@ -214,7 +291,7 @@ impl Cluster {
                 }
             }
         }
-        keys
+        Some(keys)
     }
 }
 
@@ -276,7 +353,7 @@ impl Client {
     pub fn try_connect(address: SocketAddr) -> Option<Client> {
         let writer = TcpStream::connect(address).ok()?;
         writer.set_nodelay(true).unwrap();
-        writer.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        writer.set_read_timeout(Some(patience())).unwrap();
         Some(Client { reader: BufReader::new(writer.try_clone().unwrap()), writer })
     }
 
