@@ -1,5 +1,5 @@
-//! Writes the commit that is built into the binaries of `tools` and `bench`, so that a failed run of the simulator can be repeated and a
-//! figure traced to its source.
+//! Embeds the source commit in the `tools` and `bench` binaries, so that a failed simulator run can be replayed and a measurement
+//! traced to its source.
 
 use std::process::Command;
 
@@ -9,7 +9,7 @@ fn git(args: &[&str]) -> Option<String> {
     output.status.success().then(|| text.trim().to_owned())
 }
 
-/// `LOGDRIVE_COMMIT` from the environment (for builds without the repository), else what git says, else "unknown".
+/// `LOGDRIVE_COMMIT` if set (for builds outside the repository), otherwise git's HEAD, otherwise "unknown".
 fn commit() -> String {
     if let Ok(given) = std::env::var("LOGDRIVE_COMMIT")
         && !given.is_empty()

@@ -106,7 +106,7 @@ async function run(page) {
   await checkLayout(page, "healthy");
 
   await Promise.all(nodes.slice(1).map(node => kill(node.process)));
-  await page.locator(".finding", { hasText: /Nobody reaches nodes 2, 3.*What to do.*logdrive serve/ }).waitFor();
+  await page.locator(".finding", { hasText: /Cannot reach nodes 2, 3.*What to do.*logdrive serve/ }).waitFor();
   await page.getByRole("heading", { name: "No leader in 48 of 48 groups" }).waitFor();
   assert.equal(await page.locator("h1").innerText(), "All keys are unavailable");
   await checkLayout(page, "broken");

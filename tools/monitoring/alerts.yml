@@ -110,8 +110,8 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} is out of space and takes no writes"
-          description: "`logdrive doctor` says what holds the log."
+          summary: "{{ $labels.instance }} is out of space and refuses writes"
+          description: "`logdrive doctor` shows which group fills the log."
 
       - alert: LogdriveDiskFilling
         expr: logdrive_disk_free_bytes / logdrive_disk_size_bytes < 0.1

@@ -10,7 +10,7 @@ use crate::output;
 use crate::secrets::{self, PRIVATE, refused};
 
 const HEADER: &str =
-    "# Written by `logdrive account`, which drops comments. Keep this file equal on all nodes.\n\n";
+    "# Written by `logdrive account`, which drops comments. Keep this file identical on all nodes.\n\n";
 
 /// Arguments of `account`.
 #[derive(Debug, clap::Args)]
@@ -76,7 +76,7 @@ pub(crate) fn run(Args { file, command }: &Args) -> Result<Exit, Failure> {
             Accounts::parse(&bytes).map_err(|error| refused(file, error, ""))?
         }
         Err(error) if error.kind() != ErrorKind::NotFound || !matches!(command, Command::Add { .. }) => {
-            return Err(refused(file, error, "name the accounts file with --file"));
+            return Err(refused(file, error, "specify the accounts file with --file"));
         }
         _ => Accounts::default(),
     };
@@ -90,7 +90,7 @@ pub(crate) fn run(Args { file, command }: &Args) -> Result<Exit, Failure> {
         Command::Add { name, .. } if accounts.by_name.contains_key(name) => {
             return Err(refused(
                 file,
-                format_args!("account {name:?} exists"),
+                format_args!("account {name:?} already exists"),
                 "change it with add-password or set-rights",
             ));
         }
@@ -118,7 +118,7 @@ pub(crate) fn run(Args { file, command }: &Args) -> Result<Exit, Failure> {
         }
     }
     accounts.check().map_err(|error| refused(file, error, "the file was not changed"))?;
-    // Printed first, so that no password is stored that nobody has seen.
+    // Print first, so that a password is never stored without having been shown.
     if let Some(password) = generated {
         output::print(&format!("{password}\n"))?;
     }

@@ -1,4 +1,4 @@
-//! The allocator of the binaries: mimalloc, counted. Of a library this is the choice of the program that embeds it.
+//! The binaries' allocator: mimalloc with usage accounting. The libraries leave that choice to the embedding program.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
@@ -8,15 +8,15 @@ use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use libmimalloc_sys::{mi_option_get, mi_option_set, mi_option_t};
 use mimalloc::MiMalloc;
 
-/// The C library's allocator looks through thousands of blocks that were freed before it gives out a large one, so that a core stands still
-/// for milliseconds when the views of large groups come and go.
+/// The C library's allocator walks thousands of freed blocks before a large allocation. That stalls a core for milliseconds when
+/// snapshot views of large groups are created and dropped.
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// mimalloc, and how much of it is in use.
+/// Wraps mimalloc and counts the bytes in use.
 struct Counting;
 
-/// Counts of threads, so that cores share no cache line. More threads than this share counts.
+/// The number of per-thread counters, each on its own cache line. Additional threads share them.
 const COUNTS: usize = 16;
 
 #[repr(align(128))]
@@ -26,7 +26,7 @@ static GIVEN: [Count; COUNTS] = [const { Count(AtomicI64::new(0)) }; COUNTS];
 static NEXT: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
-    /// The count of this thread.
+    /// The index of this thread's counter.
     static MINE: Cell<usize> = const { Cell::new(usize::MAX) };
 }
 
@@ -37,11 +37,11 @@ fn count(bytes: i64) {
         }
         mine.get()
     });
-    // A thread that ends frees memory when its variables are gone already.
+    // An exiting thread can free memory after its thread-locals are destroyed.
     GIVEN[mine.unwrap_or(0)].0.fetch_add(bytes, Ordering::Relaxed);
 }
 
-/// Bytes that the process has asked for and not given back.
+/// Bytes allocated and not yet freed.
 pub(crate) fn used_bytes() -> u64 {
     let given: i64 = GIVEN.iter().map(|count| count.0.load(Ordering::Relaxed)).sum();
     given.max(0) as u64
@@ -51,7 +51,7 @@ pub(crate) fn used_bytes() -> u64 {
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size() as i64);
-        // SAFETY: the caller keeps to the contract of this very function.
+        // SAFETY: the caller upholds this function's contract, which is the same.
         unsafe { MiMalloc.alloc(layout) }
     }
 
@@ -74,22 +74,22 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// `mi_option_generic_collect` of mimalloc 3: a thread that asked for so many blocks that were not at hand looks through all of its pages for
-/// what can be given back. The bindings have no name for it.
+/// mimalloc 3's `mi_option_generic_collect`, which the bindings do not name. After this many slow-path allocations, a thread
+/// scans all its pages for memory to release.
 const COLLECT_EVERY: mi_option_t = 34;
 
-/// What it is if nobody has set it.
+/// mimalloc's default.
 const COLLECT_EVERY_DEFAULT: c_long = 10_000;
 
-/// The most that it takes. Pages that become empty are given back as they do, without this.
+/// The largest accepted value. Empty pages are released immediately regardless of this option.
 const COLLECT_SELDOM: c_long = 1_000_000;
 
-/// To be called before anything else.
+/// Call this first in `main`.
 ///
-/// With ten million keys a thread has 25 thousand pages, and looking through them took 2 to 5 ms five times a second while a snapshot was
-/// written: the p99 of writes. `MIMALLOC_GENERIC_COLLECT` in the environment says otherwise.
+/// With ten million keys a thread has 25,000 pages. While a snapshot was being written, scanning them took 2 to 5 ms five times a
+/// second and determined the p99 write latency. `MIMALLOC_GENERIC_COLLECT` overrides this tuning.
 pub(crate) fn tune() {
-    // SAFETY: both take any number; a number that is no option is refused there.
+    // SAFETY: both functions accept any number and reject one that is not an option.
     unsafe {
         if mi_option_get(COLLECT_EVERY) == COLLECT_EVERY_DEFAULT {
             mi_option_set(COLLECT_EVERY, COLLECT_SELDOM);
@@ -110,7 +110,7 @@ mod tests {
         assert!(used_bytes() < before + (100 << 20), "{before}");
     }
 
-    /// Another version of mimalloc may number its options otherwise. No other option is 10,000 by default.
+    /// Another mimalloc version may number its options differently. No other option defaults to 10,000.
     #[test]
     fn the_option_is_the_one_that_is_meant() {
         tune();

@@ -17,21 +17,21 @@ const DEFAULT_DIRECTORY: &str = "certs";
 const HOST_NOTE: &str = "# --host ";
 /// Half the lifetime of the authority.
 const LIFETIME_MAX_S: u64 = 3_650 * 86_400;
-const OTHER_AUTHORITY: &str = "use the directory in which `logdrive cert` made this cluster's authority, or an empty one for a new authority";
+const OTHER_AUTHORITY: &str = "use the directory in which `logdrive cert` created this cluster's authority, or an empty one for a new authority";
 
 /// Arguments of `cert`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The configuration of any node. It gives the cluster's number, the nodes and their addresses.
+    /// Any node's configuration file. It provides the cluster id, the nodes and their addresses.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Where the files go. An authority that is there already is reused. [default: certs, beside the configuration]
+    /// The output directory. An existing authority in it is reused. [default: certs, next to the configuration file]
     #[arg(long, value_name = "DIRECTORY")]
     dir: Option<PathBuf>,
     /// Issue a certificate only for this node. Can be repeated.
     #[arg(long, value_name = "ID")]
     node: Vec<u32>,
-    /// A further host name or IP address that clients connect to. Can be repeated. Renewals keep it.
+    /// An additional host name or IP address that clients connect to. Can be repeated. Renewals keep it.
     #[arg(long, value_name = "NAME", value_parser = host)]
     host: Vec<String>,
     /// How long the certificates are valid: a number with d, h, m or s.
@@ -110,7 +110,7 @@ fn not_issued(error: AuthorityError) -> Failure {
     Failure::said(Exit::Refused, format!("cannot issue a certificate: {error}"), "")
 }
 
-/// The names of `--host`, and those that the certificate at `path` was given.
+/// The `--host` names, plus those recorded with the certificate at `path`.
 fn further_hosts(path: &Path, given: &[String]) -> BTreeSet<String> {
     let former = std::fs::read_to_string(path).unwrap_or_default();
     let kept = former.lines().filter_map(|line| host(line.strip_prefix(HOST_NOTE)?).ok());
@@ -145,7 +145,7 @@ fn print_settings(dir: &Path, node: u32) {
 fn host(text: &str) -> Result<String, &'static str> {
     let name = text.trim_end_matches('.').to_ascii_lowercase();
     match name.starts_with("node-") && name.ends_with(".logdrive") {
-        true => Err("this name would let one node pass for another"),
+        true => Err("this name would let one node impersonate another"),
         false => Ok(name),
     }
 }

@@ -1,4 +1,4 @@
-//! What the tools ask running nodes, over the same protocol that clients use.
+//! The client that the tools use to query running nodes. It speaks the Redis protocol.
 
 pub(crate) mod login;
 
@@ -12,25 +12,25 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct NodeReport {
     /// Its id.
     pub(crate) node: u32,
-    /// Groups of the cluster.
+    /// The number of groups in the cluster.
     pub(crate) groups: u64,
     /// One entry per core.
     pub(crate) cores: Vec<CoreReport>,
     /// One entry per other node.
     #[serde(default)]
     pub(crate) peers: Vec<PeerReport>,
-    /// The cluster's level, as far as the node knows; 0 from programs that know none.
+    /// The cluster level as this node knows it; 0 from versions that predate levels.
     #[serde(default)]
     pub(crate) level: u16,
-    /// The highest level that its program knows.
+    /// The highest level that the node's version supports.
     #[serde(default)]
     pub(crate) level_max: u16,
-    /// What the node has found wrong by itself, each with the remedy.
+    /// Problems that the node has detected, each with its remedy.
     #[serde(default)]
     pub(crate) warnings: Vec<String>,
 }
 
-/// How a node's connections to another one are.
+/// The state of a node's connections to one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct PeerReport {
@@ -42,8 +42,8 @@ pub(crate) struct PeerReport {
     pub(crate) refused: Option<String>,
 }
 
-/// One core in a [`NodeReport`]: the counts the tools show. Unknown ones are ignored and missing ones are 0, so that
-/// the tools of one version can ask the nodes of another.
+/// One core's counters in a [`NodeReport`]. Unknown fields are ignored and missing ones are 0, so the tools work with nodes of
+/// other versions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
 #[allow(missing_docs)]
@@ -73,20 +73,20 @@ pub(crate) struct CoreReport {
 }
 
 impl NodeReport {
-    /// A count summed over the cores.
+    /// A counter's total over all cores.
     pub(crate) fn sum(&self, of: impl Fn(&CoreReport) -> u64) -> u64 {
         self.cores.iter().map(of).sum()
     }
 }
 
-/// Why a node gave no answer.
+/// Why a request to a node failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AskError {
-    /// Not reached, or the connection ended.
+    /// The node is unreachable, or the connection closed.
     #[error("{0}")]
     Redis(redis::RedisError),
-    /// It did not answer in time: it stands still, or the network does.
-    #[error("no answer in time")]
+    /// The node or the network is stalled.
+    #[error("timed out")]
     Silent,
     /// The node refused, with a reason.
     #[error("{0}")]
@@ -94,8 +94,8 @@ pub(crate) enum AskError {
     /// TLS or the login failed. The text names the remedy.
     #[error("{0}")]
     Denied(String),
-    /// Something answers there, but not a logdrive node of a version we know.
-    #[error("not the answer of a logdrive node: {0}")]
+    /// The reply did not come from a known version of logdrive.
+    #[error("unexpected reply for a logdrive node: {0}")]
     Strange(String),
 }
 
@@ -104,7 +104,7 @@ impl AskError {
     pub(crate) fn help(&self) -> &'static str {
         match self {
             AskError::Denied(_) => "docs/security.md shows how commands log in",
-            _ => "name the client address of a running node with --addr",
+            _ => "pass the client address of a running node with --addr",
         }
     }
 }
@@ -115,50 +115,50 @@ impl From<redis::RedisError> for AskError {
             return AskError::Denied(reason);
         }
         if error.kind() == redis::ErrorKind::Parse {
-            return AskError::Strange("this is no client port; is it the HTTP port for metrics?".to_owned());
+            return AskError::Strange("this is not a client port; is it the HTTP port for metrics?".to_owned());
         }
-        // The system says that the resource is temporarily unavailable.
+        // The operating system reports a timeout as "resource temporarily unavailable", which would confuse users.
         if error.is_timeout() { AskError::Silent } else { AskError::Redis(error) }
     }
 }
 
-/// Why a node did not do what an operator asked.
+/// Why a node refused an admin request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize, thiserror::Error)]
 #[serde(default)]
 #[error("{message}")]
 pub(crate) struct Refusal {
     /// `NOTLEADER`, `BUSY` and so on.
     pub(crate) code: String,
-    /// For people.
+    /// A human-readable explanation.
     pub(crate) message: String,
     /// The leader, if it is known, and where its clients connect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) leader: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) address: Option<String>,
-    /// When to ask again.
+    /// How long to wait before retrying.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) retry_ms: Option<u64>,
-    /// Indexes of configurations: the expected one and the one in force.
+    /// The expected and the current configuration index.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) expected: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) actual: Option<u64>,
-    /// Nodes because of which the cluster cannot be upgraded.
+    /// The nodes that block the upgrade.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) held_back_by: Vec<Holder>,
 }
 
-/// A node that holds an upgrade back.
+/// A node that blocks an upgrade.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Holder {
     pub(crate) node: u32,
-    /// With what to do.
+    /// Includes the remedy.
     pub(crate) reason: String,
 }
 
 impl Refusal {
-    /// From the first word of an error and the rest; `None` if the rest is not what a node says to operators.
+    /// Parses an error reply's code and body. Returns `None` if the body is not an admin refusal.
     fn parse(code: &str, rest: &str) -> Option<Refusal> {
         let refusal = match code {
             "NOPERM" => Refusal { message: rest.to_owned(), ..Refusal::default() },
@@ -174,18 +174,18 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Connects; `timeout` bounds this and every answer.
+    /// Connects to a node. `timeout` applies to the connection attempt and to each reply.
     pub(crate) fn open(address: &str, timeout: Duration) -> Result<Connection, AskError> {
         Ok(Connection { inner: login::connect(address, timeout)? })
     }
 
-    /// Asks for the node's counts.
+    /// Fetches the node's counters.
     pub(crate) fn status(&mut self) -> Result<NodeReport, AskError> {
         let json: String = redis::cmd("LOGDRIVE").arg("STATUS").query(&mut self.inner)?;
         serde_json::from_str(&json).map_err(|error| AskError::Strange(format!("{error} in {json:.200}")))
     }
 
-    /// Asks what an operator asks: the words after `LOGDRIVE`.
+    /// Sends an admin request. `words` are the arguments after `LOGDRIVE`.
     pub(crate) fn ask<T: DeserializeOwned>(&mut self, words: &[String]) -> Result<T, AskError> {
         let json: String = redis::cmd("LOGDRIVE").arg(words).query(&mut self.inner).map_err(|error| {
             let refusal =
@@ -220,7 +220,7 @@ impl Connection {
     }
 }
 
-/// A node as another one knows it.
+/// An entry in a node's list of cluster members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KnownNode {
     pub(crate) node: u32,
@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn a_timeout_is_called_one() {
         let error = std::io::Error::from_raw_os_error(11);
-        assert_eq!(AskError::from(redis::RedisError::from(error)).to_string(), "no answer in time");
+        assert_eq!(AskError::from(redis::RedisError::from(error)).to_string(), "timed out");
         let error = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
         assert!(matches!(AskError::from(redis::RedisError::from(error)), AskError::Redis(_)));
     }

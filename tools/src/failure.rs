@@ -5,25 +5,25 @@ use std::process::ExitCode;
 
 use miette::{Diagnostic, MietteHandlerOpts, Report};
 
-/// How the process ends. The numbers are part of the interface: scripts rely on them.
+/// The exit codes. Scripts rely on these numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Exit {
-    /// Done, and all was well.
+    /// Success.
     Done = 0,
-    /// It ran, and failed while running.
+    /// The command failed while running.
     Failed = 1,
-    /// The command line or the configuration was refused. Nothing was started. (clap uses this number as well.)
+    /// The command line or the configuration is invalid. Nothing was started. clap uses this code too.
     Refused = 2,
     /// The data directory was refused: locked, foreign, wiped, or damaged. Nothing was changed in it.
     Directory = 3,
-    /// The machine lacks something: io_uring, locked memory, a free address.
+    /// The machine lacks a requirement: io_uring, locked memory or a free address.
     Machine = 4,
-    /// What was looked at is not well: nodes out of reach, groups without a leader, a damaged log or snapshot.
+    /// A problem was found: unreachable nodes, groups without a leader, or a damaged log or snapshot.
     Unwell = 5,
-    /// The configuration of a group is not the one that was expected: look at it again.
+    /// A group's configuration does not match `--expect`.
     Mismatch = 6,
-    /// What was waited for did not come about in time. It may still.
+    /// Timed out; the operation may still complete.
     TimedOut = 7,
 }
 
@@ -45,7 +45,7 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// A command that did not succeed: the code it ends with and the report to print.
+/// A failed command's exit code and error report.
 #[derive(Debug)]
 pub(crate) struct Failure {
     /// The exit code.
@@ -60,7 +60,7 @@ impl Failure {
         Failure { exit, report: Report::new(diagnostic) }
     }
 
-    /// A failure in plain words: what happened (and where), and what to do about it.
+    /// A failure with a plain message: what happened and where, and what to do about it.
     pub(crate) fn said(exit: Exit, what: impl Into<String>, help: impl Into<String>) -> Failure {
         Failure::new(exit, Said { what: what.into(), help: help.into() })
     }
@@ -71,7 +71,7 @@ impl Failure {
     }
 }
 
-/// A failure without a place in a file.
+/// A failure without a source location.
 #[derive(Debug)]
 struct Said {
     what: String,
@@ -92,9 +92,9 @@ impl Diagnostic for Said {
     }
 }
 
-/// Sets how reports are printed. Lines are not wrapped: messages stay greppable, terminals wrap by themselves.
+/// Configures how reports are printed. Lines are not wrapped, so that messages stay greppable.
 pub(crate) fn install_printer() {
-    // Fails only if a hook is there already, and then that one prints.
+    // This fails only if a hook is already installed, which then does the printing.
     let _ = miette::set_hook(Box::new(|_| Box::new(MietteHandlerOpts::new().wrap_lines(false).build())));
 }
 

@@ -1,4 +1,4 @@
-//! What the `logdrive` binary is made of, as a library so that tests can start the parts in their own process.
+//! The components of the `logdrive` binary, as a library so that tests can run them in process.
 
 pub mod memory;
 pub mod redis;

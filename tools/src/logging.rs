@@ -1,4 +1,4 @@
-//! The log of the process. Every field is escaped here, so no text from outside can forge a line or drive a terminal.
+//! Process logging. Every field is escaped here, so untrusted text cannot forge a line or control a terminal.
 
 use std::fmt::{self, Write};
 
@@ -7,15 +7,15 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::MakeExt;
 use tracing_subscriber::fmt::format::{Writer, debug_fn};
 
-/// Longer fields are cut.
+/// Longer fields are truncated.
 const FIELD_CHARS_MAX: usize = 4_096;
 
-/// Logs to standard error; `RUST_LOG` chooses what. glommio's warnings are left out because the engine reports the same
-/// problems with their remedy.
+/// Logs to standard error, filtered by `RUST_LOG`. glommio's warnings are suppressed because the engine reports the same problems
+/// with a remedy.
 pub(crate) fn start_tracing() {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,glommio=error"));
     let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    // Fails only if a subscriber is there already, and then that one prints.
+    // This fails only if a subscriber is already installed, which then does the printing.
     let _ = subscriber.with_ansi(false).fmt_fields(debug_fn(write_field).delimited(" ")).try_init();
 }
 

@@ -1,4 +1,4 @@
-//! `logdrive`: runs nodes, clusters on one machine, and the tools around them.
+//! `logdrive`: runs nodes and local clusters, and provides the admin tools.
 
 mod account;
 mod allocator;
@@ -31,7 +31,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use failure::{EXIT_CODES, Exit, Failure};
 use logging::start_tracing;
 
-/// Thousands of Raft groups on one shared log per core, spoken to like a Redis Cluster.
+/// Thousands of Raft groups on one shared log per core, behind a Redis Cluster interface.
 #[derive(Debug, Parser)]
 #[command(name = "logdrive", version, after_help = EXIT_CODES)]
 struct Cli {
@@ -47,32 +47,32 @@ enum Command {
     Dev(dev::Args),
     /// Show the nodes of a running cluster, their groups and their logs.
     Status(status::Args),
-    /// Say what is wrong with a running cluster, with the evidence and what to do next.
+    /// Diagnose a running cluster: problems, evidence and next steps.
     Doctor(doctor::Args),
-    /// Go through a production checklist for a running cluster. (`serve --check` checks a configuration file.)
+    /// Check a running cluster against a production checklist. (`serve --check` checks a configuration file.)
     Check(doctor::Target),
-    /// Show and change groups: leaders and members.
+    /// Inspect groups, and change their leaders and members.
     #[command(subcommand)]
     Group(group::Command),
-    /// Add and remove nodes, drain them.
+    /// Add, remove and drain nodes.
     #[command(subcommand)]
     Node(node::Command),
-    /// Upgrade the cluster, once all nodes run this program.
+    /// Upgrade the cluster once all nodes run this version.
     #[command(subcommand)]
     Cluster(upgrade::Command),
     /// Copy the keys of a running Redis into the cluster.
     Import(import::Args),
-    /// Make a certificate authority and certificates for the nodes, or renew them.
+    /// Create or renew a certificate authority and node certificates.
     Cert(cert::Args),
     /// Edit the accounts file: users, rights and passwords.
     Account(account::Args),
-    /// Look into the logs of a stopped node, without changing anything.
+    /// Inspect the logs of a stopped node (read-only).
     #[command(subcommand)]
     Wal(wal::Command),
-    /// Look into snapshot files, without changing anything.
+    /// Inspect snapshot files (read-only).
     #[command(subcommand)]
     Snapshot(snapshot::Command),
-    /// Run clusters of production code on a simulated clock, network and disk, with every fault, from one seed.
+    /// Run the production code on a simulated clock, network and disk, injecting faults from a seed.
     Sim(logdrive_tools::sim::cli::Args),
 }
 
@@ -83,7 +83,7 @@ fn main() -> ExitCode {
     let matches = client::login::add_options(Cli::command()).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if !matches!(cli.command, Command::Sim(_)) {
-        // The simulator catches panics of production code: they are its findings.
+        // The simulator is exempt: it catches panics and reports them as findings.
         logdrive::runtime::abort_on_panics();
     }
     let result = client::login::configure(&matches).and_then(|()| run(&cli.command));

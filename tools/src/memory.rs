@@ -1,31 +1,31 @@
-//! How much memory this process has in use, and how much there is.
+//! Measures the memory that this process uses, and the memory available to it.
 
 use std::path::Path;
 use std::sync::OnceLock;
 
-/// What says how many bytes are in use.
+/// The function that reports the bytes in use.
 static GAUGE: OnceLock<fn() -> u64> = OnceLock::new();
 
-/// For programs whose allocator counts what it gives out. What is resident says little: an allocator keeps what was freed, so that a node
-/// whose keys were deleted would look as full as before. The first gauge stays.
+/// Registers an allocator's count of the bytes in use. Resident size is a poor substitute: allocators retain freed memory, so a
+/// node would still look full after its keys were deleted. Only the first call has an effect.
 pub fn measure_with(gauge: fn() -> u64) {
     let _ = GAUGE.set(gauge);
 }
 
-/// Bytes in use; what is resident if nobody counts, see [`measure_with`].
+/// The bytes in use. Falls back to the resident size if [`measure_with`] was not called.
 pub fn used_bytes() -> u64 {
     GAUGE.get().map_or_else(resident_bytes, |gauge| gauge())
 }
 
-/// Resident memory of this process; 0 if the system does not tell.
+/// The resident size of this process, or 0 if it is unavailable.
 pub fn resident_bytes() -> u64 {
-    // A file of the kernel's memory: reading it does not wait for a disk.
+    // Reading from procfs never waits for a disk.
     let Ok(text) = std::fs::read_to_string("/proc/self/statm") else { return 0 };
     let pages: u64 = text.split(' ').nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);
     pages * rustix::param::page_size() as u64
 }
 
-/// What the machine lets this process have, or a control group that it is in.
+/// The machine's memory, or the cgroup's limit if that is lower.
 pub fn available_bytes() -> Option<u64> {
     let number = |text: &str| text.trim().parse::<u64>().ok();
     let machine = std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| {
@@ -35,7 +35,7 @@ pub fn available_bytes() -> Option<u64> {
     let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let mut least = machine;
     for (root, group, file) in groups.lines().filter_map(control_group) {
-        // Inside a container the path may be that of the machine outside: then only the root is there.
+        // Inside a container the path may be the host's, in which case only the root exists.
         for path in Path::new(root).join(group).ancestors().take_while(|path| path.starts_with(root)) {
             let limit = std::fs::read_to_string(path.join(file)).ok().and_then(|text| number(&text));
             least = least.into_iter().chain(limit).min();
@@ -44,7 +44,7 @@ pub fn available_bytes() -> Option<u64> {
     least
 }
 
-/// Where a line of /proc/self/cgroup says that the limit on memory is: root, group, file.
+/// Maps a line of /proc/self/cgroup to the location of its memory limit: root, group and file.
 fn control_group(line: &str) -> Option<(&'static str, &str, &'static str)> {
     let mut fields = line.splitn(3, ':');
     let (_, controllers, group) = (fields.next()?, fields.next()?, fields.next()?);

@@ -1,4 +1,4 @@
-//! `logdrive node`: what is done to a whole node.
+//! `logdrive node`: operations on a whole node.
 
 mod remove;
 
@@ -15,15 +15,15 @@ use crate::output;
 /// `logdrive node ...`
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// Move all leaders off a node and keep them off, before it is stopped or while it is looked into.
+    /// Move all leaders off a node and keep them off, before a shutdown or during maintenance.
     ///
-    /// The node goes on to follow and to vote. It stays drained until `--undo`, or until it is restarted. A group that
-    /// nobody else can lead is led by it all the same.
+    /// The node still replicates and votes. It stays drained until `--undo` or a restart. It still leads any group that no other
+    /// node can lead.
     Drain {
-        /// The node.
+        /// The node's id.
         #[arg(value_name = "NODE", value_parser = node_number())]
         node: u32,
-        /// Let leaders come back.
+        /// Allow the node to lead again.
         #[arg(long)]
         undo: bool,
         #[command(flatten)]
@@ -31,13 +31,13 @@ pub(crate) enum Command {
         #[command(flatten)]
         common: Common,
     },
-    /// Make a new node known to all nodes, durably, so that it can connect and be made a member of groups.
+    /// Register a new node durably with all nodes, so that it can connect and be added to groups.
     ///
-    /// It is started with `logdrive serve --join` and a configuration that lists all nodes and itself. Nodes that do not
-    /// answer now learn of it from the others. Exit code 2 if the number or an address is not a new node's. The node's priority as a leader is 0 until each node was started again with a
-    /// configuration that says otherwise: priorities are read when a node starts, and are in no group's log.
+    /// Start the node with `logdrive serve --join` and a configuration that lists all nodes, including itself. Unreachable nodes
+    /// learn about it from the others later. Exits with 2 if the id or an address is already taken. The node's leader priority is
+    /// 0 until every node has restarted with a configuration that sets it: priorities are read at startup and are not replicated.
     Add {
-        /// Its id: one that no node of this cluster ever had.
+        /// The new node's id, which must never have been used in this cluster.
         #[arg(value_name = "NODE", value_parser = node_number())]
         node: u32,
         /// Where the other nodes reach it.
@@ -49,12 +49,12 @@ pub(crate) enum Command {
         #[command(flatten)]
         common: Common,
     },
-    /// Let all nodes forget one for good: it is neither listed nor let in any more, and its number is not used again.
+    /// Remove a node permanently. It is no longer listed or allowed to connect, and its id cannot be reused.
     ///
-    /// It may be dead. Exit code 2 if it is still a member of a group: nothing is changed then. Nodes that do not answer now learn of the removal
-    /// from the others.
+    /// The node may be down. Exits with 2 and changes nothing if it is still a member of a group. Unreachable nodes learn about
+    /// the removal from the others later.
     Remove {
-        /// The node.
+        /// The node's id.
         #[arg(value_name = "NODE", value_parser = node_number())]
         node: u32,
         #[command(flatten)]
@@ -62,7 +62,7 @@ pub(crate) enum Command {
     },
 }
 
-/// An address as it is written.
+/// Validates an address and returns it unchanged.
 fn address(text: &str) -> Result<String, String> {
     split_address(text).map(|_| text.to_owned())
 }
@@ -90,7 +90,7 @@ struct Drained {
     leaders: u64,
 }
 
-/// Does what is asked; the exit code says how it went.
+/// Runs the command and returns its exit code.
 pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     match command {
         Command::Drain { node, undo, wait, common } => drain(*node, *undo, wait, common),
@@ -101,7 +101,7 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
 
 fn add(node: u32, peers: &str, clients: &str, common: &Common) -> Result<Exit, Failure> {
     if peers == clients {
-        let what = format!("node {node} cannot have {peers} for nodes and for clients");
+        let what = format!("node {node} cannot use {peers} for both peers and clients");
         return Err(Failure::said(Exit::Refused, what, "give it two addresses, as in its configuration"));
     }
     let mut cluster = common.cluster()?;
@@ -110,7 +110,7 @@ fn add(node: u32, peers: &str, clients: &str, common: &Common) -> Result<Exit, F
     for address in cluster.addresses() {
         match cluster.ask::<AddedTo>(&address, &request) {
             Ok(to) => _ = added.known_to.insert(to.node),
-            // The others would say the same.
+            // The other nodes would refuse it too.
             Err(AskError::Refused(refusal)) if refusal.code == "BADNODE" && added.known_to.is_empty() => {
                 return Err(Failure::said(
                     Exit::Refused,
@@ -118,7 +118,7 @@ fn add(node: u32, peers: &str, clients: &str, common: &Common) -> Result<Exit, F
                     "`logdrive status` lists the nodes",
                 ));
             }
-            // The new one itself may be started later; then it knows itself.
+            // The new node may not be running yet, and it knows its own address anyway.
             Err(_) if address == clients => {}
             Err(error) => added.errors.push(format!("{address}: {error}")),
         }
@@ -131,7 +131,7 @@ impl Added {
     fn text(&self) -> String {
         let mut text = format!("node {} is known to {}\n", self.node, name_nodes(&self.known_to));
         for error in &self.errors {
-            text += &format!("not told: {error}\n");
+            text += &format!("not notified: {error}\n");
         }
         text
     }
@@ -151,7 +151,7 @@ fn drain(node: u32, undo: bool, wait: &Wait, common: &Common) -> Result<Exit, Fa
     let address = cluster.address_of(node)?;
     let words = words(if undo { &["NODE", "DRAIN", "UNDO"] } else { &["NODE", "DRAIN"] }, &[]);
     let mut drained: Drained = cluster.ask(&address, &words).map_err(|error| unwell(&address, &error))?;
-    // Undone, leaders come back when the others find the time: that is not waited for.
+    // `--undo` does not wait: the other nodes return leadership in their own time.
     loop {
         let status = cluster.status(&address).map_err(|error| unwell(&address, &error))?;
         drained.leaders = status.sum(|core| core.leaders);
@@ -168,9 +168,9 @@ impl Drained {
     fn text(&self) -> String {
         let Drained { node, leaders, .. } = self;
         match (self.draining, leaders) {
-            (true, 0) => format!("node {node} is drained: it leads nothing\n"),
-            (true, _) => format!("node {node} is being drained: it leads {leaders} groups still\n"),
-            (false, _) => format!("node {node} is not drained any more: leaders come back\n"),
+            (true, 0) => format!("node {node} is drained: it leads no groups\n"),
+            (true, _) => format!("node {node} is draining: it still leads {leaders} groups\n"),
+            (false, _) => format!("node {node} is no longer drained and can lead again\n"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The few things asked of the operating system that need care: signals, and children that must not outlive their parent.
+//! Operating system calls that need care: signals, and children that must not outlive their parent.
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -17,8 +17,8 @@ use crate::output::note;
 /// The signals that ask a process to stop.
 const STOP_SIGNALS: [i32; 3] = [SIGTERM, SIGINT, SIGHUP];
 
-/// Handles the stop signals on a thread of their own: the first arrives through the returned channel, a second one
-/// ends the process at once (the user insists).
+/// Handles stop signals on a dedicated thread. The first arrives through the returned channel; a second one terminates the
+/// process immediately.
 pub(crate) fn stop_signals() -> io::Result<Receiver<&'static str>> {
     let mut signals = Signals::new(STOP_SIGNALS)?;
     let (sender, receiver) = channel();
@@ -26,11 +26,11 @@ pub(crate) fn stop_signals() -> io::Result<Receiver<&'static str>> {
         let mut seen = false;
         for signal in signals.forever() {
             if seen {
-                note(format_args!("{}: again, ending at once", name_of(signal)));
+                note(format_args!("{}: second signal, exiting immediately", name_of(signal)));
                 std::process::exit(128 + signal);
             }
             seen = true;
-            // Fails when nobody listens any more: the process ends anyway.
+            // If the receiver is gone, the process is exiting anyway.
             let _ = sender.send(name_of(signal));
         }
     })?;
@@ -54,8 +54,8 @@ pub(crate) fn now() -> Instant {
     Instant::now()
 }
 
-/// Blocks the stop signals on this thread and on all it starts from now on. The threads of an engine must not be
-/// interrupted in their system calls; the thread of [`stop_signals`] takes the signals, so call that first.
+/// Blocks the stop signals on this thread and all threads that it spawns, so that the engine's system calls are not interrupted.
+/// Call [`stop_signals`] first: its thread receives the signals.
 pub(crate) fn block_stop_signals() -> io::Result<()> {
     let mut set = std::mem::MaybeUninit::<libc::sigset_t>::uninit();
     // SAFETY: `sigemptyset` initialises the set, the other calls get pointers to it while it lives; the numbers are
@@ -70,7 +70,7 @@ pub(crate) fn block_stop_signals() -> io::Result<()> {
     if error == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(error)) }
 }
 
-/// Raises the number of files that this process may open to what its hard limit allows; the limit that holds then.
+/// Raises the open file limit to the hard limit, and returns the limit now in effect.
 pub(crate) fn raise_open_files() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
@@ -78,8 +78,8 @@ pub(crate) fn raise_open_files() -> u64 {
     holds.current.unwrap_or(u64::MAX)
 }
 
-/// Makes the child get SIGTERM when the thread that starts it ends, however that comes about. Start children from a
-/// thread that lives as long as the process.
+/// Makes the child receive SIGTERM when the spawning thread exits for any reason. Spawn children from a thread that lives as long
+/// as the process.
 pub(crate) fn end_with_parent(command: &mut Command) {
     let parent = getpid();
     let prepare = move || prepare_child(parent);
@@ -89,6 +89,6 @@ pub(crate) fn end_with_parent(command: &mut Command) {
 
 fn prepare_child(parent: Pid) -> io::Result<()> {
     set_parent_process_death_signal(Some(Signal::TERM))?;
-    // The parent may have ended before the line above; then nobody would send the signal.
+    // If the parent exited before the call above, no signal would ever be sent.
     if getppid() == Some(parent) { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::ESRCH)) }
 }

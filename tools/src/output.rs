@@ -1,4 +1,4 @@
-//! Printing. Whoever reads may stop reading at any time (`| head`, a closed terminal): that ends no node.
+//! Printing. The reader may go away at any time (`| head`, a closed terminal), and that must not stop a node.
 
 use std::fmt::{Display, Write as _};
 use std::io::{ErrorKind, Write};
@@ -14,10 +14,10 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
     }
 }
 
-/// One line on standard output, at once.
+/// Prints and flushes one line on standard output.
 pub(crate) fn say(line: impl Display) {
     let mut out = std::io::stdout().lock();
-    // Nobody listens: what is said is for people, and there is nobody else to tell.
+    // Ignore errors: the line is informational, and there is nowhere to report them.
     let _ = writeln!(out, "{line}").and_then(|()| out.flush());
 }
 
@@ -27,14 +27,14 @@ pub(crate) fn note(line: impl Display) {
     let _ = writeln!(std::io::stderr().lock(), "{line}");
 }
 
-/// Text from outside with its control characters escaped, so that it can neither forge a line nor command a terminal.
+/// Escapes control characters, so that untrusted text cannot forge a line or control a terminal.
 pub(crate) fn printable(text: &str) -> String {
     text.chars()
         .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
         .collect()
 }
 
-/// Columns as wide as their widest field; a row's last field does not count, so that messages may be long.
+/// Pads each column to its widest field. A row's last field is ignored, so it can hold a long message.
 pub(crate) fn align(rows: &[Vec<String>]) -> String {
     let mut widths: Vec<usize> = Vec::new();
     for row in rows {

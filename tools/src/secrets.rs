@@ -23,7 +23,7 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
 
 /// Reads a password: one line, without its line ending or a byte-order mark.
 pub(crate) fn read_password(path: &Path) -> Result<String, Failure> {
-    let help = "a password file holds the password on a single line, as UTF-8";
+    let help = "a password file must contain the password on a single line, in UTF-8";
     let bytes = read(path).map_err(|error| refused(path, error, help))?;
     let text = str::from_utf8(&bytes).map_err(|_| refused(path, "not UTF-8 text", help))?;
     let password = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
@@ -64,7 +64,7 @@ pub(crate) fn lock_directory_of(path: &Path) -> Result<File, Failure> {
     locked.map_err(|error| Failure::io(directory.display(), &error))
 }
 
-/// A file that the user named cannot be used.
+/// The failure for a user-supplied file that cannot be used.
 pub(crate) fn refused(path: &Path, reason: impl std::fmt::Display, help: &str) -> Failure {
     Failure::said(Exit::Refused, format!("{}: {reason}", path.display()), help)
 }

@@ -1,4 +1,4 @@
-//! `logdrive serve`: one node, until it is told to stop.
+//! `logdrive serve`: runs one node until it receives a stop signal.
 
 mod security;
 
@@ -20,43 +20,43 @@ use crate::monitor::{self, Monitor};
 use crate::os;
 use crate::output::{note, say};
 
-/// The default log budget: a part of the file system, at most so many bytes for a node.
+/// The default log budget is a fraction of the file system, with a cap per node.
 const BUDGET_PART: u64 = 10;
 const BUDGET_BYTES_MAX: u64 = 64 << 30;
 
-/// Of so many segments those that entries may not use are a small part, and room comes back in small pieces: with eight, writers who
-/// overwrite as fast as they can are refused now and then. Five are the least.
+/// With this many segments the reserved ones are a small share, and space is reclaimed in small steps. With eight, clients that
+/// overwrite at full speed are occasionally refused. The minimum is five.
 const SEGMENTS_WANTED: u64 = 32;
-/// Segments of a small file system are multiples of this.
+/// On a small file system, the segment size is a multiple of this.
 const SEGMENT_STEP: u64 = 1 << 20;
 
-/// Open files of a process beside those of its cores, and of a core beside segments and connections to other nodes: listeners, rings,
-/// snapshots that are written, sent and read.
+/// File descriptors needed per process and per core, not counting segments and peer connections: listeners, rings and snapshot
+/// files.
 const OPEN_FILES_BASE: u64 = 64;
 const OPEN_FILES_OF_CORE: u64 = 64;
 
-/// A log smaller than this is read back before anyone could ask how far it is.
+/// A smaller log is recovered too quickly for progress reports to be useful.
 const PROGRESS_BYTES_MIN: u64 = 256 << 20;
 
 /// Arguments of `serve`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The node's configuration.
+    /// The node's configuration file.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// This is the first start of this node: its data directory may be new.
+    /// Start a node of a new cluster for the first time, creating its data directory if needed.
     ///
-    /// Without it a missing or empty directory is refused: a node that lost its disk must not come back under its old
-    /// identity, it may have acknowledged what it no longer has.
+    /// Without this flag, a missing or empty directory is refused. A node that lost its disk must not return under its old
+    /// identity, because it may have acknowledged data that it no longer has.
     #[arg(long)]
     bootstrap: bool,
-    /// This is the first start of a node that joins a cluster which is there already: its data directory may be new.
+    /// Start a node that joins an existing cluster for the first time, creating its data directory if needed.
     ///
-    /// The node is no member of any group until it is made one with `logdrive group add-learner`, `add-voter` or
-    /// `replace`. The other nodes must know it: `logdrive node add`.
+    /// Register the node first with `logdrive node add`. It belongs to no group until you run `logdrive group add-learner`,
+    /// `add-voter` or `replace`.
     #[arg(long, conflicts_with = "bootstrap")]
     join: bool,
-    /// Check the configuration, start nothing.
+    /// Validate the configuration and exit.
     #[arg(long, conflicts_with_all = ["bootstrap", "join"])]
     check: bool,
 }
@@ -68,7 +68,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         if let Some(problem) = security::exposure(&Reloader::new(&config)?.security.policy())
             && !config.security.insecure
         {
-            note(format_args!("warning: {problem}; --bootstrap refuses that, see docs/security.md"));
+            note(format_args!("warning: {problem}; --bootstrap refuses this (see docs/security.md)"));
         }
         say(format_args!("{}: ok", args.config.display()));
         return Ok(Exit::Done);
@@ -103,16 +103,16 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     say(format_args!(
         "ready node={node} clients={clients} peers={peers} groups={groups} cores={cores} pid={pid}"
     ));
-    // The sender lives as long as the thread of the signals, which is for ever.
+    // The signal thread owns the sender and never exits.
     let signal = stop.recv().unwrap_or("the end of the signal thread");
     monitor.stopping();
-    tracing::info!("{signal}: handing leaders over and stopping");
+    tracing::info!("{signal}: transferring leadership and stopping");
     engine.shutdown().map_err(|fatal| Failure::said(Exit::Failed, fatal.to_string(), ""))?;
     say(format_args!("stopped node={node}"));
     Ok(Exit::Done)
 }
 
-/// What the engine tells this process.
+/// The callbacks through which the engine reports to this process.
 fn hooks() -> Hooks {
     let told = Mutex::new(BTreeMap::new());
     let on_progress = move |core: CoreId, done: u64, total: u64| {
@@ -120,11 +120,11 @@ fn hooks() -> Hooks {
         // Poisoned only if another core's thread panicked, and then this process is about to end.
         let Ok(mut told) = told.lock() else { return };
         if total >= PROGRESS_BYTES_MIN && told.insert(core, tenths) != Some(tenths) {
-            tracing::info!("core {}: {} of {} of the log read back", core.0, Bytes(done), Bytes(total));
+            tracing::info!("core {}: recovered {} of {} of the log", core.0, Bytes(done), Bytes(total));
         }
     };
     let on_fatal = |fatal: &Fatal| {
-        let help = "what was acknowledged is safe on disk and on the other nodes";
+        let help = "acknowledged writes are safe on disk and on the other nodes";
         note(format_args!("{:?}", Failure::said(Exit::Failed, fatal.to_string(), help).report));
         std::process::exit(Exit::Failed as i32);
     };
@@ -146,7 +146,7 @@ pub(crate) fn load(path: &Path) -> Result<NodeConfig, Failure> {
         }
         Err(LoadError::Invalid(invalid)) => Err(Failure::new(Exit::Refused, invalid)),
         Err(error @ LoadError::Unreadable { .. }) => {
-            let help = "name an existing file with --config; README.md shows one";
+            let help = "pass an existing file with --config; README.md has an example";
             Err(Failure::said(Exit::Refused, error.to_string(), help))
         }
     }
@@ -155,7 +155,7 @@ pub(crate) fn load(path: &Path) -> Result<NodeConfig, Failure> {
 /// The default budget depends on the file system and is divided between the node's cores.
 fn set_budget(config: &mut NodeConfig) {
     let existing = config.engine.dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
-    // If the file system does not answer, the log's own default stays; it will meet the same error and say so.
+    // If this fails, keep the log's own default. The log will hit the same error and report it.
     let Ok(space) = rustix::fs::statvfs(existing) else { return };
     let total = space.f_blocks.saturating_mul(space.f_frsize);
     let Some(budget) =
@@ -167,7 +167,7 @@ fn set_budget(config: &mut NodeConfig) {
         tracing::warn!(
             file_system_bytes = total,
             budget_bytes = budget,
-            "log.budget_bytes leaves no room for snapshots on this file system; the log keeps to a smaller budget"
+            "log.budget_bytes leaves no room for snapshots on this file system; using a smaller budget"
         );
         config.engine.core.wal.budget_bytes = budget / u64::from(config.engine.cores);
         return;
@@ -175,14 +175,14 @@ fn set_budget(config: &mut NodeConfig) {
     let wal = &mut config.engine.core.wal;
     wal.budget_bytes = budget / u64::from(config.engine.cores);
     if !config.has_segment_bytes {
-        // What is live in a segment that is there already has to fit into the next one.
+        // The live data of an existing segment must fit into a new one.
         let known = largest_segment(&config.engine.dir).min(wal.segment_bytes);
         wal.segment_bytes = fitting_segment(wal).max(known);
     }
 }
 
-/// The node's budget on a file system of `total` bytes, unless it is the one that is `written`. A log whose budget the file system cannot hold
-/// would fill it before it asks for snapshots, and leave no room for them.
+/// The node's budget on a file system of `total` bytes, if it differs from the configured one. With too large a budget, the log
+/// would fill the file system before it triggers snapshots, leaving no room for them.
 fn other_budget(written: u64, total: u64, cores: u16, wal: &logdrive_wal::Options) -> Option<u64> {
     if written == 0 {
         return Some((total / BUDGET_PART).min(BUDGET_BYTES_MAX));
@@ -199,24 +199,24 @@ fn largest_segment(dir: &Path) -> u64 {
     segments.filter_map(|file| file.metadata().ok()).map(|file| file.len()).max().unwrap_or(0)
 }
 
-/// The default segment, or a smaller one if the budget is that of a small file system, or of many cores.
+/// The default segment size, or a smaller one if a small file system or many cores leave each core a small budget.
 fn fitting_segment(wal: &logdrive_wal::Options) -> u64 {
     let least = 2 * u64::from(wal.payload_bytes_max.max(wal.batch_bytes_max));
     let fitting = (wal.budget_bytes / SEGMENTS_WANTED).max(least);
     wal.segment_bytes.min(fitting.next_multiple_of(SEGMENT_STEP))
 }
 
-/// A node that the system ends for want of memory takes its replicas with it, for they hold the same.
+/// Sets the default memory limit. All replicas hold the same data, so if one were killed for running out of memory, all would be.
 fn set_memory(config: &mut NodeConfig) {
     let limit = &mut config.front_door.limits.memory_bytes_max;
     if *limit == 0 {
-        // The rest is for what the allocator keeps, for snapshots that are built beside the state in use, and for the system.
+        // The rest is for allocator overhead, for snapshots built alongside the live state, and for the system.
         *limit = memory::available_bytes().map_or(0, |bytes| bytes / 4 * 3);
     }
 }
 
-/// Each segment of the log is an open file, and so is each client. A log that cannot open its next segment stops all writes, so that clients
-/// are turned away before that. Returns the limit that the log and all clients need.
+/// Each log segment and each client takes a file descriptor. A log that cannot open its next segment stops all writes, so clients
+/// are refused first. Returns the limit that the log and all clients need together.
 fn reserve_open_files(config: &mut NodeConfig) -> u64 {
     let limit = os::raise_open_files();
     let (engine, clients) = (&config.engine, &mut config.front_door.limits);
@@ -225,7 +225,7 @@ fn reserve_open_files(config: &mut NodeConfig) -> u64 {
     let links = engine.nodes.len() as u64 * cores;
     let http = config.monitoring.listen.map_or(0, |_| (monitor::CONNECTIONS_MAX + engine.nodes.len()) as u64);
     let needed = OPEN_FILES_BASE + http + cores * (segments + links + OPEN_FILES_OF_CORE);
-    // With too few for both, each gets half: the log is not always as long as it may be.
+    // If there are too few for both, each gets half, since the log is not always at its maximum size.
     let reserved = needed.max(clients.files_reserved.into()).min(limit / 2);
     clients.files_reserved = u32::try_from(reserved).unwrap_or(u32::MAX);
     let wanted = needed + u64::from(clients.connections_max) * cores;
@@ -235,40 +235,40 @@ fn reserve_open_files(config: &mut NodeConfig) -> u64 {
             limit,
             wanted,
             clients,
-            "the limit on open files is low: so many clients can connect; raise it with `ulimit -n`"
+            "the open file limit restricts how many clients can connect; raise it with `ulimit -n`"
         );
     }
     wanted
 }
 
-/// What to do about a front door that does not open.
+/// The exit code and advice for a frontend that fails to start.
 fn front_door_failure(error: &FrontDoorError) -> Failure {
     let (exit, help) = match error {
         FrontDoorError::Listen { .. } => {
-            (Exit::Machine, "end that process, or set another port under [[nodes]] and [listen]")
+            (Exit::Machine, "stop that process, or set another port under [[nodes]] and [listen]")
         }
         _ => (Exit::Refused, "change the configuration"),
     };
     Failure::said(exit, error.to_string(), help)
 }
 
-/// What to do about a node that does not start.
+/// The exit code and advice for an engine that fails to start.
 fn start_failure(error: &StartError) -> Failure {
     let (exit, help) = match error {
         StartError::Settings(_) => (Exit::Refused, "change the configuration"),
         StartError::IoUring { .. } | StartError::Memlock { .. } | StartError::Executor { .. } => {
-            (Exit::Machine, "README.md lists what a node needs from the machine")
+            (Exit::Machine, "docs/deployment.md lists the system requirements")
         }
         StartError::Listen { .. } => (
             Exit::Machine,
-            "end the process that uses the address, or set another one under [[nodes]] and [listen]",
+            "stop the process that is using the address, or set another one under [[nodes]] and [listen]",
         ),
         StartError::Log { .. } => {
             (Exit::Directory, "`logdrive wal verify` shows the state of a log without changing it")
         }
         StartError::Node(node) if matches!(**node, NodeError::NotBootstrapped { .. }) => (
             Exit::Directory,
-            "`logdrive serve --bootstrap` (of a new cluster) or `--join` (of a new node) is for the first start, and only for that",
+            "use `logdrive serve --bootstrap` (new cluster) or `--join` (new node), but only for the first start",
         ),
         _ => (Exit::Directory, "nothing was changed in the directory"),
     };

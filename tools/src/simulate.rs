@@ -1,10 +1,10 @@
-//! `logdrive sim`: the simulator is in the library; here is how its command ends.
+//! `logdrive sim`: runs the library's simulator and maps its result to an exit code.
 
 use logdrive_tools::sim::cli::{Args, command};
 
 use crate::failure::{Exit, Failure};
 
-/// Runs the command: exit code 1 if a run broke. What nodes log is shown if `RUST_LOG` asks for it.
+/// Exits with 1 if a run fails. `RUST_LOG` enables the nodes' log output.
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     if std::env::var_os("RUST_LOG").is_some() {
         crate::start_tracing();

@@ -1,4 +1,4 @@
-//! `logdrive snapshot`: snapshot files, looked at without changing anything. Complete files never change, so the node may be running.
+//! `logdrive snapshot`: read-only inspection of snapshot files. Complete files are immutable, so the node may be running.
 
 mod inspect;
 mod verify;
@@ -11,19 +11,19 @@ use serde_json::{Value, json};
 
 use crate::failure::{Exit, Failure};
 
-/// Subcommands of `snapshot`. None ever writes.
+/// Subcommands of `snapshot`. All are read-only.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// Show what the files are of: group, life, index, term, members, bytes. Only headers are read.
+    /// Show each file's group, generation, index, term, members and size. Reads only the headers.
     Inspect(Args),
-    /// Check every byte of the files; exit code 5 if something is damaged, with file and place of each damage.
+    /// Check every byte of the files. Exits with 5 and reports the file and offset if anything is damaged.
     Verify(Args),
 }
 
-/// Arguments of both.
+/// Arguments of both subcommands.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// A snapshot file, or a directory: of snapshots, or the data directory of a node.
+    /// A snapshot file, a directory of snapshots, or a node's data directory.
     path: std::path::PathBuf,
     /// Print JSON instead of text.
     #[arg(long)]
@@ -42,14 +42,14 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
 fn files(path: &Path) -> Result<Found, Failure> {
     let found = find(path).map_err(|error| Failure::io(path.display(), &error))?;
     if found.files.is_empty() && found.half_written.is_empty() {
-        let what = format!("{} holds no snapshots, and neither do the directories in it", path.display());
-        let help = "name a snapshot file, a directory of them, or the data directory of a node";
+        let what = format!("{} holds no snapshots, and neither do its subdirectories", path.display());
+        let help = "pass a snapshot file, a directory of snapshots, or a node's data directory";
         return Err(Failure::said(Exit::Directory, what, help));
     }
     Ok(found)
 }
 
-/// Looks at a file; nothing if its node has removed it since it was found.
+/// Examines a file. Returns `None` if the node has deleted it in the meantime.
 fn look(path: &Path, depth: Depth) -> Result<Option<Examined>, Failure> {
     match examine(path, depth) {
         Ok(examined) => Ok(Some(examined)),
@@ -58,7 +58,7 @@ fn look(path: &Path, depth: Depth) -> Result<Option<Examined>, Failure> {
     }
 }
 
-/// What both commands say of a file.
+/// The JSON that both subcommands print for a file.
 fn to_json(examined: &Examined) -> Value {
     let damage = |damage: &logdrive::snapshot::Damage| json!({ "offset": damage.offset, "what": damage.kind.to_string() });
     let members = examined.membership.as_ref().map(|membership| {
@@ -99,7 +99,7 @@ fn ids(nodes: &[logdrive_shard::NodeId]) -> Vec<u32> {
     nodes.iter().map(|node| node.0).collect()
 }
 
-/// Of the files that are half-written, for JSON.
+/// The half-written files, as JSON.
 fn half_written(found: &Found) -> Value {
     found.half_written.iter().map(|path| path.display().to_string()).collect()
 }

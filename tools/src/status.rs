@@ -21,12 +21,12 @@ pub(crate) struct Args {
     /// Print JSON instead of a table.
     #[arg(long)]
     json: bool,
-    /// Nodes that have not answered by then are shown as unreachable.
+    /// Nodes that do not answer within this time are shown as unreachable.
     #[arg(long, value_name = "MS", default_value_t = 2000, value_parser = clap::value_parser!(u64).range(1..))]
     timeout_ms: u64,
 }
 
-/// A cluster as its nodes tell it.
+/// The state of a cluster, as its nodes report it.
 #[derive(Debug, Serialize)]
 struct Cluster {
     groups: u64,
@@ -34,9 +34,9 @@ struct Cluster {
     groups_without_leader: u64,
     nodes_unreachable: usize,
     out_of_space: bool,
-    /// What the nodes may use: see `logdrive cluster upgrade`.
+    /// The cluster's feature level: see `logdrive cluster upgrade`.
     level: u16,
-    /// The highest that all nodes that answer know.
+    /// The highest level that all reachable nodes support.
     level_max: u16,
     nodes: Vec<Node>,
 }
@@ -50,7 +50,7 @@ struct Node {
     error: Option<String>,
 }
 
-/// Prints the status; the exit code says whether all is well.
+/// Prints the status. The exit code says whether the cluster is healthy.
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let timeout = Duration::from_millis(args.timeout_ms);
     let deadline = Deadline::after(timeout);
@@ -75,9 +75,8 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     Ok(if cluster.is_well() { Exit::Done } else { Exit::Unwell })
 }
 
-/// Asks all of them at once; those that have not answered at the deadline are silent. If some are still silent when only `last` of the time is
-/// left, the others are asked again: by then they may know what became of the silent one's groups. Whoever is silent keeps its thread, which
-/// ends with the process.
+/// Queries all nodes concurrently until the deadline. If some have not answered when only `last` remains, the others are queried
+/// again, since they may have taken over groups by then. The thread of a node that never answers lives until the process exits.
 fn ask_all<N, T>(
     nodes: Vec<N>,
     (deadline, last): (Deadline, Duration),
@@ -90,7 +89,7 @@ where
     let (sender, answers) = channel();
     let begin = |at: usize, node: &N| {
         let (ask, sender, node) = (ask.clone(), sender.clone(), node.clone());
-        // Nobody listens any more if it is late.
+        // A late reply has no receiver.
         std::thread::spawn(move || _ = sender.send((at, ask(&node))));
     };
     nodes.iter().enumerate().for_each(|(at, node)| begin(at, node));
@@ -122,13 +121,13 @@ impl Cluster {
         let nodes_unreachable = nodes.len() - reports().count();
         let groups = reports().map(|report| report.groups).max().unwrap_or(0);
         let led: u64 = reports().map(|report| report.sum(|core| core.leaders)).sum();
-        // A node out of reach may lead groups: then the others' word counts.
+        // An unreachable node may still lead groups, so rely on what the others report.
         let groups_without_leader = match nodes_unreachable {
             0 => groups.saturating_sub(led),
             _ => reports().map(|report| report.sum(|core| core.leaderless)).max().unwrap_or(0),
         };
         let out_of_space = reports().any(|report| report.cores.iter().any(|core| core.log_out_of_space));
-        // Programs that know no levels are at the first one.
+        // Versions that predate levels are at level 1.
         let level = reports().map(|report| report.level.max(1)).max().unwrap_or(1);
         let level_max = reports().map(|report| report.level_max.max(1)).min().unwrap_or(1);
         Cluster { groups, groups_without_leader, nodes_unreachable, out_of_space, level, level_max, nodes }
@@ -147,14 +146,14 @@ impl Cluster {
             && self.refusals().next().is_none()
     }
 
-    /// Nodes whose disk lost something, and in how many groups it is not made up for.
+    /// Nodes that lost data on disk, with the number of groups not yet repaired.
     fn damages(&self) -> impl Iterator<Item = (u32, u64)> {
         let reports = self.nodes.iter().filter_map(|node| node.report.as_ref());
         let damages = reports.map(|report| (report.node, report.sum(|core| core.damaged)));
         damages.filter(|(_, damaged)| *damaged > 0)
     }
 
-    /// Nodes with groups whose state machine panicked: how many, and at which entries the first of them did.
+    /// Nodes where a state machine panicked, with the number of stopped groups and the first few failing entries.
     fn stops(&self) -> impl Iterator<Item = (u32, u64, Vec<&str>)> {
         let reports = self.nodes.iter().filter_map(|node| node.report.as_ref());
         let stops = reports.map(|report| {
@@ -164,14 +163,14 @@ impl Cluster {
         stops.filter(|(_, stopped, _)| *stopped > 0)
     }
 
-    /// Nodes that take no writes, for their logs are full, and how many groups they lead all the same.
+    /// Nodes that refuse writes because their log is full, with the number of groups that they still lead.
     fn making_way(&self) -> impl Iterator<Item = (u32, u64)> {
         let reports = self.nodes.iter().filter_map(|node| node.report.as_ref());
         let full = reports.filter(|report| report.cores.iter().any(|core| core.making_way));
         full.map(|report| (report.node, report.sum(|core| if core.making_way { core.leaders } else { 0 })))
     }
 
-    /// What a node's cores say, those that say something.
+    /// Collects an optional message from every core of every node.
     fn said(
         &self,
         of: impl Fn(&crate::client::CoreReport) -> Option<&str>,
@@ -189,7 +188,7 @@ impl Cluster {
         reports.filter(|report| report.cores.iter().any(|core| core.disk_failing)).map(|report| report.node)
     }
 
-    /// Nodes that refuse each other: who says it, about whom, and why.
+    /// Refused connections: the reporting node, the peer and the reason.
     fn refusals(&self) -> impl Iterator<Item = (u32, u32, &str)> {
         let reports = self.nodes.iter().filter_map(|node| node.report.as_ref());
         reports.flat_map(|report| {
@@ -200,9 +199,9 @@ impl Cluster {
     fn table(&self) -> String {
         let heads = [
             "node",
-            "clients at",
+            "address",
             "cores",
-            "leader of",
+            "leader",
             "follows",
             "votes",
             "no leader",
@@ -221,7 +220,7 @@ impl Cluster {
             self.nodes.len() - self.nodes_unreachable,
             self.nodes.len(),
             if self.out_of_space {
-                "; a log is out of space: on its node writes are refused, reads go on"
+                "; a log is out of space: its node refuses writes but still serves reads"
             } else {
                 ""
             },
@@ -229,7 +228,7 @@ impl Cluster {
         let _ = match self.level < self.level_max {
             true => writeln!(
                 text,
-                "the cluster is at level {} of {}: `logdrive cluster upgrade` lets it use all that its program can",
+                "the cluster is at level {} of {}: `logdrive cluster upgrade` enables all features of this version",
                 self.level, self.level_max
             ),
             false => writeln!(text, "the cluster is at level {}", self.level),
@@ -237,11 +236,11 @@ impl Cluster {
         text + &self.problems()
     }
 
-    /// One line for each thing that is wrong.
+    /// One line per problem.
     fn problems(&self) -> String {
         let mut text = String::new();
         for report in self.nodes.iter().filter_map(|node| node.report.as_ref()) {
-            // Those about further peers say the same.
+            // The remaining warnings repeat this one for other peers.
             if let Some(warning) = report.warnings.first() {
                 let _ = writeln!(text, "node {} warns: {}", report.node, output::printable(warning));
             }
@@ -249,23 +248,22 @@ impl Cluster {
         for (node, damaged) in self.damages() {
             let _ = writeln!(
                 text,
-                "node {node} has lost a part of the logs of {damaged} groups, which their other members have not made up for \
-                 yet: check its disk"
+                "node {node} has lost log data of {damaged} groups, which the other members have not repaired yet: check its disk"
             );
         }
         for (node, stopped, at) in self.stops() {
             let _ = writeln!(
                 text,
-                "node {node} has stopped {stopped} groups, which a program that can apply these entries continues: {}",
+                "node {node} has stopped {stopped} groups; they will resume under a version that can apply these entries: {}",
                 at.join("; ")
             );
         }
         for (node, leaders) in self.making_way() {
             let _ = match leaders {
-                0 => writeln!(text, "node {node} has a full log: its groups are led by nodes with room"),
+                0 => writeln!(text, "node {node} has a full log: its groups are led by nodes with free space"),
                 _ => writeln!(
                     text,
-                    "node {node} has a full log, and leads {leaders} groups of which nobody with room can take over: make room"
+                    "node {node} has a full log and still leads {leaders} groups that no other node can take over: free some space"
                 ),
             };
         }
@@ -278,15 +276,15 @@ impl Cluster {
         for node in self.failing_disks() {
             let _ = writeln!(
                 text,
-                "node {node} has a disk that loses what is written to it, also after it was repaired (its log names file and place): \
-                 replace it"
+                "node {node} has a disk that lost data again after a repair (the node's log gives the file and offset): \
+                 replace the disk"
             );
         }
         for (node, peer, reason) in self.refusals() {
             let _ = writeln!(text, "node {node} has no connection to node {peer}: {reason}");
         }
         if !self.is_well() {
-            text.push_str("`logdrive doctor` says why, and what to do\n");
+            text.push_str("run `logdrive doctor` for causes and next steps\n");
         }
         text
     }
@@ -351,7 +349,7 @@ mod tests {
     fn all_are_asked_at_once_and_nobody_is_waited_for_longer_than_that() {
         let both = std::sync::Arc::new(std::sync::Barrier::new(2));
         let meet = move |node: &u32| {
-            // Neither gets further before the other one is asked.
+            // Both block until both have been queried.
             both.wait();
             Ok(*node)
         };
@@ -364,7 +362,7 @@ mod tests {
         let answers: Vec<(u32, Result<u32, AskError>)> =
             ask_all(vec![7, 8], (Deadline::after(Duration::from_millis(10)), Duration::ZERO), hang);
         for (_, answer) in answers {
-            assert_eq!(answer.unwrap_err().to_string(), "no answer in time");
+            assert_eq!(answer.unwrap_err().to_string(), "timed out");
         }
     }
 
@@ -403,7 +401,7 @@ mod tests {
         failing.report.as_mut().expect("it has one").cores[0].disk_failing = true;
         let cluster = Cluster::new(vec![node(1, 8, 0), failing]);
         assert!(!cluster.is_well());
-        assert!(cluster.table().contains("node 2 has a disk that loses what is written to it"));
+        assert!(cluster.table().contains("node 2 has a disk that lost data again after a repair"));
     }
 
     #[test]
@@ -414,8 +412,8 @@ mod tests {
             (core.making_way, core.log_out_of_space) = (true, true);
             Cluster::new(vec![node(1, 8 - leaders, 0), full])
         };
-        assert!(full(0).table().contains("node 2 has a full log: its groups are led by nodes with room"));
-        assert!(full(3).table().contains("leads 3 groups of which nobody with room can take over"));
+        assert!(full(0).table().contains("node 2 has a full log: its groups are led by nodes with free space"));
+        assert!(full(3).table().contains("leads 3 groups that no other node can take over"));
         assert!(!full(0).is_well());
     }
 

@@ -1,4 +1,4 @@
-//! `logdrive cluster upgrade`: the step that ends the way back to earlier programs.
+//! `logdrive cluster upgrade`: raises the cluster level, which rules out a rollback to older versions.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,18 +10,19 @@ use crate::failure::{Exit, Failure};
 use crate::group::{Cluster, Common, Deadline, to_json};
 use crate::output;
 
-/// How long the other nodes have to follow the first one.
+/// How long the other nodes have to adopt the new level.
 const FOLLOW: Duration = Duration::from_secs(10);
 
 /// `logdrive cluster ...`
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// Let the cluster use what earlier programs do not know, once all nodes run this one.
+    /// Enable the features of this version, once all nodes run it.
     ///
-    /// From then on earlier programs are refused, by the other nodes and on the data directories: there is no way back. Repeated, it does
-    /// nothing. Exit code 5 if a node holds it back, which is named with what to do; 7 if nodes did not follow in time.
+    /// This cannot be undone: older versions can then neither connect to the cluster nor open its data directories. Repeating the
+    /// command is harmless. Exits with 5 if a node blocks the upgrade, and names the node and the remedy. Exits with 7 if some
+    /// nodes do not adopt the new level in time.
     Upgrade {
-        /// Nodes that need not run this program: they are gone, or get it before they start again.
+        /// Nodes to ignore, because they are gone or will get this version before they restart.
         #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..))]
         without: Vec<u32>,
         #[command(flatten)]
@@ -29,23 +30,23 @@ pub(crate) enum Command {
     },
 }
 
-/// What came of it.
+/// The result of an upgrade.
 #[derive(Debug, Serialize)]
 struct Outcome {
-    /// Of the cluster now.
+    /// The current cluster level.
     level: u16,
-    /// All nodes that answer, with the level that each knows.
+    /// The reachable nodes and their levels.
     nodes: Vec<Known>,
-    /// Nodes because of which nothing was changed.
+    /// The nodes that block the upgrade.
     held_back_by: Vec<Holder>,
 }
 
-/// A node that answers.
+/// A reachable node.
 #[derive(Debug, Serialize)]
 struct Known {
     node: u32,
     level: u16,
-    /// The highest that its program knows.
+    /// The highest level that its version supports.
     #[serde(skip)]
     level_max: u16,
     #[serde(skip)]
@@ -57,18 +58,18 @@ struct Upgraded {
     level: u16,
 }
 
-/// Does what is asked; the exit code says how it went.
+/// Runs the command and returns its exit code.
 pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     let Command::Upgrade { without, common } = command;
     let mut cluster = common.cluster()?;
     let nodes = look(&mut cluster);
-    // The program that knows most decides what the others must know.
+    // The newest version determines the level that the others must support.
     let Some(first) = nodes.iter().max_by_key(|node| node.level_max).filter(|node| node.level_max > 0) else {
         let help =
-            "install this program on all nodes, one after the other, and start them again with their data";
-        return Err(Failure::said(Exit::Unwell, "all nodes that answer run an earlier program", help));
+            "install this version on one node at a time, and restart each with its existing data";
+        return Err(Failure::said(Exit::Unwell, "all reachable nodes run an older version", help));
     };
-    // Who answers with the newest program is known to run it, connected or not.
+    // A node that reports the newest version qualifies, even if it is not connected to the coordinating node.
     let able = nodes.iter().filter(|node| node.level_max == first.level_max && node.node != first.node);
     let settled: BTreeSet<u32> = without.iter().copied().chain(able.map(|node| node.node)).collect();
     let mut words = vec!["CLUSTER".to_owned(), "UPGRADE".to_owned()];
@@ -99,7 +100,7 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     })
 }
 
-/// Asks all nodes; those that do not answer are left out.
+/// Queries all nodes, skipping unreachable ones.
 fn look(cluster: &mut Cluster) -> Vec<Known> {
     let addresses = cluster.addresses();
     let ask = |address: String| {
@@ -109,7 +110,7 @@ fn look(cluster: &mut Cluster) -> Vec<Known> {
     addresses.into_iter().filter_map(ask).collect()
 }
 
-/// Waits until these nodes know the level; what all say in the end, and whether they did.
+/// Waits until the `expected` nodes reach `level`. Returns the final levels, and whether they all did.
 fn follow(cluster: &mut Cluster, level: u16, expected: &[u32]) -> (Vec<Known>, bool) {
     let deadline = Deadline::after(FOLLOW);
     loop {
@@ -130,10 +131,10 @@ impl Outcome {
         }
         if !self.held_back_by.is_empty() {
             return text
-                + "nothing was changed; `--without NODE,...` leaves nodes out, which are refused until they run this program\n";
+                + "nothing was changed; `--without NODE,...` skips nodes, which then cannot connect until they run this version\n";
         }
         let behind = self.nodes.iter().filter(|node| node.level < self.level);
-        behind.for_each(|node| text += &format!("node {} has not heard of it yet\n", node.node));
+        behind.for_each(|node| text += &format!("node {} has not adopted the new level yet\n", node.node));
         text + &format!("the cluster is at level {}\n", self.level)
     }
 }

@@ -1,4 +1,4 @@
-//! `logdrive wal`: the logs of a stopped node, looked at without changing anything.
+//! `logdrive wal`: read-only inspection of a stopped node's logs.
 
 mod dump;
 mod survey;
@@ -10,16 +10,16 @@ use logdrive_wal::offline::{Log, OfflineError, SegmentUse};
 
 use crate::failure::{Exit, Failure};
 
-/// Subcommands of `wal`. All of them work on a stopped node or on a copy of its files, and none ever writes.
+/// Subcommands of `wal`. All are read-only and work on a stopped node or a copy of its files.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// Show the segments: incarnation, range of positions, what is written and what of it is live.
+    /// Show each segment's id, range of positions, written bytes and live bytes.
     Inspect(survey::InspectArgs),
     /// Print batches and records, one line each.
     Dump(dump::DumpArgs),
-    /// Check every segment, batch and record; exit code 5 if something is damaged, with what each damage hit.
+    /// Check every segment, batch and record. Exits with 5 and reports the affected records if anything is damaged.
     Verify(verify::VerifyArgs),
-    /// Show what the log is made of: live bytes, padding, batches, and what each group takes.
+    /// Show space usage: live bytes, padding, batches, and the share of each group.
     Stats(survey::StatsArgs),
 }
 
@@ -43,13 +43,13 @@ fn describe_use(state: SegmentUse) -> String {
     match state {
         SegmentUse::Prepared => "prepared, not used yet".to_owned(),
         SegmentUse::Started { incarnation, start, predecessor, durable_end, log_id } => format!(
-            "use {incarnation} of log {log_id:#x}, starts at {start} after segment {predecessor}, durable end {durable_end}"
+            "segment {incarnation} of log {log_id:#x}, starts at {start} after segment {predecessor}, durable end {durable_end}"
         ),
         SegmentUse::Damaged { expected_crc, found_crc } => {
             format!("DAMAGED header (expected crc {expected_crc:#010x}, found {found_crc:#010x})")
         }
         SegmentUse::Version(version) => {
-            format!("written in format version {version}, which this program does not read")
+            format!("unsupported format version {version}")
         }
         SegmentUse::Foreign => "not a segment".to_owned(),
     }
@@ -70,11 +70,11 @@ fn open(dir: &Path) -> Result<Vec<Named>, Failure> {
         }
     }
     if logs.is_empty() {
-        let what = format!("{} holds no log, and neither do the directories in it", dir.display());
+        let what = format!("{} holds no log, and neither do its subdirectories", dir.display());
         return Err(Failure::said(
             Exit::Directory,
             what,
-            "name the data directory of a node, or the log directory of a core",
+            "pass a node's data directory or a core's log directory",
         ));
     }
     if let Some(used) = logs.iter().find(|named| named.log.in_use()) {
@@ -82,7 +82,7 @@ fn open(dir: &Path) -> Result<Vec<Named>, Failure> {
         return Err(Failure::said(
             Exit::Directory,
             what,
-            "stop the node first: while it writes, the end of its log moves",
+            "stop the node first: its log changes while it runs",
         ));
     }
     Ok(logs)

@@ -1,4 +1,4 @@
-//! How operators' commands get into a node: `--ca`, `--user` and `--password-file`. They hold for the whole process.
+//! How admin commands authenticate to a node: `--ca`, `--user` and `--password-file`. These options are process-wide.
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
@@ -12,7 +12,7 @@ use redis::{Client, Connection, RedisError, RedisResult, TlsCertificates};
 use crate::failure::{Exit, Failure};
 use crate::secrets::{self, refused};
 
-/// Commands that connect to no running cluster. All others get the options.
+/// Commands that do not connect to a cluster. All others accept the options.
 const LOCAL_COMMANDS: [&str; 7] = ["serve", "dev", "cert", "account", "wal", "snapshot", "sim"];
 
 /// The name of each option, of its value and of its environment variable, and its help.
@@ -64,7 +64,7 @@ pub(crate) fn configure(matches: &ArgMatches) -> Result<(), Failure> {
         }
     }
     if let Some(path) = ca {
-        let help = "--ca names the ca.pem of the cluster";
+        let help = "pass the cluster's ca.pem with --ca";
         let pem = secrets::read(&path).map_err(|error| refused(&path, error, help))?;
         logdrive_tls::check_authorities(&pem).map_err(|error| refused(&path, error, help))?;
         let pem = pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem).to_vec();
@@ -121,7 +121,7 @@ pub(crate) fn connect_cluster(address: &str) -> RedisResult<ClusterConnection> {
     builder.build()?.get_connection()
 }
 
-/// If TLS or the login is what failed: the reason and the remedy.
+/// The reason and the remedy, if `error` is a TLS or login failure.
 pub(crate) fn explain(error: &RedisError) -> Option<String> {
     // The library keeps only the text of TLS errors.
     let text = error.to_string();

@@ -1,4 +1,4 @@
-//! From what is written to what the engine takes; whatever cannot work is refused with its place.
+//! Converts the parsed file into engine settings, and reports each invalid value with its location.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use super::{Invalid, Listed, NodeConfig, Problem, Source};
 
 /// The Redis protocol has this many hash slots, and a group owns at least one.
 pub(crate) const GROUPS_MAX: u64 = 16_384;
-/// Cores of one node.
+/// The maximum number of cores per node.
 const CORES_MAX: u64 = 256;
 /// Spinning longer than this starves whatever shares the core.
 const SPIN_US_MAX: u64 = 10_000;
@@ -92,7 +92,7 @@ pub(super) fn check(
     ))
 }
 
-/// The checks of a file, as far as they are done.
+/// A validation in progress, with the problems found so far.
 pub(super) struct Check<'a> {
     source: &'a Source,
     problems: Vec<Problem>,
@@ -101,24 +101,24 @@ pub(super) struct Check<'a> {
 }
 
 impl Check<'_> {
-    /// Something that cannot work.
+    /// Records an error.
     pub(super) fn refuse(&mut self, span: Range<usize>, reason: impl Into<String>) -> &mut Problem {
         self.problems.push(Problem::error(self.source, span, reason));
         self.problems.last_mut().expect("one was pushed")
     }
 
-    /// Something that is not wise.
+    /// Records a warning.
     pub(super) fn warn(&mut self, span: Range<usize>, reason: impl Into<String>) -> &mut Problem {
         self.problems.push(Problem::warning(self.source, span, reason));
         self.problems.last_mut().expect("one was pushed")
     }
 
-    /// A mistake that earlier releases accepted. A node that has run with it must start again, so it only gets a warning.
+    /// Records a mistake that earlier releases accepted. A node with existing data must still start, so it only gets a warning.
     fn refuse_new_node(&mut self, span: Range<usize>, reason: impl Into<String>) -> &mut Problem {
         if self.has_data { self.warn(span, reason) } else { self.refuse(span, reason) }
     }
 
-    /// A number: what is written replaces `field`, unless it is outside `min ..= max`.
+    /// Stores the configured number in `field`, or records an error if it is outside `min ..= max`.
     pub(super) fn number<T, F>(
         &mut self,
         key: &str,
@@ -135,12 +135,12 @@ impl Check<'_> {
         match F::try_from(number) {
             Ok(fits) if (min..=max).contains(&number) => *field = fits,
             _ => {
-                self.refuse(value.span(), format!("`{key}` is {number}, it must be from {min} to {max}"));
+                self.refuse(value.span(), format!("`{key}` is {number}; it must be from {min} to {max}"));
             }
         }
     }
 
-    /// A number of bytes, as [`Check::number`].
+    /// Like [`Check::number`], for a size in bytes.
     pub(super) fn size<F>(
         &mut self,
         key: &str,
@@ -156,7 +156,7 @@ impl Check<'_> {
         match F::try_from(bytes.0) {
             Ok(fits) if (min..=max).contains(&bytes.0) => *field = fits,
             _ => {
-                let reason = format!("`{key}` is {bytes}, it must be from {} to {}", Bytes(min), Bytes(max));
+                let reason = format!("`{key}` is {bytes}; it must be from {} to {}", Bytes(min), Bytes(max));
                 self.refuse(value.span(), reason);
             }
         }
@@ -164,7 +164,7 @@ impl Check<'_> {
 
     fn directory(&mut self, directory: &Spanned<std::path::PathBuf>) {
         if directory.get_ref().as_os_str().is_empty() {
-            self.refuse(directory.span(), "`directory` is empty: name the data directory");
+            self.refuse(directory.span(), "`directory` is empty: specify the data directory");
         }
         if let Some(first @ ('~' | '$')) = directory.get_ref().to_string_lossy().chars().next() {
             let reason = format!(
@@ -195,17 +195,17 @@ impl Check<'_> {
             let end = usize::from(*pin_from.get_ref()) + usize::from(cores);
             if end > cpus {
                 let reason = format!(
-                    "cores {} to {} are to be pinned, but there are {cpus} CPUs",
+                    "cannot pin cores to CPUs {} to {}: this machine has {cpus} CPUs",
                     *pin_from.get_ref(),
                     end - 1
                 );
                 self.refuse(pin_from.span(), reason)
-                    .set_help("leave `pin_from` out where nodes share CPUs, or lower `cores`");
+                    .set_help("omit `pin_from` if nodes share CPUs, or lower `cores`");
             }
         } else if let Some(configured) = &file.cores
             && usize::from(cores) > cpus
         {
-            self.warn(configured.span(), format!("{cores} cores on {cpus} CPUs: they will take turns"));
+            self.warn(configured.span(), format!("{cores} cores will compete for {cpus} CPUs"));
         }
     }
 
@@ -215,18 +215,18 @@ impl Check<'_> {
         if list.is_empty() || list.len() > VOTERS_MAX {
             self.refuse(
                 at.clone(),
-                format!("`nodes` lists {} nodes, it must be 1 to {VOTERS_MAX}", list.len()),
+                format!("`nodes` lists {} nodes; it must list 1 to {VOTERS_MAX}", list.len()),
             );
         } else if list.len().is_multiple_of(2) {
             let fewer = list.len() - 1;
-            self.warn(at, format!("{} nodes survive no more failures than {fewer} do", list.len()));
+            self.warn(at, format!("{} nodes tolerate no more failures than {fewer}", list.len()));
         }
         let mut ids = BTreeMap::new();
         let mut addresses = BTreeMap::new();
         for node in list {
             let id = *node.id.get_ref();
             if id == 0 {
-                self.refuse(node.id.span(), "node id 0 means nobody: count from 1");
+                self.refuse(node.id.span(), "node id 0 is reserved: ids start at 1");
             }
             if ids.insert(id, ()).is_some() {
                 self.refuse(node.id.span(), format!("node {id} is listed twice"));
@@ -241,7 +241,7 @@ impl Check<'_> {
                 if self.advertised(address)
                     && let Some((other, other_key)) = addresses.insert(address.get_ref().clone(), (id, key))
                 {
-                    let reason = format!("{} is `{other_key}` of node {other} already", address.get_ref());
+                    let reason = format!("{} is already the `{other_key}` address of node {other}", address.get_ref());
                     self.refuse(address.span(), reason);
                 }
             }
@@ -260,7 +260,7 @@ impl Check<'_> {
         list.iter().map(to_address).collect()
     }
 
-    /// Checks an address under `[[nodes]]`. Returns whether it has the form of one.
+    /// Checks an address under `[[nodes]]`. Returns whether it is well formed.
     fn advertised(&mut self, address: &Spanned<String>) -> bool {
         match split_address(address.get_ref()) {
             Ok((host, _)) => {
@@ -276,7 +276,7 @@ impl Check<'_> {
         }
     }
 
-    /// How much each node is wanted as a leader, 0 unless written.
+    /// Each node's leader priority; the default is 0.
     fn priorities(&mut self, file: &File) -> Vec<(NodeId, u8)> {
         let mut priorities = Vec::new();
         for node in file.nodes.get_ref() {
@@ -289,7 +289,7 @@ impl Check<'_> {
         priorities
     }
 
-    /// Where this node is a replica, and where the others are.
+    /// The addresses for replica reads, on this node and on the others.
     fn replicas(&mut self, file: &File) -> Option<ReplicaConfig> {
         let nodes = file.nodes.get_ref();
         let own = nodes.iter().find(|node| node.id.get_ref() == file.node.get_ref());
@@ -297,7 +297,7 @@ impl Check<'_> {
         if let (None, Some(written)) = (own, &file.listen.replicas) {
             self.refuse(
                 written.span(),
-                "nobody finds this address: the node has no `replicas` under [[nodes]]",
+                "clients cannot discover this address: the node has no `replicas` under [[nodes]]",
             );
         }
         let advertised = own?.get_ref().as_str();
@@ -308,7 +308,7 @@ impl Check<'_> {
         Some(ReplicaConfig { listen, nodes: nodes.iter().filter_map(address).collect() })
     }
 
-    /// Where to listen: as written, else on loopback at the port that is advertised.
+    /// The listen addresses. They default to the advertised ports on loopback.
     fn listen(&mut self, file: &File, own: Option<&PeerAddress>) -> (Option<SocketAddr>, Option<SocketAddr>) {
         let peers =
             self.listen_at(file, "peers", file.listen.peers.as_ref(), own.map(|own| own.peer.as_str()));
@@ -341,9 +341,9 @@ impl Check<'_> {
                     {
                         self.warn(
                             written.span(),
-                            format!("the node listens on {address}, but [[nodes]] sends others to {other}"),
+                            format!("the node listens on {address}, but [[nodes]] advertises {other}"),
                         )
-                        .set_help("make the ports agree, unless something forwards one to the other");
+                        .set_help("use the same port, unless one is forwarded to the other");
                     }
                     Some(address)
                 }
@@ -371,7 +371,7 @@ impl Check<'_> {
                 file.node.get_ref()
             );
             self.refuse(file.node.span(), reason).set_help(format!(
-                "a node listens on loopback unless told otherwise: set [listen] {key} = \"0.0.0.0:{port}\""
+                "a node listens on loopback by default: set [listen] {key} = \"0.0.0.0:{port}\""
             ));
             return None;
         }

@@ -1,4 +1,4 @@
-//! The shapes of `node.toml`, as written. Every table refuses unknown keys; values that are checked keep their place.
+//! The schema of `node.toml`. Every table rejects unknown keys, and validated values keep their source location.
 
 use std::path::PathBuf;
 
@@ -12,15 +12,15 @@ use super::units::Bytes;
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct File {
-    /// The cluster's number.
+    /// The cluster id.
     pub(crate) cluster: Spanned<u64>,
-    /// This node's number.
+    /// This node's id.
     pub(crate) node: Spanned<u32>,
     /// The data directory; relative to the file's own directory.
     pub(crate) directory: Spanned<PathBuf>,
-    /// Groups of the cluster.
+    /// The number of groups in the cluster.
     pub(crate) groups: Option<Spanned<u64>>,
-    /// Executors.
+    /// The number of executor threads.
     pub(crate) cores: Option<Spanned<u16>>,
     /// First CPU to pin to.
     pub(crate) pin_from: Option<Spanned<u16>>,
@@ -43,10 +43,10 @@ pub(crate) struct File {
     /// Snapshots.
     #[serde(default)]
     pub(crate) snapshots: super::snapshots::Snapshots,
-    /// Bounds.
+    /// Engine limits.
     #[serde(default)]
     pub(crate) limits: Limits,
-    /// Bounds of the front door.
+    /// Limits of the Redis frontend.
     #[serde(default)]
     pub(crate) clients: logdrive_tools::redis::Limits,
 }
@@ -69,7 +69,7 @@ pub(crate) struct Listen {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Node {
-    /// Its number.
+    /// The node id.
     pub(crate) id: Spanned<u32>,
     /// Where its peers reach it.
     pub(crate) peers: Spanned<String>,
@@ -79,9 +79,9 @@ pub(crate) struct Node {
     pub(crate) replicas: Option<Spanned<String>>,
     /// Where its HTTP port is reached.
     pub(crate) metrics: Option<Spanned<String>>,
-    /// What fails together with it: a rack or an availability zone.
+    /// Its failure domain: a rack or an availability zone.
     pub(crate) zone: Option<Spanned<String>>,
-    /// How much it is wanted as a leader.
+    /// Its leader priority.
     pub(crate) priority: Option<Spanned<u64>>,
 }
 
@@ -118,7 +118,7 @@ pub(crate) struct Log {
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum DurableWrites {
-    /// What a probe at the start finds faster.
+    /// Whichever method a startup probe finds faster.
     Auto,
     /// RWF_DSYNC.
     Dsync,

@@ -1,7 +1,7 @@
-//! `node.toml`: one node of a cluster, read and checked before anything is started.
+//! Reads and validates a node's `node.toml` before anything starts.
 //!
-//! [`load`] reads the file, [`check`] turns what is written into what the engine takes, and collects every problem with its
-//! place: a file is put right in one go, not one error at a time. Whatever is refused here was never started.
+//! [`load`] reads the file, and [`check`] converts it into engine settings. All problems are collected with their locations, so
+//! that the user can fix them in one pass.
 
 mod check;
 mod file;
@@ -33,7 +33,7 @@ pub(crate) use problem::{Invalid, Problem, Source};
 pub(crate) use security::{SecuritySettings, TlsFiles};
 pub(crate) use units::{Bytes, split_address};
 
-/// Anything larger is some other file.
+/// A larger file cannot be a configuration.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// A node as configured.
@@ -41,23 +41,23 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 pub(crate) struct NodeConfig {
     /// For the engine.
     pub(crate) engine: NodeSettings,
-    /// For the Redis front door.
+    /// For the Redis frontend.
     pub(crate) front_door: FrontDoorConfig,
-    /// Where this node is a replica, if it has an address for that.
+    /// The addresses for replica reads, if this node has one.
     pub(crate) replicas: Option<ReplicaConfig>,
     /// The HTTP port and the zones.
     pub(crate) monitoring: Monitoring,
-    /// The log's budget as written, for the whole node; 0: the default, which depends on the file system.
+    /// The configured log budget for the whole node. 0 selects the default, which depends on the file system.
     pub(crate) log_budget_bytes: u64,
-    /// The size of segments stands in the file: otherwise a small file system has smaller ones.
+    /// Whether the file sets the segment size. If not, a small file system gets smaller segments.
     pub(crate) has_segment_bytes: bool,
-    /// Where the file lists which node.
+    /// The location of each node's entry in the file.
     pub(crate) listed: Listed,
     /// TLS and accounts.
     pub(crate) security: SecuritySettings,
 }
 
-/// The nodes of a file, with their places.
+/// The `[[nodes]]` entries, with their source locations.
 #[derive(Clone, Debug)]
 pub(crate) struct Listed {
     source: Source,
@@ -65,37 +65,37 @@ pub(crate) struct Listed {
 }
 
 impl Listed {
-    /// What to say of entries whose nodes were removed from the cluster since they were written.
+    /// Warnings for entries whose nodes have been removed from the cluster.
     pub(crate) fn warnings(&self, removed: &[NodeId]) -> Vec<Problem> {
         let gone = self.nodes.iter().filter(|(node, _)| removed.contains(node));
         let warning = |(node, place): &(NodeId, Range<usize>)| {
             let reason =
                 format!("node {node} was removed from the cluster: this entry of [[nodes]] has no effect");
             let mut problem = Problem::warning(&self.source, place.clone(), reason);
-            problem.set_help("delete the entry, in the files of the other nodes as well");
+            problem.set_help("delete the entry from the configuration of every node");
             problem
         };
         gone.map(warning).collect()
     }
 }
 
-/// Why there is no configuration.
+/// Why the configuration could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LoadError {
     /// The file could not be read.
     #[error("{name}: {error}")]
     Unreadable {
-        /// As the user gave it.
+        /// The path as the user typed it.
         name: String,
-        /// Why.
+        /// The cause.
         error: std::io::Error,
     },
-    /// Something in it was refused.
+    /// The file has errors.
     #[error(transparent)]
     Invalid(Invalid),
 }
 
-/// Reads and checks a file. The warnings come with it; they are for whoever starts the node.
+/// Reads and validates a file. Also returns the warnings, for the caller to print.
 pub(crate) fn load(path: &Path) -> Result<(NodeConfig, Vec<Problem>), LoadError> {
     let name = path.display().to_string();
     let bytes = read(path).map_err(|error| LoadError::Unreadable { name: name.clone(), error })?;
@@ -115,7 +115,7 @@ fn read(path: &Path) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Checks the text of a file. `base` is what a relative data directory is relative to.
+/// Validates a file's text. A relative data directory is resolved against `base`.
 pub(crate) fn parse(name: &str, text: String, base: &Path) -> Result<(NodeConfig, Vec<Problem>), Invalid> {
     let source = Source::new(name, text);
     let file: file::File = numbers::deserialize(&source)?;

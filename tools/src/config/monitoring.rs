@@ -49,7 +49,7 @@ impl Check<'_> {
             && taken.iter().flatten().any(|other| other.port() == listen.port())
         {
             let reason =
-                format!("metrics need a port of their own, but this node uses {} already", listen.port());
+                format!("metrics need a port of their own, but this node already uses {}", listen.port());
             self.refuse(written.map_or(file.node.span(), Spanned::span), reason);
         }
         Monitoring { listen, addresses, zones }

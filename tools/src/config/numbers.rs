@@ -1,7 +1,7 @@
 //! Numbers written as strings: `"1"`, `"30ms"`, `"1.5 GiB"`.
 //!
-//! The tables declare plain integers, and the name of each key says its unit. Where deserializing finds a string instead, the string is
-//! converted in the parsed document and deserializing starts again. So every numeric key of every table takes the same forms.
+//! The tables declare plain integers, and each key's name gives its unit. When deserialization meets a string instead, the string
+//! is converted in the parsed document and deserialization restarts. Every numeric key therefore accepts the same forms.
 
 use std::ops::Range;
 
@@ -15,7 +15,7 @@ use super::{Problem, Source, text};
 pub(super) fn deserialize<T: DeserializeOwned>(source: &Source) -> Result<T, Problem> {
     let parsed = DeTable::parse(source.text()).map_err(|error| text::syntax_problem(source, &error))?;
     let mut converted: Vec<(Range<usize>, String)> = Vec::new();
-    // Each round replaces one more string, so the rounds end.
+    // Each round replaces one string, so the loop terminates.
     loop {
         let mut document = parsed.clone();
         for (span, digits) in &converted {
@@ -36,7 +36,7 @@ pub(super) fn deserialize<T: DeserializeOwned>(source: &Source) -> Result<T, Pro
         let written =
             value.as_str().map(str::trim).filter(|text| text.starts_with(|c: char| c.is_ascii_digit()));
         let written = written.ok_or_else(|| {
-            unexplained().with_help(format!("`{key}` takes a whole number that is not negative"))
+            unexplained().with_help(format!("`{key}` must be a non-negative integer"))
         })?;
         let number = convert(&key, written).map_err(|reason| Problem::error(source, span.clone(), reason))?;
         drop(document);
@@ -44,7 +44,7 @@ pub(super) fn deserialize<T: DeserializeOwned>(source: &Source) -> Result<T, Pro
     }
 }
 
-/// The key and the value at a place.
+/// Finds the key and the value at `span`.
 fn find<'t, 'i>(table: &'t mut DeTable<'i>, span: &Range<usize>) -> Option<(String, &'t mut DeValue<'i>)> {
     table.iter_mut().find_map(|(key, value)| match (value.span() == *span, value.get_mut()) {
         (true, value) => Some((key.get_ref().to_string(), value)),
@@ -67,7 +67,7 @@ fn convert(key: &str, written: &str) -> Result<u64, String> {
     }
     match key.rsplit_once('_') {
         Some((name, unit @ ("us" | "ms" | "s"))) if !name.ends_with("_per") => duration_in(unit, written),
-        _ => Err(format!("`{key}` is {written:?}, but it takes a whole number without separators or a unit")),
+        _ => Err(format!("`{key}` is {written:?}, but it must be an integer without separators or a unit")),
     }
 }
 

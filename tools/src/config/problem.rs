@@ -1,4 +1,4 @@
-//! What is wrong with a configuration, and where in the file.
+//! Configuration errors and warnings, with their source locations.
 
 use std::fmt;
 use std::ops::Range;
@@ -44,7 +44,7 @@ impl Source {
     }
 }
 
-/// One thing that is wrong, or not wise, in a configuration file.
+/// An error or a warning in a configuration file.
 #[derive(Debug)]
 pub(crate) struct Problem {
     source: Source,
@@ -55,7 +55,7 @@ pub(crate) struct Problem {
 }
 
 impl Problem {
-    /// A value that is refused.
+    /// An invalid value.
     pub(crate) fn error(source: &Source, span: Range<usize>, reason: impl Into<String>) -> Problem {
         Problem {
             source: source.clone(),
@@ -66,22 +66,22 @@ impl Problem {
         }
     }
 
-    /// A value that works but is likely not what is wanted.
+    /// A value that works but is probably a mistake.
     pub(crate) fn warning(source: &Source, span: Range<usize>, reason: impl Into<String>) -> Problem {
         Problem { severity: Severity::Warning, ..Problem::error(source, span, reason) }
     }
 
-    /// An error in the words of the TOML library, on one line.
+    /// An error from the TOML library, on one line.
     pub(super) fn from_toml(source: &Source, error: &toml::de::Error) -> Problem {
         Problem::error(source, error.span().unwrap_or(0..0), error.message().trim().replace('\n', ", "))
     }
 
-    /// The same problem, with what to do about it.
+    /// Attaches advice on how to fix the problem.
     pub(super) fn with_help(self, help: impl Into<String>) -> Problem {
         Problem { help: help.into(), ..self }
     }
 
-    /// What to do about it.
+    /// Attaches advice on how to fix the problem.
     pub(crate) fn set_help(&mut self, help: impl Into<String>) {
         self.help = help.into();
     }
@@ -120,7 +120,7 @@ impl Diagnostic for Problem {
     }
 }
 
-/// Everything that is wrong with a file; printed together, so that it can be put right in one go.
+/// All problems in a file. They are printed together so that the user can fix them in one pass.
 #[derive(Debug)]
 pub(crate) struct Invalid {
     /// The file's name.
@@ -138,7 +138,7 @@ impl From<Problem> for Invalid {
 impl fmt::Display for Invalid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let count = self.problems.len();
-        write!(f, "{}: {count} problem{}, nothing was started", self.name, if count == 1 { "" } else { "s" })
+        write!(f, "{}: {count} problem{}; nothing was started", self.name, if count == 1 { "" } else { "s" })
     }
 }
 

@@ -61,7 +61,7 @@ impl Check<'_> {
             (Some(_), Some(ca), Some(certificate), Some(key)) => Some(TlsFiles { ca, certificate, key }),
             (Some(mode), ..) => {
                 self.refuse(mode.span(), "`tls` needs all of `ca`, `certificate` and `key`")
-                    .set_help("run `logdrive cert --config FILE` without this line: it makes the files and prints the keys");
+                    .set_help("remove this line and run `logdrive cert --config FILE`: it creates the files and prints the settings to add");
                 None
             }
             (None, ..) => {

@@ -1,4 +1,4 @@
-//! The checks of `[timing]`, `[limits]` and `[log]`: what they say replaces the engine's defaults.
+//! Validates `[timing]`, `[limits]` and `[log]`, whose values override the engine's defaults.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use super::check::Check;
 use super::file::{Limits, Log, Timing};
 use super::units::Bytes;
 
-/// A frame is bounded by 16 MiB; a payload leaves room for what goes beside it.
+/// A frame holds at most 16 MiB, and the payload must leave room for the rest of the frame.
 const PAYLOAD_BYTES_MAX: u64 = 8 << 20;
-/// What is under way, what is kept ready and the reserve for votes need at least so many segments.
+/// The minimum that covers the active segments, the preallocated ones and the reserve for votes.
 pub(crate) const SEGMENTS_MIN: u64 = 5;
 const MIB: u64 = 1 << 20;
-/// More would be a typing error.
+/// A larger value is assumed to be a typo.
 const BYTES_MAX: u64 = 1 << 40;
 const COUNT_MAX: u64 = 1 << 24;
 
@@ -36,13 +36,13 @@ impl Check<'_> {
         self.timing_fits(timing, base, spread, heartbeat);
     }
 
-    /// The three times beside each other. The presets are consistent, so what is not has something written to point at.
+    /// Checks the three intervals against each other. The presets are consistent, so any conflict involves a key in the file.
     fn timing_fits(&mut self, timing: &Timing, base: u64, spread: u64, heartbeat: u64) {
         let written = [&timing.heartbeat_ms, &timing.election_base_ms].into_iter().flatten().next();
         if let Some(written) = written {
             if heartbeat >= base {
                 let reason = format!(
-                    "a heartbeat every {heartbeat} ms with elections after {base} ms: leaders could never stay"
+                    "a heartbeat every {heartbeat} ms with an election timeout of {base} ms: no leader could stay elected"
                 );
                 let help = "the heartbeat should be at most a fifth of election_base_ms";
                 self.refuse(written.span(), reason).set_help(help);
@@ -51,14 +51,14 @@ impl Check<'_> {
                     "a heartbeat every {heartbeat} ms is more than a fifth of election_base_ms ({base})"
                 );
                 self.warn(written.span(), reason)
-                    .set_help("two or three lost heartbeats may end a leadership");
+                    .set_help("two or three lost heartbeats may cause an election");
             }
         }
         if let Some(written) = &timing.election_spread_ms
             && spread * 4 < base
         {
-            let reason = format!("elections are spread over {spread} ms only, beside a base of {base} ms");
-            self.warn(written.span(), reason).set_help("with too little spread candidates split their votes");
+            let reason = format!("an election spread of {spread} ms is small for a base of {base} ms");
+            self.warn(written.span(), reason).set_help("too little spread causes split votes");
         }
     }
 
@@ -98,7 +98,7 @@ impl Check<'_> {
         self.size("limits.append_bytes", &limits.append_bytes, 4096, PAYLOAD_BYTES_MAX, append);
     }
 
-    /// `[log]`. Returns the node's budget as written (0: not written); the engine's setting is per core.
+    /// `[log]`. Returns the configured budget for the whole node, or 0 if unset. The engine's setting is per core.
     pub(super) fn log(&mut self, log: &Log, cores: u16, core: &mut CoreSettings) -> u64 {
         let wal = &mut core.wal;
         wal.payload_bytes_max = core.payload_bytes_max;
@@ -123,12 +123,12 @@ impl Check<'_> {
             if !segment.is_multiple_of(4096) {
                 self.refuse(
                     written.span(),
-                    format!("`log.segment_bytes` is {segment}, it must be a multiple of 4096"),
+                    format!("`log.segment_bytes` is {segment}; it must be a multiple of 4096"),
                 );
             } else if segment < 2 * u64::from(largest) {
                 let largest = Bytes(largest.into());
                 let reason =
-                    format!("a segment of {} does not hold two batches of {largest}", Bytes(segment));
+                    format!("a segment of {} cannot hold two batches of {largest}", Bytes(segment));
                 let help = "raise log.segment_bytes, or lower limits.payload_bytes and log.batch_bytes";
                 self.refuse(written.span(), reason).set_help(help);
             }

@@ -1,4 +1,4 @@
-//! `[snapshots]`: its shape as written, and its checks.
+//! The schema and validation of `[snapshots]`.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::check::Check;
 use super::units::Bytes;
 
 const MIB: u64 = 1 << 20;
-/// More would be a typing error.
+/// A larger value is assumed to be a typo.
 const BYTES_MAX: u64 = 1 << 40;
 const ENTRIES_MAX: u64 = 1 << 40;
 
@@ -38,7 +38,7 @@ pub(crate) struct Snapshots {
 }
 
 impl Check<'_> {
-    /// `[snapshots]`; 0 for `every_entries` or `every_bytes` says that they do not count.
+    /// `[snapshots]`. Setting `every_entries` or `every_bytes` to 0 disables that trigger.
     pub(super) fn snapshots(&mut self, written: &Snapshots, core: &mut CoreSettings, cores: u16) {
         let settings = &mut core.snapshots;
         let (entries, trailing) = (&mut settings.every_entries, &mut settings.keep_trailing_entries);
@@ -70,7 +70,7 @@ impl Check<'_> {
         self.snapshots_fit(written, core);
     }
 
-    /// Snapshots sent to other nodes. The limit in bytes per second is the node's, and each core has its share of it.
+    /// Snapshot transfers. The rate limit applies to the node and is divided among its cores.
     fn transfers(&mut self, written: &Snapshots, settings: &mut SnapshotSettings, cores: u16) {
         self.number("snapshots.transfers", &written.transfers, 1, 64, &mut settings.transfers_max);
         let cores = u64::from(cores.max(1));
@@ -87,20 +87,20 @@ impl Check<'_> {
             && settings.every_entries == 0
             && settings.every_bytes == 0
         {
-            self.warn(every.span(), "neither entries nor bytes make a group take a snapshot").set_help(
-                "logs grow up to snapshots.group_log_bytes of each group, and restarts take longer",
+            self.warn(every.span(), "both snapshot triggers are disabled").set_help(
+                "each group's log will grow to snapshots.group_log_bytes, and restarts will take longer",
             );
         }
         if let Some(bound) = &written.group_log_bytes
             && settings.group_log_bytes_max < settings.every_bytes
         {
             let reason = format!(
-                "groups take no proposals above {}, and a snapshot only after {}",
+                "groups refuse proposals once their log exceeds {}, but take a snapshot only after {}",
                 Bytes(settings.group_log_bytes_max),
                 Bytes(settings.every_bytes)
             );
             self.warn(bound.span(), reason)
-                .set_help("snapshots.group_log_bytes should be some times snapshots.every_bytes");
+                .set_help("set snapshots.group_log_bytes to several times snapshots.every_bytes");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The file as text: its encoding, and the causes of syntax errors that editors and other formats bring about.
+//! Decodes the file, and explains syntax errors caused by editors or by habits from other formats.
 
 use std::ops::Range;
 
@@ -6,7 +6,7 @@ use super::{Problem, Source};
 
 const CURLY_QUOTES: [char; 8] = ['“', '”', '„', '‘', '’', '‚', '«', '»'];
 
-/// Takes UTF-8 with or without a byte-order mark, and names any other encoding.
+/// Accepts UTF-8 with or without a byte-order mark. For any other encoding, the error names it.
 pub(super) fn decode(name: &str, bytes: &[u8]) -> Result<String, Problem> {
     let wide = match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Some("UTF-32"),
@@ -33,7 +33,7 @@ pub(super) fn decode(name: &str, bytes: &[u8]) -> Result<String, Problem> {
     })
 }
 
-/// A syntax error with its likely cause, or else in the parser's words.
+/// Reports a syntax error with its likely cause, falling back to the parser's message.
 pub(super) fn syntax_problem(source: &Source, error: &toml::de::Error) -> Problem {
     let text = source.text();
     let at = text.floor_char_boundary(error.span().map_or(0, |span| span.start));
@@ -47,7 +47,7 @@ pub(super) fn syntax_problem(source: &Source, error: &toml::de::Error) -> Proble
     }
 }
 
-/// An error in the TOML library's words, with a hint if a key or table is in the wrong place or form.
+/// Reports the TOML library's error, with a hint if a key or table is misplaced or has the wrong form.
 pub(super) fn shape_problem(source: &Source, error: &toml::de::Error) -> Problem {
     let (text, message) = (source.text(), error.message());
     let unknown = message.strip_prefix("unknown field `").and_then(|rest| rest.split('`').next());
@@ -66,7 +66,7 @@ pub(super) fn shape_problem(source: &Source, error: &toml::de::Error) -> Problem
     Problem::from_toml(source, error).with_help(help)
 }
 
-/// What is wrong with a part of a line.
+/// The cause of an error within a line.
 struct Cause {
     span: Range<usize>,
     reason: String,

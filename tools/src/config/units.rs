@@ -20,7 +20,7 @@ const TIME_UNITS: [(&[&str], u64); 6] = [
     (&["d", "day", "days"], 86_400_000_000),
 ];
 
-/// A decimal number, `digits / scale`, and the unit behind it.
+/// A decimal number, `digits / scale`, and the unit that follows it.
 struct Quantity<'a> {
     digits: u128,
     scale: u128,
@@ -85,7 +85,7 @@ pub(super) fn duration_in(wanted: &str, text: &str) -> Result<u64, String> {
 }
 
 impl fmt::Display for Bytes {
-    /// With the largest unit that leaves at least one, and one decimal where that says more.
+    /// Uses the largest unit that gives a value of at least 1, with one decimal if needed.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shift_of = |shift: u32| self.0 >> shift > 0;
         let (name, shift) = UNITS.iter().rev().find(|(_, shift)| shift_of(*shift)).unwrap_or(&UNITS[0]);
@@ -137,7 +137,7 @@ pub(crate) fn split_address(address: &str) -> Result<(&str, u16), String> {
         .ok_or_else(|| wrong("a port is missing; write host:port, as in \"127.0.0.1:7001\""))?;
     let port: u16 = port.parse().map_err(|_| wrong(&format!("`{port}` is not a port (1 to 65535)")))?;
     if port == 0 {
-        return Err(wrong("others could not find port 0"));
+        return Err(wrong("nothing can connect to port 0"));
     }
     let is_bracketed = host.starts_with('[') && host.ends_with(']');
     if host.is_empty() {
@@ -147,12 +147,12 @@ pub(crate) fn split_address(address: &str) -> Result<(&str, u16), String> {
         return Err(wrong("put an IPv6 address in brackets, as in \"[::1]:7001\""));
     }
     if host.chars().any(|c| c.is_whitespace() || c == '/' || c == ',') {
-        return Err(wrong("a host has no spaces, slashes or commas"));
+        return Err(wrong("a host cannot contain spaces, slashes or commas"));
     }
     Ok((host, port))
 }
 
-/// What to say if an address is written as a URL.
+/// The error message for an address that is written as a URL.
 pub(super) fn url_reason(address: &str) -> Option<String> {
     let (scheme, rest) = address.split_once("://")?;
     let bare = rest.rsplit('@').next()?.split('/').next()?;
@@ -180,14 +180,14 @@ pub(super) fn unreachable_host(host: &str) -> Option<(String, &'static str)> {
     } else if !host.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_')) {
         Some((
             format!("{host:?} is not a host name"),
-            "a name has letters, digits, dots and hyphens; variables are not expanded",
+            "a name consists of letters, digits, dots and hyphens; variables are not expanded",
         ))
     } else {
         None
     }
 }
 
-/// Whether an advertised host is this machine only.
+/// Whether an advertised host is reachable only from this machine.
 pub(crate) fn is_loopback(host: &str) -> bool {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     bare == "localhost" || bare.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())

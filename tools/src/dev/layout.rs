@@ -1,5 +1,4 @@
-//! Where a local cluster lives: ports, directories, the nodes' configuration files, and a note that lets a kept
-//! directory be used again.
+//! The layout of a local cluster: ports, directories, configuration files, and the manifest that allows a directory to be reused.
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
@@ -11,23 +10,23 @@ use serde::{Deserialize, Serialize};
 use super::Args;
 use crate::failure::{Exit, Failure};
 
-/// Peer ports are the client ports plus this, where those are free.
+/// A peer port is the client port plus this offset, if that port is free.
 const PEER_PORT_OFFSET: u16 = 10_000;
-/// The same for the ports where nodes are replicas.
+/// The offset of the ports for replica reads.
 const REPLICA_PORT_OFFSET: u16 = 100;
-/// The same for metrics and the status page.
+/// The offset of the ports for metrics and the status page.
 const METRICS_PORT_OFFSET: u16 = 200;
-/// The note in a cluster's directory.
+/// The manifest's file name.
 const NOTE: &str = "cluster.toml";
 
-/// What must stay the same when a kept directory is used again.
+/// The settings that must not change when a directory is reused.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct Note {
     cluster: u64,
     nodes: u32,
     groups: u64,
-    /// All nodes have run: from now on an empty data directory is a lost one.
+    /// All nodes have started once, so an empty data directory now means lost data.
     started: bool,
 }
 
@@ -43,24 +42,24 @@ pub(super) struct NodePlace {
 }
 
 impl NodePlace {
-    /// Where clients find it.
+    /// The client address.
     pub(super) fn address(&self) -> String {
         format!("127.0.0.1:{}", self.clients)
     }
 }
 
-/// A cluster's place on this machine.
+/// The directories and ports of a local cluster.
 #[derive(Debug)]
 pub(super) struct Layout {
     pub(super) dir: PathBuf,
-    /// Removes the directory when dropped; none if the user named it.
+    /// Removes the directory when dropped. `None` with `--dir`.
     temporary: Option<tempfile::TempDir>,
     note: Note,
     pub(super) nodes: Vec<NodePlace>,
 }
 
 impl Layout {
-    /// Chooses ports, makes or takes over the directory and writes the configuration files.
+    /// Chooses ports, creates or reuses the directory, and writes the configuration files.
     pub(super) fn prepare(args: &Args) -> Result<Layout, Failure> {
         let nodes = choose_ports(args)?;
         let (dir, temporary) = match &args.dir {
@@ -91,7 +90,7 @@ impl Layout {
         !self.note.started
     }
 
-    /// All nodes run: their directories are theirs from now on.
+    /// Records that all nodes have started and must not bootstrap again.
     pub(super) fn set_started(&mut self) -> Result<(), Failure> {
         self.note.started = true;
         self.write_note()
@@ -112,7 +111,7 @@ impl Layout {
             metrics: format!("127.0.0.1:{}", node.metrics),
         };
         let entries: Vec<Entry> = self.nodes.iter().map(entry).collect();
-        // What a node alone would take, shared; 0 leaves it to the node.
+        // Divide a single node's default limit among the nodes. With 0, each node chooses its own.
         let memory = memory::available_bytes().unwrap_or(0) / 4 * 3 / self.nodes.len().max(1) as u64;
         for node in &mut self.nodes {
             let file = NodeFile {
@@ -170,7 +169,7 @@ fn write(path: &Path, text: &str) -> Result<(), Failure> {
     std::fs::write(path, text).map_err(|error| Failure::io(path.display(), &error))
 }
 
-/// The note of a directory that was used before, or a new one for an empty directory.
+/// Reads the manifest of an existing cluster, or creates one for an empty directory.
 fn take_over(dir: &Path, args: &Args) -> Result<Note, Failure> {
     let path = dir.join(NOTE);
     let text = match std::fs::read_to_string(&path) {
@@ -198,19 +197,19 @@ fn take_over(dir: &Path, args: &Args) -> Result<Note, Failure> {
 fn new_note(dir: &Path, args: &Args) -> Result<Note, Failure> {
     let mut entries = std::fs::read_dir(dir).map_err(|error| Failure::io(dir.display(), &error))?;
     if entries.next().is_some() {
-        let what = format!("{} is not empty and holds no cluster of `logdrive dev`", dir.display());
-        return Err(Failure::said(Exit::Directory, what, "name an empty or a new directory with --dir"));
+        let what = format!("{} is not empty and holds no cluster created by `logdrive dev`", dir.display());
+        return Err(Failure::said(Exit::Directory, what, "pass an empty or new directory with --dir"));
     }
     let mut random = [0; 8];
     rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())
-        .map_err(|error| Failure::io("random bytes for the cluster's number", &error.into()))?;
-    // TOML has signed numbers, and 0 is no cluster.
+        .map_err(|error| Failure::io("random bytes for the cluster id", &error.into()))?;
+    // TOML integers are signed, and 0 is not a valid cluster id.
     let cluster = (u64::from_le_bytes(random) >> 1).max(1);
     Ok(Note { cluster, nodes: args.nodes, groups: args.groups, started: false })
 }
 
-/// A new directory on a real disk: the log's files are written past the page cache, which memory file systems do not have,
-/// and a cluster in memory would show figures that no disk reaches.
+/// Creates a directory on a real disk. The log uses direct I/O, which in-memory file systems lack, and a cluster in memory would
+/// give misleading performance figures.
 fn temporary_dir() -> Result<tempfile::TempDir, Failure> {
     let candidates = [std::env::temp_dir(), PathBuf::from("/var/tmp"), PathBuf::from(".")];
     let mut last = None;
@@ -224,8 +223,8 @@ fn temporary_dir() -> Result<tempfile::TempDir, Failure> {
     }
     Err(last.unwrap_or_else(|| {
         let what =
-            "no place for the cluster: $TMPDIR, /var/tmp and the current directory are all in memory (tmpfs)";
-        Failure::said(Exit::Machine, what, "name a directory on a disk with --dir")
+            "nowhere to store the cluster: $TMPDIR, /var/tmp and the current directory are all in memory (tmpfs)";
+        Failure::said(Exit::Machine, what, "pass a directory on a disk with --dir")
     }))
 }
 
@@ -236,7 +235,7 @@ fn is_in_memory(dir: &Path) -> bool {
     rustix::fs::statfs(dir).is_ok_and(|fs| matches!(fs.f_type as u64, TMPFS_MAGIC | RAMFS_MAGIC))
 }
 
-/// Client ports from `--port` on (or any, with 0); the others at fixed distances where free, else any.
+/// Client ports start at `--port`; 0 picks free ones. The other ports use fixed offsets if possible, and any free port otherwise.
 fn choose_ports(args: &Args) -> Result<Vec<NodePlace>, Failure> {
     let mut held = Vec::new();
     let mut nodes = Vec::new();
@@ -253,7 +252,7 @@ fn choose_ports(args: &Args) -> Result<Vec<NodePlace>, Failure> {
         };
         let clients = clients.map_err(|error| {
             let help =
-                "choose other ports with --port (0 takes free ones); `logdrive status` shows what runs there";
+                "choose other ports with --port (0 picks free ones); `logdrive status` shows what is running there";
             Failure::said(Exit::Machine, format!("cannot listen for clients: {error}"), help)
         })?;
         let mut near = |offset: u16, what: &str| {
@@ -269,7 +268,7 @@ fn choose_ports(args: &Args) -> Result<Vec<NodePlace>, Failure> {
     Ok(nodes)
 }
 
-/// Takes a port (0: any free one) until `held` is dropped.
+/// Reserves a port until `held` is dropped. 0 picks a free one.
 fn hold(port: u16, held: &mut Vec<TcpListener>) -> io::Result<u16> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
     let port = listener.local_addr()?.port();

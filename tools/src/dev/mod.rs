@@ -1,4 +1,4 @@
-//! `logdrive dev`: a cluster of real processes on this machine, to try things and to test against.
+//! `logdrive dev`: a local cluster of real processes, for experiments and tests.
 
 mod layout;
 mod node;
@@ -19,46 +19,46 @@ use layout::Layout;
 use node::NodeProcess;
 use watch::{Spread, Watch};
 
-/// How often the processes are looked at.
+/// How often the child processes are polled.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// A node that is asked to stop gets so long: handing over, draining and closing its log are bounded by less.
+/// How long a node gets to stop. Transferring leaders, draining clients and closing the log have shorter limits.
 const STOP_PATIENCE: Duration = Duration::from_secs(20);
-/// While the cluster starts, what is missing is said so often.
+/// How often startup progress is printed.
 const WAITING_EVERY: Duration = Duration::from_secs(5);
-/// With `--restart`, a node is started again after this pause.
+/// The delay before `--restart` restarts a node.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 
 /// Arguments of `dev`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Nodes of the cluster.
+    /// The number of nodes.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=7))]
     nodes: u32,
-    /// Raft groups, each replicated on all nodes.
+    /// The number of Raft groups, each replicated on all nodes.
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u64).range(1..=GROUPS_MAX))]
     groups: u64,
-    /// Keep the cluster's data here, and use it again the next time.
+    /// Keep the cluster's data in this directory, and reuse it next time.
     ///
-    /// Without it the data is in a new directory on a disk ($TMPDIR, /var/tmp or the current directory, whichever is the
-    /// first that is not in memory), which is removed at the end.
+    /// By default the data goes into a temporary directory that is removed on exit. It is created in the first of $TMPDIR,
+    /// /var/tmp and the current directory that is on a disk.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Clients are served on this port and the ones after it, one per node; 0 takes free ones.
+    /// The first client port; each further node uses the next one. 0 picks free ports.
     #[arg(long, default_value_t = 7001)]
     port: u16,
-    /// Cores (executors, each with a log of its own) of every node.
+    /// The number of cores per node. Each is an executor with its own log.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     cores: u16,
     /// Raft timing: default, lan, cross-zone or wan.
     #[arg(long, default_value = "default", value_parser = timing_preset)]
     timing: TimingPreset,
-    /// Start a node again when it dies, instead of only saying so.
+    /// Restart a node when it dies, instead of only reporting it.
     #[arg(long)]
     restart: bool,
 }
 
 fn timing_preset(name: &str) -> Result<TimingPreset, String> {
-    serde_json::from_value(name.into()).map_err(|_| "it is one of default, lan, cross-zone, wan".to_owned())
+    serde_json::from_value(name.into()).map_err(|_| "expected default, lan, cross-zone or wan".to_owned())
 }
 
 /// What the supervisor waits for.
@@ -66,7 +66,7 @@ fn timing_preset(name: &str) -> Result<TimingPreset, String> {
 enum Event {
     /// A node printed a line.
     Line { node: u32, text: String },
-    /// All nodes were asked for their status.
+    /// The result of polling all nodes for their status.
     Seen(Vec<Option<NodeReport>>),
 }
 
@@ -74,7 +74,7 @@ enum Event {
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let stop = os::stop_signals().map_err(|error| Failure::io("signal handlers", &error))?;
     let layout = Layout::prepare(args)?;
-    let fate = if layout.is_temporary() { "removed at the end; --dir keeps one" } else { "kept" };
+    let fate = if layout.is_temporary() { "removed on exit; use --dir to keep the data" } else { "kept" };
     say(format_args!(
         "starting {} nodes with {} groups in {} ({fate})",
         args.nodes,
@@ -94,7 +94,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         say("stopped");
         return Ok(Exit::Done);
     }
-    Err(Failure::said(Exit::Failed, "not all nodes stopped cleanly", "their messages are above"))
+    Err(Failure::said(Exit::Failed, "not all nodes stopped cleanly", "see their messages above"))
 }
 
 struct Supervisor<'a> {
@@ -105,9 +105,9 @@ struct Supervisor<'a> {
     sender: Sender<Event>,
     events: Receiver<Event>,
     is_ready: bool,
-    /// When to say next what the start is waiting for.
+    /// When to print the next startup progress line.
     waiting_at: Instant,
-    /// Nodes to be started again, and when.
+    /// Scheduled restarts.
     restarts: Vec<(usize, Instant)>,
 }
 
@@ -119,7 +119,7 @@ impl<'a> Supervisor<'a> {
         let nodes = layout.nodes.iter().map(start).collect::<Result<Vec<_>, _>>()?;
         let addresses = layout.nodes.iter().map(|place| place.address()).collect();
         watch::start(addresses, sender.clone())
-            .map_err(|error| Failure::io("the watching thread", &error))?;
+            .map_err(|error| Failure::io("the status polling thread", &error))?;
         let watch = Watch::new(args.groups);
         let waiting_at = os::now() + WAITING_EVERY;
         Ok(Supervisor {
@@ -135,7 +135,7 @@ impl<'a> Supervisor<'a> {
         })
     }
 
-    /// Until a stop signal, or until there is nothing left to supervise.
+    /// Runs until a stop signal arrives or no node is left.
     fn supervise(&mut self, stop: &Receiver<&'static str>) -> Result<(), Failure> {
         loop {
             if let Ok(signal) = stop.try_recv() {
@@ -166,7 +166,7 @@ impl<'a> Supervisor<'a> {
         self.restarts = later;
         let due: Vec<(usize, Instant)> = due;
         for (at, _) in due {
-            say(format_args!("node {}: starting it again", self.nodes[at].place.id));
+            say(format_args!("node {}: restarting", self.nodes[at].place.id));
             self.nodes[at] = NodeProcess::start(&self.layout.nodes[at], false, &self.sender)?;
         }
         Ok(())
@@ -199,30 +199,30 @@ impl<'a> Supervisor<'a> {
             let how = node.ended.map(|status| status.to_string()).unwrap_or_default();
             if !self.is_ready {
                 let exit = exit_of(node.ended.and_then(|status| status.code()));
-                let what = format!("node {id} ended before the cluster was ready ({how})");
+                let what = format!("node {id} exited before the cluster was ready ({how})");
                 self.print_waiting_lines();
-                return Err(Failure::said(exit, what, "its messages are above"));
+                return Err(Failure::said(exit, what, "see its messages above"));
             }
-            say(format_args!("node {id} (pid {}) ended: {how}", node.pid()));
+            say(format_args!("node {id} (pid {}) exited: {how}", node.pid()));
             self.watch.forget_told();
             if self.args.restart {
                 self.restarts.push((at, os::now() + RESTART_AFTER));
             } else {
                 say(format_args!(
-                    "  to start it again: logdrive serve --config {}",
+                    "  to restart it: logdrive serve --config {}",
                     node.place.config.display()
                 ));
             }
         }
         if self.restarts.is_empty() && self.nodes.iter().all(|node| node.ended.is_some()) {
-            return Err(Failure::said(Exit::Failed, "all nodes have ended", "their messages are above"));
+            return Err(Failure::said(Exit::Failed, "all nodes have exited", "see their messages above"));
         }
         Ok(())
     }
 
-    /// What the nodes printed and nobody read yet.
+    /// Prints the node output that is still queued.
     fn print_waiting_lines(&mut self) {
-        // The threads that read the lines may be a moment behind the end of the process.
+        // The reader threads may lag slightly behind the process's exit.
         while let Ok(event) = self.events.recv_timeout(LOOK_EVERY) {
             match event {
                 Event::Line { node, text } => note(format_args!("node-{node} | {text}")),
@@ -247,7 +247,7 @@ impl<'a> Supervisor<'a> {
 fn show_spread(spread: &Spread) -> String {
     let show = |(at, leaders): (usize, &Option<u64>)| match leaders {
         Some(leaders) => format!("node {} leads {leaders}", at + 1),
-        None => format!("node {} is out of reach", at + 1),
+        None => format!("node {} is unreachable", at + 1),
     };
     spread.iter().enumerate().map(show).collect::<Vec<_>>().join(", ")
 }

@@ -1,4 +1,4 @@
-//! One node of a local cluster: a child process and what it prints.
+//! One node of a local cluster: a child process and its output.
 
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::process::CommandExt;
@@ -14,20 +14,20 @@ use crate::failure::Failure;
 use crate::os;
 use crate::output::note;
 
-/// A longer line of a node is cut: it is for eyes.
+/// Longer output lines are cut, since they are only for display.
 const LINE_BYTES_MAX: u64 = 16 << 10;
 
-/// A running (or ended) node process.
+/// A node process, running or exited.
 #[derive(Debug)]
 pub(super) struct NodeProcess {
     pub(super) place: NodePlace,
     child: Child,
-    /// How it ended, once that was seen.
+    /// The exit status, once the process has been reaped.
     pub(super) ended: Option<ExitStatus>,
 }
 
 impl NodeProcess {
-    /// Starts a node. Call from the main thread only: the child ends with the thread that starts it.
+    /// Starts a node. Call this only from the main thread: the child terminates when the thread that spawned it exits.
     pub(super) fn start(
         place: &NodePlace,
         bootstrap: bool,
@@ -40,11 +40,11 @@ impl NodeProcess {
             command.arg("--bootstrap");
         }
         if let Some(directory) = place.config.parent() {
-            // The nodes' note of their disk's probe goes away with the cluster.
+            // This way the cached result of the disk probe is removed with the cluster.
             command.env("TMPDIR", directory);
         }
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        // A group of its own, so that Ctrl-C in the terminal reaches only the parent, which stops the nodes in order.
+        // Use a separate process group, so that Ctrl-C reaches only the parent, which stops the nodes cleanly.
         command.process_group(0);
         os::end_with_parent(&mut command);
         let mut child = command.spawn().map_err(failed)?;
@@ -63,29 +63,29 @@ impl NodeProcess {
         self.child.id()
     }
 
-    /// Looks whether it has ended since the last look.
+    /// Whether the process has exited since the last call.
     pub(super) fn has_just_ended(&mut self) -> bool {
         if self.ended.is_some() {
             return false;
         }
-        // An error means that there is no such child; that is an end as well, but cannot happen to a child of ours.
+        // This fails only if there is no such child, which cannot happen to one that we spawned.
         self.ended = self.child.try_wait().ok().flatten();
         self.ended.is_some()
     }
 
-    /// Asks it to stop. Its id cannot be another process's: it is not reaped before it is seen here to have ended.
+    /// Signals the process. Its pid cannot have been reused, because only this type reaps it.
     pub(super) fn signal(&self, signal: Signal) {
         if self.ended.is_none()
             && let Some(pid) = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw)
         {
-            // Fails if it ended meanwhile, which is what is wanted.
+            // This fails if the process has already exited, which is fine.
             let _ = kill_process(pid, signal);
         }
     }
 }
 
 impl Drop for NodeProcess {
-    /// Whatever way the parent leaves, no node is left behind.
+    /// Ensures that no node outlives the parent.
     fn drop(&mut self) {
         if self.ended.is_none() {
             let _ = self.child.kill();
@@ -94,7 +94,7 @@ impl Drop for NodeProcess {
     }
 }
 
-/// Asks all nodes to stop and waits for them, `patience` at most; then they are killed. Returns whether all ended well.
+/// Asks all nodes to stop, and kills those still running after `patience`. Returns whether all exited cleanly.
 pub(super) fn stop_all(nodes: &mut [NodeProcess], patience: Duration) -> bool {
     const LOOK_EVERY: Duration = Duration::from_millis(20);
     let running = |nodes: &mut [NodeProcess]| {
@@ -114,7 +114,7 @@ pub(super) fn stop_all(nodes: &mut [NodeProcess], patience: Duration) -> bool {
     }
     for node in nodes.iter_mut().filter(|node| node.ended.is_none()) {
         note(format_args!(
-            "node {} did not stop within {} s and is killed",
+            "node {} did not stop within {} s; killing it",
             node.place.id,
             patience.as_secs()
         ));
@@ -124,7 +124,7 @@ pub(super) fn stop_all(nodes: &mut [NodeProcess], patience: Duration) -> bool {
     stopping.iter().all(|&at| nodes[at].ended.is_some_and(|status| status.success()))
 }
 
-/// Hands a node's lines on, one event each.
+/// Forwards each line of a node's output as an event.
 fn forward(node: u32, output: Box<dyn Read + Send>, events: Sender<Event>) -> std::io::Result<()> {
     let copy = move || {
         let mut reader = BufReader::new(output);

@@ -1,4 +1,4 @@
-//! Watches the leaders of a local cluster, and knows when there is something to tell.
+//! Polls the leader distribution of a local cluster and decides when to report it.
 
 use std::sync::mpsc::Sender;
 use std::time::Duration;
@@ -6,13 +6,13 @@ use std::time::Duration;
 use super::Event;
 use crate::client::{Connection, NodeReport};
 
-/// How often the nodes are asked.
+/// How often the nodes are polled.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// After so many equal looks the leaders are taken to have settled, evenly or not.
+/// After this many identical polls the distribution counts as settled, even if it is uneven.
 const SETTLED_LOOKS: u32 = 6;
 
-/// Asks all nodes again and again on a thread of its own.
+/// Polls all nodes on a dedicated thread.
 pub(super) fn start(addresses: Vec<String>, events: Sender<Event>) -> std::io::Result<()> {
     let watch = move || {
         let mut connections: Vec<Option<Connection>> = addresses.iter().map(|_| None).collect();
@@ -31,7 +31,7 @@ pub(super) fn start(addresses: Vec<String>, events: Sender<Event>) -> std::io::R
     Ok(())
 }
 
-/// Asks one node; a connection that failed is made anew the next time.
+/// Polls one node. A failed connection is reopened on the next poll.
 fn ask(address: &str, connection: &mut Option<Connection>) -> Option<NodeReport> {
     if connection.is_none() {
         *connection = Connection::open(address, ASK_TIMEOUT).ok();
@@ -43,27 +43,27 @@ fn ask(address: &str, connection: &mut Option<Connection>) -> Option<NodeReport>
     report
 }
 
-/// How many groups each node leads; `None` for a node out of reach.
+/// How many groups each node leads; `None` for an unreachable node.
 pub(super) type Spread = Vec<Option<u64>>;
 
-/// What the last looks showed.
+/// The results of recent polls.
 #[derive(Debug)]
 pub(super) struct Watch {
     groups: u64,
-    /// The last look, and how often it was the same.
+    /// The latest distribution, and how often it has repeated.
     last: Spread,
     looks: u32,
-    /// What was told last.
+    /// The last distribution that was reported.
     told: Option<Spread>,
 }
 
 impl Watch {
-    /// Nothing is known yet.
+    /// Starts with no observations.
     pub(super) fn new(groups: u64) -> Watch {
         Watch { groups, last: Vec::new(), looks: 0, told: None }
     }
 
-    /// Takes a look; returns the spread of the leaders if it has settled and is not what was told last.
+    /// Records a poll. Returns the distribution if it has settled and differs from the last one reported.
     pub(super) fn look(&mut self, reports: &[Option<NodeReport>]) -> Option<&Spread> {
         let spread: Spread = reports
             .iter()
@@ -79,23 +79,23 @@ impl Watch {
         self.told.as_ref()
     }
 
-    /// Groups that have a leader, as far as the nodes in reach know.
+    /// The number of groups led by reachable nodes.
     pub(super) fn led(&self) -> u64 {
         self.last.iter().flatten().sum()
     }
 
-    /// Nodes that answered the last time.
+    /// The number of nodes that answered the last poll.
     pub(super) fn reached(&self) -> usize {
         self.last.iter().flatten().count()
     }
 
-    /// Something happened to a node: what comes next is told even if it looks like before.
+    /// Makes the next settled distribution count as new. Call this when a node exits or restarts.
     pub(super) fn forget_told(&mut self) {
         self.told = None;
         self.looks = 0;
     }
 
-    /// All nodes answer, and none leads more than one group more than another.
+    /// Whether all nodes respond and their leader counts differ by at most one.
     fn is_even(&self) -> bool {
         let all = self.reached() == self.last.len() && !self.last.is_empty();
         let most = self.last.iter().flatten().max();
@@ -131,7 +131,7 @@ mod tests {
         let uneven = reports([Some(4), Some(4), None]);
         let told = (0..20).filter(|_| watch.look(&uneven).is_some()).count();
         assert_eq!(told, 1);
-        // A group is without a leader: nothing to tell, however long it lasts.
+        // Nothing is reported while a group has no leader.
         assert!((0..20).all(|_| watch.look(&reports([Some(4), Some(3), None])).is_none()));
     }
 

@@ -1,4 +1,4 @@
-//! The production checklist of `logdrive check`. Every point shows its evidence, also when it passes.
+//! The production checklist of `logdrive check`. Every item shows its evidence, even when it passes.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use Outcome::{Fail, Pass, Warn};
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Outcome {
     Fail,
-    /// Not advisable, or not shown.
+    /// Not advisable, or not verified.
     Warn,
     Pass,
 }
@@ -126,7 +126,7 @@ fn members(cluster: &Cluster) -> Point {
         "Use 3, 5 or 7 voters: `logdrive node add`, then {}.",
         cluster.command("group add-voter all NODE --wait")
     );
-    Point::new("members", "Members (wanted: an odd number of voters, at least three)", lines.collect(), next)
+    Point::new("members", "Members (goal: an odd number of voters, at least three)", lines.collect(), next)
 }
 
 fn zones(cluster: &Cluster) -> Point {
@@ -160,7 +160,7 @@ fn zones(cluster: &Cluster) -> Point {
     }
     Point::new(
         "zones",
-        "Zones (wanted: a majority survives the loss of any zone or machine)",
+        "Zones (goal: a majority survives the loss of any zone or machine)",
         lines,
         "Run the nodes on separate machines in at least three zones, and set each `zone` under [[nodes]].",
     )
@@ -184,7 +184,7 @@ fn round_trips(cluster: &Cluster) -> Point {
         };
         lines.push((outcome, format!("node {} to node {}: {text}", report.node, peer.node)));
     }
-    Point::new("timing", "Timing (wanted: room for twice the round trip)", or_alone(cluster, lines), next)
+    Point::new("timing", "Timing (goal: room for twice the round trip)", or_alone(cluster, lines), next)
 }
 
 /// A single node has no links to judge.
@@ -225,7 +225,7 @@ fn snapshots(cluster: &Cluster) -> Point {
 fn disks(cluster: &Cluster) -> Point {
     let lines = each_node(cluster, |Report { storage, host, .. }| {
         let (kind, remark) = match host.file_system.as_str() {
-            "tmpfs" | "ramfs" => (Fail, ", which is lost with the power"),
+            "tmpfs" | "ramfs" => (Fail, ", which does not survive a power failure"),
             "overlayfs" => (Fail, ", which is lost with the container"),
             "ext4" | "xfs" | "btrfs" => (Pass, ""),
             _ => (Warn, ", which is not one of the recommended file systems"),
@@ -235,15 +235,15 @@ fn disks(cluster: &Cluster) -> Point {
                 Fail.unless(p99 <= resources::SLOW_WRITE_MS),
                 format!("the p99 of {} is {}", count(storage.writes, "durable write"), time(p99)),
             ),
-            None => (Warn, "nothing was written yet".to_owned()),
+            None => (Warn, "nothing has been written yet".to_owned()),
         };
         (kind.min(speed), format!("{}{remark}; {writes}", host.file_system))
     });
     Point::new(
         "disks",
-        "Disks (wanted: durable, with a p99 of at most 100 ms)",
+        "Disks (goal: durable, with a p99 of at most 100 ms)",
         lines,
-        "Put `directory` on an SSD of its own with ext4 or xfs. `logdrive-bench wal` measures a disk.",
+        "Put `directory` on a dedicated SSD with ext4 or xfs. `logdrive-bench wal` measures a disk.",
     )
 }
 
@@ -256,9 +256,9 @@ fn space(cluster: &Cluster) -> Point {
     });
     Point::new(
         "space",
-        "Space (wanted: room for the log's whole budget)",
+        "Space (goal: room for the log's whole budget)",
         lines,
-        "Free some space, or set `budget_bytes` under [log] to what fits beside the snapshots.",
+        "Free some space, or lower `budget_bytes` under [log] so that the log and the snapshots fit.",
     )
 }
 
@@ -286,12 +286,12 @@ fn failover(cluster: &Cluster) -> Point {
         ))
     });
     let next = format!(
-        "While clients run, end one node with `kill -9`, watch {}, and start the node again.",
+        "While clients are running, stop one node with `kill -9`, watch {}, and restart the node.",
         cluster.command("status")
     );
     Point::new(
         "failover",
-        "Failover (wanted: tried at least once)",
+        "Failover (goal: tested at least once)",
         lines.into_iter().map(|line| (outcome, line)).collect(),
         next,
     )
@@ -302,7 +302,7 @@ fn security(cluster: &Cluster) -> Point {
         text if security.exposed => (Fail, format!("{text}; it listens beyond loopback")),
         text => (Warn.unless(security.tls == "require" && security.login_required), text),
     });
-    Point::new("security", "Security (wanted: TLS and a login required)", lines, settings::SECURITY_REMEDY)
+    Point::new("security", "Security (goal: TLS and a login required)", lines, settings::SECURITY_REMEDY)
 }
 
 fn monitoring(cluster: &Cluster) -> Point {

@@ -6,7 +6,7 @@ use crate::monitor::report::{RefusedVotes, Report};
 
 pub(super) const RULES: &[Rule] = &[no_leader, stopped, elections, lag, drained];
 
-/// More entries than a busy node has under way.
+/// More entries than even a busy node has in flight.
 const LAG_ENTRIES_MAX: u64 = 100_000;
 
 fn no_leader(cluster: &Cluster) -> Option<Finding> {
@@ -25,9 +25,9 @@ fn no_leader(cluster: &Cluster) -> Option<Finding> {
     let advice = if timing::impossible(cluster).is_some() {
         "Correct the timing first."
     } else if cluster.reports().all(|report| missing_majority(report).is_some()) {
-        "Bring a majority of the voters back into contact, and they elect leaders by themselves."
+        "Reconnect a majority of the voters; they will elect leaders automatically."
     } else {
-        "An election takes a few seconds: look again."
+        "An election takes a few seconds: check again."
     };
     let next = format!(
         "{advice} {} shows the history of one group.",
@@ -41,7 +41,7 @@ fn no_leader(cluster: &Cluster) -> Option<Finding> {
     )
 }
 
-/// Why a node cannot win an election, if that is for want of voters.
+/// Explains why a node cannot win an election, if it reaches too few voters.
 fn missing_majority(report: &Report) -> Option<String> {
     let in_contact = |voter: u32| {
         voter == report.node || report.peers.iter().any(|peer| peer.node == voter && peer.in_contact)
@@ -59,7 +59,7 @@ fn missing_majority(report: &Report) -> Option<String> {
     })
 }
 
-/// Who refused whom, the latest first.
+/// The refused votes, newest first.
 fn refusals(cluster: &Cluster) -> Vec<String> {
     let mut all: Vec<_> = cluster
         .reports()
@@ -69,9 +69,9 @@ fn refusals(cluster: &Cluster) -> Vec<String> {
     let line = |(voter, refused): (u32, &RefusedVotes)| {
         let RefusedVotes { candidate, group, age_s, .. } = refused;
         let why = match refused.reason.as_str() {
-            "has_leader" => "it still hears a leader",
-            "lease" => "a leader's lease may still be running",
-            "old_term" => "the candidate's term is old",
+            "has_leader" => "it is still in contact with a leader",
+            "lease" => "a leader's lease may still be valid",
+            "old_term" => "the candidate's term is out of date",
             "already_voted" => "it has voted for another node",
             "log_behind" => "the candidate's log lacks entries",
             "state_in_doubt" => "its disk may have lost its last vote",

@@ -1,4 +1,4 @@
-//! What the nodes' reports mean: the findings of `logdrive doctor` and the status page, and the points of `logdrive check`.
+//! Interprets the nodes' reports: the findings of `logdrive doctor` and the status page, and the checklist of `logdrive check`.
 //!
 //! The rules are pure functions of a [`Cluster`], by subject: `timing`, `network`, `consensus`, `resources`, `settings`. Causes come before
 //! their symptoms.
@@ -22,14 +22,14 @@ pub(crate) use timing::{Timing, timing_warnings};
 /// Lines of evidence in one finding; the rest are counted.
 const EVIDENCE_MAX: usize = 16;
 
-/// What came of asking a node.
+/// The outcome of requesting a node's report.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Answer {
     Report(Box<Report>),
     /// It did not answer.
     Error(String),
-    /// It may be well, but there is no way to get its report.
+    /// The node may be healthy, but there is no way to get its report.
     Unasked(String),
 }
 
@@ -91,8 +91,8 @@ impl Cluster {
         self.reports().map(|report| report.groups.total).max().unwrap_or(0)
     }
 
-    /// A node without a report leads what its peers say. An isolated node knows no leader although there is one: a group counts only if nobody
-    /// claims it and somebody misses its leader.
+    /// A group counts as leaderless only if no node claims it and some node knows no leader for it, since an isolated node knows
+    /// no leader even when one exists. For a node without a report, its peers say what it leads.
     pub(crate) fn groups_without_leader(&self) -> u64 {
         let seen =
             |node| self.links().filter(|(_, peer)| peer.node == node).map(|(_, peer)| peer.leading).max();
@@ -119,7 +119,7 @@ impl Cluster {
         self.reports().flat_map(|report| report.peers.iter().map(move |peer| (report, peer)))
     }
 
-    /// A line of evidence for each node that `say` has something about.
+    /// One line of evidence for each node for which `say` returns something.
     fn by_node<T: Display>(&self, say: impl Fn(&Report) -> Option<T>) -> Vec<String> {
         self.reports().filter_map(|report| Some(format!("node {}: {}", report.node, say(report)?))).collect()
     }
@@ -218,7 +218,7 @@ fn named(nodes: &[u32]) -> String {
     format!("node{} {}", if nodes.len() == 1 { "" } else { "s" }, numbers.join(", "))
 }
 
-/// Milliseconds, with as many digits as mean something.
+/// Formats milliseconds with a sensible precision.
 fn time(millis: f64) -> String {
     match millis.abs() {
         ..10.0 => format!("{millis:.1} ms"),

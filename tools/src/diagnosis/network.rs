@@ -8,7 +8,7 @@ use crate::monitor::report::{Peer, Report};
 pub(super) const RULES: &[Rule] =
     &[down, refused, disconnected, no_contact, unreachable, lossy, clocks, unasked];
 
-/// A link is lossy from this share of retransmissions on, if there are enough of them to tell.
+/// The share of retransmissions at which a link counts as lossy, given enough samples.
 const LOSSY_PERCENT: f64 = 2.0;
 const RETRANSMISSIONS_MIN: u64 = 10;
 /// A restart of the peer costs one or two.
@@ -16,7 +16,8 @@ const CONTACT_LOSSES_MIN: u64 = 4;
 /// NTP keeps clocks far closer than this.
 const CLOCK_OFFSET_MAX_MS: u64 = 500;
 
-/// Whether neither we nor any node has a sign of life from it. A refusal is one until a later dial gets no answer.
+/// Whether neither we nor any node has a sign of life from `node`. A refused handshake counts as one until a later dial gets no
+/// answer.
 fn is_down(cluster: &Cluster, node: &Node) -> bool {
     let is_heard = |peer: &Peer| {
         peer.node == node.node && (peer.connected || (peer.refused.is_some() && peer.dial_error.is_none()))
@@ -57,9 +58,10 @@ fn down(cluster: &Cluster) -> Option<Finding> {
         false => format!("run {}", cluster.command(format_args!("node remove {first}"))),
     };
     let next = format!(
-        "Check the machine and its network, and start the node with `logdrive serve --config FILE`. If it is gone for good, {for_good}."
+        "Check the machine and its network, and start the node with `logdrive serve --config FILE`. If it is permanently \
+         lost, {for_good}."
     );
-    Critical.finding("node_down", format!("Nobody reaches {}", named(&nodes)), evidence, next)
+    Critical.finding("node_down", format!("Cannot reach {}", named(&nodes)), evidence, next)
 }
 
 fn unreachable(cluster: &Cluster) -> Option<Finding> {
@@ -90,7 +92,8 @@ fn unasked(cluster: &Cluster) -> Option<Finding> {
 
 fn refused(cluster: &Cluster) -> Option<Finding> {
     let next = format!(
-        "Correct what the refusal names, and the nodes reconnect by themselves. Only if the node has lost its data, give it a new id: `logdrive node add`, then {}.",
+        "Fix the reported cause, and the nodes will reconnect automatically. Only if the node has lost its data, give it \
+         a new id: `logdrive node add`, then {}.",
         cluster.command("group replace all OLD NEW --wait 3600")
     );
     Critical.finding(
@@ -111,7 +114,8 @@ fn disconnected(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster.by_link(|report, peer| {
         (!peer.connected && !is_explained(report, peer)).then(|| no_connection(peer))
     });
-    let next = "Try the address from the first node's machine with `nc -vz HOST PORT`. Check that the other node runs, the firewall, and `peers` under [listen] and [[nodes]].";
+    let next = "Test the address from the first node's machine with `nc -vz HOST PORT`. Check that the other node is running, then \
+     check the firewall and `peers` under [listen] and [[nodes]].";
     Critical.finding("link_down", "Nodes cannot connect to each other", evidence, next)
 }
 

@@ -8,10 +8,10 @@ use crate::monitor::report::Report;
 pub(super) const RULES: &[Rule] =
     &[silent_cores, full, stalled, damaged, filling, slow, snapshots, memory, open_files];
 
-/// A disk is slow if its 99th percentile is above this, over enough writes to tell.
+/// A disk is slow if its 99th percentile exceeds this, given enough samples.
 pub(super) const SLOW_WRITE_MS: f64 = 100.0;
 const WRITES_MIN: u64 = 10;
-/// The engine gives its leaders up when a write takes this long.
+/// The engine gives up leadership when a write takes this long.
 const STALLED_WRITE_MS: f64 = 1_000.0;
 /// With less free space than this, or than the log's budget, the engine takes no snapshots.
 const SNAPSHOT_RESERVE_BYTES: u64 = 64 << 20;
@@ -27,7 +27,7 @@ fn silent_cores(cluster: &Cluster) -> Option<Finding> {
         "core_silent",
         "A core does not answer",
         evidence,
-        "Look at the node's log and at `top -H`. Restart the node if it lasts.",
+        "Check the node's log and `top -H`. Restart the node if this persists.",
     )
 }
 
@@ -50,7 +50,7 @@ pub(super) fn lacks_room_for_log(Report { storage, host, .. }: &Report) -> bool 
 
 fn full(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster.by_node(|report| report.storage.out_of_space.then(|| space(report)));
-    Critical.finding("disk_full", "A node is out of space and takes no writes", evidence, SPACE_REMEDY)
+    Critical.finding("disk_full", "A node is out of space and refuses writes", evidence, SPACE_REMEDY)
 }
 
 fn filling(cluster: &Cluster) -> Option<Finding> {
@@ -98,7 +98,8 @@ fn damaged(cluster: &Cluster) -> Option<Finding> {
     };
     let first = cluster.reports().find(|report| damage(report).is_some())?.node;
     let next = format!(
-        "Lost entries are fetched from the other nodes: look again in a minute. If the damage stays or returns, add a node with a sound disk (`logdrive node add`), then run {}.",
+        "Lost entries are fetched from the other nodes: check again in a minute. If the damage persists or returns, add \
+         a node with a healthy disk (`logdrive node add`), then run {}.",
         cluster.command(format_args!("group replace all {first} NEW --wait 3600"))
     );
     Critical.finding("disk_damaged", "A disk has lost data", cluster.by_node(damage), next)

@@ -12,7 +12,7 @@ pub(super) const RULES: &[Rule] =
 const DAY_S: u64 = 86_400;
 const CERTIFICATE_NOTICE_S: u64 = 14 * DAY_S;
 
-/// Which nodes have which value, unless all that have one agree.
+/// Lists the nodes by value, or returns `None` if all nodes that have a value agree.
 fn difference(cluster: &Cluster, what: &str, value: impl Fn(&Report) -> Option<String>) -> Option<String> {
     let mut values: BTreeMap<String, Vec<u32>> = BTreeMap::new();
     for (node, value) in cluster.reports().filter_map(|report| Some((report.node, value(report)?))) {
@@ -23,7 +23,7 @@ fn difference(cluster: &Cluster, what: &str, value: impl Fn(&Report) -> Option<S
     (parts.len() > 1).then(|| format!("{what}: {}", parts.join("; ")))
 }
 
-/// Nodes may reach a peer by different ways on purpose, so those keys are judged apart.
+/// Nodes may deliberately reach a peer by different routes, so peer addresses are judged separately.
 fn differing_settings(cluster: &Cluster, peer_addresses: bool) -> Vec<String> {
     let keys: BTreeSet<&String> = cluster.reports().flat_map(|report| report.settings.keys()).collect();
     let keys = keys.into_iter().filter(|key| key.starts_with("peer address") == peer_addresses);
@@ -34,7 +34,8 @@ fn configuration(cluster: &Cluster) -> Option<Finding> {
     let mut evidence = differing_settings(cluster, false);
     evidence.extend(difference(cluster, "security.tls", |report| Some(report.security.tls.clone())));
     evidence.extend(difference(cluster, "version", |report| Some(report.version.clone())));
-    let next = "Make the files agree, try each with `logdrive serve --check --config FILE`, and restart the changed nodes one at a time. A change under [security] needs no restart.";
+    let next = "Make the files agree, validate each with `logdrive serve --check --config FILE`, and restart the changed nodes one \
+     at a time. A change under [security] needs no restart.";
     Warning.finding("configuration_differs", "The nodes' configurations differ", evidence, next)
 }
 
@@ -57,7 +58,7 @@ fn ports(cluster: &Cluster) -> Option<Finding> {
         (!advertised.ends_with(&format!(":{}", listen.port())))
             .then(|| format!("listens on {listen}, but clients are sent to {advertised}"))
     });
-    let next = "Unless something forwards that port, its keys are out of reach: make `clients` agree under [listen] and [[nodes]].";
+    let next = "Unless that port is forwarded, the node's keys are unreachable: use the same `clients` port under [listen] and [[nodes]].";
     Note.finding(
         "port_differs",
         "Clients are sent to a port that the node does not listen on",
@@ -106,7 +107,7 @@ fn certificates(cluster: &Cluster) -> Option<Finding> {
 fn reload(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster.by_node(|report| report.security.reload_error.clone());
     let next =
-        "Correct the file before the node's next restart. `logdrive serve --check --config FILE` tries it.";
+        "Correct the file before the node's next restart. `logdrive serve --check --config FILE` validates it.";
     Warning.finding(
         "reload_failed",
         "A node could not reload its configuration, certificates or accounts, and keeps the old ones",
@@ -142,6 +143,6 @@ fn upgrade(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster
         .by_node(|report| can_upgrade.then(|| format!("at level {} of {}", report.level, report.level_max)));
     let next =
-        format!("Once you will not go back to the old version, run {}.", cluster.command("cluster upgrade"));
-    Note.finding("upgrade", "The cluster does not use all that its version can do", evidence, next)
+        format!("Once you are sure that you will not roll back to the old version, run {}.", cluster.command("cluster upgrade"));
+    Note.finding("upgrade", "The cluster has not enabled all features of its version", evidence, next)
 }

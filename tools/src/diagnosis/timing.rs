@@ -143,7 +143,7 @@ pub(super) fn impossible(cluster: &Cluster) -> Option<Finding> {
         (links_that_fit(cluster, Fit::Impossible), remedy(cluster.links().map(|link| link.1)));
     Critical.finding(
         "timing",
-        "The timing cannot work on this network: nodes take each other for dead",
+        "The timing cannot work on this network: nodes consider each other dead",
         evidence,
         next,
     )
@@ -165,7 +165,7 @@ fn heartbeat(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster.by_node(|report| report.timing.has_slow_heartbeat().then_some(report.timing));
     Warning.finding(
         "heartbeat",
-        "Heartbeats are so rare that one late heartbeat causes elections",
+        "Heartbeats are so infrequent that a single late one causes elections",
         evidence,
         HEARTBEAT_REMEDY,
     )

@@ -1,4 +1,4 @@
-//! `logdrive doctor` and `logdrive check`: ask every node for its report, and print what [`crate::diagnosis`] makes of them.
+//! `logdrive doctor` and `logdrive check`: collect every node's report and print the results of [`crate::diagnosis`].
 
 mod replicas;
 
@@ -13,10 +13,10 @@ use crate::diagnosis::{self, Answer, Cluster, Node, Severity, count};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, printable};
 
-/// Leaders move in a healthy cluster too: what looks wrong for that reason is looked at again after this pause.
+/// Leaders also move in a healthy cluster. Findings that a move could explain are checked again after this pause.
 const SECOND_LOOK: Duration = Duration::from_millis(500);
 
-/// Arguments of `check`, which `doctor` has as well.
+/// Arguments shared by `check` and `doctor`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Target {
     /// The client address of any node; the others are found through it.
@@ -40,7 +40,7 @@ pub(crate) struct Args {
     digest_seconds: u32,
 }
 
-/// Exits with 5 if anything is critical or warned about.
+/// Exits with 5 if there is a critical finding or a warning.
 pub(crate) fn doctor(args: &Args) -> Result<Exit, Failure> {
     let cluster =
         args.target.cluster().inspect_err(|failure| args.target.print_failure("healthy", failure))?;
@@ -117,7 +117,7 @@ impl Target {
         Duration::from_millis(self.timeout_ms)
     }
 
-    /// Scripts get JSON also when no node answers.
+    /// Scripts get JSON even when no node answers.
     fn print_failure(&self, verdict: &str, failure: &Failure) {
         if self.json {
             output::say(json!({ verdict: false, "error": failure.report.to_string() }));
@@ -141,7 +141,7 @@ impl Target {
         let mut cluster = Cluster::new(diagnosis::in_parallel(known, |known| self.ask(id.as_deref(), known)));
         if cluster.reports().next().is_none() {
             let help = "the nodes run an older version, or cannot be reached; `logdrive status` works with every version";
-            return Err(Failure::said(Exit::Unwell, "no node gave a report", help));
+            return Err(Failure::said(Exit::Unwell, "no node returned a report", help));
         }
         if cluster.groups_without_leader() > 0 || cluster.reports().count() < cluster.nodes.len() {
             std::thread::sleep(SECOND_LOOK);

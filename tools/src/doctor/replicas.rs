@@ -14,23 +14,23 @@ use crate::diagnosis::Severity::{Critical, Note, Warning};
 use crate::diagnosis::{Cluster, Finding, count, in_parallel};
 use crate::group::Deadline;
 
-/// A digest keeps a core from all other work while it reads the whole group. Larger groups are left to the operator, so that a diagnosis
-/// causes no election.
+/// A digest blocks a core while it reads the whole group. Larger groups are left to the operator, so that a diagnosis never
+/// causes an election.
 const DIGEST_BYTES_MAX: u64 = 4 << 20;
-/// Digests compare only at the same applied index, which takes luck in a group that is being written.
+/// Digests are comparable only at the same applied index, which takes several tries in a group under write load.
 const DIGEST_ROUNDS: usize = 5;
-/// Groups asked about in one round trip.
+/// The number of groups queried per round trip.
 const DIGEST_BATCH: usize = 16;
-/// Groups with differing terms that are looked at again.
+/// The maximum number of groups with differing terms that are checked again.
 const DRIFTING_MAX: usize = 12;
 
-/// How the comparison of digests went, in groups.
+/// The number of groups with each result of the digest comparison.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Digests {
     equal: u64,
     different: u64,
     too_large: u64,
-    /// Not seen at one applied index in the time given.
+    /// The members never had the same applied index within the time limit.
     unsettled: u64,
 }
 
@@ -124,7 +124,7 @@ pub(super) fn compare(
     groups.retain(|_, terms| terms.len() > 1);
     let drift = term_drift(cluster, &mut nodes, &groups);
     let (large, mut small): (Vec<_>, Vec<_>) = groups.iter().partition(|(group, _)| large.contains(*group));
-    // Runs that are out of time must not all leave out the same groups.
+    // Start at a random group, so that runs that time out do not all skip the same groups.
     let first = RandomState::new().hash_one(0) as usize % small.len().max(1);
     small.rotate_left(first);
     let (mut digests, differences) = compare_digests(&mut nodes, small, Deadline::after(digest_time));
@@ -140,14 +140,14 @@ pub(super) fn compare(
     ([divergence, drift, not_compared(cluster, &nodes, &digests)].into_iter().flatten().collect(), digests)
 }
 
-/// A member that is still below the term that another one had a moment ago is not just in the middle of an election.
+/// Finds members that are still below a term that another member had a moment ago. An election in progress does not explain that.
 fn term_drift(cluster: &Cluster, nodes: &mut Nodes, groups: &BTreeMap<u64, Terms>) -> Option<Finding> {
     let spread =
         |terms: &Terms| terms.values().max().zip(terms.values().min()).map_or(0, |(max, min)| max - min);
     let mut suspects: Vec<_> = groups.iter().filter(|(_, terms)| spread(terms) > 0).collect();
     suspects.sort_by_key(|(_, terms)| std::cmp::Reverse(spread(terms)));
     let next = format!(
-        "A member with an old term does not hear the leader: restore its connections. {} shows its view.",
+        "A member with an old term has no contact with the leader: restore its connections. {} shows its view.",
         cluster.command(format_args!("group show {} --node NODE", suspects.first()?.0))
     );
     std::thread::sleep(SECOND_LOOK);
@@ -228,7 +228,7 @@ fn not_compared(cluster: &Cluster, nodes: &Nodes, digests: &Digests) -> Option<F
     }
     if digests.unsettled > 0 {
         evidence.push(format!(
-            "{} not seen at one applied index: busy, lagging on a node, or beyond --digest-seconds",
+            "{} never had the same applied index on all members: busy, lagging on a node, or beyond --digest-seconds",
             count(digests.unsettled, "group")
         ));
     }

@@ -1,38 +1,38 @@
-//! Changes of who belongs to a group: each step is decided on the configuration that was read, and names it.
+//! Membership changes. Each step is planned from the configuration just read, and is conditional on that configuration's index.
 
 use serde::{Deserialize, Serialize};
 
 use super::show::{Configuration, Shown, at_leader};
 use super::{Cluster, Deadline, Failed, words};
 
-/// What is to be true in the end.
+/// The desired end state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Goal {
     /// The node is a member.
     Learner(u32),
     /// The node is a voter.
     Voter(u32),
-    /// The node, a member already, is a voter.
+    /// An existing member is a voter.
     Promoted(u32),
-    /// The node is no member.
+    /// The node is not a member.
     Gone(u32),
-    /// The first is no member, the second is a voter.
+    /// The first node is not a member, and the second is a voter.
     Replaced(u32, u32),
 }
 
-/// How to get there.
+/// Options for a membership change.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Way {
-    /// Only from the configuration of this index.
+    /// Proceed only if the configuration has this index.
     pub(super) expected: Option<u64>,
-    /// New voters may lack much of the log.
+    /// Allow new voters that are far behind.
     pub(super) force: bool,
-    /// Until the configuration is settled and new members have caught up.
+    /// Wait until the configuration is settled and new members have caught up.
     pub(super) waits: bool,
     pub(super) deadline: Deadline,
 }
 
-/// What came of it.
+/// The result of a completed change.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Reached {
     pub(super) leader: u32,
@@ -44,17 +44,17 @@ struct Changed {
     index: u64,
 }
 
-/// One request to the leader.
+/// The next action towards a goal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Step {
     Ask(&'static str, Vec<u64>),
-    /// Nothing yet: another change is under way.
+    /// Another change is in progress.
     Wait,
     Done,
 }
 
 impl Goal {
-    /// What to do next about a settled configuration.
+    /// The next action, given a settled configuration.
     fn step(self, now: &Configuration) -> Step {
         let (voter, learner) = (|node| now.voters.contains(&node), |node| now.learners.contains(&node));
         let one = |word, node: u32| Step::Ask(word, vec![node.into()]);
@@ -63,7 +63,7 @@ impl Goal {
             Goal::Learner(node) => one("ADD-LEARNER", node),
             Goal::Voter(node) | Goal::Promoted(node) if voter(node) => Step::Done,
             Goal::Voter(node) if !learner(node) => one("ADD-LEARNER", node),
-            // The leader says that a stranger cannot be promoted.
+            // The leader rejects the promotion of a non-member.
             Goal::Voter(node) | Goal::Promoted(node) => one("PROMOTE", node),
             Goal::Gone(node) if !voter(node) && !learner(node) => Step::Done,
             Goal::Gone(node) => one("REMOVE", node),
@@ -82,7 +82,7 @@ impl Goal {
         self.newcomer().filter(|_| !matches!(self, Goal::Promoted(_)))
     }
 
-    /// A new member that a patient operator waits for.
+    /// The new member that `--wait` waits for.
     fn newcomer(self) -> Option<u32> {
         match self {
             Goal::Learner(node) | Goal::Voter(node) | Goal::Promoted(node) | Goal::Replaced(_, node) => {
@@ -93,14 +93,14 @@ impl Goal {
     }
 }
 
-/// Takes one step after the other until the goal is reached.
+/// Takes steps until the goal is reached.
 pub(super) fn reach(cluster: &mut Cluster, group: u64, goal: Goal, way: Way) -> Result<Reached, Failed> {
     let mut expected = way.expected;
     loop {
         let shown = at_leader(cluster, group, way.deadline)?;
         let step = match shown.configuration.settled && shown.leader == shown.node {
             true => goal.step(&shown.configuration),
-            // A change is under way: most likely an earlier step of this one.
+            // A change is in progress, most likely an earlier step of this one.
             false => Step::Wait,
         };
         let failed = match step {
@@ -113,7 +113,7 @@ pub(super) fn reach(cluster: &mut Cluster, group: u64, goal: Goal, way: Way) -> 
                 let index = expected.unwrap_or(shown.configuration.index);
                 match ask(cluster, group, (word, &nodes), index, way) {
                     Ok(changed) => {
-                        // What is expected from here on is what this step has made.
+                        // From now on, expect the configuration that this step created.
                         expected = expected.map(|_| changed.index);
                         continue;
                     }
@@ -124,7 +124,7 @@ pub(super) fn reach(cluster: &mut Cluster, group: u64, goal: Goal, way: Way) -> 
         let code = failed.refusal().code;
         let is_passing = match code.as_str() {
             "BEHIND" | "BUSY" | "NOTLEADER" | "INDETERMINATE" | "TIMEOUT" | "UNREACHABLE" => true,
-            // Somebody else changed it meanwhile: look again, unless that is what the operator wants to know.
+            // A concurrent change. Retry, unless the operator passed `--expect` to detect exactly that.
             "MISMATCH" => way.expected.is_none(),
             _ => false,
         };
@@ -134,15 +134,15 @@ pub(super) fn reach(cluster: &mut Cluster, group: u64, goal: Goal, way: Way) -> 
     }
 }
 
-/// Adds what has come about so far: a new member that only learns keeps its place until somebody takes it away.
+/// Adds the partial result to the error: a node that was added as a learner remains one until it is removed.
 fn with_rest(failed: Failed, group: u64, now: &Configuration, goal: Goal) -> Failed {
     let Some(node) = goal.added().filter(|node| now.learners.contains(node)) else {
         return failed;
     };
     let mut refusal = failed.refusal();
     refusal.message += &format!(
-        "; node {node} stays a learner of the group: the same command goes on from there, and `logdrive group remove {group} {node}` takes \
-         it back"
+        "; node {node} stays a learner of the group: repeat the command to continue, or run `logdrive group remove \
+         {group} {node}` to undo it"
     );
     Failed::Refused(Box::new(refusal))
 }
@@ -166,7 +166,7 @@ fn timed_out(shown: &Shown, why: &str) -> Failed {
     Failed::Refused(Box::new(refusal))
 }
 
-/// Whether the new member, if there is one, has what was committed when the leader was asked.
+/// Whether the new member, if any, has every entry that was committed when the leader was queried.
 fn is_caught_up(shown: &Shown, goal: Goal) -> bool {
     goal.newcomer().is_none_or(|node| {
         let peer = shown.peers.iter().find(|peer| peer.node == node);

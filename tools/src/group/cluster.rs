@@ -1,4 +1,4 @@
-//! A running cluster, as the operator's commands see it: every node by its client address, the leader of a group by redirects.
+//! The admin commands' client for a whole cluster. It reaches nodes by client address, and leaders by following redirects.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,12 +8,12 @@ use serde::de::DeserializeOwned;
 use crate::client::{AskError, Connection, KnownNode, NodeReport, Refusal};
 use crate::failure::{Exit, Failure};
 
-/// Pause before a node is asked again that could not do it yet.
+/// The pause between retries.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Redirects followed in a row: leaders move, but not in circles for long.
+/// The maximum number of consecutive redirects.
 const REDIRECTS_MAX: u32 = 16;
 
-/// Time that runs out.
+/// The time at which to stop retrying.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadline(Instant);
 
@@ -28,13 +28,13 @@ impl Deadline {
         Instant::now() >= self.0
     }
 
-    /// What is left of it.
+    /// The remaining time.
     #[allow(clippy::disallowed_methods, reason = "as above")]
     pub(crate) fn left(self) -> Duration {
         self.0.saturating_duration_since(Instant::now())
     }
 
-    /// Sleeps for a moment; false if the time is over.
+    /// Pauses before a retry. Returns false if the deadline has passed.
     pub(crate) fn pause(self) -> bool {
         if self.is_over() {
             return false;
@@ -47,11 +47,11 @@ impl Deadline {
 /// How a request to a group or node failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failed {
-    /// The node that could do it refused.
+    /// The responsible node refused the request.
     #[error("{0}")]
     Refused(Box<Refusal>),
-    /// Nobody answered who could do it.
-    #[error("no node that could do it answered: {0}")]
+    /// The responsible node could not be reached.
+    #[error("cannot reach a node that can handle the request: {0}")]
     Unreachable(String),
 }
 
@@ -65,7 +65,7 @@ impl Failed {
         }
     }
 
-    /// The exit code of a command that failed like this.
+    /// The exit code for this failure.
     pub(crate) fn exit(&self) -> Exit {
         match self.refusal().code.as_str() {
             "MISMATCH" => Exit::Mismatch,
@@ -82,7 +82,7 @@ pub(crate) struct Cluster {
     timeout: Duration,
     nodes: Vec<KnownNode>,
     connections: BTreeMap<String, Connection>,
-    /// Where the leader of some group was found last: most likely it leads the next group as well.
+    /// The address of the last leader found, which is tried first for the next group.
     hint: String,
 }
 
@@ -97,7 +97,7 @@ impl Cluster {
         Ok(Cluster { timeout, nodes, connections: BTreeMap::new(), hint: address.to_owned() })
     }
 
-    /// All nodes, as the first one that was asked knows them.
+    /// All nodes, according to the node that was contacted first.
     pub(crate) fn nodes(&self) -> &[KnownNode] {
         &self.nodes
     }
@@ -111,7 +111,7 @@ impl Cluster {
             let connection = Connection::open(address, self.timeout)?;
             self.connections.insert(address.to_owned(), connection);
         }
-        Ok(self.connections.get_mut(address).expect("it was just put there"))
+        Ok(self.connections.get_mut(address).expect("it was just inserted"))
     }
 
     /// Asks one node.
@@ -122,13 +122,13 @@ impl Cluster {
     ) -> Result<T, AskError> {
         let answer = self.connection(address).and_then(|node| node.ask(words));
         if matches!(answer, Err(AskError::Redis(_) | AskError::Silent)) {
-            // It may be half-way through an answer: begin anew.
+            // The connection may be in the middle of a reply, so reconnect.
             self.connections.remove(address);
         }
         answer
     }
 
-    /// What a node says of itself.
+    /// Fetches a node's status.
     pub(crate) fn status(&mut self, address: &str) -> Result<NodeReport, AskError> {
         self.connection(address)?.status()
     }
@@ -143,15 +143,15 @@ impl Cluster {
                 Err(error) => silent.push(format!("{address}: {error}")),
             }
         }
-        let what = format!("no node that answers is node {node}");
+        let what = format!("node {node} is not among the reachable nodes");
         let help = match silent.is_empty() {
             true => "`logdrive status` lists the nodes".to_owned(),
-            false => format!("these do not answer: {}", silent.join("; ")),
+            false => format!("unreachable: {}", silent.join("; ")),
         };
         Err(Failure::said(Exit::Unwell, what, help))
     }
 
-    /// Asks the leader of a group: whoever is not, names it. Until `deadline` a leader is waited for.
+    /// Sends a request to a group's leader, following redirects. Waits for a leader until `deadline`.
     pub(crate) fn ask_leader<T: DeserializeOwned>(
         &mut self,
         words: &[String],
@@ -173,11 +173,11 @@ impl Cluster {
         }
     }
 
-    /// Asks one node after the other, and whomever they name, until one does it or refuses for good.
+    /// Tries each node and follows its redirects, until one completes the request or refuses it outright.
     fn follow<T: DeserializeOwned>(&mut self, words: &[String]) -> Result<T, Failed> {
         let mut next = vec![self.hint.clone()];
         let mut others = self.addresses();
-        let mut failed = Failed::Unreachable("no node was asked".to_owned());
+        let mut failed = Failed::Unreachable("no node was contacted".to_owned());
         for _ in 0..REDIRECTS_MAX {
             let Some(address) = next.pop().or_else(|| others.pop()) else { break };
             match self.ask(&address, words) {

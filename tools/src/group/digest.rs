@@ -10,17 +10,17 @@ use super::{Cluster, Common, Deadline, Groups, chosen, to_json, words};
 use crate::failure::{Exit, Failure};
 use crate::output;
 
-/// Applied indexes that are remembered of a group whose members are never seen at the same one.
+/// How many applied indexes are remembered for a group whose members never line up.
 const INDEXES_MAX: usize = 64;
 
-/// What a node answers.
+/// A node's reply.
 #[derive(Deserialize)]
 struct Digest {
     applied: u64,
     digest: String,
 }
 
-/// What the comparison came to.
+/// The result of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Verdict {
@@ -28,7 +28,7 @@ enum Verdict {
     Equal,
     /// Two members have different digests at the same applied index.
     Different,
-    /// In the time given the members were not seen at the same applied index, or not all of them answered.
+    /// Within the time limit, the members never had the same applied index, or some did not answer.
     Unsettled,
 }
 
@@ -53,7 +53,7 @@ struct All {
     groups: Vec<Compared>,
 }
 
-/// What the members of a group said so far.
+/// The digests collected so far for one group.
 #[derive(Default)]
 struct Seen {
     configuration: Configuration,
@@ -62,12 +62,12 @@ struct Seen {
 }
 
 impl Seen {
-    /// Asks all nodes how far they are, and if the members are equally far, for their digests: these cost a pass over the group each,
-    /// and different indexes prove nothing.
+    /// Fetches each member's applied index, and the digests only if the indexes match. A digest costs a full pass over the group,
+    /// and digests at different indexes prove nothing.
     fn look(&mut self, cluster: &mut Cluster, group: u64) {
         let mut at = BTreeMap::new();
         for address in cluster.addresses() {
-            // Who does not answer is missing in the end.
+            // A node that does not answer is reported as missing.
             if let Ok(Shown { node, applied, configuration, .. }) = show::ask(cluster, &address, group) {
                 at.insert(node, (applied, address));
                 if configuration.index >= self.configuration.index {
@@ -102,7 +102,7 @@ impl Seen {
         [voters, outgoing, learners, learners_next].into_iter().flatten().copied().collect()
     }
 
-    /// What can be said: a difference counts at once, equality when all members were seen at one index.
+    /// Any difference is conclusive. Equality requires digests from all members at the same index.
     fn compare(&self, group: u64) -> Compared {
         let members = self.members();
         let mut best = Compared { group, missing: members.iter().copied().collect(), ..Compared::default() };
@@ -129,8 +129,7 @@ impl Seen {
     }
 }
 
-/// Compares the groups one after the other. A group that is written to is looked at again until its members
-/// were seen at the same index.
+/// Compares the groups in turn. A group under write load is retried until its members are seen at the same index.
 pub(super) fn digest(groups: &Groups, deadline: Deadline, common: &Common) -> Result<Exit, Failure> {
     let mut cluster = common.cluster()?;
     let groups = chosen(groups, &mut cluster, common)?;
@@ -180,7 +179,7 @@ impl All {
 }
 
 impl Compared {
-    /// One if it is the same everywhere, else each with its node.
+    /// The common digest, or each node's digest if they differ.
     fn digests(&self) -> String {
         let mut text = match (self.verdict, self.digests.values().next()) {
             (Some(Verdict::Equal), Some(digest)) => digest.clone(),

@@ -18,12 +18,12 @@ pub(crate) use cluster::{Cluster, Deadline, Failed};
 pub(crate) use select::Groups;
 use show::Configuration;
 
-/// Seconds that a change may take without `--wait`: a leader that is new, or a learner that is behind, is asked again.
+/// How long a change is retried without `--wait`, for example while a leader is new or a learner is behind.
 const CHANGE_S: u64 = 10;
-/// Seconds that `--wait` without a number waits.
+/// The default value of `--wait`, in seconds.
 pub(crate) const WAIT_S: &str = "60";
 
-/// Numbers of nodes begin at 1.
+/// Node ids start at 1.
 pub(crate) fn node_number() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..)
 }
@@ -36,23 +36,22 @@ pub(crate) enum Command {
         #[command(flatten)]
         common: Common,
     },
-    /// Show groups in detail: role, term, indexes, and how far each peer is.
+    /// Show groups in detail: role, term, indexes, and each peer's progress.
     Show {
         /// Groups: `7`, `1-16,20` or `all`.
         #[arg(value_name = "GROUPS")]
         groups: Groups,
-        /// As this node sees them. By default as their leaders do.
+        /// Show this node's view instead of the leader's.
         #[arg(long, value_name = "NODE", value_parser = node_number())]
         node: Option<u32>,
         #[command(flatten)]
         common: Common,
     },
-    /// Compare the states of all members at the same applied index, by digest: exit code 5 if any differ.
+    /// Compare digests of all members' states at the same applied index. Exits with 5 if any differ.
     ///
-    /// Groups that are written to are looked at again and again, for 10 seconds in all without `--wait`; exit code 7 if
-    /// some were never seen at one index: let writers pause. A digest is a pass over all keys of the group on each member,
-    /// and the core of the group does nothing else meanwhile: `logdrive-bench snapshot` tells how long that takes for
-    /// how many keys.
+    /// Groups under write load are retried, for 10 seconds in total unless `--wait` is given. Exits with 7 if the members of a
+    /// group never had the same applied index; pause the writers and try again. A digest reads all keys of the group on each
+    /// member and blocks the group's core meanwhile. `logdrive-bench snapshot` measures how long that takes.
     Digest {
         /// Groups: `7`, `1-16,20` or `all`.
         #[arg(value_name = "GROUPS")]
@@ -67,10 +66,10 @@ pub(crate) enum Command {
         /// Groups: `7`, `1-16,20` or `all`.
         #[arg(value_name = "GROUPS")]
         groups: Groups,
-        /// The node that is to lead. By default the voter that can take over at once and has the longest log.
+        /// The new leader. Defaults to the voter with the longest log among those that can take over immediately.
         #[arg(long, value_name = "NODE", value_parser = node_number())]
         to: Option<u32>,
-        /// Call the transfers under way off instead: the leaders lead on. Where there is none nothing happens.
+        /// Cancel any transfers in progress instead, keeping the current leaders.
         #[arg(long, conflicts_with_all = ["to", "wait"])]
         cancel: bool,
         #[command(flatten)]
@@ -78,23 +77,23 @@ pub(crate) enum Command {
         #[command(flatten)]
         common: Common,
     },
-    /// Make a node a learner of groups: it gets the log and decides nothing.
+    /// Add a node to groups as a learner, which replicates the log but does not vote.
     AddLearner(Member),
-    /// Make a node a voter of groups: a learner first, a voter when it has caught up.
+    /// Add a node to groups as a voter. It stays a learner until it has caught up.
     AddVoter(Member),
-    /// Make learners voters, when they have caught up.
+    /// Promote a learner to voter once it has caught up.
     Promote(Member),
-    /// Remove a node from groups. It may be dead, and it may be the leader.
+    /// Remove a node from groups, even if it is down or is the leader.
     Remove(Member),
-    /// Replace a node by another one: the new one learns, then takes the old one's vote in one joint change.
+    /// Replace one node with another. The new node catches up as a learner, then takes over the vote in one joint change.
     Replace {
         /// Groups: `7`, `1-16,20` or `all`.
         #[arg(value_name = "GROUPS")]
         groups: Groups,
-        /// The node that goes; it may be dead.
+        /// The node to remove; it may be down.
         #[arg(value_name = "OLD", value_parser = node_number())]
         old: u32,
-        /// The node that comes.
+        /// The node to add.
         #[arg(value_name = "NEW", value_parser = node_number())]
         new: u32,
         #[command(flatten)]
@@ -102,23 +101,23 @@ pub(crate) enum Command {
         #[command(flatten)]
         common: Common,
     },
-    /// Let nodes take snapshots of groups now, and wait until they are durable.
+    /// Take snapshots of groups now, and wait until they are durable.
     Snapshot {
         /// Groups: `7`, `1-16,20` or `all`.
         #[arg(value_name = "GROUPS")]
         groups: Groups,
-        /// On this node. By default on all nodes that answer.
+        /// Take them on this node only, instead of on all nodes.
         #[arg(long, value_name = "NODE", value_parser = node_number())]
         node: Option<u32>,
         #[command(flatten)]
         common: Common,
     },
-    /// Let a member of groups ask for votes now: for tests and repair. Where a leader is in office nobody votes for it.
+    /// Make a member start an election now, for testing and repair. It gets no votes while the group has a working leader.
     Campaign {
         /// Groups: `7`, `1-16,20` or `all`.
         #[arg(value_name = "GROUPS")]
         groups: Groups,
-        /// The node that is to campaign.
+        /// The candidate.
         #[arg(long, value_name = "NODE", value_parser = node_number())]
         node: u32,
         #[command(flatten)]
@@ -128,13 +127,13 @@ pub(crate) enum Command {
     },
 }
 
-/// Groups, and a node that becomes something else in them.
+/// The arguments of a change that affects one node.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Member {
     /// Groups: `7`, `1-16,20` or `all`.
     #[arg(value_name = "GROUPS")]
     groups: Groups,
-    /// The node.
+    /// The node's id.
     #[arg(value_name = "NODE", value_parser = node_number())]
     node: u32,
     #[command(flatten)]
@@ -143,13 +142,13 @@ pub(crate) struct Member {
     common: Common,
 }
 
-/// How a configuration is changed.
+/// Options for a membership change.
 #[derive(Debug, clap::Args)]
 pub(crate) struct WayArgs {
-    /// Change it only if it is the configuration of this index (`group show` tells it); exit code 6 if it is not.
+    /// Proceed only if the configuration has this index (see `group show`). Exits with 6 otherwise.
     #[arg(long, value_name = "INDEX")]
     expect: Option<u64>,
-    /// Let nodes become voters whose logs are behind or unknown: the group may not commit until they have caught up.
+    /// Allow new voters whose logs are behind or unknown. The group may be unable to commit until they catch up.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -167,7 +166,7 @@ impl WayArgs {
     }
 }
 
-/// What all commands have.
+/// Arguments shared by all admin commands.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Common {
     /// The client address of any node; the others are found through it.
@@ -187,22 +186,22 @@ impl Common {
     }
 }
 
-/// Whether to try on.
+/// The `--wait` option.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Wait {
-    /// Go on trying and wait until it has come about, so many seconds at most (60 if no number is given).
+    /// Retry until done, for at most SECONDS (60 if no number is given).
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = WAIT_S)]
     pub(crate) wait: Option<u64>,
 }
 
 impl Wait {
-    /// Until when; at once over without `--wait`.
+    /// Without `--wait`, the deadline has already passed.
     pub(crate) fn deadline(&self) -> Deadline {
         Deadline::after(Duration::from_secs(self.wait.unwrap_or(0)))
     }
 }
 
-/// What came of it, for one group.
+/// The result for one group.
 #[derive(Debug, Serialize)]
 struct Outcome {
     group: u64,
@@ -234,7 +233,7 @@ struct Cancelled {
     cancelled: u32,
 }
 
-/// Does what is asked; the exit code says how it went.
+/// Runs the command and returns its exit code.
 pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     match command {
         Command::List { common } => show::list(common),
@@ -276,14 +275,15 @@ fn reach_one(member: &Member, goal: impl Fn(u32) -> Goal) -> Result<Exit, Failur
     reach_all(&member.groups, goal(member.node), &member.way, &member.common)
 }
 
-/// Changes the members of each of the groups. New members learn in all of them at once, before the first becomes a voter.
+/// Changes the membership of each group. A new member is first added to all groups as a learner, so that it catches up in
+/// parallel.
 fn reach_all(groups: &Groups, goal: Goal, way: &WayArgs, common: &Common) -> Result<Exit, Failure> {
     let way = way.way();
     if let Some(added) = goal.added() {
         let cluster = common.cluster()?;
         if !cluster.nodes().iter().any(|known| known.node == added) {
             let help =
-                format!("`logdrive node add {added} --peers HOST:PORT --clients HOST:PORT` makes it known");
+                format!("register it with `logdrive node add {added} --peers HOST:PORT --clients HOST:PORT`");
             return Err(Failure::said(Exit::Refused, format!("there is no node {added}"), help));
         }
     }
@@ -294,7 +294,7 @@ fn reach_all(groups: &Groups, goal: Goal, way: &WayArgs, common: &Common) -> Res
     if let Some(new) = newcomer {
         let mut cluster = common.cluster()?;
         for group in chosen(groups, &mut cluster, common)? {
-            // What fails here fails below as well, and is told then.
+            // Any failure here recurs below and is reported there.
             let _ = change::reach(&mut cluster, group, Goal::Learner(new), Way { waits: false, ..way });
         }
     }
@@ -305,12 +305,12 @@ fn reach_all(groups: &Groups, goal: Goal, way: &WayArgs, common: &Common) -> Res
     })
 }
 
-/// What came of it where all went well.
+/// The details of a successful operation.
 #[derive(Debug, Default, Serialize)]
 struct Done {
     #[serde(skip_serializing_if = "Option::is_none")]
     leader: Option<u32>,
-    /// The node that a transfer went to which was called off.
+    /// The target of the cancelled transfer.
     #[serde(skip_serializing_if = "Option::is_none")]
     cancelled: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -326,7 +326,7 @@ struct Taken {
     index: u64,
 }
 
-/// Does something to each of the groups; prints what came of it.
+/// Applies `act` to each group and prints the results.
 fn for_each(
     groups: &Groups,
     common: &Common,
@@ -344,10 +344,10 @@ fn for_each(
     report(groups.into_iter().map(outcome).collect(), common)
 }
 
-/// The groups that are meant, checked against the cluster.
+/// The selected groups, validated against the cluster.
 fn chosen(groups: &Groups, cluster: &mut Cluster, common: &Common) -> Result<Vec<u64>, Failure> {
     let status = cluster.status(&common.addr).map_err(|error| {
-        let help = "name the client address of a running node with --addr";
+        let help = "pass the client address of a running node with --addr";
         Failure::said(Exit::Unwell, format!("{}: {error}", common.addr), help)
     })?;
     groups.of(status.groups).map_err(|group| {
@@ -378,7 +378,7 @@ impl Outcomes {
                 .map(|taken| format!("snapshot of entry {} on node {}", taken.index, taken.node))
                 .collect();
             let taken = (!snapshots.is_empty()).then(|| snapshots.join(", "));
-            let cancelled = done.cancelled.map(|to| format!("its transfer to node {to} was called off"));
+            let cancelled = done.cancelled.map(|to| format!("the transfer to node {to} was cancelled"));
             let said = said.or(cancelled).or(members).or(taken).unwrap_or_else(|| "done".to_owned());
             vec![outcome.group.to_string(), leader, said]
         }));
@@ -396,7 +396,7 @@ pub(crate) fn words(words: &[&str], numbers: &[u64]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).chain(numbers.iter().map(u64::to_string)).collect()
 }
 
-/// Moves one group; the leader then.
+/// Transfers the leadership of one group and returns the new leader.
 fn transfer(cluster: &mut Cluster, group: u64, to: Option<u32>, deadline: Deadline) -> Result<Done, Failed> {
     let words = words(
         &["GROUP", "TRANSFER"],
@@ -405,7 +405,7 @@ fn transfer(cluster: &mut Cluster, group: u64, to: Option<u32>, deadline: Deadli
     loop {
         match cluster.ask_leader::<Led>(&words, deadline) {
             Ok(led) => return Ok(Done { leader: Some(led.leader), ..Done::default() }),
-            // It was not able to take over yet.
+            // The target is not ready to take over yet.
             Err(Failed::Refused(refusal))
                 if ["TIMEOUT", "BADTARGET", "ELSEWHERE"].contains(&refusal.code.as_str())
                     && !deadline.is_over() =>
@@ -417,7 +417,7 @@ fn transfer(cluster: &mut Cluster, group: u64, to: Option<u32>, deadline: Deadli
     }
 }
 
-/// Calls the transfer of one group off, if one is under way.
+/// Cancels a group's transfer, if one is in progress.
 fn cancel_transfer(cluster: &mut Cluster, group: u64) -> Result<Done, Failed> {
     let mut words = words(&["GROUP", "TRANSFER"], &[group]);
     words.push("CANCEL".to_owned());
@@ -440,7 +440,7 @@ fn campaign(cluster: &mut Cluster, group: u64, address: &str, deadline: Deadline
     }
 }
 
-/// Lets each of the nodes take a snapshot of one group.
+/// Takes a snapshot of one group on each of the nodes.
 fn snapshot(cluster: &mut Cluster, group: u64, addresses: &[String]) -> Result<Done, Failed> {
     let words = words(&["GROUP", "SNAPSHOT"], &[group]);
     let mut done = Done::default();

@@ -6,7 +6,7 @@ use std::str::FromStr;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Groups {
     All,
-    /// Ranges, ends included.
+    /// Inclusive ranges.
     Some(Vec<(u64, u64)>),
 }
 
@@ -19,7 +19,8 @@ impl Groups {
         }
     }
 
-    /// The groups of a cluster that has `1 ..= groups`, ascending and each once; an error names the first that does not exist.
+    /// The selected groups out of `1 ..= groups`, sorted and without duplicates. The error is the first group that does not
+    /// exist.
     pub(crate) fn of(&self, groups: u64) -> Result<Vec<u64>, u64> {
         let ranges = match self {
             Groups::All => return Ok((1..=groups).collect()),
@@ -47,7 +48,7 @@ impl FromStr for Groups {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             let range = number(first).zip(number(last)).filter(|(first, last)| first <= last);
             range.ok_or_else(|| {
-                format!("`{part}` is no group and no range of groups: write 7, or 1-16,20, or all")
+                format!("`{part}` is not a group or a range of groups: use 7, 1-16,20 or all")
             })
         };
         text.split(',').map(range).collect::<Result<Vec<_>, _>>().map(Groups::Some)

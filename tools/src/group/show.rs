@@ -11,7 +11,7 @@ use crate::client::AskError;
 use crate::failure::{Exit, Failure};
 use crate::output;
 
-/// How long the leader of a group is looked for before another member's word counts.
+/// How long to search for a group's leader before falling back to another member's view.
 const PATIENCE: Duration = Duration::from_millis(200);
 
 #[derive(Deserialize)]
@@ -20,13 +20,13 @@ struct NodeList {
     groups: Vec<Row>,
 }
 
-/// One group in a list. Unknown fields are ignored and missing ones have no value, so that the tools of one version can ask the nodes
-/// of another.
+/// One group in a list. Unknown fields are ignored and missing ones take defaults, so the tools work with nodes of other
+/// versions.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 struct Row {
     group: u64,
-    /// The node whose word this is: the leader, if one is known.
+    /// The node that reported this row: the leader, if one is known.
     node: u32,
     role: String,
     term: u64,
@@ -43,7 +43,7 @@ struct List {
     nodes_unreachable: Vec<String>,
 }
 
-/// All groups: each as its leader sees it, or if it has none as the member with the highest term does.
+/// Lists each group as its leader sees it. A group without a leader is reported by the member with the highest term.
 pub(super) fn list(common: &Common) -> Result<Exit, Failure> {
     let mut cluster = common.cluster()?;
     let mut best: BTreeMap<u64, Row> = BTreeMap::new();
@@ -129,7 +129,7 @@ struct Snapshots {
     failure: Option<String>,
 }
 
-/// A snapshot on its way to or from another node.
+/// A snapshot transfer to or from another node.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 struct Transfer {
@@ -155,7 +155,7 @@ impl Transfer {
     }
 }
 
-/// What happened to a member.
+/// An event in a member's history.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 struct Happened {
@@ -165,7 +165,7 @@ struct Happened {
     what: String,
 }
 
-/// Who belongs to a group.
+/// A group's membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
 pub(super) struct Configuration {
@@ -192,7 +192,7 @@ pub(super) struct Peer {
     last_contact_ms: Option<u64>,
 }
 
-/// Shows groups one after the other.
+/// Shows each of the groups.
 pub(super) fn show(groups: &Groups, node: Option<u32>, common: &Common) -> Result<Exit, Failure> {
     let mut cluster = common.cluster()?;
     let groups = chosen(groups, &mut cluster, common)?;
@@ -225,11 +225,11 @@ pub(super) fn ask(cluster: &mut Cluster, address: &str, group: u64) -> Result<Sh
     })
 }
 
-/// A group as its leader sees it; if none is found in time, as the member with the highest term does.
+/// Fetches the leader's view of a group. If no leader is found in time, returns the view of the member with the highest term.
 pub(super) fn at_leader(cluster: &mut Cluster, group: u64, deadline: Deadline) -> Result<Shown, Failed> {
     loop {
         let mut best: Option<Shown> = None;
-        let mut failed = Failed::Unreachable("no node was asked".to_owned());
+        let mut failed = Failed::Unreachable("no node was contacted".to_owned());
         let mut next: Vec<String> = cluster.addresses();
         next.reverse();
         while let Some(address) = next.pop() {
@@ -267,11 +267,11 @@ impl Shown {
             "commit {commit}, applied {applied}, durable {durable}, last {last}; {sessions} sessions"
         );
         if let Some(lost) = &self.lost {
-            let _ = writeln!(text, "its disk has lost: {lost}; the other members make up for it if they can");
+            let _ = writeln!(text, "lost from its disk: {lost}; the other members will repair this if they can");
         }
         if let Some(stopped) = &self.stopped {
             let _ =
-                writeln!(text, "it has stopped: {stopped}; a program that can apply that entry continues it");
+                writeln!(text, "stopped: {stopped}; it will resume under a version that can apply that entry");
         }
         let Snapshots { index, bytes, log_bytes, log_first, .. } = self.snapshot;
         let _ = match index {
@@ -279,18 +279,18 @@ impl Shown {
             _ => write!(text, "snapshot of entry {index} ({bytes} bytes)"),
         };
         let ago = self.snapshot.ms_ago.map(|ms| format!(", {:.1} s ago", ms as f64 / 1000.0));
-        let busy = if self.snapshot.busy { "; another is under way" } else { "" };
+        let busy = if self.snapshot.busy { "; another is in progress" } else { "" };
         let failure = self.snapshot.failure.as_ref().map(|why| format!("; the last one failed: {why}"));
         let _ = writeln!(
             text,
-            "{}; the log begins at {log_first}, {log_bytes} bytes of it in no snapshot{busy}{}",
+            "{}; the log begins at {log_first}, with {log_bytes} bytes not covered by a snapshot{busy}{}",
             ago.unwrap_or_default(),
             failure.unwrap_or_default()
         );
         for transfer in &self.transfers {
             let _ = writeln!(text, "{}", transfer.text());
         }
-        let _ = writeln!(text, "configuration of index {}: {}", self.configuration.index, self.configuration);
+        let _ = writeln!(text, "configuration at index {}: {}", self.configuration.index, self.configuration);
         let heads = ["peer", "kind", "match", "next", "state", "in flight", "bytes", "last contact"];
         let mut rows = vec![heads.map(str::to_owned).to_vec()];
         rows.extend(self.peers.iter().map(Peer::row));
@@ -310,12 +310,12 @@ impl std::fmt::Display for Configuration {
         let others = [
             ("outgoing", &self.outgoing),
             ("learners", &self.learners),
-            ("learners to be", &self.learners_next),
+            ("future learners", &self.learners_next),
         ];
         for (name, nodes) in others.into_iter().filter(|(_, nodes)| !nodes.is_empty()) {
             write!(f, "; {name} {}", list(nodes))?;
         }
-        if self.settled { Ok(()) } else { f.write_str(" (being changed)") }
+        if self.settled { Ok(()) } else { f.write_str(" (change in progress)") }
     }
 }
 
@@ -324,10 +324,10 @@ impl Peer {
         let contact = match (self.in_contact, self.last_contact_ms) {
             (true, Some(ms)) => format!("{ms} ms ago"),
             (false, Some(ms)) => format!("{ms} ms ago, out of contact"),
-            (_, None) => "never in this connection".to_owned(),
+            (_, None) => "never on this connection".to_owned(),
         };
         let or_dash = |known: bool, text: String| if known { text } else { "-".to_owned() };
-        // Only the leader knows how far its peers are.
+        // Only the leader tracks its peers' progress.
         let leads = !self.state.is_empty();
         vec![
             self.node.to_string(),

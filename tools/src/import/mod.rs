@@ -1,7 +1,7 @@
 //! `logdrive import`: copies the keys of a running Redis into the cluster.
 //!
-//! Keys are found by SCAN and copied by several workers. What a worker writes may be written again: a key is begun anew with its first part. So an import
-//! that was cut off goes on with the last cursor that it has noted, and one that is repeated brings the changes since.
+//! SCAN finds the keys, and several workers copy them. Copying is idempotent, because the first part of a key replaces any
+//! existing value. An interrupted import can therefore resume from its last saved cursor, and a repeated import picks up changes.
 
 mod progress;
 mod source;
@@ -20,31 +20,31 @@ use progress::Progress;
 use source::Source;
 use target::Target;
 
-/// Keys that are asked for at once.
+/// The number of keys requested per SCAN.
 const SCAN_COUNT: u32 = 1_000;
 
-/// Progress is reported each time so many keys were copied.
+/// The number of keys copied between progress reports.
 const REPORT_KEYS: u64 = 100_000;
 
-/// Keys that could not be copied and are named.
+/// The maximum number of failed keys that are listed by name.
 const NAMED_MAX: usize = 10;
 
 /// `logdrive import`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Where to copy from: `redis://[[user]:password@]host[:port][/db]`. Of a Redis Cluster, any node.
+    /// The source: `redis://[[user]:password@]host[:port][/db]`. For a Redis Cluster, give any node.
     #[arg(value_name = "URL")]
     from: String,
-    /// The clients' address of any node of the cluster to copy to.
+    /// The client address of any node in the target cluster.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7001")]
     addr: String,
-    /// Copy only keys that look like this, as in SCAN.
+    /// Copy only keys that match this pattern, as in SCAN.
     #[arg(long = "match", value_name = "PATTERN", default_value = "*")]
     pattern: String,
-    /// Note the progress in this file, and go on from there when it exists.
+    /// Save progress in this file, and resume from it if it exists.
     #[arg(long, value_name = "FILE")]
     resume: Option<std::path::PathBuf>,
-    /// Keys that are copied at the same time.
+    /// The number of keys to copy concurrently.
     #[arg(long, value_name = "NUMBER", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
     workers: u16,
 }
@@ -52,23 +52,23 @@ pub(crate) struct Args {
 /// Why a key was not copied.
 #[derive(Debug, thiserror::Error)]
 enum CopyError {
-    /// Nothing works any more: the import ends.
+    /// A fatal error that aborts the import.
     #[error("{0}")]
     Lost(RedisError),
-    /// It is about this key alone.
+    /// An error that affects only this key.
     #[error("{0}")]
     Key(String),
 }
 
-/// What has come of the keys so far.
+/// The running totals.
 #[derive(Debug, Default)]
 struct Tally {
     copied: u64,
-    /// Keys that had ended, or were deleted, before they were read.
+    /// Keys that expired or were deleted before they were read.
     gone: u64,
     bytes: u64,
     failed: u64,
-    /// The first of those, with the reason.
+    /// The first few failed keys, each with its reason.
     named: Vec<String>,
 }
 
@@ -95,19 +95,19 @@ fn redacted(url: &str) -> &str {
 }
 
 fn unreachable(what: &str, address: &str, error: &dyn std::error::Error) -> Failure {
-    let help = "check the address, the password and that it runs; with --resume FILE the import goes on where it was";
+    let help = "check the address, the password and that the server is running; with --resume FILE the import continues where it stopped";
     Failure::said(Exit::Failed, format!("{what} {}: {error}", redacted(address)), help)
 }
 
-/// Copies everything; the exit code says whether all keys were.
+/// Runs the import. The exit code says whether every key was copied.
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let client = Client::open(args.from.as_str()).map_err(|error| {
-        let help = "it has the form redis://[[user]:password@]host[:port][/db]";
+        let help = "expected redis://[[user]:password@]host[:port][/db]";
         Failure::said(Exit::Refused, format!("{}: {error}", redacted(&args.from)), help)
     })?;
     let sources =
         source::masters(client).map_err(|error| unreachable("cannot copy from", &args.from, &error))?;
-    // Before anything is read: an address that nobody serves should be told at once.
+    // Report an unreachable target before reading anything.
     Target::open(&args.addr)
         .map_err(|error| unreachable("cannot copy to", &args.addr, &AskError::from(error)))?;
     let mut progress = Progress::open(args.resume.as_deref())?;
@@ -116,7 +116,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         copy_all(args, source, &mut progress, &mut tally)?;
     }
     let Tally { copied, gone, bytes, failed, named } = tally;
-    let ended = if gone > 0 { format!(", {gone} ended meanwhile") } else { String::new() };
+    let ended = if gone > 0 { format!(", {gone} expired or deleted meanwhile") } else { String::new() };
     output::say(format!("{copied} keys copied ({} MiB){ended}, {failed} not copied", bytes >> 20));
     named.iter().for_each(output::note);
     if failed > named.len() as u64 {
@@ -127,7 +127,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
 
 /// Copies the keys of one node.
 fn copy_all(args: &Args, source: &Client, progress: &mut Progress, tally: &mut Tally) -> Result<(), Failure> {
-    let lost = |error: &RedisError| unreachable("the import was cut off; copying from", &args.from, error);
+    let lost = |error: &RedisError| unreachable("the import was interrupted while copying from", &args.from, error);
     let mut scanner = Source::open(source).map_err(|error| lost(&error))?;
     let life = scanner.life().map_err(|error| lost(&error))?;
     let Some(mut cursor) = progress.cursor_of(&life) else { return Ok(()) };
@@ -135,7 +135,7 @@ fn copy_all(args: &Args, source: &Client, progress: &mut Progress, tally: &mut T
     let (queue, (results, copied)) = (Mutex::new(queue), mpsc::channel());
     let has_ended = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        // Whatever happens here, the workers must end.
+        // Move the sender in, so that the workers exit however this scope ends.
         let orders = orders;
         for _ in 0..args.workers {
             let (results, queue, has_ended) = (results.clone(), &queue, &has_ended);
@@ -149,14 +149,14 @@ fn copy_all(args: &Args, source: &Client, progress: &mut Progress, tally: &mut T
                     scanner.scan(cursor, &args.pattern, SCAN_COUNT).map_err(|error| lost(&error))?;
                 let count = keys.len();
                 keys.into_iter().for_each(|key| {
-                    // They end only with the channel.
+                    // The workers run until the channel closes.
                     let _ = orders.send(key);
                 });
                 for (key, result) in copied.iter().take(count) {
                     tally.count(&key, result).map_err(|error| lost(&error))?;
                 }
                 if tally.failed == 0 {
-                    // All keys before it are copied. Those that were not are tried again by whoever goes on.
+                    // Every key before this cursor has been copied. A resumed import retries the others.
                     progress.set(&life, (next != 0).then_some(next))?;
                 }
                 if tally.copied / REPORT_KEYS > reported {
@@ -187,7 +187,7 @@ fn work(
 ) {
     let mut ends = None;
     loop {
-        // Nobody panics while holding it.
+        // No thread panics while holding the lock.
         let next = queue.lock().unwrap_or_else(PoisonError::into_inner).recv();
         let Ok(key) = next else { return };
         if has_ended.load(Ordering::Acquire) {
@@ -200,7 +200,7 @@ fn work(
         };
         let result = opened.and_then(|(mut source, mut target)| {
             let result = target.copy(&mut source, &key);
-            // After a lost connection both are opened anew.
+            // After a lost connection, both connections are reopened.
             if !matches!(result, Err(CopyError::Lost(_))) {
                 ends = Some((source, target));
             }

@@ -1,4 +1,4 @@
-//! How far an import has come, in a file.
+//! The progress file of an import.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::failure::{Exit, Failure};
 
-/// Cursors by the life of the server that gave them: they mean nothing to it after a restart.
+/// Cursors by the run id of the source server, since a restart invalidates them.
 #[derive(Debug, Default, Deserialize, Serialize)]
 struct Noted {
-    /// Where to go on; nothing if all keys were copied.
+    /// The cursor to resume from; `None` once all keys are copied.
     cursors: BTreeMap<String, Option<u64>>,
 }
 
-/// What is noted, and where.
+/// The saved cursors and their file.
 pub(super) struct Progress {
     file: Option<PathBuf>,
     noted: Noted,
@@ -28,14 +28,14 @@ impl Progress {
             Some((_, Err(error))) if error.kind() == ErrorKind::NotFound => Noted::default(),
             Some((file, Err(error))) => return Err(Failure::io(file.display(), &error)),
             Some((file, Ok(text))) => serde_json::from_slice(&text).map_err(|error| {
-                let what = format!("{} is not the progress of an import: {error}", file.display());
-                Failure::said(Exit::Refused, what, "name another file, or remove it to begin anew")
+                let what = format!("{} is not an import progress file: {error}", file.display());
+                Failure::said(Exit::Refused, what, "use another file, or delete this one to start over")
             })?,
         };
         Ok(Progress { file: file.map(Path::to_owned), noted })
     }
 
-    /// Where to go on; `None` if everything was copied.
+    /// The cursor to resume from; `None` once all keys are copied.
     pub(super) fn cursor_of(&self, life: &str) -> Option<u64> {
         self.noted.cursors.get(life).copied().unwrap_or(Some(0))
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redis::{Client, Connection, ConnectionAddr, IntoConnectionInfo, RedisResult, Value};
 
-/// For connecting, and for each answer.
+/// The timeout for connecting and for each reply.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Elements of a list or a sorted set that are read at once.
@@ -15,15 +15,15 @@ pub(super) struct Source {
     inner: Connection,
 }
 
-/// A key, and when it ends.
+/// A key's type and time to live.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Found {
     pub(super) type_name: String,
-    /// Milliseconds until it ends; negative if it never does.
+    /// The time to live in milliseconds; negative if the key never expires.
     pub(super) left: i64,
 }
 
-/// The nodes that have keys: of a cluster, all masters.
+/// The nodes to copy from: the server itself, or all masters of a cluster.
 pub(super) fn masters(client: Client) -> RedisResult<Vec<Client>> {
     let mut connection = Source::open(&client)?.inner;
     let info: String = redis::cmd("INFO").arg("cluster").query(&mut connection)?;
@@ -54,7 +54,7 @@ pub(super) fn masters(client: Client) -> RedisResult<Vec<Client>> {
     masters.into_iter().map(with).collect()
 }
 
-/// Host, port and id; later versions tell more.
+/// Host, port and id. Newer versions of Redis append more fields.
 fn first_three(node: Option<&Value>) -> Value {
     match node {
         Some(Value::Array(fields)) => Value::Array(fields.iter().take(3).cloned().collect()),
@@ -69,7 +69,7 @@ impl Source {
         Ok(Source { inner })
     }
 
-    /// What tells this run of the server from others.
+    /// An id that changes whenever the server restarts.
     pub(super) fn life(&mut self) -> RedisResult<String> {
         let info: String = redis::cmd("INFO").arg("server").query(&mut self.inner)?;
         let line = info.lines().find_map(|line| line.strip_prefix("run_id:"));
@@ -87,7 +87,7 @@ impl Source {
         scan.query(&mut self.inner)
     }
 
-    /// `None` if the key is not there any more.
+    /// Returns `None` if the key no longer exists.
     pub(super) fn find(&mut self, key: &[u8]) -> RedisResult<Option<Found>> {
         let mut both = redis::pipe();
         both.cmd("TYPE").arg(key).cmd("PTTL").arg(key);
@@ -99,7 +99,7 @@ impl Source {
         redis::cmd("GET").arg(key).query(&mut self.inner)
     }
 
-    /// The elements of a list from a position on, some at a time.
+    /// The next batch of list elements, starting at `from`.
     pub(super) fn list(&mut self, key: &[u8], from: usize) -> RedisResult<Vec<Vec<u8>>> {
         redis::cmd("LRANGE").arg(key).arg(from).arg(from + ELEMENTS - 1).query(&mut self.inner)
     }

@@ -8,12 +8,12 @@ use redis::{Cmd, RedisError, RedisResult};
 use super::CopyError;
 use super::source::{Found, Source};
 
-/// Arguments of one part of a key, and their bytes: a script may take a few milliseconds.
+/// The limits on one part of a key, in arguments and bytes. A script may run for only a few milliseconds.
 const PART_ARGUMENTS: usize = 1_000;
 const PART_BYTES: usize = 256 << 10;
 
-/// Adds a part to a key, which it begins anew with the first one. Arguments: command, how long the key lives, how many elements a list has before this part,
-/// and the part. Sent twice, it has the same effect.
+/// Adds a part to a key; the first part replaces the key. The arguments are the command, the time to live, the number of list
+/// elements before this part, and the part. The script is idempotent.
 const ADD_PART: &str = "
 local add, left, before = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 if before == 0 then
@@ -32,17 +32,17 @@ pub(super) struct Target {
     inner: ClusterConnection,
 }
 
-/// Errors that are about the cluster and not about one key: with them the import ends.
+/// Errors that concern the whole cluster and abort the import.
 const OF_THE_CLUSTER: &[&str] = &["OOM", "OUTOFSPACE", "CLUSTERDOWN", "LOADING", "NOAUTH", "NOPERM"];
 
-/// Errors after which a command is sent again: it has the same effect twice.
+/// Errors that are retried. All commands sent here are idempotent.
 const PASSING: &[&str] = &["BUSY", "INDETERMINATE", "TRYAGAIN"];
 
-/// How often, and after what pause.
+/// The number of attempts, and the pause between them.
 const TRIES: u32 = 20;
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Lost connections end the import; most else is about the key.
+/// Classifies an error. A lost connection aborts the import; most other errors affect one key.
 fn sort(error: RedisError) -> CopyError {
     match error.code() {
         Some(code) if !OF_THE_CLUSTER.contains(&code) => CopyError::Key(error.to_string()),
@@ -55,7 +55,7 @@ impl Target {
         Ok(Target { inner: crate::client::login::connect_cluster(address)? })
     }
 
-    /// Sends a command that may be sent twice.
+    /// Sends an idempotent command, with retries.
     fn send(&mut self, command: &Cmd) -> Result<(), CopyError> {
         let mut tries = 0;
         loop {
@@ -69,7 +69,7 @@ impl Target {
         }
     }
 
-    /// Copies a key; the bytes that it holds, or `None` if it is gone.
+    /// Copies a key. Returns its size in bytes, or `None` if it no longer exists.
     pub(super) fn copy(&mut self, source: &mut Source, key: &[u8]) -> Result<Option<u64>, CopyError> {
         let Some(found) = source.find(key).map_err(CopyError::Lost)? else { return Ok(None) };
         match found.type_name.as_str() {
@@ -129,7 +129,7 @@ impl Target {
         loop {
             let (next, mut items) = source.next(scan, key, cursor).map_err(sort)?;
             if add == "ZADD" {
-                // The score comes behind the member there, and before it here.
+                // ZSCAN returns the score after the member, but ZADD expects it first.
                 items.chunks_exact_mut(2).for_each(|pair| pair.swap(0, 1));
             }
             for part in parts(&items, if add == "SADD" { 1 } else { 2 }) {
@@ -143,7 +143,7 @@ impl Target {
         }
     }
 
-    /// Adds a part to a key; in smaller ones if a script has no time for it.
+    /// Adds a part to a key, and splits the part if the script runs out of time.
     fn add(
         &mut self,
         key: &[u8],
@@ -166,7 +166,7 @@ impl Target {
     }
 }
 
-/// Cuts items into parts of a bounded size, without tearing apart what belongs together.
+/// Splits items into parts of bounded size, keeping each run of `together` items in one part.
 fn parts(items: &[Vec<u8>], together: usize) -> impl Iterator<Item = &[Vec<u8>]> {
     let mut rest = items;
     std::iter::from_fn(move || {

@@ -1,4 +1,4 @@
-//! What a node logs before anybody asks.
+//! Warnings that a node logs on its own initiative.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use super::report::Report;
 
 /// The timing warning about one peer is logged at most this often.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// Samples in a row without a majority before that is logged: connecting takes a moment.
+/// How many consecutive samples must lack a majority before that is logged. Connecting takes a moment.
 const MINORITY_SAMPLES: u64 = 3;
 
 #[derive(Default)]
@@ -36,7 +36,7 @@ impl Alarms {
             if self.minority_samples == MINORITY_SAMPLES {
                 tracing::warn!(
                     ?missing,
-                    "no contact with a majority of the nodes: `logdrive doctor` says why"
+                    "no contact with a majority of the nodes: run `logdrive doctor` for details"
                 );
             }
         } else if std::mem::take(&mut self.minority_samples) >= MINORITY_SAMPLES {

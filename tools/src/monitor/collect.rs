@@ -1,4 +1,4 @@
-//! From a node's configuration and the engine's measurements to a [`Report`].
+//! Builds a [`Report`] from a node's configuration and the engine's measurements.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use super::window::Counts;
 use crate::config::{Bytes, NodeConfig};
 use crate::diagnosis::Timing;
 
-/// Older refusals of votes are left out.
+/// Older vote refusals are omitted.
 const REFUSAL_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// The part of a report that the configuration fixes.
+/// The part of a report that depends only on the configuration.
 pub(super) fn configured(config: &NodeConfig, open_files_wanted: u64) -> Report {
     let (engine, snapshots) = (&config.engine, &config.engine.core.snapshots);
     Report {
@@ -42,7 +42,7 @@ pub(super) fn configured(config: &NodeConfig, open_files_wanted: u64) -> Report 
     }
 }
 
-/// Cores, budgets and caches are left out: they may differ with the machines.
+/// Omits cores, budgets and caches, which may differ between machines.
 fn shared_settings(config: &NodeConfig) -> BTreeMap<String, String> {
     let (engine, core, clients) = (&config.engine, &config.engine.core, &config.front_door.limits);
     let fixed = [
@@ -140,7 +140,7 @@ impl Measured<'_> {
     fn peer(&self, status: &PeerStatus, timing: Timing) -> Peer {
         let (node, cores, connected) =
             (logdrive_shard::NodeId(status.node), &self.reading.cores, status.links > 0);
-        // What was measured before the connection ended says nothing about now.
+        // Measurements from a closed connection are stale.
         let links = || {
             cores.iter().flat_map(|core| &core.metrics.links).filter(|link| connected && link.node == node)
         };
@@ -174,7 +174,7 @@ impl Measured<'_> {
             round_trip_ms,
             round_trip_min_ms: recent.round_trip.filter(|_| connected).map(millis),
             timing_margin_ms: round_trip_ms.map(|trip| timing.round_trip_max_ms() - trip),
-            // Pulses that were held up make a clock look slow.
+            // Delayed pulses make a clock look slow.
             clock_offset_ms: links().filter_map(|link| link.clock_offset_ms).max(),
             contact_losses: self.total.peers.get(&node.0).map_or(0, |total| total.contact_losses),
             recent_contact_losses: recent.contact_losses,

@@ -4,7 +4,7 @@ use std::fmt::{Display, Write};
 
 use logdrive_wal::Histogram;
 
-/// The text of a scrape. Samples belong to the family that was begun last.
+/// The text of a scrape. Samples belong to the most recently started family.
 #[derive(Default)]
 pub(super) struct Exposition {
     text: String,

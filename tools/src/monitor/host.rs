@@ -1,4 +1,4 @@
-//! What the operating system says about a node. These calls may block: never make them on a core.
+//! Measurements from the operating system. These calls may block: never make them on a core.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use rustix::process::{Resource, getrlimit};
 
 use super::report::Host;
 
-/// Brings the measured fields up to date. What the system does not tell stays as it is.
+/// Updates the measured fields. A field that cannot be measured keeps its value.
 pub(super) fn refresh(host: &mut Host, directory: &Path) {
     if host.machine.is_empty()
         && let Ok(boot) = std::fs::read("/proc/sys/kernel/random/boot_id")
@@ -26,7 +26,7 @@ pub(super) fn refresh(host: &mut Host, directory: &Path) {
 }
 
 fn open_files() -> std::io::Result<u64> {
-    // From Linux 6.2 on the size of the directory is the count, which saves listing thousands of sockets.
+    // Since Linux 6.2 the directory's size is the count, which avoids listing thousands of sockets.
     match std::fs::metadata("/proc/self/fd")?.len() {
         0 => Ok(std::fs::read_dir("/proc/self/fd")?.count() as u64),
         count => Ok(count),

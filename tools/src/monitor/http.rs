@@ -45,7 +45,7 @@ impl Response {
 
 struct Connection {
     stream: TcpStream,
-    /// Its response is being made: closing it would not free its thread.
+    /// Its response is being built, so closing it would not free its thread.
     is_working: AtomicBool,
 }
 
@@ -67,7 +67,7 @@ pub(super) fn serve(
             let (connection, respond) =
                 (Arc::new(Connection { stream, is_working: false.into() }), respond.clone());
             open.push_back(Arc::downgrade(&connection));
-            // On any failure the connection closes, which is all that its client can be told.
+            // On any failure, closing the connection is the only way to notify the client.
             let _ = thread().spawn(move || converse(&connection, respond));
         }
     };
@@ -102,7 +102,7 @@ fn converse(connection: &Connection, respond: impl Fn(&str) -> Response) -> io::
         body.len()
     );
     let bytes = [head.as_bytes(), if is_head { &[] } else { &body }].concat();
-    // What fits the socket's buffer leaves before the connection counts as idle.
+    // Send as much as fits the socket buffer before the connection counts as idle.
     let flags = rustix::net::SendFlags::DONTWAIT | rustix::net::SendFlags::NOSIGNAL;
     let sent = rustix::net::send(&connection.stream, &bytes, flags).unwrap_or(0);
     connection.is_working.store(false, Ordering::Relaxed);
@@ -165,7 +165,7 @@ pub(super) fn get(address: &str, path: &str, timeout: Duration) -> io::Result<Ve
         (Ok(httparse::Status::Complete(head)), Some(200)) => Ok(bytes[head..].to_vec()),
         (Ok(_), Some(503)) => Err(io::Error::other("it is starting")),
         (Ok(_), Some(code)) => Err(io::Error::other(format!("HTTP status {code}"))),
-        _ => Err(io::Error::other("the answer is not HTTP")),
+        _ => Err(io::Error::other("the response is not HTTP")),
     }
 }
 

@@ -1,15 +1,15 @@
 //! A node's monitoring: metrics, probes, the status page, and the report that `doctor` and `check` read.
 //!
-//! [`Monitor::start`] opens the HTTP port before the engine starts, so that probes are answered while the log is read back.
-//! [`Monitor::watch`] then samples the engine once a second, without visiting groups. Groups are surveyed only when somebody asks.
+//! [`Monitor::start`] opens the HTTP port before the engine starts, so that probes are answered during log recovery.
+//! [`Monitor::watch`] then samples the engine once a second without visiting groups. Groups are surveyed only on request.
 //!
 //! - `report`: what a node says about itself; `collect`, `window` and `host` gather it.
 //! - `http`: the bounded server, and the client that asks other nodes; `routes`: what it serves.
 //! - `metrics`, `exposition`: the Prometheus series and their text format.
-//! - `alarms`: what is logged before anybody asks.
+//! - `alarms`: warnings that the node logs on its own initiative.
 //! - `page`: the data of the status page.
 //!
-//! What a report means is decided in [`crate::diagnosis`].
+//! [`crate::diagnosis`] interprets the reports.
 
 mod alarms;
 mod collect;
@@ -44,7 +44,7 @@ use window::{Counts, Window};
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Short enough that two surveys fit into the timeout of a scrape.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The least time between two surveys for HTTP clients, however many ask.
+/// The minimum interval between surveys, however many HTTP clients ask.
 const SURVEY_PAUSE: Duration = Duration::from_millis(100);
 /// A node with a core that has been silent for this long is not ready.
 const NOT_READY_AFTER: Duration = Duration::from_secs(5);
@@ -80,7 +80,7 @@ struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Starting,
-    /// With the last time that all cores answered.
+    /// Holds the last time that all cores answered.
     Running(Instant),
     Stopping,
 }
@@ -100,7 +100,7 @@ impl Phase {
             Phase::Starting => Err("starting: the node is reading its log and snapshots"),
             Phase::Running(answered) if now - answered > NOT_READY_AFTER => Err("a core does not answer"),
             Phase::Running(_) => Ok(()),
-            Phase::Stopping => Err("stopping: the node is handing its leaders over"),
+            Phase::Stopping => Err("stopping: the node is transferring leadership"),
         }
     }
 }
@@ -130,7 +130,7 @@ impl Monitor {
             let routes = Arc::new(routes::Routes::new(monitor.clone()));
             let serve = |listener| http::serve(listener, move |target| routes.respond(target));
             TcpListener::bind(address).and_then(serve).map_err(|error| {
-                let help = "end the process that uses the address, or set `metrics` to another one";
+                let help = "stop the process that is using the address, or set `metrics` to another address";
                 Failure::said(Exit::Machine, format!("cannot listen for metrics on {address}: {error}"), help)
             })?;
             tracing::info!("metrics and the status page are at http://{address}/");
@@ -138,7 +138,7 @@ impl Monitor {
         Ok(monitor)
     }
 
-    /// The engine runs: samples it until [`Monitor::stopping`].
+    /// Samples the running engine until [`Monitor::stopping`].
     pub(crate) fn watch(self: &Arc<Monitor>, meter: Meter) -> io::Result<()> {
         let (monitor, meter) = (self.clone(), self.engine.get_or_init(|| meter).clone());
         self.refresh_host();
@@ -154,7 +154,7 @@ impl Monitor {
         std::thread::Builder::new().name("monitor".to_owned()).spawn(sample).map(drop)
     }
 
-    /// The node is about to stop, and is not ready any more.
+    /// Marks the node as not ready because it is about to stop.
     pub(crate) fn stopping(&self) {
         lock(&self.state).phase = Phase::Stopping;
     }
@@ -233,7 +233,7 @@ impl Observer for Monitor {
     }
 }
 
-/// A value that is costly to make. Callers that wait at the same time share one, which is never older than their call.
+/// A value that is expensive to compute. Concurrent callers share one result, which is never older than their call.
 #[derive(Debug, Default)]
 struct Coalesced<T>(Mutex<Option<Made<T>>>);
 

@@ -40,7 +40,7 @@ pub(crate) struct Report {
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct Groups {
-    /// Of the cluster. The other counts are of the groups that this node is a member of.
+    /// The cluster's total. The other counts cover only the groups that this node is a member of.
     pub(crate) total: u64,
     pub(crate) leading: u64,
     pub(crate) following: u64,
@@ -81,11 +81,11 @@ pub(crate) struct Peer {
     pub(crate) lag: u64,
     /// The median on the slowest link, which includes load.
     pub(crate) round_trip_ms: Option<f64>,
-    /// The shortest on any link: what the network takes.
+    /// The minimum over all links, which approximates the network's own latency.
     pub(crate) round_trip_min_ms: Option<f64>,
     pub(crate) timing_margin_ms: Option<f64>,
     pub(crate) clock_offset_ms: Option<i64>,
-    /// Of the link that lost contact most often.
+    /// The count on the link that lost contact most often.
     pub(crate) contact_losses: u64,
     pub(crate) recent_contact_losses: u64,
     pub(crate) recent_segments: u64,
@@ -97,9 +97,9 @@ pub(crate) struct Peer {
 pub(crate) struct Elections {
     /// Groups taken over from a lost leader since the start.
     pub(crate) failovers: u64,
-    /// Campaigns that neither a start, a transfer nor an operator caused.
+    /// Campaigns not caused by startup, a transfer or an operator.
     pub(crate) recent_unplanned: u64,
-    /// Those whose latest refusal is recent.
+    /// Only entries whose latest refusal is recent.
     pub(crate) refused_votes: Vec<RefusedVotes>,
 }
 
@@ -110,7 +110,7 @@ pub(crate) struct RefusedVotes {
     pub(crate) reason: String,
     /// Since the start.
     pub(crate) count: u64,
-    /// Of the latest refusal.
+    /// The group of the latest refusal.
     pub(crate) group: u64,
     pub(crate) age_s: u64,
 }
@@ -135,7 +135,7 @@ pub(crate) struct Storage {
     pub(crate) snapshots_failing: Option<String>,
 }
 
-/// What the operating system says.
+/// Measurements from the operating system.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct Host {
@@ -147,7 +147,7 @@ pub(crate) struct Host {
     pub(crate) disk_free_bytes: u64,
     pub(crate) open_files: u64,
     pub(crate) open_files_limit: u64,
-    /// For a full log and as many clients as may connect.
+    /// Enough for a full log and the maximum number of clients.
     pub(crate) open_files_wanted: u64,
     pub(crate) memory_bytes: u64,
     pub(crate) memory_limit_bytes: u64,

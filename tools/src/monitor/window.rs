@@ -27,7 +27,7 @@ pub(super) struct PeerCounts {
     pub(super) contact_losses: u64,
     pub(super) segments: u64,
     pub(super) retransmissions: u64,
-    /// Not a counter: the shortest at that moment, or in the last few seconds.
+    /// Not a counter: the shortest round trip at that moment, or in the last few seconds.
     pub(super) round_trip: Option<Duration>,
 }
 

@@ -1,4 +1,4 @@
-//! `logdrive node remove`: only a node that no group needs is forgotten.
+//! `logdrive node remove`: removes a node, provided that it is not a member of any group.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use crate::failure::{Exit, Failure};
 use crate::group::{Cluster, Common, Deadline, to_json};
 use crate::output;
 
-/// How long groups may elect before their members count as unknown.
+/// How long to wait for elections before a group's membership counts as unknown.
 const ELECTIONS: Duration = Duration::from_secs(10);
-/// Groups that are named, at most.
+/// The maximum number of groups listed in a message.
 const NAMED_MAX: usize = 5;
 
 #[derive(Debug, Serialize)]
@@ -46,11 +46,11 @@ pub(super) fn remove(node: u32, common: &Common) -> Result<Exit, Failure> {
     };
     if level < LEVEL_WITH_REMOVALS {
         let what = format!(
-            "the cluster is at level {level}: nodes can be removed from level {LEVEL_WITH_REMOVALS} on"
+            "the cluster is at level {level}: removing nodes requires level {LEVEL_WITH_REMOVALS}"
         );
         return Err(Failure::said(Exit::Refused, what, "`logdrive cluster upgrade` raises the level"));
     }
-    // It may be dead, and need not agree.
+    // The node may be down, and its consent is not needed.
     let (itself, others): (Vec<_>, Vec<_>) =
         cluster.nodes().iter().cloned().partition(|known| known.node == node);
     let addresses = |nodes: Vec<KnownNode>| nodes.into_iter().map(|known| known.address).collect::<Vec<_>>();
@@ -63,9 +63,9 @@ pub(super) fn remove(node: u32, common: &Common) -> Result<Exit, Failure> {
     for address in others {
         match cluster.ask::<RemovedFrom>(&address, &request) {
             Ok(from) => _ = removed.forgotten_by.insert(from.node),
-            // It has not heard of the node, and hears of the removal from the others.
+            // This node never knew the removed one. It learns about the removal from the others.
             Err(AskError::Refused(refusal)) if refusal.code == "NONODE" => refused = Some(refusal),
-            // Somebody has just made it a member.
+            // The node has just been added to a group.
             Err(AskError::Refused(refusal))
                 if refusal.code == "MEMBER" && removed.forgotten_by.is_empty() =>
             {
@@ -81,15 +81,15 @@ pub(super) fn remove(node: u32, common: &Common) -> Result<Exit, Failure> {
     Ok(if removed.errors.is_empty() { Exit::Done } else { Exit::Unwell })
 }
 
-/// What the leaders of the groups say of a node.
+/// A node's memberships, as reported by the group leaders.
 struct Heard {
     with_member: BTreeSet<u64>,
-    /// Groups that nobody leads who answered.
+    /// Groups whose leader was not found.
     unknown: BTreeSet<u64>,
     silent: Vec<String>,
 }
 
-/// Makes sure that the node is a member of no group. Groups that elect are waited for.
+/// Checks that the node is not a member of any group. Waits for elections in progress.
 fn check_groups(
     cluster: &mut Cluster,
     node: u32,
@@ -102,7 +102,7 @@ fn check_groups(
             Heard { with_member: BTreeSet::new(), unknown: (1..=groups).collect(), silent: Vec::new() };
         heard.ask(cluster, node, others);
         if !heard.unknown.is_empty() {
-            // If it is dead it need not be waited for, unless it may lead what nobody else does.
+            // The node may be down, so contact it only if it might lead the remaining groups.
             heard.ask(cluster, node, itself);
         }
         if heard.unknown.is_empty() || !deadline.pause() {
@@ -134,10 +134,10 @@ impl Heard {
             return Ok(());
         }
         let unknown = name_groups(&self.unknown);
-        let what = format!("no node that answers leads {unknown}: node {node} may be a member there");
+        let what = format!("no reachable node leads {unknown}, so node {node} may still be a member");
         let help = match self.silent.is_empty() {
             true => "try again when all groups have leaders".to_owned(),
-            false => format!("these do not answer: {}", self.silent.join("; ")),
+            false => format!("unreachable: {}", self.silent.join("; ")),
         };
         Err(Failure::said(Exit::Unwell, what, help))
     }
@@ -145,7 +145,8 @@ impl Heard {
 
 fn still_needed(what: String, node: u32) -> Failure {
     let help = format!(
-        "`logdrive group replace all {node} NEW --wait` puts another node in its place, `logdrive group remove all {node} --wait` does without"
+        "replace it with `logdrive group replace all {node} NEW --wait`, or shrink the groups with `logdrive group \
+         remove all {node} --wait`"
     );
     Failure::said(Exit::Refused, what, help)
 }
@@ -162,9 +163,9 @@ fn name_groups(groups: &BTreeSet<u64>) -> String {
 impl Removed {
     fn text(&self) -> String {
         let mut text =
-            format!("node {} is removed: forgotten by {}\n", self.node, name_nodes(&self.forgotten_by));
+            format!("node {} was removed; confirmed by {}\n", self.node, name_nodes(&self.forgotten_by));
         for error in &self.errors {
-            text += &format!("not told, and learns it from the others: {error}\n");
+            text += &format!("not notified (it will learn from the other nodes): {error}\n");
         }
         text
     }

@@ -79,7 +79,7 @@ impl fmt::Display for Rights {
 pub struct Account {
     /// What it may do.
     pub rights: Rights,
-    /// One or two, the older one first. Either logs in.
+    /// One or two passwords, oldest first. Either is accepted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub passwords: Vec<PasswordHash>,
     /// Clients have this account without logging in. Only for [`DEFAULT_USER`].
@@ -111,7 +111,7 @@ pub enum AccountsError {
         /// What the parser found.
         reason: String,
     },
-    /// An empty file is more likely an interrupted copy than the wish to lock everybody out.
+    /// The file has no accounts. That is more likely an interrupted copy than an intent to lock everybody out.
     #[error("at least one account is needed: add one with `logdrive account add`")]
     Empty,
     /// One account is invalid.

@@ -1,8 +1,8 @@
 //! Checks passwords and slows down guessing.
 //!
-//! Delaying only the failures would not slow a guesser, who takes silence for "wrong" and opens the next connection. So
-//! after a failure all attempts from that address for that account wait their turn, and those beyond a short queue are
-//! refused unchecked. Repeating a wrong password is no new guess: a client with an outdated one locks nobody out.
+//! Delaying only the failures would not slow a guesser, who treats silence as "wrong" and opens another connection. So after a
+//! failure, all attempts from that address for that account wait their turn, and those beyond a short queue are refused
+//! unchecked. Repeating a wrong password does not count as a new guess, so a client with an outdated password locks nobody out.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
@@ -61,9 +61,9 @@ pub(crate) struct Logins {
 #[derive(Debug)]
 struct Checker {
     account: Account,
-    /// The version since which the account has always kept one of its passwords.
+    /// The version at which the account was created, or at which all its passwords were last replaced together.
     generation: u64,
-    /// Its lane on the helper thread.
+    /// Its queue on the helper thread.
     lane: u32,
     state: Mutex<State>,
 }
@@ -153,7 +153,7 @@ fn source(address: IpAddr) -> IpAddr {
 }
 
 impl Checker {
-    /// Takes over what `former` knows about the passwords that stay.
+    /// Keeps the cached results of `former` for unchanged passwords.
     fn new(mut account: Account, lane: u32, version: u64, former: Option<&Checker>) -> Checker {
         let mut generation = version;
         for hash in &mut account.passwords {
@@ -175,7 +175,7 @@ impl Checker {
         known.all(|matches| matches.is_some()).then_some(false)
     }
 
-    /// Returns `None` if the outcome depends on `is_right`, and that does not know.
+    /// Returns `None` if the outcome depends on `is_right` and that returns `None`.
     fn decide(
         &self,
         now: Moment,

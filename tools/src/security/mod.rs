@@ -1,4 +1,4 @@
-//! What a node demands of its connections: TLS and a login. All cores share one [`Security`], which can change while they run.
+//! A node's requirements for connections: TLS and a login. All cores share one [`Security`], which can change at run time.
 //!
 //! - `accounts`, `password`: the accounts file and its hashes.
 //! - `login`: the check of one attempt, and the delays after failures.
@@ -29,7 +29,7 @@ const HANDSHAKE_THREADS_MAX: usize = 4;
 /// Handshake steps, and password checks, that may wait for a helper thread.
 const JOBS_MAX: usize = 16_384;
 
-/// An account as a client knew it when it logged in. One whose passwords were all replaced at once is another user.
+/// The identity that a client logged in with. Replacing all of an account's passwords at once invalidates it.
 #[derive(Debug)]
 pub(crate) struct User {
     pub(crate) name: String,
@@ -41,13 +41,14 @@ pub(crate) struct User {
 pub struct Policy {
     /// Whether clients may or must use TLS.
     pub tls: TlsMode,
-    /// Connections per core that still owe a handshake or a login. Beyond that the oldest is closed.
+    /// The maximum number of connections per core that have not finished their handshake and login. Beyond it, the oldest is
+    /// closed.
     pub pending_connections_max: u32,
     /// How long a connection may take for both.
     pub login_timeout: Duration,
-    /// Whether the node listens beyond loopback. Only reported.
+    /// Whether the node listens beyond loopback. Informational.
     pub is_on_network: bool,
-    /// Why the files on disk are not the ones in use. Only reported.
+    /// Why the files on disk could not be loaded. Informational.
     pub reload_error: Option<String>,
     logins: Option<Arc<Logins>>,
 }
@@ -155,7 +156,7 @@ impl Report {
     }
 }
 
-/// The policy of a node, its helper threads and its counters. The default has no threads, and so neither TLS nor logins.
+/// A node's policy, helper threads and counters. The default has no threads, so it supports neither TLS nor logins.
 #[derive(Debug, Default)]
 pub struct Security {
     policy: RwLock<Arc<Policy>>,
@@ -163,7 +164,7 @@ pub struct Security {
     epoch: AtomicU64,
     helpers: Option<Helpers>,
     pub(crate) counters: Counters,
-    /// Failed logins have their own, so that refused connections cannot hide them.
+    /// Failed logins have their own throttle, so that refused connections cannot hide them.
     login_log: LogThrottle,
     /// For every other log line that a client can cause without logging in.
     pub(crate) log: LogThrottle,

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "$pbkdf2-sha256$i=";
 const ITERATIONS: NonZeroU32 = NonZeroU32::new(600_000).expect("it is not zero");
-/// What a file may ask for. More would block the helper thread for seconds.
+/// The iteration counts accepted from a file. More would block the helper thread for seconds.
 const ITERATIONS_ALLOWED: RangeInclusive<u32> = 1_000..=5_000_000;
 
 /// A salted hash. It remembers the password that matched it, so only the first login pays for the hash.
@@ -77,7 +77,7 @@ impl TryFrom<String> for PasswordHash {
                 matched: OnceLock::new(),
             })
         };
-        // The text is not repeated: it may be a password.
+        // Do not quote the text: it may be a password.
         parse().ok_or("this is not a password hash; `logdrive account` writes them")
     }
 }

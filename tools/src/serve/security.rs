@@ -1,7 +1,7 @@
-//! Loads `[security]` and the files that it names, and follows their changes while the node runs.
+//! Loads `[security]` and the files that it names, and reloads them when they change.
 //!
-//! Contents are compared, not timestamps, so it does not matter how a file is replaced. What cannot be loaded is
-//! reported, and the last good version stays in use.
+//! It compares contents, not timestamps, so it does not matter how a file is replaced. If loading fails, the error is reported
+//! and the last good version stays in use.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(super) struct Reloader {
     pub(super) security: Arc<Security>,
     cluster: u64,
     node: NodeId,
-    /// What the credentials and the accounts in use were made from.
+    /// The file contents behind the current credentials and accounts.
     pem: Option<[Vec<u8>; 3]>,
     accounts: Option<Vec<u8>>,
     next_expiry_warning: Timestamp,
@@ -58,7 +58,7 @@ impl Inputs {
         }
     }
 
-    /// Certificates and accounts are followed even while the configuration is invalid, or is gone, or was a pipe.
+    /// Certificates and accounts are reloaded even if the configuration is invalid, is missing, or came from a pipe.
     fn read_again(&self, config: &Path) -> Inputs {
         let error = match config.is_file().then(|| config::load(config)) {
             Some(Ok((config, _))) => return Inputs::read(config.security, None),
@@ -92,28 +92,28 @@ impl Reloader {
         policy.is_on_network = addresses.any(|address| !address.ip().to_canonical().is_loopback());
         reloader.apply(&Inputs::read(config.security.clone(), None), &mut policy);
         if let Some(error) = policy.reload_error {
-            let help = "check the files under [security]; `logdrive cert` and `logdrive account` make them";
+            let help = "check the files under [security]; `logdrive cert` and `logdrive account` create them";
             return Err(Failure::said(Exit::Refused, error, help));
         }
         reloader.security.set_policy(policy);
         Ok(reloader)
     }
 
-    /// Refuses to found a cluster that is open to the network. Any other open node gets a warning.
+    /// Refuses to bootstrap a cluster that is open to the network. Any other open node gets a warning.
     pub(super) fn check_exposure(&self, config: &NodeConfig) -> Result<(), Failure> {
         let policy = self.security.policy();
         let Some(problem) = exposure(&policy) else { return Ok(()) };
         let remedy = "set tls = \"require\" and accounts under [security], as docs/security.md shows";
         let is_founding = config.engine.bootstrap && !config.engine.dir.join("identity").exists();
         if is_founding && !config.security.insecure {
-            let help = format!("{remedy}; in a network that you trust, set insecure = true there instead");
+            let help = format!("{remedy}; on a trusted network, set insecure = true there instead");
             return Err(Failure::said(Exit::Refused, problem, help));
         }
         tracing::warn!("{problem}; {remedy}");
         Ok(())
     }
 
-    /// Follows the files for the rest of the process.
+    /// Watches the files until the process exits.
     pub(super) fn spawn(mut self, config: PathBuf, settings: SecuritySettings) -> Result<(), Failure> {
         let follow = move || {
             let (mut last, mut is_new) = (Inputs::read(settings, None), true);
@@ -203,7 +203,7 @@ impl Reloader {
         let (Some(path), Some(bytes)) = (&inputs.settings.accounts, &inputs.accounts) else {
             return match self.accounts {
                 Some(_) => {
-                    Err("`accounts` is missing from [security]: turning accounts off takes a restart"
+                    Err("`accounts` is missing from [security]: turning accounts off requires a restart"
                         .to_owned())
                 }
                 None => Ok(()),
@@ -246,6 +246,6 @@ pub(super) fn exposure(policy: &Policy) -> Option<String> {
         _ => "TLS or a login",
     };
     Some(format!(
-        "this node listens beyond loopback and does not require {missing}: whoever reaches its ports can get at the data"
+        "this node listens beyond loopback and does not require {missing}: anyone who can reach its ports can access the data"
     ))
 }

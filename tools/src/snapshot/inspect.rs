@@ -1,4 +1,4 @@
-//! `logdrive snapshot inspect`: what the files are of.
+//! `logdrive snapshot inspect`: prints the headers of snapshot files.
 
 use std::fmt::Write as _;
 
@@ -26,7 +26,7 @@ pub(super) fn inspect(args: &Args) -> Result<Exit, Failure> {
         let mut text = table(&all);
         for path in &found.half_written {
             // Writing to a string cannot fail.
-            let _ = writeln!(text, "{}: half-written, removed when its node starts", path.display());
+            let _ = writeln!(text, "{}: half-written; the node will delete it at startup", path.display());
         }
         output::print(&text)?;
     }
@@ -58,7 +58,7 @@ fn table(all: &[Examined]) -> String {
     text
 }
 
-/// `1,2,3` and, behind a slash, those who do not vote.
+/// The voters as `1,2,3`, followed by a slash and the learners.
 fn members(membership: &Membership) -> String {
     let list = |nodes: Vec<u32>| nodes.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
     let mut text = list(super::ids(membership.voters()));

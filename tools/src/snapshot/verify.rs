@@ -1,4 +1,4 @@
-//! `logdrive snapshot verify`: whether files are what was written, and if not, where.
+//! `logdrive snapshot verify`: checks snapshot files and locates any damage.
 
 use std::fmt::Write as _;
 
@@ -37,7 +37,7 @@ pub(super) fn verify(args: &Args) -> Result<Exit, Failure> {
         let mut text = String::new();
         for path in &found.half_written {
             // Writing to a string cannot fail.
-            let _ = writeln!(text, "{}: half-written, removed when its node starts", path.display());
+            let _ = writeln!(text, "{}: half-written; the node will delete it at startup", path.display());
         }
         let _ = writeln!(text, "{sound} sound, {damaged} damaged; nothing was changed");
         output::print(&text)?;
@@ -53,7 +53,7 @@ fn describe(examined: &Examined) -> String {
     if let Some(header) = examined.header.as_ref().filter(|_| examined.damages.is_empty()) {
         let _ = writeln!(
             text,
-            "{}: sound: group {} life {} up to index {} of term {}, {} of content, {} sessions",
+            "{}: sound: group {} generation {} up to index {} of term {}, {} of content, {} sessions",
             examined.path.display(),
             header.group.0,
             header.life,

@@ -1,4 +1,4 @@
-//! `logdrive wal dump`: what was written, record by record.
+//! `logdrive wal dump`: prints a log record by record.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use crate::config::Bytes;
 use crate::failure::{Exit, Failure};
 use crate::output;
 
-/// Text is printed when it has grown to this: a dump may be longer than memory.
+/// Output is flushed at this size, because a dump may not fit in memory.
 const PRINT_BYTES: usize = 64 << 10;
 
 /// Arguments of `wal dump`.
@@ -22,7 +22,7 @@ pub(crate) struct DumpArgs {
     /// Only the records of this group.
     #[arg(long)]
     group: Option<u64>,
-    /// Only entries from this index on.
+    /// Only entries at or after this index.
     #[arg(long, value_name = "INDEX")]
     from: Option<u64>,
     /// Only entries up to this index.
@@ -40,7 +40,7 @@ pub(crate) struct DumpArgs {
 }
 
 impl DumpArgs {
-    /// Whether single records are asked for, so that batches and segments without one are not shown.
+    /// Whether a record filter is set. Batches and segments without a match are then hidden.
     fn is_filtered(&self) -> bool {
         self.group.is_some() || self.from.is_some() || self.to.is_some() || self.kind.is_some()
     }
@@ -65,7 +65,7 @@ pub(super) fn dump(args: &DumpArgs) -> Result<Exit, Failure> {
         }
         if !log.verify().is_sound() {
             is_sound = false;
-            output::note(format_args!("{name} is not sound: `logdrive wal verify` says what is lost"));
+            output::note(format_args!("{name} is damaged: run `logdrive wal verify` to see what was lost"));
         }
     }
     Ok(if is_sound { Exit::Done } else { Exit::Unwell })
@@ -138,7 +138,7 @@ fn describe_batch(text: &mut String, batch: &Batch<'_>) {
     );
 }
 
-/// The kind as `--kind` and the JSON have it.
+/// The name of a record kind in `--kind` and in JSON.
 fn name_of(kind: RecordKind) -> String {
     format!("{kind:?}").to_ascii_lowercase()
 }

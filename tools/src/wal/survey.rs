@@ -1,4 +1,4 @@
-//! `logdrive wal inspect` and `logdrive wal stats`: what lies where, and what it is made of.
+//! `logdrive wal inspect` and `logdrive wal stats`: a log's layout and space usage.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use crate::config::Bytes;
 use crate::failure::{Exit, Failure};
 use crate::output;
 
-/// Groups that `stats` shows unless all are asked for.
+/// The number of groups that `stats` shows without `--all`.
 const GROUPS_SHOWN: usize = 10;
 
 /// Arguments of `wal inspect`.
@@ -28,10 +28,10 @@ pub(crate) struct InspectArgs {
 pub(crate) struct StatsArgs {
     /// The data directory of a node, or the log directory of one core.
     dir: PathBuf,
-    /// Print JSON instead of tables; it always has all groups.
+    /// Print JSON instead of tables. The JSON always includes all groups.
     #[arg(long)]
     json: bool,
-    /// Show every group, not only the ten that take most.
+    /// Show every group, not only the ten largest.
     #[arg(long)]
     all: bool,
 }
@@ -189,7 +189,7 @@ fn stats_text(name: &str, log: &Log, survey: &Survey, all: bool) -> String {
     }
     text.push_str(&output::align(&rows));
     if shown < groups.len() {
-        text.push_str(&format!("{} more groups take less: --all shows them\n", groups.len() - shown));
+        text.push_str(&format!("{} smaller groups are not shown: use --all\n", groups.len() - shown));
     }
     text
 }
@@ -221,6 +221,6 @@ fn stats_json(name: &str, log: &Log, survey: &Survey) -> Value {
 }
 
 pub(super) fn print_json(value: &Value) -> Result<(), Failure> {
-    // A value that was built from numbers and strings always has a text.
+    // Formatting a JSON value cannot fail.
     output::print(&format!("{value:#}\n"))
 }

@@ -12,7 +12,7 @@ use crate::config::Bytes;
 use crate::failure::{Exit, Failure};
 use crate::output;
 
-/// Records and ranges of one damage that are spelled out in the text; the JSON has them all.
+/// How many records and ranges the text lists per damaged region. The JSON has all of them.
 const NAMED_MAX: usize = 20;
 
 /// Arguments of `wal verify`.
@@ -44,7 +44,7 @@ pub(super) fn verify(args: &VerifyArgs) -> Result<Exit, Failure> {
     Ok(if is_sound { Exit::Done } else { Exit::Unwell })
 }
 
-/// What was found in one log, in lines.
+/// Formats the findings for one log.
 fn describe(name: &str, summary: &Summary, survey: &Survey, sound: bool) -> String {
     let Summary { segments, batches, records, streams, bytes, .. } = summary;
     let bytes = Bytes(*bytes);
@@ -84,7 +84,7 @@ fn describe_damage(text: &mut String, name: &str, damage: &Damage) {
     if !claims.is_empty() {
         let records =
             claims.iter().map(|(at, group, index)| format!("group {group} index {index} at byte {at}"));
-        let _ = writeln!(text, "{name}:   by its own words the record of {}", listed(records));
+        let _ = writeln!(text, "{name}:   affected records, according to their unverified headers: {}", listed(records));
     }
 }
 
@@ -99,7 +99,7 @@ fn listed(names: impl Iterator<Item = String>) -> String {
     names.truncate(NAMED_MAX);
     let mut text = names.join(", ");
     if more > 0 {
-        let _ = write!(text, " and {more} more (--json names them all)");
+        let _ = write!(text, " and {more} more (--json lists them all)");
     }
     text
 }

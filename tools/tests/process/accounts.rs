@@ -40,7 +40,7 @@ fn passwords_are_checked_and_changed_in_turn_without_a_quorum() {
     secured.wait_for_log(0, "at least one account is needed");
     let config = super::cluster::text(&secured.read("node-1.toml"));
     secured.write("node-1.toml", config.split("[security]").next().unwrap());
-    secured.wait_for_log(0, "turning accounts off takes a restart");
+    secured.wait_for_log(0, "turning accounts off requires a restart");
     assert_eq!(refusal("root", PASSWORD).as_deref(), Some("WRONGPASS"));
     assert_eq!(report(&mut secured.log_in(0, "root", &new).unwrap()).tls, "require");
     let log = secured.cluster.nodes[0].stderr();

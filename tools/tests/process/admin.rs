@@ -133,7 +133,7 @@ fn what_cannot_be_done_is_refused_with_an_exit_code() {
     let (code, said) = say(&cluster, &["group", "show", "3"]);
     assert!(code == REFUSED && said.contains("there is no group 3"), "{said}");
     let (code, said) = say(&cluster, &["group", "show", "five"]);
-    assert!(code == REFUSED && said.contains("no range of groups"), "{said}");
+    assert!(code == REFUSED && said.contains("not a group or a range of groups"), "{said}");
     let (code, refused) = ask(&cluster, &["group", "transfer", "1", "--to", "9"]);
     assert_eq!((code, &refused["groups"][0]["error"]["code"]), (FAILED, &"BADTARGET".into()), "{refused}");
     // Voters that have a leader refuse another candidate, unless a stall has just cost them that leader.
@@ -145,7 +145,7 @@ fn what_cannot_be_done_is_refused_with_an_exit_code() {
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     let (code, said) = say(&cluster, &["node", "drain", "2"]);
-    assert!(code == UNWELL && said.contains("no node that answers is node 2"), "{said}");
+    assert!(code == UNWELL && said.contains("node 2 is not among the reachable nodes"), "{said}");
     let output = logdrive(&["group", "list", "--addr", &cluster.nodes[1].clients]);
     assert_eq!(output.status.code(), Some(UNWELL));
 }
@@ -198,6 +198,6 @@ fn a_drained_node_leads_nothing_until_it_is_undrained() {
     assert_eq!(cluster.nodes[1].count("leaders"), Some(0));
     cluster.addresses().client();
     let (code, said) = say(&cluster, &["node", "drain", "2", "--undo"]);
-    assert!(code == DONE && said.contains("not drained any more"), "{said}");
+    assert!(code == DONE && said.contains("no longer drained"), "{said}");
     wait_for("leaders to come back", || (cluster.nodes[1].count("leaders") == Some(4)).then_some(()));
 }

@@ -39,32 +39,32 @@ fn check(dir: &Path, text: &str) -> Output {
 const REFUSED: &[(&str, &str, &str)] = &[
     ("node = 1", "node = 1\nnodee = 2", "node.toml:3:1: unknown field `nodee`"),
     ("cluster = 7", "", "missing field `cluster`"),
-    ("cluster = 7", "cluster = 0", "node.toml:1:11: `cluster` is 0, it must be from 1 to"),
+    ("cluster = 7", "cluster = 0", "node.toml:1:11: `cluster` is 0; it must be from 1 to"),
     ("cluster = 7", "cluster = \"seven\"", "node.toml:1:11: invalid type: string \"seven\", expected u64"),
     ("cluster = 7", "cluster = ", "node.toml:1:"),
     ("node = 1", "node = 4", "node.toml:2:8: this is node 4, but `nodes` lists only 1, 2, 3"),
     ("node = 1", "node = -1", "node.toml:2:8: invalid value: integer `-1`"),
     ("\"data\"", "\"\"", "node.toml:3:13: `directory` is empty"),
-    ("groups = 64", "groups = 0", "node.toml:4:10: `groups` is 0, it must be from 1 to 16384"),
-    ("groups = 64", "groups = 16385", "node.toml:4:10: `groups` is 16385, it must be from 1 to 16384"),
-    ("groups = 64", "cores = 0", "node.toml:4:9: `cores` is 0, it must be from 1 to 256"),
+    ("groups = 64", "groups = 0", "node.toml:4:10: `groups` is 0; it must be from 1 to 16384"),
+    ("groups = 64", "groups = 16385", "node.toml:4:10: `groups` is 16385; it must be from 1 to 16384"),
+    ("groups = 64", "cores = 0", "node.toml:4:9: `cores` is 0; it must be from 1 to 256"),
     (
         "groups = 64",
         "pin_from = 60000",
-        "node.toml:4:12: cores 60000 to 60000 are to be pinned, but there are",
+        "node.toml:4:12: cannot pin cores to CPUs 60000 to 60000: this machine has",
     ),
-    ("groups = 64", "spin_us = 1000000", "node.toml:4:11: `spin_us` is 1000000, it must be from 0 to 10000"),
+    ("groups = 64", "spin_us = 1000000", "node.toml:4:11: `spin_us` is 1000000; it must be from 0 to 10000"),
     ("id = 2", "id = 1", "node.toml:12:6: node 1 is listed twice"),
-    ("id = 2", "id = 0", "node.toml:12:6: node id 0 means nobody"),
+    ("id = 2", "id = 0", "node.toml:12:6: node id 0 is reserved"),
     ("id = 2", "id = 2\nrack = \"a\"", "node.toml:13:1: unknown field `rack`"),
-    ("id = 2", "id = 2\npriority = 256", "node.toml:13:12: `priority` is 256, it must be from 0 to 255"),
-    ("127.0.0.1:17002", "127.0.0.1:17001", "node.toml:13:9: 127.0.0.1:17001 is `peers` of node 1 already"),
-    ("127.0.0.1:7002", "127.0.0.1:17001", "node.toml:14:11: 127.0.0.1:17001 is `peers` of node 1 already"),
+    ("id = 2", "id = 2\npriority = 256", "node.toml:13:12: `priority` is 256; it must be from 0 to 255"),
+    ("127.0.0.1:17002", "127.0.0.1:17001", "node.toml:13:9: 127.0.0.1:17001 is already the `peers` address of node 1"),
+    ("127.0.0.1:7002", "127.0.0.1:17001", "node.toml:14:11: 127.0.0.1:17001 is already the `peers` address of node 1"),
     ("127.0.0.1:7002", "127.0.0.1", "node.toml:14:11: `127.0.0.1` is not an address: a port is missing"),
     (
         "127.0.0.1:7002",
         "127.0.0.1:0",
-        "node.toml:14:11: `127.0.0.1:0` is not an address: others could not find port 0",
+        "node.toml:14:11: `127.0.0.1:0` is not an address: nothing can connect to port 0",
     ),
     (
         "127.0.0.1:7001",
@@ -84,7 +84,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     (
         "[[nodes]]\nid = 1",
         "[timing]\nheartbeat_ms = 1000\n[[nodes]]\nid = 1",
-        "node.toml:7:16: a heartbeat every 1000 ms with elections after 1000 ms: leaders could never stay",
+        "node.toml:7:16: a heartbeat every 1000 ms with an election timeout of 1000 ms: no leader could stay elected",
     ),
     (
         "[[nodes]]\nid = 1",
@@ -114,7 +114,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     (
         "[[nodes]]\nid = 1",
         "[log]\nreclaim_bytes_per_s = 0\n[[nodes]]\nid = 1",
-        "node.toml:7:23: `log.reclaim_bytes_per_s` is 0 B, it must be from 1 MiB",
+        "node.toml:7:23: `log.reclaim_bytes_per_s` is 0 B; it must be from 1 MiB",
     ),
     (
         "[[nodes]]\nid = 1",
@@ -134,7 +134,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     (
         "[[nodes]]\nid = 1",
         "[limits]\npayload_bytes = \"1 GiB\"\n[[nodes]]\nid = 1",
-        "node.toml:7:17: `limits.payload_bytes` is 1 GiB, it must be from 1 KiB to 8 MiB",
+        "node.toml:7:17: `limits.payload_bytes` is 1 GiB; it must be from 1 KiB to 8 MiB",
     ),
     (
         "[[nodes]]\nid = 1",

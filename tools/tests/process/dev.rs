@@ -137,7 +137,7 @@ fn a_dead_node_is_reported_restarted_and_leads_again() {
     dev.wait_for_line(EVEN, 1);
     signal(dev.pids()[1], Signal::KILL);
     dev.wait_for_line("node 2 (pid", 1);
-    dev.wait_for_line("node 2: starting it again", 1);
+    dev.wait_for_line("node 2: restarting", 1);
     dev.wait_for_line("a node is back: 3 of 3 answer", 1);
     dev.wait_for_line(EVEN, 2);
     signal(dev.child.id(), Signal::TERM);

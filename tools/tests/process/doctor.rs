@@ -131,7 +131,7 @@ fn a_partition_a_dead_node_and_a_wiped_one_are_told_apart() {
     cluster.nodes[1].kill();
     wait_for_findings(
         &cluster.nodes[0],
-        &[("node_down", "Nobody reaches node 2"), ("no_leader", "needs 2 of 3 voters")],
+        &[("node_down", "Cannot reach node 2"), ("no_leader", "needs 2 of 3 voters")],
     );
     assert!(json("doctor", &cluster.nodes[1])["error"].is_string());
     wait_for("a line in the log", || {

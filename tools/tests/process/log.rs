@@ -95,7 +95,7 @@ fn wal_verify_accepts_a_stopped_node_and_names_damage() {
     assert_eq!(damaged.status.code(), Some(UNWELL), "{said}");
     let segment = path.file_name().unwrap().to_str().unwrap();
     assert!(said.contains(segment), "the file is not named: {said}");
-    assert!(said.contains("by its own words the record of group"), "nor the group and index: {said}");
+    assert!(said.contains("their unverified headers: group"), "nor the group and index: {said}");
 
     // The same for programs: segment, offset, group and index of what was hit, and what is lost with it.
     let json = logdrive(&["wal", "verify", dir_text, "--json"]);
@@ -129,9 +129,9 @@ fn wal_verify_accepts_a_stopped_node_and_names_damage() {
     let address = cluster.nodes[0].clients.to_string();
     let status = logdrive(&["status", "--timeout-ms", "60000", "--addr", &address]);
     assert_eq!(status.status.code(), Some(UNWELL), "{}", text(&status.stdout));
-    assert!(text(&status.stdout).contains("has lost a part of the logs of"), "{}", text(&status.stdout));
+    assert!(text(&status.stdout).contains("has lost log data of"), "{}", text(&status.stdout));
     let shown = logdrive(&["group", "show", &group.to_string(), "--node", "1", "--addr", &address]);
-    assert!(text(&shown.stdout).contains("its disk has lost: entries"), "{}", text(&shown.stdout));
+    assert!(text(&shown.stdout).contains("lost from its disk: entries"), "{}", text(&shown.stdout));
     // Nothing is cut, and the next start says the same.
     cluster.nodes[0].stop();
     assert_eq!(find(&dir, b"Xeedle-100-in-the-log"), (path, offset));

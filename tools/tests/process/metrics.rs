@@ -137,7 +137,7 @@ fn probes_need_no_quorum_and_survive_bad_and_idle_clients() {
         [404, 400, 431]
     );
     wait_for("the finding", || {
-        get(address, "/status.json").1.contains("Nobody reaches nodes 2, 3").then_some(())
+        get(address, "/status.json").1.contains("Cannot reach nodes 2, 3").then_some(())
     });
     assert!(text(&logdrive(&["doctor", "--addr", address]).stderr).contains("is it the HTTP port"));
 

@@ -128,7 +128,7 @@ fn a_node_that_stands_still_is_named_as_one_that_does_not_answer() {
         let (code, said) = say(&cluster, &["status", "--timeout-ms", "1000"]);
         assert_eq!(code, UNWELL, "{said}");
         let row = said.lines().find(|line| line.contains("unreachable")).unwrap_or_default();
-        (row.starts_with("3 ") && row.ends_with("unreachable: no answer in time")).then_some(()).ok_or(said)
+        (row.starts_with("3 ") && row.ends_with("unreachable: timed out")).then_some(()).ok_or(said)
     });
     cluster.nodes[2].signal(Signal::CONT);
 }
