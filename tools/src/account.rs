@@ -28,7 +28,7 @@ enum Command {
     Add {
         name: String,
         #[command(flatten)]
-        granted: Granted,
+        granted: RightsArgs,
         #[command(flatten)]
         password: NewPassword,
         /// Give these rights to clients that do not log in. Only for the account "default".
@@ -47,7 +47,7 @@ enum Command {
     SetRights {
         name: String,
         #[command(flatten)]
-        granted: Granted,
+        granted: RightsArgs,
     },
     /// Remove an account. Nodes disconnect its clients.
     Remove { name: String },
@@ -56,7 +56,7 @@ enum Command {
 }
 
 #[derive(Debug, clap::Args)]
-struct Granted {
+struct RightsArgs {
     /// The rights, separated by commas.
     #[arg(long, required = true, value_delimiter = ',')]
     rights: Vec<Right>,

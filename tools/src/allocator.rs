@@ -22,28 +22,28 @@ const COUNTS: usize = 16;
 #[repr(align(128))]
 struct Count(AtomicI64);
 
-static GIVEN: [Count; COUNTS] = [const { Count(AtomicI64::new(0)) }; COUNTS];
+static ALLOCATED: [Count; COUNTS] = [const { Count(AtomicI64::new(0)) }; COUNTS];
 static NEXT: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
     /// The index of this thread's counter.
-    static MINE: Cell<usize> = const { Cell::new(usize::MAX) };
+    static COUNTER_INDEX: Cell<usize> = const { Cell::new(usize::MAX) };
 }
 
 fn count(bytes: i64) {
-    let mine = MINE.try_with(|mine| {
+    let mine = COUNTER_INDEX.try_with(|mine| {
         if mine.get() == usize::MAX {
             mine.set(NEXT.fetch_add(1, Ordering::Relaxed) % COUNTS);
         }
         mine.get()
     });
     // An exiting thread can free memory after its thread-locals are destroyed.
-    GIVEN[mine.unwrap_or(0)].0.fetch_add(bytes, Ordering::Relaxed);
+    ALLOCATED[mine.unwrap_or(0)].0.fetch_add(bytes, Ordering::Relaxed);
 }
 
 /// Bytes allocated and not yet freed.
 pub(crate) fn used_bytes() -> u64 {
-    let given: i64 = GIVEN.iter().map(|count| count.0.load(Ordering::Relaxed)).sum();
+    let given: i64 = ALLOCATED.iter().map(|count| count.0.load(Ordering::Relaxed)).sum();
     given.max(0) as u64
 }
 

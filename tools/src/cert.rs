@@ -56,7 +56,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let (authority, ca) = open_authority(cluster, &ca_path, &key_path)?;
     for node in nodes.iter().filter(|node| args.node.is_empty() || args.node.contains(&node.node.0)) {
         let path = dir.join(format!("node-{}.pem", node.node));
-        let further = further_hosts(&path, &args.host);
+        let further = extra_hosts(&path, &args.host);
         let (name, hosts) = (node_name(cluster, node.node), hosts(&config, node, &further));
         let issued = authority.issue(&name, &hosts, args.valid_for).map_err(not_issued)?;
         // Working certificates are never replaced by ones that the nodes would refuse.
@@ -107,11 +107,11 @@ fn open_authority(cluster: u64, ca: &Path, key: &Path) -> Result<(Authority, Vec
 }
 
 fn not_issued(error: AuthorityError) -> Failure {
-    Failure::said(Exit::Refused, format!("cannot issue a certificate: {error}"), "")
+    Failure::with_help(Exit::Refused, format!("cannot issue a certificate: {error}"), "")
 }
 
 /// The `--host` names, plus those recorded with the certificate at `path`.
-fn further_hosts(path: &Path, given: &[String]) -> BTreeSet<String> {
+fn extra_hosts(path: &Path, given: &[String]) -> BTreeSet<String> {
     let former = std::fs::read_to_string(path).unwrap_or_default();
     let kept = former.lines().filter_map(|line| host(line.strip_prefix(HOST_NOTE)?).ok());
     kept.chain(given.iter().cloned()).collect()

@@ -81,13 +81,13 @@ impl NodeReport {
 
 /// Why a request to a node failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum AskError {
+pub(crate) enum RequestError {
     /// The node is unreachable, or the connection closed.
     #[error("{0}")]
     Redis(redis::RedisError),
     /// The node or the network is stalled.
     #[error("timed out")]
-    Silent,
+    TimedOut,
     /// The node refused, with a reason.
     #[error("{0}")]
     Refused(Box<Refusal>),
@@ -96,29 +96,31 @@ pub(crate) enum AskError {
     Denied(String),
     /// The reply did not come from a known version of logdrive.
     #[error("unexpected reply for a logdrive node: {0}")]
-    Strange(String),
+    BadReply(String),
 }
 
-impl AskError {
+impl RequestError {
     /// What to do when the node of `--addr` fails this way.
     pub(crate) fn help(&self) -> &'static str {
         match self {
-            AskError::Denied(_) => "docs/security.md shows how commands log in",
+            RequestError::Denied(_) => "docs/security.md shows how commands log in",
             _ => "pass the client address of a running node with --addr",
         }
     }
 }
 
-impl From<redis::RedisError> for AskError {
-    fn from(error: redis::RedisError) -> AskError {
+impl From<redis::RedisError> for RequestError {
+    fn from(error: redis::RedisError) -> RequestError {
         if let Some(reason) = login::explain(&error) {
-            return AskError::Denied(reason);
+            return RequestError::Denied(reason);
         }
         if error.kind() == redis::ErrorKind::Parse {
-            return AskError::Strange("this is not a client port; is it the HTTP port for metrics?".to_owned());
+            return RequestError::BadReply(
+                "this is not a client port; is it the HTTP port for metrics?".to_owned(),
+            );
         }
         // The operating system reports a timeout as "resource temporarily unavailable", which would confuse users.
-        if error.is_timeout() { AskError::Silent } else { AskError::Redis(error) }
+        if error.is_timeout() { RequestError::TimedOut } else { RequestError::Redis(error) }
     }
 }
 
@@ -146,12 +148,12 @@ pub(crate) struct Refusal {
     pub(crate) actual: Option<u64>,
     /// The nodes that block the upgrade.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) held_back_by: Vec<Holder>,
+    pub(crate) held_back_by: Vec<UpgradeBlocker>,
 }
 
 /// A node that blocks an upgrade.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-pub(crate) struct Holder {
+pub(crate) struct UpgradeBlocker {
     pub(crate) node: u32,
     /// Includes the remedy.
     pub(crate) reason: String,
@@ -175,24 +177,24 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Connects to a node. `timeout` applies to the connection attempt and to each reply.
-    pub(crate) fn open(address: &str, timeout: Duration) -> Result<Connection, AskError> {
+    pub(crate) fn open(address: &str, timeout: Duration) -> Result<Connection, RequestError> {
         Ok(Connection { inner: login::connect(address, timeout)? })
     }
 
     /// Fetches the node's counters.
-    pub(crate) fn status(&mut self) -> Result<NodeReport, AskError> {
+    pub(crate) fn status(&mut self) -> Result<NodeReport, RequestError> {
         let json: String = redis::cmd("LOGDRIVE").arg("STATUS").query(&mut self.inner)?;
-        serde_json::from_str(&json).map_err(|error| AskError::Strange(format!("{error} in {json:.200}")))
+        serde_json::from_str(&json).map_err(|error| RequestError::BadReply(format!("{error} in {json:.200}")))
     }
 
     /// Sends an admin request. `words` are the arguments after `LOGDRIVE`.
-    pub(crate) fn ask<T: DeserializeOwned>(&mut self, words: &[String]) -> Result<T, AskError> {
+    pub(crate) fn ask<T: DeserializeOwned>(&mut self, words: &[String]) -> Result<T, RequestError> {
         let json: String = redis::cmd("LOGDRIVE").arg(words).query(&mut self.inner).map_err(|error| {
             let refusal =
                 error.code().zip(error.detail()).and_then(|(code, rest)| Refusal::parse(code, rest));
-            refusal.map_or_else(|| error.into(), |refusal| AskError::Refused(Box::new(refusal)))
+            refusal.map_or_else(|| error.into(), |refusal| RequestError::Refused(Box::new(refusal)))
         })?;
-        serde_json::from_str(&json).map_err(|error| AskError::Strange(format!("{error} in {json:.200}")))
+        serde_json::from_str(&json).map_err(|error| RequestError::BadReply(format!("{error} in {json:.200}")))
     }
 
     /// Asks `LOGDRIVE GROUP verb group` for several groups in one round trip.
@@ -200,23 +202,24 @@ impl Connection {
         &mut self,
         verb: &str,
         groups: &[u64],
-    ) -> Result<Vec<T>, AskError> {
+    ) -> Result<Vec<T>, RequestError> {
         let mut pipeline = redis::pipe();
         for group in groups {
             pipeline.cmd("LOGDRIVE").arg("GROUP").arg(verb).arg(group);
         }
         let answers: Vec<String> =
             if groups.is_empty() { Vec::new() } else { pipeline.query(&mut self.inner)? };
-        let parse =
-            |json: &String| serde_json::from_str(json).map_err(|error| AskError::Strange(error.to_string()));
+        let parse = |json: &String| {
+            serde_json::from_str(json).map_err(|error| RequestError::BadReply(error.to_string()))
+        };
         answers.iter().map(parse).collect()
     }
 
     /// All nodes of the cluster, in the order of the answer.
-    pub(crate) fn nodes(&mut self) -> Result<Vec<KnownNode>, AskError> {
+    pub(crate) fn nodes(&mut self) -> Result<Vec<KnownNode>, RequestError> {
         let text: String = redis::cmd("CLUSTER").arg("NODES").query(&mut self.inner)?;
         let nodes: Option<Vec<KnownNode>> = text.lines().map(KnownNode::parse).collect();
-        nodes.filter(|all| !all.is_empty()).ok_or(AskError::Strange(text))
+        nodes.filter(|all| !all.is_empty()).ok_or(RequestError::BadReply(text))
     }
 }
 
@@ -253,9 +256,9 @@ mod tests {
     #[test]
     fn a_timeout_is_called_one() {
         let error = std::io::Error::from_raw_os_error(11);
-        assert_eq!(AskError::from(redis::RedisError::from(error)).to_string(), "timed out");
+        assert_eq!(RequestError::from(redis::RedisError::from(error)).to_string(), "timed out");
         let error = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
-        assert!(matches!(AskError::from(redis::RedisError::from(error)), AskError::Redis(_)));
+        assert!(matches!(RequestError::from(redis::RedisError::from(error)), RequestError::Redis(_)));
     }
 
     #[test]

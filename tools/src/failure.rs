@@ -20,7 +20,7 @@ pub(crate) enum Exit {
     /// The machine lacks a requirement: io_uring, locked memory or a free address.
     Machine = 4,
     /// A problem was found: unreachable nodes, groups without a leader, or a damaged log or snapshot.
-    Unwell = 5,
+    Unhealthy = 5,
     /// A group's configuration does not match `--expect`.
     Mismatch = 6,
     /// Timed out; the operation may still complete.
@@ -30,14 +30,14 @@ pub(crate) enum Exit {
 /// Printed below `--help`.
 pub(crate) const EXIT_CODES: &str = "\
 Exit codes:
-  0  done, and all is well
-  1  it ran and failed while running (the message says why)
-  2  the command line or the configuration was refused; nothing was started
-  3  the data directory was refused (locked, foreign, wiped, damaged); nothing was changed in it
-  4  the machine lacks something (io_uring, locked memory, a free address)
-  5  what was looked at is not well (nodes out of reach, groups without a leader, damaged files)
-  6  the configuration of a group is not the one that was expected; nothing was changed in it
-  7  what was waited for did not come about in time; it may still";
+  0  success
+  1  the command failed while running (the message says why)
+  2  invalid command line or configuration; nothing was started
+  3  the data directory was refused (locked, foreign, wiped or damaged); it was not changed
+  4  the machine lacks a requirement (io_uring, locked memory or a free address)
+  5  a problem was found (unreachable nodes, groups without a leader or damaged files)
+  6  a group's configuration does not match --expect; it was not changed
+  7  timed out; the operation may still complete";
 
 impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> ExitCode {
@@ -61,32 +61,32 @@ impl Failure {
     }
 
     /// A failure with a plain message: what happened and where, and what to do about it.
-    pub(crate) fn said(exit: Exit, what: impl Into<String>, help: impl Into<String>) -> Failure {
-        Failure::new(exit, Said { what: what.into(), help: help.into() })
+    pub(crate) fn with_help(exit: Exit, what: impl Into<String>, help: impl Into<String>) -> Failure {
+        Failure::new(exit, PlainError { what: what.into(), help: help.into() })
     }
 
     /// An operation on a path or address failed.
     pub(crate) fn io(what: impl fmt::Display, error: &std::io::Error) -> Failure {
-        Failure::said(Exit::Failed, format!("{what}: {error}"), "")
+        Failure::with_help(Exit::Failed, format!("{what}: {error}"), "")
     }
 }
 
 /// A failure without a source location.
 #[derive(Debug)]
-struct Said {
+struct PlainError {
     what: String,
     help: String,
 }
 
-impl fmt::Display for Said {
+impl fmt::Display for PlainError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.what)
     }
 }
 
-impl std::error::Error for Said {}
+impl std::error::Error for PlainError {}
 
-impl Diagnostic for Said {
+impl Diagnostic for PlainError {
     fn help<'a>(&'a self) -> Option<Box<dyn fmt::Display + 'a>> {
         (!self.help.is_empty()).then(|| Box::new(&self.help) as Box<dyn fmt::Display>)
     }
@@ -110,7 +110,7 @@ mod tests {
             Exit::Refused,
             Exit::Directory,
             Exit::Machine,
-            Exit::Unwell,
+            Exit::Unhealthy,
             Exit::Mismatch,
             Exit::TimedOut,
         ] {

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::client::AskError;
+use crate::client::RequestError;
 use crate::config::split_address;
 use crate::failure::{Exit, Failure};
-use crate::group::{Common, Wait, node_number, to_json, words};
+use crate::group::{CommonArgs, Wait, node_number, to_json, words};
 use crate::output;
 
 /// `logdrive node ...`
@@ -29,7 +29,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         wait: Wait,
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Register a new node durably with all nodes, so that it can connect and be added to groups.
     ///
@@ -47,7 +47,7 @@ pub(crate) enum Command {
         #[arg(long, value_name = "HOST:PORT", value_parser = address)]
         clients: String,
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Remove a node permanently. It is no longer listed or allowed to connect, and its id cannot be reused.
     ///
@@ -58,7 +58,7 @@ pub(crate) enum Command {
         #[arg(value_name = "NODE", value_parser = node_number())]
         node: u32,
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
 }
 
@@ -99,10 +99,14 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     }
 }
 
-fn add(node: u32, peers: &str, clients: &str, common: &Common) -> Result<Exit, Failure> {
+fn add(node: u32, peers: &str, clients: &str, common: &CommonArgs) -> Result<Exit, Failure> {
     if peers == clients {
         let what = format!("node {node} cannot use {peers} for both peers and clients");
-        return Err(Failure::said(Exit::Refused, what, "give it two addresses, as in its configuration"));
+        return Err(Failure::with_help(
+            Exit::Refused,
+            what,
+            "give it two addresses, as in its configuration",
+        ));
     }
     let mut cluster = common.cluster()?;
     let request = ["NODE", "ADD", &node.to_string(), peers, clients].map(str::to_owned);
@@ -111,8 +115,8 @@ fn add(node: u32, peers: &str, clients: &str, common: &Common) -> Result<Exit, F
         match cluster.ask::<AddedTo>(&address, &request) {
             Ok(to) => _ = added.known_to.insert(to.node),
             // The other nodes would refuse it too.
-            Err(AskError::Refused(refusal)) if refusal.code == "BADNODE" && added.known_to.is_empty() => {
-                return Err(Failure::said(
+            Err(RequestError::Refused(refusal)) if refusal.code == "BADNODE" && added.known_to.is_empty() => {
+                return Err(Failure::with_help(
                     Exit::Refused,
                     refusal.message,
                     "`logdrive status` lists the nodes",
@@ -124,7 +128,7 @@ fn add(node: u32, peers: &str, clients: &str, common: &Common) -> Result<Exit, F
         }
     }
     output::print(&if common.json { to_json(&added)? } else { added.text() })?;
-    Ok(if added.errors.is_empty() { Exit::Done } else { Exit::Unwell })
+    Ok(if added.errors.is_empty() { Exit::Done } else { Exit::Unhealthy })
 }
 
 impl Added {
@@ -139,21 +143,21 @@ impl Added {
 
 fn name_nodes(nodes: &BTreeSet<u32>) -> String {
     let names: Vec<String> = nodes.iter().map(u32::to_string).collect();
-    if names.is_empty() { "nobody".to_owned() } else { format!("node {}", names.join(", ")) }
+    if names.is_empty() { "no node".to_owned() } else { format!("node {}", names.join(", ")) }
 }
 
-fn drain(node: u32, undo: bool, wait: &Wait, common: &Common) -> Result<Exit, Failure> {
+fn drain(node: u32, undo: bool, wait: &Wait, common: &CommonArgs) -> Result<Exit, Failure> {
     let deadline = wait.deadline();
-    let unwell = |address: &str, error: &AskError| {
-        Failure::said(Exit::Unwell, format!("node {node} at {address}: {error}"), "")
+    let unhealthy = |address: &str, error: &RequestError| {
+        Failure::with_help(Exit::Unhealthy, format!("node {node} at {address}: {error}"), "")
     };
     let mut cluster = common.cluster()?;
     let address = cluster.address_of(node)?;
     let words = words(if undo { &["NODE", "DRAIN", "UNDO"] } else { &["NODE", "DRAIN"] }, &[]);
-    let mut drained: Drained = cluster.ask(&address, &words).map_err(|error| unwell(&address, &error))?;
+    let mut drained: Drained = cluster.ask(&address, &words).map_err(|error| unhealthy(&address, &error))?;
     // `--undo` does not wait: the other nodes return leadership in their own time.
     loop {
-        let status = cluster.status(&address).map_err(|error| unwell(&address, &error))?;
+        let status = cluster.status(&address).map_err(|error| unhealthy(&address, &error))?;
         drained.leaders = status.sum(|core| core.leaders);
         if undo || drained.leaders == 0 || !deadline.pause() {
             break;

@@ -80,7 +80,7 @@ pub(crate) fn raise_open_files() -> u64 {
 
 /// Makes the child receive SIGTERM when the spawning thread exits for any reason. Spawn children from a thread that lives as long
 /// as the process.
-pub(crate) fn end_with_parent(command: &mut Command) {
+pub(crate) fn exit_with_parent(command: &mut Command) {
     let parent = getpid();
     let prepare = move || prepare_child(parent);
     // SAFETY: between fork and exec the closure makes two system calls and neither allocates nor takes a lock.

@@ -66,5 +66,5 @@ pub(crate) fn lock_directory_of(path: &Path) -> Result<File, Failure> {
 
 /// The failure for a user-supplied file that cannot be used.
 pub(crate) fn refused(path: &Path, reason: impl std::fmt::Display, help: &str) -> Failure {
-    Failure::said(Exit::Refused, format!("{}: {reason}", path.display()), help)
+    Failure::with_help(Exit::Refused, format!("{}: {reason}", path.display()), help)
 }

@@ -89,12 +89,12 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let monitor = Monitor::start(&config, open_files_wanted)?;
 
     let (node, groups, cores) = (config.engine.node, config.engine.groups, config.engine.cores);
-    let clients = config.front_door.listen;
-    let front_door =
-        redis::service_with_security(config.front_door, config.replicas, security, Some(monitor.clone()));
-    let front_door = front_door.map_err(|error| front_door_failure(&error))?;
+    let clients = config.frontend.listen;
+    let frontend =
+        redis::service_with_security(config.frontend, config.replicas, security, Some(monitor.clone()));
+    let frontend = frontend.map_err(|error| frontend_failure(&error))?;
     let engine =
-        Engine::start_with_tls(config.engine, Some(tls), |_: CoreId| redis::Machine::new(), vec![front_door])
+        Engine::start_with_tls(config.engine, Some(tls), |_: CoreId| redis::Machine::new(), vec![frontend])
             .map_err(|error| start_failure(&error))?;
     monitor.watch(engine.meter()).map_err(|error| Failure::io("the monitoring thread", &error))?;
     warn(config.listed.warnings(&engine.removed_nodes()));
@@ -107,25 +107,25 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let signal = stop.recv().unwrap_or("the end of the signal thread");
     monitor.stopping();
     tracing::info!("{signal}: transferring leadership and stopping");
-    engine.shutdown().map_err(|fatal| Failure::said(Exit::Failed, fatal.to_string(), ""))?;
+    engine.shutdown().map_err(|fatal| Failure::with_help(Exit::Failed, fatal.to_string(), ""))?;
     say(format_args!("stopped node={node}"));
     Ok(Exit::Done)
 }
 
 /// The callbacks through which the engine reports to this process.
 fn hooks() -> Hooks {
-    let told = Mutex::new(BTreeMap::new());
+    let reported = Mutex::new(BTreeMap::new());
     let on_progress = move |core: CoreId, done: u64, total: u64| {
         let tenths = done.saturating_mul(10) / total.max(1);
         // Poisoned only if another core's thread panicked, and then this process is about to end.
-        let Ok(mut told) = told.lock() else { return };
-        if total >= PROGRESS_BYTES_MIN && told.insert(core, tenths) != Some(tenths) {
+        let Ok(mut reported) = reported.lock() else { return };
+        if total >= PROGRESS_BYTES_MIN && reported.insert(core, tenths) != Some(tenths) {
             tracing::info!("core {}: recovered {} of {} of the log", core.0, Bytes(done), Bytes(total));
         }
     };
     let on_fatal = |fatal: &Fatal| {
         let help = "acknowledged writes are safe on disk and on the other nodes";
-        note(format_args!("{:?}", Failure::said(Exit::Failed, fatal.to_string(), help).report));
+        note(format_args!("{:?}", Failure::with_help(Exit::Failed, fatal.to_string(), help).report));
         std::process::exit(Exit::Failed as i32);
     };
     Hooks { on_fatal: Arc::new(on_fatal), on_progress: Arc::new(on_progress) }
@@ -147,7 +147,7 @@ pub(crate) fn load(path: &Path) -> Result<NodeConfig, Failure> {
         Err(LoadError::Invalid(invalid)) => Err(Failure::new(Exit::Refused, invalid)),
         Err(error @ LoadError::Unreadable { .. }) => {
             let help = "pass an existing file with --config; README.md has an example";
-            Err(Failure::said(Exit::Refused, error.to_string(), help))
+            Err(Failure::with_help(Exit::Refused, error.to_string(), help))
         }
     }
 }
@@ -159,7 +159,7 @@ fn set_budget(config: &mut NodeConfig) {
     let Ok(space) = rustix::fs::statvfs(existing) else { return };
     let total = space.f_blocks.saturating_mul(space.f_frsize);
     let Some(budget) =
-        other_budget(config.log_budget_bytes, total, config.engine.cores, &config.engine.core.wal)
+        adjusted_budget(config.log_budget_bytes, total, config.engine.cores, &config.engine.core.wal)
     else {
         return;
     };
@@ -183,7 +183,7 @@ fn set_budget(config: &mut NodeConfig) {
 
 /// The node's budget on a file system of `total` bytes, if it differs from the configured one. With too large a budget, the log
 /// would fill the file system before it triggers snapshots, leaving no room for them.
-fn other_budget(written: u64, total: u64, cores: u16, wal: &logdrive_wal::Options) -> Option<u64> {
+fn adjusted_budget(written: u64, total: u64, cores: u16, wal: &logdrive_wal::Options) -> Option<u64> {
     if written == 0 {
         return Some((total / BUDGET_PART).min(BUDGET_BYTES_MAX));
     }
@@ -208,7 +208,7 @@ fn fitting_segment(wal: &logdrive_wal::Options) -> u64 {
 
 /// Sets the default memory limit. All replicas hold the same data, so if one were killed for running out of memory, all would be.
 fn set_memory(config: &mut NodeConfig) {
-    let limit = &mut config.front_door.limits.memory_bytes_max;
+    let limit = &mut config.frontend.limits.memory_bytes_max;
     if *limit == 0 {
         // The rest is for allocator overhead, for snapshots built alongside the live state, and for the system.
         *limit = memory::available_bytes().map_or(0, |bytes| bytes / 4 * 3);
@@ -219,7 +219,7 @@ fn set_memory(config: &mut NodeConfig) {
 /// are refused first. Returns the limit that the log and all clients need together.
 fn reserve_open_files(config: &mut NodeConfig) -> u64 {
     let limit = os::raise_open_files();
-    let (engine, clients) = (&config.engine, &mut config.front_door.limits);
+    let (engine, clients) = (&config.engine, &mut config.frontend.limits);
     let (cores, wal) = (u64::from(engine.cores), &engine.core.wal);
     let segments = wal.budget_bytes.div_ceil(wal.segment_bytes) + u64::from(wal.segments_ahead);
     let links = engine.nodes.len() as u64 * cores;
@@ -242,14 +242,14 @@ fn reserve_open_files(config: &mut NodeConfig) -> u64 {
 }
 
 /// The exit code and advice for a frontend that fails to start.
-fn front_door_failure(error: &FrontDoorError) -> Failure {
+fn frontend_failure(error: &FrontDoorError) -> Failure {
     let (exit, help) = match error {
         FrontDoorError::Listen { .. } => {
             (Exit::Machine, "stop that process, or set another port under [[nodes]] and [listen]")
         }
         _ => (Exit::Refused, "change the configuration"),
     };
-    Failure::said(exit, error.to_string(), help)
+    Failure::with_help(exit, error.to_string(), help)
 }
 
 /// The exit code and advice for an engine that fails to start.
@@ -272,7 +272,7 @@ fn start_failure(error: &StartError) -> Failure {
         ),
         _ => (Exit::Directory, "nothing was changed in the directory"),
     };
-    Failure::said(exit, error.to_string(), help)
+    Failure::with_help(exit, error.to_string(), help)
 }
 
 #[cfg(test)]
@@ -282,7 +282,7 @@ mod tests {
     #[test]
     fn a_budget_that_the_file_system_cannot_hold_is_lowered() {
         let budget = |written: u64, total: u64| {
-            other_budget(written << 20, total << 20, 1, &logdrive_wal::Options::default())
+            adjusted_budget(written << 20, total << 20, 1, &logdrive_wal::Options::default())
         };
         assert_eq!(budget(65_536, 20_000), Some(10_000 << 20));
         assert_eq!(budget(65_536, 500), Some(320 << 20), "not below what a log needs");

@@ -12,6 +12,6 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     match command(args, &mut std::io::stdout()) {
         Ok(true) => Ok(Exit::Done),
         Ok(false) => Ok(Exit::Failed),
-        Err(error) => Err(Failure::said(Exit::Refused, error.to_string(), "nothing was run")),
+        Err(error) => Err(Failure::with_help(Exit::Refused, error.to_string(), "nothing was run")),
     }
 }

@@ -44,13 +44,13 @@ fn files(path: &Path) -> Result<Found, Failure> {
     if found.files.is_empty() && found.half_written.is_empty() {
         let what = format!("{} holds no snapshots, and neither do its subdirectories", path.display());
         let help = "pass a snapshot file, a directory of snapshots, or a node's data directory";
-        return Err(Failure::said(Exit::Directory, what, help));
+        return Err(Failure::with_help(Exit::Directory, what, help));
     }
     Ok(found)
 }
 
 /// Examines a file. Returns `None` if the node has deleted it in the meantime.
-fn look(path: &Path, depth: Depth) -> Result<Option<Examined>, Failure> {
+fn examine_if_present(path: &Path, depth: Depth) -> Result<Option<Examined>, Failure> {
     match examine(path, depth) {
         Ok(examined) => Ok(Some(examined)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::client::{AskError, Connection, KnownNode, NodeReport};
+use crate::client::{Connection, KnownNode, NodeReport, RequestError};
 use crate::config::Bytes;
 use crate::failure::{Exit, Failure};
 use crate::group::Deadline;
@@ -28,7 +28,7 @@ pub(crate) struct Args {
 
 /// The state of a cluster, as its nodes report it.
 #[derive(Debug, Serialize)]
-struct Cluster {
+struct ClusterStatus {
     groups: u64,
     /// Groups that no node leads, as far as the nodes that answered know.
     groups_without_leader: u64,
@@ -57,22 +57,22 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let address = args.addr.clone();
     let find = move |address: &String| Connection::open(address, timeout)?.nodes();
     let found = ask_all(vec![address], (deadline, Duration::ZERO), find);
-    let nodes = found.into_iter().next().map_or(Err(AskError::Silent), |(_, nodes)| nodes);
+    let nodes = found.into_iter().next().map_or(Err(RequestError::TimedOut), |(_, nodes)| nodes);
     let nodes = nodes.map_err(|error| {
         let help = error.help();
-        Failure::said(Exit::Unwell, format!("{}: {error}", args.addr), help)
+        Failure::with_help(Exit::Unhealthy, format!("{}: {error}", args.addr), help)
     })?;
     let ask = move |node: &KnownNode| Connection::open(&node.address, timeout)?.status();
     let cluster =
-        Cluster::new(ask_all(nodes, (deadline, timeout / 4), ask).into_iter().map(Node::new).collect());
+        ClusterStatus::new(ask_all(nodes, (deadline, timeout / 4), ask).into_iter().map(Node::new).collect());
     let text = if args.json {
         serde_json::to_string_pretty(&cluster)
-            .map_err(|error| Failure::said(Exit::Failed, error.to_string(), ""))?
+            .map_err(|error| Failure::with_help(Exit::Failed, error.to_string(), ""))?
     } else {
         cluster.table()
     };
     output::print(&text)?;
-    Ok(if cluster.is_well() { Exit::Done } else { Exit::Unwell })
+    Ok(if cluster.is_healthy() { Exit::Done } else { Exit::Unhealthy })
 }
 
 /// Queries all nodes concurrently until the deadline. If some have not answered when only `last` remains, the others are queried
@@ -80,8 +80,8 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
 fn ask_all<N, T>(
     nodes: Vec<N>,
     (deadline, last): (Deadline, Duration),
-    ask: impl Fn(&N) -> Result<T, AskError> + Clone + Send + 'static,
-) -> Vec<(N, Result<T, AskError>)>
+    ask: impl Fn(&N) -> Result<T, RequestError> + Clone + Send + 'static,
+) -> Vec<(N, Result<T, RequestError>)>
 where
     N: Clone + Send + 'static,
     T: Send + 'static,
@@ -93,20 +93,20 @@ where
         std::thread::spawn(move || _ = sender.send((at, ask(&node))));
     };
     nodes.iter().enumerate().for_each(|(at, node)| begin(at, node));
-    let (mut under_way, mut has_asked_again) = (nodes.len(), false);
-    let mut all: Vec<_> = nodes.into_iter().map(|node| (node, Err(AskError::Silent))).collect();
-    while under_way > 0 {
+    let (mut in_flight, mut has_asked_again) = (nodes.len(), false);
+    let mut all: Vec<_> = nodes.into_iter().map(|node| (node, Err(RequestError::TimedOut))).collect();
+    while in_flight > 0 {
         let pause = if has_asked_again { deadline.left() } else { deadline.left().saturating_sub(last) };
         match answers.recv_timeout(pause) {
             Ok((at, answer)) => {
                 all[at].1 = answer;
-                under_way -= 1;
+                in_flight -= 1;
             }
             Err(_) if !has_asked_again && !deadline.is_over() => {
                 has_asked_again = true;
                 for (at, (node, _)) in all.iter().enumerate().filter(|(_, (_, answer))| answer.is_ok()) {
                     begin(at, node);
-                    under_way += 1;
+                    in_flight += 1;
                 }
             }
             Err(_) => break,
@@ -115,8 +115,8 @@ where
     all
 }
 
-impl Cluster {
-    fn new(nodes: Vec<Node>) -> Cluster {
+impl ClusterStatus {
+    fn new(nodes: Vec<Node>) -> ClusterStatus {
         let reports = || nodes.iter().filter_map(|node| node.report.as_ref());
         let nodes_unreachable = nodes.len() - reports().count();
         let groups = reports().map(|report| report.groups).max().unwrap_or(0);
@@ -130,18 +130,26 @@ impl Cluster {
         // Versions that predate levels are at level 1.
         let level = reports().map(|report| report.level.max(1)).max().unwrap_or(1);
         let level_max = reports().map(|report| report.level_max.max(1)).min().unwrap_or(1);
-        Cluster { groups, groups_without_leader, nodes_unreachable, out_of_space, level, level_max, nodes }
+        ClusterStatus {
+            groups,
+            groups_without_leader,
+            nodes_unreachable,
+            out_of_space,
+            level,
+            level_max,
+            nodes,
+        }
     }
 
-    fn is_well(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         let is_sound = self.groups_without_leader == 0 && !self.out_of_space;
         let is_whole = self.damages().next().is_none();
-        let keeps = self.failing_disks().next().is_none();
-        let goes_on = self.stops().next().is_none();
+        let disks_healthy = self.failing_disks().next().is_none();
+        let none_stopped = self.stops().next().is_none();
         is_sound
             && is_whole
-            && keeps
-            && goes_on
+            && disks_healthy
+            && none_stopped
             && self.nodes_unreachable == 0
             && self.refusals().next().is_none()
     }
@@ -171,14 +179,14 @@ impl Cluster {
     }
 
     /// Collects an optional message from every core of every node.
-    fn said(
+    fn messages(
         &self,
         of: impl Fn(&crate::client::CoreReport) -> Option<&str>,
     ) -> impl Iterator<Item = (u32, &str)> {
         let reports = self.nodes.iter().filter_map(|node| node.report.as_ref());
         reports.flat_map(move |report| {
-            let said: Vec<&str> = report.cores.iter().filter_map(&of).collect();
-            said.into_iter().map(|said| (report.node, said))
+            let messages: Vec<&str> = report.cores.iter().filter_map(&of).collect();
+            messages.into_iter().map(|messages| (report.node, messages))
         })
     }
 
@@ -202,8 +210,8 @@ impl Cluster {
             "address",
             "cores",
             "leader",
-            "follows",
-            "votes",
+            "follower",
+            "candidate",
             "no leader",
             "commit lag",
             "apply lag",
@@ -260,17 +268,19 @@ impl Cluster {
         }
         for (node, leaders) in self.making_way() {
             let _ = match leaders {
-                0 => writeln!(text, "node {node} has a full log: its groups are led by nodes with free space"),
+                0 => {
+                    writeln!(text, "node {node} has a full log: its groups are led by nodes with free space")
+                }
                 _ => writeln!(
                     text,
                     "node {node} has a full log and still leads {leaders} groups that no other node can take over: free some space"
                 ),
             };
         }
-        for (node, what) in self.said(|core| core.log_held_by.as_deref()) {
+        for (node, what) in self.messages(|core| core.log_held_by.as_deref()) {
             let _ = writeln!(text, "the log of node {node} is nearly full: {what}");
         }
-        for (node, why) in self.said(|core| core.snapshots_failing.as_deref()) {
+        for (node, why) in self.messages(|core| core.snapshots_failing.as_deref()) {
             let _ = writeln!(text, "node {node} could not take the last snapshot {why}");
         }
         for node in self.failing_disks() {
@@ -283,7 +293,7 @@ impl Cluster {
         for (node, peer, reason) in self.refusals() {
             let _ = writeln!(text, "node {node} has no connection to node {peer}: {reason}");
         }
-        if !self.is_well() {
+        if !self.is_healthy() {
             text.push_str("run `logdrive doctor` for causes and next steps\n");
         }
         text
@@ -291,7 +301,7 @@ impl Cluster {
 }
 
 impl Node {
-    fn new((KnownNode { node, address }, answer): (KnownNode, Result<NodeReport, AskError>)) -> Node {
+    fn new((KnownNode { node, address }, answer): (KnownNode, Result<NodeReport, RequestError>)) -> Node {
         match answer {
             Ok(report) => Node { node, address, report: Some(report), error: None },
             Err(error) => Node { node, address, report: None, error: Some(error.to_string()) },
@@ -340,9 +350,9 @@ mod tests {
 
     #[test]
     fn groups_without_a_leader_are_counted_over_all_nodes() {
-        let cluster = Cluster::new(vec![node(1, 3, 0), node(2, 3, 0), node(3, 1, 0)]);
-        assert_eq!((cluster.groups_without_leader, cluster.is_well()), (1, false));
-        assert!(Cluster::new(vec![node(1, 3, 0), node(2, 3, 0), node(3, 2, 0)]).is_well());
+        let cluster = ClusterStatus::new(vec![node(1, 3, 0), node(2, 3, 0), node(3, 1, 0)]);
+        assert_eq!((cluster.groups_without_leader, cluster.is_healthy()), (1, false));
+        assert!(ClusterStatus::new(vec![node(1, 3, 0), node(2, 3, 0), node(3, 2, 0)]).is_healthy());
     }
 
     #[test]
@@ -354,12 +364,12 @@ mod tests {
             Ok(*node)
         };
         let answers = ask_all(vec![7, 8], (Deadline::after(Duration::from_secs(60)), Duration::ZERO), meet);
-        let said: Vec<u32> = answers.into_iter().filter_map(|(_, answer)| answer.ok()).collect();
-        assert_eq!(said, [7, 8]);
+        let messages: Vec<u32> = answers.into_iter().filter_map(|(_, answer)| answer.ok()).collect();
+        assert_eq!(messages, [7, 8]);
         let hang = |_: &u32| loop {
             std::thread::park();
         };
-        let answers: Vec<(u32, Result<u32, AskError>)> =
+        let answers: Vec<(u32, Result<u32, RequestError>)> =
             ask_all(vec![7, 8], (Deadline::after(Duration::from_millis(10)), Duration::ZERO), hang);
         for (_, answer) in answers {
             assert_eq!(answer.unwrap_err().to_string(), "timed out");
@@ -390,8 +400,8 @@ mod tests {
         let mut refusing = node(1, 8, 0);
         let peer = PeerReport { node: 2, links: 0, refused: Some("another incarnation".to_owned()) };
         refusing.report.as_mut().expect("it has one").peers.push(peer);
-        let cluster = Cluster::new(vec![refusing]);
-        assert!(!cluster.is_well());
+        let cluster = ClusterStatus::new(vec![refusing]);
+        assert!(!cluster.is_healthy());
         assert!(cluster.table().contains("node 1 has no connection to node 2: another incarnation"));
     }
 
@@ -399,8 +409,8 @@ mod tests {
     fn a_disk_that_does_not_keep_what_is_written_is_not_well() {
         let mut failing = node(2, 0, 0);
         failing.report.as_mut().expect("it has one").cores[0].disk_failing = true;
-        let cluster = Cluster::new(vec![node(1, 8, 0), failing]);
-        assert!(!cluster.is_well());
+        let cluster = ClusterStatus::new(vec![node(1, 8, 0), failing]);
+        assert!(!cluster.is_healthy());
         assert!(cluster.table().contains("node 2 has a disk that lost data again after a repair"));
     }
 
@@ -410,11 +420,13 @@ mod tests {
             let mut full = node(2, leaders, 0);
             let core = &mut full.report.as_mut().expect("it has one").cores[0];
             (core.making_way, core.log_out_of_space) = (true, true);
-            Cluster::new(vec![node(1, 8 - leaders, 0), full])
+            ClusterStatus::new(vec![node(1, 8 - leaders, 0), full])
         };
-        assert!(full(0).table().contains("node 2 has a full log: its groups are led by nodes with free space"));
+        assert!(
+            full(0).table().contains("node 2 has a full log: its groups are led by nodes with free space")
+        );
         assert!(full(3).table().contains("leads 3 groups that no other node can take over"));
-        assert!(!full(0).is_well());
+        assert!(!full(0).is_healthy());
     }
 
     #[test]
@@ -423,7 +435,7 @@ mod tests {
         let core = &mut full.report.as_mut().expect("it has one").cores[0];
         core.log_held_by = Some("group 7 has 9 KiB of it, and cannot commit".to_owned());
         core.snapshots_failing = Some("of group 3: no room".to_owned());
-        let table = Cluster::new(vec![full]).table();
+        let table = ClusterStatus::new(vec![full]).table();
         assert!(
             table.contains("the log of node 2 is nearly full: group 7 has 9 KiB of it, and cannot commit\n")
         );
@@ -435,8 +447,8 @@ mod tests {
         let mut stopped = node(1, 8, 0);
         let core = &mut stopped.report.as_mut().expect("it has one").cores[0];
         (core.stopped, core.stopped_at) = (1, vec!["entry 7 of group 3: a bug".to_owned()]);
-        let cluster = Cluster::new(vec![stopped]);
-        assert!(!cluster.is_well());
+        let cluster = ClusterStatus::new(vec![stopped]);
+        assert!(!cluster.is_healthy());
         let table = cluster.table();
         assert!(
             table.contains("node 1 has stopped 1 groups") && table.contains("entry 7 of group 3: a bug"),
@@ -452,19 +464,23 @@ mod tests {
             (report.level, report.level_max) = (level, level_max);
             node
         };
-        let upgraded = Cluster::new(vec![at(1, 1, 2), at(2, 1, 2)]);
-        assert_eq!((upgraded.level, upgraded.level_max, upgraded.is_well()), (1, 2, true));
+        let upgraded = ClusterStatus::new(vec![at(1, 1, 2), at(2, 1, 2)]);
+        assert_eq!((upgraded.level, upgraded.level_max, upgraded.is_healthy()), (1, 2, true));
         assert!(upgraded.table().contains("at level 1 of 2: `logdrive cluster upgrade`"));
-        let half_way = Cluster::new(vec![at(1, 1, 2), at(2, 0, 0)]);
+        let half_way = ClusterStatus::new(vec![at(1, 1, 2), at(2, 0, 0)]);
         assert_eq!((half_way.level, half_way.level_max), (1, 1));
-        assert!(Cluster::new(vec![at(1, 2, 2), at(2, 1, 2)]).table().contains("the cluster is at level 2\n"));
+        assert!(
+            ClusterStatus::new(vec![at(1, 2, 2), at(2, 1, 2)])
+                .table()
+                .contains("the cluster is at level 2\n")
+        );
     }
 
     #[test]
     fn with_a_node_out_of_reach_the_others_word_counts() {
-        let cluster = Cluster::new(vec![node(1, 3, 0), node(2, 3, 2), lost()]);
+        let cluster = ClusterStatus::new(vec![node(1, 3, 0), node(2, 3, 2), lost()]);
         assert_eq!((cluster.groups_without_leader, cluster.nodes_unreachable), (2, 1));
-        assert!(!cluster.is_well());
+        assert!(!cluster.is_healthy());
         let table = cluster.table();
         assert!(table.contains("9     127.0.0.1:7009  unreachable: refused"), "{table}");
         assert!(table.contains("8 groups, 2 without a leader; 2 of 3 nodes answer"), "{table}");

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::client::{AskError, Holder};
+use crate::client::{RequestError, UpgradeBlocker};
 use crate::failure::{Exit, Failure};
-use crate::group::{Cluster, Common, Deadline, to_json};
+use crate::group::{ClusterClient, CommonArgs, Deadline, to_json};
 use crate::output;
 
 /// How long the other nodes have to adopt the new level.
-const FOLLOW: Duration = Duration::from_secs(10);
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `logdrive cluster ...`
 #[derive(Debug, clap::Subcommand)]
@@ -26,7 +26,7 @@ pub(crate) enum Command {
         #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..))]
         without: Vec<u32>,
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
 }
 
@@ -36,14 +36,14 @@ struct Outcome {
     /// The current cluster level.
     level: u16,
     /// The reachable nodes and their levels.
-    nodes: Vec<Known>,
+    nodes: Vec<NodeLevel>,
     /// The nodes that block the upgrade.
-    held_back_by: Vec<Holder>,
+    held_back_by: Vec<UpgradeBlocker>,
 }
 
 /// A reachable node.
 #[derive(Debug, Serialize)]
-struct Known {
+struct NodeLevel {
     node: u32,
     level: u16,
     /// The highest level that its version supports.
@@ -62,12 +62,11 @@ struct Upgraded {
 pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     let Command::Upgrade { without, common } = command;
     let mut cluster = common.cluster()?;
-    let nodes = look(&mut cluster);
+    let nodes = query_levels(&mut cluster);
     // The newest version determines the level that the others must support.
     let Some(first) = nodes.iter().max_by_key(|node| node.level_max).filter(|node| node.level_max > 0) else {
-        let help =
-            "install this version on one node at a time, and restart each with its existing data";
-        return Err(Failure::said(Exit::Unwell, "all reachable nodes run an older version", help));
+        let help = "install this version on one node at a time, and restart each with its existing data";
+        return Err(Failure::with_help(Exit::Unhealthy, "all reachable nodes run an older version", help));
     };
     // A node that reports the newest version qualifies, even if it is not connected to the coordinating node.
     let able = nodes.iter().filter(|node| node.level_max == first.level_max && node.node != first.node);
@@ -79,42 +78,48 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     }
     let (level, held_back_by) = match cluster.ask::<Upgraded>(&first.address, &words) {
         Ok(upgraded) => (upgraded.level, Vec::new()),
-        Err(AskError::Refused(refusal)) if refusal.code == "HELDBACK" => (first.level, refusal.held_back_by),
-        Err(AskError::Refused(refusal)) if refusal.code == "NONODE" => {
-            return Err(Failure::said(Exit::Refused, refusal.message, "`logdrive status` lists the nodes"));
+        Err(RequestError::Refused(refusal)) if refusal.code == "HELDBACK" => {
+            (first.level, refusal.held_back_by)
+        }
+        Err(RequestError::Refused(refusal)) if refusal.code == "NONODE" => {
+            return Err(Failure::with_help(
+                Exit::Refused,
+                refusal.message,
+                "`logdrive status` lists the nodes",
+            ));
         }
         Err(error) => {
-            return Err(Failure::said(Exit::Failed, format!("node {}: {error}", first.node), ""));
+            return Err(Failure::with_help(Exit::Failed, format!("node {}: {error}", first.node), ""));
         }
     };
     let is_done = held_back_by.is_empty();
     let expected: Vec<u32> =
         nodes.iter().map(|node| node.node).filter(|node| is_done && !without.contains(node)).collect();
-    let (nodes, followed) = follow(&mut cluster, level, &expected);
+    let (nodes, followed) = wait_for_level(&mut cluster, level, &expected);
     let outcome = Outcome { level, nodes, held_back_by };
     output::print(&if common.json { to_json(&outcome)? } else { outcome.text() })?;
     Ok(match (is_done, followed) {
-        (false, _) => Exit::Unwell,
+        (false, _) => Exit::Unhealthy,
         (true, false) => Exit::TimedOut,
         (true, true) => Exit::Done,
     })
 }
 
 /// Queries all nodes, skipping unreachable ones.
-fn look(cluster: &mut Cluster) -> Vec<Known> {
+fn query_levels(cluster: &mut ClusterClient) -> Vec<NodeLevel> {
     let addresses = cluster.addresses();
     let ask = |address: String| {
         let report = cluster.status(&address).ok()?;
-        Some(Known { node: report.node, level: report.level, level_max: report.level_max, address })
+        Some(NodeLevel { node: report.node, level: report.level, level_max: report.level_max, address })
     };
     addresses.into_iter().filter_map(ask).collect()
 }
 
 /// Waits until the `expected` nodes reach `level`. Returns the final levels, and whether they all did.
-fn follow(cluster: &mut Cluster, level: u16, expected: &[u32]) -> (Vec<Known>, bool) {
-    let deadline = Deadline::after(FOLLOW);
+fn wait_for_level(cluster: &mut ClusterClient, level: u16, expected: &[u32]) -> (Vec<NodeLevel>, bool) {
+    let deadline = Deadline::after(ADOPTION_TIMEOUT);
     loop {
-        let nodes = look(cluster);
+        let nodes = query_levels(cluster);
         let has_followed = |id: &u32| nodes.iter().any(|node| node.node == *id && node.level >= level);
         let followed = expected.iter().all(has_followed);
         if followed || !deadline.pause() {
@@ -126,7 +131,7 @@ fn follow(cluster: &mut Cluster, level: u16, expected: &[u32]) -> (Vec<Known>, b
 impl Outcome {
     fn text(&self) -> String {
         let mut text = String::new();
-        for Holder { reason, .. } in &self.held_back_by {
+        for UpgradeBlocker { reason, .. } in &self.held_back_by {
             text += &format!("{reason}\n");
         }
         if !self.held_back_by.is_empty() {

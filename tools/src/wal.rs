@@ -34,7 +34,7 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
 }
 
 /// A log and the name it is shown under.
-struct Named {
+struct NamedLog {
     name: String,
     log: Log,
 }
@@ -56,7 +56,7 @@ fn describe_use(state: SegmentUse) -> String {
 }
 
 /// The log of a directory, or those of its subdirectories (a node has one per core), in order of their names.
-fn open(dir: &Path) -> Result<Vec<Named>, Failure> {
+fn open(dir: &Path) -> Result<Vec<NamedLog>, Failure> {
     let listed = std::fs::read_dir(dir).map_err(|error| Failure::io(dir.display(), &error))?;
     let mut paths: Vec<PathBuf> =
         listed.filter_map(|entry| Some(entry.ok()?.path())).filter(|path| path.is_dir()).collect();
@@ -64,14 +64,14 @@ fn open(dir: &Path) -> Result<Vec<Named>, Failure> {
     let mut logs = Vec::new();
     for path in std::iter::once(dir.to_owned()).chain(paths) {
         match Log::open(&path) {
-            Ok(log) => logs.push(Named { name: path.display().to_string(), log }),
+            Ok(log) => logs.push(NamedLog { name: path.display().to_string(), log }),
             Err(OfflineError::NoLog { .. }) => {}
-            Err(error) => return Err(Failure::said(Exit::Failed, error.to_string(), "")),
+            Err(error) => return Err(Failure::with_help(Exit::Failed, error.to_string(), "")),
         }
     }
     if logs.is_empty() {
         let what = format!("{} holds no log, and neither do its subdirectories", dir.display());
-        return Err(Failure::said(
+        return Err(Failure::with_help(
             Exit::Directory,
             what,
             "pass a node's data directory or a core's log directory",
@@ -79,7 +79,7 @@ fn open(dir: &Path) -> Result<Vec<Named>, Failure> {
     }
     if let Some(used) = logs.iter().find(|named| named.log.in_use()) {
         let what = format!("{} is in use by another process", used.name);
-        return Err(Failure::said(
+        return Err(Failure::with_help(
             Exit::Directory,
             what,
             "stop the node first: its log changes while it runs",

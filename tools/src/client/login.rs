@@ -74,7 +74,7 @@ pub(crate) fn configure(matches: &ArgMatches) -> Result<(), Failure> {
         let user = user.map_or(DEFAULT_USER.to_owned(), |user| user.display().to_string());
         login.account = Some((user, secrets::read_password(&path)?));
     } else if user.is_some() {
-        return Err(Failure::said(Exit::Refused, "--user needs a password", "add --password-file FILE"));
+        return Err(Failure::with_help(Exit::Refused, "--user needs a password", "add --password-file FILE"));
     }
     LOGIN.get_or_init(|| login);
     Ok(())

@@ -14,7 +14,7 @@ use toml::Spanned;
 
 use super::file::File;
 use super::units::{Bytes, is_loopback, split_address, unreachable_host, url_reason};
-use super::{Invalid, Listed, NodeConfig, Problem, Source};
+use super::{Invalid, NodeConfig, NodeEntries, Problem, Source};
 
 /// The Redis protocol has this many hash slots, and a group owns at least one.
 pub(crate) const GROUPS_MAX: u64 = 16_384;
@@ -65,7 +65,7 @@ pub(super) fn check(
     if let Some(written) = file.log.durable_writes {
         engine.runtime.durable_writes = written.into();
     }
-    let front_door = FrontDoorConfig {
+    let frontend = FrontDoorConfig {
         cluster,
         listen: clients,
         cores,
@@ -76,11 +76,11 @@ pub(super) fn check(
     engine.core = core;
     let has_segment_bytes = file.log.segment_bytes.is_some();
     let places = file.nodes.get_ref().iter().map(|node| (NodeId(*node.id.get_ref()), node.id.span()));
-    let listed = Listed { source: source.clone(), nodes: places.collect() };
+    let listed = NodeEntries { source: source.clone(), nodes: places.collect() };
     Ok((
         NodeConfig {
             engine,
-            front_door,
+            frontend,
             replicas,
             monitoring,
             log_budget_bytes,
@@ -241,7 +241,8 @@ impl Check<'_> {
                 if self.advertised(address)
                     && let Some((other, other_key)) = addresses.insert(address.get_ref().clone(), (id, key))
                 {
-                    let reason = format!("{} is already the `{other_key}` address of node {other}", address.get_ref());
+                    let reason =
+                        format!("{} is already the `{other_key}` address of node {other}", address.get_ref());
                     self.refuse(address.span(), reason);
                 }
             }

@@ -42,7 +42,7 @@ pub(crate) struct NodeConfig {
     /// For the engine.
     pub(crate) engine: NodeSettings,
     /// For the Redis frontend.
-    pub(crate) front_door: FrontDoorConfig,
+    pub(crate) frontend: FrontDoorConfig,
     /// The addresses for replica reads, if this node has one.
     pub(crate) replicas: Option<ReplicaConfig>,
     /// The HTTP port and the zones.
@@ -52,19 +52,19 @@ pub(crate) struct NodeConfig {
     /// Whether the file sets the segment size. If not, a small file system gets smaller segments.
     pub(crate) has_segment_bytes: bool,
     /// The location of each node's entry in the file.
-    pub(crate) listed: Listed,
+    pub(crate) listed: NodeEntries,
     /// TLS and accounts.
     pub(crate) security: SecuritySettings,
 }
 
 /// The `[[nodes]]` entries, with their source locations.
 #[derive(Clone, Debug)]
-pub(crate) struct Listed {
+pub(crate) struct NodeEntries {
     source: Source,
     nodes: Vec<(NodeId, Range<usize>)>,
 }
 
-impl Listed {
+impl NodeEntries {
     /// Warnings for entries whose nodes have been removed from the cluster.
     pub(crate) fn warnings(&self, removed: &[NodeId]) -> Vec<Problem> {
         let gone = self.nodes.iter().filter(|(node, _)| removed.contains(node));

@@ -35,9 +35,8 @@ pub(super) fn deserialize<T: DeserializeOwned>(source: &Source) -> Result<T, Pro
         let (key, value) = find(document.get_mut(), &span).ok_or_else(unexplained)?;
         let written =
             value.as_str().map(str::trim).filter(|text| text.starts_with(|c: char| c.is_ascii_digit()));
-        let written = written.ok_or_else(|| {
-            unexplained().with_help(format!("`{key}` must be a non-negative integer"))
-        })?;
+        let written = written
+            .ok_or_else(|| unexplained().with_help(format!("`{key}` must be a non-negative integer")))?;
         let number = convert(&key, written).map_err(|reason| Problem::error(source, span.clone(), reason))?;
         drop(document);
         converted.push((span, number.to_string()));
@@ -89,7 +88,7 @@ mod tests {
             clients = { output_bytes_max = "2 mib", park_ms = "1 min", connections_max = " 12 " }
         "#;
         let (config, _) = crate::config::parse("node.toml", text.to_owned(), Path::new("")).unwrap();
-        let (core, clients) = (&config.engine.core, &config.front_door.limits);
+        let (core, clients) = (&config.engine.core, &config.frontend.limits);
         assert_eq!((config.engine.cluster, config.engine.dir.as_path()), (7, Path::new("1")));
         assert_eq!(
             [core.shard.heartbeat_interval, core.shard.election_base],

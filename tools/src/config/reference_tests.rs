@@ -49,8 +49,11 @@ fn accepted(header: &str) -> Vec<String> {
 fn load(line: &str) -> Result<(String, String), String> {
     let (config, warnings) = super::parse("node.toml", format!("{line}{MINIMAL}"), Path::new(""))
         .map_err(|invalid| invalid.problems[0].to_string())?;
+    let mut security = config.security;
+    // A missing key means "off".
+    security.tls.get_or_insert_default();
     Ok((
-        format!("{:?} {:?}", config.engine, config.front_door),
+        format!("{:?} {:?} {security:?}", config.engine, config.frontend),
         warnings.iter().map(ToString::to_string).collect(),
     ))
 }

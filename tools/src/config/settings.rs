@@ -127,8 +127,7 @@ impl Check<'_> {
                 );
             } else if segment < 2 * u64::from(largest) {
                 let largest = Bytes(largest.into());
-                let reason =
-                    format!("a segment of {} cannot hold two batches of {largest}", Bytes(segment));
+                let reason = format!("a segment of {} cannot hold two batches of {largest}", Bytes(segment));
                 let help = "raise log.segment_bytes, or lower limits.payload_bytes and log.batch_bytes";
                 self.refuse(written.span(), reason).set_help(help);
             }

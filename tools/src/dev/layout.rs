@@ -17,12 +17,12 @@ const REPLICA_PORT_OFFSET: u16 = 100;
 /// The offset of the ports for metrics and the status page.
 const METRICS_PORT_OFFSET: u16 = 200;
 /// The manifest's file name.
-const NOTE: &str = "cluster.toml";
+const MANIFEST: &str = "cluster.toml";
 
 /// The settings that must not change when a directory is reused.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
-struct Note {
+struct Manifest {
     cluster: u64,
     nodes: u32,
     groups: u64,
@@ -32,7 +32,7 @@ struct Note {
 
 /// One node of the cluster.
 #[derive(Clone, Debug)]
-pub(super) struct NodePlace {
+pub(super) struct NodeLayout {
     pub(super) id: u32,
     pub(super) clients: u16,
     peers: u16,
@@ -41,7 +41,7 @@ pub(super) struct NodePlace {
     pub(super) config: PathBuf,
 }
 
-impl NodePlace {
+impl NodeLayout {
     /// The client address.
     pub(super) fn address(&self) -> String {
         format!("127.0.0.1:{}", self.clients)
@@ -54,8 +54,8 @@ pub(super) struct Layout {
     pub(super) dir: PathBuf,
     /// Removes the directory when dropped. `None` with `--dir`.
     temporary: Option<tempfile::TempDir>,
-    note: Note,
-    pub(super) nodes: Vec<NodePlace>,
+    manifest: Manifest,
+    pub(super) nodes: Vec<NodeLayout>,
 }
 
 impl Layout {
@@ -73,8 +73,8 @@ impl Layout {
                 (temporary.path().to_owned(), Some(temporary))
             }
         };
-        let note = take_over(&dir, args)?;
-        let mut layout = Layout { dir, temporary, note, nodes };
+        let manifest = load_manifest(&dir, args)?;
+        let mut layout = Layout { dir, temporary, manifest, nodes };
         layout.write_note()?;
         layout.write_configs(args)?;
         Ok(layout)
@@ -87,23 +87,23 @@ impl Layout {
 
     /// Whether the data directories may be new.
     pub(super) fn bootstraps(&self) -> bool {
-        !self.note.started
+        !self.manifest.started
     }
 
     /// Records that all nodes have started and must not bootstrap again.
     pub(super) fn set_started(&mut self) -> Result<(), Failure> {
-        self.note.started = true;
+        self.manifest.started = true;
         self.write_note()
     }
 
     fn write_note(&self) -> Result<(), Failure> {
-        let text = toml::to_string(&self.note)
-            .map_err(|error| Failure::said(Exit::Failed, error.to_string(), ""))?;
-        write(&self.dir.join(NOTE), &text)
+        let text = toml::to_string(&self.manifest)
+            .map_err(|error| Failure::with_help(Exit::Failed, error.to_string(), ""))?;
+        write(&self.dir.join(MANIFEST), &text)
     }
 
     fn write_configs(&mut self, args: &Args) -> Result<(), Failure> {
-        let entry = |node: &NodePlace| Entry {
+        let entry = |node: &NodeLayout| Entry {
             id: node.id,
             peers: format!("127.0.0.1:{}", node.peers),
             clients: node.address(),
@@ -115,17 +115,17 @@ impl Layout {
         let memory = memory::available_bytes().unwrap_or(0) / 4 * 3 / self.nodes.len().max(1) as u64;
         for node in &mut self.nodes {
             let file = NodeFile {
-                cluster: self.note.cluster,
+                cluster: self.manifest.cluster,
                 node: node.id,
                 directory: self.dir.join(format!("node-{}", node.id)),
-                groups: self.note.groups,
+                groups: self.manifest.groups,
                 cores: args.cores,
                 nodes: &entries,
                 timing: Timing { preset: args.timing },
                 clients: Clients { memory_bytes_max: memory },
             };
-            let text =
-                toml::to_string(&file).map_err(|error| Failure::said(Exit::Failed, error.to_string(), ""))?;
+            let text = toml::to_string(&file)
+                .map_err(|error| Failure::with_help(Exit::Failed, error.to_string(), ""))?;
             node.config = self.dir.join(format!("node-{}.toml", node.id));
             write(&node.config, &text)?;
         }
@@ -170,42 +170,42 @@ fn write(path: &Path, text: &str) -> Result<(), Failure> {
 }
 
 /// Reads the manifest of an existing cluster, or creates one for an empty directory.
-fn take_over(dir: &Path, args: &Args) -> Result<Note, Failure> {
-    let path = dir.join(NOTE);
+fn load_manifest(dir: &Path, args: &Args) -> Result<Manifest, Failure> {
+    let path = dir.join(MANIFEST);
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return new_note(dir, args),
         Err(error) => return Err(Failure::io(path.display(), &error)),
     };
-    let note: Note = toml::from_str(&text)
-        .map_err(|error| Failure::said(Exit::Directory, format!("{}: {error}", path.display()), ""))?;
-    if (note.nodes, note.groups) != (args.nodes, args.groups) {
+    let manifest: Manifest = toml::from_str(&text)
+        .map_err(|error| Failure::with_help(Exit::Directory, format!("{}: {error}", path.display()), ""))?;
+    if (manifest.nodes, manifest.groups) != (args.nodes, args.groups) {
         let what = format!(
             "{} holds a cluster of {} nodes and {} groups, not {} and {}",
             dir.display(),
-            note.nodes,
-            note.groups,
+            manifest.nodes,
+            manifest.groups,
             args.nodes,
             args.groups
         );
-        let help = format!("use --nodes {} --groups {}, or another --dir", note.nodes, note.groups);
-        return Err(Failure::said(Exit::Directory, what, help));
+        let help = format!("use --nodes {} --groups {}, or another --dir", manifest.nodes, manifest.groups);
+        return Err(Failure::with_help(Exit::Directory, what, help));
     }
-    Ok(note)
+    Ok(manifest)
 }
 
-fn new_note(dir: &Path, args: &Args) -> Result<Note, Failure> {
+fn new_note(dir: &Path, args: &Args) -> Result<Manifest, Failure> {
     let mut entries = std::fs::read_dir(dir).map_err(|error| Failure::io(dir.display(), &error))?;
     if entries.next().is_some() {
         let what = format!("{} is not empty and holds no cluster created by `logdrive dev`", dir.display());
-        return Err(Failure::said(Exit::Directory, what, "pass an empty or new directory with --dir"));
+        return Err(Failure::with_help(Exit::Directory, what, "pass an empty or new directory with --dir"));
     }
     let mut random = [0; 8];
     rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())
         .map_err(|error| Failure::io("random bytes for the cluster id", &error.into()))?;
     // TOML integers are signed, and 0 is not a valid cluster id.
     let cluster = (u64::from_le_bytes(random) >> 1).max(1);
-    Ok(Note { cluster, nodes: args.nodes, groups: args.groups, started: false })
+    Ok(Manifest { cluster, nodes: args.nodes, groups: args.groups, started: false })
 }
 
 /// Creates a directory on a real disk. The log uses direct I/O, which in-memory file systems lack, and a cluster in memory would
@@ -224,7 +224,7 @@ fn temporary_dir() -> Result<tempfile::TempDir, Failure> {
     Err(last.unwrap_or_else(|| {
         let what =
             "nowhere to store the cluster: $TMPDIR, /var/tmp and the current directory are all in memory (tmpfs)";
-        Failure::said(Exit::Machine, what, "pass a directory on a disk with --dir")
+        Failure::with_help(Exit::Machine, what, "pass a directory on a disk with --dir")
     }))
 }
 
@@ -236,7 +236,7 @@ fn is_in_memory(dir: &Path) -> bool {
 }
 
 /// Client ports start at `--port`; 0 picks free ones. The other ports use fixed offsets if possible, and any free port otherwise.
-fn choose_ports(args: &Args) -> Result<Vec<NodePlace>, Failure> {
+fn choose_ports(args: &Args) -> Result<Vec<NodeLayout>, Failure> {
     let mut held = Vec::new();
     let mut nodes = Vec::new();
     for index in 0..args.nodes {
@@ -253,7 +253,7 @@ fn choose_ports(args: &Args) -> Result<Vec<NodePlace>, Failure> {
         let clients = clients.map_err(|error| {
             let help =
                 "choose other ports with --port (0 picks free ones); `logdrive status` shows what is running there";
-            Failure::said(Exit::Machine, format!("cannot listen for clients: {error}"), help)
+            Failure::with_help(Exit::Machine, format!("cannot listen for clients: {error}"), help)
         })?;
         let mut near = |offset: u16, what: &str| {
             let port = clients.checked_add(offset).unwrap_or(0);
@@ -263,7 +263,7 @@ fn choose_ports(args: &Args) -> Result<Vec<NodePlace>, Failure> {
         let peers = near(PEER_PORT_OFFSET, "a port for peers")?;
         let replicas = near(REPLICA_PORT_OFFSET, "a port for reads from replicas")?;
         let metrics = near(METRICS_PORT_OFFSET, "a port for metrics")?;
-        nodes.push(NodePlace { id: index + 1, clients, peers, replicas, metrics, config: PathBuf::new() });
+        nodes.push(NodeLayout { id: index + 1, clients, peers, replicas, metrics, config: PathBuf::new() });
     }
     Ok(nodes)
 }

@@ -17,14 +17,14 @@ use crate::os;
 use crate::output::{note, say};
 use layout::Layout;
 use node::NodeProcess;
-use watch::{Spread, Watch};
+use watch::{LeaderCounts, LeaderWatch};
 
 /// How often the child processes are polled.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a node gets to stop. Transferring leaders, draining clients and closing the log have shorter limits.
-const STOP_PATIENCE: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often startup progress is printed.
-const WAITING_EVERY: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay before `--restart` restarts a node.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 
@@ -67,7 +67,7 @@ enum Event {
     /// A node printed a line.
     Line { node: u32, text: String },
     /// The result of polling all nodes for their status.
-    Seen(Vec<Option<NodeReport>>),
+    Polled(Vec<Option<NodeReport>>),
 }
 
 /// Runs a cluster until Ctrl-C or SIGTERM.
@@ -87,21 +87,21 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         "stopping {} nodes",
         supervisor.nodes.iter().filter(|node| node.ended.is_none()).count()
     ));
-    let stopped_well = node::stop_all(&mut supervisor.nodes, STOP_PATIENCE);
+    let stopped_well = node::stop_all(&mut supervisor.nodes, STOP_TIMEOUT);
     supervisor.print_waiting_lines();
     result?;
     if stopped_well {
         say("stopped");
         return Ok(Exit::Done);
     }
-    Err(Failure::said(Exit::Failed, "not all nodes stopped cleanly", "see their messages above"))
+    Err(Failure::with_help(Exit::Failed, "not all nodes stopped cleanly", "see their messages above"))
 }
 
 struct Supervisor<'a> {
     args: &'a Args,
     layout: Layout,
     nodes: Vec<NodeProcess>,
-    watch: Watch,
+    watch: LeaderWatch,
     sender: Sender<Event>,
     events: Receiver<Event>,
     is_ready: bool,
@@ -120,8 +120,8 @@ impl<'a> Supervisor<'a> {
         let addresses = layout.nodes.iter().map(|place| place.address()).collect();
         watch::start(addresses, sender.clone())
             .map_err(|error| Failure::io("the status polling thread", &error))?;
-        let watch = Watch::new(args.groups);
-        let waiting_at = os::now() + WAITING_EVERY;
+        let watch = LeaderWatch::new(args.groups);
+        let waiting_at = os::now() + PROGRESS_INTERVAL;
         Ok(Supervisor {
             args,
             layout,
@@ -142,9 +142,9 @@ impl<'a> Supervisor<'a> {
                 say(format_args!("{signal}"));
                 return Ok(());
             }
-            match self.events.recv_timeout(LOOK_EVERY) {
+            match self.events.recv_timeout(POLL_INTERVAL) {
                 Ok(Event::Line { node, text }) => note(format_args!("node-{node} | {text}")),
-                Ok(Event::Seen(reports)) => self.on_seen(&reports)?,
+                Ok(Event::Polled(reports)) => self.on_polled(&reports)?,
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
@@ -155,7 +155,7 @@ impl<'a> Supervisor<'a> {
 
     fn do_what_is_due(&mut self, now: Instant) -> Result<(), Failure> {
         if !self.is_ready && now >= self.waiting_at {
-            self.waiting_at = now + WAITING_EVERY;
+            self.waiting_at = now + PROGRESS_INTERVAL;
             let (led, reached) = (self.watch.led(), self.watch.reached());
             let (nodes, groups) = (self.args.nodes, self.args.groups);
             say(format_args!(
@@ -172,14 +172,14 @@ impl<'a> Supervisor<'a> {
         Ok(())
     }
 
-    fn on_seen(&mut self, reports: &[Option<NodeReport>]) -> Result<(), Failure> {
+    fn on_polled(&mut self, reports: &[Option<NodeReport>]) -> Result<(), Failure> {
         let before = self.watch.reached();
-        let told = self.watch.look(reports).cloned();
+        let reported = self.watch.observe(reports).cloned();
         if self.is_ready && self.watch.reached() > before {
             say(format_args!("a node is back: {} of {} answer", self.watch.reached(), self.args.nodes));
-            self.watch.forget_told();
+            self.watch.report_next();
         }
-        let Some(spread) = told else { return Ok(()) };
+        let Some(spread) = reported else { return Ok(()) };
         say(format_args!("all {} groups have a leader: {}", self.args.groups, show_spread(&spread)));
         if !self.is_ready && self.watch.reached() == self.nodes.len() {
             self.layout.set_started()?;
@@ -191,7 +191,7 @@ impl<'a> Supervisor<'a> {
 
     fn look_at_processes(&mut self) -> Result<(), Failure> {
         for at in 0..self.nodes.len() {
-            if !self.nodes[at].has_just_ended() {
+            if !self.nodes[at].has_just_exited() {
                 continue;
             }
             let node = &self.nodes[at];
@@ -201,21 +201,22 @@ impl<'a> Supervisor<'a> {
                 let exit = exit_of(node.ended.and_then(|status| status.code()));
                 let what = format!("node {id} exited before the cluster was ready ({how})");
                 self.print_waiting_lines();
-                return Err(Failure::said(exit, what, "see its messages above"));
+                return Err(Failure::with_help(exit, what, "see its messages above"));
             }
             say(format_args!("node {id} (pid {}) exited: {how}", node.pid()));
-            self.watch.forget_told();
+            self.watch.report_next();
             if self.args.restart {
                 self.restarts.push((at, os::now() + RESTART_AFTER));
             } else {
-                say(format_args!(
-                    "  to restart it: logdrive serve --config {}",
-                    node.place.config.display()
-                ));
+                say(format_args!("  to restart it: logdrive serve --config {}", node.place.config.display()));
             }
         }
         if self.restarts.is_empty() && self.nodes.iter().all(|node| node.ended.is_some()) {
-            return Err(Failure::said(Exit::Failed, "all nodes have exited", "see their messages above"));
+            return Err(Failure::with_help(
+                Exit::Failed,
+                "all nodes have exited",
+                "see their messages above",
+            ));
         }
         Ok(())
     }
@@ -223,10 +224,10 @@ impl<'a> Supervisor<'a> {
     /// Prints the node output that is still queued.
     fn print_waiting_lines(&mut self) {
         // The reader threads may lag slightly behind the process's exit.
-        while let Ok(event) = self.events.recv_timeout(LOOK_EVERY) {
+        while let Ok(event) = self.events.recv_timeout(POLL_INTERVAL) {
             match event {
                 Event::Line { node, text } => note(format_args!("node-{node} | {text}")),
-                Event::Seen(_) => return,
+                Event::Polled(_) => return,
             }
         }
     }
@@ -244,7 +245,7 @@ impl<'a> Supervisor<'a> {
     }
 }
 
-fn show_spread(spread: &Spread) -> String {
+fn show_spread(spread: &LeaderCounts) -> String {
     let show = |(at, leaders): (usize, &Option<u64>)| match leaders {
         Some(leaders) => format!("node {} leads {leaders}", at + 1),
         None => format!("node {} is unreachable", at + 1),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::Event;
-use super::layout::NodePlace;
+use super::layout::NodeLayout;
 use crate::failure::Failure;
 use crate::os;
 use crate::output::note;
@@ -20,7 +20,7 @@ const LINE_BYTES_MAX: u64 = 16 << 10;
 /// A node process, running or exited.
 #[derive(Debug)]
 pub(super) struct NodeProcess {
-    pub(super) place: NodePlace,
+    pub(super) place: NodeLayout,
     child: Child,
     /// The exit status, once the process has been reaped.
     pub(super) ended: Option<ExitStatus>,
@@ -29,7 +29,7 @@ pub(super) struct NodeProcess {
 impl NodeProcess {
     /// Starts a node. Call this only from the main thread: the child terminates when the thread that spawned it exits.
     pub(super) fn start(
-        place: &NodePlace,
+        place: &NodeLayout,
         bootstrap: bool,
         events: &Sender<Event>,
     ) -> Result<NodeProcess, Failure> {
@@ -46,7 +46,7 @@ impl NodeProcess {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         // Use a separate process group, so that Ctrl-C reaches only the parent, which stops the nodes cleanly.
         command.process_group(0);
-        os::end_with_parent(&mut command);
+        os::exit_with_parent(&mut command);
         let mut child = command.spawn().map_err(failed)?;
         let outputs: [Option<Box<dyn Read + Send>>; 2] = [
             child.stdout.take().map(|out| Box::new(out) as Box<dyn Read + Send>),
@@ -64,7 +64,7 @@ impl NodeProcess {
     }
 
     /// Whether the process has exited since the last call.
-    pub(super) fn has_just_ended(&mut self) -> bool {
+    pub(super) fn has_just_exited(&mut self) -> bool {
         if self.ended.is_some() {
             return false;
         }
@@ -96,11 +96,11 @@ impl Drop for NodeProcess {
 
 /// Asks all nodes to stop, and kills those still running after `patience`. Returns whether all exited cleanly.
 pub(super) fn stop_all(nodes: &mut [NodeProcess], patience: Duration) -> bool {
-    const LOOK_EVERY: Duration = Duration::from_millis(20);
+    const POLL_INTERVAL: Duration = Duration::from_millis(20);
     let running = |nodes: &mut [NodeProcess]| {
         nodes
             .iter_mut()
-            .filter_map(|node| (!node.has_just_ended() && node.ended.is_none()).then_some(node.place.id))
+            .filter_map(|node| (!node.has_just_exited() && node.ended.is_none()).then_some(node.place.id))
             .count()
     };
     let stopping: Vec<usize> = (0..nodes.len()).filter(|&at| nodes[at].ended.is_none()).collect();
@@ -109,15 +109,11 @@ pub(super) fn stop_all(nodes: &mut [NodeProcess], patience: Duration) -> bool {
     }
     let mut waited = Duration::ZERO;
     while running(nodes) > 0 && waited < patience {
-        std::thread::sleep(LOOK_EVERY);
-        waited += LOOK_EVERY;
+        std::thread::sleep(POLL_INTERVAL);
+        waited += POLL_INTERVAL;
     }
     for node in nodes.iter_mut().filter(|node| node.ended.is_none()) {
-        note(format_args!(
-            "node {} did not stop within {} s; killing it",
-            node.place.id,
-            patience.as_secs()
-        ));
+        note(format_args!("node {} did not stop within {} s; killing it", node.place.id, patience.as_secs()));
         let _ = node.child.kill();
         node.ended = node.child.wait().ok();
     }

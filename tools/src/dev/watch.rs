@@ -7,10 +7,10 @@ use super::Event;
 use crate::client::{Connection, NodeReport};
 
 /// How often the nodes are polled.
-const ASK_EVERY: Duration = Duration::from_millis(500);
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const STATUS_INTERVAL: Duration = Duration::from_millis(500);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this many identical polls the distribution counts as settled, even if it is uneven.
-const SETTLED_LOOKS: u32 = 6;
+const SETTLED_POLLS: u32 = 6;
 
 /// Polls all nodes on a dedicated thread.
 pub(super) fn start(addresses: Vec<String>, events: Sender<Event>) -> std::io::Result<()> {
@@ -21,10 +21,10 @@ pub(super) fn start(addresses: Vec<String>, events: Sender<Event>) -> std::io::R
             for (address, connection) in addresses.iter().zip(&mut connections) {
                 reports.push(ask(address, connection));
             }
-            if events.send(Event::Seen(reports)).is_err() {
+            if events.send(Event::Polled(reports)).is_err() {
                 return;
             }
-            std::thread::sleep(ASK_EVERY);
+            std::thread::sleep(STATUS_INTERVAL);
         }
     };
     std::thread::Builder::new().name("watch".to_owned()).spawn(watch)?;
@@ -34,7 +34,7 @@ pub(super) fn start(addresses: Vec<String>, events: Sender<Event>) -> std::io::R
 /// Polls one node. A failed connection is reopened on the next poll.
 fn ask(address: &str, connection: &mut Option<Connection>) -> Option<NodeReport> {
     if connection.is_none() {
-        *connection = Connection::open(address, ASK_TIMEOUT).ok();
+        *connection = Connection::open(address, STATUS_TIMEOUT).ok();
     }
     let report = connection.as_mut()?.status().ok();
     if report.is_none() {
@@ -44,39 +44,39 @@ fn ask(address: &str, connection: &mut Option<Connection>) -> Option<NodeReport>
 }
 
 /// How many groups each node leads; `None` for an unreachable node.
-pub(super) type Spread = Vec<Option<u64>>;
+pub(super) type LeaderCounts = Vec<Option<u64>>;
 
 /// The results of recent polls.
 #[derive(Debug)]
-pub(super) struct Watch {
+pub(super) struct LeaderWatch {
     groups: u64,
     /// The latest distribution, and how often it has repeated.
-    last: Spread,
-    looks: u32,
+    last: LeaderCounts,
+    repeats: u32,
     /// The last distribution that was reported.
-    told: Option<Spread>,
+    reported: Option<LeaderCounts>,
 }
 
-impl Watch {
+impl LeaderWatch {
     /// Starts with no observations.
-    pub(super) fn new(groups: u64) -> Watch {
-        Watch { groups, last: Vec::new(), looks: 0, told: None }
+    pub(super) fn new(groups: u64) -> LeaderWatch {
+        LeaderWatch { groups, last: Vec::new(), repeats: 0, reported: None }
     }
 
     /// Records a poll. Returns the distribution if it has settled and differs from the last one reported.
-    pub(super) fn look(&mut self, reports: &[Option<NodeReport>]) -> Option<&Spread> {
-        let spread: Spread = reports
+    pub(super) fn observe(&mut self, reports: &[Option<NodeReport>]) -> Option<&LeaderCounts> {
+        let spread: LeaderCounts = reports
             .iter()
             .map(|report| report.as_ref().map(|report| report.sum(|core| core.leaders)))
             .collect();
-        self.looks = if spread == self.last { self.looks + 1 } else { 0 };
+        self.repeats = if spread == self.last { self.repeats + 1 } else { 0 };
         self.last = spread;
-        let settled = self.is_even() || self.looks >= SETTLED_LOOKS;
-        if !settled || self.led() != self.groups || self.told.as_ref() == Some(&self.last) {
+        let settled = self.is_even() || self.repeats >= SETTLED_POLLS;
+        if !settled || self.led() != self.groups || self.reported.as_ref() == Some(&self.last) {
             return None;
         }
-        self.told = Some(self.last.clone());
-        self.told.as_ref()
+        self.reported = Some(self.last.clone());
+        self.reported.as_ref()
     }
 
     /// The number of groups led by reachable nodes.
@@ -90,9 +90,9 @@ impl Watch {
     }
 
     /// Makes the next settled distribution count as new. Call this when a node exits or restarts.
-    pub(super) fn forget_told(&mut self) {
-        self.told = None;
-        self.looks = 0;
+    pub(super) fn report_next(&mut self) {
+        self.reported = None;
+        self.repeats = 0;
     }
 
     /// Whether all nodes respond and their leader counts differ by at most one.
@@ -119,28 +119,31 @@ mod tests {
 
     #[test]
     fn an_even_spread_is_told_at_once_and_once() {
-        let mut watch = Watch::new(8);
-        assert_eq!(watch.look(&reports([Some(5), Some(0), None])), None);
-        assert_eq!(watch.look(&reports([Some(3), Some(3), Some(2)])), Some(&vec![Some(3), Some(3), Some(2)]));
-        assert_eq!(watch.look(&reports([Some(3), Some(3), Some(2)])), None);
+        let mut watch = LeaderWatch::new(8);
+        assert_eq!(watch.observe(&reports([Some(5), Some(0), None])), None);
+        assert_eq!(
+            watch.observe(&reports([Some(3), Some(3), Some(2)])),
+            Some(&vec![Some(3), Some(3), Some(2)])
+        );
+        assert_eq!(watch.observe(&reports([Some(3), Some(3), Some(2)])), None);
     }
 
     #[test]
     fn an_uneven_spread_is_told_once_it_has_settled() {
-        let mut watch = Watch::new(8);
+        let mut watch = LeaderWatch::new(8);
         let uneven = reports([Some(4), Some(4), None]);
-        let told = (0..20).filter(|_| watch.look(&uneven).is_some()).count();
-        assert_eq!(told, 1);
+        let reported = (0..20).filter(|_| watch.observe(&uneven).is_some()).count();
+        assert_eq!(reported, 1);
         // Nothing is reported while a group has no leader.
-        assert!((0..20).all(|_| watch.look(&reports([Some(4), Some(3), None])).is_none()));
+        assert!((0..20).all(|_| watch.observe(&reports([Some(4), Some(3), None])).is_none()));
     }
 
     #[test]
     fn after_an_event_the_same_spread_is_told_again() {
-        let mut watch = Watch::new(2);
+        let mut watch = LeaderWatch::new(2);
         let even = reports([Some(1), Some(1), Some(0)]);
-        assert!(watch.look(&even).is_some());
-        watch.forget_told();
-        assert!(watch.look(&even).is_some());
+        assert!(watch.observe(&even).is_some());
+        watch.report_next();
+        assert!(watch.observe(&even).is_some());
     }
 }

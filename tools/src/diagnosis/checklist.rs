@@ -48,8 +48,8 @@ impl Point {
 
 impl Outcome {
     /// This outcome, or a pass if all is well.
-    fn unless(self, is_well: bool) -> Outcome {
-        if is_well { Pass } else { self }
+    fn unless(self, is_healthy: bool) -> Outcome {
+        if is_healthy { Pass } else { self }
     }
 }
 

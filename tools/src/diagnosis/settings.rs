@@ -106,8 +106,7 @@ fn certificates(cluster: &Cluster) -> Option<Finding> {
 
 fn reload(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster.by_node(|report| report.security.reload_error.clone());
-    let next =
-        "Correct the file before the node's next restart. `logdrive serve --check --config FILE` validates it.";
+    let next = "Correct the file before the node's next restart. `logdrive serve --check --config FILE` validates it.";
     Warning.finding(
         "reload_failed",
         "A node could not reload its configuration, certificates or accounts, and keeps the old ones",
@@ -142,7 +141,9 @@ fn upgrade(cluster: &Cluster) -> Option<Finding> {
         cluster.nodes.iter().all(|node| node.report().is_some_and(|report| report.level < report.level_max));
     let evidence = cluster
         .by_node(|report| can_upgrade.then(|| format!("at level {} of {}", report.level, report.level_max)));
-    let next =
-        format!("Once you are sure that you will not roll back to the old version, run {}.", cluster.command("cluster upgrade"));
+    let next = format!(
+        "Once you are sure that you will not roll back to the old version, run {}.",
+        cluster.command("cluster upgrade")
+    );
     Note.finding("upgrade", "The cluster has not enabled all features of its version", evidence, next)
 }

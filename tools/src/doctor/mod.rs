@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::client::{AskError, Connection, KnownNode};
+use crate::client::{Connection, KnownNode, RequestError};
 use crate::diagnosis::checklist::{self, Outcome};
 use crate::diagnosis::{self, Answer, Cluster, Node, Severity, count};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, printable};
 
 /// Leaders also move in a healthy cluster. Findings that a move could explain are checked again after this pause.
-const SECOND_LOOK: Duration = Duration::from_millis(500);
+const RECHECK_DELAY: Duration = Duration::from_millis(500);
 
 /// Arguments shared by `check` and `doctor`.
 #[derive(Debug, clap::Args)]
@@ -69,7 +69,7 @@ pub(crate) fn doctor(args: &Args) -> Result<Exit, Failure> {
         );
     }
     output::print(&text)?;
-    Ok(if problems == 0 { Exit::Done } else { Exit::Unwell })
+    Ok(if problems == 0 { Exit::Done } else { Exit::Unhealthy })
 }
 
 /// Exits with 5 if a point fails.
@@ -92,7 +92,7 @@ pub(crate) fn check(target: &Target) -> Result<Exit, Failure> {
         let _ = writeln!(text, "{passed} passed, {}, {failed} failed.", count(warnings, "warning"));
     }
     output::print(&text)?;
-    Ok(if failed == 0 { Exit::Done } else { Exit::Unwell })
+    Ok(if failed == 0 { Exit::Done } else { Exit::Unhealthy })
 }
 
 fn section(
@@ -126,9 +126,9 @@ impl Target {
 
     fn cluster(&self) -> Result<Cluster, Failure> {
         crate::config::split_address(&self.addr)
-            .map_err(|reason| Failure::said(Exit::Refused, printable(&reason), "correct --addr"))?;
-        let unanswered = |error: AskError| {
-            Failure::said(Exit::Unwell, printable(&format!("{}: {error}", self.addr)), error.help())
+            .map_err(|reason| Failure::with_help(Exit::Refused, printable(&reason), "correct --addr"))?;
+        let unanswered = |error: RequestError| {
+            Failure::with_help(Exit::Unhealthy, printable(&format!("{}: {error}", self.addr)), error.help())
         };
         let known = Connection::open(&self.addr, self.timeout()).and_then(|mut first| first.nodes());
         let mut known = known.map_err(unanswered)?;
@@ -141,10 +141,10 @@ impl Target {
         let mut cluster = Cluster::new(diagnosis::in_parallel(known, |known| self.ask(id.as_deref(), known)));
         if cluster.reports().next().is_none() {
             let help = "the nodes run an older version, or cannot be reached; `logdrive status` works with every version";
-            return Err(Failure::said(Exit::Unwell, "no node returned a report", help));
+            return Err(Failure::with_help(Exit::Unhealthy, "no node returned a report", help));
         }
         if cluster.groups_without_leader() > 0 || cluster.reports().count() < cluster.nodes.len() {
-            std::thread::sleep(SECOND_LOOK);
+            std::thread::sleep(RECHECK_DELAY);
             cluster = Cluster::new(diagnosis::in_parallel(cluster.nodes, |node| match node.answer {
                 Answer::Report(_) => {
                     self.ask(id.as_deref(), KnownNode { node: node.node, address: node.address })
@@ -165,7 +165,7 @@ impl Target {
     }
 
     /// `None` from a version without reports.
-    fn report_at(&self, address: &str) -> Result<Option<crate::monitor::report::Report>, AskError> {
+    fn report_at(&self, address: &str) -> Result<Option<crate::monitor::report::Report>, RequestError> {
         match Connection::open(address, self.timeout())?.ask(&["REPORT".to_owned()]) {
             Err(error) if error.to_string().contains("unknown subcommand") => Ok(None),
             answer => answer.map(Some),

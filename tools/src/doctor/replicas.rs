@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::SECOND_LOOK;
-use crate::client::{AskError, Connection};
+use super::RECHECK_DELAY;
+use crate::client::{Connection, RequestError};
 use crate::config::Bytes;
 use crate::diagnosis::Severity::{Critical, Note, Warning};
 use crate::diagnosis::{Cluster, Finding, count, in_parallel};
@@ -54,7 +54,7 @@ struct Row {
 }
 
 #[derive(Deserialize)]
-struct Shown {
+struct GroupDetails {
     term: u64,
 }
 
@@ -74,7 +74,10 @@ struct Nodes(BTreeMap<u32, Result<Connection, String>>);
 
 impl Nodes {
     /// Asks all nodes at the same time.
-    fn ask<T: Send>(&mut self, ask: impl Fn(&mut Connection) -> Result<T, AskError> + Sync) -> Vec<(u32, T)> {
+    fn ask<T: Send>(
+        &mut self,
+        ask: impl Fn(&mut Connection) -> Result<T, RequestError> + Sync,
+    ) -> Vec<(u32, T)> {
         let answers = in_parallel(&mut self.0, |(node, connection)| {
             let answer = ask(connection.as_mut().ok()?);
             Some((*node, answer.map_err(|error| *connection = Err(error.to_string())).ok()?))
@@ -150,8 +153,8 @@ fn term_drift(cluster: &Cluster, nodes: &mut Nodes, groups: &BTreeMap<u64, Terms
         "A member with an old term has no contact with the leader: restore its connections. {} shows its view.",
         cluster.command(format_args!("group show {} --node NODE", suspects.first()?.0))
     );
-    std::thread::sleep(SECOND_LOOK);
-    let shown = nodes.ask_groups::<Shown>("SHOW", &suspects[..suspects.len().min(DRIFTING_MAX)]);
+    std::thread::sleep(RECHECK_DELAY);
+    let shown = nodes.ask_groups::<GroupDetails>("SHOW", &suspects[..suspects.len().min(DRIFTING_MAX)]);
     let evidence = suspects.iter().zip(shown).filter_map(|((group, before), now)| {
         let terms: Vec<String> =
             now.iter().map(|(node, shown)| format!("term {} on node {node}", shown.term)).collect();

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::show::{Configuration, Shown, at_leader};
-use super::{Cluster, Deadline, Failed, words};
+use super::show::{Configuration, GroupDetails, leader_view};
+use super::{AdminError, ClusterClient, Deadline, words};
 
 /// The desired end state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub(super) enum Goal {
 
 /// Options for a membership change.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Way {
+pub(super) struct ChangeOptions {
     /// Proceed only if the configuration has this index.
     pub(super) expected: Option<u64>,
     /// Allow new voters that are far behind.
@@ -34,20 +34,20 @@ pub(super) struct Way {
 
 /// The result of a completed change.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Reached {
+pub(super) struct ChangeResult {
     pub(super) leader: u32,
     pub(super) configuration: Configuration,
 }
 
 #[derive(Deserialize)]
-struct Changed {
+struct ChangeReply {
     index: u64,
 }
 
 /// The next action towards a goal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Step {
-    Ask(&'static str, Vec<u64>),
+enum ChangeAction {
+    Send(&'static str, Vec<u64>),
     /// Another change is in progress.
     Wait,
     Done,
@@ -55,23 +55,23 @@ enum Step {
 
 impl Goal {
     /// The next action, given a settled configuration.
-    fn step(self, now: &Configuration) -> Step {
+    fn next_action(self, now: &Configuration) -> ChangeAction {
         let (voter, learner) = (|node| now.voters.contains(&node), |node| now.learners.contains(&node));
-        let one = |word, node: u32| Step::Ask(word, vec![node.into()]);
+        let one = |word, node: u32| ChangeAction::Send(word, vec![node.into()]);
         match self {
-            Goal::Learner(node) if voter(node) || learner(node) => Step::Done,
+            Goal::Learner(node) if voter(node) || learner(node) => ChangeAction::Done,
             Goal::Learner(node) => one("ADD-LEARNER", node),
-            Goal::Voter(node) | Goal::Promoted(node) if voter(node) => Step::Done,
+            Goal::Voter(node) | Goal::Promoted(node) if voter(node) => ChangeAction::Done,
             Goal::Voter(node) if !learner(node) => one("ADD-LEARNER", node),
             // The leader rejects the promotion of a non-member.
             Goal::Voter(node) | Goal::Promoted(node) => one("PROMOTE", node),
-            Goal::Gone(node) if !voter(node) && !learner(node) => Step::Done,
+            Goal::Gone(node) if !voter(node) && !learner(node) => ChangeAction::Done,
             Goal::Gone(node) => one("REMOVE", node),
             Goal::Replaced(old, new) => match (voter(old) || learner(old), voter(new), learner(new)) {
-                (false, true, _) => Step::Done,
+                (false, true, _) => ChangeAction::Done,
                 (true, true, _) => one("REMOVE", old),
                 (_, false, false) => one("ADD-LEARNER", new),
-                (true, false, true) => Step::Ask("REPLACE", vec![old.into(), new.into()]),
+                (true, false, true) => ChangeAction::Send("REPLACE", vec![old.into(), new.into()]),
                 (false, false, true) => one("PROMOTE", new),
             },
         }
@@ -94,24 +94,31 @@ impl Goal {
 }
 
 /// Takes steps until the goal is reached.
-pub(super) fn reach(cluster: &mut Cluster, group: u64, goal: Goal, way: Way) -> Result<Reached, Failed> {
-    let mut expected = way.expected;
+pub(super) fn reach(
+    cluster: &mut ClusterClient,
+    group: u64,
+    goal: Goal,
+    options: ChangeOptions,
+) -> Result<ChangeResult, AdminError> {
+    let mut expected = options.expected;
     loop {
-        let shown = at_leader(cluster, group, way.deadline)?;
-        let step = match shown.configuration.settled && shown.leader == shown.node {
-            true => goal.step(&shown.configuration),
+        let shown = leader_view(cluster, group, options.deadline)?;
+        let next_action = match shown.configuration.settled && shown.leader == shown.node {
+            true => goal.next_action(&shown.configuration),
             // A change is in progress, most likely an earlier step of this one.
-            false => Step::Wait,
+            false => ChangeAction::Wait,
         };
-        let failed = match step {
-            Step::Done if !way.waits || is_caught_up(&shown, goal) => {
-                return Ok(Reached { leader: shown.leader, configuration: shown.configuration });
+        let failed = match next_action {
+            ChangeAction::Done if !options.waits || is_caught_up(&shown, goal) => {
+                return Ok(ChangeResult { leader: shown.leader, configuration: shown.configuration });
             }
-            Step::Done => timed_out(&shown, "its new member has not caught up"),
-            Step::Wait => timed_out(&shown, "its configuration is being changed, or it has no leader"),
-            Step::Ask(word, nodes) => {
+            ChangeAction::Done => timed_out(&shown, "its new member has not caught up"),
+            ChangeAction::Wait => {
+                timed_out(&shown, "its configuration is being changed, or it has no leader")
+            }
+            ChangeAction::Send(word, nodes) => {
                 let index = expected.unwrap_or(shown.configuration.index);
-                match ask(cluster, group, (word, &nodes), index, way) {
+                match ask(cluster, group, (word, &nodes), index, options) {
                     Ok(changed) => {
                         // From now on, expect the configuration that this step created.
                         expected = expected.map(|_| changed.index);
@@ -122,20 +129,20 @@ pub(super) fn reach(cluster: &mut Cluster, group: u64, goal: Goal, way: Way) -> 
             }
         };
         let code = failed.refusal().code;
-        let is_passing = match code.as_str() {
+        let is_transient = match code.as_str() {
             "BEHIND" | "BUSY" | "NOTLEADER" | "INDETERMINATE" | "TIMEOUT" | "UNREACHABLE" => true,
             // A concurrent change. Retry, unless the operator passed `--expect` to detect exactly that.
-            "MISMATCH" => way.expected.is_none(),
+            "MISMATCH" => options.expected.is_none(),
             _ => false,
         };
-        if !is_passing || !way.deadline.pause() {
-            return Err(with_rest(failed, group, &shown.configuration, goal));
+        if !is_transient || !options.deadline.pause() {
+            return Err(with_partial_result(failed, group, &shown.configuration, goal));
         }
     }
 }
 
 /// Adds the partial result to the error: a node that was added as a learner remains one until it is removed.
-fn with_rest(failed: Failed, group: u64, now: &Configuration, goal: Goal) -> Failed {
+fn with_partial_result(failed: AdminError, group: u64, now: &Configuration, goal: Goal) -> AdminError {
     let Some(node) = goal.added().filter(|node| now.learners.contains(node)) else {
         return failed;
     };
@@ -144,30 +151,30 @@ fn with_rest(failed: Failed, group: u64, now: &Configuration, goal: Goal) -> Fai
         "; node {node} stays a learner of the group: repeat the command to continue, or run `logdrive group remove \
          {group} {node}` to undo it"
     );
-    Failed::Refused(Box::new(refusal))
+    AdminError::Refused(Box::new(refusal))
 }
 
 fn ask(
-    cluster: &mut Cluster,
+    cluster: &mut ClusterClient,
     group: u64,
     (word, nodes): (&str, &[u64]),
     expected: u64,
-    way: Way,
-) -> Result<Changed, Failed> {
+    options: ChangeOptions,
+) -> Result<ChangeReply, AdminError> {
     let mut request = words(&["GROUP", word], &[&[group], nodes].concat());
     request.extend(words(&["EXPECT"], &[expected]));
-    request.extend(way.force.then(|| "FORCE".to_owned()));
-    cluster.ask_leader(&request, way.deadline)
+    request.extend(options.force.then(|| "FORCE".to_owned()));
+    cluster.ask_leader(&request, options.deadline)
 }
 
-fn timed_out(shown: &Shown, why: &str) -> Failed {
+fn timed_out(shown: &GroupDetails, why: &str) -> AdminError {
     let message = format!("group {}: {why}", shown.group);
     let refusal = crate::client::Refusal { code: "TIMEOUT".to_owned(), message, ..Default::default() };
-    Failed::Refused(Box::new(refusal))
+    AdminError::Refused(Box::new(refusal))
 }
 
 /// Whether the new member, if any, has every entry that was committed when the leader was queried.
-fn is_caught_up(shown: &Shown, goal: Goal) -> bool {
+fn is_caught_up(shown: &GroupDetails, goal: Goal) -> bool {
     goal.newcomer().is_none_or(|node| {
         let peer = shown.peers.iter().find(|peer| peer.node == node);
         shown.node == node || peer.is_some_and(|peer| peer.matched >= shown.commit)
@@ -190,8 +197,8 @@ mod tests {
     #[test]
     fn who_fails_half_way_says_what_is_left() {
         let now = configuration(&[1, 2, 3], &[4]);
-        let late = || Failed::Unreachable("late".to_owned());
-        let said = |goal| with_rest(late(), 7, &now, goal).refusal();
+        let late = || AdminError::Unreachable("late".to_owned());
+        let said = |goal| with_partial_result(late(), 7, &now, goal).refusal();
         let refusal = said(Goal::Replaced(3, 4));
         assert_eq!(refusal.code, "UNREACHABLE");
         assert!(refusal.message.contains("late; node 4 stays a learner of the group"), "{refusal}");
@@ -202,22 +209,22 @@ mod tests {
 
     #[test]
     fn each_goal_is_reached_by_steps_and_reached_again_by_none() {
-        let ask = |word, nodes: &[u64]| Step::Ask(word, nodes.to_vec());
+        let ask = |word, nodes: &[u64]| ChangeAction::Send(word, nodes.to_vec());
         let founding = configuration(&[1, 2, 3], &[]);
         let learning = configuration(&[1, 2, 3], &[4]);
         let four = configuration(&[1, 2, 3, 4], &[]);
         let replaced = configuration(&[1, 2, 4], &[]);
-        assert_eq!(Goal::Learner(4).step(&founding), ask("ADD-LEARNER", &[4]));
-        assert_eq!(Goal::Learner(4).step(&learning), Step::Done);
-        assert_eq!(Goal::Voter(4).step(&founding), ask("ADD-LEARNER", &[4]));
-        assert_eq!(Goal::Voter(4).step(&learning), ask("PROMOTE", &[4]));
-        assert_eq!(Goal::Voter(4).step(&four), Step::Done);
-        assert_eq!(Goal::Promoted(4).step(&founding), ask("PROMOTE", &[4]));
-        assert_eq!(Goal::Gone(3).step(&four), ask("REMOVE", &[3]));
-        assert_eq!(Goal::Gone(3).step(&replaced), Step::Done);
-        assert_eq!(Goal::Replaced(3, 4).step(&founding), ask("ADD-LEARNER", &[4]));
-        assert_eq!(Goal::Replaced(3, 4).step(&learning), ask("REPLACE", &[3, 4]));
-        assert_eq!(Goal::Replaced(3, 4).step(&four), ask("REMOVE", &[3]));
-        assert_eq!(Goal::Replaced(3, 4).step(&replaced), Step::Done);
+        assert_eq!(Goal::Learner(4).next_action(&founding), ask("ADD-LEARNER", &[4]));
+        assert_eq!(Goal::Learner(4).next_action(&learning), ChangeAction::Done);
+        assert_eq!(Goal::Voter(4).next_action(&founding), ask("ADD-LEARNER", &[4]));
+        assert_eq!(Goal::Voter(4).next_action(&learning), ask("PROMOTE", &[4]));
+        assert_eq!(Goal::Voter(4).next_action(&four), ChangeAction::Done);
+        assert_eq!(Goal::Promoted(4).next_action(&founding), ask("PROMOTE", &[4]));
+        assert_eq!(Goal::Gone(3).next_action(&four), ask("REMOVE", &[3]));
+        assert_eq!(Goal::Gone(3).next_action(&replaced), ChangeAction::Done);
+        assert_eq!(Goal::Replaced(3, 4).next_action(&founding), ask("ADD-LEARNER", &[4]));
+        assert_eq!(Goal::Replaced(3, 4).next_action(&learning), ask("REPLACE", &[3, 4]));
+        assert_eq!(Goal::Replaced(3, 4).next_action(&four), ask("REMOVE", &[3]));
+        assert_eq!(Goal::Replaced(3, 4).next_action(&replaced), ChangeAction::Done);
     }
 }

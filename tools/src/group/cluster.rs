@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
 
-use crate::client::{AskError, Connection, KnownNode, NodeReport, Refusal};
+use crate::client::{Connection, KnownNode, NodeReport, Refusal, RequestError};
 use crate::failure::{Exit, Failure};
 
 /// The pause between retries.
@@ -46,7 +46,7 @@ impl Deadline {
 
 /// How a request to a group or node failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failed {
+pub(crate) enum AdminError {
     /// The responsible node refused the request.
     #[error("{0}")]
     Refused(Box<Refusal>),
@@ -55,11 +55,11 @@ pub(crate) enum Failed {
     Unreachable(String),
 }
 
-impl Failed {
+impl AdminError {
     pub(crate) fn refusal(&self) -> Refusal {
         match self {
-            Failed::Refused(refusal) => (**refusal).clone(),
-            Failed::Unreachable(_) => {
+            AdminError::Refused(refusal) => (**refusal).clone(),
+            AdminError::Unreachable(_) => {
                 Refusal { code: "UNREACHABLE".to_owned(), message: self.to_string(), ..Refusal::default() }
             }
         }
@@ -70,7 +70,7 @@ impl Failed {
         match self.refusal().code.as_str() {
             "MISMATCH" => Exit::Mismatch,
             "TIMEOUT" | "ELSEWHERE" | "BEHIND" => Exit::TimedOut,
-            "UNREACHABLE" | "NOTLEADER" => Exit::Unwell,
+            "UNREACHABLE" | "NOTLEADER" => Exit::Unhealthy,
             "NONODE" => Exit::Refused,
             _ => Exit::Failed,
         }
@@ -78,7 +78,7 @@ impl Failed {
 }
 
 /// The nodes of a cluster.
-pub(crate) struct Cluster {
+pub(crate) struct ClusterClient {
     timeout: Duration,
     nodes: Vec<KnownNode>,
     connections: BTreeMap<String, Connection>,
@@ -86,15 +86,15 @@ pub(crate) struct Cluster {
     hint: String,
 }
 
-impl Cluster {
+impl ClusterClient {
     /// Finds all nodes through any of them.
-    pub(crate) fn find(address: &str, timeout: Duration) -> Result<Cluster, Failure> {
+    pub(crate) fn find(address: &str, timeout: Duration) -> Result<ClusterClient, Failure> {
         let found = Connection::open(address, timeout).and_then(|mut node| node.nodes());
         let nodes = found.map_err(|error| {
             let help = error.help();
-            Failure::said(Exit::Unwell, format!("{address}: {error}"), help)
+            Failure::with_help(Exit::Unhealthy, format!("{address}: {error}"), help)
         })?;
-        Ok(Cluster { timeout, nodes, connections: BTreeMap::new(), hint: address.to_owned() })
+        Ok(ClusterClient { timeout, nodes, connections: BTreeMap::new(), hint: address.to_owned() })
     }
 
     /// All nodes, according to the node that was contacted first.
@@ -106,7 +106,7 @@ impl Cluster {
         self.nodes.iter().map(|node| node.address.clone()).collect()
     }
 
-    fn connection(&mut self, address: &str) -> Result<&mut Connection, AskError> {
+    fn connection(&mut self, address: &str) -> Result<&mut Connection, RequestError> {
         if !self.connections.contains_key(address) {
             let connection = Connection::open(address, self.timeout)?;
             self.connections.insert(address.to_owned(), connection);
@@ -119,9 +119,9 @@ impl Cluster {
         &mut self,
         address: &str,
         words: &[String],
-    ) -> Result<T, AskError> {
+    ) -> Result<T, RequestError> {
         let answer = self.connection(address).and_then(|node| node.ask(words));
-        if matches!(answer, Err(AskError::Redis(_) | AskError::Silent)) {
+        if matches!(answer, Err(RequestError::Redis(_) | RequestError::TimedOut)) {
             // The connection may be in the middle of a reply, so reconnect.
             self.connections.remove(address);
         }
@@ -129,7 +129,7 @@ impl Cluster {
     }
 
     /// Fetches a node's status.
-    pub(crate) fn status(&mut self, address: &str) -> Result<NodeReport, AskError> {
+    pub(crate) fn status(&mut self, address: &str) -> Result<NodeReport, RequestError> {
         self.connection(address)?.status()
     }
 
@@ -148,7 +148,7 @@ impl Cluster {
             true => "`logdrive status` lists the nodes".to_owned(),
             false => format!("unreachable: {}", silent.join("; ")),
         };
-        Err(Failure::said(Exit::Unwell, what, help))
+        Err(Failure::with_help(Exit::Unhealthy, what, help))
     }
 
     /// Sends a request to a group's leader, following redirects. Waits for a leader until `deadline`.
@@ -156,28 +156,28 @@ impl Cluster {
         &mut self,
         words: &[String],
         deadline: Deadline,
-    ) -> Result<T, Failed> {
+    ) -> Result<T, AdminError> {
         let mut failed;
         loop {
             failed = match self.follow(words) {
                 Err(failed) => failed,
                 Ok(answer) => return Ok(answer),
             };
-            let is_passing = match &failed {
-                Failed::Refused(refusal) => ["NOTLEADER", "BUSY"].contains(&refusal.code.as_str()),
-                Failed::Unreachable(_) => true,
+            let is_transient = match &failed {
+                AdminError::Refused(refusal) => ["NOTLEADER", "BUSY"].contains(&refusal.code.as_str()),
+                AdminError::Unreachable(_) => true,
             };
-            if !is_passing || !deadline.pause() {
+            if !is_transient || !deadline.pause() {
                 return Err(failed);
             }
         }
     }
 
     /// Tries each node and follows its redirects, until one completes the request or refuses it outright.
-    fn follow<T: DeserializeOwned>(&mut self, words: &[String]) -> Result<T, Failed> {
+    fn follow<T: DeserializeOwned>(&mut self, words: &[String]) -> Result<T, AdminError> {
         let mut next = vec![self.hint.clone()];
         let mut others = self.addresses();
-        let mut failed = Failed::Unreachable("no node was contacted".to_owned());
+        let mut failed = AdminError::Unreachable("no node was contacted".to_owned());
         for _ in 0..REDIRECTS_MAX {
             let Some(address) = next.pop().or_else(|| others.pop()) else { break };
             match self.ask(&address, words) {
@@ -185,13 +185,13 @@ impl Cluster {
                     self.hint = address;
                     return Ok(answer);
                 }
-                Err(AskError::Refused(refusal)) if refusal.code == "NOTLEADER" => {
+                Err(RequestError::Refused(refusal)) if refusal.code == "NOTLEADER" => {
                     next.extend(refusal.address.clone());
-                    failed = Failed::Refused(refusal);
+                    failed = AdminError::Refused(refusal);
                 }
-                Err(AskError::Refused(refusal)) => return Err(Failed::Refused(refusal)),
+                Err(RequestError::Refused(refusal)) => return Err(AdminError::Refused(refusal)),
                 Err(error) => {
-                    failed = Failed::Unreachable(format!("{address}: {error}"));
+                    failed = AdminError::Unreachable(format!("{address}: {error}"));
                 }
             }
         }

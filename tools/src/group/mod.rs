@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use crate::client::Refusal;
 use crate::failure::{Exit, Failure};
 use crate::output;
-use change::{Goal, Way};
-pub(crate) use cluster::{Cluster, Deadline, Failed};
+use change::{ChangeOptions, Goal};
+pub(crate) use cluster::{AdminError, ClusterClient, Deadline};
 pub(crate) use select::Groups;
 use show::Configuration;
 
@@ -34,7 +34,7 @@ pub(crate) enum Command {
     /// List all groups with their leaders.
     List {
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Show groups in detail: role, term, indexes, and each peer's progress.
     Show {
@@ -45,7 +45,7 @@ pub(crate) enum Command {
         #[arg(long, value_name = "NODE", value_parser = node_number())]
         node: Option<u32>,
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Compare digests of all members' states at the same applied index. Exits with 5 if any differ.
     ///
@@ -59,7 +59,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         wait: Wait,
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Move the leadership of groups to another voter.
     Transfer {
@@ -75,16 +75,16 @@ pub(crate) enum Command {
         #[command(flatten)]
         wait: Wait,
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Add a node to groups as a learner, which replicates the log but does not vote.
-    AddLearner(Member),
+    AddLearner(MemberArgs),
     /// Add a node to groups as a voter. It stays a learner until it has caught up.
-    AddVoter(Member),
+    AddVoter(MemberArgs),
     /// Promote a learner to voter once it has caught up.
-    Promote(Member),
+    Promote(MemberArgs),
     /// Remove a node from groups, even if it is down or is the leader.
-    Remove(Member),
+    Remove(MemberArgs),
     /// Replace one node with another. The new node catches up as a learner, then takes over the vote in one joint change.
     Replace {
         /// Groups: `7`, `1-16,20` or `all`.
@@ -97,9 +97,9 @@ pub(crate) enum Command {
         #[arg(value_name = "NEW", value_parser = node_number())]
         new: u32,
         #[command(flatten)]
-        way: WayArgs,
+        options: ChangeArgs,
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Take snapshots of groups now, and wait until they are durable.
     Snapshot {
@@ -110,7 +110,7 @@ pub(crate) enum Command {
         #[arg(long, value_name = "NODE", value_parser = node_number())]
         node: Option<u32>,
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Make a member start an election now, for testing and repair. It gets no votes while the group has a working leader.
     Campaign {
@@ -123,13 +123,13 @@ pub(crate) enum Command {
         #[command(flatten)]
         wait: Wait,
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
 }
 
 /// The arguments of a change that affects one node.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Member {
+pub(crate) struct MemberArgs {
     /// Groups: `7`, `1-16,20` or `all`.
     #[arg(value_name = "GROUPS")]
     groups: Groups,
@@ -137,14 +137,14 @@ pub(crate) struct Member {
     #[arg(value_name = "NODE", value_parser = node_number())]
     node: u32,
     #[command(flatten)]
-    way: WayArgs,
+    options: ChangeArgs,
     #[command(flatten)]
-    common: Common,
+    common: CommonArgs,
 }
 
 /// Options for a membership change.
 #[derive(Debug, clap::Args)]
-pub(crate) struct WayArgs {
+pub(crate) struct ChangeArgs {
     /// Proceed only if the configuration has this index (see `group show`). Exits with 6 otherwise.
     #[arg(long, value_name = "INDEX")]
     expect: Option<u64>,
@@ -155,9 +155,9 @@ pub(crate) struct WayArgs {
     wait: Wait,
 }
 
-impl WayArgs {
-    fn way(&self) -> Way {
-        Way {
+impl ChangeArgs {
+    fn options(&self) -> ChangeOptions {
+        ChangeOptions {
             expected: self.expect,
             force: self.force,
             waits: self.wait.wait.is_some(),
@@ -168,7 +168,7 @@ impl WayArgs {
 
 /// Arguments shared by all admin commands.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Common {
+pub(crate) struct CommonArgs {
     /// The client address of any node; the others are found through it.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7001")]
     pub(crate) addr: String,
@@ -180,9 +180,9 @@ pub(crate) struct Common {
     pub(crate) timeout_ms: u64,
 }
 
-impl Common {
-    pub(crate) fn cluster(&self) -> Result<Cluster, Failure> {
-        Cluster::find(&self.addr, Duration::from_millis(self.timeout_ms))
+impl CommonArgs {
+    pub(crate) fn cluster(&self) -> Result<ClusterClient, Failure> {
+        ClusterClient::find(&self.addr, Duration::from_millis(self.timeout_ms))
     }
 }
 
@@ -222,13 +222,13 @@ struct Outcomes {
 
 /// The answer to TRANSFER and CAMPAIGN.
 #[derive(Deserialize)]
-struct Led {
+struct LeaderReply {
     leader: u32,
 }
 
 /// The answer to TRANSFER ... CANCEL.
 #[derive(Deserialize)]
-struct Cancelled {
+struct CancelReply {
     leader: u32,
     cancelled: u32,
 }
@@ -245,7 +245,7 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
         Command::Transfer { groups, cancel: true, common, .. } => for_each(groups, common, cancel_transfer),
         Command::Transfer { groups, to, wait, common, .. } => {
             let deadline = wait.deadline();
-            let act = |cluster: &mut Cluster, group| transfer(cluster, group, *to, deadline);
+            let act = |cluster: &mut ClusterClient, group| transfer(cluster, group, *to, deadline);
             for_each(groups, common, act)
         }
         Command::Campaign { groups, node, wait, common } => {
@@ -265,41 +265,51 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
         Command::AddVoter(member) => reach_one(member, Goal::Voter),
         Command::Promote(member) => reach_one(member, Goal::Promoted),
         Command::Remove(member) => reach_one(member, Goal::Gone),
-        Command::Replace { groups, old, new, way, common } => {
-            reach_all(groups, Goal::Replaced(*old, *new), way, common)
+        Command::Replace { groups, old, new, options, common } => {
+            reach_all(groups, Goal::Replaced(*old, *new), options, common)
         }
     }
 }
 
-fn reach_one(member: &Member, goal: impl Fn(u32) -> Goal) -> Result<Exit, Failure> {
-    reach_all(&member.groups, goal(member.node), &member.way, &member.common)
+fn reach_one(member: &MemberArgs, goal: impl Fn(u32) -> Goal) -> Result<Exit, Failure> {
+    reach_all(&member.groups, goal(member.node), &member.options, &member.common)
 }
 
 /// Changes the membership of each group. A new member is first added to all groups as a learner, so that it catches up in
 /// parallel.
-fn reach_all(groups: &Groups, goal: Goal, way: &WayArgs, common: &Common) -> Result<Exit, Failure> {
-    let way = way.way();
+fn reach_all(
+    groups: &Groups,
+    goal: Goal,
+    options: &ChangeArgs,
+    common: &CommonArgs,
+) -> Result<Exit, Failure> {
+    let options = options.options();
     if let Some(added) = goal.added() {
         let cluster = common.cluster()?;
         if !cluster.nodes().iter().any(|known| known.node == added) {
             let help =
                 format!("register it with `logdrive node add {added} --peers HOST:PORT --clients HOST:PORT`");
-            return Err(Failure::said(Exit::Refused, format!("there is no node {added}"), help));
+            return Err(Failure::with_help(Exit::Refused, format!("there is no node {added}"), help));
         }
     }
     let newcomer = match goal {
-        Goal::Voter(new) | Goal::Replaced(_, new) if way.expected.is_none() => Some(new),
+        Goal::Voter(new) | Goal::Replaced(_, new) if options.expected.is_none() => Some(new),
         _ => None,
     };
     if let Some(new) = newcomer {
         let mut cluster = common.cluster()?;
-        for group in chosen(groups, &mut cluster, common)? {
+        for group in selected_groups(groups, &mut cluster, common)? {
             // Any failure here recurs below and is reported there.
-            let _ = change::reach(&mut cluster, group, Goal::Learner(new), Way { waits: false, ..way });
+            let _ = change::reach(
+                &mut cluster,
+                group,
+                Goal::Learner(new),
+                ChangeOptions { waits: false, ..options },
+            );
         }
     }
     for_each(groups, common, |cluster, group| {
-        let reached = change::reach(cluster, group, goal, way)?;
+        let reached = change::reach(cluster, group, goal, options)?;
         let (leader, configuration) = (Some(reached.leader), Some(reached.configuration));
         Ok(Done { leader, configuration, ..Done::default() })
     })
@@ -316,12 +326,12 @@ struct Done {
     #[serde(skip_serializing_if = "Option::is_none")]
     configuration: Option<Configuration>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    snapshots: Vec<Taken>,
+    snapshots: Vec<SnapshotReply>,
 }
 
 /// A snapshot of a group on a node.
 #[derive(Debug, Deserialize, Serialize)]
-struct Taken {
+struct SnapshotReply {
     node: u32,
     index: u64,
 }
@@ -329,11 +339,11 @@ struct Taken {
 /// Applies `act` to each group and prints the results.
 fn for_each(
     groups: &Groups,
-    common: &Common,
-    mut act: impl FnMut(&mut Cluster, u64) -> Result<Done, Failed>,
+    common: &CommonArgs,
+    mut act: impl FnMut(&mut ClusterClient, u64) -> Result<Done, AdminError>,
 ) -> Result<Exit, Failure> {
     let mut cluster = common.cluster()?;
-    let groups = chosen(groups, &mut cluster, common)?;
+    let groups = selected_groups(groups, &mut cluster, common)?;
     let outcome = |group| match act(&mut cluster, group) {
         Ok(done) => Outcome { group, done, error: None, exit: Exit::Done },
         Err(failed) => {
@@ -345,18 +355,22 @@ fn for_each(
 }
 
 /// The selected groups, validated against the cluster.
-fn chosen(groups: &Groups, cluster: &mut Cluster, common: &Common) -> Result<Vec<u64>, Failure> {
+fn selected_groups(
+    groups: &Groups,
+    cluster: &mut ClusterClient,
+    common: &CommonArgs,
+) -> Result<Vec<u64>, Failure> {
     let status = cluster.status(&common.addr).map_err(|error| {
         let help = "pass the client address of a running node with --addr";
-        Failure::said(Exit::Unwell, format!("{}: {error}", common.addr), help)
+        Failure::with_help(Exit::Unhealthy, format!("{}: {error}", common.addr), help)
     })?;
     groups.of(status.groups).map_err(|group| {
         let what = format!("there is no group {group}: the cluster has groups 1 to {}", status.groups);
-        Failure::said(Exit::Refused, what, "`logdrive group list` lists them")
+        Failure::with_help(Exit::Refused, what, "`logdrive group list` lists them")
     })
 }
 
-fn report(outcomes: Vec<Outcome>, common: &Common) -> Result<Exit, Failure> {
+fn report(outcomes: Vec<Outcome>, common: &CommonArgs) -> Result<Exit, Failure> {
     let exit = outcomes.iter().map(|outcome| outcome.exit).find(|exit| *exit != Exit::Done);
     let failed = outcomes.iter().filter(|outcome| outcome.error.is_some()).count();
     let outcomes = Outcomes { done: outcomes.len() - failed, failed, groups: outcomes };
@@ -388,7 +402,7 @@ impl Outcomes {
 
 pub(crate) fn to_json(value: &impl Serialize) -> Result<String, Failure> {
     let text = serde_json::to_string_pretty(value);
-    let text = text.map_err(|error| Failure::said(Exit::Failed, error.to_string(), ""))?;
+    let text = text.map_err(|error| Failure::with_help(Exit::Failed, error.to_string(), ""))?;
     Ok(text + "\n")
 }
 
@@ -397,16 +411,21 @@ pub(crate) fn words(words: &[&str], numbers: &[u64]) -> Vec<String> {
 }
 
 /// Transfers the leadership of one group and returns the new leader.
-fn transfer(cluster: &mut Cluster, group: u64, to: Option<u32>, deadline: Deadline) -> Result<Done, Failed> {
+fn transfer(
+    cluster: &mut ClusterClient,
+    group: u64,
+    to: Option<u32>,
+    deadline: Deadline,
+) -> Result<Done, AdminError> {
     let words = words(
         &["GROUP", "TRANSFER"],
         &[&[group][..], &to.map(u64::from).into_iter().collect::<Vec<_>>()].concat(),
     );
     loop {
-        match cluster.ask_leader::<Led>(&words, deadline) {
+        match cluster.ask_leader::<LeaderReply>(&words, deadline) {
             Ok(led) => return Ok(Done { leader: Some(led.leader), ..Done::default() }),
             // The target is not ready to take over yet.
-            Err(Failed::Refused(refusal))
+            Err(AdminError::Refused(refusal))
                 if ["TIMEOUT", "BADTARGET", "ELSEWHERE"].contains(&refusal.code.as_str())
                     && !deadline.is_over() =>
             {
@@ -418,21 +437,26 @@ fn transfer(cluster: &mut Cluster, group: u64, to: Option<u32>, deadline: Deadli
 }
 
 /// Cancels a group's transfer, if one is in progress.
-fn cancel_transfer(cluster: &mut Cluster, group: u64) -> Result<Done, Failed> {
+fn cancel_transfer(cluster: &mut ClusterClient, group: u64) -> Result<Done, AdminError> {
     let mut words = words(&["GROUP", "TRANSFER"], &[group]);
     words.push("CANCEL".to_owned());
-    let answer = cluster.ask_leader::<Cancelled>(&words, Deadline::after(Duration::ZERO))?;
+    let answer = cluster.ask_leader::<CancelReply>(&words, Deadline::after(Duration::ZERO))?;
     let cancelled = (answer.cancelled > 0).then_some(answer.cancelled);
     Ok(Done { leader: Some(answer.leader), cancelled, ..Done::default() })
 }
 
-fn campaign(cluster: &mut Cluster, group: u64, address: &str, deadline: Deadline) -> Result<Done, Failed> {
+fn campaign(
+    cluster: &mut ClusterClient,
+    group: u64,
+    address: &str,
+    deadline: Deadline,
+) -> Result<Done, AdminError> {
     let words = words(&["GROUP", "CAMPAIGN"], &[group]);
     loop {
-        let failed = match cluster.ask::<Led>(address, &words) {
+        let failed = match cluster.ask::<LeaderReply>(address, &words) {
             Ok(led) => return Ok(Done { leader: Some(led.leader), ..Done::default() }),
-            Err(crate::client::AskError::Refused(refusal)) => Failed::Refused(refusal),
-            Err(error) => Failed::Unreachable(format!("{address}: {error}")),
+            Err(crate::client::RequestError::Refused(refusal)) => AdminError::Refused(refusal),
+            Err(error) => AdminError::Unreachable(format!("{address}: {error}")),
         };
         if !deadline.pause() {
             return Err(failed);
@@ -441,14 +465,14 @@ fn campaign(cluster: &mut Cluster, group: u64, address: &str, deadline: Deadline
 }
 
 /// Takes a snapshot of one group on each of the nodes.
-fn snapshot(cluster: &mut Cluster, group: u64, addresses: &[String]) -> Result<Done, Failed> {
+fn snapshot(cluster: &mut ClusterClient, group: u64, addresses: &[String]) -> Result<Done, AdminError> {
     let words = words(&["GROUP", "SNAPSHOT"], &[group]);
     let mut done = Done::default();
     for address in addresses {
-        match cluster.ask::<Taken>(address, &words) {
+        match cluster.ask::<SnapshotReply>(address, &words) {
             Ok(taken) => done.snapshots.push(taken),
-            Err(crate::client::AskError::Refused(refusal)) => return Err(Failed::Refused(refusal)),
-            Err(error) => return Err(Failed::Unreachable(format!("{address}: {error}"))),
+            Err(crate::client::RequestError::Refused(refusal)) => return Err(AdminError::Refused(refusal)),
+            Err(error) => return Err(AdminError::Unreachable(format!("{address}: {error}"))),
         }
     }
     Ok(done)

@@ -47,9 +47,8 @@ impl FromStr for Groups {
         let range = |part: &str| {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             let range = number(first).zip(number(last)).filter(|(first, last)| first <= last);
-            range.ok_or_else(|| {
-                format!("`{part}` is not a group or a range of groups: use 7, 1-16,20 or all")
-            })
+            range
+                .ok_or_else(|| format!("`{part}` is not a group or a range of groups: use 7, 1-16,20 or all"))
         };
         text.split(',').map(range).collect::<Result<Vec<_>, _>>().map(Groups::Some)
     }

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Cluster, Common, Deadline, Failed, Groups, chosen, to_json, words};
-use crate::client::AskError;
+use super::{AdminError, ClusterClient, CommonArgs, Deadline, Groups, selected_groups, to_json, words};
+use crate::client::RequestError;
 use crate::failure::{Exit, Failure};
 use crate::output;
 
 /// How long to search for a group's leader before falling back to another member's view.
-const PATIENCE: Duration = Duration::from_millis(200);
+const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[derive(Deserialize)]
 struct NodeList {
@@ -44,7 +44,7 @@ struct List {
 }
 
 /// Lists each group as its leader sees it. A group without a leader is reported by the member with the highest term.
-pub(super) fn list(common: &Common) -> Result<Exit, Failure> {
+pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
     let mut cluster = common.cluster()?;
     let mut best: BTreeMap<u64, Row> = BTreeMap::new();
     let mut nodes_unreachable = Vec::new();
@@ -67,8 +67,8 @@ pub(super) fn list(common: &Common) -> Result<Exit, Failure> {
     let without_leader = groups.iter().filter(|row| row.leader == 0).count();
     let list = List { groups, without_leader, nodes_unreachable };
     output::print(&if common.json { to_json(&list)? } else { list.table() })?;
-    let is_well = list.without_leader == 0 && list.nodes_unreachable.is_empty();
-    Ok(if is_well { Exit::Done } else { Exit::Unwell })
+    let is_healthy = list.without_leader == 0 && list.nodes_unreachable.is_empty();
+    Ok(if is_healthy { Exit::Done } else { Exit::Unhealthy })
 }
 
 impl List {
@@ -91,7 +91,7 @@ impl List {
 /// A group as one node sees it.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
-pub(super) struct Shown {
+pub(super) struct GroupDetails {
     pub(super) node: u32,
     pub(super) group: u64,
     core: u16,
@@ -113,7 +113,7 @@ pub(super) struct Shown {
     snapshot: Snapshots,
     transfers: Vec<Transfer>,
     pub(super) peers: Vec<Peer>,
-    history: Vec<Happened>,
+    history: Vec<GroupEvent>,
 }
 
 /// The group's snapshots on the node.
@@ -158,7 +158,7 @@ impl Transfer {
 /// An event in a member's history.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
-struct Happened {
+struct GroupEvent {
     ms_ago: u64,
     term: u64,
     count: u32,
@@ -193,43 +193,54 @@ pub(super) struct Peer {
 }
 
 /// Shows each of the groups.
-pub(super) fn show(groups: &Groups, node: Option<u32>, common: &Common) -> Result<Exit, Failure> {
+pub(super) fn show(groups: &Groups, node: Option<u32>, common: &CommonArgs) -> Result<Exit, Failure> {
     let mut cluster = common.cluster()?;
-    let groups = chosen(groups, &mut cluster, common)?;
+    let groups = selected_groups(groups, &mut cluster, common)?;
     let at = node.map(|node| cluster.address_of(node)).transpose()?;
     let mut all = Vec::with_capacity(groups.len());
     for group in groups {
         let shown = match &at {
             Some(address) => ask(&mut cluster, address, group),
-            None => at_leader(&mut cluster, group, Deadline::after(PATIENCE)),
+            None => leader_view(&mut cluster, group, Deadline::after(LEADER_SEARCH_TIMEOUT)),
         };
         all.push(shown.map_err(|failed| {
-            Failure::said(
+            Failure::with_help(
                 failed.exit(),
                 format!("group {group}: {failed}"),
                 "`logdrive status` shows which nodes answer",
             )
         })?);
     }
-    let is_well = all.iter().all(|shown| shown.leader != 0);
-    let text =
-        if common.json { to_json(&all)? } else { all.iter().map(Shown::text).collect::<Vec<_>>().join("\n") };
+    let is_healthy = all.iter().all(|shown| shown.leader != 0);
+    let text = if common.json {
+        to_json(&all)?
+    } else {
+        all.iter().map(GroupDetails::text).collect::<Vec<_>>().join("\n")
+    };
     output::print(&text)?;
-    Ok(if is_well { Exit::Done } else { Exit::Unwell })
+    Ok(if is_healthy { Exit::Done } else { Exit::Unhealthy })
 }
 
-pub(super) fn ask(cluster: &mut Cluster, address: &str, group: u64) -> Result<Shown, Failed> {
+pub(super) fn ask(
+    cluster: &mut ClusterClient,
+    address: &str,
+    group: u64,
+) -> Result<GroupDetails, AdminError> {
     cluster.ask(address, &words(&["GROUP", "SHOW"], &[group])).map_err(|error| match error {
-        AskError::Refused(refusal) => Failed::Refused(refusal),
-        error => Failed::Unreachable(format!("{address}: {error}")),
+        RequestError::Refused(refusal) => AdminError::Refused(refusal),
+        error => AdminError::Unreachable(format!("{address}: {error}")),
     })
 }
 
 /// Fetches the leader's view of a group. If no leader is found in time, returns the view of the member with the highest term.
-pub(super) fn at_leader(cluster: &mut Cluster, group: u64, deadline: Deadline) -> Result<Shown, Failed> {
+pub(super) fn leader_view(
+    cluster: &mut ClusterClient,
+    group: u64,
+    deadline: Deadline,
+) -> Result<GroupDetails, AdminError> {
     loop {
-        let mut best: Option<Shown> = None;
-        let mut failed = Failed::Unreachable("no node was contacted".to_owned());
+        let mut best: Option<GroupDetails> = None;
+        let mut failed = AdminError::Unreachable("no node was contacted".to_owned());
         let mut next: Vec<String> = cluster.addresses();
         next.reverse();
         while let Some(address) = next.pop() {
@@ -253,25 +264,28 @@ pub(super) fn at_leader(cluster: &mut Cluster, group: u64, deadline: Deadline) -
     }
 }
 
-impl Shown {
+impl GroupDetails {
     fn text(&self) -> String {
-        let Shown { group, node, core, role, term, leader, preferred_leader, .. } = self;
+        let GroupDetails { group, node, core, role, term, leader, preferred_leader, .. } = self;
         let mut text = format!("group {group} on node {node} (core {core}): {role} in term {term}, ");
         let _ = match leader {
             0 => writeln!(text, "no leader is known (preferred: node {preferred_leader})"),
             _ => writeln!(text, "led by node {leader} (preferred: node {preferred_leader})"),
         };
-        let Shown { commit, applied, durable, last, sessions, .. } = self;
+        let GroupDetails { commit, applied, durable, last, sessions, .. } = self;
         let _ = writeln!(
             text,
             "commit {commit}, applied {applied}, durable {durable}, last {last}; {sessions} sessions"
         );
         if let Some(lost) = &self.lost {
-            let _ = writeln!(text, "lost from its disk: {lost}; the other members will repair this if they can");
+            let _ =
+                writeln!(text, "lost from its disk: {lost}; the other members will repair this if they can");
         }
         if let Some(stopped) = &self.stopped {
-            let _ =
-                writeln!(text, "stopped: {stopped}; it will resume under a version that can apply that entry");
+            let _ = writeln!(
+                text,
+                "stopped: {stopped}; it will resume under a version that can apply that entry"
+            );
         }
         let Snapshots { index, bytes, log_bytes, log_first, .. } = self.snapshot;
         let _ = match index {
@@ -295,7 +309,7 @@ impl Shown {
         let mut rows = vec![heads.map(str::to_owned).to_vec()];
         rows.extend(self.peers.iter().map(Peer::row));
         text += &output::align(&rows);
-        for Happened { ms_ago, term, count, what } in &self.history {
+        for GroupEvent { ms_ago, term, count, what } in &self.history {
             let often = if *count > 1 { format!(" ({count} times)") } else { String::new() };
             let _ = writeln!(text, "{:.3} s ago, term {term}: {what}{often}", *ms_ago as f64 / 1000.0);
         }

@@ -12,7 +12,7 @@ use std::sync::{Mutex, PoisonError, mpsc};
 
 use redis::{Client, RedisError};
 
-use crate::client::AskError;
+use crate::client::RequestError;
 use crate::failure::{Exit, Failure};
 use crate::output;
 
@@ -54,7 +54,7 @@ pub(crate) struct Args {
 enum CopyError {
     /// A fatal error that aborts the import.
     #[error("{0}")]
-    Lost(RedisError),
+    Fatal(RedisError),
     /// An error that affects only this key.
     #[error("{0}")]
     Key(String),
@@ -77,7 +77,7 @@ impl Tally {
         match result {
             Ok(Some(bytes)) => (self.copied, self.bytes) = (self.copied + 1, self.bytes + bytes),
             Ok(None) => self.gone += 1,
-            Err(CopyError::Lost(error)) => return Err(error),
+            Err(CopyError::Fatal(error)) => return Err(error),
             Err(CopyError::Key(reason)) => {
                 self.failed += 1;
                 if self.named.len() < NAMED_MAX {
@@ -96,20 +96,20 @@ fn redacted(url: &str) -> &str {
 
 fn unreachable(what: &str, address: &str, error: &dyn std::error::Error) -> Failure {
     let help = "check the address, the password and that the server is running; with --resume FILE the import continues where it stopped";
-    Failure::said(Exit::Failed, format!("{what} {}: {error}", redacted(address)), help)
+    Failure::with_help(Exit::Failed, format!("{what} {}: {error}", redacted(address)), help)
 }
 
 /// Runs the import. The exit code says whether every key was copied.
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let client = Client::open(args.from.as_str()).map_err(|error| {
         let help = "expected redis://[[user]:password@]host[:port][/db]";
-        Failure::said(Exit::Refused, format!("{}: {error}", redacted(&args.from)), help)
+        Failure::with_help(Exit::Refused, format!("{}: {error}", redacted(&args.from)), help)
     })?;
     let sources =
         source::masters(client).map_err(|error| unreachable("cannot copy from", &args.from, &error))?;
     // Report an unreachable target before reading anything.
     Target::open(&args.addr)
-        .map_err(|error| unreachable("cannot copy to", &args.addr, &AskError::from(error)))?;
+        .map_err(|error| unreachable("cannot copy to", &args.addr, &RequestError::from(error)))?;
     let mut progress = Progress::open(args.resume.as_deref())?;
     let mut tally = Tally::default();
     for source in &sources {
@@ -122,15 +122,16 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     if failed > named.len() as u64 {
         output::note(format!("and {} more", failed - named.len() as u64));
     }
-    Ok(if failed == 0 { Exit::Done } else { Exit::Unwell })
+    Ok(if failed == 0 { Exit::Done } else { Exit::Unhealthy })
 }
 
 /// Copies the keys of one node.
 fn copy_all(args: &Args, source: &Client, progress: &mut Progress, tally: &mut Tally) -> Result<(), Failure> {
-    let lost = |error: &RedisError| unreachable("the import was interrupted while copying from", &args.from, error);
+    let lost =
+        |error: &RedisError| unreachable("the import was interrupted while copying from", &args.from, error);
     let mut scanner = Source::open(source).map_err(|error| lost(&error))?;
-    let life = scanner.life().map_err(|error| lost(&error))?;
-    let Some(mut cursor) = progress.cursor_of(&life) else { return Ok(()) };
+    let run_id = scanner.run_id().map_err(|error| lost(&error))?;
+    let Some(mut cursor) = progress.cursor_of(&run_id) else { return Ok(()) };
     let (orders, queue) = mpsc::channel::<Vec<u8>>();
     let (queue, (results, copied)) = (Mutex::new(queue), mpsc::channel());
     let has_ended = AtomicBool::new(false);
@@ -157,7 +158,7 @@ fn copy_all(args: &Args, source: &Client, progress: &mut Progress, tally: &mut T
                 }
                 if tally.failed == 0 {
                     // Every key before this cursor has been copied. A resumed import retries the others.
-                    progress.set(&life, (next != 0).then_some(next))?;
+                    progress.set(&run_id, (next != 0).then_some(next))?;
                 }
                 if tally.copied / REPORT_KEYS > reported {
                     reported = tally.copied / REPORT_KEYS;
@@ -196,12 +197,12 @@ fn work(
         let open = || Ok((Source::open(source)?, Target::open(target)?));
         let opened = match ends.take() {
             Some(ends) => Ok(ends),
-            None => open().map_err(CopyError::Lost),
+            None => open().map_err(CopyError::Fatal),
         };
         let result = opened.and_then(|(mut source, mut target)| {
             let result = target.copy(&mut source, &key);
             // After a lost connection, both connections are reopened.
-            if !matches!(result, Err(CopyError::Lost(_))) {
+            if !matches!(result, Err(CopyError::Fatal(_))) {
                 ends = Some((source, target));
             }
             result

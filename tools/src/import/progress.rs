@@ -10,7 +10,7 @@ use crate::failure::{Exit, Failure};
 
 /// Cursors by the run id of the source server, since a restart invalidates them.
 #[derive(Debug, Default, Deserialize, Serialize)]
-struct Noted {
+struct SavedCursors {
     /// The cursor to resume from; `None` once all keys are copied.
     cursors: BTreeMap<String, Option<u64>>,
 }
@@ -18,30 +18,30 @@ struct Noted {
 /// The saved cursors and their file.
 pub(super) struct Progress {
     file: Option<PathBuf>,
-    noted: Noted,
+    noted: SavedCursors,
 }
 
 impl Progress {
     pub(super) fn open(file: Option<&Path>) -> Result<Progress, Failure> {
         let noted = match file.map(|file| (file, std::fs::read(file))) {
-            None => Noted::default(),
-            Some((_, Err(error))) if error.kind() == ErrorKind::NotFound => Noted::default(),
+            None => SavedCursors::default(),
+            Some((_, Err(error))) if error.kind() == ErrorKind::NotFound => SavedCursors::default(),
             Some((file, Err(error))) => return Err(Failure::io(file.display(), &error)),
             Some((file, Ok(text))) => serde_json::from_slice(&text).map_err(|error| {
                 let what = format!("{} is not an import progress file: {error}", file.display());
-                Failure::said(Exit::Refused, what, "use another file, or delete this one to start over")
+                Failure::with_help(Exit::Refused, what, "use another file, or delete this one to start over")
             })?,
         };
         Ok(Progress { file: file.map(Path::to_owned), noted })
     }
 
     /// The cursor to resume from; `None` once all keys are copied.
-    pub(super) fn cursor_of(&self, life: &str) -> Option<u64> {
-        self.noted.cursors.get(life).copied().unwrap_or(Some(0))
+    pub(super) fn cursor_of(&self, run_id: &str) -> Option<u64> {
+        self.noted.cursors.get(run_id).copied().unwrap_or(Some(0))
     }
 
-    pub(super) fn set(&mut self, life: &str, cursor: Option<u64>) -> Result<(), Failure> {
-        self.noted.cursors.insert(life.to_owned(), cursor);
+    pub(super) fn set(&mut self, run_id: &str, cursor: Option<u64>) -> Result<(), Failure> {
+        self.noted.cursors.insert(run_id.to_owned(), cursor);
         let Some(file) = &self.file else { return Ok(()) };
         let text = serde_json::to_vec(&self.noted).expect("names and numbers can be written as JSON");
         let new = file.with_extension("new");

@@ -17,7 +17,7 @@ pub(super) struct Source {
 
 /// A key's type and time to live.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct KeyInfo {
     pub(super) type_name: String,
     /// The time to live in milliseconds; negative if the key never expires.
     pub(super) left: i64,
@@ -70,7 +70,7 @@ impl Source {
     }
 
     /// An id that changes whenever the server restarts.
-    pub(super) fn life(&mut self) -> RedisResult<String> {
+    pub(super) fn run_id(&mut self) -> RedisResult<String> {
         let info: String = redis::cmd("INFO").arg("server").query(&mut self.inner)?;
         let line = info.lines().find_map(|line| line.strip_prefix("run_id:"));
         Ok(line.unwrap_or_default().to_owned())
@@ -88,11 +88,11 @@ impl Source {
     }
 
     /// Returns `None` if the key no longer exists.
-    pub(super) fn find(&mut self, key: &[u8]) -> RedisResult<Option<Found>> {
+    pub(super) fn find(&mut self, key: &[u8]) -> RedisResult<Option<KeyInfo>> {
         let mut both = redis::pipe();
         both.cmd("TYPE").arg(key).cmd("PTTL").arg(key);
         let (type_name, left): (String, i64) = both.query(&mut self.inner)?;
-        Ok((type_name != "none" && left != -2).then_some(Found { type_name, left }))
+        Ok((type_name != "none" && left != -2).then_some(KeyInfo { type_name, left }))
     }
 
     pub(super) fn string(&mut self, key: &[u8]) -> RedisResult<Option<Vec<u8>>> {

@@ -6,7 +6,7 @@ use redis::cluster::ClusterConnection;
 use redis::{Cmd, RedisError, RedisResult};
 
 use super::CopyError;
-use super::source::{Found, Source};
+use super::source::{KeyInfo, Source};
 
 /// The limits on one part of a key, in arguments and bytes. A script may run for only a few milliseconds.
 const PART_ARGUMENTS: usize = 1_000;
@@ -21,7 +21,7 @@ if before == 0 then
 elseif add == 'RPUSH' then
     local len = redis.call('LLEN', KEYS[1])
     if len == before + #ARGV - 3 then return len end
-    if len ~= before then return redis.error_reply('ERR somebody else writes to this key here') end
+    if len ~= before then return redis.error_reply('ERR another client is writing to this key') end
 end
 redis.call(add, KEYS[1], unpack(ARGV, 4))
 if left >= 0 then redis.call('PEXPIRE', KEYS[1], left) end
@@ -33,20 +33,20 @@ pub(super) struct Target {
 }
 
 /// Errors that concern the whole cluster and abort the import.
-const OF_THE_CLUSTER: &[&str] = &["OOM", "OUTOFSPACE", "CLUSTERDOWN", "LOADING", "NOAUTH", "NOPERM"];
+const FATAL_ERRORS: &[&str] = &["OOM", "OUTOFSPACE", "CLUSTERDOWN", "LOADING", "NOAUTH", "NOPERM"];
 
 /// Errors that are retried. All commands sent here are idempotent.
-const PASSING: &[&str] = &["BUSY", "INDETERMINATE", "TRYAGAIN"];
+const TRANSIENT_ERRORS: &[&str] = &["BUSY", "INDETERMINATE", "TRYAGAIN"];
 
 /// The number of attempts, and the pause between them.
 const TRIES: u32 = 20;
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Classifies an error. A lost connection aborts the import; most other errors affect one key.
-fn sort(error: RedisError) -> CopyError {
+fn classify(error: RedisError) -> CopyError {
     match error.code() {
-        Some(code) if !OF_THE_CLUSTER.contains(&code) => CopyError::Key(error.to_string()),
-        _ => CopyError::Lost(error),
+        Some(code) if !FATAL_ERRORS.contains(&code) => CopyError::Key(error.to_string()),
+        _ => CopyError::Fatal(error),
     }
 }
 
@@ -61,17 +61,19 @@ impl Target {
         loop {
             tries += 1;
             match command.exec(&mut self.inner) {
-                Err(error) if tries < TRIES && error.code().is_some_and(|code| PASSING.contains(&code)) => {
+                Err(error)
+                    if tries < TRIES && error.code().is_some_and(|code| TRANSIENT_ERRORS.contains(&code)) =>
+                {
                     std::thread::sleep(PAUSE);
                 }
-                result => return result.map_err(sort),
+                result => return result.map_err(classify),
             }
         }
     }
 
     /// Copies a key. Returns its size in bytes, or `None` if it no longer exists.
     pub(super) fn copy(&mut self, source: &mut Source, key: &[u8]) -> Result<Option<u64>, CopyError> {
-        let Some(found) = source.find(key).map_err(CopyError::Lost)? else { return Ok(None) };
+        let Some(found) = source.find(key).map_err(CopyError::Fatal)? else { return Ok(None) };
         match found.type_name.as_str() {
             "string" => self.copy_string(source, key, &found),
             "list" => self.copy_list(source, key, &found),
@@ -86,9 +88,9 @@ impl Target {
         &mut self,
         source: &mut Source,
         key: &[u8],
-        found: &Found,
+        found: &KeyInfo,
     ) -> Result<Option<u64>, CopyError> {
-        let Some(value) = source.string(key).map_err(sort)? else { return Ok(None) };
+        let Some(value) = source.string(key).map_err(classify)? else { return Ok(None) };
         let mut set = redis::cmd("SET");
         set.arg(key).arg(&value);
         if found.left >= 0 {
@@ -102,11 +104,11 @@ impl Target {
         &mut self,
         source: &mut Source,
         key: &[u8],
-        found: &Found,
+        found: &KeyInfo,
     ) -> Result<Option<u64>, CopyError> {
         let (mut copied, mut bytes) = (0, key.len() as u64);
         loop {
-            let elements = source.list(key, copied).map_err(sort)?;
+            let elements = source.list(key, copied).map_err(classify)?;
             if elements.is_empty() {
                 return Ok((copied > 0).then_some(bytes));
             }
@@ -121,13 +123,13 @@ impl Target {
         &mut self,
         source: &mut Source,
         key: &[u8],
-        found: &Found,
+        found: &KeyInfo,
         scan: &str,
         add: &str,
     ) -> Result<Option<u64>, CopyError> {
         let (mut cursor, mut copied, mut bytes) = (0, 0, key.len() as u64);
         loop {
-            let (next, mut items) = source.next(scan, key, cursor).map_err(sort)?;
+            let (next, mut items) = source.next(scan, key, cursor).map_err(classify)?;
             if add == "ZADD" {
                 // ZSCAN returns the score after the member, but ZADD expects it first.
                 items.chunks_exact_mut(2).for_each(|pair| pair.swap(0, 1));
@@ -147,7 +149,7 @@ impl Target {
     fn add(
         &mut self,
         key: &[u8],
-        found: &Found,
+        found: &KeyInfo,
         command: &str,
         before: usize,
         part: &[Vec<u8>],

@@ -25,7 +25,7 @@ pub(super) fn configured(config: &NodeConfig, open_files_wanted: u64) -> Report 
         version: env!("CARGO_PKG_VERSION").to_owned(),
         level_max: logdrive::node::LEVEL_MAX,
         serves_metrics: config.monitoring.listen.is_some(),
-        clients_listen: Some(config.front_door.listen),
+        clients_listen: Some(config.frontend.listen),
         settings: shared_settings(config),
         timing: Timing::of(&engine.core.shard),
         groups: Groups { total: engine.groups, ..Groups::default() },
@@ -35,7 +35,7 @@ pub(super) fn configured(config: &NodeConfig, open_files_wanted: u64) -> Report 
         },
         host: Host {
             open_files_wanted,
-            memory_limit_bytes: config.front_door.limits.memory_bytes_max,
+            memory_limit_bytes: config.frontend.limits.memory_bytes_max,
             ..Host::default()
         },
         ..Report::default()
@@ -44,7 +44,7 @@ pub(super) fn configured(config: &NodeConfig, open_files_wanted: u64) -> Report 
 
 /// Omits cores, budgets and caches, which may differ between machines.
 fn shared_settings(config: &NodeConfig) -> BTreeMap<String, String> {
-    let (engine, core, clients) = (&config.engine, &config.engine.core, &config.front_door.limits);
+    let (engine, core, clients) = (&config.engine, &config.engine.core, &config.frontend.limits);
     let fixed = [
         ("cluster", engine.cluster.to_string()),
         ("groups", engine.groups.to_string()),

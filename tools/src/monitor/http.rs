@@ -68,7 +68,7 @@ pub(super) fn serve(
                 (Arc::new(Connection { stream, is_working: false.into() }), respond.clone());
             open.push_back(Arc::downgrade(&connection));
             // On any failure, closing the connection is the only way to notify the client.
-            let _ = thread().spawn(move || converse(&connection, respond));
+            let _ = thread().spawn(move || handle_connection(&connection, respond));
         }
     };
     thread().spawn(accept).map(drop)
@@ -90,7 +90,7 @@ fn make_room(open: &mut VecDeque<Weak<Connection>>) {
     }
 }
 
-fn converse(connection: &Connection, respond: impl Fn(&str) -> Response) -> io::Result<()> {
+fn handle_connection(connection: &Connection, respond: impl Fn(&str) -> Response) -> io::Result<()> {
     let timed = || Timed { stream: &connection.stream, deadline: os::now() + CLIENT_TIMEOUT };
     let request = read_request(timed())?;
     let is_head = request.as_ref().is_ok_and(|request| request.is_head);

@@ -131,7 +131,11 @@ impl Monitor {
             let serve = |listener| http::serve(listener, move |target| routes.respond(target));
             TcpListener::bind(address).and_then(serve).map_err(|error| {
                 let help = "stop the process that is using the address, or set `metrics` to another address";
-                Failure::said(Exit::Machine, format!("cannot listen for metrics on {address}: {error}"), help)
+                Failure::with_help(
+                    Exit::Machine,
+                    format!("cannot listen for metrics on {address}: {error}"),
+                    help,
+                )
             })?;
             tracing::info!("metrics and the status page are at http://{address}/");
         }

@@ -7,13 +7,13 @@ use logdrive::node::LEVEL_WITH_REMOVALS;
 use serde::{Deserialize, Serialize};
 
 use super::name_nodes;
-use crate::client::{AskError, KnownNode};
+use crate::client::{KnownNode, RequestError};
 use crate::failure::{Exit, Failure};
-use crate::group::{Cluster, Common, Deadline, to_json};
+use crate::group::{ClusterClient, CommonArgs, Deadline, to_json};
 use crate::output;
 
 /// How long to wait for elections before a group's membership counts as unknown.
-const ELECTIONS: Duration = Duration::from_secs(10);
+const ELECTION_WAIT: Duration = Duration::from_secs(10);
 /// The maximum number of groups listed in a message.
 const NAMED_MAX: usize = 5;
 
@@ -33,22 +33,23 @@ struct RemovedFrom {
 
 /// The answer to `NODE GROUPS`.
 #[derive(Debug, Deserialize)]
-struct Led {
+struct GroupsReply {
     led: Vec<u64>,
     with_member: Vec<u64>,
 }
 
-pub(super) fn remove(node: u32, common: &Common) -> Result<Exit, Failure> {
+pub(super) fn remove(node: u32, common: &CommonArgs) -> Result<Exit, Failure> {
     let mut cluster = common.cluster()?;
     let (groups, level) = match cluster.status(&common.addr) {
         Ok(status) => (status.groups, status.level.max(1)),
-        Err(error) => return Err(Failure::said(Exit::Unwell, format!("{}: {error}", common.addr), "")),
+        Err(error) => {
+            return Err(Failure::with_help(Exit::Unhealthy, format!("{}: {error}", common.addr), ""));
+        }
     };
     if level < LEVEL_WITH_REMOVALS {
-        let what = format!(
-            "the cluster is at level {level}: removing nodes requires level {LEVEL_WITH_REMOVALS}"
-        );
-        return Err(Failure::said(Exit::Refused, what, "`logdrive cluster upgrade` raises the level"));
+        let what =
+            format!("the cluster is at level {level}: removing nodes requires level {LEVEL_WITH_REMOVALS}");
+        return Err(Failure::with_help(Exit::Refused, what, "`logdrive cluster upgrade` raises the level"));
     }
     // The node may be down, and its consent is not needed.
     let (itself, others): (Vec<_>, Vec<_>) =
@@ -64,9 +65,9 @@ pub(super) fn remove(node: u32, common: &Common) -> Result<Exit, Failure> {
         match cluster.ask::<RemovedFrom>(&address, &request) {
             Ok(from) => _ = removed.forgotten_by.insert(from.node),
             // This node never knew the removed one. It learns about the removal from the others.
-            Err(AskError::Refused(refusal)) if refusal.code == "NONODE" => refused = Some(refusal),
+            Err(RequestError::Refused(refusal)) if refusal.code == "NONODE" => refused = Some(refusal),
             // The node has just been added to a group.
-            Err(AskError::Refused(refusal))
+            Err(RequestError::Refused(refusal))
                 if refusal.code == "MEMBER" && removed.forgotten_by.is_empty() =>
             {
                 return Err(still_needed(refusal.message, node));
@@ -75,14 +76,14 @@ pub(super) fn remove(node: u32, common: &Common) -> Result<Exit, Failure> {
         }
     }
     if let Some(refusal) = refused.filter(|_| removed.forgotten_by.is_empty()) {
-        return Err(Failure::said(Exit::Refused, refusal.message, "`logdrive status` lists the nodes"));
+        return Err(Failure::with_help(Exit::Refused, refusal.message, "`logdrive status` lists the nodes"));
     }
     output::print(&if common.json { to_json(&removed)? } else { removed.text() })?;
-    Ok(if removed.errors.is_empty() { Exit::Done } else { Exit::Unwell })
+    Ok(if removed.errors.is_empty() { Exit::Done } else { Exit::Unhealthy })
 }
 
 /// A node's memberships, as reported by the group leaders.
-struct Heard {
+struct Memberships {
     with_member: BTreeSet<u64>,
     /// Groups whose leader was not found.
     unknown: BTreeSet<u64>,
@@ -91,32 +92,32 @@ struct Heard {
 
 /// Checks that the node is not a member of any group. Waits for elections in progress.
 fn check_groups(
-    cluster: &mut Cluster,
+    cluster: &mut ClusterClient,
     node: u32,
     groups: u64,
     (itself, others): (&[String], &[String]),
 ) -> Result<(), Failure> {
-    let deadline = Deadline::after(ELECTIONS);
+    let deadline = Deadline::after(ELECTION_WAIT);
     loop {
-        let mut heard =
-            Heard { with_member: BTreeSet::new(), unknown: (1..=groups).collect(), silent: Vec::new() };
-        heard.ask(cluster, node, others);
-        if !heard.unknown.is_empty() {
+        let mut memberships =
+            Memberships { with_member: BTreeSet::new(), unknown: (1..=groups).collect(), silent: Vec::new() };
+        memberships.ask(cluster, node, others);
+        if !memberships.unknown.is_empty() {
             // The node may be down, so contact it only if it might lead the remaining groups.
-            heard.ask(cluster, node, itself);
+            memberships.ask(cluster, node, itself);
         }
-        if heard.unknown.is_empty() || !deadline.pause() {
-            return heard.verdict(node);
+        if memberships.unknown.is_empty() || !deadline.pause() {
+            return memberships.verdict(node);
         }
     }
 }
 
-impl Heard {
-    fn ask(&mut self, cluster: &mut Cluster, node: u32, addresses: &[String]) {
+impl Memberships {
+    fn ask(&mut self, cluster: &mut ClusterClient, node: u32, addresses: &[String]) {
         let request = ["NODE", "GROUPS", &node.to_string()].map(str::to_owned);
         for address in addresses {
-            match cluster.ask::<Led>(address, &request) {
-                Ok(Led { led, with_member }) => {
+            match cluster.ask::<GroupsReply>(address, &request) {
+                Ok(GroupsReply { led, with_member }) => {
                     led.iter().for_each(|group| _ = self.unknown.remove(group));
                     self.with_member.extend(with_member);
                 }
@@ -139,7 +140,7 @@ impl Heard {
             true => "try again when all groups have leaders".to_owned(),
             false => format!("unreachable: {}", self.silent.join("; ")),
         };
-        Err(Failure::said(Exit::Unwell, what, help))
+        Err(Failure::with_help(Exit::Unhealthy, what, help))
     }
 }
 
@@ -148,7 +149,7 @@ fn still_needed(what: String, node: u32) -> Failure {
         "replace it with `logdrive group replace all {node} NEW --wait`, or shrink the groups with `logdrive group \
          remove all {node} --wait`"
     );
-    Failure::said(Exit::Refused, what, help)
+    Failure::with_help(Exit::Refused, what, help)
 }
 
 fn name_groups(groups: &BTreeSet<u64>) -> String {

@@ -21,7 +21,7 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 /// An attempt that would wait longer for its turn is refused.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 /// How long failures are remembered.
-const MEMORY: Duration = Duration::from_secs(60);
+const FAILURE_RETENTION: Duration = Duration::from_secs(60);
 /// Addresses remembered per account. Further ones share one record.
 const ADDRESSES_MAX: usize = 1_024;
 /// Wrong passwords remembered per account.
@@ -64,7 +64,7 @@ struct Checker {
     /// The version at which the account was created, or at which all its passwords were last replaced together.
     generation: u64,
     /// Its queue on the helper thread.
-    lane: u32,
+    queue: u32,
     state: Mutex<State>,
 }
 
@@ -108,9 +108,9 @@ struct Failures {
 impl Logins {
     pub(crate) fn new(accounts: Accounts, former: Option<&Logins>) -> Logins {
         let (version, mut checkers) = (former.map_or(0, |former| former.version + 1), BTreeMap::new());
-        for (lane, (name, account)) in (0..).zip(&accounts.by_name) {
+        for (queue, (name, account)) in (0..).zip(&accounts.by_name) {
             let former = former.and_then(|former| former.checkers.get(name)).map(Arc::as_ref);
-            checkers.insert(name.clone(), Arc::new(Checker::new(account.clone(), lane, version, former)));
+            checkers.insert(name.clone(), Arc::new(Checker::new(account.clone(), queue, version, former)));
         }
         Logins { digest: accounts.digest(), accounts, version, checkers }
     }
@@ -137,7 +137,7 @@ impl Logins {
             let verify = || Some(checker.account.passwords.iter().rev().any(|hash| hash.verify(&password)));
             checker.decide(now, from, fingerprint, || checker.recall(fingerprint).or_else(verify))
         };
-        pool.run_in_lane(checker.lane, job)
+        pool.run_in_lane(checker.queue, job)
             .await
             .ok()
             .flatten()
@@ -154,7 +154,7 @@ fn source(address: IpAddr) -> IpAddr {
 
 impl Checker {
     /// Keeps the cached results of `former` for unchanged passwords.
-    fn new(mut account: Account, lane: u32, version: u64, former: Option<&Checker>) -> Checker {
+    fn new(mut account: Account, queue: u32, version: u64, former: Option<&Checker>) -> Checker {
         let mut generation = version;
         for hash in &mut account.passwords {
             if let Some(former) = former
@@ -163,7 +163,7 @@ impl Checker {
                 (*hash, generation) = (same.clone(), former.generation);
             }
         }
-        Checker { account, generation, lane, state: Mutex::default() }
+        Checker { account, generation, queue, state: Mutex::default() }
     }
 
     /// Whether a password is right, if that is known without hashing.
@@ -183,7 +183,7 @@ impl Checker {
         password: Fingerprint,
         is_right: impl FnOnce() -> Option<bool>,
     ) -> Option<Outcome> {
-        let (from, before) = self.history(now, from);
+        let (from, before) = self.recent_failures(now, from);
         let turn = before.map_or(now, |before| before.next_turn.max(now));
         if self.state().wrong.contains(&password) {
             return Some((Verdict::Wrong, now.after(DELAY_MIN)));
@@ -204,8 +204,8 @@ impl Checker {
     }
 
     /// The key that an address is recorded under, and its recent failures.
-    fn history(&self, now: Moment, from: Source) -> (Source, Option<Failures>) {
-        let is_recent = |failures: &Failures| now < failures.next_turn.after(MEMORY);
+    fn recent_failures(&self, now: Moment, from: Source) -> (Source, Option<Failures>) {
+        let is_recent = |failures: &Failures| now < failures.next_turn.after(FAILURE_RETENTION);
         let all = &mut self.state().failures;
         if all.len() >= ADDRESSES_MAX {
             all.retain(|_, failures| is_recent(failures));

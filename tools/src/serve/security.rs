@@ -88,12 +88,12 @@ impl Reloader {
         };
         let mut policy = Policy::default();
         let replicas = config.replicas.as_ref().map(|replicas| replicas.listen);
-        let mut addresses = [config.engine.listen, config.front_door.listen].into_iter().chain(replicas);
+        let mut addresses = [config.engine.listen, config.frontend.listen].into_iter().chain(replicas);
         policy.is_on_network = addresses.any(|address| !address.ip().to_canonical().is_loopback());
         reloader.apply(&Inputs::read(config.security.clone(), None), &mut policy);
         if let Some(error) = policy.reload_error {
             let help = "check the files under [security]; `logdrive cert` and `logdrive account` create them";
-            return Err(Failure::said(Exit::Refused, error, help));
+            return Err(Failure::with_help(Exit::Refused, error, help));
         }
         reloader.security.set_policy(policy);
         Ok(reloader)
@@ -107,7 +107,7 @@ impl Reloader {
         let is_founding = config.engine.bootstrap && !config.engine.dir.join("identity").exists();
         if is_founding && !config.security.insecure {
             let help = format!("{remedy}; on a trusted network, set insecure = true there instead");
-            return Err(Failure::said(Exit::Refused, problem, help));
+            return Err(Failure::with_help(Exit::Refused, problem, help));
         }
         tracing::warn!("{problem}; {remedy}");
         Ok(())

@@ -6,7 +6,7 @@ use logdrive::snapshot::offline::{Depth, Examined};
 use logdrive_shard::Membership;
 use serde_json::json;
 
-use super::{Args, files, half_written, look, to_json};
+use super::{Args, examine_if_present, files, half_written, to_json};
 use crate::config::Bytes;
 use crate::failure::{Exit, Failure};
 use crate::output;
@@ -15,9 +15,9 @@ pub(super) fn inspect(args: &Args) -> Result<Exit, Failure> {
     let found = files(&args.path)?;
     let mut all = Vec::new();
     for path in &found.files {
-        all.extend(look(path, Depth::Header)?);
+        all.extend(examine_if_present(path, Depth::Header)?);
     }
-    let is_well = all.iter().all(|examined| examined.damages.is_empty());
+    let is_healthy = all.iter().all(|examined| examined.damages.is_empty());
     if args.json {
         let snapshots: Vec<_> = all.iter().map(to_json).collect();
         let value = json!({ "snapshots": snapshots, "half_written": half_written(&found) });
@@ -30,11 +30,12 @@ pub(super) fn inspect(args: &Args) -> Result<Exit, Failure> {
         }
         output::print(&text)?;
     }
-    Ok(if is_well { Exit::Done } else { Exit::Unwell })
+    Ok(if is_healthy { Exit::Done } else { Exit::Unhealthy })
 }
 
 fn table(all: &[Examined]) -> String {
-    let titles = ["group", "life", "index", "term", "members", "bytes", "content", "compression", "file"];
+    let titles =
+        ["group", "generation", "index", "term", "members", "bytes", "content", "compression", "file"];
     let mut rows = vec![titles.map(str::to_owned).to_vec()];
     for examined in all {
         let Some(header) = &examined.header else { continue };

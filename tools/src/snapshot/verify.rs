@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use logdrive::snapshot::offline::{Depth, Examined};
 use serde_json::{Value, json};
 
-use super::{Args, files, half_written, look, to_json};
+use super::{Args, examine_if_present, files, half_written, to_json};
 use crate::config::Bytes;
 use crate::failure::{Exit, Failure};
 use crate::output;
@@ -15,7 +15,7 @@ pub(super) fn verify(args: &Args) -> Result<Exit, Failure> {
     let (mut sound, mut damaged) = (0_u64, 0_u64);
     let mut snapshots: Vec<Value> = Vec::new();
     for path in &found.files {
-        let Some(examined) = look(path, Depth::All)? else { continue };
+        let Some(examined) = examine_if_present(path, Depth::All)? else { continue };
         let is_sound = examined.damages.is_empty();
         *(if is_sound { &mut sound } else { &mut damaged }) += 1;
         if args.json {
@@ -42,7 +42,7 @@ pub(super) fn verify(args: &Args) -> Result<Exit, Failure> {
         let _ = writeln!(text, "{sound} sound, {damaged} damaged; nothing was changed");
         output::print(&text)?;
     }
-    Ok(if damaged == 0 { Exit::Done } else { Exit::Unwell })
+    Ok(if damaged == 0 { Exit::Done } else { Exit::Unhealthy })
 }
 
 fn describe(examined: &Examined) -> String {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use logdrive_wal::offline::{Batch, Record, RecordKind, Segment};
 use serde_json::json;
 
-use super::{Named, describe_use, open};
+use super::{NamedLog, describe_use, open};
 use crate::config::Bytes;
 use crate::failure::{Exit, Failure};
 use crate::output;
@@ -57,7 +57,7 @@ impl DumpArgs {
 
 pub(super) fn dump(args: &DumpArgs) -> Result<Exit, Failure> {
     let mut is_sound = true;
-    for Named { name, log } in open(&args.dir)? {
+    for NamedLog { name, log } in open(&args.dir)? {
         for segment in log.segments() {
             if args.segment.as_deref().is_none_or(|wanted| wanted == segment.name()) {
                 is_sound &= dump_segment(args, &name, segment)?;
@@ -68,7 +68,7 @@ pub(super) fn dump(args: &DumpArgs) -> Result<Exit, Failure> {
             output::note(format_args!("{name} is damaged: run `logdrive wal verify` to see what was lost"));
         }
     }
-    Ok(if is_sound { Exit::Done } else { Exit::Unwell })
+    Ok(if is_sound { Exit::Done } else { Exit::Unhealthy })
 }
 
 /// Prints a segment; false if one of its records cannot be read.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use logdrive_wal::offline::{Log, SegmentUse, Survey};
 use serde_json::{Value, json};
 
-use super::{Named, open};
+use super::{NamedLog, open};
 use crate::config::Bytes;
 use crate::failure::{Exit, Failure};
 use crate::output;
@@ -38,7 +38,7 @@ pub(crate) struct StatsArgs {
 
 pub(super) fn inspect(args: &InspectArgs) -> Result<Exit, Failure> {
     let mut logs = Vec::new();
-    for Named { name, log } in open(&args.dir)? {
+    for NamedLog { name, log } in open(&args.dir)? {
         let survey = log.survey();
         if args.json {
             logs.push(json!({ "log": name, "segments": segments_json(&log, &survey) }));
@@ -53,8 +53,7 @@ pub(super) fn inspect(args: &InspectArgs) -> Result<Exit, Failure> {
 }
 
 fn segments_table(log: &Log, survey: &Survey) -> String {
-    let titles =
-        ["segment", "incarnation", "lsn from", "to", "batches", "records", "written", "live", "state"];
+    let titles = ["segment", "id", "lsn from", "to", "batches", "records", "written", "live", "state"];
     let mut rows = vec![titles.map(str::to_owned).to_vec()];
     for (segment, found) in log.segments().iter().zip(&survey.segments) {
         let (from, to) = found
@@ -107,7 +106,7 @@ fn incarnation(state: SegmentUse) -> Option<u64> {
 
 pub(super) fn stats(args: &StatsArgs) -> Result<Exit, Failure> {
     let mut logs = Vec::new();
-    for Named { name, log } in open(&args.dir)? {
+    for NamedLog { name, log } in open(&args.dir)? {
         let survey = log.survey();
         if args.json {
             logs.push(stats_json(&name, &log, &survey));

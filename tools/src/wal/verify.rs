@@ -7,7 +7,7 @@ use logdrive_wal::offline::{Damage, Summary, Survey};
 use serde_json::{Value, json};
 
 use super::survey::print_json;
-use super::{Named, open};
+use super::{NamedLog, open};
 use crate::config::Bytes;
 use crate::failure::{Exit, Failure};
 use crate::output;
@@ -28,7 +28,7 @@ pub(crate) struct VerifyArgs {
 pub(super) fn verify(args: &VerifyArgs) -> Result<Exit, Failure> {
     let mut is_sound = true;
     let mut logs = Vec::new();
-    for Named { name, log } in open(&args.dir)? {
+    for NamedLog { name, log } in open(&args.dir)? {
         let (summary, survey) = (log.verify(), log.survey());
         let sound = summary.is_sound() && !survey.damages.iter().any(|d| d.acknowledged);
         is_sound &= sound;
@@ -41,7 +41,7 @@ pub(super) fn verify(args: &VerifyArgs) -> Result<Exit, Failure> {
     if args.json {
         print_json(&Value::Array(logs))?;
     }
-    Ok(if is_sound { Exit::Done } else { Exit::Unwell })
+    Ok(if is_sound { Exit::Done } else { Exit::Unhealthy })
 }
 
 /// Formats the findings for one log.
@@ -84,7 +84,11 @@ fn describe_damage(text: &mut String, name: &str, damage: &Damage) {
     if !claims.is_empty() {
         let records =
             claims.iter().map(|(at, group, index)| format!("group {group} index {index} at byte {at}"));
-        let _ = writeln!(text, "{name}:   affected records, according to their unverified headers: {}", listed(records));
+        let _ = writeln!(
+            text,
+            "{name}:   affected records, according to their unverified headers: {}",
+            listed(records)
+        );
     }
 }
 

@@ -58,8 +58,16 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ("id = 2", "id = 0", "node.toml:12:6: node id 0 is reserved"),
     ("id = 2", "id = 2\nrack = \"a\"", "node.toml:13:1: unknown field `rack`"),
     ("id = 2", "id = 2\npriority = 256", "node.toml:13:12: `priority` is 256; it must be from 0 to 255"),
-    ("127.0.0.1:17002", "127.0.0.1:17001", "node.toml:13:9: 127.0.0.1:17001 is already the `peers` address of node 1"),
-    ("127.0.0.1:7002", "127.0.0.1:17001", "node.toml:14:11: 127.0.0.1:17001 is already the `peers` address of node 1"),
+    (
+        "127.0.0.1:17002",
+        "127.0.0.1:17001",
+        "node.toml:13:9: 127.0.0.1:17001 is already the `peers` address of node 1",
+    ),
+    (
+        "127.0.0.1:7002",
+        "127.0.0.1:17001",
+        "node.toml:14:11: 127.0.0.1:17001 is already the `peers` address of node 1",
+    ),
     ("127.0.0.1:7002", "127.0.0.1", "node.toml:14:11: `127.0.0.1` is not an address: a port is missing"),
     (
         "127.0.0.1:7002",

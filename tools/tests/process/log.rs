@@ -150,7 +150,7 @@ fn looks_into_a_log(dir: &str, segment: &str) {
     assert!(used["live_bytes"].as_u64().unwrap() > 200 * 20, "{used:#}");
     assert!(used["lsn_to"].as_u64() > used["lsn_from"].as_u64(), "{used:#}");
     let table = logdrive(&["wal", "inspect", dir]);
-    assert!(text(&table.stdout).contains("incarnation") && text(&table.stdout).contains(segment));
+    assert!(text(&table.stdout).contains("lsn from") && text(&table.stdout).contains(segment));
 
     let stats = json(&["wal", "stats", dir, "--json"]);
     let groups = stats[0]["groups"].as_array().unwrap();
