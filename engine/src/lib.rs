@@ -39,13 +39,16 @@
 //! read or change a state machine that bypasses its log.
 
 pub mod api;
+mod bounded;
 pub mod core;
+mod event;
 mod ids;
 pub mod kv;
 pub mod mesh;
 mod mutant;
 pub mod node;
 mod panics;
+mod prefetch;
 pub mod runtime;
 pub mod snapshot;
 pub mod wire;

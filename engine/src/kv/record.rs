@@ -9,7 +9,7 @@ use super::digest::mix;
 use super::expiry::NEVER;
 use super::object::Object;
 use super::reply::Failure;
-use crate::core::prefetch_bytes;
+use crate::prefetch::prefetch_bytes;
 
 /// Bytes of a record that are asked for ahead; the processor goes on by itself with what is longer.
 const PREFETCH_BYTES: usize = 256;

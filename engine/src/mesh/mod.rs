@@ -36,7 +36,8 @@ use pair::{Asked, Outgoing};
 use ports::Ports;
 
 use crate::api::{Completions, Error};
-use crate::core::{Event, Held};
+use crate::bounded::Held;
+use crate::event::Event;
 use crate::ids::{CoreId, PortId, Slot};
 
 /// This core's state for one other core.

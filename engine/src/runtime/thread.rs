@@ -52,7 +52,7 @@ pub(crate) struct LogEnd {
 }
 
 /// The body of a core's thread. A panic here would leave the node half alive: it ends the process instead. (Panics of the state machine
-/// at an entry do not come so far: `core/stopped.rs`.)
+/// at an entry do not come so far: `core/procedures/panics.rs`.)
 pub(crate) fn run<M: StateMachine>(start: CoreStart, machine: impl Fn(CoreId) -> M + 'static) {
     let core = start.id.0;
     let result = catch_unwind(AssertUnwindSafe(|| open_and_run(start, machine)));

@@ -41,6 +41,13 @@ pub const HEADER_LEN: usize = 32;
 /// The maximum frame length. A longer frame is refused before its body is read. Senders finish frames well
 /// below this; see [`FrameBuilder::bytes`].
 pub const FRAME_BYTES_MAX: usize = 16 << 20;
+/// The end of a frame that senders keep free. A message without payload that would reach into it is dropped, as on a lossy network.
+pub(crate) const FRAME_RESERVE_BYTES: usize = 1 << 20;
+/// Bytes of other messages that may precede the largest append in a frame.
+pub(crate) const FRAME_MESSAGES_BYTES: usize = 512 << 10;
+/// The most payload in one append. It leaves room in the frame for the entries' headers and for other messages.
+pub(crate) const APPEND_BYTES_MAX: u32 =
+    (FRAME_BYTES_MAX - FRAME_RESERVE_BYTES - 2 * FRAME_MESSAGES_BYTES) as u32;
 
 pub(super) const MAGIC: u32 = u32::from_le_bytes(*b"LDF\x1a");
 pub(super) const OUTCOME_MATCHED: u64 = 0;

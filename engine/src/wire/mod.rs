@@ -24,6 +24,7 @@ mod view;
 pub use appends::{AppendReplies, Appends, Entries};
 pub use boots::{BOOT_NAMES_MAX, BootName, BootNames};
 pub use error::FrameError;
+pub(crate) use frame::{APPEND_BYTES_MAX, FRAME_MESSAGES_BYTES, FRAME_RESERVE_BYTES};
 pub use frame::{Address, EntryKind, FRAME_BYTES_MAX, FrameBuilder, HEADER_LEN, Pulse};
 pub use handshake::{
     HANDSHAKE_HEADER_LEN, HELLO_BYTES_MAX, HELLO_GROUPS_MAX, Handshake, HandshakeError, Hello, HelloGroup,

@@ -1,9 +1,7 @@
-//! What a core starts from: the newest good snapshot of each group, loaded before the log is read. And what a state machine starts from that
-//! takes the place of one which panicked.
+//! Loads the newest good snapshot of each group: when a core opens, and into a state machine that replaces one that panicked.
 //!
-//! A few files are read at the same time: that bounds the memory beside the states themselves, of which each is built once. A file
-//! that turns out to be damaged is put aside, and the next older one is taken; whether the log still reaches back to
-//! it, the log tells when it is read.
+//! Only a few files are read at a time, which bounds the memory needed on top of the states. Each state is built once. A damaged file is set
+//! aside and the next older one is used; replay then shows whether the log still reaches back to it.
 
 use std::collections::VecDeque;
 
@@ -12,11 +10,12 @@ use logdrive_wal::Disk;
 
 use super::Snapshots;
 use crate::api::{CoreSettings, StateMachine};
-use crate::core::sessions::Sessions;
+use crate::core::groups::find_slot;
+use crate::core::machine::sessions::Sessions;
 use crate::snapshot::{BeginError, ReadId, ReadPart, SnapshotHeader, SnapshotId, SnapshotStore, StoreEvent};
 
 /// The life of the group that a snapshot is of, and what it says.
-pub(in crate::core) type Loaded = Option<(u16, SnapshotMeta)>;
+pub(crate) type Loaded = Option<(u16, SnapshotMeta)>;
 
 /// Slot, group and life.
 type OfGroup = (u32, GroupId, u32);
@@ -32,7 +31,7 @@ struct Load<L> {
 }
 
 /// Which snapshots may be loaded.
-pub(in crate::core) type Fits<'a> = &'a dyn Fn(u32, &SnapshotHeader) -> bool;
+pub(crate) type Fits<'a> = &'a dyn Fn(u32, &SnapshotHeader) -> bool;
 
 struct Loader<'a, D: Disk, M: StateMachine> {
     fits: Fits<'a>,
@@ -41,7 +40,7 @@ struct Loader<'a, D: Disk, M: StateMachine> {
     sessions: &'a mut Sessions,
     loads: Vec<Load<M::Loading>>,
     /// Groups that have files, and their latest life that has.
-    line: VecDeque<OfGroup>,
+    queue: VecDeque<OfGroup>,
     /// Files that are not good, whatever the store thinks.
     bad: Vec<SnapshotId>,
     loaded: Vec<Loaded>,
@@ -49,7 +48,7 @@ struct Loader<'a, D: Disk, M: StateMachine> {
 }
 
 /// Loads the newest good snapshot of each group, by slot. Blocks on the disk.
-pub(in crate::core) fn load<D: Disk, M: StateMachine>(
+pub(crate) fn load_snapshots<D: Disk, M: StateMachine>(
     store: &mut SnapshotStore<D>,
     machine: &mut M,
     sessions: &mut Sessions,
@@ -63,7 +62,7 @@ pub(in crate::core) fn load<D: Disk, M: StateMachine>(
 impl<D: Disk, M: StateMachine> Snapshots<D, M> {
     /// Loads the newest good snapshots that fit into a state machine which is to take the place of the one in use. Blocks on the disk; what
     /// else happens there is looked at afterwards.
-    pub(in crate::core) fn load_own(
+    pub(crate) fn load_own(
         &mut self,
         machine: &mut M,
         sessions: &mut Sessions,
@@ -85,28 +84,28 @@ fn load_fitting<D: Disk, M: StateMachine>(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Vec<Loaded> {
     let of_group =
-        |header: &SnapshotHeader| Some((crate::core::find(sorted, header.group)?, header.group, header.life));
+        |header: &SnapshotHeader| Some((find_slot(sorted, header.group)?, header.group, header.life));
     // By group and life.
-    let mut line: Vec<OfGroup> = store.snapshots().filter_map(of_group).collect();
-    line.reverse();
-    line.dedup_by_key(|of| of.0);
+    let mut queue: Vec<OfGroup> = store.snapshots().filter_map(of_group).collect();
+    queue.reverse();
+    queue.dedup_by_key(|of| of.0);
     let mut loader = Loader {
         fits,
         store,
         machine,
         sessions,
         loads: Vec::new(),
-        line: line.into(),
+        queue: queue.into(),
         bad: Vec::new(),
         loaded: sorted.iter().map(|_| None).collect(),
         bytes: 0,
     };
-    let newest = loader.line.iter().filter_map(|of| loader.choose(*of));
+    let newest = loader.queue.iter().filter_map(|of| loader.choose(*of));
     let total: u64 = newest.map(|header| header.file_bytes()).sum();
     let mut events = Vec::new();
     loop {
         loader.begin(settings.snapshots.loads_at_once.max(1) as usize);
-        if loader.loads.is_empty() && loader.line.is_empty() {
+        if loader.loads.is_empty() && loader.queue.is_empty() {
             return loader.loaded;
         }
         loader.store.wait(Moment(0), &mut events);
@@ -135,7 +134,7 @@ impl<D: Disk, M: StateMachine> Loader<'_, D, M> {
 
     fn begin(&mut self, at_once: usize) {
         while self.loads.len() < at_once {
-            let Some(of) = self.line.pop_front() else { return };
+            let Some(of) = self.queue.pop_front() else { return };
             let Some(header) = self.choose(of).cloned() else { continue };
             let slot = of.0;
             let meta = Membership::decode(&header.membership).map(|membership| SnapshotMeta {
@@ -157,7 +156,7 @@ impl<D: Disk, M: StateMachine> Loader<'_, D, M> {
                     self.loads.push(Load { slot, read, header, meta, loading, sessions: None });
                 }
                 // Others are about to end.
-                Err(BeginError::TooMany { .. }) => return self.line.push_front(of),
+                Err(BeginError::TooMany { .. }) => return self.queue.push_front(of),
                 Err(error) => self.refuse(slot, &header, &error),
             }
         }
@@ -214,7 +213,7 @@ impl<D: Disk, M: StateMachine> Loader<'_, D, M> {
             "a snapshot cannot be loaded; an older one and the log take its place, or the group's leader"
         );
         self.bad.push(header.id);
-        self.line.push_front((slot, header.group, header.life));
+        self.queue.push_front((slot, header.group, header.life));
     }
 }
 

@@ -1,66 +1,34 @@
-//! Snapshots of this core's groups: when one is taken, how it is written beside everything else, what of the log may go then, what a
-//! core starts from, and how one that came from another node takes the place of a group's log.
+//! The snapshots of a core's groups.
 //!
-//! | file | |
-//! |---|---|
-//! | `triggers` | which group needs one, and when |
-//! | `slices` | when a slice of the work on a file is done, and where it ends |
-//! | `writing` | from the frozen state to the durable file, step by step; compaction of the log |
-//! | `load` | what a core starts from |
-//! | `install` | a complete file takes the place of a group's log and state |
-//! | `transfer` | snapshots on their way between nodes: what is common to both ends |
-//! | `send` | a leader brings up a member that its log does not reach any more |
-//! | `hold` | the log behind a snapshot stays for who has just got it |
-//! | `asked` | members that ask by themselves, and those that do not take what they are offered |
-//! | `line` | the members that wait for their turn |
-//! | `relay` | a follower sends in the place of a leader that sends enough |
-//! | `receive` | the other end |
-//! | `status` | what is told about it |
+//! [`Snapshots`] owns the state: that of each group here, the files being written or installed in `jobs`, and the files being sent or received in
+//! `transfers`. The files themselves belong to the [`SnapshotStore`]. The configurations are noted as they are applied, so that each snapshot
+//! gets the one that belongs to its state.
 //!
-//! The files are [`SnapshotStore`]'s. Which configuration and which sessions belong to a state is known here: as entries are applied,
-//! the configurations among them are noted.
+//! The code that drives this state is in `procedures`. It lives in this folder so that the rest of the core cannot reach the fields.
 
-mod asked;
-mod hold;
-mod install;
-mod line;
-mod load;
-mod receive;
-mod relay;
-mod send;
-mod slices;
-mod status;
-mod transfer;
-mod triggers;
-mod writing;
+mod jobs;
+pub(super) mod load;
+pub(super) mod procedures;
+mod schedule;
+pub(super) mod status;
+mod transfers;
 
 use std::collections::VecDeque;
 
-use logdrive_shard::{GroupId, LogIndex, Membership, Moment, SnapshotMeta, Start};
+use logdrive_shard::{GroupId, LogIndex, Membership, Moment, NodeId};
 use logdrive_wal::{Disk, Ticket};
 
-use self::install::{Incoming, Install, Refusal};
-use self::slices::Slices;
-use self::transfer::Transfers;
-use self::triggers::Failures;
-use self::writing::Writing;
-use super::Core;
-use super::types::PortId;
+use self::jobs::{Incoming, Install, InstallRefusal, Slices, Writing};
+use self::schedule::{FailureBackoff, OVERLAPPING_MAX, check_shift};
+use self::status::SnapshotCounters;
+use self::transfers::Transfers;
 use crate::api::{CoreSettings, StateMachine};
+use crate::ids::PortId;
 use crate::snapshot::{SnapshotFileSettings, SnapshotOpenError, SnapshotStore, StoreEvent};
-
-pub use install::Offered;
-pub(super) use load::load;
-pub use status::{SnapshotCounters, SnapshotStatus};
-pub(super) use transfer::SnapshotOrder;
-pub use transfer::{TransferCounters, TransferStatus, TransferStep};
-
-/// Requests for a snapshot that wait for it, for each group at most.
-const ASKED_MAX: usize = 16;
 
 /// Somebody who waits for a snapshot.
 #[derive(Clone, Copy, Debug)]
-struct Asked {
+struct SnapshotWaiter {
     port: PortId,
     token: u64,
     /// What was applied when it was asked for.
@@ -89,48 +57,48 @@ struct GroupSnapshots {
     is_due: bool,
     /// Is being written, or installed.
     is_busy: bool,
-    /// Is in [`Snapshots::uncut`].
-    is_uncut: bool,
+    /// Is in [`Snapshots::uncompacted`].
+    is_uncompacted: bool,
     /// The log asked for old entries: none are kept for slow followers.
-    eased: bool,
+    under_pressure: bool,
     /// Who waits for a snapshot, and of what at least.
-    asked: Vec<Asked>,
+    waiters: Vec<SnapshotWaiter>,
     /// Why the last one came to nothing.
     failure: Option<Box<str>>,
     /// The state machine could make nothing of one from another node.
-    refusal: Option<Refusal>,
+    refusal: Option<InstallRefusal>,
 }
 
 /// See the module.
 pub(super) struct Snapshots<D: Disk, M: StateMachine> {
-    pub(super) store: SnapshotStore<D>,
+    store: SnapshotStore<D>,
     groups: Vec<GroupSnapshots>,
     due: VecDeque<u32>,
     writings: Vec<Writing<M::View>>,
     incoming: Vec<Incoming>,
     installs: Vec<Install<M::Loading>>,
     slices: Slices,
-    failures: Failures,
+    failures: FailureBackoff,
     /// Groups whose log could not be cut for want of room, to be tried again; each once.
-    uncut: Vec<u32>,
+    uncompacted: Vec<u32>,
     /// That there are some was logged.
-    is_uncut_told: bool,
-    next_cut: Moment,
+    compaction_failure_logged: bool,
+    next_compaction: Moment,
     /// The store has more to do at once.
     more: bool,
     events: Vec<StoreEvent>,
     /// Events of files that are sent or received.
-    foreign: Vec<StoreEvent>,
+    transfer_events: Vec<StoreEvent>,
     /// What is on its way to other nodes, or from them.
     transfers: Transfers,
     /// Lives of groups that are over: their files go when the log says so durably, which it does with these writes.
-    over: Vec<(GroupId, u32, Ticket)>,
+    ended_lives: Vec<(GroupId, u32, Ticket)>,
     /// When it is looked at next whether the log is half full.
-    next_ease: Moment,
+    next_reclaim: Moment,
     /// Spreads the groups' thresholds.
     seed: u64,
     /// Entries of a group between two looks at its growth, as a power of two.
-    look_shift: u32,
+    check_shift: u32,
     counters: SnapshotCounters,
 }
 
@@ -152,10 +120,7 @@ pub(super) fn open_store<D: Disk>(
     let files = SnapshotFileSettings {
         id_seed: seed,
         space_reserve_bytes,
-        writes_max: snapshots
-            .files
-            .writes_max
-            .max(snapshots.at_once.saturating_add(triggers::OVERLAPPING_MAX)),
+        writes_max: snapshots.files.writes_max.max(snapshots.at_once.saturating_add(OVERLAPPING_MAX)),
         reads_max: snapshots.files.reads_max.max(snapshots.loads_at_once),
         ..snapshots.files.clone()
     };
@@ -190,220 +155,22 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
             incoming: Vec::new(),
             installs: Vec::new(),
             slices: Slices::default(),
-            failures: Failures::default(),
-            uncut: Vec::new(),
-            is_uncut_told: false,
-            over: Vec::new(),
-            next_cut: Moment::NEVER,
+            failures: FailureBackoff::default(),
+            uncompacted: Vec::new(),
+            compaction_failure_logged: false,
+            ended_lives: Vec::new(),
+            next_compaction: Moment::NEVER,
             more: true,
             events: Vec::new(),
-            foreign: Vec::new(),
+            transfer_events: Vec::new(),
             transfers: Transfers::new(settings.snapshots.transfer_bytes_per_s),
-            next_ease: Moment(0),
+            next_reclaim: Moment(0),
             seed,
-            look_shift: triggers::look_shift(settings.snapshots.every_entries),
+            check_shift: check_shift(settings.snapshots.every_entries),
             counters: SnapshotCounters::default(),
         }
     }
-}
 
-impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// What opening found of a group.
-    pub(super) fn snapshots_found(
-        &mut self,
-        slot: u32,
-        start: &Start,
-        founding: Option<Membership>,
-        log_bytes: u64,
-    ) {
-        let at = slot as usize;
-        let applied = self.io.lanes[at].applied;
-        let newest = self.snapshots.store.newest(self.ids[at], self.lives[at].number());
-        let newest = newest.ok().flatten().map(|header| (header.index, header.file_bytes()));
-        if let Some(before) = self.lives[at].number().checked_sub(1) {
-            // What was not removed when the group began anew.
-            self.snapshots.store.forget(self.ids[at], before);
-        }
-        let state = &mut self.snapshots.groups[at];
-        (state.index, state.file_bytes) = newest.unwrap_or_default();
-        state.log_bytes = log_bytes;
-        let in_force =
-            start.memberships.iter().filter(|known| known.0 <= applied).max_by_key(|known| known.0);
-        if let Some((index, membership)) = in_force {
-            (state.membership_index, state.membership) = (*index, membership.clone());
-        }
-        state.founding = founding.filter(|_| state.membership_index > LogIndex(0)).map(Box::new);
-        if self.groups[at].first_index() > state.index.next() {
-            // The log was cut behind a snapshot that cannot be used any more. Only entries that had been given up, and that nothing keeps
-            // from being recycled, brought the state back this time.
-            self.want_snapshot(slot, true);
-        }
-    }
-
-    /// A configuration is applied.
-    #[cold]
-    pub(super) fn note_membership(&mut self, slot: u32, index: LogIndex, bytes: &[u8]) {
-        // It was decoded once before, when it was appended.
-        if let Ok(membership) = Membership::decode(bytes) {
-            let state = &mut self.snapshots.groups[slot as usize];
-            let before = std::mem::replace(&mut state.membership, membership);
-            let is_founding = state.membership_index == LogIndex(0) && !before.is_empty();
-            state.founding = is_founding.then(|| Box::new(before)).or(state.founding.take());
-            state.membership_index = index;
-        }
-    }
-
-    /// The state was made anew, from a snapshot or from nothing: so is what is known of its configuration. Those behind it are noted again when
-    /// their entries are applied.
-    pub(super) fn begin_from(&mut self, slot: u32, loaded: Option<SnapshotMeta>) {
-        let state = &mut self.snapshots.groups[slot as usize];
-        match loaded {
-            Some(meta) => {
-                (state.membership_index, state.membership) = (meta.membership_index, meta.membership)
-            }
-            None if state.membership_index == LogIndex(0) => {}
-            None => {
-                state.membership_index = LogIndex(0);
-                state.membership = state.founding.take().map(|founding| *founding).unwrap_or_default();
-            }
-        }
-    }
-
-    /// The state machine is given up: so are the states that are being written and built. Views of its states are returned.
-    pub(super) fn abandon_all_states(&mut self) -> Vec<M::View> {
-        let mut views = Vec::new();
-        for writing in std::mem::take(&mut self.snapshots.writings) {
-            views.extend(self.abandon(writing));
-        }
-        // They need places to read their files; transfers are begun again soon.
-        self.break_off_transfers();
-        for slot in 0..self.groups.len() as u32 {
-            self.abandon_installs(slot);
-            let state = &mut self.snapshots.groups[slot as usize];
-            state.log_bytes = 0;
-        }
-        views
-    }
-
-    /// The group begins a new life here: its snapshots are void.
-    pub(super) fn forget_snapshots(&mut self, slot: u32) {
-        let at = slot as usize;
-        if let Some(before) = self.lives[at].number().checked_sub(1) {
-            self.snapshots.over.push((self.ids[at], before, self.io.wal.last_ticket()));
-        }
-        self.abandon_writing(slot);
-        self.abandon_installs(slot);
-        let state = &mut self.snapshots.groups[at];
-        let asked = std::mem::take(&mut state.asked);
-        // What waits in the queue finds nothing to do.
-        *state =
-            GroupSnapshots { is_due: state.is_due, is_uncut: state.is_uncut, ..GroupSnapshots::default() };
-        for asked in asked {
-            self.answer_snapshot(asked, Err(crate::api::Error::NoSuchGroup));
-        }
-    }
-
-    /// Removes the files of lives that are durably over. Without them, and without word of the end, the next start would find that the disk
-    /// has lost something.
-    fn forget_what_is_over(&mut self) {
-        let durable = self.io.wal.durable();
-        while let Some(at) = self.snapshots.over.iter().position(|over| over.2 <= durable) {
-            let (group, life, _) = self.snapshots.over.swap_remove(at);
-            self.snapshots.store.forget(group, life);
-            self.snapshots.more = true;
-        }
-    }
-
-    /// What is done for snapshots in a turn, after everything that clients and peers wait for.
-    pub(super) fn tend_snapshots(&mut self) {
-        self.forget_what_is_over();
-        if self.snapshots.is_quiet() && self.io.queues.snapshots.is_empty() {
-            return;
-        }
-        self.tend_transfers();
-        self.cut_logs_again();
-        self.begin_due_snapshots();
-        self.slice_in_turn();
-        self.poll_store();
-    }
-
-    /// When the next turn must be for the sake of snapshots.
-    pub(super) fn next_snapshot_work(&self) -> Moment {
-        let snapshots = &self.snapshots;
-        if snapshots.is_quiet() && self.io.queues.snapshots.is_empty() {
-            return Moment::NEVER;
-        }
-        if snapshots.more || !self.io.queues.snapshots.is_empty() {
-            return self.io.now;
-        }
-        let mut next = snapshots.store.next_wake().min(snapshots.next_cut);
-        next = next.min(snapshots.next_slice(self.io.others_at));
-        if !snapshots.due.is_empty() && self.may_begin_snapshot() {
-            next = next.min(snapshots.failures.pause_until);
-        }
-        next.min(self.next_transfer_work()).max(self.io.now)
-    }
-
-    /// The disk of the snapshots, for what only its kind has.
-    pub fn snapshot_disk(&mut self) -> &mut D {
-        self.snapshots.store.disk_mut()
-    }
-
-    /// The store of this core's snapshots, for their transfer, and for tests.
-    pub fn snapshots(&mut self) -> &mut SnapshotStore<D> {
-        self.snapshots.more = true;
-        &mut self.snapshots.store
-    }
-
-    pub(super) fn on_snapshot_disk(&mut self) {
-        self.snapshots.more = true;
-    }
-
-    fn poll_store(&mut self) {
-        let snapshots = &mut self.snapshots;
-        let mut events = std::mem::take(&mut snapshots.events);
-        snapshots.more = snapshots.store.poll(self.io.now, &mut events) || !events.is_empty();
-        for event in events.drain(..) {
-            self.on_store_event(event);
-        }
-        self.snapshots.events = events;
-    }
-
-    fn on_store_event(&mut self, event: StoreEvent) {
-        match event {
-            StoreEvent::Durable { write, snapshot } => match self.snapshots.writing(write) {
-                Some(at) => self.on_written(at),
-                None => self.on_received(write, snapshot),
-            },
-            StoreEvent::WriteFailed { write, ref failure } => match self.snapshots.writing(write) {
-                Some(at) => self.on_write_failed(at, &failure.to_string()),
-                None if self.snapshots.is_incoming(write) => {
-                    self.snapshots.incoming.retain(|incoming| incoming.write != write);
-                    self.snapshots.foreign.push(event);
-                }
-                // It was given up, and nobody waits for that.
-                None => {}
-            },
-            StoreEvent::Writable { write } => match self.snapshots.writing(write) {
-                Some(at) => self.snapshots.writings[at].is_stuck = false,
-                None if self.snapshots.is_incoming(write) => self.snapshots.foreign.push(event),
-                None => {}
-            },
-            StoreEvent::Readable { read } => {
-                if let Some(at) = self.snapshots.install(read) {
-                    self.snapshots.installs[at].is_stuck = false;
-                }
-            }
-            StoreEvent::ReadFailed { read, ref failure, .. } => match self.snapshots.install(read) {
-                Some(at) => self.give_up_install(at, &failure.to_string()),
-                None => self.snapshots.foreign.push(event),
-            },
-            StoreEvent::Chunk { .. } => self.snapshots.foreign.push(event),
-        }
-    }
-}
-
-impl<D: Disk, M: StateMachine> Snapshots<D, M> {
     /// Whether the group's last snapshot came to nothing.
     pub(super) fn has_failed(&self, slot: u32) -> bool {
         self.groups[slot as usize].failure.is_some()
@@ -413,10 +180,26 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
     fn is_quiet(&self) -> bool {
         !self.more
             && self.due.is_empty()
-            && self.uncut.is_empty()
+            && self.uncompacted.is_empty()
             && self.installs.is_empty()
             && self.transfers.is_quiet()
-            && self.foreign.is_empty()
+            && self.transfer_events.is_empty()
             && self.store.is_idle()
+    }
+
+    /// The nodes that are brought up, or wait for it. Who has refused what it was offered does not count: it may do so for ever.
+    pub(super) fn snapshot_receivers(&self) -> impl Iterator<Item = NodeId> {
+        let Transfers { outgoing, queue, refused, .. } = &self.transfers;
+        let members = outgoing.iter().chain(queue.values()).map(|wanted| (wanted.slot, wanted.to));
+        members.filter(|member| !refused.contains_key(member)).map(|(_, to)| to)
+    }
+
+    /// The store, for queries.
+    pub(crate) fn store(&self) -> &SnapshotStore<D> {
+        &self.store
+    }
+
+    pub(crate) fn close(self) {
+        self.store.close();
     }
 }

@@ -5,9 +5,9 @@
 
 use super::{Table, address, hash_of, place};
 use crate::api::ApplyEntry;
-use crate::core::prefetch;
 use crate::kv::basic::CommandView;
 use crate::kv::codec::AnyCommandView;
+use crate::prefetch::prefetch;
 
 /// Commands whose records are fetched together: about the misses that a processor keeps in flight.
 pub(in crate::kv) const PREFETCH_BATCH: usize = 16;

@@ -1,0 +1,9 @@
+//! Types that several parts of the core share. Nothing here depends on the rest of the core.
+
+pub(super) mod buggify;
+pub(super) mod counters;
+pub(super) mod errors;
+pub(super) mod options;
+pub(super) mod replica;
+pub(super) mod slot;
+pub(super) mod window;

@@ -1,0 +1,50 @@
+//! [`Core::handle`]: dispatches each event to its procedure.
+
+use logdrive_shard::Moment;
+use logdrive_wal::Disk;
+
+use super::procedures::read::ReadRequest;
+use super::state::Core;
+use crate::api::StateMachine;
+use crate::event::Event;
+use crate::wire::FrameError;
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// Takes one event. An error means: the peer sent garbage; drop it and close that connection.
+    pub fn handle(&mut self, now: Moment, event: Event<'_>) -> Result<(), FrameError> {
+        self.advance_clock(now);
+        if !matches!(event, Event::SnapshotDisk) {
+            self.foreground_at = self.parts.now;
+        }
+        match event {
+            Event::Frame { link, bytes } => self.on_frame(link, bytes)?,
+            Event::LinkUp { hello } => self.on_link_up(hello),
+            Event::LinkDown { link } => self.on_link_down(link),
+            Event::Propose { port, token, slot, payload } => {
+                self.on_payload(port, token, slot, payload);
+            }
+            Event::Session { port, token, slot, op } => self.on_session(port, token, slot, op),
+            Event::Read { port, token, slot, policy, request } => {
+                self.on_read(ReadRequest { port, token, slot, policy, request });
+            }
+            Event::Disk => {}
+            Event::SnapshotDisk => self.on_snapshot_disk(),
+            Event::Transfer { port, token, slot, to } => self.on_transfer(port, token, slot, to),
+            Event::CancelTransfer { port, token, slot } => self.on_cancel_transfer(port, token, slot),
+            Event::Change { port, token, slot, change } => self.on_change(port, token, slot, change),
+            Event::Snapshot { port, token, slot } => self.on_snapshot_order(port, token, slot),
+            Event::Campaign { slot } => self.on_campaign(slot),
+            Event::Drain(draining) => self.on_drain(draining),
+            Event::HandOver => self.on_hand_over(),
+        }
+        self.parts.log.maybe_submit_early(self.parts.now);
+        Ok(())
+    }
+
+    /// Over a bound on bytes: the runtime takes no more input from sockets until it is false. A log that is out of space does
+    /// not count: it takes nothing in anyway, and reads go on.
+    pub fn is_saturated(&self) -> bool {
+        self.parts.log.wal().backlog_bytes() > self.parts.settings.log_backlog_bytes_max
+            && *self.parts.log.wal().health() == logdrive_wal::Health::Running
+    }
+}

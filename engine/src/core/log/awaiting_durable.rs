@@ -1,0 +1,219 @@
+//! What waits for the log to become durable: messages that vouch for a write, and writes whose groups must be notified.
+//!
+//! Tickets become durable in order, so both are queues in ticket order.
+
+use std::collections::VecDeque;
+
+use logdrive_shard::{AppendReply, HeartbeatReply, Route, Term, TermReport, VoteReply, VoteRequest};
+use logdrive_wal::Ticket;
+
+use crate::core::base::slot::SlotState;
+
+/// What leaves, or is told, when its ticket is durable.
+#[derive(Clone, Debug)]
+pub(crate) enum DeferredBody {
+    AppendReply(AppendReply),
+    HeartbeatReply(HeartbeatReply),
+    VoteRequest(VoteRequest),
+    VoteReply(VoteReply),
+    TermReport(TermReport),
+    /// For this core itself.
+    LocalNotice(LocalNotice),
+}
+
+/// What a core waits for on its own account.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum LocalNotice {
+    /// The candidate's vote for itself.
+    Vote(Term),
+    /// A replica was created: others may know.
+    ReplicaCreated,
+}
+
+/// Something parked by a step.
+#[derive(Clone, Debug)]
+pub(crate) struct Deferred {
+    pub(crate) ticket: Ticket,
+    pub(crate) slot: u32,
+    pub(crate) history: u32,
+    /// The connection it was meant for.
+    pub(crate) connection: u32,
+    pub(crate) to: Route,
+    pub(crate) body: DeferredBody,
+}
+
+/// Messages parked at most; further ones are dropped, as a lossy network would, and what they answer is asked again. While the
+/// disk is full peers go on asking, and nothing that was parked may leave.
+const DEFERRED_MAX: usize = 1 << 17;
+
+impl Deferred {
+    /// The vote of the candidate in `slot` for itself.
+    pub(crate) fn own_vote(slot: u32, term: Term) -> Deferred {
+        Deferred::own(slot, LocalNotice::Vote(term))
+    }
+
+    /// Something of the group in `slot` that is for this core itself.
+    pub(crate) fn own(slot: u32, own: LocalNotice) -> Deferred {
+        let (ticket, to, body) = (Ticket(u64::MAX), Route::NONE, DeferredBody::LocalNotice(own));
+        Deferred { ticket, slot, history: 0, connection: 0, to, body }
+    }
+}
+
+/// A write of a group that is under way: entries up to `last`, of one epoch, in the batch of one ticket.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PendingWrite {
+    ticket: Ticket,
+    pub(crate) slot: u32,
+    pub(crate) epoch: u32,
+    pub(crate) last: u64,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct AwaitingDurable {
+    deferred: VecDeque<Deferred>,
+    /// Parked by the step under way: their ticket is given when it ends.
+    open: usize,
+    writes: VecDeque<PendingWrite>,
+    /// Running number of the first touch, wrapping.
+    base: u32,
+}
+
+impl AwaitingDurable {
+    /// Whether no further message should be parked.
+    pub(super) fn is_full(&self) -> bool {
+        self.deferred.len() >= DEFERRED_MAX
+    }
+
+    /// Messages parked.
+    pub(super) fn deferred(&self) -> u64 {
+        self.deferred.len() as u64
+    }
+
+    /// So many at most: the bound is asked before a message is taken, and each group has some of its own that are not asked.
+    pub(super) fn deferred_max(&self, groups: u64) -> u64 {
+        DEFERRED_MAX as u64 + 4 * groups
+    }
+
+    /// Parks something until the writes of the step under way are durable.
+    pub(super) fn defer(&mut self, deferred: Deferred) {
+        self.deferred.push_back(deferred);
+        self.open += 1;
+    }
+
+    /// The step ended; its writes are covered by `ticket`.
+    pub(super) fn seal(&mut self, ticket: Ticket) {
+        if self.open > 0 {
+            let end = self.deferred.len();
+            for deferred in self.deferred.range_mut(end - self.open..) {
+                deferred.ticket = ticket;
+            }
+            self.open = 0;
+        }
+    }
+
+    /// The step ended, but the log refused something of it: what it parked must not leave. Returns how many were dropped.
+    pub(super) fn drop_open(&mut self) -> u64 {
+        let dropped = self.open;
+        self.deferred.truncate(self.deferred.len() - dropped);
+        self.open = 0;
+        dropped as u64
+    }
+
+    /// The next thing parked that may go.
+    pub(super) fn pop_deferred(&mut self, durable: Ticket) -> Option<Deferred> {
+        if self.deferred.front()?.ticket > durable {
+            return None;
+        }
+        self.deferred.pop_front()
+    }
+
+    /// Notes that entries up to `last` were written under `ticket`.
+    pub(super) fn note_write(
+        &mut self,
+        hot: &mut SlotState,
+        slot: u32,
+        ticket: Ticket,
+        epoch: u32,
+        last: u64,
+    ) {
+        let at = hot.last_write.wrapping_sub(self.base) as usize;
+        if let Some(write) = self.writes.get_mut(at)
+            && (write.slot, write.ticket, write.epoch) == (slot, ticket, epoch)
+        {
+            write.last = last;
+            return;
+        }
+        hot.last_write = self.base.wrapping_add(self.writes.len() as u32);
+        self.writes.push_back(PendingWrite { ticket, slot, epoch, last });
+    }
+
+    /// The slot of the write behind the next `ahead` ones.
+    pub(super) fn peek_write(&self, ahead: usize) -> Option<u32> {
+        Some(self.writes.get(ahead)?.slot)
+    }
+
+    /// The next write that is durable.
+    pub(super) fn pop_durable_write(&mut self, durable: Ticket) -> Option<PendingWrite> {
+        if self.writes.front()?.ticket > durable {
+            return None;
+        }
+        self.base = self.base.wrapping_add(1);
+        self.writes.pop_front()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logdrive_shard::LogIndex;
+    use logdrive_wal::StreamSlot;
+
+    use super::*;
+
+    fn vote(slot: u32) -> Deferred {
+        Deferred::own_vote(slot, Term(1))
+    }
+
+    #[test]
+    fn what_is_parked_waits_for_the_ticket_of_the_end_of_its_step() {
+        let mut waiting = AwaitingDurable::default();
+        waiting.defer(vote(1));
+        waiting.defer(vote(2));
+        waiting.seal(Ticket(5));
+        waiting.defer(vote(3));
+        waiting.seal(Ticket(6));
+        assert!(waiting.pop_deferred(Ticket(4)).is_none());
+        assert_eq!(waiting.pop_deferred(Ticket(5)).expect("due").slot, 1);
+        assert_eq!(waiting.pop_deferred(Ticket(5)).expect("due").slot, 2);
+        assert!(waiting.pop_deferred(Ticket(5)).is_none());
+        waiting.defer(vote(4));
+        assert_eq!(waiting.drop_open(), 1);
+        assert_eq!(waiting.pop_deferred(Ticket(9)).expect("due").slot, 3);
+        assert!(waiting.pop_deferred(Ticket(9)).is_none());
+    }
+
+    #[test]
+    fn the_last_write_of_a_slot_in_a_batch_stands_for_all_of_its_epoch() {
+        let mut waiting = AwaitingDurable::default();
+        let mut states: Vec<SlotState> =
+            (0..2).map(|n| SlotState::new(StreamSlot(n), 1, LogIndex(0))).collect();
+        for (slot, ticket, epoch, last) in
+            [(0, 1, 0, 1), (1, 1, 0, 1), (0, 1, 0, 2), (0, 1, 1, 2), (0, 1, 1, 3), (1, 2, 0, 2), (0, 2, 1, 4)]
+        {
+            waiting.note_write(&mut states[slot as usize], slot, Ticket(ticket), epoch, last);
+        }
+        let mut popped = Vec::new();
+        while let Some(write) = waiting.pop_durable_write(Ticket(1)) {
+            popped.push((write.slot, write.epoch, write.last));
+        }
+        assert_eq!(popped, [(0, 0, 2), (1, 0, 1), (0, 1, 3)]);
+        // Positions of what is gone are not mistaken for others.
+        waiting.note_write(&mut states[1], 1, Ticket(2), 0, 3);
+        waiting.note_write(&mut states[1], 1, Ticket(3), 0, 4);
+        let mut popped = Vec::new();
+        while let Some(write) = waiting.pop_durable_write(Ticket(9)) {
+            popped.push((write.slot, write.epoch, write.last));
+        }
+        assert_eq!(popped, [(1, 0, 3), (0, 1, 4), (1, 0, 4)]);
+    }
+}

@@ -1,0 +1,211 @@
+//! The log of a core's groups: the write-ahead log, the entry cache in front of it, and everything that waits for either.
+//!
+//! The core changes the write-ahead log only through the verbs of [`Log`], which are here and in `write`, `read`, `space` and `streams`.
+
+pub(super) mod awaiting_durable;
+pub(super) mod cache;
+pub(super) mod cold_reads;
+pub(super) mod generation;
+pub(super) mod promise;
+pub(super) mod read;
+pub(super) mod record;
+pub(super) mod repair;
+pub(super) mod space;
+mod streams;
+mod write;
+
+use std::time::Duration;
+
+use logdrive_shard::{HardState, LogIndex, Moment, Term};
+use logdrive_wal::{Disk, DiskError, Health, Point, StreamSlot, Wal};
+
+use self::awaiting_durable::AwaitingDurable;
+use self::cache::EntryCache;
+use self::cold_reads::ColdReads;
+use self::generation::Generation;
+use super::groups::Groups;
+use crate::api::CoreSettings;
+use crate::wire::EntryKind;
+
+/// How often a log that is out of space is tried again.
+pub(super) const LOG_RETRY: Duration = Duration::from_millis(100);
+
+/// The log of all groups of a core.
+pub(crate) struct Log<D: Disk> {
+    wal: Wal<D>,
+    /// By slot: a copy of [`SlotState::stream`] that prefetching can read without a cache miss.
+    streams: Vec<StreamSlot>,
+    /// By slot: the current generation.
+    generations: Vec<Generation>,
+    cache: EntryCache,
+    cold_reads: ColdReads,
+    awaiting: AwaitingDurable,
+    unwritten: Vec<Unwritten>,
+    /// Bytes reserved for entries from other leaders; see `space`.
+    headroom: u64,
+    /// When to retry a log that is out of space.
+    retry_at: Moment,
+    /// The log has completed something that the next turn must collect.
+    has_completions: bool,
+}
+
+/// Something vital that the log refused for want of space.
+#[derive(Clone, Debug)]
+enum Unwritten {
+    State { slot: u32, state: HardState },
+    Entry { slot: u32, meta: EntryMeta, kind: EntryKind, payload: Box<[u8]> },
+}
+
+impl Unwritten {
+    pub(super) fn slot(&self) -> u32 {
+        match *self {
+            Unwritten::State { slot, .. } | Unwritten::Entry { slot, .. } => slot,
+        }
+    }
+}
+
+/// Where an entry belongs, and what goes with it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct EntryMeta {
+    pub(super) index: LogIndex,
+    pub(super) term: Term,
+    pub(super) epoch: u32,
+    pub(super) commit: LogIndex,
+}
+
+impl<D: Disk> Log<D> {
+    pub(crate) fn new(
+        wal: Wal<D>,
+        groups: &Groups,
+        generations: Vec<Generation>,
+        settings: &CoreSettings,
+    ) -> Log<D> {
+        Log {
+            headroom: Self::headroom(settings, wal.space().budget_bytes),
+            wal,
+            streams: groups.states().iter().map(|hot| hot.stream).collect(),
+            generations,
+            cache: EntryCache::new(settings.cache_bytes_max),
+            cold_reads: ColdReads::default(),
+            awaiting: AwaitingDurable::default(),
+            unwritten: Vec::new(),
+            retry_at: Moment::NEVER,
+            has_completions: false,
+        }
+    }
+
+    /// The write-ahead log, for queries.
+    #[inline]
+    pub(crate) fn wal(&self) -> &Wal<D> {
+        &self.wal
+    }
+
+    /// The write-ahead log, for the program that drives the core.
+    pub(crate) fn wal_mut(&mut self) -> &mut Wal<D> {
+        &mut self.wal
+    }
+
+    pub(crate) fn close(self, now: Moment) -> Result<(), DiskError> {
+        self.wal.close(now.0)
+    }
+
+    /// Allows record formats that the first release cannot read.
+    pub(crate) fn allow_new_format(&mut self) {
+        self.wal.keep_format_of_first_release(false);
+    }
+
+    /// Collects the disk's completions. An error means that the log is poisoned.
+    pub(crate) fn poll(&mut self, now: Moment) -> Result<(), DiskError> {
+        self.wal.poll(now.0);
+        match self.wal.health() {
+            Health::Poisoned(error) => return Err(error.clone()),
+            Health::OutOfSpace => self.retry_at = now.after(LOG_RETRY),
+            Health::Running if self.unwritten.is_empty() => self.retry_at = Moment::NEVER,
+            Health::Running => {}
+        }
+        Ok(())
+    }
+
+    /// Submits the turn's reads and writes to the disk.
+    pub(crate) fn submit(&mut self, groups: &Groups, now: Moment) {
+        while let Some((token, want)) = self.cold_reads.begin() {
+            self.wal.read(token, groups[want.slot].stream, want.first, want.last, want.bytes_max);
+        }
+        self.has_completions = self.wal.submit(now.0);
+    }
+
+    /// Submits writes that the turn made after [`Log::submit`].
+    pub(crate) fn submit_again(&mut self, now: Moment) {
+        self.has_completions |= self.wal.submit(now.0);
+    }
+
+    /// Submits before the turn ends if the disk is idle and a lot has been appended.
+    #[inline]
+    pub(crate) fn maybe_submit_early(&mut self, now: Moment) {
+        if self.wal.wants_submit() {
+            self.wal.submit(now.0);
+        }
+    }
+
+    pub(crate) fn has_completions(&self) -> bool {
+        self.has_completions
+    }
+
+    pub(crate) fn next_write_retry(&self) -> Moment {
+        self.retry_at
+    }
+
+    /// Whether a write has been in flight for `limit` or longer. Waiting for space does not count.
+    pub(crate) fn is_stalled(&self, now: Moment, limit: Duration) -> bool {
+        let is_late = self.wal.oldest_write_nanos().is_some_and(|since| now.since(Moment(since)) >= limit);
+        is_late && *self.wal.health() != Health::OutOfSpace
+    }
+
+    /// Prefetches a group's stream.
+    #[inline(always)]
+    pub(crate) fn prefetch(&self, slot: u32) {
+        if let Some(&stream) = self.streams.get(slot as usize) {
+            self.wal.prefetch(stream);
+        }
+    }
+
+    /// Prefetches the end of a stream that was itself prefetched earlier.
+    #[inline(always)]
+    pub(crate) fn prefetch_end(&self, slot: u32) {
+        if let Some(&stream) = self.streams.get(slot as usize) {
+            self.wal.prefetch_end(stream);
+        }
+    }
+
+    pub(crate) fn usage(&self) -> LogUsage {
+        LogUsage {
+            cache_bytes: self.cache.bytes(),
+            cache_bytes_max: self.cache.bytes_max(),
+            evictions: self.cache.evictions(),
+            deferred: self.awaiting.deferred(),
+            deferred_max: self.awaiting.deferred_max(self.streams.len() as u64),
+            reads: self.cold_reads.in_flight(),
+            reads_max: self.cold_reads.at_most(),
+            read_errors: self.cold_reads.errors(),
+        }
+    }
+
+    /// Whether the place is to do its worst this time.
+    #[inline(always)]
+    pub(super) fn strikes(&mut self, point: Point) -> bool {
+        self.wal.disk().strikes(point)
+    }
+}
+
+/// Figures of the cache and the queues, for reports.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogUsage {
+    pub(crate) cache_bytes: u64,
+    pub(crate) cache_bytes_max: u64,
+    pub(crate) evictions: u64,
+    pub(crate) deferred: u64,
+    pub(crate) deferred_max: u64,
+    pub(crate) reads: u64,
+    pub(crate) reads_max: u64,
+    pub(crate) read_errors: u64,
+}

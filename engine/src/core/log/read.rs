@@ -1,0 +1,178 @@
+//! Reading entries: from the cache if they are there, otherwise from the disk.
+
+use logdrive_shard::{Fit, LogIndex, Moment};
+use logdrive_wal::{Disk, ReadDone, ReadError};
+
+use super::Log;
+use super::cold_reads::{ColdRange, ReadPurpose};
+use super::record::note_kind;
+use super::repair::Repairs;
+use crate::core::base::buggify::CACHE_EMPTIED;
+use crate::core::base::slot::{SlotFlags, SlotState};
+use crate::core::groups::Groups;
+use crate::wire::EntryKind;
+
+/// Payload bytes read back at once to be applied.
+const APPLY_READ_BYTES_MAX: u32 = 1 << 20;
+
+/// A read that the disk has completed.
+pub(crate) enum FinishedRead {
+    /// For a group of this core. `entries` is the number that were read.
+    Cold { want: ColdRange, entries: u64, result: Result<(), ReadError> },
+    /// For a peer that is repairing its log.
+    ForPeer(ReadDone),
+}
+
+impl<D: Disk> Log<D> {
+    /// The entry at `index`, if it is cached or was read for this purpose.
+    #[inline(always)]
+    pub(crate) fn entry(
+        &self,
+        hot: &SlotState,
+        slot: u32,
+        purpose: ReadPurpose,
+        index: u64,
+    ) -> Option<(EntryKind, &[u8])> {
+        self.cache.get(&hot.window, index).or_else(|| {
+            let (header, payload) = self.cold_reads.get(slot, purpose, index)?;
+            Some((note_kind(header.note), payload.as_slice()))
+        })
+    }
+
+    /// The payload size of an entry that is available for applying. Does not touch the payload.
+    #[inline(always)]
+    pub(crate) fn entry_len(&self, hot: &SlotState, slot: u32, index: u64) -> Option<u64> {
+        let cached = self.cache.len_of(&hot.window, index).map(u64::from);
+        cached.or_else(|| Some(self.cold_reads.get(slot, ReadPurpose::Apply, index)?.1.len() as u64))
+    }
+
+    /// How many entries from `first` on fit into one append. Queues a read if the first is not in memory.
+    #[inline(always)]
+    pub(crate) fn fit(
+        &mut self,
+        hot: &mut SlotState,
+        slot: u32,
+        first: LogIndex,
+        last: LogIndex,
+        bytes_max: u32,
+    ) -> Fit {
+        match measure(first, last, bytes_max, |index| self.cache.len_of(&hot.window, index)) {
+            Some(fit) => fit,
+            None => self.fit_cold(hot, slot, first, last, bytes_max),
+        }
+    }
+
+    fn fit_cold(
+        &mut self,
+        hot: &mut SlotState,
+        slot: u32,
+        first: LogIndex,
+        last: LogIndex,
+        bytes_max: u32,
+    ) -> Fit {
+        let loaded = |index: u64| Some(self.cold_reads.get(slot, ReadPurpose::Send, index)?.1.len() as u32);
+        if let Some(fit) = measure(first, last, bytes_max, loaded) {
+            return fit;
+        }
+        let last = hot.window.first().map_or(last.0, |cached| last.0.min(cached - 1));
+        let want = ColdRange { slot, purpose: ReadPurpose::Send, first: first.0, last, bytes_max };
+        if hot.flags.set(SlotFlags::READING_TO_SEND) {
+            self.cold_reads.want(want);
+        } else if self.cold_reads.next.is_none() {
+            self.cold_reads.next = Some(want);
+        }
+        Fit::Loading
+    }
+
+    /// Call before the step in which a group sends the entries that were read for it.
+    pub(crate) fn begin_cold_send(&mut self) {
+        self.cold_reads.next = None;
+    }
+
+    /// Call after that step. Drops the entries, and queues the next read if the group asked for one.
+    pub(crate) fn end_cold_send(&mut self, hot: &mut SlotState, slot: u32) {
+        self.cold_reads.discard(slot, ReadPurpose::Send);
+        match self.cold_reads.next.take() {
+            Some(want) => self.cold_reads.want(want),
+            None => hot.flags.clear(SlotFlags::READING_TO_SEND),
+        }
+    }
+
+    /// Queues a read of the uncached entries in `first..=limit`, to apply them in a later turn.
+    pub(crate) fn read_for_apply(&mut self, hot: &mut SlotState, slot: u32, first: u64, limit: u64) {
+        self.cold_reads.discard(slot, ReadPurpose::Apply);
+        let last = hot.window.first().map_or(limit, |cached| limit.min(cached.max(first + 1) - 1));
+        if hot.flags.set(SlotFlags::READING_TO_APPLY) {
+            self.cold_reads.want(ColdRange {
+                slot,
+                purpose: ReadPurpose::Apply,
+                first,
+                last,
+                bytes_max: APPLY_READ_BYTES_MAX,
+            });
+        }
+    }
+
+    pub(crate) fn poll_read(&mut self) -> Option<FinishedRead> {
+        let done = self.wal.poll_read()?;
+        if Repairs::is_token(done.token) {
+            return Some(FinishedRead::ForPeer(done));
+        }
+        let entries = done.result.as_ref().map_or(0, Vec::len) as u64;
+        let (want, result) = self.cold_reads.on_read(done);
+        Some(FinishedRead::Cold { want, entries, result })
+    }
+
+    /// Schedules a failed read to be retried.
+    pub(crate) fn retry_read_at(&mut self, at: Moment, slot: u32, purpose: ReadPurpose) {
+        self.cold_reads.retry_at(at, slot, purpose);
+    }
+
+    pub(crate) fn pop_read_retry(&mut self, now: Moment) -> Option<(u32, ReadPurpose)> {
+        self.cold_reads.pop_retry(now)
+    }
+
+    pub(crate) fn next_read_retry(&self) -> Moment {
+        self.cold_reads.next_retry()
+    }
+
+    /// Drops the entries that were read for applying, once all of them are applied.
+    #[inline]
+    pub(crate) fn on_applied(&mut self, slot: u32, last: u64) {
+        self.cold_reads.drop_applied(slot, last);
+    }
+
+    /// Releases a group's cached entries before `index`.
+    #[inline]
+    pub(crate) fn release_cached(&mut self, hot: &mut SlotState, index: LogIndex) {
+        self.cache.release(&mut hot.window, index.0);
+    }
+
+    /// Evicts the oldest chunk of the cache if the simulator asks for it.
+    #[inline]
+    pub(crate) fn buggify_cache(&mut self, groups: &mut Groups) {
+        if self.strikes(CACHE_EMPTIED) {
+            self.cache.evict_oldest(groups.states_mut());
+        }
+    }
+}
+
+/// Adds up entries from `first` on while they fit; `None` if the first is not there.
+fn measure(
+    first: LogIndex,
+    last: LogIndex,
+    bytes_max: u32,
+    len_of: impl Fn(u64) -> Option<u32>,
+) -> Option<Fit> {
+    let mut bytes = len_of(first.0)?;
+    let mut count = 1;
+    for index in first.0 + 1..=last.0 {
+        let Some(len) = len_of(index) else { break };
+        if bytes.saturating_add(len) > bytes_max {
+            break;
+        }
+        bytes += len;
+        count += 1;
+    }
+    Some(Fit::Ready { count, bytes })
+}

@@ -1,0 +1,174 @@
+//! The stream that holds each group's log: compacting it, and replacing it with a new generation.
+
+use logdrive_shard::{HardState, LogIndex};
+use logdrive_wal::{AppendError, Disk, StreamId, StreamSlot};
+
+use super::Log;
+use super::cold_reads::ReadPurpose;
+use super::generation::{Generation, generation_of, stream_of};
+use super::record::encode_state;
+use crate::core::base::replica::LocalReplica;
+use crate::core::base::slot::SlotFlags;
+use crate::core::groups::Groups;
+
+impl<D: Disk> Log<D> {
+    pub(crate) fn generation(&self, slot: u32) -> Generation {
+        self.generations[slot as usize]
+    }
+
+    /// Discards a group's entries up to `index` on disk.
+    pub(crate) fn compact(&mut self, slot: u32, index: LogIndex) -> Result<(), AppendError> {
+        self.wal.compact(self.streams[slot as usize], index.0).map(|_| ())
+    }
+
+    /// Starts a group's next life, with an empty log. `last` is the end of the old log. Returns false if there is no room now.
+    pub(crate) fn begin_life(
+        &mut self,
+        groups: &mut Groups,
+        slot: u32,
+        last: LogIndex,
+        state: HardState,
+        replica: &LocalReplica,
+    ) -> bool {
+        let (id, old) = (groups.id(slot), groups[slot].stream);
+        let Some(generation) = self.generation(slot).next() else { return false };
+        let state = encode_state(state, groups[slot].creation_id, replica);
+        let Ok(new) = self.begin_stream(stream_of(id, generation), &state) else { return false };
+        // The new life's record precedes this compaction in the log, so recovery never sees the compaction alone.
+        if last > LogIndex(0)
+            && let Err(error) = self.wal.compact(old, last.0)
+        {
+            tracing::warn!(group = %id, %error, "the log of a group that left this node could not be given up yet");
+        }
+        self.truncate(groups, slot, LogIndex(1));
+        self.switch_stream(groups, slot, generation, new);
+        true
+    }
+
+    /// Restarts a group's log, which ends at `last`, after `index`. Recovery brings back none of the old entries.
+    pub(crate) fn restart_after(
+        &mut self,
+        groups: &mut Groups,
+        slot: u32,
+        index: LogIndex,
+        last: LogIndex,
+        state: HardState,
+    ) -> Result<(), AppendError> {
+        if last < index {
+            return self.compact(slot, index);
+        }
+        // The entries after `index` must go too, atomically. The first record of a new stream does that.
+        let (id, old) = (groups.id(slot), groups[slot].stream);
+        let generation = self
+            .generation(slot)
+            .next_log()
+            .expect("a log diverges from its leader's fewer than 65,536 times");
+        let state = encode_state(state, groups[slot].creation_id, groups.replica(slot));
+        let new = self.begin_stream(stream_of(id, generation), &state)?;
+        for (stream, index) in [(new, index.0), (old, last.0)] {
+            if index > 0
+                && let Err(error) = self.wal.compact(stream, index)
+            {
+                tracing::warn!(group = id.0, %error, "a log that was replaced could not be given up yet");
+            }
+        }
+        self.switch_stream(groups, slot, generation, new);
+        Ok(())
+    }
+
+    /// Moves a group's log past an installed snapshot at `index`. `keeps_tail`: the entries up to `last` agree with it and stay.
+    pub(crate) fn install_snapshot(
+        &mut self,
+        groups: &mut Groups,
+        slot: u32,
+        index: LogIndex,
+        last: LogIndex,
+        state: HardState,
+        keeps_tail: bool,
+    ) {
+        let moved = match keeps_tail {
+            true => self.compact(slot, index),
+            false => self.restart_after(groups, slot, index, last, state),
+        };
+        if let Err(error) = moved {
+            let poisoned = matches!(error, AppendError::Poisoned(_));
+            assert!(poisoned, "slot {slot}: the log had room to be moved: {error}");
+        }
+        if keeps_tail {
+            self.release_cached(&mut groups[slot], index.next());
+            self.cold_reads.void(slot, 0);
+        } else {
+            self.truncate(groups, slot, LogIndex(1));
+        }
+        self.cold_reads.discard(slot, ReadPurpose::Apply);
+    }
+
+    /// Advances a stream to `last` if the disk lost its end and a snapshot covers the lost entries.
+    pub(crate) fn skip_lost_tail(&mut self, slot: u32, last: LogIndex) -> Result<(), AppendError> {
+        if self.wal.entries(self.streams[slot as usize]).is_some_and(|(_, found)| found < last.0) {
+            self.compact(slot, last)?;
+        }
+        Ok(())
+    }
+
+    /// Writes a hard state that records a group's losses, then clears the stream's damage mark.
+    pub(crate) fn write_losses(&mut self, groups: &mut Groups, slot: u32, state: HardState) {
+        self.write_state(groups, slot, state);
+        let hot = &groups[slot];
+        if !hot.flags.has(SlotFlags::UNWRITTEN)
+            && let Err(error) = self.wal.heal(hot.stream)
+        {
+            // The next start finds the same damage again.
+            tracing::warn!(group = groups.id(slot).0, %error, "the log keeps its verdict");
+        }
+    }
+
+    /// The next group that the log asks to compact, with about how many bytes it holds in old segments. Discards obsolete streams on the way.
+    pub(crate) fn poll_pressure(&mut self, groups: &Groups) -> Option<(u32, u64)> {
+        loop {
+            let (stream, bytes) = self.wal.poll_pressure()?;
+            match self.slot_of_stream(groups, stream) {
+                Some(slot) => return Some((slot, bytes)),
+                None => self.discard_stream(groups, stream),
+            }
+        }
+    }
+
+    /// The group whose current generation is in `stream`.
+    pub(super) fn slot_of_stream(&self, groups: &Groups, stream: StreamSlot) -> Option<u32> {
+        let (group, _) = generation_of(self.wal.stream_id(stream));
+        groups.slot_of(group).filter(|&slot| groups[slot].stream == stream)
+    }
+
+    fn switch_stream(&mut self, groups: &mut Groups, slot: u32, generation: Generation, stream: StreamSlot) {
+        self.generations[slot as usize] = generation;
+        self.streams[slot as usize] = stream;
+        groups[slot].stream = stream;
+    }
+
+    /// A stream that nobody has written to, with its first state. A log that knows that it lost streams which it cannot name suspects
+    /// each that it has not seen; this one has lost nothing but what its state says.
+    fn begin_stream(&mut self, id: StreamId, state: &[u8]) -> Result<StreamSlot, logdrive_wal::AppendError> {
+        let stream = self.wal.stream(id);
+        self.wal.put_state(stream, state)?;
+        if let Err(error) = self.wal.heal(stream) {
+            // The next start asks the other members.
+            tracing::warn!(stream = id.0, %error, "the log goes on suspecting a new stream");
+        }
+        Ok(stream)
+    }
+
+    /// A stream of a group's former life, or of a group that does not live here: nobody will read it.
+    fn discard_stream(&mut self, groups: &Groups, stream: StreamSlot) {
+        let Some((_, last)) = self.wal.entries(stream) else { return };
+        let stream_id = self.wal.stream_id(stream);
+        let (group, generation) = generation_of(stream_id);
+        if groups.slot_of(group).is_none_or(|slot| generation >= self.generation(slot)) {
+            // Placed elsewhere by somebody: not this core's to throw away.
+            return;
+        }
+        if let Err(error) = self.wal.compact(stream, last) {
+            tracing::debug!(%group, ?generation, %error, "what a former life of a group left cannot be given up yet");
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! What the core keeps for the state machine: client sessions, the time of day, and a guard against its panics.
+
+pub(super) mod clocks;
+pub(super) mod panic_guard;
+pub(super) mod sessions;

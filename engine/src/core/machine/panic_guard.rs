@@ -1,0 +1,229 @@
+//! Calls the state machine and catches its panics. Tracks the groups that a panic has stopped, and those whose state is being rebuilt.
+
+use std::collections::BTreeMap;
+
+use logdrive_shard::{Group, GroupId, LogIndex, NodeId};
+
+use crate::api::{ApplyEntry, ApplyFailure, Error, Replies, StateMachine};
+use crate::core::base::slot::SlotFlags;
+use crate::core::groups::Groups;
+use crate::panics::contained;
+
+/// A group that does not go on.
+#[derive(Debug)]
+struct Stopped {
+    failure: &'static ApplyFailure,
+    /// Voters that leadership was handed to since they were connected.
+    tried: Vec<NodeId>,
+    /// Payload bytes that came into its log since.
+    log_bytes: u64,
+}
+
+/// A call of the state machine panicked.
+#[derive(Debug)]
+pub(crate) struct Panicked {
+    /// The entry, if there was only one.
+    pub(crate) at: Option<(u32, LogIndex)>,
+    pub(crate) message: String,
+}
+
+/// See the module.
+pub(crate) struct PanicGuard<M> {
+    /// Makes another state machine; without it a panic is not caught.
+    make: Option<Box<dyn FnMut() -> M>>,
+    stopped: BTreeMap<u32, Stopped>,
+    /// Groups that a new machine is being brought up for, and where they were.
+    behind: BTreeMap<u32, LogIndex>,
+    /// Entries are applied one by one until that is over.
+    one_by_one: bool,
+}
+
+impl<M: StateMachine> PanicGuard<M> {
+    pub(crate) fn new(make: Option<Box<dyn FnMut() -> M>>) -> PanicGuard<M> {
+        PanicGuard { make, stopped: BTreeMap::new(), behind: BTreeMap::new(), one_by_one: false }
+    }
+
+    /// If the state machine panicked while the log was read back: another one, without any state. Which entry it was will show.
+    pub(crate) fn replace_broken(
+        &mut self,
+        current: &mut M,
+        panicked: Option<String>,
+        ids: &[GroupId],
+    ) -> bool {
+        let (Some(message), Some(make)) = (panicked, &mut self.make) else { return false };
+        tracing::error!(
+            message,
+            "the state machine panicked while the log was read back; its groups are brought up one entry at a time, to find out which one \
+             it was"
+        );
+        let mut machine = make();
+        machine.open(ids);
+        let broken = std::mem::replace(current, machine);
+        if contained(|| drop(broken)).is_err() {
+            tracing::warn!("the state machine that panicked did so again when it was dropped");
+        }
+        self.one_by_one = true;
+        true
+    }
+
+    /// Applies entries. After an error the machine must not be used any more.
+    pub(crate) fn apply(
+        &self,
+        machine: &mut M,
+        entries: &[ApplyEntry<'_>],
+        replies: &mut Replies,
+    ) -> Result<(), Panicked> {
+        let mut apply = |entries: &[ApplyEntry<'_>]| {
+            let before = replies.len();
+            machine.apply(entries, replies);
+            assert_eq!(replies.len() - before, entries.len(), "the state machine gives one reply per entry");
+        };
+        if self.make.is_none() {
+            apply(entries);
+            return Ok(());
+        }
+        let at_once = if self.one_by_one { 1 } else { entries.len().max(1) };
+        for entries in entries.chunks(at_once) {
+            contained(|| apply(entries)).map_err(|message| {
+                let at =
+                    entries.first().filter(|_| entries.len() == 1).map(|entry| (entry.slot, entry.index));
+                Panicked { at, message }
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Answers a read as of a time; see [`StateMachine::query_at`]. After a panic the machine is what it was: it could not change anything.
+    pub(crate) fn query(
+        &self,
+        machine: &M,
+        (slot, time): (u32, u64),
+        request: &[u8],
+        reply: &mut Vec<u8>,
+    ) -> Result<bool, Error> {
+        reply.clear();
+        self.call_read_only(|| machine.query_at(time, slot, request, reply)).map_err(|message| {
+            tracing::error!(slot, message, "the state machine panicked at a read");
+            reply.clear();
+            Error::QueryFailed
+        })
+    }
+
+    /// Calls what can change nothing of the machine; the message of its panic if it does.
+    pub(crate) fn call_read_only<R>(&self, call_read_only: impl FnOnce() -> R) -> Result<R, String> {
+        if self.make.is_none() { Ok(call_read_only()) } else { contained(call_read_only) }
+    }
+
+    /// Up to where a group may be applied: a stopped one not as far as its log goes.
+    pub(crate) fn limit(&self, slot: u32, applicable: u64) -> u64 {
+        let stopped = self.stopped.get(&slot);
+        stopped.map_or(applicable, |stopped| applicable.min(stopped.failure.index.0 - 1))
+    }
+
+    /// Why a group does not go on.
+    pub(crate) fn failure(&self, slot: u32) -> Option<&'static ApplyFailure> {
+        self.stopped.get(&slot).map(|stopped| stopped.failure)
+    }
+
+    pub(crate) fn failures(&self) -> impl Iterator<Item = &'static ApplyFailure> {
+        self.stopped.values().map(|stopped| stopped.failure)
+    }
+
+    pub(crate) fn count(&self) -> u32 {
+        self.stopped.len() as u32
+    }
+
+    /// Whether a group is not where it was yet. No snapshot is taken of it before that.
+    pub(crate) fn is_behind(&self, slot: u32) -> bool {
+        !self.behind.is_empty() && self.behind.contains_key(&slot)
+    }
+
+    /// Whether a voter was not asked yet to lead in the place of this stopped member.
+    pub(crate) fn may_ask(&self, slot: u32, voter: NodeId) -> bool {
+        self.stopped.get(&slot).is_some_and(|stopped| !stopped.tried.contains(&voter))
+    }
+
+    pub(crate) fn asked(&mut self, slot: u32, voter: NodeId) {
+        if let Some(stopped) = self.stopped.get_mut(&slot) {
+            stopped.tried.push(voter);
+        }
+    }
+
+    /// A stopped member keeps entries for the others; whether it has room for more of them.
+    pub(crate) fn takes_entries(&self, slot: u32, bytes_max: u64) -> bool {
+        self.stopped.get(&slot).is_none_or(|stopped| stopped.log_bytes < bytes_max)
+    }
+
+    /// It has taken so many more bytes.
+    pub(crate) fn on_taken(&mut self, slot: u32, bytes: u64) {
+        if let Some(stopped) = self.stopped.get_mut(&slot) {
+            stopped.log_bytes += bytes;
+        }
+    }
+
+    pub(crate) fn catches_panics(&self) -> bool {
+        self.make.is_some()
+    }
+
+    /// A new, empty state machine; `None` if the core was opened without a factory.
+    pub(crate) fn new_machine(&mut self, ids: &[GroupId]) -> Option<M> {
+        let mut machine = self.make.as_mut()?();
+        machine.open(ids);
+        Some(machine)
+    }
+
+    /// Applies entries one at a time until all groups are rebuilt, to find the entry that panics.
+    pub(crate) fn isolate_entries(&mut self) {
+        self.one_by_one = true;
+    }
+
+    /// Stops a group before the entry that failed.
+    pub(crate) fn stop(&mut self, groups: &mut Groups, slot: u32, failure: ApplyFailure) {
+        // Errors are copied by the thousand, and a group stops only once at an entry, so the reason is leaked.
+        let failure = Box::leak(Box::new(failure));
+        self.stopped.insert(slot, Stopped { failure, tried: Vec::new(), log_bytes: 0 });
+        groups[slot].flags.set(SlotFlags::STOPPED);
+    }
+
+    /// Lets a group continue, because a snapshot replaced the entry or the group started a new life.
+    pub(crate) fn resume(&mut self, groups: &mut Groups, slot: u32) {
+        self.behind.remove(&slot);
+        if self.stopped.remove(&slot).is_some() {
+            groups[slot].flags.clear(SlotFlags::STOPPED);
+        }
+    }
+
+    /// A group counts as being rebuilt until it is applied at least up to `index`.
+    pub(crate) fn rebuild_until(&mut self, slot: u32, index: LogIndex) {
+        let target = self.behind.entry(slot).or_default();
+        *target = index.max(*target);
+    }
+
+    /// Takes the groups whose rebuild is complete.
+    pub(crate) fn take_rebuilt(&mut self, groups: &Groups, raft: &[Group]) -> Vec<u32> {
+        let mut rebuilt = Vec::new();
+        if self.behind.is_empty() {
+            return rebuilt;
+        }
+        self.behind.retain(|&slot, &mut target| {
+            let stops_at = self.stopped.get(&slot).map(|stopped| LogIndex(stopped.failure.index.0 - 1));
+            // The entries that it had applied are still in the log, unless the log was restarted.
+            let last = raft[slot as usize].last_index();
+            let is_rebuilt = groups[slot].applied >= stops_at.unwrap_or(target).min(target).min(last);
+            rebuilt.extend(is_rebuilt.then_some(slot));
+            !is_rebuilt
+        });
+        if self.behind.is_empty() {
+            self.one_by_one = false;
+        }
+        rebuilt
+    }
+
+    /// A node has connected and may run a different program now, so it may be asked to lead again. Returns the stopped groups.
+    pub(crate) fn on_node_connected(&mut self, node: NodeId) -> Vec<u32> {
+        for stopped in self.stopped.values_mut() {
+            stopped.tried.retain(|tried| *tried != node);
+        }
+        self.stopped.keys().copied().collect()
+    }
+}

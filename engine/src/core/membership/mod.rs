@@ -1,0 +1,4 @@
+//! Work that follows from membership changes: replicas to create on other nodes, and replicas to remove from this one.
+
+pub(super) mod invitations;
+pub(super) mod retirements;

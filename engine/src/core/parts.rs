@@ -1,0 +1,140 @@
+//! The parts of a core that a step of a group can reach.
+
+use logdrive_shard::{LogIndex, Moment, NodeId, Route, SnapshotWanted};
+use logdrive_wal::{Disk, Ticket};
+
+use super::base::counters::Counters;
+use super::base::options::CoreOptions;
+use super::base::slot::SlotFlags;
+use super::groups::Groups;
+use super::leadership::balancer::Balancer;
+use super::leadership::elections::Elections;
+use super::leadership::eligibility::Eligibility;
+use super::log::Log;
+use super::log::awaiting_durable::{DeferredBody, LocalNotice};
+use super::log::repair::Repairs;
+use super::membership::invitations::Invitations;
+use super::peers::{Peers, unpack_route};
+use super::requests::Requests;
+use crate::api::CoreSettings;
+use crate::wire::Address;
+use crate::wire::replicas::word;
+
+/// The owners of a core's state, and the few values that all procedures share. They are in one struct so that a step's sink needs one pointer.
+pub(super) struct Parts<D: Disk> {
+    pub(super) me: NodeId,
+    pub(super) now: Moment,
+    pub(super) settings: CoreSettings,
+    pub(super) counters: Counters,
+
+    pub(super) groups: Groups,
+    pub(super) requests: Requests,
+    pub(super) log: Log<D>,
+    pub(super) repairs: Repairs,
+    pub(super) peers: Peers,
+    pub(super) balancer: Balancer,
+    pub(super) eligibility: Eligibility,
+    pub(super) elections: Elections,
+    pub(super) invitations: Invitations,
+
+    /// Output of the current step, handled when it ends.
+    pub(super) effects: StepEffects,
+    /// Output of this turn's steps, handled by the snapshots at the end of the turn.
+    pub(super) snapshot_orders: Vec<SnapshotOrder>,
+}
+
+/// What the step under way did beside writing and sending.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct StepEffects {
+    /// The group's commit index, as far as the step has told.
+    pub(super) commit: LogIndex,
+    /// It moved.
+    pub(super) committed: bool,
+    /// Leadership was lost, with this commit index: whatever the step commits later may have replaced what was proposed here.
+    pub(super) lost: Option<LogIndex>,
+    /// The leader was lost to which reads of this node were forwarded.
+    pub(super) reads_lost: bool,
+    /// Another configuration is in force.
+    pub(super) members_changed: bool,
+}
+
+/// What a group asked for in a step.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum SnapshotOrder {
+    /// A peer needs a snapshot.
+    Wanted { slot: u32, to: NodeId, route: Route, wanted: SnapshotWanted },
+    /// It does not any more.
+    Unneeded { slot: u32, to: NodeId },
+    /// A member at the other end of this link cannot read entries that the log here has not any more either.
+    Missed { slot: u32, link: usize },
+}
+
+impl<D: Disk> Parts<D> {
+    pub(super) fn new(
+        now: Moment,
+        options: &CoreOptions,
+        settings: CoreSettings,
+        groups: Groups,
+        log: Log<D>,
+    ) -> Parts<D> {
+        let slots = options.groups.len();
+        Parts {
+            me: options.node,
+            now,
+            counters: Counters::default(),
+            groups,
+            requests: Requests::new(slots, &settings),
+            log,
+            repairs: Repairs::new(),
+            peers: Peers::new(),
+            balancer: Balancer::new(&options.groups),
+            eligibility: Eligibility::new(),
+            elections: Elections::new(slots),
+            invitations: Invitations::default(),
+            effects: StepEffects::default(),
+            snapshot_orders: Vec::new(),
+            settings,
+        }
+    }
+
+    /// Whom a message is for: the peer's replica of the group in `slot`, on a link, where the group is in its slot `remote`.
+    #[inline]
+    pub(super) fn address(&self, slot: u32, link: usize, remote: u32) -> Address {
+        let hot = &self.groups[slot];
+        let history = match hot.flags.has(SlotFlags::NUMBERED) {
+            true => word(hot.creation_id, self.groups.replica(slot).number, self.peers[link].number(slot)),
+            false => hot.creation_id,
+        };
+        Address { slot: remote, history }
+    }
+
+    /// Whether leadership is given away to whoever takes it.
+    pub(super) fn sheds_leaders(&self) -> bool {
+        self.eligibility.sheds_leaders() || self.repairs.is_disk_failing()
+    }
+
+    /// Lets everything go whose ticket is durable; what is not for others is left to the caller.
+    pub(super) fn release(&mut self, durable: Ticket) -> Option<(u32, LocalNotice)> {
+        while let Some(deferred) = self.log.pop_deferred(durable) {
+            if let DeferredBody::LocalNotice(own) = deferred.body {
+                return Some((deferred.slot, own));
+            }
+            let Some((link, remote)) = unpack_route(deferred.to) else { continue };
+            let link = &mut self.peers[link];
+            if link.connection() != deferred.connection || !link.has_room() {
+                self.counters.dropped += 1;
+                continue;
+            }
+            let to = Address { slot: remote, history: deferred.history };
+            match deferred.body {
+                DeferredBody::AppendReply(message) => link.frame().append_reply(to, &message),
+                DeferredBody::HeartbeatReply(message) => link.frame().heartbeat_reply(to, &message),
+                DeferredBody::VoteRequest(message) => link.frame().vote_request(to, &message),
+                DeferredBody::VoteReply(message) => link.frame().vote_reply(to, &message),
+                DeferredBody::TermReport(message) => link.frame().term_report(to, &message),
+                DeferredBody::LocalNotice(_) => {}
+            }
+        }
+        None
+    }
+}

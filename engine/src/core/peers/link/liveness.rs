@@ -1,0 +1,211 @@
+//! Pulses: one heartbeat for all groups on a link. Their echoes prove contact, carry lease promises, and acknowledge bytes for flow control.
+
+use std::time::Duration;
+
+use logdrive_shard::{Moment, Support};
+
+use super::{Link, PULSES, SentPulse};
+use crate::core::peers::round_trips::RoundTrip;
+use crate::wire::{FrameView, Pulse};
+
+/// Into so many parts the time is divided after which a peer that does not echo is taken for dead.
+const PULSES_PER_TIMEOUT: u32 = 16;
+
+/// What a core tells of itself in a pulse.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct PulseStatus {
+    pub(crate) healthy: bool,
+    /// Its log takes no more proposals.
+    pub(crate) full: bool,
+    /// It wants no leadership.
+    pub(crate) drained: bool,
+    pub(crate) durable_end: u64,
+    /// How long its promises last.
+    pub(crate) promise: Duration,
+}
+
+impl Link {
+    /// Accounts for a received frame of `bytes`, and reads its pulse. Returns whether it had one.
+    pub(in crate::core::peers) fn receive(
+        &mut self,
+        now: Moment,
+        frame: &FrameView<'_>,
+        bytes: usize,
+        heartbeat: Duration,
+    ) -> bool {
+        self.wants_answer |= self.on_frame(bytes);
+        let Some(pulse) = frame.pulse() else { return false };
+        self.wants_answer |= self.on_pulse(now, pulse);
+        self.peer_behind = frame.pulse_is_behind();
+        self.reported_time = frame.pulse_time();
+        self.time_echo(now, pulse.echo, frame.pulse_echo_delay(), heartbeat);
+        true
+    }
+
+    /// Call once the turn has read the clock. Returns the time that the peer reported (0 if none), and whether it needs a pulse now.
+    #[inline]
+    pub(crate) fn begin_turn(&mut self, now: Moment) -> (u64, bool) {
+        self.promise(now);
+        (std::mem::take(&mut self.reported_time), std::mem::take(&mut self.wants_answer))
+    }
+
+    /// Decides whether the peer is in contact; it never is unless this core is `healthy`. Returns the new state if it changed.
+    pub(crate) fn update_contact(&mut self, now: Moment, healthy: bool) -> Option<bool> {
+        let alive = healthy && self.is_alive(now);
+        if alive == self.contact {
+            return None;
+        }
+        self.contact = alive;
+        self.contact_losses += u64::from(!alive);
+        Some(alive)
+    }
+
+    pub(crate) fn in_contact(&self) -> bool {
+        self.contact
+    }
+
+    pub(crate) fn contact_losses(&self) -> u64 {
+        self.contact_losses
+    }
+
+    pub(crate) fn round_trip(&self) -> Option<RoundTrip> {
+        self.round_trips.estimate()
+    }
+
+    pub(crate) fn peer_durable_end(&self) -> u64 {
+        self.peer_durable_end
+    }
+
+    /// Includes echo delays in the pulses of this connection.
+    pub(crate) fn send_echo_delays(&mut self) {
+        self.sends_echo_delay = true;
+    }
+
+    /// Adds a pulse to the frame under construction.
+    pub(crate) fn pulse(&mut self, now: Moment, news: PulseStatus) {
+        let PulseStatus { healthy, full, drained, durable_end, promise } = news;
+        self.informed.clear();
+        self.pulse_seq += 1;
+        self.received_since_pulse = 0;
+        // What waits behind the frame of the pulse has not arrived with it.
+        self.bytes_at_pulse = self.sent_bytes + self.builder.bytes() as u64;
+        let (seq, echo) = (self.pulse_seq, self.seen);
+        let support_epoch = self.support_epoch;
+        let promise_ms = u32::try_from(promise.as_millis()).unwrap_or(u32::MAX);
+        self.epoch_is_sent = true;
+        self.builder.pulse(Pulse {
+            seq,
+            echo,
+            healthy,
+            full,
+            drained,
+            support_epoch,
+            promise_ms,
+            durable_end,
+        });
+        if self.sends_echo_delay && echo == self.received_seq {
+            self.builder.pulse_echo_delay(now.since(self.heard_at));
+        }
+        let latest = self.pulses[self.latest];
+        let is_later = now.since(latest.at) >= self.limits.timeout / PULSES_PER_TIMEOUT;
+        let has_more = self.bytes_at_pulse >= latest.bytes + self.pulse_bytes();
+        if latest.seq == 0 || is_later || has_more {
+            self.latest = (self.latest + 1) % PULSES;
+            self.pulses[self.latest] = SentPulse { seq: self.pulse_seq, at: now, bytes: self.bytes_at_pulse };
+        }
+    }
+
+    /// Takes the peer's pulse. Whether it is its first and wants an answer at once.
+    pub(super) fn on_pulse(&mut self, now: Moment, pulse: Pulse) -> bool {
+        let first = self.received_seq == 0;
+        self.received_seq = self.received_seq.max(pulse.seq);
+        self.peer_epoch = pulse.support_epoch;
+        self.peer_promise = Duration::from_millis(u64::from(pulse.promise_ms));
+        self.heard_at = now;
+        self.peer_healthy = pulse.healthy;
+        self.peer_full = pulse.full;
+        self.peer_drained = pulse.drained;
+        self.peer_durable_end = self.peer_durable_end.max(pulse.durable_end);
+        // The latest remembered that the peer has seen: not later than the one it echoes.
+        let seen = self.pulses.iter().filter(|sent| sent.seq != 0 && sent.seq <= pulse.echo);
+        if let Some(sent) = seen.max_by_key(|sent| sent.seq) {
+            self.echoed_sent_at = self.echoed_sent_at.max(sent.at);
+            self.arrived_bytes = self.arrived_bytes.max(sent.bytes);
+        }
+        first
+    }
+
+    /// Measures the round trip of the pulse that the peer echoes.
+    pub(super) fn time_echo(&mut self, now: Moment, echo: u64, delay: Option<Duration>, heartbeat: Duration) {
+        if let Some(sent) = self.pulses.iter().find(|sent| sent.seq == echo && echo != 0) {
+            self.round_trips.on_echo(now, sent.at, delay, heartbeat);
+        }
+    }
+
+    /// The turn has read the clock: from now on the pulses that came are echoed, and each echo is a promise from now on.
+    pub(super) fn promise(&mut self, now: Moment) {
+        if self.received_seq > self.seen {
+            self.seen = self.received_seq;
+            self.promised_until = self.promised_until.max(now.after(self.limits.promise));
+        }
+    }
+
+    /// Whether the peer is in contact, and leadership may be handed to it.
+    pub(crate) fn takes_leaders(&self) -> bool {
+        self.contact && !self.peer_drained && !self.peer_full
+    }
+
+    /// Until when what was promised to the peer lasts.
+    pub(crate) fn promised(&self) -> Moment {
+        self.promised_until
+    }
+
+    /// A group left its leader there: later pulses carry a later epoch.
+    pub(crate) fn withdraw_support(&mut self) {
+        if std::mem::take(&mut self.epoch_is_sent) {
+            self.support_epoch = self.support_epoch.wrapping_add(1);
+        }
+    }
+
+    /// The youngest pulse of ours that the peer has answered on this connection, and what it promises.
+    pub(crate) fn support(&self) -> Option<Support> {
+        let promises = self.up && !self.peer_promise.is_zero() && self.echoed_sent_at != Moment(0);
+        // Every connection has another generation, none the first one.
+        let epoch = u64::from(self.connection) << 32 | u64::from(self.peer_epoch);
+        let (sent_at, promised) = (self.echoed_sent_at, self.peer_promise);
+        promises.then_some(Support { epoch, sent_at, promised })
+    }
+
+    /// Whether the peer hears us, we hear it, and it is well, each lately.
+    pub(super) fn is_alive(&self, now: Moment) -> bool {
+        let recent = |at: Moment| at != Moment(0) && now.since(at) < self.limits.timeout;
+        self.up && self.peer_healthy && recent(self.heard_at) && recent(self.echoed_sent_at)
+    }
+
+    /// Whether there is a connection and the peer was not silent on it lately, well or not.
+    pub(crate) fn is_heard(&self, now: Moment) -> bool {
+        self.up && self.heard_at().is_none_or(|at| now.since(at) < self.limits.timeout)
+    }
+
+    /// When the peer was heard last; `None` if it was not since the connection began.
+    pub(crate) fn heard_at(&self) -> Option<Moment> {
+        (self.heard_at != Moment(0)).then_some(self.heard_at)
+    }
+
+    /// A frame of `bytes` arrived. Whether so much has arrived since our last pulse that the peer should be told.
+    pub(super) fn on_frame(&mut self, bytes: usize) -> bool {
+        self.received_since_pulse += bytes as u64;
+        self.received_since_pulse >= self.pulse_bytes()
+    }
+
+    /// Whether so much was sent since the last pulse that the peer should be asked what has arrived.
+    pub(crate) fn wants_pulse(&self) -> bool {
+        let bytes = self.sent_bytes + self.builder.bytes() as u64;
+        bytes.saturating_sub(self.bytes_at_pulse) >= self.pulse_bytes()
+    }
+
+    /// One pulse per so many bytes, either way.
+    fn pulse_bytes(&self) -> u64 {
+        self.limits.inflight_bytes_max.div_ceil(8)
+    }
+}

@@ -1,0 +1,231 @@
+//! The links to the cores of other nodes, and the questions that concern several of them: routes, contact, room on a quorum.
+
+pub(super) mod link;
+pub(super) mod round_trips;
+mod slot_set;
+
+use std::ops::{Index, IndexMut};
+use std::time::Duration;
+
+use logdrive_shard::{Config as ShardConfig, Group, Moment, NodeId, ReplicaNumber, Route};
+
+use self::link::{Link, LinkLimits};
+use crate::api::CoreSettings;
+use crate::ids::{CoreId, LinkId};
+use crate::wire::{FrameView, PeerHello};
+
+/// The links of a core, indexed by the number in their [`LinkId`].
+#[derive(Debug)]
+pub(crate) struct Peers {
+    links: Vec<Link>,
+    /// When the next pulses are due; `NEVER` while no link is up.
+    next_pulse: Moment,
+    /// Some peer has reported that its log is full.
+    any_full: bool,
+}
+
+impl Peers {
+    pub(crate) fn new() -> Peers {
+        Peers { links: Vec::new(), next_pulse: Moment::NEVER, any_full: false }
+    }
+
+    #[inline]
+    pub(crate) fn len(&self) -> usize {
+        self.links.len()
+    }
+
+    #[inline]
+    pub(crate) fn iter(&self) -> std::slice::Iter<'_, Link> {
+        self.links.iter()
+    }
+
+    #[inline]
+    pub(crate) fn get(&self, at: usize) -> Option<&Link> {
+        self.links.get(at)
+    }
+
+    pub(crate) fn find(&self, node: NodeId, core: CoreId) -> Option<LinkId> {
+        let at = self.links.iter().position(|link| (link.node, link.core) == (node, core))?;
+        Some(LinkId(at as u16))
+    }
+
+    /// The link to a peer core, which is created on its first connection.
+    pub(crate) fn find_or_add(
+        &mut self,
+        hello: &PeerHello,
+        slots: usize,
+        config: &ShardConfig,
+        settings: &CoreSettings,
+    ) -> LinkId {
+        if let Some(link) = self.find(hello.node, hello.core) {
+            return link;
+        }
+        let limits = LinkLimits {
+            timeout: config.election_base,
+            promise: match config.clock_drift_permille {
+                0..1_000 => config.election_base,
+                _ => Duration::ZERO,
+            },
+            outbox_bytes_max: settings.outbox_bytes_max,
+            inflight_bytes_max: settings.peer_inflight_bytes_max,
+        };
+        assert!(self.links.len() < usize::from(u16::MAX), "too many peer cores");
+        self.links.push(Link::new(hello.node, hello.core, slots, limits));
+        LinkId((self.links.len() - 1) as u16)
+    }
+
+    /// Begins a connection. If it is the only one, periodic pulses start at `first_pulse`.
+    pub(crate) fn connect(&mut self, at: usize, boot: u64, first_pulse: Moment) {
+        self.links[at].begin(boot);
+        if self.next_pulse == Moment::NEVER {
+            self.next_pulse = first_pulse;
+        }
+    }
+
+    /// Ends a connection. Returns the slots that were shared on it.
+    pub(crate) fn disconnect(&mut self, at: usize) -> Vec<u32> {
+        let slots = self.links[at].end();
+        if !self.links.iter().any(|link| link.up) {
+            self.next_pulse = Moment::NEVER;
+        }
+        slots
+    }
+
+    /// Whether a link is up, and still on the given connection.
+    pub(crate) fn is_connected(&self, at: usize, connection: u32) -> bool {
+        self.get(at).is_some_and(|link| link.up && link.connection == connection)
+    }
+
+    /// Accounts for a received frame of `bytes`, and reads its pulse. Returns whether it had one.
+    pub(crate) fn on_frame(
+        &mut self,
+        at: usize,
+        now: Moment,
+        frame: &FrameView<'_>,
+        bytes: usize,
+        heartbeat: Duration,
+    ) -> bool {
+        let has_pulse = self.links[at].receive(now, frame, bytes, heartbeat);
+        if has_pulse {
+            self.any_full = self.links.iter().any(|link| link.peer_full);
+        }
+        has_pulse
+    }
+
+    #[inline]
+    pub(crate) fn next_pulse(&self) -> Moment {
+        self.next_pulse
+    }
+
+    /// Whether pulses are due. If so, schedules the next ones.
+    #[inline]
+    pub(crate) fn poll_pulse(&mut self, now: Moment, interval: Duration) -> bool {
+        let is_due = now >= self.next_pulse;
+        if is_due {
+            self.next_pulse = now.after(interval);
+        }
+        is_due
+    }
+
+    /// The connected link to the core of `node` that hosts a group.
+    pub(crate) fn link_to(&self, slot: u32, node: NodeId) -> Option<usize> {
+        self.links.iter().position(|link| link.node == node && link.up && link.shares(slot))
+    }
+
+    /// The way to a peer's replica: none if it has no replica, or an older one than its node is to have.
+    pub(super) fn route_to(&self, at: usize, slot: u32) -> Route {
+        let link = &self.links[at];
+        match link
+            .remote(slot)
+            .filter(|_| link.up && link.number(slot).is_some() && !link.is_superseded(slot))
+        {
+            Some(remote) => route(LinkId(at as u16), remote),
+            None => Route::NONE,
+        }
+    }
+
+    /// The way to a node that the group has no place for, and whether it is in contact.
+    pub(super) fn route_to_node(&self, slot: u32, node: NodeId) -> (Route, bool) {
+        let at = self.link_to(slot, node);
+        at.map_or((Route::NONE, false), |at| (self.route_to(at, slot), self.links[at].contact))
+    }
+
+    /// Whether the core of `node` that the group lives on is in contact, takes leadership and can write.
+    pub(super) fn takes_leadership(&self, slot: u32, node: NodeId) -> bool {
+        self.links.iter().any(|link| link.node == node && link.takes_leaders() && link.shared.has(slot))
+    }
+
+    /// Whether the core of `node` that hosts a group reports that it is catching up.
+    pub(crate) fn is_behind(&self, slot: u32, node: NodeId) -> bool {
+        self.links.iter().any(|link| link.node == node && link.peer_behind && link.shares(slot))
+    }
+
+    /// When this core's promises to the leaders on `node` expire.
+    pub(crate) fn promised(&self, node: NodeId) -> Moment {
+        self.links.iter().filter(|link| link.node == node).map(Link::promised).max().unwrap_or(Moment(0))
+    }
+
+    /// A group has stopped following its leader on `node`.
+    pub(crate) fn withdraw_support(&mut self, node: NodeId) {
+        self.links.iter_mut().filter(|link| link.node == node).for_each(Link::withdraw_support);
+    }
+
+    /// Tells all peers which replica of a group this node has.
+    pub(crate) fn announce_replica(&mut self, slot: u32, number: ReplicaNumber) {
+        self.links.iter_mut().for_each(|link| link.announce_replica(slot, number));
+    }
+
+    /// Tells the peers that have no replica of a group whether this node leads it, so that they can redirect their clients.
+    pub(crate) fn announce_leader(&mut self, slot: u32, number: ReplicaNumber, leads: bool) {
+        self.links.iter_mut().for_each(|link| link.announce_leader(slot, number, leads));
+    }
+
+    /// The size of the largest frame being built.
+    pub(crate) fn largest_frame_bytes(&self) -> usize {
+        self.links.iter().map(|link| link.builder.bytes()).max().unwrap_or(0)
+    }
+
+    /// Whether enough voters could accept an entry. Voters that are out of contact count against it only if another voter is full:
+    /// otherwise the problem is not one of space.
+    #[inline(always)]
+    pub(crate) fn quorum_has_room(&self, me: NodeId, slot: u32, group: &Group) -> bool {
+        let has_room = |voters| self.majority_has_room(me, slot, voters);
+        !self.any_full || (has_room(group.membership().voters()) && has_room(group.membership().outgoing()))
+    }
+
+    fn majority_has_room(&self, me: NodeId, slot: u32, voters: &[NodeId]) -> bool {
+        let (mut able, mut full) = (usize::from(voters.contains(&me)), false);
+        for at in voters.iter().filter(|voter| **voter != me).filter_map(|voter| self.link_to(slot, *voter)) {
+            let link = &self.links[at];
+            full |= link.peer_full;
+            able += usize::from(link.contact && !link.peer_full);
+        }
+        !full || able > voters.len() / 2
+    }
+}
+
+impl Index<usize> for Peers {
+    type Output = Link;
+
+    #[inline(always)]
+    fn index(&self, at: usize) -> &Link {
+        &self.links[at]
+    }
+}
+
+impl IndexMut<usize> for Peers {
+    #[inline(always)]
+    fn index_mut(&mut self, at: usize) -> &mut Link {
+        &mut self.links[at]
+    }
+}
+
+/// Packs the way to a group's peer.
+fn route(link: LinkId, remote_slot: u32) -> Route {
+    Route(u64::from(link.0) << 32 | u64::from(remote_slot))
+}
+
+/// The link and the remote slot of a route; `None` for [`Route::NONE`].
+pub(super) fn unpack_route(route: Route) -> Option<(usize, u32)> {
+    (route != Route::NONE).then_some(((route.0 >> 32) as usize, route.0 as u32))
+}

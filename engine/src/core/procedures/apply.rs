@@ -1,0 +1,206 @@
+//! Applying the entries that are committed and locally durable, in one call to the state machine for all groups.
+
+use logdrive_shard::{Group, LogIndex, SessionEntry, SessionOp};
+use logdrive_wal::Disk;
+
+use crate::api::{ApplyEntry, COSTLY_PER_CALL_MAX, StateMachine};
+use crate::core::base::buggify::APPLY_ONE;
+use crate::core::base::slot::SlotFlags;
+use crate::core::groups::Groups;
+use crate::core::log::cold_reads::ReadPurpose;
+use crate::core::machine::sessions::{SessionAnswer, Sessions};
+use crate::core::requests::Requests;
+use crate::core::state::{ApplyRange, Core};
+use crate::mutant;
+use crate::wire::EntryKind;
+
+/// What an entry costs of the turn's budget beside its payload.
+const ENTRY_COST_BYTES: u64 = 64;
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// Applies the entries that may be, within the budget of a turn; what is left comes next turn.
+    pub(in crate::core) fn apply_committed(&mut self) {
+        if self.parts.groups.apply_queue_len() == 0 {
+            return;
+        }
+        let mut budget = self.parts.settings.apply_bytes_per_turn.max(1);
+        if self.parts.log.strikes(APPLY_ONE) {
+            budget = 1;
+        }
+        while budget > 0 && self.apply_some(&mut budget) {}
+    }
+
+    /// Applies entries in one call of the state machine. True if there may be more for this turn: costly entries ended the call early.
+    fn apply_some(&mut self, budget: &mut u64) -> bool {
+        let mut ranges = std::mem::take(&mut self.scratch.ranges);
+        let is_cut = self.choose_ranges(&mut ranges, budget);
+        let mut entries = recycle(std::mem::take(&mut self.scratch.entries));
+        // Hardly ever one.
+        let mut configs = Vec::new();
+        let parts = &mut self.parts;
+        for &ApplyRange { slot, first, last, .. } in &ranges {
+            let (hot, group) = (&parts.groups[slot], parts.groups.id(slot));
+            for index in first..=last {
+                let entry = parts.log.entry(hot, slot, ReadPurpose::Apply, index);
+                let (kind, payload) = entry.expect("the ranges were chosen from what is at hand");
+                let payload = match kind {
+                    EntryKind::Payload => payload,
+                    EntryKind::Session => {
+                        let command = self.sessions.admit(slot, index, payload, entries.len(), parts.now);
+                        let Some(command) = command else { continue };
+                        command
+                    }
+                    EntryKind::Config => {
+                        configs.push((slot, LogIndex(index), payload.to_vec()));
+                        continue;
+                    }
+                    EntryKind::Empty => continue,
+                };
+                entries.push(ApplyEntry { slot, group, index: LogIndex(index), payload });
+            }
+        }
+        let replies = &mut self.scratch.replies;
+        if !entries.is_empty()
+            && let Err(panicked) = self.guard.apply(&mut self.machine, &entries, replies)
+        {
+            replies.clear();
+            self.scratch.entries = recycle(entries);
+            self.on_panic(panicked, ranges.drain(..).map(|range| (range.slot, range.last)));
+            self.scratch.ranges = ranges;
+            return false;
+        }
+        *budget = budget.saturating_sub(replies.cost());
+        parts.counters.applied += entries.len() as u64;
+        let has_sessions = self.sessions.has_unsettled();
+        let (requests, groups, raft) = (&mut parts.requests, &mut parts.groups, &self.raft[..]);
+        for (n, entry) in entries.iter().enumerate() {
+            if has_sessions {
+                answer_sessions(requests, groups, raft, &mut self.sessions, n);
+                self.sessions.executed(n, replies.get(n));
+            }
+            let at = (entry.slot, entry.index.0);
+            requests.answer_proposal(groups, raft, at, Ok(entry.index), replies.get(n));
+        }
+        if has_sessions {
+            answer_sessions(requests, groups, raft, &mut self.sessions, entries.len());
+            self.sessions.end_batch();
+        }
+        self.scratch.entries = recycle(entries);
+        replies.clear();
+        for (slot, index, bytes) in configs {
+            self.note_membership(slot, index, &bytes);
+            self.invite_learners(slot);
+        }
+        for range in ranges.drain(..) {
+            self.end_range(range);
+        }
+        self.scratch.ranges = ranges;
+        self.finish_rebuilds();
+        is_cut
+    }
+
+    /// Takes slots off the queue and chooses what of each is applied now. True if it stopped at costly entries.
+    fn choose_ranges(&mut self, ranges: &mut Vec<ApplyRange>, budget: &mut u64) -> bool {
+        let (parts, tells_costly) = (&mut self.parts, self.machine.costly());
+        let mut costly = 0;
+        // What is put back comes next turn.
+        for _ in 0..parts.groups.apply_queue_len() {
+            if *budget == 0 || costly >= COSTLY_PER_CALL_MAX {
+                break;
+            }
+            let Some(slot) = parts.groups.begin_apply(&self.raft) else { break };
+            let hot = &mut parts.groups[slot];
+            let group = &self.raft[slot as usize];
+            let mut limit =
+                if mutant::APPLIES_UNDURABLE.on() { group.commit() } else { group.applicable() }.0;
+            if hot.flags.has(SlotFlags::STOPPED) {
+                limit = self.guard.limit(slot, limit);
+            }
+            let first = hot.applied.0 + 1;
+            let (mut next, mut bytes) = (first, 0);
+            let mut is_cold = false;
+            while next <= limit && *budget > 0 && costly < COSTLY_PER_CALL_MAX {
+                let len = match tells_costly {
+                    None => parts.log.entry_len(hot, slot, next),
+                    Some(is_costly) => {
+                        parts.log.entry(hot, slot, ReadPurpose::Apply, next).map(|(kind, payload)| {
+                            costly += u32::from(is_costly_entry(is_costly, kind, payload));
+                            payload.len() as u64
+                        })
+                    }
+                };
+                let Some(len) = len else {
+                    is_cold = true;
+                    break;
+                };
+                let cost = len + ENTRY_COST_BYTES;
+                bytes += cost;
+                *budget = budget.saturating_sub(cost);
+                next += 1;
+            }
+            if next > first {
+                ranges.push(ApplyRange { slot, first, last: next - 1, bytes });
+            }
+            if is_cold && next == first {
+                // Read back and applied later; nobody else waits for it.
+                parts.log.read_for_apply(hot, slot, next, limit);
+            }
+            parts.groups.end_apply(slot, next <= limit && (next > first || !is_cold));
+        }
+        costly >= COSTLY_PER_CALL_MAX
+    }
+
+    /// The entries of a range are applied.
+    fn end_range(&mut self, range: ApplyRange) {
+        let ApplyRange { slot, first, last, bytes } = range;
+        self.raft[slot as usize].on_applied(LogIndex(last));
+        self.parts.groups[slot].applied = LogIndex(last);
+        self.count_applied(slot, first, last, bytes);
+        self.parts.requests.on_applied(&mut self.parts.groups, &self.raft, slot, LogIndex(last));
+        self.parts.log.on_applied(slot, last);
+        self.release_cache(slot);
+        if self.parts.groups[slot].flags.has(SlotFlags::HAS_READS) {
+            self.parts.groups.queue_reads(slot);
+        }
+    }
+
+    /// Releases cached entries that are applied here and known to every voter.
+    pub(super) fn release_cache(&mut self, slot: u32) {
+        let hot = &mut self.parts.groups[slot];
+        if !hot.window.is_empty() {
+            let done = hot.applied.next().min(self.raft[slot as usize].needed_from());
+            self.parts.log.release_cached(hot, done);
+        }
+    }
+}
+
+/// Makes an array for other lifetimes out of an empty one; its memory is reused.
+fn recycle<'b>(mut entries: Vec<ApplyEntry<'_>>) -> Vec<ApplyEntry<'b>> {
+    entries.clear();
+    entries.into_iter().map(|_| unreachable!("the array is empty")).collect()
+}
+
+/// Whether applying an entry may take far more than its payload.
+fn is_costly_entry(is_costly: fn(&[u8]) -> bool, kind: EntryKind, payload: &[u8]) -> bool {
+    match kind {
+        EntryKind::Payload => is_costly(payload),
+        EntryKind::Session => match SessionEntry::decode(payload) {
+            Ok(SessionEntry { op: SessionOp::Command { command, .. }, .. }) => is_costly(command),
+            _ => false,
+        },
+        EntryKind::Empty | EntryKind::Config => false,
+    }
+}
+
+/// Answers the session entries that precede entry `n` of the batch.
+fn answer_sessions(
+    requests: &mut Requests,
+    groups: &mut Groups,
+    raft: &[Group],
+    sessions: &mut Sessions,
+    n: usize,
+) {
+    while let Some(SessionAnswer { slot, index, result, reply }) = sessions.next_before(n) {
+        requests.answer_proposal(groups, raft, (slot, index), result, reply);
+    }
+}

@@ -1,0 +1,62 @@
+//! Reacting to a log that fills up.
+//!
+//! The log asks groups to discard old entries that pin segments. Such a group takes a snapshot, if it has anything new, and compacts its log
+//! without keeping entries for slow followers. Nothing depends on that: if the group has not compacted after
+//! [`reclaim_patience_ms`](logdrive_wal::Options::reclaim_patience_ms), the log rewrites its entries at the head, or asks again if they are too many.
+//!
+//! If the log fills up anyway, the core tells its peers at once, and sheds its leaders a little later.
+
+use logdrive_wal::Disk;
+
+use crate::api::StateMachine;
+use crate::core::state::Core;
+use crate::mutant;
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// Takes what the log asks for, once per turn.
+    pub(in crate::core) fn poll_log_pressure(&mut self) {
+        while let Some((slot, bytes)) = self.parts.log.poll_pressure(&self.parts.groups) {
+            self.on_log_pressure(slot, bytes);
+        }
+        self.reclaim_when_half_full();
+    }
+
+    /// A group holds old segments with about so many bytes of entries. If it is not done with them in time, the log moves them itself.
+    fn on_log_pressure(&mut self, slot: u32, bytes: u64) {
+        self.parts.counters.log_pressure += 1;
+        tracing::debug!(group = %self.parts.groups.id(slot), bytes, "the log asks for old entries to be given up");
+        self.reclaim_log(slot);
+    }
+
+    /// Tells all peers at once when this log fills up or has room again.
+    pub(in crate::core) fn report_log_full(&mut self) {
+        let full = self.parts.log.is_full();
+        if self.parts.eligibility.set_log_full(full) {
+            self.pulse_all();
+        }
+        self.watch_room();
+    }
+
+    /// Once per turn: whether leaders are to be given away, or may come back.
+    fn watch_room(&mut self) {
+        if mutant::FULL_LEADS.on() {
+            return;
+        }
+        if !self.parts.eligibility.watch_room(self.parts.now, || self.parts.log.has_ample_room()) {
+            return;
+        }
+        let (core, space) = (self.id.0, self.parts.log.wal().space());
+        if self.parts.eligibility.is_out_of_room() {
+            tracing::warn!(
+                core,
+                used_bytes = space.used_bytes,
+                budget_bytes = space.budget_bytes,
+                "the log takes no more entries: its groups are led by nodes with room, as far as there are any"
+            );
+            self.shed_leaders();
+        } else {
+            tracing::info!(core, "the log has room again: leaders may come back");
+            self.pulse_all();
+        }
+    }
+}

@@ -1,0 +1,22 @@
+//! The procedures that coordinate several parts of a core. They are methods of `Core`, and keep no state of their own.
+//!
+//! A write passes through `propose` on the leader, `receive` on the followers, `durable` on all of them, `receive` on the leader again,
+//! and `apply`. Each of them drives the Raft group through `step`.
+
+mod apply;
+mod durable;
+mod leader_placement;
+mod leader_transfer;
+mod links;
+mod log_space;
+mod membership_change;
+mod panics;
+mod propose;
+pub(super) mod read;
+mod read_timeout;
+mod receive;
+mod repair;
+mod replicas;
+mod retire;
+mod step;
+mod time;

@@ -1,0 +1,163 @@
+//! Recovering from a panic in the state machine.
+//!
+//! A panic in [`StateMachine::apply`] recurs at the same entry, on every node and after every restart. So it must end neither the process nor the
+//! other groups: the group stops before that entry and reports why. Its log is kept and keeps growing. Nothing is skipped, and a program that
+//! can apply the entry continues from there. The stop is not recorded on disk; each start finds it again.
+//!
+//! **A state machine that panicked cannot be trusted.** It holds all groups of the core, and what they share may be broken too. So the core creates
+//! a new one, loads its own snapshots into it, and applies the later entries again from the log. Loading takes one turn, in which the core does
+//! nothing else: with millions of keys, its groups elect other leaders or wait. Consensus continues while the entries are applied again;
+//! answers and reads wait until their group has caught up.
+//!
+//! **Finding the entry.** One call applies entries of many groups. If it panics, the new state machine gets entries one at a time until all groups
+//! have caught up, which identifies the entry.
+//!
+//! Reads and snapshot writes cannot change the state machine, so a panic there fails only that read or snapshot.
+//!
+//! **Leaders.** A stopped member still votes and stores entries, up to `group_log_bytes_max`. It offers leadership to each voter once, in case that
+//! voter runs a program that can continue, and accepts no transfer itself. If no voter can take over, it remains the leader.
+
+use logdrive_shard::{LogIndex, NodeId, SnapshotMeta};
+use logdrive_wal::Disk;
+
+use crate::api::{ApplyFailure, Error, StateMachine};
+use crate::core::base::slot::SlotFlags;
+use crate::core::machine::panic_guard::Panicked;
+use crate::core::machine::sessions::Sessions;
+use crate::core::state::Core;
+use crate::ids::Slot;
+use crate::mutant;
+use crate::panics::contained;
+use crate::snapshot::SnapshotHeader;
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// A call of the state machine panicked; `ranges` (slot, last index) were to be applied.
+    #[cold]
+    pub(super) fn on_panic(&mut self, panicked: Panicked, ranges: impl Iterator<Item = (u32, u64)>) {
+        for (slot, last) in ranges {
+            self.guard.rebuild_until(slot, LogIndex(last));
+        }
+        match panicked.at {
+            Some((slot, index)) => self.stop(slot, index, panicked.message),
+            None => {
+                tracing::error!(
+                    core = self.id.0,
+                    message = panicked.message,
+                    "the state machine panicked; its groups are brought back, one entry at a time, to find out which one it was"
+                );
+                self.guard.isolate_entries();
+            }
+        }
+        self.replace_machine();
+    }
+
+    /// The group does not go on behind the entry before `index`.
+    fn stop(&mut self, slot: u32, index: LogIndex, message: String) {
+        let group = self.parts.groups.id(slot);
+        tracing::error!(
+            %group,
+            %index,
+            message,
+            "the state machine panicked at this entry: the group stops here, all others go on. A program that can apply the entry \
+             continues the group; nothing of its log is lost"
+        );
+        self.guard.stop(&mut self.parts.groups, slot, ApplyFailure { group, index, message });
+        self.parts.requests.on_leadership_lost(
+            &self.parts.groups,
+            self.parts.now,
+            slot,
+            LogIndex(index.0 - 1),
+            NodeId::NONE,
+        );
+        // Nothing will be applied here that could tell them more.
+        self.parts.requests.abort_proposals_from(&mut self.parts.groups[slot], index);
+        self.parts.requests.fail_all_reads(&mut self.parts.groups, slot);
+        self.maybe_misplaced(slot);
+    }
+
+    /// Gives the state machine up, and makes another one.
+    fn replace_machine(&mut self) {
+        self.parts.counters.panics += 1;
+        let Some(machine) = self.guard.new_machine(self.parts.groups.ids()) else { return };
+        let broken = std::mem::replace(&mut self.machine, machine);
+        let views = self.abandon_all_states();
+        // What it has of memory goes as far as it can.
+        if contained(|| drop((views, broken))).is_err() {
+            tracing::warn!(
+                core = self.id.0,
+                "the state machine that panicked did so again when it was dropped"
+            );
+        }
+        self.rebuild_states();
+    }
+
+    /// Loads this core's own snapshots into a new state machine, and has everything behind them applied again.
+    pub(in crate::core) fn rebuild_states(&mut self) {
+        self.sessions = Sessions::new(self.raft.len());
+        let loaded = self.load_own_snapshots();
+        for (slot, loaded) in (0..).zip(loaded) {
+            let (at, meta) = (slot as usize, loaded);
+            let loaded = meta.as_ref().map_or(LogIndex(0), |meta| meta.index);
+            if !mutant::MEMBERS_OF_LATER.on() {
+                self.reset_applied_membership(slot, meta);
+            }
+            let was = std::mem::replace(&mut self.parts.groups[slot].applied, loaded);
+            if was > loaded {
+                self.guard.rebuild_until(slot, was);
+            }
+            if self.raft[at].first_index() > loaded.next() {
+                let message = "the snapshot before it cannot be read: start this node again".to_owned();
+                self.stop(slot, loaded.next(), message);
+            }
+            if self.raft[at].applicable() > loaded {
+                self.parts.groups.queue_apply(slot);
+            }
+        }
+        self.finish_rebuilds();
+    }
+
+    /// After entries were applied: groups that are where they were.
+    pub(super) fn finish_rebuilds(&mut self) {
+        for slot in self.guard.take_rebuilt(&self.parts.groups, &self.raft) {
+            self.resume_postponed_snapshot(slot);
+        }
+    }
+
+    /// Whether a voter is to be asked to lead the group instead of this member, which has stopped.
+    pub(super) fn seeks_successor(&self, slot: u32) -> bool {
+        self.parts.groups[slot].flags.has(SlotFlags::STOPPED)
+            && self.raft[slot as usize].membership().members().any(|node| {
+                let membership = self.raft[slot as usize].membership();
+                node != self.parts.me && membership.is_voter(node) && self.guard.may_ask(slot, node)
+            })
+    }
+
+    /// A node is connected (anew): it may run another program now.
+    pub(super) fn on_node_connected(&mut self, node: NodeId) {
+        self.parts.balancer.on_node_connected(self.parts.now, node);
+        for slot in self.guard.on_node_connected(node) {
+            self.maybe_misplaced(slot);
+        }
+    }
+
+    /// Why the group does not go on here, if its state machine panicked.
+    pub fn apply_failure(&self, slot: Slot) -> Option<&'static ApplyFailure> {
+        self.guard.failure(slot.0)
+    }
+
+    /// What a stopped group answers.
+    pub(super) fn stopped_error(&self, slot: u32) -> Option<Error> {
+        self.guard.failure(slot).map(Error::ApplyFailed)
+    }
+
+    /// The newest good snapshots of what was applied here, loaded into the state machine, by slot.
+    fn load_own_snapshots(&mut self) -> Vec<Option<SnapshotMeta>> {
+        let Core { snapshots, machine, sessions, parts, .. } = self;
+        // One that came from another node and is not installed is ahead of what is applied.
+        let fits = |slot: u32, header: &SnapshotHeader| {
+            header.life == parts.log.generation(slot).number() && header.index <= parts.groups[slot].applied
+        };
+        let loaded = snapshots.load_own(machine, sessions, (parts.groups.sorted(), &parts.settings), &fits);
+        loaded.into_iter().map(|loaded| loaded.map(|(_, meta)| meta)).collect()
+    }
+}

@@ -1,0 +1,260 @@
+//! Handling a peer's frame. Its messages are read in place.
+
+use logdrive_shard::{Append, LogIndex, Membership, Term};
+use logdrive_wal::Disk;
+
+use crate::api::StateMachine;
+use crate::core::base::slot::SlotFlags;
+use crate::core::log::EntryMeta;
+use crate::core::log::record::RECORD_BYTES;
+use crate::core::state::Core;
+use crate::ids::LinkId;
+use crate::prefetch::AHEAD;
+use crate::wire::{Address, Entries, EntryKind, FrameError, FrameView, VERSION_MAX};
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    pub(in crate::core) fn on_frame(&mut self, link: LinkId, bytes: &[u8]) -> Result<(), FrameError> {
+        let at = link.0 as usize;
+        let version = self.parts.peers.get(at).map_or(VERSION_MAX, |link| link.version());
+        let frame = FrameView::parse(bytes, version)?;
+        self.parts.counters.frames_in += 1;
+        if !self.parts.peers.get(at).is_some_and(|link| link.is_up()) || frame.receiver_boot() != self.boot {
+            self.parts.counters.ignored += 1;
+            return Ok(());
+        }
+        if self.parts.peers.on_frame(at, self.parts.now, &frame, bytes.len(), self.config.heartbeat_interval)
+        {
+            self.update_contact(at);
+        }
+        for news in frame.replica_news() {
+            self.on_replica_news(at, &news);
+        }
+        self.on_replies(at, &frame);
+        self.on_requests(at, &frame);
+        Ok(())
+    }
+
+    /// Our slot, if the message is for a group that both ends have in common, and for the replica that lives here.
+    #[inline]
+    fn addressed(&mut self, link: usize, to: Address) -> Option<u32> {
+        let is_shared = self.parts.peers[link].shares(to.slot);
+        let hot = self.parts.groups.states().get(to.slot as usize).filter(|_| is_shared);
+        let ours = match hot {
+            Some(hot) if hot.flags.has(SlotFlags::NUMBERED) => self.is_for_replica(link, to),
+            Some(hot) => hot.creation_id == to.history,
+            None => false,
+        };
+        if !ours {
+            self.parts.counters.ignored += 1;
+        }
+        ours.then_some(to.slot)
+    }
+
+    /// The same for a message that grants something. Who was asked is a member by the configuration here; another replica of its node does not
+    /// grant for it. What it refuses, and the term that it tells, is as true as anybody's.
+    #[inline]
+    fn granted(&mut self, link: usize, to: Address, term: Term) -> Option<u32> {
+        let slot = self.addressed(link, to)?;
+        let counts = !self.parts.groups[slot].flags.has(SlotFlags::NUMBERED)
+            || self.parts.peers[link].is_named_replica(slot)
+            || term > self.raft[slot as usize].term();
+        if !counts {
+            self.parts.counters.ignored += 1;
+        }
+        counts.then_some(slot)
+    }
+
+    /// Answers to what this node sent.
+    fn on_replies(&mut self, link: usize, frame: &FrameView<'_>) {
+        let from = self.parts.peers[link].node();
+        for (n, (to, message)) in frame.append_replies().enumerate() {
+            if let Some(next) = frame.append_reply_slot(n + AHEAD) {
+                self.prefetch_slot(next);
+            }
+            let Some(slot) = self.granted(link, to, message.term) else { continue };
+            self.step(slot, |group, env| group.on_append_reply(env, from, &message));
+            self.end_step(slot);
+            self.release_cache(slot);
+        }
+        for (to, message) in frame.heartbeat_replies() {
+            let Some(slot) = self.granted(link, to, message.term) else { continue };
+            self.step(slot, |group, env| group.on_heartbeat_reply(env, from, &message));
+            self.end_step(slot);
+        }
+        for (to, message) in frame.vote_replies() {
+            let taken = match message.granted {
+                // The answer to a rehearsal bears the term that would come next.
+                true => self.granted(link, to, Term(0)),
+                false => self.addressed(link, to),
+            };
+            let Some(slot) = taken else { continue };
+            self.step(slot, |group, env| group.on_vote_reply(env, from, &message));
+            self.end_step(slot);
+        }
+        for (to, message) in frame.read_index_replies() {
+            let Some(slot) = self.addressed(link, to) else { continue };
+            self.step(slot, |group, env| group.on_read_index_reply(env, from, &message));
+            self.end_step(slot);
+        }
+        for (to, answer) in frame.snapshot_answers() {
+            let Some(slot) = self.addressed(link, to) else { continue };
+            self.on_snapshot_answer(link, slot, &answer);
+        }
+        for (to, relay) in frame.snapshot_relays() {
+            let Some(slot) = self.addressed(link, to) else { continue };
+            self.on_snapshot_relay(link, slot, &relay);
+        }
+    }
+
+    /// What others ask of this node.
+    fn on_requests(&mut self, link: usize, frame: &FrameView<'_>) {
+        let from = self.parts.peers[link].node();
+        for (to, message) in frame.vote_requests() {
+            let Some(slot) = self.addressed(link, to) else { continue };
+            self.step(slot, |group, env| group.on_vote_request(env, from, &message));
+            self.end_step(slot);
+            self.send_members_if_behind(link, slot, message.last_index);
+        }
+        for (to, message) in frame.read_index_requests() {
+            let Some(slot) = self.addressed(link, to) else { continue };
+            self.step(slot, |group, env| group.on_read_index_request(env, from, &message));
+            self.end_step(slot);
+        }
+        for (to, message) in frame.heartbeats() {
+            let Some(slot) = self.addressed(link, to) else { continue };
+            self.step(slot, |group, env| group.on_heartbeat(env, from, &message));
+            self.end_step(slot);
+        }
+        for (n, (to, message, entries)) in frame.appends().enumerate() {
+            if let Some(next) = frame.append_slot(n + 2 * AHEAD) {
+                self.prefetch_slot(next);
+                self.parts.log.prefetch(next);
+            }
+            if let Some(next) = frame.append_slot(n + AHEAD) {
+                self.parts.log.prefetch_end(next);
+            }
+            let Some(slot) = self.addressed(link, to) else { continue };
+            let end = message.prev_index.0.saturating_add(u64::from(message.count));
+            // More is committed than this append carries. A stopped group does not count: it never catches up.
+            if message.commit > LogIndex(end) && !self.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
+                self.parts.eligibility.note_behind(self.parts.now);
+            }
+            self.on_append(link, slot, &message, entries);
+        }
+        for (to, first, last) in frame.fetches() {
+            let Some(slot) = self.addressed(link, to) else { continue };
+            self.on_fetch(link, slot, first, last);
+        }
+        for (to, message, entries) in frame.fetched() {
+            let Some(slot) = self.addressed(link, to) else { continue };
+            self.on_fetched(slot, &message, entries);
+        }
+        for (to, message) in frame.timeout_nows() {
+            let Some(slot) = self.addressed(link, to) else { continue };
+            // Whoever leads can apply what comes and cut the log, or is to ask somebody else.
+            let declines = self.parts.groups[slot].flags.has(SlotFlags::STOPPED) || self.is_stuck(slot);
+            self.step(slot, |group, env| match declines {
+                true => group.decline_leadership(env, from, &message),
+                false => group.on_timeout_now(env, from, &message),
+            });
+            self.end_step(slot);
+        }
+        for (to, message) in frame.term_queries() {
+            let Some(slot) = self.addressed(link, to) else { continue };
+            self.step(slot, |group, env| group.on_term_query(env, from, &message));
+            self.end_step(slot);
+        }
+        for (to, message) in frame.term_reports() {
+            let Some(slot) = self.addressed(link, to) else { continue };
+            self.step(slot, |group, env| group.on_term_report(env, from, &message));
+            self.end_step(slot);
+        }
+        for (to, offer, header) in frame.snapshot_offers() {
+            let Some(slot) = self.addressed(link, to) else { continue };
+            self.on_snapshot_offer(link, slot, &offer, header);
+        }
+        for (to, part, bytes) in frame.snapshot_parts() {
+            let Some(slot) = self.addressed(link, to) else { continue };
+            self.on_snapshot_part(link, slot, &part, bytes);
+        }
+    }
+
+    /// Whether the log would take the entries of an append. If not, the append is as good as lost on the way: nothing of it is
+    /// acknowledged, and the leader repeats it. A leader's no-op is let in even without space, so that reads go on; but nothing
+    /// is that the reserve has no room for either, together with the hard state of its term.
+    fn has_space(&mut self, slot: u32, entries: &Entries<'_>) -> bool {
+        let bytes = entries.payload_bytes() as u64 + entries.len() as u64 * RECORD_BYTES;
+        let hot = &self.parts.groups[slot];
+        let is_stopped = hot.flags.has(SlotFlags::STOPPED);
+        let is_at_limit =
+            is_stopped && !self.guard.takes_entries(slot, self.parts.settings.snapshots.group_log_bytes_max);
+        let taken = !is_at_limit && self.parts.log.accepts_append(hot, entries, bytes, &self.parts.settings);
+        if !taken {
+            self.parts.counters.appends_refused += 1;
+        } else if is_stopped {
+            self.guard.on_taken(slot, bytes);
+        }
+        taken
+    }
+
+    fn on_append(&mut self, link: usize, slot: u32, message: &Append, mut entries: Entries<'_>) {
+        let mut message = *message;
+        while message.count > 0 && !self.has_space(slot, &entries) {
+            // The leader repeats what is not taken, in one piece. A log that never has room for all of that takes a part, applies it and
+            // makes room for the rest.
+            self.parts.eligibility.note_behind(self.parts.now);
+            message.count /= 2;
+            if message.count == 0 {
+                return;
+            }
+            entries = entries.first(message.count as usize);
+        }
+        let message = &message;
+        let first = message.prev_index.next();
+        let configs = || entries.clone().enumerate().filter(|(_, (kind, _))| *kind == EntryKind::Config);
+        let is_read = match entries.has(EntryKind::Config) {
+            true => self.read_memberships(first, configs().map(|(n, (_, bytes))| (n, bytes))),
+            false => true,
+        };
+        if !is_read {
+            self.parts.counters.ignored += 1;
+            return;
+        }
+        let from = self.parts.peers[link].node();
+        let memberships = std::mem::take(&mut self.scratch.memberships);
+        let accepted = self.step(slot, |group, env| group.on_append(env, from, message, &memberships));
+        self.scratch.memberships = memberships;
+        self.scratch.memberships.clear();
+        if accepted.take > 0 {
+            let first = LogIndex(message.prev_index.0 + 1 + u64::from(accepted.skip));
+            let commit = self.raft[slot as usize].commit();
+            self.parts.log.truncate(&mut self.parts.groups, slot, first);
+            let taken = entries.skip(accepted.skip as usize).take(accepted.take as usize);
+            for (n, (kind, payload)) in taken.enumerate() {
+                let (index, term) = (first.plus(n as u64), message.entry_term);
+                let meta = EntryMeta { index, term, epoch: accepted.epoch, commit };
+                self.parts.log.write_entry(&mut self.parts.groups, slot, meta, (kind, payload));
+            }
+        }
+        self.end_step(slot);
+    }
+
+    /// The configurations among the entries of an append go into `scratch.memberships`. False if one cannot be read.
+    fn read_memberships<'e>(
+        &mut self,
+        first: LogIndex,
+        configs: impl Iterator<Item = (usize, &'e [u8])>,
+    ) -> bool {
+        self.scratch.memberships.clear();
+        for (n, bytes) in configs {
+            match Membership::decode(bytes) {
+                Ok(membership) => self.scratch.memberships.push((first.plus(n as u64), membership)),
+                Err(error) => {
+                    tracing::error!(%error, "a leader sent a configuration that cannot be read: its append is not taken");
+                    return false;
+                }
+            }
+        }
+        true
+    }
+}

@@ -1,0 +1,153 @@
+//! Repairing entries that the disk lost at run time, by fetching them from other members.
+//!
+//! Index and term identify an entry, and both are in memory for every entry. So any member that has an entry with the same index and term has the
+//! missing one, whether or not it is committed or that member leads. Its copy is intact, because every byte is checksummed.
+//!
+//! The entries may no longer be in any log. If they were applied here, this member takes a snapshot of its own after asking everyone once.
+//! Otherwise the leader answers the fetch with a snapshot. This member installs it although its log has those indexes, because it has no
+//! other way to continue.
+//!
+//! A group with missing entries keeps running, but does not lead if another member can ([`logdrive_shard::Group::set_log_readable`]). If the disk loses
+//! repaired data again, repairs stop and the core sheds all its leaders.
+
+use logdrive_shard::{Append, LogIndex, Term};
+use logdrive_wal::{AppendError, Disk, EntryHeader, ReadDone};
+
+use crate::api::StateMachine;
+use crate::core::log::record::{entry_note, note_kind};
+use crate::core::log::repair::PeerFetch;
+use crate::core::parts::SnapshotOrder;
+use crate::core::state::Core;
+use crate::wire::Entries;
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// Takes what the log found damaged.
+    pub(super) fn poll_damage(&mut self) {
+        while let Some(slot) =
+            self.parts.repairs.poll_damage(&mut self.parts.log, &self.parts.groups, self.parts.now)
+        {
+            self.step(slot, |group, env| group.set_log_readable(env, false));
+            self.end_step(slot);
+            self.maybe_misplaced(slot);
+        }
+        if self.parts.repairs.poll_failing_disk(&mut self.parts.log, self.id) {
+            self.shed_leaders();
+        }
+    }
+
+    /// Asks for what is missing, and ends what has been put back.
+    pub(in crate::core) fn repair_when_due(&mut self) {
+        if self.parts.repairs.is_idle() {
+            return;
+        }
+        let durable = self.parts.log.wal().durable();
+        for slot in self.parts.repairs.repaired(durable) {
+            self.parts.repairs.finish(slot);
+            self.step(slot, |group, env| group.set_log_readable(env, true));
+            self.end_step(slot);
+            self.parts.counters.healed += 1;
+            tracing::info!(group = %self.parts.groups.id(slot), "all entries that the disk lost are back");
+        }
+        for slot in self.parts.repairs.due(self.parts.now) {
+            self.send_fetch(slot);
+        }
+    }
+
+    /// Asks the leader, or if it did not answer the next of the members, for the first entries that are missing.
+    fn send_fetch(&mut self, slot: u32) {
+        let awaits_snapshot = self.is_getting_snapshot(slot);
+        let fetch = self.parts.repairs.begin_fetch(&self.parts.log, self.parts.now, slot, awaits_snapshot);
+        let Some((first, last, asked)) = fetch else { return };
+        let leader = self.raft[slot as usize].leader();
+        let links = &self.parts.peers;
+        let able: Vec<usize> = (0..links.len())
+            .filter(|&at| links[at].is_up() && links[at].shares(slot) && links[at].has_room())
+            .collect();
+        let to_leader = able.iter().position(|&at| links[at].node() == leader).unwrap_or(0);
+        let nobody_has_it = asked >= able.len();
+        if nobody_has_it && LogIndex(first) <= self.parts.groups[slot].applied {
+            return self.snapshot_over_damage(slot);
+        }
+        if able.is_empty() {
+            return;
+        }
+        let at = able[(to_leader + asked) % able.len()];
+        let Some(remote) = links[at].remote(slot) else { return };
+        let to = self.parts.address(slot, at, remote);
+        self.parts.peers[at].frame().fetch(to, LogIndex(first), LogIndex(last));
+    }
+
+    /// Another member's disk lost entries.
+    pub(super) fn on_fetch(&mut self, link: usize, slot: u32, first: LogIndex, last: LogIndex) {
+        if !self.parts.repairs.can_serve() || first.0 == 0 || last < first {
+            self.parts.counters.dropped += 1;
+            return;
+        }
+        if first < self.raft[slot as usize].first_index() {
+            // It is in this log no more. If this member leads, it has a snapshot for whoever asks.
+            self.parts.snapshot_orders.push(SnapshotOrder::Missed { slot, link });
+            return;
+        }
+        let fetch = PeerFetch { slot, link, connection: self.parts.peers[link].connection() };
+        self.parts.repairs.begin_serving(&mut self.parts.log, fetch, first, last);
+    }
+
+    /// Entries for another member were read.
+    pub(super) fn on_fetch_read(&mut self, done: ReadDone) {
+        let Some(PeerFetch { slot, link, connection }) = self.parts.repairs.end_serving(done.token) else {
+            return;
+        };
+        let entries = match done.result {
+            Ok(entries) => entries,
+            // It asks somebody else.
+            Err(error) => {
+                return tracing::debug!(group = %self.parts.groups.id(slot), %error, "cannot help with entries");
+            }
+        };
+        let known = &self.parts.peers[link];
+        let Some(remote) = known.remote(slot).filter(|_| known.connection() == connection) else { return };
+        let to = self.parts.address(slot, link, remote);
+        let link = &mut self.parts.peers[link];
+        for run in entries.chunk_by(|(a, _), (b, _)| a.tag == b.tag) {
+            let Some((head, _)) = run.first() else { continue };
+            let bytes: usize = run.iter().map(|(_, payload)| payload.len()).sum();
+            if !link.has_room() || !link.has_room_for(bytes as u32) {
+                self.parts.counters.dropped += 1;
+                return;
+            }
+            let entries = run.iter().map(|(header, payload)| (note_kind(header.note), payload.as_slice()));
+            link.frame().fetched(to, LogIndex(head.index), Term(head.tag), entries);
+        }
+    }
+
+    /// Entries that were asked for: those that are missing and are of the right term are put back.
+    pub(super) fn on_fetched(&mut self, slot: u32, message: &Append, entries: Entries<'_>) {
+        if !self.parts.repairs.is_damaged(slot) || self.parts.repairs.is_disk_failing() {
+            return;
+        }
+        let group = &self.raft[slot as usize];
+        let commit = group.commit();
+        let mut any_repaired = false;
+        for (n, (kind, payload)) in (1..).zip(entries) {
+            let index = message.prev_index.plus(n);
+            if group.term_at(index) != Some(message.entry_term) {
+                self.parts.counters.ignored += 1;
+                continue;
+            }
+            let note = entry_note(kind, commit);
+            let header = EntryHeader { index: index.0, tag: message.entry_term.0, note };
+            match self.parts.log.repair_entry(slot, header, payload) {
+                Ok(_) => any_repaired = true,
+                Err(AppendError::NotDamaged { .. }) => {}
+                // Asked for again later, except where that is in vain.
+                Err(error) => {
+                    tracing::warn!(group = %self.parts.groups.id(slot), %error, "an entry cannot be put back");
+                    return;
+                }
+            }
+        }
+        if any_repaired {
+            self.parts.repairs.on_progress(self.parts.now, slot);
+        }
+    }
+}

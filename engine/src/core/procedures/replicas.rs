@@ -1,0 +1,401 @@
+//! Tracking which replica of a group is on which node.
+//!
+//! A configuration names replicas (`shard/src/membership.rs`). Every core announces its replica of each group, in order with its other messages.
+//! Each message names both ends (`wire/replicas.rs`), and a message for another replica is ignored. As a result:
+//!
+//! - A removed node sends nothing under its old number, and a leader that adds it again starts from scratch with it.
+//! - A leader has no route to a member whose replica does not exist yet. It **invites** the node, which creates the replica and announces it
+//!   once it is durable.
+//! - A node that asks for votes while it is behind, or that addresses a removed replica, is sent the newest **committed** configuration. It uses
+//!   the members as addresses, never as its own configuration. If that configuration removes its replica, it retires at once (`retire.rs`).
+//!
+//! All of this starts at the cluster level at which every node understands it ([`Core::set_level`]). Below that level every replica is its
+//! node's first, on disk and in frames.
+
+use logdrive_shard::{
+    HardState, LogEnd, LogIndex, Lost, Membership, NodeId, ReplicaNumber, Role, Route, Term, TermReport,
+};
+use logdrive_wal::Disk;
+
+use crate::api::StateMachine;
+use crate::core::base::replica::{LEVEL_WITH_REPLICAS, LocalReplica};
+use crate::core::base::slot::SlotFlags;
+use crate::core::log::awaiting_durable::LocalNotice;
+use crate::core::peers::link::Link;
+use crate::core::state::Core;
+use crate::mutant;
+use crate::wire::replicas::word;
+use crate::wire::{Address, ReplicaNews};
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// The level of the cluster, which tells what all of its programs understand: to be told after opening, and whenever it rises. Without a word
+    /// it is 1, that of the first release.
+    pub fn set_level(&mut self, level: u16) {
+        if level <= self.level {
+            return;
+        }
+        self.level = level;
+        if level < LEVEL_WITH_REPLICAS {
+            return;
+        }
+        self.parts.log.allow_new_format();
+        for slot in 0..self.raft.len() as u32 {
+            let group = &self.raft[slot as usize];
+            let is_blank = group.membership().is_empty() && group.last_index() == LogIndex(0);
+            if is_blank && *self.parts.groups.replica(slot) == LocalReplica::FIRST {
+                // Nobody has made this node a member; or somebody has, and it will be told.
+                self.parts
+                    .groups
+                    .set_replica(slot, LocalReplica { number: ReplicaNumber::NONE, ..LocalReplica::FIRST });
+                self.announce(slot);
+            }
+            self.enable_replica_numbers(slot);
+            self.maybe_retire(slot);
+        }
+    }
+
+    /// The group's configurations have numbers from now on, if the cluster's programs understand them.
+    pub(super) fn enable_replica_numbers(&mut self, slot: u32) {
+        if self.level >= LEVEL_WITH_REPLICAS {
+            self.step(slot, |group, env| group.enable_replica_numbers(env));
+            self.end_step(slot);
+        }
+    }
+
+    /// Notes whether all replicas of a group are first ones: then messages need no numbers.
+    pub(in crate::core) fn note_numbers(&mut self, slot: u32) {
+        let at = slot as usize;
+        let is_plain = self.parts.groups.replica(slot).number == ReplicaNumber::FIRST
+            && !self.raft[at].membership().has_later_replicas()
+            && self.parts.peers.iter().all(|link| link.number(slot) == ReplicaNumber::FIRST);
+        let flags = &mut self.parts.groups[slot].flags;
+        flags.clear(SlotFlags::NUMBERED);
+        if !is_plain {
+            flags.set(SlotFlags::NUMBERED);
+            self.parts.invitations.queue(self.parts.now, slot);
+        }
+    }
+
+    // -- whom a message is for ----------------------------------------------------------------------------------------
+
+    /// Whether a message is for the replica that lives here, and from one that may speak for the group.
+    pub(super) fn is_for_replica(&mut self, at: usize, to: Address) -> bool {
+        let (slot, link) = (to.slot, &self.parts.peers[at]);
+        let mine = self.parts.groups.replica(slot).number;
+        let expected = word(self.parts.groups[slot].creation_id, link.number(slot), mine);
+        if mutant::BURIED_SPEAKS.on()
+            || (mine.is_some() && to.history == expected && !link.is_superseded(slot))
+        {
+            return true;
+        }
+        // It asks a replica that is gone, or is one itself.
+        if !mine.is_some() || link.is_superseded(slot) {
+            self.send_members(at, slot, ReplicaNumber::NONE);
+        }
+        false
+    }
+
+    /// Tells a group the way to a peer.
+    pub(super) fn update_route(&mut self, at: usize, slot: u32) {
+        let node = self.parts.peers[at].node();
+        let named = self.raft[slot as usize].membership().number_of(node);
+        self.parts.peers[at].set_named(slot, named);
+        let via = self.parts.peers.route_to(at, slot);
+        self.step(slot, |group, env| group.on_route(env, node, via));
+        self.end_step(slot);
+        self.recheck_leader(slot);
+    }
+
+    /// Who leads, as far as this node knows. Where it has no replica of the group, the leader tells it. Those that run an earlier program
+    /// do not; then it is somebody who knows better: a voter of the configuration that ended the replica here, or else a node that has one.
+    pub(in crate::core) fn known_leader(&self, slot: u32) -> NodeId {
+        let leader = self.raft[slot as usize].leader();
+        if self.is_hosted(slot) {
+            return leader;
+        }
+        let links = || self.parts.peers.iter().filter(|link| link.is_up());
+        if let Some(link) = links().find(|link| link.leads(slot)) {
+            return link.node();
+        }
+        let tells = |link: &Link| self.level >= LEVEL_WITH_REPLICAS && link.announces_leaders();
+        let silent = || links().filter(|link| !tells(link));
+        let is_silent = |voter: &&NodeId| silent().any(|link| link.node() == **voter);
+        let ended = self.parts.groups.replica(slot).retired_by.as_ref();
+        let voter = ended.and_then(|committed| committed.1.voters().iter().find(is_silent).copied());
+        let hosts = |link: &&Link| {
+            link.remote(slot).is_some() && link.number(slot).is_some() && !link.is_superseded(slot)
+        };
+        voter
+            .or(Some(leader).filter(|leader| leader.is_some()))
+            .or_else(|| silent().filter(hosts).map(|link| link.node()).min())
+            .unwrap_or(NodeId::NONE)
+    }
+
+    /// Whether a replica lives here that some configuration names, as far as is known.
+    fn is_hosted(&self, slot: u32) -> bool {
+        self.parts.groups.replica(slot).number.is_some() && !self.raft[slot as usize].membership().is_empty()
+    }
+
+    /// Somebody was connected or lost who may be the one that [`Core::known_leader`] names.
+    pub(super) fn recheck_leader(&mut self, slot: u32) {
+        if !self.is_hosted(slot) {
+            self.parts.groups.queue_leader_change(slot);
+        }
+    }
+
+    // -- what cores tell each other -----------------------------------------------------------------------------------
+
+    /// Which replica of a group others may know of.
+    fn announced_number(&self, slot: u32) -> ReplicaNumber {
+        match self.parts.groups[slot].flags.has(SlotFlags::CREATING) {
+            true => ReplicaNumber::NONE,
+            false => self.parts.groups.replica(slot).number,
+        }
+    }
+
+    /// A connection began: the peer takes all replicas for first ones that it is not told of.
+    pub(super) fn announce_replicas(&mut self, at: usize) {
+        for n in 0..self.parts.peers[at].slots().len() {
+            let slot = self.parts.peers[at].slots()[n];
+            let number = self.announced_number(slot);
+            if number != ReplicaNumber::FIRST {
+                self.parts.peers[at].announce_replica(slot, number);
+            }
+            if self.parts.groups[slot].flags.has(SlotFlags::NUMBERED) {
+                self.parts.invitations.queue(self.parts.now, slot);
+            }
+        }
+    }
+
+    /// Another replica of a group lives here, or none: everybody is told.
+    pub(super) fn announce(&mut self, slot: u32) {
+        self.note_numbers(slot);
+        self.recheck_leader(slot);
+        let number = self.announced_number(slot);
+        self.parts.peers.announce_replica(slot, number);
+    }
+
+    pub(super) fn on_replica_news(&mut self, at: usize, news: &ReplicaNews<'_>) {
+        let (ReplicaNews::Lives { slot, .. } | ReplicaNews::Members { slot, .. }) = *news;
+        if !self.parts.peers[at].shares(slot) {
+            self.parts.counters.ignored += 1;
+            return;
+        }
+        match *news {
+            ReplicaNews::Lives { slot, number, leads } => {
+                self.on_leader_announced(at, slot, leads);
+                self.on_replica(at, slot, number);
+            }
+            ReplicaNews::Members { slot, wanted, index, term, membership } => {
+                match Membership::decode(membership) {
+                    Ok(membership) => self.on_members_heard(at, slot, (wanted, term), (index, membership)),
+                    Err(error) => {
+                        self.parts.counters.ignored += 1;
+                        tracing::warn!(group = %self.parts.groups.id(slot), %error, "a configuration that a peer tells of cannot be read");
+                    }
+                }
+            }
+        }
+    }
+
+    /// The peer leads a group that has no replica here, or does not lead it any more. Each speaks for itself: words of different peers come in any
+    /// order.
+    fn on_leader_announced(&mut self, at: usize, slot: u32, leads: bool) {
+        if !self.parts.peers[at].set_leads(slot, leads) {
+            return;
+        }
+        self.recheck_leader(slot);
+    }
+
+    /// Another replica lives at a peer: it knows nothing of what the one before it said.
+    fn on_replica(&mut self, at: usize, slot: u32, number: ReplicaNumber) {
+        if !self.parts.peers[at].set_number(slot, number) {
+            return;
+        }
+        let (mine, leads) = (self.parts.groups.replica(slot).number, self.raft[slot as usize].is_leader());
+        self.parts.peers[at].announce_leader(slot, mine, leads);
+        self.note_numbers(slot);
+        self.raft[slot as usize].on_number_heard(number);
+        let (node, contact) = (self.parts.peers[at].node(), self.parts.peers[at].in_contact());
+        self.step(slot, |group, env| group.on_route(env, node, Route::NONE));
+        self.end_step(slot);
+        self.update_route(at, slot);
+        // Also with a node that has no replica: whoever has to ask it for one needs a deadline to do so.
+        self.step(slot, |group, env| group.on_contact(env, node, contact));
+        self.end_step(slot);
+    }
+
+    // -- who is behind ------------------------------------------------------------------------------------------------
+
+    /// A candidate whose log ends before the newest committed configuration, or which that has buried, is told of it.
+    pub(super) fn send_members_if_behind(&mut self, at: usize, slot: u32, last: LogIndex) {
+        let link = &self.parts.peers[at];
+        let (index, membership) = self.raft[slot as usize].committed_membership();
+        if last < index || membership.retires(link.node(), link.number(slot)) {
+            self.send_members(at, slot, ReplicaNumber::NONE);
+        }
+    }
+
+    /// Tells a peer who the members are, as far as that is known to be committed. With `wanted`, it is to be that replica.
+    fn send_members(&mut self, at: usize, slot: u32, wanted: ReplicaNumber) {
+        let retired_by = self.parts.groups.replica(slot).retired_by.as_deref();
+        let known = self.raft[slot as usize].committed_membership();
+        let (index, membership) = retired_by.map_or(known, |(index, membership)| (*index, membership));
+        // A member in doubt must ask even if it knows no configuration. One without numbers and index buries nobody, and is older than any.
+        let asks = membership.is_empty()
+            && self.raft[slot as usize].lost().state
+            && self.parts.groups.replica(slot).number.is_some();
+        let stand_in = if asks { Membership::founding(&[self.parts.me]).ok() } else { None };
+        let membership = stand_in.as_ref().unwrap_or(membership);
+        if self.level < LEVEL_WITH_REPLICAS || membership.is_empty() {
+            return;
+        }
+        let link = &mut self.parts.peers[at];
+        let is_new = if wanted.is_some() { link.takes_news() } else { link.should_send_members(slot) };
+        let Some(remote) = link.remote(slot).filter(|_| is_new) else { return };
+        let state = self.raft[slot as usize].hard_state();
+        let answers = !self.parts.groups.replica(slot).number.is_some() && !state.lost.state;
+        let term = if answers { state.term } else { Term(0) };
+        let membership = &membership.encode();
+        link.frame().replica_news(&ReplicaNews::Members { slot: remote, wanted, index, term, membership });
+    }
+
+    /// A peer tells who the members are.
+    fn on_members_heard(
+        &mut self,
+        at: usize,
+        slot: u32,
+        (wanted, term): (ReplicaNumber, Term),
+        committed: (LogIndex, Membership),
+    ) {
+        let me = self.parts.me;
+        let retired_by = &self.parts.groups.replica(slot).retired_by;
+        if retired_by.as_ref().is_some_and(|newer| committed.0 < newer.0) {
+            // The sender takes this node for a member still.
+            self.send_members(at, slot, ReplicaNumber::NONE);
+        }
+        if term > Term(0) && !self.parts.peers[at].number(slot).is_some() {
+            self.on_removed_node_term(at, slot, term, &committed.1);
+        }
+        if committed.1.retires(me, self.parts.groups.replica(slot).number) {
+            self.on_removal_reported(slot, committed);
+        } else if committed.0 > self.raft[slot as usize].membership_index() {
+            for node in committed.1.members().filter(|&node| node != me) {
+                self.step(slot, |group, env| group.on_member_heard(env, node));
+                self.end_step(slot);
+            }
+        }
+        let replica = self.parts.groups.replica(slot);
+        if wanted.is_some() && !replica.number.is_some() && wanted >= replica.lowest {
+            self.create_replica(slot, wanted);
+        }
+    }
+
+    /// What a node says of the term of a replica that lived there: to a member in doubt it counts as its word.
+    fn on_removed_node_term(&mut self, at: usize, slot: u32, term: Term, membership: &Membership) {
+        let node = self.parts.peers[at].node();
+        let voters = membership.members().filter(|&node| membership.is_voter(node)).collect();
+        let report = TermReport { term, voters };
+        if self.raft[slot as usize].lost().state {
+            self.step(slot, |group, env| {
+                group.on_member_heard(env, node);
+                group.on_term_report(env, node, &report);
+            });
+            self.end_step(slot);
+        }
+    }
+
+    /// Members in doubt ask those whose replicas are gone: they tell whom they take for members, and hear who knows better.
+    fn query_removed_nodes(&mut self) {
+        for (slot, node) in self.parts.invitations.take_term_queries() {
+            for at in 0..self.parts.peers.len() {
+                let link = &self.parts.peers[at];
+                if link.node() == node && link.is_up() && !link.number(slot).is_some() {
+                    self.send_members(at, slot, ReplicaNumber::NONE);
+                }
+            }
+        }
+    }
+
+    /// Leaders ask nodes to be the members that their configurations name, until they are. So do candidates: they may need the vote of one that
+    /// was not there yet when its configuration was committed.
+    pub(in crate::core) fn invite_when_due(&mut self) {
+        self.query_removed_nodes();
+        for _ in 0..self.parts.invitations.len() {
+            let Some(slot) = self.parts.invitations.pop_due(self.parts.now) else { return };
+            if self.raft[slot as usize].role() != Role::Follower && self.invite(slot) {
+                self.parts.invitations.retry_at(self.parts.now.after(self.config.election_base), slot);
+            }
+        }
+    }
+
+    /// A configuration is committed: its leader invites the learners that it adds.
+    pub(super) fn invite_learners(&mut self, slot: u32) {
+        let group = &self.raft[slot as usize];
+        if group.is_leader() && !group.membership().learners().is_empty() {
+            self.invite(slot);
+        }
+    }
+
+    /// Asks connected nodes for the replicas that the configuration names, and tells those of replicas that are over. Whether it has to be looked at
+    /// again.
+    fn invite(&mut self, slot: u32) -> bool {
+        let group = &self.raft[slot as usize];
+        let mut is_open = group.committed_membership().0 < group.membership_index();
+        for at in 0..self.parts.peers.len() {
+            let (link, group) = (&self.parts.peers[at], &self.raft[slot as usize]);
+            if !link.is_up() || !link.shares(slot) {
+                continue;
+            }
+            let (hosted, named) = (link.number(slot), group.membership().number_of(link.node()));
+            // A change that is cut off gives its numbers out again, and a node never goes back to a lower one. So a learner is created only
+            // once its addition is committed. A voter cannot wait for that: the commit may need it.
+            let is_due = group.committed_membership().1.number_of(link.node()) == named
+                || group.membership().is_voter(link.node());
+            let wanted = if hosted < named && is_due { named } else { ReplicaNumber::NONE };
+            if named.is_some() && hosted > named && group.is_leader() {
+                tracing::warn!(
+                    group = %self.parts.groups.id(slot),
+                    node = %link.node(),
+                    "the node has a newer replica than the configuration names, so it does not count; if this lasts, remove it from the \
+                     group and add it again"
+                );
+            }
+            if wanted.is_some() || group.committed_membership().1.retires(link.node(), hosted) {
+                is_open = true;
+                self.send_members(at, slot, wanted);
+            }
+        }
+        is_open
+    }
+
+    /// This node is a member from now on: under this number, and from nothing.
+    fn create_replica(&mut self, slot: u32, number: ReplicaNumber) {
+        let at = slot as usize;
+        if number == ReplicaNumber::FIRST {
+            // Named by a configuration from before there were numbers. Whatever this node still knows of having been a member holds.
+            self.parts.groups.set_replica(slot, LocalReplica::FIRST);
+            return self.announce(slot);
+        }
+        let state = self.raft[at].hard_state();
+        // If it is not known what this node was, it may have been this replica, and may have acknowledged any of its entries.
+        let unknown = Some(LogEnd { term: state.term, index: LogIndex(u64::MAX) });
+        let lost = match state.lost.state {
+            true => Lost { log: state.lost.log.max(unknown), state: true },
+            false => Lost::NOTHING,
+        };
+        let state = HardState { commit: LogIndex(0), lost, ..state };
+        let replica = LocalReplica { number, lowest: number, retired_by: None };
+        if self.reset_group(slot, state, replica) {
+            self.parts.groups[slot].flags.set(SlotFlags::CREATING);
+            self.parts.log.notify_when_durable(slot, LocalNotice::ReplicaCreated);
+            tracing::debug!(group = %self.parts.groups.id(slot), number = number.0, "this node is to be a member of the group");
+        }
+    }
+
+    /// The replica that was created is durable.
+    pub(super) fn on_replica_durable(&mut self, slot: u32) {
+        self.parts.groups[slot].flags.clear(SlotFlags::CREATING);
+        self.announce(slot);
+    }
+}

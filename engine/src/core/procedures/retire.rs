@@ -1,0 +1,212 @@
+//! Retiring the groups that this node was removed from, so that they pin no log space and no memory.
+//!
+//! # Numbered replicas
+//!
+//! A committed configuration removes a replica for good if it does not name it, and it or an earlier configuration issued the replica's number. A
+//! removal that is truncated removes nothing, and neither does a configuration from before the member was added.
+//! The node first writes a **tombstone**: the lowest replica number still allowed here, term and vote, and the configuration. Only when that
+//! is durable are the log and the snapshots deleted. They are named by life (`log/generation.rs`), so a late deletion never hits the next
+//! replica. From then on this node neither votes nor acknowledges for the group. A later replica inherits the term and starts empty.
+//!
+//! # Members without numbers
+//!
+//! While some nodes do not support replica numbers, a removed member keeps its log for a while: it may be added again, or may not have heard
+//! yet that its removal is committed. Then the group is reset, as on a node that was never a member. Term and vote are kept, because others
+//! may still rely on them.
+//!
+//! **The end of the log** is kept too. A member that missed the removal still counts this node's vote, and with an empty log this node would vote for
+//! a candidate that lacks committed entries. With the old end as a floor ([`Lost::log`](logdrive_shard::Lost::log)), it refuses the same
+//! candidates as it would have with its log.
+
+use std::time::Duration;
+
+use logdrive_shard::{
+    Group, HardState, LogEnd, LogIndex, LogState, Lost, Membership, NodeId, ReplicaNumber, Setup,
+};
+use logdrive_wal::Disk;
+
+use crate::api::StateMachine;
+use crate::core::base::replica::{CommittedMembership, LEVEL_WITH_REPLICAS, LocalReplica};
+use crate::core::base::slot::SlotFlags;
+use crate::core::state::Core;
+use crate::mutant;
+
+/// Retirements that are begun in one turn, at most: each writes a record and tells all links.
+const RETIRED_PER_TURN: usize = 64;
+/// What keeps a group from being retired now: something of it is on its way.
+const BUSY: [SlotFlags; 6] = [
+    SlotFlags::UNWRITTEN,
+    SlotFlags::APPLY,
+    SlotFlags::READING_TO_SEND,
+    SlotFlags::READING_TO_APPLY,
+    SlotFlags::HAS_READS,
+    SlotFlags::CREATING,
+];
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// How long a removed member keeps what it has.
+    fn retention_period(&self) -> Duration {
+        (self.config.election_base + self.config.election_spread) * 8
+    }
+
+    /// Notes a group that this node is no member of.
+    pub(in crate::core) fn maybe_retire(&mut self, slot: u32) {
+        let group = &self.raft[slot as usize];
+        let is_removed = !group.membership().is_empty() && !group.is_member();
+        if is_removed {
+            let at = self.parts.now.after(self.retention_period());
+            self.retirements.queue(&mut self.parts.groups, at, slot);
+        }
+    }
+
+    /// Others know a committed configuration that buries the replica here: it has nothing to wait for but itself.
+    pub(super) fn on_removal_reported(&mut self, slot: u32, committed: CommittedMembership) {
+        if self.retirements.report_removal(slot, committed) {
+            self.step(slot, |group, env| group.on_removed(env));
+            self.end_step(slot);
+        }
+        self.retirements.expedite(&mut self.parts.groups, self.parts.now, slot);
+    }
+
+    pub(in crate::core) fn retire_when_due(&mut self) {
+        let mut postponed = Vec::new();
+        for _ in 0..RETIRED_PER_TURN {
+            let Some(slot) = self.retirements.pop_due(&mut self.parts.groups, self.parts.now) else { break };
+            if self.is_removal_final(slot) {
+                // A leader may have said what they wait for before it forgot this member.
+                self.parts.requests.fail_all_reads(&mut self.parts.groups, slot);
+            }
+            let is_done = self.is_retirable(slot) && self.retire(slot);
+            if !is_done && self.retirements.reported_removal(slot).is_some() {
+                postponed.push(slot);
+            } else if !is_done {
+                // Looked at again later, unless it is a member by now.
+                self.maybe_retire(slot);
+            }
+        }
+        for slot in postponed {
+            let at = self.parts.now.after(self.config.heartbeat_interval);
+            self.retirements.queue_first(&mut self.parts.groups, at, slot);
+        }
+    }
+
+    /// Whether the removal is final.
+    fn is_removal_final(&self, slot: u32) -> bool {
+        let group = &self.raft[slot as usize];
+        if group.is_leader() {
+            return false;
+        }
+        if self.retirements.reported_removal(slot).is_some() || self.retired_by(slot).is_some() {
+            return true;
+        }
+        // Where configurations have numbers, one that does not name this replica may be from before it was added.
+        !group.membership().is_empty()
+            && !group.is_member()
+            && self.level < LEVEL_WITH_REPLICAS
+            && group.membership_is_settled()
+            && group.membership_index() <= group.commit()
+    }
+
+    /// The committed configuration that buries the replica here, if its own log has one.
+    fn retired_by(&self, slot: u32) -> Option<(LogIndex, &Membership)> {
+        let number = self.parts.groups.replica(slot).number;
+        let committed = self.raft[slot as usize].committed_membership();
+        Some(committed).filter(|(_, membership)| {
+            membership.retires(self.parts.me, number)
+                || (mutant::BURIED_UNCOMMITTED.on()
+                    && !membership.is_empty()
+                    && !self.raft[slot as usize].is_member())
+        })
+    }
+
+    /// Whether the removal is final, and nothing of the group is on its way.
+    fn is_retirable(&self, slot: u32) -> bool {
+        let (group, hot) = (&self.raft[slot as usize], &self.parts.groups[slot]);
+        // A member in doubt keeps the doubt beyond its end: the next replica begins with it.
+        let is_retired = self.retirements.reported_removal(slot).is_some() || self.retired_by(slot).is_some();
+        self.is_removal_final(slot)
+            && (is_retired || !group.hard_state().lost.state)
+            && group.durable() == group.last_index()
+            && (hot.applied == group.applicable() || hot.flags.has(SlotFlags::STOPPED))
+            && BUSY.iter().all(|flag| !hot.flags.has(*flag))
+    }
+
+    /// Gives the group up. False if the log has no room for that now.
+    pub(in crate::core) fn retire(&mut self, slot: u32) -> bool {
+        let at = slot as usize;
+        let retired_by = self.retired_by(slot).map(|(index, membership)| (index, membership.clone()));
+        let retired_by = self.retirements.reported_removal(slot).cloned().or(retired_by);
+        let (state, replica) = match retired_by {
+            _ if mutant::RETIRED_FORGETS_VOTE.on() => (HardState::default(), LocalReplica::FIRST),
+            None => (self.state_without_log(at), self.parts.groups.replica(slot).clone()),
+            Some(committed) => {
+                let lowest = match mutant::TOMBSTONE_FORGOTTEN.on() {
+                    true => ReplicaNumber::FIRST,
+                    false => committed.1.lowest_number(self.parts.me),
+                };
+                let state = self.raft[at].hard_state();
+                let lost = Lost { log: None, state: state.lost.state };
+                let state = HardState { commit: LogIndex(0), lost, ..state };
+                let number = ReplicaNumber::NONE;
+                (state, LocalReplica { number, lowest, retired_by: Some(Box::new(committed)) })
+            }
+        };
+        if !self.reset_group(slot, state, replica) {
+            return false;
+        }
+        self.retirements.on_retired(slot);
+        self.parts.counters.retired += 1;
+        let group = self.parts.groups.id(slot);
+        tracing::info!(%group, "this node is no member of the group any more: its log and state are given up");
+        self.announce(slot);
+        true
+    }
+
+    /// Term and vote, and the end of a log that is about to go.
+    fn state_without_log(&self, at: usize) -> HardState {
+        let group = &self.raft[at];
+        let (state, index) = (group.hard_state(), group.last_index());
+        let end = LogEnd { term: group.term_at(index).unwrap_or(state.term), index };
+        let floor = match mutant::RETIRED_FORGETS_LOG.on() {
+            true => None,
+            false => state.lost.log.max(Some(end)),
+        };
+        HardState { commit: LogIndex(0), lost: Lost { log: floor, ..state.lost }, ..state }
+    }
+
+    /// Begins the group anew, as this replica. False if the log has no room for that now.
+    pub(super) fn reset_group(&mut self, slot: u32, state: HardState, replica: LocalReplica) -> bool {
+        let at = slot as usize;
+        let last = self.raft[at].last_index();
+        if !self.parts.log.begin_life(&mut self.parts.groups, slot, last, state, &replica) {
+            return false;
+        }
+        self.parts.groups[slot].applied = LogIndex(0);
+        self.parts.balancer.clear_preferred(slot);
+        self.parts.requests.abandon_transfers(slot);
+        self.parts.requests.abort_proposals_from(&mut self.parts.groups[slot], LogIndex(1));
+        self.guard.resume(&mut self.parts.groups, slot);
+        self.machine.forget(slot);
+        self.sessions.forget(slot);
+        self.forget_snapshots(slot);
+        let setup = Setup {
+            me: self.parts.me,
+            memberships: &[],
+            hard_state: state,
+            log: &LogState { first: LogIndex(1), ..LogState::default() },
+            applied: LogIndex(0),
+            fresh: false,
+            preferred_leader: NodeId::NONE,
+            priorities: &self.parts.settings.priorities,
+        };
+        let number = replica.number;
+        self.parts.groups.set_replica(slot, replica);
+        let group = Group::of_replica(self.parts.now, &self.config, &mut self.random, &setup, number);
+        let before = std::mem::replace(&mut self.raft[at], group);
+        self.raft[at].begin_epoch_after(before.epoch());
+        self.parts.groups.queue_leader_change(slot);
+        self.enable_replica_numbers(slot);
+        self.update_routes(slot);
+        true
+    }
+}

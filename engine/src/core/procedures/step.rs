@@ -1,0 +1,57 @@
+//! Stepping one Raft group, and handling the effects of the step.
+
+use logdrive_shard::{Env, Group, NodeId};
+use logdrive_wal::Disk;
+
+use crate::api::StateMachine;
+use crate::core::parts::StepEffects;
+use crate::core::sink::StepSink;
+use crate::core::state::Core;
+use crate::mutant;
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// One step of one group. Every step is followed by [`Core::end_step`], with the writes that belong to it in between.
+    pub(in crate::core) fn step<R>(
+        &mut self,
+        slot: u32,
+        input: impl FnOnce(&mut Group, &mut Env<'_, StepSink<'_, D>>) -> R,
+    ) -> R {
+        let group = &mut self.raft[slot as usize];
+        self.parts.counters.steps += 1;
+        self.parts.effects = StepEffects { commit: group.commit(), ..StepEffects::default() };
+        let now = self.parts.now;
+        let mut sink = StepSink { parts: &mut self.parts, slot };
+        input(group, &mut Env { now, config: &self.config, random: &mut self.random, sink: &mut sink })
+    }
+
+    /// What follows from a step.
+    pub(in crate::core) fn end_step(&mut self, slot: u32) {
+        let group = &self.raft[slot as usize];
+        let StepEffects { committed, lost, reads_lost, members_changed, .. } = self.parts.effects;
+        if reads_lost {
+            self.parts.requests.fail_unconfirmed_reads(slot, NodeId::NONE);
+        }
+        if let Some(commit) = lost {
+            self.parts.requests.on_leadership_lost(
+                &self.parts.groups,
+                self.parts.now,
+                slot,
+                commit,
+                group.leader(),
+            );
+        }
+        self.parts.log.end_step(&self.parts.groups[slot], &mut self.parts.counters);
+        if committed {
+            if group.applicable() > self.parts.groups[slot].applied || mutant::APPLIES_UNDURABLE.on() {
+                self.parts.groups.queue_apply(slot);
+            }
+            if group.is_leader() {
+                self.parts.groups.queue_commit_notice(slot, self.parts.now, self.parts.settings.commit_delay);
+            }
+        }
+        self.parts.groups.arm(slot, group.next_deadline());
+        if members_changed {
+            self.on_members_changed(slot);
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Applies recovered entries to the state machine, in large batches.
+
+use logdrive_shard::{GroupId, LogIndex, Moment};
+
+use super::group::TailEntry;
+use crate::api::{ApplyEntry, COSTLY_PER_CALL_MAX, Replies, StateMachine};
+use crate::core::machine::sessions::Sessions;
+use crate::panics::contained;
+use crate::wire::EntryKind;
+
+/// Payload bytes applied in one call.
+const REPLAY_BYTES: usize = 256 << 10;
+
+/// The state machine while the log is read back, and what waits to be applied to it.
+pub(super) struct Applier<M> {
+    pub(super) machine: M,
+    bytes: Vec<u8>,
+    /// Slot, index, end of the payload in `bytes`.
+    pub(super) entries: Vec<(u32, u64, usize)>,
+    /// How many of them may take far more than their payload.
+    costly: u32,
+    replies: Replies,
+    pub(super) sessions: Sessions,
+    now: Moment,
+    pub(super) applied: u64,
+    /// Panics are caught: then nothing more is applied, and this is what it said.
+    contains: bool,
+    pub(super) panicked: Option<String>,
+}
+
+impl<M: StateMachine> Applier<M> {
+    pub(super) fn new(machine: M, sessions: Sessions, now: Moment, contains: bool) -> Applier<M> {
+        Applier {
+            machine,
+            bytes: Vec::new(),
+            entries: Vec::new(),
+            costly: 0,
+            replies: Replies::default(),
+            sessions,
+            now,
+            applied: 0,
+            contains,
+            panicked: None,
+        }
+    }
+
+    pub(super) fn push(&mut self, ids: &[GroupId], slot: u32, index: u64, entry: &TailEntry) {
+        if self.panicked.is_some() {
+            return;
+        }
+        let payload = match entry.kind {
+            EntryKind::Payload => &entry.payload[..],
+            EntryKind::Session => {
+                match self.sessions.admit(slot, index, &entry.payload, self.entries.len(), self.now) {
+                    Some(command) => command,
+                    None => return,
+                }
+            }
+            EntryKind::Empty | EntryKind::Config => return,
+        };
+        self.bytes.extend_from_slice(payload);
+        self.entries.push((slot, index, self.bytes.len()));
+        self.costly += u32::from(self.machine.costly().is_some_and(|is_costly| is_costly(payload)));
+        let is_full = self.bytes.len() + self.entries.len() * 64 >= REPLAY_BYTES;
+        if is_full || self.costly >= COSTLY_PER_CALL_MAX {
+            self.flush(ids);
+        }
+    }
+
+    /// What was applied of a group is void.
+    pub(super) fn forget(&mut self, ids: &[GroupId], slot: u32) {
+        self.flush(ids);
+        if self.panicked.is_some() {
+            return;
+        }
+        self.machine.forget(slot);
+        self.sessions.forget(slot);
+    }
+
+    pub(super) fn flush(&mut self, ids: &[GroupId]) {
+        self.costly = 0;
+        let mut start = 0;
+        let entries = self.entries.iter().map(|&(slot, index, end)| {
+            let payload = &self.bytes[start..end];
+            start = end;
+            ApplyEntry { slot, group: ids[slot as usize], index: LogIndex(index), payload }
+        });
+        let entries: Vec<_> = entries.collect();
+        if !entries.is_empty() {
+            let (machine, replies) = (&mut self.machine, &mut self.replies);
+            let mut apply = || {
+                machine.apply(&entries, replies);
+                assert_eq!(replies.len(), entries.len(), "the state machine gives one reply per entry");
+            };
+            match self.contains {
+                true => self.panicked = contained(apply).err(),
+                false => apply(),
+            }
+        }
+        if self.panicked.is_some() {
+            self.entries.clear();
+            return;
+        }
+        if self.sessions.has_unsettled() {
+            // Nobody waits for the answers; the replies are kept as they were in the life before.
+            for n in 0..entries.len() {
+                while self.sessions.next_before(n).is_some() {}
+                self.sessions.executed(n, self.replies.get(n));
+            }
+            while self.sessions.next_before(entries.len()).is_some() {}
+            self.sessions.end_batch();
+        }
+        self.applied += entries.len() as u64;
+        self.replies.clear();
+        self.entries.clear();
+        self.bytes.clear();
+    }
+}

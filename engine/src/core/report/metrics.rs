@@ -1,0 +1,156 @@
+//! What a core reports to monitoring: [`Core::metrics`] costs nothing per group, and a [`Survey`] visits the groups a slice at a time.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use logdrive_shard::{GroupId, Moment, NodeId};
+use logdrive_wal::{Disk, Histogram};
+
+use super::types::{CoreStatus, GroupSummary};
+use crate::api::StateMachine;
+use crate::core::leadership::elections::ElectionCounts;
+use crate::core::peers::round_trips::RoundTrip;
+use crate::core::state::Core;
+use crate::ids::LinkId;
+
+/// Groups that one call of [`Core::continue_survey`] visits.
+const SURVEY_SLICE: usize = 256;
+
+/// Measurements of a core.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct CoreMetrics {
+    /// Elections since the core opened.
+    pub elections: ElectionCounts,
+    /// Votes and pre-votes that this core refused.
+    pub refused_votes: Vec<RefusedVotes>,
+    /// Every link that was up at some time.
+    pub links: Vec<LinkMetrics>,
+    /// Latencies of the log's durable writes.
+    pub durable_writes: Histogram,
+    /// The age of the oldest write in flight; zero without one.
+    pub oldest_write: Duration,
+}
+
+/// The votes refused to one candidate for one reason.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct RefusedVotes {
+    /// The node that asked.
+    pub candidate: NodeId,
+    /// One of [`super::VOTE_REFUSALS`].
+    pub reason: &'static str,
+    /// Refusals since the core opened.
+    pub count: u64,
+    /// The group of the latest.
+    pub group: GroupId,
+    /// The time since the latest.
+    pub age: Duration,
+}
+
+/// Measurements of a link to a core of another node.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct LinkMetrics {
+    /// The link.
+    pub link: LinkId,
+    /// The other node.
+    pub node: NodeId,
+    /// Both ends hear each other in time, and both disks write.
+    pub in_contact: bool,
+    /// How often contact ended, with or without the connection.
+    pub contact_losses: u64,
+    /// `None` until a few pulses were echoed.
+    pub round_trip: Option<RoundTrip>,
+    /// How far the other node's clock is ahead; negative if it is behind.
+    pub clock_offset_ms: Option<i64>,
+    /// TCP data segments sent on the present connection. The runtime fills this in.
+    pub segments_sent: u64,
+    /// The retransmissions among them.
+    pub segments_retransmitted: u64,
+}
+
+/// A pass over all groups of a core. Turns may happen between its slices, so it is not the state of one instant.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Survey {
+    /// As [`Core::status`].
+    pub status: CoreStatus,
+    /// The groups that this node is a member of.
+    pub groups: Vec<GroupSummary>,
+    /// The size of each one's state, in the same order.
+    pub state_bytes: Vec<u64>,
+    /// How many of them have each set of voters.
+    pub voter_sets: BTreeMap<Vec<NodeId>, u32>,
+    /// By peer: committed entries of the groups led here that it has not confirmed.
+    pub peer_lags: BTreeMap<NodeId, u64>,
+    next_slot: usize,
+}
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// Elections, links and the disk. Takes time in the number of links only.
+    pub fn metrics(&self, now: Moment) -> CoreMetrics {
+        let refused_votes =
+            self.parts.elections.refusals().map(|(&(candidate, reason), refused)| RefusedVotes {
+                candidate,
+                reason,
+                count: refused.count,
+                group: self.parts.groups.id(refused.last_slot),
+                age: now.since(refused.last_at),
+            });
+        let links = (0..).zip(self.parts.peers.iter()).map(|(at, link)| {
+            let round_trip = link.round_trip();
+            // The time in a pulse is half a round trip old when it arrives.
+            let offset = self.clocks.offset_ms(link.node()).zip(round_trip);
+            LinkMetrics {
+                link: LinkId(at),
+                node: link.node(),
+                in_contact: link.in_contact(),
+                contact_losses: link.contact_losses(),
+                round_trip,
+                clock_offset_ms: offset.map(|(offset, trip)| offset + trip.min.as_millis() as i64 / 2),
+                segments_sent: 0,
+                segments_retransmitted: 0,
+            }
+        });
+        CoreMetrics {
+            elections: self.parts.elections.counts(),
+            refused_votes: refused_votes.collect(),
+            links: links.collect(),
+            durable_writes: *self.parts.log.wal().write_latency(),
+            oldest_write: self
+                .parts
+                .log
+                .wal()
+                .oldest_write_nanos()
+                .map_or(Duration::ZERO, |at| now.since(Moment(at))),
+        }
+    }
+
+    /// Begins a pass over the groups; [`Core::continue_survey`] makes it.
+    pub fn begin_survey(&self) -> Survey {
+        let groups = Vec::with_capacity(self.raft.len());
+        Survey { status: self.status_without_roles(), groups, ..Survey::default() }
+    }
+
+    /// Visits the next few groups. Returns whether any are left.
+    pub fn continue_survey(&self, survey: &mut Survey) -> bool {
+        let slots = survey.next_slot..(survey.next_slot + SURVEY_SLICE).min(self.raft.len());
+        survey.next_slot = slots.end;
+        self.count_roles(slots.clone(), &mut survey.status);
+        let heard = self.heard_nodes();
+        for at in slots.filter(|&at| self.raft[at].is_member()) {
+            survey.groups.push(self.group_summary(at, &heard));
+            survey.state_bytes.push(self.machine.state_bytes(at as u32));
+            for (peer, lag) in self.raft[at].peer_lags() {
+                *survey.peer_lags.entry(peer).or_default() += lag;
+            }
+            let voters = self.raft[at].membership().voters();
+            match survey.voter_sets.get_mut(voters) {
+                Some(groups) => *groups += 1,
+                None => _ = survey.voter_sets.insert(voters.to_vec(), 1),
+            }
+        }
+        survey.next_slot < self.raft.len()
+    }
+}

@@ -1,0 +1,292 @@
+//! Status queries, for operators and tests.
+
+use std::ops::Range;
+
+use logdrive_shard::{Group, GroupId, LogIndex, Membership, NodeId, ReplicaNumber, Role, Term};
+use logdrive_wal::{Disk, Health, Wal};
+
+use super::types::{CoreStatus, GroupDigest, GroupStatus, GroupSummary};
+use crate::api::StateMachine;
+use crate::bounded::Held;
+use crate::core::base::counters::Counters;
+use crate::core::log::cache::CHUNK_BYTES;
+use crate::core::log::space::BACKLOG_FACTOR;
+use crate::core::state::Core;
+use crate::ids::{CoreId, Slot};
+use crate::wire::FRAME_BYTES_MAX;
+
+/// A log that refuses a proposal of this size counts as out of space.
+const LARGE_BYTES: u32 = 64 << 10;
+/// Groups that have stopped, with the reason, in the status of a core.
+const STOPPED_LISTED_MAX: usize = 8;
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// Counts over all groups: takes time in their number.
+    pub fn status(&self) -> CoreStatus {
+        let mut status = self.status_without_roles();
+        self.count_roles(0..self.raft.len(), &mut status);
+        status
+    }
+
+    /// The status before [`Core::count_roles`].
+    pub(super) fn status_without_roles(&self) -> CoreStatus {
+        let counters = self.parts.counters;
+        let (space, stats) = (self.parts.log.wal().space(), self.parts.log.wal().stats());
+        let (files, snapshots) = (self.snapshots.store().stats(), self.snapshot_counters());
+        let transfers = self.transfer_counters();
+        let is_refusing = *self.parts.log.wal().health() == Health::OutOfSpace
+            || self.parts.log.refuses_proposals_of(self.parts.settings.payload_bytes_max.min(LARGE_BYTES));
+        CoreStatus {
+            core: self.id.0,
+            groups: self.raft.len() as u32,
+            applied: counters.applied,
+            proposals: counters.proposals,
+            reads: counters.reads,
+            busy: counters.busy,
+            log_used_bytes: space.used_bytes,
+            log_budget_bytes: space.budget_bytes,
+            log_out_of_space: is_refusing,
+            log_held_by: self.log_held_by(is_refusing),
+            log_writes: stats.writes,
+            log_write_bytes: stats.write_bytes,
+            log_records: stats.records,
+            cache_bytes: self.parts.log.usage().cache_bytes,
+            frames_in: counters.frames_in,
+            frames_out: counters.frames_out,
+            links_alive: self.parts.peers.iter().filter(|link| link.in_contact()).count() as u32,
+            draining: self.parts.eligibility.is_draining(),
+            making_way: self.parts.eligibility.is_out_of_room(),
+            disk_failing: self.parts.repairs.is_disk_failing(),
+            stopped: self.guard.count(),
+            stopped_at: self.guard.failures().take(STOPPED_LISTED_MAX).map(ToString::to_string).collect(),
+            snapshots: files.files,
+            snapshot_bytes: files.file_bytes,
+            snapshots_written: snapshots.written,
+            snapshots_failed: snapshots.failed,
+            snapshots_failing: self.snapshots_failing(),
+            snapshots_installed: snapshots.installed,
+            transfer_bytes_sent: transfers.bytes_sent,
+            transfer_bytes_taken: transfers.bytes_taken,
+            transfers_resumed: transfers.resumed,
+            transfers_relayed: transfers.relayed,
+            transfers_refused: transfers.refused,
+            group_logs_full: snapshots.logs_full,
+            ..CoreStatus::default()
+        }
+    }
+
+    /// Adds the roles and lags of some groups to a status.
+    pub(super) fn count_roles(&self, slots: Range<usize>, status: &mut CoreStatus) {
+        let heard = self.heard_nodes();
+        for at in slots {
+            let (slot, group, hot) = (at as u32, &self.raft[at], &self.parts.groups[at as u32]);
+            if !group.is_member() {
+                continue;
+            }
+            match group.role() {
+                Role::Leader => {
+                    status.leaders += 1;
+                    status.commit_lag += group.last_index().0 - group.commit().0;
+                }
+                Role::Follower => status.followers += 1,
+                Role::PreCandidate | Role::Candidate => status.candidates += 1,
+            }
+            status.leaderless += u32::from(!heard.contains(&group.leader()));
+            status.damaged += u32::from(
+                (group.lost().is_any() && !group.membership().is_empty())
+                    || self.parts.repairs.is_damaged(slot),
+            );
+            status.apply_lag += group.commit().0 - hot.applied.0;
+        }
+    }
+
+    /// One group's state.
+    pub fn group_status(&self, slot: Slot) -> GroupStatus {
+        let at = slot.0 as usize;
+        GroupStatus {
+            id: self.parts.groups.id(slot.0),
+            raft: self.raft[at].report(),
+            applied: self.parts.groups[slot.0].applied,
+            unreadable: self.unreadable(slot),
+            stopped: self.apply_failure(slot).cloned(),
+            sessions: self.sessions.open(slot.0) as u32,
+            snapshot: self.snapshot_status(slot),
+            transfers: self.transfer_status(slot),
+            preferred_leader: self.parts.balancer.preferred(slot.0),
+            heard_nanos_ago: self.heard_nanos_ago(slot),
+            history: self.raft[at]
+                .history()
+                .map(|entry| (self.parts.now.since(entry.at).as_nanos() as u64, entry))
+                .collect(),
+        }
+    }
+
+    /// The first entries of a group that its log has and cannot read; cheap.
+    pub fn unreadable(&self, slot: Slot) -> Option<(LogIndex, LogIndex)> {
+        let ranges = self.parts.log.wal().damaged_ranges(self.parts.groups[slot.0].stream);
+        ranges.first().map(|(first, last)| (LogIndex(*first), LogIndex(*last)))
+    }
+
+    /// The digest of a group's state. Takes time in its size: whatever else the core does waits for it.
+    pub fn group_digest(&self, slot: Slot) -> GroupDigest {
+        let applied = self.parts.groups[slot.0].applied;
+        GroupDigest { applied, digest: self.machine.digest(slot.0) ^ self.sessions.digest(slot.0) }
+    }
+
+    /// How long ago the peers that share a group were heard: the shortest of each node's links.
+    fn heard_nanos_ago(&self, slot: Slot) -> Vec<(NodeId, u64)> {
+        let mut heard: Vec<(NodeId, u64)> = Vec::new();
+        for link in self.parts.peers.iter().filter(|link| link.is_up() && link.shares(slot.0)) {
+            let Some(at) = link.heard_at() else { continue };
+            let ago = self.parts.now.since(at).as_nanos() as u64;
+            match heard.iter_mut().find(|(node, _)| *node == link.node()) {
+                Some((_, shortest)) => *shortest = ago.min(*shortest),
+                None => heard.push((link.node(), ago)),
+            }
+        }
+        heard
+    }
+
+    /// This node, and those that were heard lately: whoever leads is one of them. Until a group notices that its leader is gone it goes on to
+    /// name it.
+    pub(super) fn heard_nodes(&self) -> Vec<NodeId> {
+        let heard = self.parts.peers.iter().filter(|link| link.is_heard(self.parts.now));
+        std::iter::once(self.parts.me).chain(heard.map(|link| link.node())).collect()
+    }
+
+    /// Groups that this core leads, added to `led`; those that have a node as a member, or are about to, to `with_member` as well.
+    pub fn led_groups(&self, member: NodeId, led: &mut Vec<GroupId>, with_member: &mut Vec<GroupId>) {
+        for (id, group) in
+            self.parts.groups.ids().iter().zip(&self.raft).filter(|(_, group)| group.is_leader())
+        {
+            led.push(*id);
+            if has_member(group, member) {
+                with_member.push(*id);
+            }
+        }
+    }
+
+    /// Groups that have a node as a member, as far as this core knows: it is told late about those that others lead.
+    pub fn groups_with_member(&self, member: NodeId) -> impl Iterator<Item = GroupId> {
+        let groups = self.parts.groups.ids().iter().zip(&self.raft);
+        groups.filter(move |(_, group)| group.is_member() && has_member(group, member)).map(|(id, _)| *id)
+    }
+
+    /// All groups of the core, by slot, added to `list`.
+    pub fn group_list(&self, list: &mut Vec<GroupSummary>) {
+        let heard = self.heard_nodes();
+        list.extend((0..self.raft.len()).map(|at| self.group_summary(at, &heard)));
+    }
+
+    pub(super) fn group_summary(&self, at: usize, heard: &[NodeId]) -> GroupSummary {
+        let group = &self.raft[at];
+        GroupSummary {
+            id: self.parts.groups.id(at as u32),
+            role: group.role(),
+            term: group.term(),
+            leader: if heard.contains(&group.leader()) { group.leader() } else { NodeId::NONE },
+            commit: group.commit(),
+            applied: self.parts.groups[at as u32].applied,
+            last: group.last_index(),
+            durable: group.durable(),
+        }
+    }
+
+    /// Counters since the core opened.
+    pub fn counters(&self) -> Counters {
+        self.parts.counters
+    }
+
+    /// Who leads the group, cheap. `NONE` if unknown.
+    pub fn leader_of(&self, slot: Slot) -> NodeId {
+        self.raft[slot.0 as usize].leader()
+    }
+
+    /// Whether a core of another node was heard lately, well or not. What is known to lead there may otherwise be dead.
+    pub fn hears(&self, node: NodeId) -> bool {
+        self.parts.peers.iter().any(|link| link.node() == node && link.is_heard(self.parts.now))
+    }
+
+    /// Whether this node leads the group.
+    pub fn is_leader(&self, slot: Slot) -> bool {
+        self.raft[slot.0 as usize].is_leader()
+    }
+
+    /// Applied here up to this index.
+    pub fn applied(&self, slot: Slot) -> LogIndex {
+        self.parts.groups[slot.0].applied
+    }
+
+    /// The log, to be looked at.
+    pub fn log(&self) -> &Wal<D> {
+        self.parts.log.wal()
+    }
+
+    /// The term of an entry, if the group knows it: of what was compacted or is behind the end it does not.
+    pub fn term_at(&self, slot: Slot, index: LogIndex) -> Option<Term> {
+        self.raft[slot.0 as usize].term_at(index)
+    }
+
+    /// A group's configuration in force, and its index.
+    pub fn membership(&self, slot: Slot) -> (&Membership, LogIndex) {
+        let group = &self.raft[slot.0 as usize];
+        (group.membership(), group.membership_index())
+    }
+
+    /// Which replica of a group lives here, and the lowest that may from now on.
+    pub fn replica(&self, slot: Slot) -> (ReplicaNumber, ReplicaNumber) {
+        let replica = self.parts.groups.replica(slot.0);
+        (replica.number, replica.lowest)
+    }
+
+    /// This core.
+    pub fn id(&self) -> CoreId {
+        self.id
+    }
+
+    /// Whether the log had no space even for a term, a vote or the no-op of a leader: the groups concerned take part in
+    /// nothing until it has.
+    pub fn holds_unwritten(&self) -> bool {
+        self.parts.log.has_unwritten()
+    }
+
+    /// Entries that the cache gave up because of its bound, and reads of the log that failed.
+    pub fn cache_evictions_and_read_errors(&self) -> (u64, u64) {
+        let usage = self.parts.log.usage();
+        (usage.evictions, usage.read_errors)
+    }
+}
+
+/// Whether a group has a node as a member, or is about to.
+fn has_member(group: &Group, member: NodeId) -> bool {
+    let named = |membership: &Membership| membership.members().any(|node| node == member);
+    named(group.membership()) || named(group.committed_membership().1)
+}
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// Everything that is bounded. Takes time in the number of links only.
+    pub fn held(&self) -> [Held; 8] {
+        let (parts, settings) = (&self.parts, &self.parts.settings);
+        let held = |what, held, at_most| Held { what, held, at_most };
+        let payload = u64::from(settings.wal.payload_bytes_max).max(CHUNK_BYTES as u64);
+        let (usage, outbox) = (parts.log.usage(), parts.peers.largest_frame_bytes() as u64);
+        let room = parts.log.wal().space();
+        // What is asked at the door is let in as a whole: the last one may pass the bound.
+        let backlog = settings.log_backlog_bytes_max.saturating_mul(BACKLOG_FACTOR);
+        [
+            held("requests", parts.requests.count().into(), settings.requests_max.into()),
+            held("bytes of requests", parts.requests.bytes(), settings.request_bytes_max),
+            held("bytes of cached entries", usage.cache_bytes, usage.cache_bytes_max + 2 * payload),
+            held("messages that wait for the log", usage.deferred, usage.deferred_max),
+            held(
+                "bytes that wait for the log",
+                parts.log.wal().backlog_bytes(),
+                backlog + FRAME_BYTES_MAX as u64,
+            ),
+            held("bytes of a frame that waits for its link", outbox, FRAME_BYTES_MAX as u64),
+            held("reads of the log", usage.reads, usage.reads_max),
+            // A start at the budget adds a segment over it rather than leave the node without a vote, and what frees segments may use the reserve there.
+            held("bytes of the log", room.used_bytes, room.budget_bytes + 3 * settings.wal.segment_bytes),
+        ]
+    }
+}

@@ -1,0 +1,149 @@
+//! Client requests, from admission to answer.
+//!
+//! [`Requests`] owns the requests that wait. Its verbs are in `proposals`, `reads` and `admin`; all of them answer through `admission`.
+
+mod admin;
+mod admission;
+mod lease_and_local_reads;
+mod ports;
+mod proposal_queue;
+mod proposals;
+mod read_queue;
+mod reads;
+
+use std::collections::{BTreeSet, VecDeque};
+
+use logdrive_shard::{LogIndex, Moment, NodeId};
+
+use self::admission::Admission;
+use self::lease_and_local_reads::{LeaseReads, LocalReads};
+use self::ports::Ports;
+use self::proposal_queue::ProposalQueues;
+use self::read_queue::ReadQueues;
+use crate::api::{CoreSettings, Error};
+use crate::ids::PortId;
+
+/// The waiting requests of a core.
+#[derive(Debug)]
+pub(crate) struct Requests {
+    admission: Admission,
+    proposals: ProposalQueues,
+    /// Groups with proposals from a lost leadership.
+    in_doubt: BTreeSet<u32>,
+    /// When to give up on each of those groups' proposals.
+    doubt_deadlines: VecDeque<(Moment, u32)>,
+    reads: ReadQueues,
+    lease_reads: LeaseReads,
+    local_reads: LocalReads,
+    /// Groups whose reads are checked for progress, oldest first. Each is here at most once.
+    watched: VecDeque<ReadWatch>,
+    changes: Vec<PendingChange>,
+    transfers: Vec<PendingTransfer>,
+}
+
+/// A group with reads.
+#[derive(Clone, Copy, Debug)]
+struct ReadWatch {
+    slot: u32,
+    since: Moment,
+    /// What was applied then.
+    applied: LogIndex,
+}
+
+/// A change that was appended; answered when the configuration that it ends with is applied.
+#[derive(Clone, Copy, Debug)]
+struct PendingChange {
+    slot: u32,
+    /// The entry of the configuration that is waited for.
+    index: LogIndex,
+    /// That one is joint and will be left by itself: the entry that leaves it is waited for instead, once it is appended.
+    leaves: bool,
+    port: PortId,
+    token: u64,
+}
+
+/// Somebody who waits for a transfer that the group accepted.
+#[derive(Clone, Copy, Debug)]
+struct PendingTransfer {
+    slot: u32,
+    to: NodeId,
+    port: PortId,
+    token: u64,
+}
+
+impl Requests {
+    pub(crate) fn new(slots: usize, settings: &CoreSettings) -> Requests {
+        Requests {
+            admission: Admission::new(settings),
+            proposals: ProposalQueues::default(),
+            in_doubt: BTreeSet::new(),
+            doubt_deadlines: VecDeque::new(),
+            reads: ReadQueues::new(slots),
+            lease_reads: LeaseReads::default(),
+            local_reads: LocalReads::default(),
+            watched: VecDeque::new(),
+            changes: Vec::new(),
+            transfers: Vec::new(),
+        }
+    }
+
+    /// The ports, to add or remove one and to collect answers.
+    #[inline]
+    pub(crate) fn ports(&mut self) -> &mut Ports {
+        &mut self.admission.ports
+    }
+
+    /// Whether `port` still has a consumer.
+    #[inline]
+    pub(crate) fn is_open(&self, port: PortId) -> bool {
+        self.admission.ports.is_open(port)
+    }
+
+    /// Checks that one more request of `bytes` is within the core's limits.
+    #[inline]
+    pub(crate) fn admit(&self, bytes: usize) -> Result<(), Error> {
+        self.admission.check(bytes)
+    }
+
+    /// Counts a request as waiting.
+    #[inline]
+    pub(crate) fn begin(&mut self, port: PortId, bytes: usize) {
+        self.admission.begin(port, bytes);
+    }
+
+    /// Answers a waiting request that the caller holds. `bytes` is the size that it began with.
+    #[inline]
+    pub(crate) fn finish(
+        &mut self,
+        from: (PortId, u64),
+        bytes: usize,
+        result: Result<LogIndex, Error>,
+        reply: &[u8],
+    ) {
+        self.admission.finish(from, bytes, result, reply);
+    }
+
+    /// Answers a request that did not have to wait.
+    #[inline]
+    pub(crate) fn answer_now(&mut self, port: PortId, token: u64, index: LogIndex, reply: &[u8]) {
+        self.admission.ports.expect(port);
+        self.admission.ports.answer(port, token, Ok(index), reply);
+    }
+
+    /// Answers a request that was not admitted.
+    pub(crate) fn refuse(&mut self, port: PortId, token: u64, error: Error) {
+        self.admission.ports.refuse(port, token, error);
+    }
+
+    /// The number of waiting requests.
+    #[inline]
+    pub(crate) fn count(&self) -> u32 {
+        self.admission.count()
+    }
+
+    /// The total size of the waiting requests.
+    #[inline]
+    pub(crate) fn bytes(&self) -> u64 {
+        self.admission.bytes()
+    }
+}

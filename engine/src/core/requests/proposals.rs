@@ -1,0 +1,157 @@
+//! Answering proposals.
+//!
+//! A proposal outlives the leadership that appended it; it is then *in doubt*. If its entry is committed under any leader, it succeeded. If
+//! another entry is committed at its index, it is gone for good. It ends as [`Error::Indeterminate`] only if neither happens soon.
+
+use std::time::Duration;
+
+use logdrive_shard::{Group, LogIndex, Moment, NodeId, Term};
+
+use super::Requests;
+use crate::api::Error;
+use crate::core::base::slot::SlotState;
+use crate::core::groups::Groups;
+use crate::ids::PortId;
+
+/// How long the proposals of a lost leadership wait for what is committed in their places: longer than a transfer takes, shorter than clients
+/// wait.
+const DOUBT_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Requests {
+    /// Begins a proposal that was appended at an index in a term.
+    #[inline]
+    pub(crate) fn add_proposal(
+        &mut self,
+        hot: &mut SlotState,
+        from: (PortId, u64),
+        (index, term): (LogIndex, Term),
+        bytes: usize,
+    ) {
+        self.proposals.push(hot, from, (index.0, term), bytes as u32);
+        self.admission.begin(from.0, bytes);
+    }
+
+    /// Answers the proposal of an applied entry, if it was proposed on this node.
+    #[inline(always)]
+    pub(crate) fn answer_proposal(
+        &mut self,
+        groups: &mut Groups,
+        raft: &[Group],
+        (slot, index): (u32, u64),
+        result: Result<LogIndex, Error>,
+        reply: &[u8],
+    ) {
+        if self.in_doubt.contains(&slot) {
+            return self.answer_in_doubt(&mut groups[slot], &raft[slot as usize], index, result, reply);
+        }
+        if let Some(pending) = self.proposals.pop_at(&mut groups[slot], index) {
+            self.admission.finish((pending.port, pending.token), pending.bytes as usize, result, reply);
+        }
+    }
+
+    /// Answers proposals up to `index`, where the applied entries may have come from another leader.
+    #[cold]
+    fn answer_in_doubt(
+        &mut self,
+        hot: &mut SlotState,
+        group: &Group,
+        index: u64,
+        result: Result<LogIndex, Error>,
+        reply: &[u8],
+    ) {
+        let replaced = Err(Error::NotLeader { leader: group.leader() });
+        while let Some(first) = self.proposals.first(hot).copied().filter(|first| first.index <= index) {
+            self.proposals.pop_at(hot, first.index);
+            let (result, reply) = match group.term_at(LogIndex(first.index)) {
+                Some(term) if term != first.term => (replaced, &[][..]),
+                Some(_) if first.index == index => (result, reply),
+                _ => (Err(Error::Indeterminate), &[][..]),
+            };
+            self.admission.finish((first.port, first.token), first.bytes as usize, result, reply);
+        }
+    }
+
+    /// This node appended an entry at `index` as leader. It replaces any proposals in doubt from there on.
+    #[inline]
+    pub(crate) fn on_appended(&mut self, groups: &mut Groups, slot: u32, index: LogIndex) {
+        if self.in_doubt.contains(&slot) {
+            self.abort_proposals_from(&mut groups[slot], index);
+        }
+    }
+
+    /// A group is applied up to `index`. Proposals in doubt that still wait up to there were replaced by other entries.
+    #[inline(always)]
+    pub(crate) fn on_applied(&mut self, groups: &mut Groups, raft: &[Group], slot: u32, index: LogIndex) {
+        if self.in_doubt.contains(&slot) {
+            let leader = raft[slot as usize].leader();
+            self.fail_proposals_until(&mut groups[slot], index, Error::NotLeader { leader });
+        }
+        if !self.changes.is_empty() {
+            self.finish_changes(slot, index);
+        }
+    }
+
+    /// A snapshot replaced the entries up to `index`. This node may have proposed and committed them, and then failed to read them back.
+    /// Their results are unknown here, and later proposals must not wait for them.
+    pub(crate) fn on_snapshot_installed(&mut self, groups: &mut Groups, slot: u32, index: LogIndex) {
+        self.finish_changes(slot, index);
+        self.fail_proposals_until(&mut groups[slot], index, Error::Indeterminate);
+    }
+
+    /// Fails a group's unconfirmed reads and uncommitted membership changes. Its proposals after `commit` are now in doubt.
+    pub(crate) fn on_leadership_lost(
+        &mut self,
+        groups: &Groups,
+        now: Moment,
+        slot: u32,
+        commit: LogIndex,
+        leader: NodeId,
+    ) {
+        self.fail_changes(slot, commit);
+        let has_uncommitted = self.proposals.last(&groups[slot]).is_some_and(|last| last.index > commit.0);
+        if has_uncommitted && self.in_doubt.insert(slot) {
+            self.doubt_deadlines.push_back((now.after(DOUBT_TIMEOUT), slot));
+        }
+        self.fail_unconfirmed_reads(slot, leader);
+    }
+
+    /// Aborts the proposals in doubt whose outcome did not become known in time.
+    pub(crate) fn expire_doubts(&mut self, groups: &mut Groups, raft: &[Group], now: Moment) {
+        while let Some(&(_, slot)) = self.doubt_deadlines.front().filter(|first| first.0 <= now) {
+            self.doubt_deadlines.pop_front();
+            let group = &raft[slot as usize];
+            // Committed entries are answered when they are applied, and a leader soon commits its whole log.
+            let known = if group.is_leader() { group.last_index() } else { group.commit() };
+            self.abort_proposals_from(&mut groups[slot], known.next());
+            let first = self.proposals.first(&groups[slot]);
+            if first.is_some_and(|first| !group.is_leader() || first.term < group.term()) {
+                self.doubt_deadlines.push_back((now.after(DOUBT_TIMEOUT), slot));
+            } else {
+                self.in_doubt.remove(&slot);
+            }
+        }
+    }
+
+    #[inline]
+    pub(crate) fn next_doubt_deadline(&self) -> Moment {
+        self.doubt_deadlines.front().map_or(Moment::NEVER, |first| first.0)
+    }
+
+    /// Ends a group's proposals from index `first` on with [`Error::Indeterminate`].
+    pub(crate) fn abort_proposals_from(&mut self, hot: &mut SlotState, first: LogIndex) {
+        self.proposals.cut_after(hot, first.0 - 1, |gone| {
+            self.admission.finish(
+                (gone.port, gone.token),
+                gone.bytes as usize,
+                Err(Error::Indeterminate),
+                &[],
+            );
+        });
+    }
+
+    fn fail_proposals_until(&mut self, hot: &mut SlotState, last: LogIndex, error: Error) {
+        self.proposals.cut_until(hot, last.0, |gone| {
+            self.admission.finish((gone.port, gone.token), gone.bytes as usize, Err(error), &[]);
+        });
+    }
+}

@@ -1,0 +1,126 @@
+//! The state of the snapshots that are being written or installed, and of the slices in which that work is done.
+
+use std::time::Duration;
+
+use logdrive_shard::{LogIndex, Moment, NodeId, SessionTable, Term};
+
+use crate::core::log::generation::Generation;
+use crate::snapshot::{ReadId, Share, SnapshotHeader, SnapshotId, WriteId};
+
+/// A snapshot that is being written.
+pub(super) struct Writing<V> {
+    pub(super) slot: u32,
+    /// Nothing once all of it is handed out.
+    pub(super) view: Option<V>,
+    pub(super) write: WriteId,
+    pub(super) index: LogIndex,
+    /// What the log had of the group when the state was frozen.
+    pub(super) log_bytes: u64,
+    /// What was not counted in that yet.
+    pub(super) uncounted_bytes: u64,
+    /// Handed out by the state machine, and from where on the store has not taken it.
+    pub(super) rest: Vec<u8>,
+    pub(super) from: usize,
+    /// The store has no room at present.
+    pub(super) is_stuck: bool,
+    /// The store has all its bytes.
+    pub(super) is_finished: bool,
+}
+
+impl<V> Writing<V> {
+    pub(super) fn wants_slice(&self) -> bool {
+        !self.is_stuck && !self.is_finished
+    }
+}
+
+/// Who sent a snapshot, and for which group.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Origin {
+    pub(super) slot: u32,
+    pub(super) generation: Generation,
+    pub(super) from: NodeId,
+    pub(super) leader_term: Term,
+}
+
+/// A file that is being received.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Incoming {
+    pub(super) write: WriteId,
+    pub(super) origin: Origin,
+}
+
+/// A complete file whose state is being built.
+pub(super) struct Install<L> {
+    pub(super) origin: Origin,
+    pub(super) header: SnapshotHeader,
+    pub(super) read: ReadId,
+    pub(super) loading: L,
+    pub(super) sessions: Option<SessionTable>,
+    /// Read, and from where on the state machine has not taken it.
+    pub(super) rest: Vec<u8>,
+    pub(super) from: usize,
+    pub(super) is_stuck: bool,
+    /// All of it was good.
+    pub(super) is_built: bool,
+    /// The log had no room: not before.
+    pub(super) not_before: Moment,
+}
+
+impl<L> Install<L> {
+    pub(super) fn wants_slice(&self, now: Moment) -> bool {
+        self.wants_slice_at().is_some_and(|at| at <= now)
+    }
+
+    /// When it goes on by itself.
+    pub(super) fn wants_slice_at(&self) -> Option<Moment> {
+        (!self.is_stuck).then_some(self.not_before)
+    }
+}
+
+/// The first pause after a snapshot that could not be loaded.
+pub(super) const REFUSE_MIN: Duration = Duration::from_secs(1);
+/// The longest.
+pub(super) const REFUSE_MAX: Duration = Duration::from_secs(600);
+
+/// A snapshot that could not be loaded is not taken again for long: what was wrong with it is most likely wrong with it the next time.
+/// Others are tried after a pause, which doubles.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct InstallRefusal {
+    pub(super) snapshot: SnapshotId,
+    pub(super) count: u32,
+    pub(super) at: Moment,
+    pub(super) until: Moment,
+}
+
+impl InstallRefusal {
+    pub(super) fn applies_to(&self, snapshot: SnapshotId, now: Moment) -> bool {
+        now < self.until || (snapshot == self.snapshot && now.since(self.at) < REFUSE_MAX)
+    }
+}
+
+/// Reads a clock.
+pub(super) type Stopwatch = Box<dyn FnMut() -> Moment>;
+
+/// Slices of a core.
+#[derive(Default)]
+pub(super) struct Slices {
+    /// The file that had the last one.
+    pub(super) turn: usize,
+    /// Without a stopwatch: when the next one may be.
+    pub(super) next: Moment,
+    pub(super) timed: Option<SliceTimer>,
+}
+
+pub(super) struct SliceTimer {
+    pub(super) stopwatch: Stopwatch,
+    pub(super) share: Share,
+}
+
+/// What a step of a slice came to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SliceProgress {
+    /// So many bytes, and there may be more.
+    Done(u64),
+    /// There is nothing more to do on this file at present.
+    Over,
+}

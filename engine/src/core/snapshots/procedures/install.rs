@@ -1,0 +1,407 @@
+//! Replacing a group's log and state with a snapshot from another node.
+//!
+//! The order is the one in `shard`'s `snapshot.rs`. First the file is complete and durable. Its state is then built next to the one in use, slice by
+//! slice. Finally, in one turn, the group decides, the log is moved, state and sessions are swapped, and the reply is deferred until the log is
+//! durable. After a crash in between, the next start finds a snapshot that is ahead of the log or conflicts with it, and moves the log then.
+
+use logdrive_shard::{
+    Append, AppendReply, Env, Fit, Group, HardState, Heartbeat, HeartbeatReply, LogIndex, Membership, Moment,
+    NodeId, Role, Route, SessionTable, Sink, SnapshotDecision, Term, TimeoutNow, VoteReply, VoteRequest,
+};
+use logdrive_wal::Disk;
+
+use super::triggers::COMPACTION_RETRY;
+use crate::api::StateMachine;
+use crate::core::base::slot::SlotFlags;
+use crate::core::snapshots::Snapshots;
+use crate::core::snapshots::jobs::{
+    Incoming, Install, InstallRefusal, Origin, REFUSE_MAX, REFUSE_MIN, SliceProgress,
+};
+use crate::core::snapshots::load::decode_sessions;
+use crate::core::state::Core;
+use crate::ids::Slot;
+use crate::snapshot::{BeginError, ReadId, ReadPart, SnapshotHeader, SnapshotId, StoreEvent, WriteId};
+
+/// What became of the offer of a snapshot.
+#[derive(Debug)]
+pub enum Offered {
+    /// It is being received: its chunks go to the store under this name. When all are here it is installed without further ado.
+    Receive(WriteId),
+    /// It is here already, complete, and is being installed.
+    Here,
+    /// This member has no use for it: its log is as far, or the offer is of a leader of the past.
+    Unneeded,
+    /// The state machine could make nothing of it before, or of another one a moment ago.
+    Refused,
+    /// The log has no room to install it.
+    NoRoom,
+}
+
+impl<D: Disk, M: StateMachine> Snapshots<D, M> {
+    pub(super) fn is_incoming(&self, write: WriteId) -> bool {
+        self.incoming.iter().any(|incoming| incoming.write == write)
+    }
+
+    pub(crate) fn install(&self, read: ReadId) -> Option<usize> {
+        self.installs.iter().position(|install| install.read == read)
+    }
+}
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// The leader `from` of `leader_term` offers a snapshot, whose header (as in the file) comes ahead of its chunks.
+    ///
+    /// # Errors
+    /// The store cannot take it now, or never.
+    pub fn offer_snapshot(
+        &mut self,
+        slot: Slot,
+        from: NodeId,
+        leader_term: Term,
+        header: &[u8],
+    ) -> Result<Offered, BeginError> {
+        let at = slot.0 as usize;
+        let named = SnapshotHeader::decode(header).map_err(BeginError::Header)?;
+        if named.group != self.parts.groups.id(slot.0) || !self.is_useful(slot.0, leader_term, named.index) {
+            return Ok(Offered::Unneeded);
+        }
+        let now = self.parts.now;
+        if self.snapshots.groups[at].refusal.is_some_and(|refusal| refusal.applies_to(named.id, now)) {
+            return Ok(Offered::Refused);
+        }
+        if !self.parts.log.has_room_to_install(slot.0) {
+            // It would wait here and keep its sender from the groups that hold the log, whose snapshots would make room.
+            return Ok(Offered::NoRoom);
+        }
+        let generation = self.parts.log.generation(slot.0);
+        let origin = Origin { slot: slot.0, generation, from, leader_term };
+        self.snapshots.more = true;
+        let write = match self.snapshots.store.begin_receive(header, generation.number()) {
+            Ok(write) => write,
+            Err(BeginError::Here(snapshot)) => {
+                self.begin_install(origin, snapshot);
+                return Ok(Offered::Here);
+            }
+            Err(error) => return Err(error),
+        };
+        // A leader of a later term may go on with the same file.
+        self.snapshots.incoming.retain(|incoming| incoming.write != write);
+        self.snapshots.incoming.push(Incoming { write, origin });
+        Ok(Offered::Receive(write))
+    }
+
+    /// Whether a snapshot up to `index` would be installed.
+    fn is_useful(&self, slot: u32, leader_term: Term, index: LogIndex) -> bool {
+        let at = slot as usize;
+        index > self.parts.groups[slot].applied && self.raft[at].needs_snapshot(leader_term, index)
+    }
+
+    /// Whether a snapshot of the group comes from another node, or is being installed.
+    pub(in crate::core) fn is_getting_snapshot(&self, slot: u32) -> bool {
+        self.is_receiving(slot) || self.snapshots.installs.iter().any(|install| install.origin.slot == slot)
+    }
+
+    /// Events of files that are being received or sent: those that concern nobody else here.
+    pub fn take_transfer_events(&mut self, events: &mut Vec<StoreEvent>) {
+        events.append(&mut self.snapshots.transfer_events);
+    }
+
+    /// A file is complete and durable.
+    pub(super) fn on_received(&mut self, write: WriteId, snapshot: SnapshotId) {
+        let incoming = &mut self.snapshots.incoming;
+        let Some(at) = incoming.iter().position(|incoming| incoming.write == write) else { return };
+        let Incoming { origin, .. } = incoming.swap_remove(at);
+        self.snapshots.transfer_events.push(StoreEvent::Durable { write, snapshot });
+        self.begin_install(origin, snapshot);
+    }
+
+    fn begin_install(&mut self, origin: Origin, snapshot: SnapshotId) {
+        let at = origin.slot as usize;
+        let same = |install: &Install<M::Loading>| install.header.id == snapshot;
+        if let Some(install) = self.snapshots.installs.iter_mut().find(|install| same(install)) {
+            install.origin = origin;
+            return;
+        }
+        let Some(header) = self.snapshots.store.header(snapshot).cloned() else { return };
+        let is_needed = self.is_useful(origin.slot, origin.leader_term, header.index);
+        if self.parts.log.generation(origin.slot).life != origin.generation.life || !is_needed {
+            self.snapshots.store.remove(snapshot);
+            return;
+        }
+        // One at a time: an older one that is being built is not worth going on with.
+        self.abandon_installs(origin.slot);
+        self.abandon_writing(origin.slot);
+        match self.snapshots.store.begin_read(snapshot) {
+            Ok(read) => {
+                let loading = self.machine.begin_load(origin.slot);
+                self.snapshots.groups[at].is_busy = true;
+                self.snapshots.more = true;
+                self.snapshots.installs.push(Install {
+                    origin,
+                    header,
+                    read,
+                    loading,
+                    sessions: None,
+                    rest: Vec::new(),
+                    from: 0,
+                    is_stuck: false,
+                    is_built: false,
+                    not_before: Moment(0),
+                });
+            }
+            Err(error) => self.on_install_failed(origin.slot, &error.to_string()),
+        }
+    }
+
+    /// Builds the next part of a state.
+    pub(super) fn load_step(&mut self, at: usize, bytes_max: usize) -> SliceProgress {
+        self.snapshots.more = true;
+        let install = &mut self.snapshots.installs[at];
+        if install.is_built {
+            self.finish_install(at);
+            return SliceProgress::Over;
+        }
+        if install.from < install.rest.len() {
+            let end = install.rest.len().min(install.from + bytes_max);
+            let bytes = end - install.from;
+            let taken = self.machine.load_part(&mut install.loading, &install.rest[install.from..end]);
+            install.from = end;
+            if let Err(error) = taken {
+                self.reject_install(at, &error.to_string());
+                return SliceProgress::Over;
+            }
+            return SliceProgress::Done(bytes as u64);
+        }
+        match self.snapshots.store.read_part(install.read) {
+            Ok(Some(ReadPart::State(bytes))) => (install.rest, install.from) = (bytes, 0),
+            Ok(Some(ReadPart::Sessions(bytes))) => match decode_sessions(&bytes) {
+                Ok(sessions) => install.sessions = sessions,
+                Err(error) => {
+                    self.reject_install(at, &error);
+                    return SliceProgress::Over;
+                }
+            },
+            Ok(Some(ReadPart::End)) => install.is_built = true,
+            // There is more soon, or word of a failure.
+            Ok(None) | Err(_) => {
+                install.is_stuck = true;
+                return SliceProgress::Over;
+            }
+        }
+        SliceProgress::Done(0)
+    }
+
+    /// The state is built: the group decides, and everything is moved in this turn.
+    fn finish_install(&mut self, at: usize) {
+        let Origin { slot, generation, from, leader_term } = self.snapshots.installs[at].origin;
+        let of = slot as usize;
+        let has_room =
+            self.parts.log.has_room_to_install(slot) && self.parts.log.generation(slot).next_log().is_some();
+        if !has_room || self.parts.groups[slot].flags.has(SlotFlags::UNWRITTEN) {
+            self.snapshots.installs[at].not_before = self.parts.now.after(COMPACTION_RETRY);
+            return;
+        }
+        let Install { header, loading, sessions, .. } = self.snapshots.installs.swap_remove(at);
+        self.snapshots.groups[of].is_busy = false;
+        let membership = match Membership::decode(&header.membership) {
+            Ok(membership) => membership,
+            Err(error) => {
+                return self.refuse_install((slot, from, leader_term), header.id, &error.to_string());
+            }
+        };
+        let meta = logdrive_shard::SnapshotMeta {
+            index: header.index,
+            term: header.term,
+            membership,
+            membership_index: header.membership_index,
+        };
+        assert_eq!(
+            self.parts.log.generation(slot).life,
+            generation.life,
+            "slot {slot}: a new life gives up what is being built"
+        );
+        if meta.index <= self.parts.groups[slot].applied {
+            // The entries that this member could not read are back, and applied.
+            self.snapshots.store.remove(header.id);
+            return self.resume_postponed_snapshot(slot);
+        }
+        let installs = self.would_install(slot, from, leader_term, &meta);
+        if installs && let Err(error) = self.machine.finish_load(slot, loading) {
+            return self.refuse_install((slot, from, leader_term), header.id, &error.to_string());
+        }
+        let last = self.raft[of].last_index();
+        let decision = self.step(slot, |group, env| group.on_snapshot(env, from, leader_term, &meta));
+        assert_eq!(decision.installs(), installs, "slot {slot}: what a copy of the group has just decided");
+        if installs {
+            self.move_log(slot, meta.index, last, decision);
+            self.swap_state(slot, &header, meta, sessions);
+        } else {
+            self.snapshots.store.remove(header.id);
+            self.resume_postponed_snapshot(slot);
+        }
+        self.end_step(slot);
+    }
+
+    /// Nothing comes of an installation. Whoever waits for a snapshot, whose writing was given up for it, gets another one; and so does a
+    /// group whose log came to its bound meanwhile: it takes no proposals, so that nothing else would ever ask for one.
+    pub(in crate::core) fn resume_postponed_snapshot(&mut self, slot: u32) {
+        let at = slot as usize;
+        if self.parts.groups[slot].flags.has(SlotFlags::LOG_FULL)
+            || !self.snapshots.groups[at].waiters.is_empty()
+        {
+            self.want_snapshot(slot, true);
+        }
+    }
+
+    /// What the group will decide, asked of a copy: after its decision nothing may fail any more.
+    fn would_install(
+        &self,
+        slot: u32,
+        from: NodeId,
+        leader_term: Term,
+        meta: &logdrive_shard::SnapshotMeta,
+    ) -> bool {
+        let mut copy: Group = self.raft[slot as usize].clone();
+        let mut random = self.random.clone();
+        let mut env =
+            Env { now: self.parts.now, config: &self.config, random: &mut random, sink: &mut NullSink };
+        copy.on_snapshot(&mut env, from, leader_term, meta).installs()
+    }
+
+    /// Carries the group's decision out in the log and in what is cached of it.
+    fn move_log(&mut self, slot: u32, index: LogIndex, last: LogIndex, decision: SnapshotDecision) {
+        let at = slot as usize;
+        let keeps = decision == SnapshotDecision::FastForward;
+        let state = self.raft[at].hard_state();
+        self.parts.log.install_snapshot(&mut self.parts.groups, slot, index, last, state, keeps);
+        self.snapshots.counters.fast_forwards += u64::from(keeps);
+    }
+
+    fn swap_state(
+        &mut self,
+        slot: u32,
+        header: &SnapshotHeader,
+        meta: logdrive_shard::SnapshotMeta,
+        sessions: Option<SessionTable>,
+    ) {
+        let at = slot as usize;
+        self.sessions.install(slot, sessions);
+        self.parts.groups[slot].applied = meta.index;
+        self.parts.requests.on_snapshot_installed(&mut self.parts.groups, slot, meta.index);
+        self.parts.groups[slot].flags.clear(SlotFlags::LOG_FULL);
+        self.raft[at].on_applied(meta.index);
+        tracing::info!(group = %self.parts.groups.id(slot), index = %meta.index, "a snapshot from another node is installed");
+        self.snapshots.counters.installed += 1;
+        self.snapshots.store.accept(header.id);
+        let state = &mut self.snapshots.groups[at];
+        (state.index, state.file_bytes, state.at) = (meta.index, header.file_bytes(), Some(self.parts.now));
+        (state.membership_index, state.membership) = (meta.membership_index, meta.membership);
+        (state.log_bytes, state.failure, state.refusal) = (0, None, None);
+        self.answer_waiters(slot, Ok(header.index));
+        self.guard.resume(&mut self.parts.groups, slot);
+        if self.raft[at].applicable() > meta.index {
+            self.parts.groups.queue_apply(slot);
+        }
+        if self.parts.groups[slot].flags.has(SlotFlags::HAS_READS) {
+            self.parts.groups.queue_reads(slot);
+        }
+    }
+
+    /// A file cannot be read to its end.
+    pub(super) fn fail_install(&mut self, at: usize, why: &str) {
+        let install = self.end_install(at);
+        self.snapshots.store.remove(install.header.id);
+        self.on_install_failed(install.origin.slot, why);
+    }
+
+    /// What a file holds cannot be loaded.
+    fn reject_install(&mut self, at: usize, why: &str) {
+        let install = self.end_install(at);
+        let Origin { slot, from, leader_term, .. } = install.origin;
+        self.refuse_install((slot, from, leader_term), install.header.id, why);
+    }
+
+    fn end_install(&mut self, at: usize) -> Install<M::Loading> {
+        let install = self.snapshots.installs.swap_remove(at);
+        self.snapshots.store.end_read(install.read);
+        self.snapshots.groups[install.origin.slot as usize].is_busy = false;
+        install
+    }
+
+    /// The file is of no use, and its leader is told.
+    fn refuse_install(&mut self, (slot, from, term): (u32, NodeId, Term), snapshot: SnapshotId, why: &str) {
+        self.snapshots.store.remove(snapshot);
+        let now = self.parts.now;
+        let refusal = &mut self.snapshots.groups[slot as usize].refusal;
+        let count = refusal.map_or(0, |refusal| refusal.count);
+        let pause = REFUSE_MIN * 2_u32.saturating_pow(count.min(16));
+        *refusal = Some(InstallRefusal {
+            snapshot,
+            count: count + 1,
+            at: now,
+            until: now.after(pause.min(REFUSE_MAX)),
+        });
+        self.on_install_failed(slot, why);
+        self.send_refusal(slot, from, term, snapshot);
+    }
+
+    fn on_install_failed(&mut self, slot: u32, why: &str) {
+        tracing::error!(
+            group = %self.parts.groups.id(slot),
+            why,
+            "a snapshot from another node could not be installed; the group goes on as it was, and is behind until its leader has sent \
+             another one that can be. If that does not help: does this node run the same version and settings as its leader?"
+        );
+        self.snapshots.counters.installs_failed += 1;
+        let state = &mut self.snapshots.groups[slot as usize];
+        state.failure = Some(why.into());
+        self.resume_postponed_snapshot(slot);
+    }
+
+    /// What is being built of a group is not wanted any more.
+    pub(super) fn abandon_installs(&mut self, slot: u32) {
+        while let Some(at) = self.snapshots.installs.iter().position(|install| install.origin.slot == slot) {
+            let install = self.snapshots.installs.swap_remove(at);
+            self.snapshots.store.end_read(install.read);
+            self.snapshots.groups[slot as usize].is_busy = false;
+        }
+    }
+}
+
+/// Takes what a copy of a group says: nothing of it happens.
+struct NullSink;
+
+impl Sink for NullSink {
+    fn append(&mut self, _: Route, _: Append) {}
+
+    fn heartbeat(&mut self, _: Route, _: Heartbeat) {}
+
+    fn heartbeat_reply(&mut self, _: Route, _: HeartbeatReply) {}
+
+    fn append_reply(&mut self, _: Route, _: AppendReply) {}
+
+    fn vote_request(&mut self, _: Route, _: VoteRequest) {}
+
+    fn vote_reply(&mut self, _: Route, _: VoteReply) {}
+
+    fn timeout_now(&mut self, _: Route, _: TimeoutNow) {}
+
+    fn save_hard_state(&mut self, _: HardState) {}
+
+    fn append_empty(&mut self, _: LogIndex, _: Term, _: u32) {}
+
+    fn append_membership(&mut self, _: LogIndex, _: Term, _: u32, _: &Membership) {}
+
+    fn own_vote_written(&mut self, _: Term) {}
+
+    fn committed(&mut self, _: LogIndex) {}
+
+    fn reads_confirmed(&mut self, _: u64, _: LogIndex) {}
+
+    fn leadership_lost(&mut self, _: Term) {}
+
+    fn role_changed(&mut self, _: Role, _: NodeId, _: Term) {}
+
+    fn fit(&mut self, _: Route, _: LogIndex, _: LogIndex, _: u32) -> Fit {
+        Fit::Loading
+    }
+}

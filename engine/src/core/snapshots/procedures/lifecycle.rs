@@ -1,0 +1,237 @@
+//! The entry points of the snapshot code: opening, each turn, events of the store, and resetting a group.
+
+use logdrive_shard::{LogIndex, Membership, Moment, SnapshotMeta, Start};
+use logdrive_wal::Disk;
+
+use crate::api::StateMachine;
+use crate::core::snapshots::GroupSnapshots;
+use crate::core::snapshots::status::{SnapshotCounters, SnapshotStatus};
+use crate::core::state::Core;
+use crate::ids::Slot;
+use crate::snapshot::{SnapshotStore, StoreEvent};
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// What opening found of a group.
+    pub(in crate::core) fn init_snapshots(
+        &mut self,
+        slot: u32,
+        start: &Start,
+        founding: Option<Membership>,
+        log_bytes: u64,
+    ) {
+        let at = slot as usize;
+        let applied = self.parts.groups[slot].applied;
+        let newest =
+            self.snapshots.store.newest(self.parts.groups.id(slot), self.parts.log.generation(slot).number());
+        let newest = newest.ok().flatten().map(|header| (header.index, header.file_bytes()));
+        if let Some(before) = self.parts.log.generation(slot).number().checked_sub(1) {
+            // What was not removed when the group began anew.
+            self.snapshots.store.forget(self.parts.groups.id(slot), before);
+        }
+        let state = &mut self.snapshots.groups[at];
+        (state.index, state.file_bytes) = newest.unwrap_or_default();
+        state.log_bytes = log_bytes;
+        let in_force =
+            start.memberships.iter().filter(|known| known.0 <= applied).max_by_key(|known| known.0);
+        if let Some((index, membership)) = in_force {
+            (state.membership_index, state.membership) = (*index, membership.clone());
+        }
+        state.founding = founding.filter(|_| state.membership_index > LogIndex(0)).map(Box::new);
+        if self.raft[at].first_index() > state.index.next() {
+            // The log was cut behind a snapshot that cannot be used any more. Only entries that had been given up, and that nothing keeps
+            // from being recycled, brought the state back this time.
+            self.want_snapshot(slot, true);
+        }
+    }
+
+    /// A configuration is applied.
+    #[cold]
+    pub(in crate::core) fn note_membership(&mut self, slot: u32, index: LogIndex, bytes: &[u8]) {
+        // It was decoded once before, when it was appended.
+        if let Ok(membership) = Membership::decode(bytes) {
+            let state = &mut self.snapshots.groups[slot as usize];
+            let before = std::mem::replace(&mut state.membership, membership);
+            let is_founding = state.membership_index == LogIndex(0) && !before.is_empty();
+            state.founding = is_founding.then(|| Box::new(before)).or(state.founding.take());
+            state.membership_index = index;
+        }
+    }
+
+    /// The state was made anew, from a snapshot or from nothing: so is what is known of its configuration. Those behind it are noted again when
+    /// their entries are applied.
+    pub(in crate::core) fn reset_applied_membership(&mut self, slot: u32, loaded: Option<SnapshotMeta>) {
+        let state = &mut self.snapshots.groups[slot as usize];
+        match loaded {
+            Some(meta) => {
+                (state.membership_index, state.membership) = (meta.membership_index, meta.membership)
+            }
+            None if state.membership_index == LogIndex(0) => {}
+            None => {
+                state.membership_index = LogIndex(0);
+                state.membership = state.founding.take().map(|founding| *founding).unwrap_or_default();
+            }
+        }
+    }
+
+    /// The state machine is given up: so are the states that are being written and built. Views of its states are returned.
+    pub(in crate::core) fn abandon_all_states(&mut self) -> Vec<M::View> {
+        let mut views = Vec::new();
+        for writing in std::mem::take(&mut self.snapshots.writings) {
+            views.extend(self.abandon(writing));
+        }
+        // They need places to read their files; transfers are begun again soon.
+        self.abort_transfers();
+        for slot in 0..self.raft.len() as u32 {
+            self.abandon_installs(slot);
+            let state = &mut self.snapshots.groups[slot as usize];
+            state.log_bytes = 0;
+        }
+        views
+    }
+
+    /// The group begins a new life here: its snapshots are void.
+    pub(in crate::core) fn forget_snapshots(&mut self, slot: u32) {
+        let at = slot as usize;
+        if let Some(before) = self.parts.log.generation(slot).number().checked_sub(1) {
+            self.snapshots.ended_lives.push((
+                self.parts.groups.id(slot),
+                before,
+                self.parts.log.wal().last_ticket(),
+            ));
+        }
+        self.abandon_writing(slot);
+        self.abandon_installs(slot);
+        let state = &mut self.snapshots.groups[at];
+        let waiters = std::mem::take(&mut state.waiters);
+        // What waits in the queue finds nothing to do.
+        *state = GroupSnapshots {
+            is_due: state.is_due,
+            is_uncompacted: state.is_uncompacted,
+            ..GroupSnapshots::default()
+        };
+        for waiter in waiters {
+            self.answer_snapshot(waiter, Err(crate::api::Error::NoSuchGroup));
+        }
+    }
+
+    /// Removes the files of lives that are durably over. Without them, and without word of the end, the next start would find that the disk
+    /// has lost something.
+    fn delete_ended_lives(&mut self) {
+        let durable = self.parts.log.wal().durable();
+        while let Some(at) =
+            self.snapshots.ended_lives.iter().position(|ended_lives| ended_lives.2 <= durable)
+        {
+            let (group, life, _) = self.snapshots.ended_lives.swap_remove(at);
+            self.snapshots.store.forget(group, life);
+            self.snapshots.more = true;
+        }
+    }
+
+    /// What is done for snapshots in a turn, after everything that clients and peers wait for.
+    pub(in crate::core) fn poll_snapshots(&mut self) {
+        self.delete_ended_lives();
+        if self.snapshots.is_quiet() && self.parts.snapshot_orders.is_empty() {
+            return;
+        }
+        self.poll_transfers();
+        self.retry_compactions();
+        self.begin_due_snapshots();
+        self.slice_in_turn();
+        self.poll_store();
+    }
+
+    /// When the next turn must be for the sake of snapshots.
+    pub(in crate::core) fn next_snapshot_work(&self) -> Moment {
+        let snapshots = &self.snapshots;
+        if snapshots.is_quiet() && self.parts.snapshot_orders.is_empty() {
+            return Moment::NEVER;
+        }
+        if snapshots.more || !self.parts.snapshot_orders.is_empty() {
+            return self.parts.now;
+        }
+        let mut next = snapshots.store.next_wake().min(snapshots.next_compaction);
+        next = next.min(snapshots.next_slice(self.foreground_at));
+        if !snapshots.due.is_empty() && self.may_begin_snapshot() {
+            next = next.min(snapshots.failures.pause_until);
+        }
+        next.min(self.next_transfer_work()).max(self.parts.now)
+    }
+
+    /// The disk of the snapshots, for what only its kind has.
+    pub fn snapshot_disk(&mut self) -> &mut D {
+        self.snapshots.store.disk_mut()
+    }
+
+    /// The store of this core's snapshots, for their transfer, and for tests.
+    pub fn snapshots(&mut self) -> &mut SnapshotStore<D> {
+        self.snapshots.more = true;
+        &mut self.snapshots.store
+    }
+
+    pub(in crate::core) fn on_snapshot_disk(&mut self) {
+        self.snapshots.more = true;
+    }
+
+    pub(super) fn poll_store(&mut self) {
+        let snapshots = &mut self.snapshots;
+        let mut events = std::mem::take(&mut snapshots.events);
+        snapshots.more = snapshots.store.poll(self.parts.now, &mut events) || !events.is_empty();
+        for event in events.drain(..) {
+            self.on_store_event(event);
+        }
+        self.snapshots.events = events;
+    }
+
+    fn on_store_event(&mut self, event: StoreEvent) {
+        match event {
+            StoreEvent::Durable { write, snapshot } => match self.snapshots.writing(write) {
+                Some(at) => self.on_written(at),
+                None => self.on_received(write, snapshot),
+            },
+            StoreEvent::WriteFailed { write, ref failure } => match self.snapshots.writing(write) {
+                Some(at) => self.on_write_failed(at, &failure.to_string()),
+                None if self.snapshots.is_incoming(write) => {
+                    self.snapshots.incoming.retain(|incoming| incoming.write != write);
+                    self.snapshots.transfer_events.push(event);
+                }
+                // It was given up, and nobody waits for that.
+                None => {}
+            },
+            StoreEvent::Writable { write } => match self.snapshots.writing(write) {
+                Some(at) => self.snapshots.writings[at].is_stuck = false,
+                None if self.snapshots.is_incoming(write) => self.snapshots.transfer_events.push(event),
+                None => {}
+            },
+            StoreEvent::Readable { read } => {
+                if let Some(at) = self.snapshots.install(read) {
+                    self.snapshots.installs[at].is_stuck = false;
+                }
+            }
+            StoreEvent::ReadFailed { read, ref failure, .. } => match self.snapshots.install(read) {
+                Some(at) => self.fail_install(at, &failure.to_string()),
+                None => self.snapshots.transfer_events.push(event),
+            },
+            StoreEvent::Chunk { .. } => self.snapshots.transfer_events.push(event),
+        }
+    }
+
+    /// A group's snapshots.
+    pub fn snapshot_status(&self, slot: Slot) -> SnapshotStatus {
+        let at = slot.0 as usize;
+        let state = &self.snapshots.groups[at];
+        SnapshotStatus {
+            index: state.index,
+            file_bytes: state.file_bytes,
+            nanos_ago: state.at.map(|at| self.parts.now.since(at).as_nanos() as u64),
+            log_bytes: state.log_bytes,
+            log_first: self.raft[at].first_index(),
+            is_busy: state.is_busy,
+            failure: state.failure.as_deref().map(str::to_owned),
+        }
+    }
+
+    /// Counters since the core opened.
+    pub fn snapshot_counters(&self) -> SnapshotCounters {
+        self.snapshots.counters
+    }
+}

@@ -1,0 +1,28 @@
+//! The procedures that take, send, receive and install snapshots. They are methods of `Core`.
+//!
+//! | file | |
+//! |---|---|
+//! | `lifecycle` | the entry points: opening, each turn, events of the store, resetting a group |
+//! | `triggers` | which group needs a snapshot, and when |
+//! | `slices` | dividing the work on a file into slices |
+//! | `writing` | from the frozen state to the durable file; log compaction |
+//! | `install` | replacing a group's log and state with a received file |
+//! | `transfer` | the transfer protocol, and what both ends share |
+//! | `send`, `send_queue` | the leader's end, and the members that wait for their turn |
+//! | `retention` | keeping the log that a receiver needs after its snapshot |
+//! | `repair_and_refusal` | members that request a snapshot, or refuse one |
+//! | `relay` | a follower sends on behalf of a busy leader |
+//! | `receive` | the receiver's end |
+
+pub(crate) mod install;
+mod lifecycle;
+mod receive;
+mod relay;
+mod repair_and_refusal;
+mod retention;
+mod send;
+mod send_queue;
+mod slices;
+mod transfer;
+mod triggers;
+mod writing;

@@ -1,0 +1,103 @@
+//! Two special cases of sending: a member that needs a snapshot to repair its log, and a member that refuses an offer.
+
+use logdrive_shard::{LogIndex, Moment, NodeId, SnapshotWanted};
+use logdrive_wal::Disk;
+
+use crate::api::StateMachine;
+use crate::core::snapshots::status::{TransferStatus, TransferStep};
+use crate::core::snapshots::transfers::{Outgoing, RefusedOffer, SendCause};
+use crate::core::state::Core;
+use crate::wire::SnapshotVerdict;
+
+/// Receivers that did not take a snapshot and are told of in the status, at most.
+const REFUSED_MAX: usize = 1024;
+/// A member that asks by itself and refused what it was offered is not offered anything before: in heartbeat intervals.
+const REFUSED_FOR: u32 = 30;
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// A member asked for entries that only a snapshot has. It asks again as long as it lacks them, and has acknowledged them long ago:
+    /// to the group it is a member like others, so this is between the two cores.
+    pub(super) fn want_for_repair(&mut self, slot: u32, at: usize) {
+        let Some(link) = self.parts.peers.get(at).filter(|link| link.is_up()) else { return };
+        let (to, connection) = (link.node(), link.connection());
+        let Some(remote) = link.remote(slot) else { return };
+        let group = &self.raft[slot as usize];
+        if !group.is_leader() || !group.membership().contains(to) {
+            return;
+        }
+        let wanted = SnapshotWanted { term: group.term(), at_least: LogIndex(group.first_index().0 - 1) };
+        let pause = self.heartbeats(REFUSED_FOR);
+        let transfers = &mut self.snapshots.transfers;
+        let is_of = |outgoing: &Outgoing| {
+            (outgoing.slot, outgoing.to, outgoing.link, outgoing.connection) == (slot, to, at, connection)
+        };
+        let refused = transfers.refused.get(&(slot, to));
+        let was_refused = refused.is_some_and(|refused| self.parts.now.since(refused.at) < pause);
+        if was_refused || transfers.outgoing.iter().any(is_of) {
+            return;
+        }
+        transfers.has_changed = true;
+        transfers.queue.entry((slot, to)).or_insert(Outgoing {
+            slot,
+            generation: self.parts.log.generation(slot),
+            to,
+            wanted,
+            link: at,
+            remote,
+            connection,
+            cause: SendCause::Repair,
+            relay_from: Moment(0),
+            broken_at: None,
+            began_at: None,
+            reported: self.parts.now,
+            file: None,
+        });
+    }
+
+    pub(super) fn note_refused(&mut self, at: usize, verdict: SnapshotVerdict) {
+        let now = self.parts.now;
+        let transfers = &mut self.snapshots.transfers;
+        let Some(outgoing) = transfers.outgoing.get(at) else { return };
+        let Outgoing { slot, to, wanted, file: Some(file), .. } = outgoing else { return };
+        let term = wanted.term;
+        let (slot, to, index, bytes) = (*slot, *to, file.header.index, file.total());
+        transfers.counters.refused += 1;
+        let is_known = transfers.refused.contains_key(&(slot, to));
+        if transfers.refused.len() < REFUSED_MAX || is_known {
+            transfers.refused.insert((slot, to), RefusedOffer { index, bytes, term, at: now });
+        }
+        let of = slot as usize;
+        let has_news = self.parts.groups[slot].applied > self.snapshots.groups[of].index;
+        if verdict == SnapshotVerdict::Refused && has_news && self.raft[of].is_leader() {
+            // The same one would not be taken again.
+            self.want_snapshot(slot, true);
+        }
+        if !is_known {
+            let group = self.parts.groups.id(slot);
+            tracing::warn!(
+                %group, node = %to, %index, ?verdict,
+                "a snapshot is not taken by the member that needs it, whose log says why; it is offered again from time to time"
+            );
+        }
+    }
+
+    /// Who did not take what this node, which leads the group, offered.
+    pub(super) fn refused_transfers(&self, slot: u32) -> impl Iterator<Item = TransferStatus> {
+        let transfers = &self.snapshots.transfers;
+        let group = &self.raft[slot as usize];
+        let refused = transfers.refused.range((slot, NodeId(0))..=(slot, NodeId(u32::MAX)));
+        let refused = refused.filter(move |(of, refused)| {
+            let is_tried = |outgoing: &Outgoing| (outgoing.slot, outgoing.to) == **of;
+            let leads = group.is_leader() && group.term() == refused.term;
+            leads && !transfers.outgoing.iter().any(is_tried) && !transfers.queue.contains_key(*of)
+        });
+        refused.map(|((_, peer), refused)| TransferStatus {
+            peer: *peer,
+            outgoing: true,
+            step: TransferStep::Refused,
+            index: refused.index,
+            bytes: 0,
+            bytes_total: refused.bytes,
+        })
+    }
+}

@@ -1,0 +1,186 @@
+//! Deciding which group needs a snapshot: because its log has grown, the log needs space, or an operator asks.
+//!
+//! Growth is checked now and then as entries are applied, so an idle group costs nothing. Groups that grow at the same rate would all be due
+//! at once, so each has its own thresholds, somewhat below the configured ones. Due groups are queued, and a few are written at a time.
+
+use std::time::Duration;
+
+use logdrive_shard::LogIndex;
+use logdrive_wal::Disk;
+
+use crate::api::{Busy, EVERY_ENTRIES_DEFAULT, Error, StateMachine};
+use crate::core::base::errors::busy;
+use crate::core::base::slot::{SlotFlags, SlotState};
+use crate::core::snapshots::schedule::{OVERLAPPING_MAX, spread_out};
+use crate::core::snapshots::{GroupSnapshots, SnapshotWaiter, Snapshots};
+use crate::core::state::Core;
+use crate::ids::{PortId, Slot};
+use crate::mutant;
+
+/// Requests for a snapshot that wait for it, for each group at most.
+const WAITERS_MAX: usize = 16;
+/// Bytes that are counted beside the group's hot state before its growth is looked at.
+const CHECK_BYTES: u64 = 1 << 16;
+/// With the default `every_entries`, a snapshot waits until the log is this many times as large as the last one (dissertation, 5.1.2).
+/// Otherwise a large group under small writes would rewrite its state all the time.
+const EXPANSION: u64 = 2;
+/// How often the log is looked at whether it is half full.
+const RECLAIM_INTERVAL: Duration = Duration::from_millis(100);
+/// How many groups are put in line then, at most.
+const RECLAIMED_AT_ONCE: usize = 128;
+/// How often cutting a log is tried again that had no room to note it.
+pub(super) const COMPACTION_RETRY: Duration = Duration::from_millis(100);
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// Entries `first ..= last` of a group, of so many bytes, are applied.
+    #[inline]
+    pub(in crate::core) fn count_applied(&mut self, slot: u32, first: u64, last: u64, bytes: u64) {
+        let hot = &mut self.parts.groups[slot];
+        let bytes = u64::from(hot.uncounted_bytes) + bytes;
+        hot.uncounted_bytes = (bytes % CHECK_BYTES) as u16;
+        let shift = self.snapshots.check_shift;
+        if bytes >= CHECK_BYTES || (first - 1) >> shift != last >> shift {
+            self.check_growth(slot, bytes - bytes % CHECK_BYTES);
+        }
+    }
+
+    #[cold]
+    fn check_growth(&mut self, slot: u32, bytes: u64) {
+        let at = slot as usize;
+        self.snapshots.groups[at].log_bytes += bytes;
+        let state = &self.snapshots.groups[at];
+        let settings = &self.parts.settings.snapshots;
+        let is_full = state.log_bytes >= settings.group_log_bytes_max;
+        // The first snapshots of groups that were created together are spread the most.
+        let spread = if state.index == LogIndex(0) { 768 } else { 256 };
+        let threshold =
+            |threshold| spread_out(threshold, self.snapshots.seed, self.parts.groups.id(slot).0, spread);
+        let entries = self.parts.groups[slot].applied.0 - state.index.0;
+        let is_worth_it = settings.every_entries != EVERY_ENTRIES_DEFAULT
+            || state.log_bytes >= state.file_bytes.saturating_mul(EXPANSION);
+        let is_due = is_full
+            || (settings.every_entries > 0 && is_worth_it && entries >= threshold(settings.every_entries))
+            || (settings.every_bytes > 0 && state.log_bytes >= threshold(settings.every_bytes));
+        if is_full && self.parts.groups[slot].flags.set(SlotFlags::LOG_FULL) {
+            self.snapshots.counters.logs_full += 1;
+            self.maybe_misplaced(slot);
+        }
+        if is_due {
+            self.want_snapshot(slot, is_full);
+        }
+    }
+
+    /// Puts a group in line, or ahead of the line.
+    pub(in crate::core) fn want_snapshot(&mut self, slot: u32, urgent: bool) {
+        let Snapshots { groups, due, .. } = &mut self.snapshots;
+        let state = &mut groups[slot as usize];
+        if state.is_busy || std::mem::replace(&mut state.is_due, true) {
+            return;
+        }
+        if urgent { due.push_front(slot) } else { due.push_back(slot) }
+    }
+
+    /// Nobody has entries that the disk lost and that were applied here: a snapshot stands for them.
+    pub(in crate::core) fn snapshot_over_damage(&mut self, slot: u32) {
+        self.snapshots.groups[slot as usize].under_pressure = true;
+        self.want_snapshot(slot, true);
+    }
+
+    /// The log wants the group's old entries to be given up: at once those that a snapshot stands for, and the others with the next one.
+    pub(in crate::core) fn reclaim_log(&mut self, slot: u32) {
+        self.snapshots.groups[slot as usize].under_pressure = true;
+        if self.snapshots.groups[slot as usize].is_uncompacted {
+            // There is no room even to note that the log is cut. It is tried again after a pause, however often the log asks.
+            return;
+        }
+        self.compact_log(slot);
+        if !self.parts.settings.snapshots.are_on_order_only() {
+            self.snapshots.groups[slot as usize].under_pressure = true;
+            self.want_snapshot(slot, false);
+        }
+    }
+
+    /// The log asks for old entries when that frees more than it costs to move what is live. A log that many groups fill below their
+    /// thresholds is live all over, and would ask nobody until it is full: when half of it is used, those with the longest
+    /// logs take their snapshots earlier.
+    pub(in crate::core) fn reclaim_when_half_full(&mut self) {
+        if self.parts.now < self.snapshots.next_reclaim {
+            return;
+        }
+        self.snapshots.next_reclaim = self.parts.now.after(RECLAIM_INTERVAL);
+        let space = self.parts.log.wal().space();
+        let room = if mutant::PRESSURE_SILENT.on() {
+            space.budget_bytes
+        } else {
+            self.parts.log.wal().entry_bytes_max()
+        };
+        if space.used_bytes < room / 2 || !self.snapshots.due.is_empty() {
+            return;
+        }
+        // A group that holds less than its share is not what fills the log.
+        let share = space.used_bytes / (2 * self.raft.len().max(1) as u64);
+        let states = self.parts.groups.states();
+        let length = |(hot, state): (&SlotState, &GroupSnapshots)| {
+            let has_news = hot.applied > state.index && !state.is_busy && !state.is_due;
+            if has_news { state.log_bytes + u64::from(hot.uncounted_bytes) } else { 0 }
+        };
+        let lengths = states.iter().zip(&self.snapshots.groups).map(length);
+        let mut longest: Vec<(u64, u32)> = lengths.zip(0..).filter(|&(bytes, _)| bytes > share).collect();
+        longest.sort_unstable_by_key(|&(bytes, slot)| (std::cmp::Reverse(bytes), slot));
+        for (_, slot) in longest.into_iter().take(RECLAIMED_AT_ONCE) {
+            self.reclaim_log(slot);
+        }
+    }
+
+    pub(in crate::core) fn on_snapshot_order(&mut self, port: PortId, token: u64, slot: Slot) {
+        if !self.parts.requests.is_open(port) {
+            return;
+        }
+        let at = slot.0 as usize;
+        if at >= self.raft.len() {
+            return self.refuse(port, token, Error::NoSuchGroup);
+        }
+        if self.snapshots.groups[at].waiters.len() >= WAITERS_MAX {
+            return self.refuse(port, token, busy(Busy::CoreRequests));
+        }
+        if let Err(error) = self.parts.requests.admit(0) {
+            return self.refuse(port, token, error);
+        }
+        self.parts.requests.begin(port, 0);
+        let index = self.parts.groups[slot.0].applied;
+        self.snapshots.groups[at].waiters.push(SnapshotWaiter { port, token, index });
+        self.want_snapshot(slot.0, true);
+    }
+
+    pub(super) fn answer_snapshot(&mut self, waiter: SnapshotWaiter, result: Result<LogIndex, Error>) {
+        let SnapshotWaiter { port, token, .. } = waiter;
+
+        let index = result.unwrap_or_default();
+        self.parts.requests.finish((port, token), 0, result, &index.0.to_le_bytes());
+    }
+
+    /// Whether another snapshot may begin.
+    ///
+    /// A small snapshot spends nearly all its time waiting for two syncs, and one old segment can hold entries of thousands of groups. So
+    /// while the log is half full, snapshots that only wait for the disk do not count against `at_once`: their syncs overlap.
+    pub(super) fn may_begin_snapshot(&self) -> bool {
+        let (writings, at_once) =
+            (&self.snapshots.writings, self.parts.settings.snapshots.at_once.max(1) as usize);
+        writings.len() < at_once
+            || (writings.len() < OVERLAPPING_MAX as usize
+                && writings.iter().filter(|writing| !writing.is_finished).count() < at_once
+                && self.parts.log.wal().space().used_bytes >= self.parts.log.wal().entry_bytes_max() / 2)
+    }
+
+    /// Begins what is due while there are free places.
+    pub(super) fn begin_due_snapshots(&mut self) {
+        while self.snapshots.failures.pause_until <= self.parts.now
+            && !self.snapshots.due.is_empty()
+            && self.may_begin_snapshot()
+        {
+            let Some(slot) = self.snapshots.due.pop_front() else { return };
+            self.snapshots.groups[slot as usize].is_due = false;
+            self.begin_snapshot(slot);
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Writing a frozen state to a durable file, and compacting the log afterwards.
+
+use logdrive_shard::LogIndex;
+use logdrive_wal::Disk;
+
+use super::triggers::COMPACTION_RETRY;
+use crate::api::{Error, StateMachine};
+use crate::core::base::slot::SlotFlags;
+use crate::core::snapshots::Snapshots;
+use crate::core::snapshots::jobs::{SliceProgress, Writing};
+use crate::core::state::Core;
+use crate::snapshot::{SnapshotMeta, WriteId};
+
+impl<D: Disk, M: StateMachine> Snapshots<D, M> {
+    pub(super) fn writing(&self, write: WriteId) -> Option<usize> {
+        self.writings.iter().position(|writing| writing.write == write)
+    }
+}
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// Freezes a group's state and begins its file, if there is anything new.
+    pub(super) fn begin_snapshot(&mut self, slot: u32) {
+        let at = slot as usize;
+        let applied = self.parts.groups[slot].applied;
+        let state = &self.snapshots.groups[at];
+        if state.is_busy || self.guard.is_behind(slot) {
+            return;
+        }
+        let term = self.raft[at].term_at(applied);
+        let (Some(term), true) = (term, applied > state.index && !state.membership.is_empty()) else {
+            // Nothing new; perhaps the log may be cut all the same.
+            self.compact_log(slot);
+            let newest = self.snapshots.groups[at].index;
+            let is_newest = newest >= applied;
+            return self
+                .answer_waiters(slot, if is_newest { Ok(newest) } else { Err(Error::SnapshotFailed) });
+        };
+        let meta = SnapshotMeta {
+            group: self.parts.groups.id(slot),
+            life: self.parts.log.generation(slot).number(),
+            index: applied,
+            term,
+            membership_index: state.membership_index,
+            membership: state.membership.encode(),
+            sessions: self.sessions.encoded(slot),
+        };
+        let write = match self.snapshots.store.begin_write(meta, self.machine.state_bytes(slot)) {
+            Ok(write) => write,
+            Err(error) => return self.on_snapshot_failed(slot, &error.to_string()),
+        };
+        let state = &mut self.snapshots.groups[at];
+        state.is_busy = true;
+        let log_bytes = state.log_bytes;
+        self.snapshots.writings.push(Writing {
+            slot,
+            view: Some(self.machine.freeze(slot)),
+            write,
+            index: applied,
+            log_bytes,
+            uncounted_bytes: u64::from(self.parts.groups[slot].uncounted_bytes),
+            rest: Vec::new(),
+            from: 0,
+            is_stuck: false,
+            is_finished: false,
+        });
+        self.snapshots.counters.begun += 1;
+    }
+
+    /// Hands the next bytes of a frozen state to the store.
+    pub(super) fn write_step(&mut self, at: usize, bytes_max: usize) -> SliceProgress {
+        let (snapshots, machine) = (&mut self.snapshots, &mut self.machine);
+        let writing = &mut snapshots.writings[at];
+        if writing.from == writing.rest.len()
+            && let Some(mut view) = writing.view.take()
+        {
+            writing.rest.clear();
+            writing.from = 0;
+            let rest = &mut writing.rest;
+            match self.guard.call_read_only(|| machine.write_view(&mut view, bytes_max, rest)) {
+                Ok(true) => machine.release(view),
+                Ok(false) => writing.view = Some(view),
+                Err(message) => {
+                    machine.release(view);
+                    let write = writing.write;
+                    self.on_write_failed(at, &format!("the state machine panicked: {message}"));
+                    // Nobody waits for word of it.
+                    let _ = self.snapshots.store.abort(write);
+                    return SliceProgress::Over;
+                }
+            }
+        }
+        snapshots.more = true;
+        let written = snapshots.store.write(writing.write, &writing.rest[writing.from..]);
+        // If it failed, the store says so with an event.
+        let Ok(taken) = written else {
+            writing.is_finished = true;
+            return SliceProgress::Over;
+        };
+        writing.from += taken;
+        writing.is_stuck = writing.from < writing.rest.len();
+        if !writing.is_stuck && writing.view.is_none() {
+            writing.is_finished = true;
+            // As above.
+            let _ = snapshots.store.finish(writing.write);
+        }
+        if writing.wants_slice() { SliceProgress::Done(taken as u64) } else { SliceProgress::Over }
+    }
+
+    /// The file is durable under its name.
+    pub(super) fn on_written(&mut self, at: usize) {
+        let writing = self.snapshots.writings.swap_remove(at);
+        let (slot, index) = (writing.slot, writing.index);
+        let at = slot as usize;
+        let newest =
+            self.snapshots.store.newest(self.parts.groups.id(slot), self.parts.log.generation(slot).number());
+        let file_bytes = newest.ok().flatten().map_or(0, |header| header.file_bytes());
+        self.snapshots.counters.written += 1;
+        self.snapshots.failures.clear();
+        let state = &mut self.snapshots.groups[at];
+        state.is_busy = false;
+        state.failure = None;
+        if index > state.index {
+            let entries = index.0 - state.index.0;
+            state.entry_bytes = (writing.log_bytes + writing.uncounted_bytes) / entries;
+            (state.index, state.file_bytes, state.at) = (index, file_bytes, Some(self.parts.now));
+            state.log_bytes = state.log_bytes.saturating_sub(writing.log_bytes);
+        }
+        self.compact_log(slot);
+        self.maybe_log_full(slot);
+        self.answer_waiters(slot, Ok(index));
+    }
+
+    /// Whether the group takes proposals again.
+    fn maybe_log_full(&mut self, slot: u32) {
+        let at = slot as usize;
+        if self.snapshots.groups[at].log_bytes < self.parts.settings.snapshots.group_log_bytes_max {
+            self.parts.groups[slot].flags.clear(SlotFlags::LOG_FULL);
+        } else {
+            self.want_snapshot(slot, true);
+        }
+    }
+
+    /// Entries that a durable snapshot stands for leave the log, except the last ones, which followers may want.
+    pub(super) fn compact_log(&mut self, slot: u32) {
+        let at = slot as usize;
+        // A member that is being brought up continues with the log behind its snapshot.
+        let held = self.retained_for_transfers(slot, self.snapshots.groups[at].under_pressure);
+        let settings = &self.parts.settings.snapshots;
+        let state = &mut self.snapshots.groups[at];
+        let (trailing, upto) = match std::mem::take(&mut state.under_pressure) {
+            true => (0, state.index.min(held)),
+            false => {
+                let within_bytes = settings.keep_trailing_bytes / state.entry_bytes.max(1);
+                (settings.keep_trailing_entries.min(within_bytes), state.index.min(held))
+            }
+        };
+        let Some(index) = self.raft[at].compactable(upto, trailing) else { return };
+        if let Err(error) = self.parts.log.compact(slot, index) {
+            if self.snapshots.uncompacted.is_empty() && !self.snapshots.compaction_failure_logged {
+                tracing::warn!(group = %self.parts.groups.id(slot), %error, "logs cannot be cut behind snapshots; it is tried until it works");
+                self.snapshots.compaction_failure_logged = true;
+            }
+            state.under_pressure = trailing == 0;
+            if !std::mem::replace(&mut state.is_uncompacted, true) {
+                self.snapshots.uncompacted.push(slot);
+            }
+            self.snapshots.next_compaction = self.parts.now.after(COMPACTION_RETRY);
+            return;
+        }
+        self.raft[at].compacted(index);
+        self.parts.log.release_cached(&mut self.parts.groups[slot], index.next());
+        self.snapshots.counters.logs_cut += 1;
+    }
+
+    pub(super) fn retry_compactions(&mut self) {
+        if self.parts.now < self.snapshots.next_compaction {
+            return;
+        }
+        self.snapshots.next_compaction = logdrive_shard::Moment::NEVER;
+        let mut slots = std::mem::take(&mut self.snapshots.uncompacted);
+        while let Some(slot) = slots.pop() {
+            self.snapshots.groups[slot as usize].is_uncompacted = false;
+            self.compact_log(slot);
+            if !self.snapshots.uncompacted.is_empty() {
+                // What one was refused the others would be, too.
+                break;
+            }
+        }
+        self.snapshots.uncompacted.append(&mut slots);
+        self.snapshots.compaction_failure_logged &= !self.snapshots.uncompacted.is_empty();
+    }
+
+    pub(super) fn on_write_failed(&mut self, at: usize, why: &str) {
+        let writing = self.snapshots.writings.swap_remove(at);
+        writing.view.into_iter().for_each(|view| self.machine.release(view));
+        self.snapshots.groups[writing.slot as usize].is_busy = false;
+        self.on_snapshot_failed(writing.slot, why);
+    }
+
+    /// Consensus goes on as before; the group comes again later.
+    fn on_snapshot_failed(&mut self, slot: u32, why: &str) {
+        tracing::error!(
+            group = %self.parts.groups.id(slot),
+            why,
+            "a snapshot could not be written; it is tried again after a pause. The group goes on; its log grows meanwhile, up to \
+             the limit for one group"
+        );
+        self.snapshots.counters.failed += 1;
+        self.snapshots.failures.add(self.parts.now);
+        self.snapshots.groups[slot as usize].failure = Some(why.into());
+        self.answer_waiters(slot, Err(Error::SnapshotFailed));
+        self.want_snapshot(slot, false);
+        self.maybe_misplaced(slot);
+    }
+
+    /// The group is another one now: its snapshot under way is given up.
+    pub(super) fn abandon_writing(&mut self, slot: u32) {
+        let Some(at) = self.snapshots.writings.iter().position(|writing| writing.slot == slot) else {
+            return;
+        };
+        let writing = self.snapshots.writings.swap_remove(at);
+        if let Some(view) = self.abandon(writing) {
+            self.machine.release(view);
+        }
+    }
+
+    /// A file is not written on. Returns the view that it was of.
+    pub(super) fn abandon(&mut self, writing: Writing<M::View>) -> Option<M::View> {
+        self.snapshots.groups[writing.slot as usize].is_busy = false;
+        // It may be over already; then nothing is left of it to be given up.
+        let _ = self.snapshots.store.abort(writing.write);
+        writing.view
+    }
+
+    /// Answers who waits for a snapshot of the group; those who want a later one go on waiting.
+    pub(super) fn answer_waiters(&mut self, slot: u32, result: Result<LogIndex, Error>) {
+        for waiter in std::mem::take(&mut self.snapshots.groups[slot as usize].waiters) {
+            if result.is_ok_and(|index| index < waiter.index) {
+                self.snapshots.groups[slot as usize].waiters.push(waiter);
+            } else {
+                self.answer_snapshot(waiter, result);
+            }
+        }
+        if !self.snapshots.groups[slot as usize].waiters.is_empty() {
+            self.want_snapshot(slot, true);
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! The arithmetic of snapshot scheduling: how often to check a group, its thresholds, and the backoff after failures.
+
+use std::time::Duration;
+
+use logdrive_shard::{Moment, Random};
+
+/// The most snapshots in progress while the log is half full, including those that only wait for the disk.
+pub(super) const OVERLAPPING_MAX: u32 = 16;
+/// A group's growth is looked at so often on its way to a snapshot, at least, as far as entries go.
+const CHECKS: u64 = 64;
+/// Entries between two looks, at most: a power of two.
+const CHECK_SHIFT_MAX: u32 = 10;
+/// The first pause after a failure; it doubles with each one.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// The longest pause.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Failures in a row: what fails for one group (a full disk, most of the time) is likely to fail for the next one.
+#[derive(Debug, Default)]
+pub(super) struct FailureBackoff {
+    count: u32,
+    /// Nothing is begun before.
+    pub(super) pause_until: Moment,
+}
+
+impl FailureBackoff {
+    pub(super) fn add(&mut self, now: Moment) {
+        let pause = PAUSE_MIN * 2_u32.saturating_pow(self.count.min(16));
+        self.pause_until = now.after(pause.min(PAUSE_MAX));
+        self.count += 1;
+    }
+
+    pub(super) fn clear(&mut self) {
+        *self = FailureBackoff::default();
+    }
+}
+
+/// Entries between two looks at a group's growth, as a power of two; `every_entries` as in the settings.
+pub(super) fn check_shift(every_entries: u64) -> u32 {
+    let between = if every_entries == 0 { u64::MAX } else { every_entries / CHECKS };
+    between.max(1).ilog2().min(CHECK_SHIFT_MAX)
+}
+
+/// A threshold of a group: up to `spread` 1024ths below that of the settings.
+pub(super) fn spread_out(threshold: u64, seed: u64, group: u64, spread: u64) -> u64 {
+    let less = Random::new(seed ^ group).next_u64() % spread;
+    (threshold - (u128::from(threshold) * u128::from(less) / 1024) as u64).max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn growth_is_looked_at_often_enough_for_the_setting_and_not_more() {
+        assert_eq!(
+            [0, 1, 60, 10_000, u64::MAX].map(check_shift),
+            [CHECK_SHIFT_MAX, 0, 0, 7, CHECK_SHIFT_MAX]
+        );
+    }
+
+    #[test]
+    fn thresholds_are_spread_below_those_of_the_settings_and_stay_the_same() {
+        let of = |group| spread_out(10_000, 7, group, 256);
+        let mut all: Vec<u64> = (1..=1000).map(of).collect();
+        assert!(all.iter().all(|&entries| (7_500..=10_000).contains(&entries)));
+        assert_eq!(all, (1..=1000).map(of).collect::<Vec<_>>());
+        all.sort_unstable();
+        let crowded = (0..900).map(|n| all[n + 100] - all[n]).min();
+        assert!(crowded >= Some(100), "a hundred of a thousand groups within {crowded:?} entries");
+        assert_eq!(spread_out(u64::MAX, 1, 2, 1024) / 2, spread_out(u64::MAX, 1, 2, 1024) / 2);
+    }
+
+    #[test]
+    fn pauses_double_up_to_a_minute() {
+        let mut failures = FailureBackoff::default();
+        let mut pauses = Vec::new();
+        for _ in 0..40 {
+            failures.add(Moment(0));
+            pauses.push(failures.pause_until.0 / 1_000_000_000);
+        }
+        assert_eq!(pauses[..7], [1, 2, 4, 8, 16, 32, 60]);
+        assert_eq!(pauses[39], 60);
+        failures.clear();
+        assert_eq!(failures.pause_until, Moment(0));
+    }
+}

@@ -1,0 +1,141 @@
+//! The [`Core`] itself: its parts, and the methods that only forward to one of them.
+
+use std::fmt;
+
+use logdrive_shard::{Config as ShardConfig, Group, GroupId, Moment, Random};
+use logdrive_wal::{Disk, Wal};
+
+use super::log::promise::Promises;
+use super::machine::clocks::Clocks;
+use super::machine::panic_guard::PanicGuard;
+use super::machine::sessions::Sessions;
+use super::membership::retirements::Retirements;
+use super::parts::Parts;
+use super::snapshots::Snapshots;
+use crate::api::{Completions, Replies, StateMachine};
+use crate::ids::{CoreId, PortId, Slot};
+use crate::prefetch::prefetch;
+
+/// One core: its groups, their log and their state machine.
+pub struct Core<D: Disk, M: StateMachine> {
+    pub(super) id: CoreId,
+    pub(super) boot: u64,
+    /// The feature level that every node of the cluster supports.
+    pub(super) level: u16,
+
+    /// By slot: the Raft state of each group.
+    pub(super) raft: Vec<Group>,
+    pub(super) config: ShardConfig,
+    pub(super) random: Random,
+    pub(super) parts: Parts<D>,
+    pub(super) promises: Promises,
+    pub(super) retirements: Retirements,
+
+    pub(super) machine: M,
+    /// The state machine has background work left.
+    pub(super) machine_has_work: bool,
+    pub(super) sessions: Sessions,
+    pub(super) guard: PanicGuard<M>,
+    pub(super) clocks: Clocks,
+    pub(super) snapshots: Snapshots<D, M>,
+    /// When the core last handled anything other than snapshots: a frame, a request, a completion of the log.
+    pub(super) foreground_at: Moment,
+    pub(super) scratch: Scratch,
+}
+
+/// Buffers that a turn needs for a moment, kept for their memory.
+#[derive(Default)]
+pub(super) struct Scratch {
+    pub(super) memberships: Vec<(logdrive_shard::LogIndex, logdrive_shard::Membership)>,
+    pub(super) slots: Vec<u32>,
+    pub(super) replies: Replies,
+    pub(super) reply: Vec<u8>,
+    /// An entry under construction.
+    pub(super) entry: Vec<u8>,
+    pub(super) ranges: Vec<ApplyRange>,
+    pub(super) entries: Vec<crate::api::ApplyEntry<'static>>,
+}
+
+/// Entries of one slot that are applied in a turn.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ApplyRange {
+    pub(super) slot: u32,
+    pub(super) first: u64,
+    pub(super) last: u64,
+    /// Of the log, about.
+    pub(super) bytes: u64,
+}
+
+impl<D: Disk, M: StateMachine> fmt::Debug for Core<D, M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Core").field("core", &self.id).field("groups", &self.raft.len()).finish()
+    }
+}
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// Registers a consumer of answers.
+    pub fn add_port(&mut self) -> PortId {
+        self.parts.requests.ports().add()
+    }
+
+    /// Removes a consumer: answers to it are dropped from now on; its id may be reused once all of them came.
+    pub fn remove_port(&mut self, port: PortId) {
+        self.parts.requests.ports().remove(port);
+    }
+
+    /// Ports that have answers since the last call, added to `ports`.
+    pub fn ports_with_answers(&mut self, ports: &mut Vec<PortId>) {
+        self.parts.requests.ports().with_answers(ports);
+    }
+
+    /// Swaps a port's answers into `answers` (which must be empty).
+    pub fn take_answers(&mut self, port: PortId, answers: &mut Completions) {
+        self.parts.requests.ports().take(port, answers);
+    }
+
+    /// A hint that a proposal for this group comes soon, a few others before it.
+    pub fn prefetch(&self, slot: Slot) {
+        self.prefetch_slot(slot.0);
+        self.parts.log.prefetch(slot.0);
+    }
+
+    #[inline(always)]
+    pub(super) fn prefetch_slot(&self, slot: u32) {
+        if let (Some(group), Some(hot)) =
+            (self.raft.get(slot as usize), self.parts.groups.states().get(slot as usize))
+        {
+            prefetch(group);
+            prefetch(hot);
+        }
+    }
+
+    /// The slot of a group, if it lives here.
+    pub fn slot_of(&self, group: GroupId) -> Option<Slot> {
+        self.parts.groups.slot_of(group).map(Slot)
+    }
+
+    /// The id of a group.
+    pub fn group_of(&self, slot: Slot) -> GroupId {
+        self.parts.groups.id(slot.0)
+    }
+
+    /// Proposals and reads that were taken and are not answered yet: a clean stop waits for them.
+    pub fn requests_waiting(&self) -> usize {
+        self.parts.requests.count() as usize
+    }
+
+    /// The state machine.
+    pub fn machine(&self) -> &M {
+        &self.machine
+    }
+
+    /// The log.
+    pub fn wal(&mut self) -> &mut Wal<D> {
+        self.parts.log.wal_mut()
+    }
+
+    /// The core's time never goes back.
+    pub(super) fn advance_clock(&mut self, now: Moment) {
+        self.parts.now = self.parts.now.max(now);
+    }
+}
