@@ -1,12 +1,12 @@
 //! How a core and the mesh report their bounded resources.
 
-/// Something that a core holds.
+/// The usage of a bounded resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Held {
-    /// What.
+    /// The name of the resource.
     pub what: &'static str,
-    /// So much of it now.
+    /// The amount in use.
     pub held: u64,
-    /// Never more than this after a turn.
+    /// The limit, which holds after every turn.
     pub at_most: u64,
 }

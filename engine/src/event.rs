@@ -6,12 +6,12 @@ use crate::api::ReadPolicy;
 use crate::ids::{LinkId, PortId, Slot};
 use crate::wire::PeerHello;
 
-/// One thing that happened. `handle` steps the groups it touches; nothing leaves before [`Core::turn`](crate::core::Core::turn).
+/// An input of a core. `handle` steps the groups that it concerns; nothing is sent before [`Core::turn`](crate::core::Core::turn).
 #[derive(Debug)]
 pub enum Event<'a> {
     /// One whole frame (header included) arrived on a link.
     Frame {
-        /// From.
+        /// The link that it arrived on.
         link: LinkId,
         /// The bytes, read in place.
         bytes: &'a [u8],
@@ -23,7 +23,7 @@ pub enum Event<'a> {
     },
     /// A connection ended.
     LinkDown {
-        /// Which.
+        /// The link.
         link: LinkId,
     },
     /// A client proposes.
@@ -46,7 +46,7 @@ pub enum Event<'a> {
         token: u64,
         /// The group.
         slot: Slot,
-        /// What is asked.
+        /// The operation.
         op: SessionOp<'a>,
     },
     /// A client reads.
@@ -66,8 +66,8 @@ pub enum Event<'a> {
     Disk,
     /// The disk of the snapshots has completions.
     SnapshotDisk,
-    /// An operator or embedder wants a group's leadership moved. Answered when the group tells how that ended: with index 0 and the
-    /// number of the node that leads now (4 bytes, little-endian), or with why it did not come about.
+    /// An operator or embedder asks for a leader transfer. Answered when the transfer ends: with index 0 and the new leader's node
+    /// id (4 bytes, little-endian), or with the reason why it failed.
     Transfer {
         /// Where the answer goes.
         port: PortId,
@@ -75,12 +75,12 @@ pub enum Event<'a> {
         token: u64,
         /// The group.
         slot: Slot,
-        /// To whom; `NONE`: to the best.
+        /// The new leader; `NONE` picks the best candidate.
         to: NodeId,
     },
-    /// An operator or embedder calls a leader transfer off, whoever began it. Answered at once, with index 0 and the number of the node
-    /// that leadership was being handed to (4 bytes, little-endian; `NONE` if no transfer was under way). Those who wait for the
-    /// transfer are told [`TransferCancelled`](crate::api::Error::TransferCancelled).
+    /// An operator or embedder cancels a leader transfer, no matter who began it. Answered at once, with index 0 and the target's
+    /// node id (4 bytes, little-endian; `NONE` if no transfer was in progress). Requests that wait for the transfer fail with
+    /// [`TransferCancelled`](crate::api::Error::TransferCancelled).
     CancelTransfer {
         /// Where the answer goes.
         port: PortId,
@@ -89,8 +89,8 @@ pub enum Event<'a> {
         /// The group.
         slot: Slot,
     },
-    /// A client wants another configuration. Answered when the one that the change ends with is committed, with its index (also in
-    /// the 8 bytes of the reply): a joint one that is left by itself was left then.
+    /// A client asks for a membership change. Answered when the final configuration is committed, with its index (also as the 8
+    /// bytes of the reply). A joint configuration that is left automatically has been left by then.
     Change {
         /// Where the answer goes.
         port: PortId,
@@ -101,8 +101,8 @@ pub enum Event<'a> {
         /// The change.
         change: &'a logdrive_shard::MembershipChange,
     },
-    /// An operator or embedder wants a snapshot of a group's state here. Answered when one of what is applied now is durable, with its
-    /// index (also in the 8 bytes of the reply).
+    /// An operator or embedder asks for a snapshot of a group on this node. Answered when a snapshot that covers everything applied
+    /// so far is durable, with its index (also as the 8 bytes of the reply).
     Snapshot {
         /// Where the answer goes.
         port: PortId,
@@ -111,13 +111,13 @@ pub enum Event<'a> {
         /// The group.
         slot: Slot,
     },
-    /// This member campaigns now, for tests and repair. Where a leader is in contact with a quorum, nobody votes for it.
+    /// Makes this member campaign now, for tests and repair. It gets no votes while a leader is in contact with a quorum.
     Campaign {
         /// The group.
         slot: Slot,
     },
-    /// An operator wants all leaders moved off this core, and none to come back until the same is told with `false`. Whoever is elected
-    /// here meanwhile, because nobody else can be, leads until somebody else can.
+    /// `true` moves all leaders off this core and keeps them off until `false`. A member that is elected here meanwhile, because no
+    /// other can be, leads until another can take over.
     Drain(bool),
     /// The node is about to stop: hand leadership of all groups over; refuse new proposals with `NotLeader` once handed over.
     HandOver,

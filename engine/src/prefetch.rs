@@ -4,16 +4,16 @@
 //! cache. The order is known in advance (the messages of a frame, the entries of a queue), so the core prefetches the next few groups
 //! while it steps the current one.
 
-/// So many groups ahead.
+/// How many groups to prefetch ahead.
 pub(crate) const AHEAD: usize = 4;
 
-/// Asks for all cache lines of `value`.
+/// Prefetches all cache lines of `value`.
 #[inline(always)]
 pub(crate) fn prefetch<T>(value: &T) {
     prefetch_lines(std::ptr::from_ref(value).cast(), size_of::<T>());
 }
 
-/// Asks for all cache lines of some bytes.
+/// Prefetches all cache lines of `bytes`.
 #[inline(always)]
 pub(crate) fn prefetch_bytes(bytes: &[u8]) {
     prefetch_lines(bytes.as_ptr(), bytes.len());
@@ -24,7 +24,7 @@ fn prefetch_lines(begin: *const u8, len: usize) {
     #[cfg(target_arch = "x86_64")]
     for offset in (0..len).step_by(64) {
         let line = begin.cast::<i8>().wrapping_add(offset);
-        // SAFETY: a prefetch reads nothing and faults on no address; this one lies within a live value besides.
+        // SAFETY: a prefetch reads nothing and never faults. The address is inside a live value anyway.
         unsafe { std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(line) };
     }
     #[cfg(not(target_arch = "x86_64"))]

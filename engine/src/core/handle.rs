@@ -10,7 +10,7 @@ use crate::event::Event;
 use crate::wire::FrameError;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Takes one event. An error means: the peer sent garbage; drop it and close that connection.
+    /// Handles one event. An error means that the peer sent an invalid frame: close that connection.
     pub fn handle(&mut self, now: Moment, event: Event<'_>) -> Result<(), FrameError> {
         self.advance_clock(now);
         if !matches!(event, Event::SnapshotDisk) {
@@ -41,8 +41,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Ok(())
     }
 
-    /// Over a bound on bytes: the runtime takes no more input from sockets until it is false. A log that is out of space does
-    /// not count: it takes nothing in anyway, and reads go on.
+    /// Whether the log's backlog is over its limit. The runtime stops reading from sockets while it is. A log that is out of space
+    /// does not count: it accepts nothing anyway, and reads must continue.
     pub fn is_saturated(&self) -> bool {
         self.parts.log.wal().backlog_bytes() > self.parts.settings.log_backlog_bytes_max
             && *self.parts.log.wal().health() == logdrive_wal::Health::Running

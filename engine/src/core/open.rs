@@ -20,8 +20,8 @@ use super::state::{Core, Scratch};
 use crate::api::StateMachine;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Loads the snapshots, opens the log, replays what is known committed into `machine` on top of them, and creates the groups. Blocks
-    /// on the disks: start-up. `progress` is told of bytes done and of all, of the snapshots first and of the log then.
+    /// Loads the snapshots into `machine`, replays the entries that are known to be committed, and creates the groups. Blocks on the
+    /// disks. `progress` is called with the bytes done and the total, first for the snapshots and then for the log.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -35,8 +35,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Core::open_on(now, options, disks, (machine, None), progress)
     }
 
-    /// The same with what makes state machines: a panic in [`StateMachine::apply`] stops the group that it was about, and all others go on
-    /// with another machine, which is made then. With [`Core::open`] such a panic comes out of [`Core::turn`].
+    /// Like [`Core::open`], but with a factory for state machines. A panic in [`StateMachine::apply`] then stops only the group
+    /// concerned, and the others continue on a new state machine. With [`Core::open`], such a panic propagates out of
+    /// [`Core::turn`].
     ///
     /// # Errors
     /// [`OpenError`].
@@ -64,7 +65,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             recover(now, &options, &mut settings, disks, machine, &mut guard, progress)?;
         let config = settings.shard.clone();
         let promises = Promises::new(now, &config, promised);
-        // Groups vote for nobody while a promise of an earlier life may last, whatever the settings are now.
+        // Groups do not vote while a promise from an earlier run may last, whatever the current settings are.
         let election_base = Promises::of_earlier_runs(&config, promised);
         let earlier = ShardConfig { election_base, ..config.clone() };
 
@@ -100,7 +101,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Ok(core)
     }
 
-    /// `earlier`: the settings by which earlier lives made their promises.
+    /// `earlier`: the settings under which earlier runs made their promises.
     fn create_group(
         &mut self,
         slot: u32,
@@ -152,7 +153,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if hard_state.lost.is_any() && !alone {
             self.write_losses(slot, hard_state);
         } else if hard_state.term > saved && !alone {
-            // A snapshot is durable before the term that it brought is. What the member says in that term rests on the log.
+            // A snapshot becomes durable before its term does. The log must have that term before the member sends anything in it.
             self.parts.log.write_state(&mut self.parts.groups, slot, hard_state);
         }
         self.init_snapshots(slot, &start, replayed.founding(), replayed.log_bytes);
@@ -160,7 +161,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.note_numbers(slot);
         self.maybe_retire(slot);
         if !start.log_is_void {
-            // What is not known to be committed is what will be asked for first.
+            // Cache the entries that are not known to be committed: they will be needed first.
             for (n, entry) in replayed.tail.into_iter().enumerate() {
                 let index = applied.plus(1 + n as u64);
                 self.parts.log.cache_entry(&mut self.parts.groups, slot, index, entry.kind, &entry.payload);
@@ -169,8 +170,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Ok(())
     }
 
-    /// Snapshot and log of a group do not belong together. It serves nothing from them. If there are other members, it is theirs to
-    /// make up for what is missing, and what is here now is given up; the only copy is left as it is.
+    /// Starts a group whose snapshot and log do not match. It serves nothing from them. If it has other members, the local data is
+    /// discarded and they restore it. The only copy of a group is left untouched.
     fn start_damaged(&mut self, slot: u32, replayed: &mut RecoveredGroup, error: &StartError) -> Start {
         let is_gap = matches!(error, StartError::Gap { .. });
         let start = replayed.start_without_log(is_gap);
@@ -187,7 +188,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         start
     }
 
-    /// What a group lost is written down before the group does anything: the log tells of damage only until something replaces it.
+    /// Records a group's losses before the group does anything: the log reports damage only until it is overwritten.
     fn write_losses(&mut self, slot: u32, state: HardState) {
         let (id, lost) = (self.parts.groups.id(slot), state.lost);
         if lost.state || !self.raft[slot as usize].membership().is_empty() {
@@ -202,8 +203,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 }
 
-/// The first release emptied members that were removed, and kept nothing of how far their logs had gone. Until a leader has told them what
-/// is committed they elect nobody who may lack something.
+/// The first release emptied removed members without recording where their logs had ended. Until a leader has told them what is
+/// committed, they must not vote for a candidate that may lack entries.
 fn floor_after_legacy_removal(term: Term) -> LogEnd {
     LogEnd { term, index: LogIndex(u64::MAX) }
 }

@@ -43,29 +43,29 @@ pub(super) struct Parts<D: Disk> {
     pub(super) snapshot_orders: Vec<SnapshotOrder>,
 }
 
-/// What the step under way did beside writing and sending.
+/// The effects of the current step, other than writes and messages.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct StepEffects {
-    /// The group's commit index, as far as the step has told.
+    /// The latest commit index that the step has reported.
     pub(super) commit: LogIndex,
-    /// It moved.
+    /// The commit index advanced.
     pub(super) committed: bool,
-    /// Leadership was lost, with this commit index: whatever the step commits later may have replaced what was proposed here.
+    /// Leadership was lost at this commit index. Entries that the step commits afterwards may have replaced this node's proposals.
     pub(super) lost: Option<LogIndex>,
-    /// The leader was lost to which reads of this node were forwarded.
+    /// The leader that this node forwarded reads to was lost.
     pub(super) reads_lost: bool,
-    /// Another configuration is in force.
+    /// A new configuration took effect.
     pub(super) members_changed: bool,
 }
 
-/// What a group asked for in a step.
+/// A request to start or stop sending a snapshot.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum SnapshotOrder {
     /// A peer needs a snapshot.
     Wanted { slot: u32, to: NodeId, route: Route, wanted: SnapshotWanted },
-    /// It does not any more.
+    /// The peer no longer needs one.
     Unneeded { slot: u32, to: NodeId },
-    /// A member at the other end of this link cannot read entries that the log here has not any more either.
+    /// The member on this link cannot read entries that this node has already compacted.
     Missed { slot: u32, link: usize },
 }
 
@@ -97,7 +97,7 @@ impl<D: Disk> Parts<D> {
         }
     }
 
-    /// Whom a message is for: the peer's replica of the group in `slot`, on a link, where the group is in its slot `remote`.
+    /// The address of a peer's replica of the group in `slot`. `remote` is the group's slot at the other end of `link`.
     #[inline]
     pub(super) fn address(&self, slot: u32, link: usize, remote: u32) -> Address {
         let hot = &self.groups[slot];
@@ -108,12 +108,12 @@ impl<D: Disk> Parts<D> {
         Address { slot: remote, history }
     }
 
-    /// Whether leadership is given away to whoever takes it.
+    /// Whether all leaders should move to any node that accepts them.
     pub(super) fn sheds_leaders(&self) -> bool {
         self.eligibility.sheds_leaders() || self.repairs.is_disk_failing()
     }
 
-    /// Lets everything go whose ticket is durable; what is not for others is left to the caller.
+    /// Sends the deferred messages that `durable` covers. Stops at the first local notice and returns it.
     pub(super) fn release(&mut self, durable: Ticket) -> Option<(u32, LocalNotice)> {
         while let Some(deferred) = self.log.pop_deferred(durable) {
             if let DeferredBody::LocalNotice(own) = deferred.body {

@@ -25,7 +25,7 @@ pub(super) struct StepSink<'a, D: Disk> {
 }
 
 impl<D: Disk> StepSink<'_, D> {
-    /// Where an immediate message goes, if there is a way and room.
+    /// The link and address for an immediate message, if there is a route and the frame has room.
     fn out(&mut self, to: Route) -> Option<(&mut Link, Address)> {
         let (link, remote) = unpack_route(to)?;
         let address = self.parts.address(self.slot, link, remote);
@@ -73,7 +73,7 @@ impl<D: Disk> Sink for StepSink<'_, D> {
         let first = message.prev_index.0 + 1;
         let entries = (first..first + u64::from(message.count))
             .map(|index| log.entry(hot, slot, ReadPurpose::Send, index));
-        // `fit` has just said that they are at hand.
+        // `fit` has just confirmed that they are in memory.
         let entries = entries.map(|entry| entry.expect("an append carries entries that were said to fit"));
         link.frame().append(address, &message, entries);
     }

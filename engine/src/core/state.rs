@@ -43,7 +43,7 @@ pub struct Core<D: Disk, M: StateMachine> {
     pub(super) scratch: Scratch,
 }
 
-/// Buffers that a turn needs for a moment, kept for their memory.
+/// Temporary buffers, kept to avoid allocations.
 #[derive(Default)]
 pub(super) struct Scratch {
     pub(super) memberships: Vec<(logdrive_shard::LogIndex, logdrive_shard::Membership)>,
@@ -62,7 +62,7 @@ pub(super) struct ApplyRange {
     pub(super) slot: u32,
     pub(super) first: u64,
     pub(super) last: u64,
-    /// Of the log, about.
+    /// Their approximate size in the log.
     pub(super) bytes: u64,
 }
 
@@ -78,7 +78,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.requests.ports().add()
     }
 
-    /// Removes a consumer: answers to it are dropped from now on; its id may be reused once all of them came.
+    /// Removes a consumer. Its answers are dropped from now on, and its id may be reused once none is outstanding.
     pub fn remove_port(&mut self, port: PortId) {
         self.parts.requests.ports().remove(port);
     }
@@ -93,7 +93,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.requests.ports().take(port, answers);
     }
 
-    /// A hint that a proposal for this group comes soon, a few others before it.
+    /// Hints that a proposal for this group follows after a few others.
     pub fn prefetch(&self, slot: Slot) {
         self.prefetch_slot(slot.0);
         self.parts.log.prefetch(slot.0);
@@ -119,7 +119,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.groups.id(slot.0)
     }
 
-    /// Proposals and reads that were taken and are not answered yet: a clean stop waits for them.
+    /// The number of accepted requests that are not answered yet. A clean stop waits for them.
     pub fn requests_waiting(&self) -> usize {
         self.parts.requests.count() as usize
     }
@@ -134,7 +134,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.log.wal_mut()
     }
 
-    /// The core's time never goes back.
+    /// Advances the core's time, which never goes back.
     pub(super) fn advance_clock(&mut self, now: Moment) {
         self.parts.now = self.parts.now.max(now);
     }

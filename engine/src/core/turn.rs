@@ -10,8 +10,8 @@ use crate::api::StateMachine;
 use crate::ids::Slot;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Ends a turn: due deadlines, flush of touched groups, log submission, release of what became durable, apply, answers, one
-    /// frame per link. `now` is read after the inputs of the turn were taken.
+    /// Runs a turn: handles durable writes and due deadlines, flushes the touched groups, submits the log, applies entries, and
+    /// produces answers and one frame per link. Read `now` after the turn's events were collected.
     pub fn turn(&mut self, now: Moment) -> Result<(), Fatal> {
         self.advance_clock(now);
         self.answer_pulses();
@@ -34,7 +34,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.poll_snapshots();
         self.release_deferred();
         if self.parts.log.wal().backlog_bytes() != backlog_bytes {
-            // Something was released that led to new writes (a vote for itself that nobody else is needed for).
+            // Work after the submit caused new writes: for example, a single voter won its election.
             self.parts.log.submit_again(self.parts.now);
         }
         Ok(())
@@ -48,14 +48,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.deadlines().iter().fold(Moment::NEVER, |next, (_, at)| next.min(*at))
     }
 
-    /// What the next turn is for, if it is due at once: to be told why a core does not come to rest.
+    /// The reasons why the next turn is due at once. For diagnosing a core that never goes idle.
     pub fn due(&self) -> Vec<&'static str> {
         let pending = self.pending_work().into_iter().filter(|(_, pending)| *pending).map(|(name, _)| name);
         let deadlines = self.deadlines().into_iter().filter(|(_, at)| *at <= self.parts.now);
         pending.chain(deadlines.map(|(name, _)| name)).collect()
     }
 
-    /// What was left for the next turn.
+    /// The work that is left for the next turn.
     #[inline]
     fn pending_work(&self) -> [(&'static str, bool); 6] {
         let groups = &self.parts.groups;
@@ -129,7 +129,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.step(slot, |group, env| group.flush(env));
             self.end_step(slot);
         }
-        // Nothing that a flush does asks for another one.
+        // A flush never queues another flush.
         assert!(!self.parts.groups.has_flushes());
         self.scratch.slots = slots;
     }
@@ -144,13 +144,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Everything appended is written and durable, the log is closed clean. The commit indexes go with it, so that the next
-    /// start applies all that is known to be committed without asking anybody. Blocks.
+    /// Makes everything durable and closes the log cleanly. The commit indexes are saved too, so that the next start can apply all
+    /// committed entries without asking its peers. Blocks.
     pub fn close(mut self, now: Moment) -> Result<(), Fatal> {
         let core = self.id.0;
         for (slot, group) in (0..).zip(&self.raft) {
             if self.parts.groups[slot].applied.0 > 0 {
-                // Without space the commit index is found out again from the others.
+                // If there is no space, the next start learns the commit index from its peers.
                 self.parts.log.write_state(&mut self.parts.groups, slot, group.hard_state());
             }
         }

@@ -2,11 +2,11 @@
 
 use logdrive_wal::Point;
 
-/// A slice of a snapshot has one byte, or as little as there can be.
+/// A snapshot slice handles one byte, or the smallest possible amount.
 pub(crate) const TINY_SLICE: Point = Point("slices of snapshots of one byte");
-/// The cache gives up its oldest chunk although there is room.
+/// The cache evicts its oldest chunk although it has room.
 pub(crate) const CACHE_EMPTIED: Point = Point("cached entries given up");
-/// A turn applies one entry, whatever waits.
+/// A turn applies only one entry.
 pub(crate) const APPLY_ONE: Point = Point("one entry applied in a turn");
 /// A turn sends one part of a snapshot at most.
 pub(crate) const ONE_PART: Point = Point("one part of a snapshot in a turn");

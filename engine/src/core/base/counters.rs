@@ -7,36 +7,36 @@ pub struct Counters {
     pub steps: u64,
     /// Entries applied.
     pub applied: u64,
-    /// Proposals taken.
+    /// Proposals accepted.
     pub proposals: u64,
-    /// Reads taken.
+    /// Reads accepted.
     pub reads: u64,
-    /// Of these, served under a lease.
+    /// Reads served under a lease.
     pub lease_reads: u64,
-    /// Requests that met a bound.
+    /// Requests refused because a limit was reached.
     pub busy: u64,
     /// Frames from peers.
     pub frames_in: u64,
     /// Frames to peers.
     pub frames_out: u64,
-    /// Frames and messages that were not for this boot, this group, or from a peer that has no part in it.
+    /// Frames and messages ignored: they were for another boot or group, or from a peer that does not share the group.
     pub ignored: u64,
     /// Messages to peers dropped: the link went down or was full.
     pub dropped: u64,
     /// Times that an append waited for a slow peer.
     pub held_back: u64,
-    /// Appends of leaders that were not taken for want of space or because too much waits for the log.
+    /// Appends from leaders that were refused because the log was out of space or its backlog was too large.
     pub appends_refused: u64,
     /// Entries that had to be read back from the log.
     pub cold_entries: u64,
-    /// Times that the log asked a group to give up old entries.
+    /// Times that the log asked a group to discard old entries.
     pub log_pressure: u64,
-    /// Groups of which the disk lost entries while the core ran, and got them all back.
+    /// Groups that lost entries on disk at run time and were fully repaired.
     pub healed: u64,
-    /// Groups that this core gave up because its node is no member of them any more.
+    /// Groups discarded because this node is no longer a member.
     pub retired: u64,
-    /// Times that the state machine panicked at an entry and was made anew.
+    /// Times that the state machine panicked at an entry and was replaced.
     pub panics: u64,
-    /// Linearizable reads that were ended because they got no further.
+    /// Linearizable reads that timed out without progress.
     pub reads_given_up: u64,
 }

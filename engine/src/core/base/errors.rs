@@ -10,29 +10,28 @@ use crate::api::{Busy, Error, LimitError};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// Its settings: a limit with which it could not work.
+    /// A limit in the settings is unusable.
     #[error(transparent)]
     Limit(#[from] LimitError),
-    /// Its log.
+    /// The log could not be opened.
     #[error(transparent)]
     Log(#[from] logdrive_wal::OpenError),
-    /// Its snapshots.
+    /// The snapshots could not be opened.
     #[error(transparent)]
     Snapshots(#[from] crate::snapshot::SnapshotOpenError),
-    /// The process ended while a snapshot from another node took the place of a group's log, and the log has no room now to write that
-    /// down.
+    /// The process ended while installing a snapshot from another node, and the log now has no room to complete the installation.
     #[error(
         "the log has no room to begin group {group} anew behind its snapshot: {error}. Make room, then start again"
     )]
     NoRoom {
-        /// Which group.
+        /// The group.
         group: u64,
-        /// What the log said.
+        /// The log's error.
         error: logdrive_wal::AppendError,
     },
 }
 
-/// Why a core cannot go on. The process ends with this message; restart is recovery.
+/// Why a core cannot continue. The process exits with this message, and recovers when it is restarted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Fatal {
@@ -41,22 +40,22 @@ pub enum Fatal {
         "core {core}: the log is poisoned, nothing more is acknowledged: {error}. Look at the disk, then restart this node"
     )]
     LogPoisoned {
-        /// Which core.
+        /// The core.
         core: u16,
         /// What failed.
         error: logdrive_wal::DiskError,
     },
 }
 
-/// What a client is advised to wait after [`Error::Busy`].
+/// How long a client should wait after [`Error::Busy`].
 const RETRY_AFTER: Duration = Duration::from_millis(5);
 
-/// The error for a bound that was hit.
+/// The error for a limit that was reached.
 pub(crate) fn busy(why: Busy) -> Error {
     Error::Busy { why, retry_after: RETRY_AFTER }
 }
 
-/// What a group's refusal means to a client.
+/// Converts a refusal into the error for the client.
 pub(crate) fn refusal_error(refused: Refused) -> Error {
     match refused {
         Refused::NotLeader { leader } => Error::NotLeader { leader },

@@ -5,16 +5,16 @@ use logdrive_shard::{GroupId, NodeId};
 use crate::api::CoreSettings;
 use crate::ids::CoreId;
 
-/// A group that lives on this core.
+/// A group that this core hosts.
 #[derive(Clone, Debug)]
 pub struct GroupSetup {
     /// Its id.
     pub id: GroupId,
-    /// The voters that it was founded with. Empty: this node was not there, and learns who the members are from the leader that
-    /// makes it one; until then the group does nothing here.
+    /// The founding voters. If empty, this node was not a founder: the group is idle here until a leader adds this node and sends it
+    /// the members.
     pub founders: Vec<NodeId>,
-    /// The founder that should lead when all are well; `NONE` if nobody should. When the voters change, the
-    /// turn goes on among them.
+    /// The founder that should lead when all nodes are healthy; `NONE` for no preference. When the voters change, the preference is
+    /// assigned round-robin among them.
     pub preferred_leader: NodeId,
 }
 
@@ -24,7 +24,7 @@ pub struct CoreOptions {
     pub node: NodeId,
     /// This core.
     pub core: CoreId,
-    /// Random numbers and history ids start from these.
+    /// The cluster's id, from which the groups' creation ids are derived.
     pub cluster: u64,
     /// This boot of the node: higher than every earlier one.
     pub boot: u64,
@@ -39,8 +39,8 @@ pub struct CoreOptions {
 /// The directories of a core.
 #[derive(Debug)]
 pub struct Disks<D> {
-    /// Of its log.
+    /// The directory of its log.
     pub log: D,
-    /// Of the snapshots of its groups.
+    /// The directory of its snapshots.
     pub snapshots: D,
 }

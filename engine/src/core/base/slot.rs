@@ -7,7 +7,7 @@ use logdrive_wal::StreamSlot;
 
 use super::window::{CacheWindow, NIL};
 
-/// One bit per queue that a slot may be in, so that it is in each at most once.
+/// A group's conditions, and one bit for each queue that it can be in, so that it is queued at most once.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SlotFlags(u16);
 
@@ -16,9 +16,9 @@ impl SlotFlags {
     pub(crate) const FLUSH: SlotFlags = SlotFlags(1);
     /// Has entries to apply.
     pub(crate) const APPLY: SlotFlags = SlotFlags(1 << 1);
-    /// Waits for its commit index to be told.
+    /// Waits to send its commit index to its followers.
     pub(crate) const COMMIT_NOTICE: SlotFlags = SlotFlags(1 << 2);
-    /// Has reads to be looked at.
+    /// Has reads that may be ready.
     pub(crate) const READS: SlotFlags = SlotFlags(1 << 3);
     /// Its leader changed since the last report.
     pub(crate) const LEADER_CHANGED: SlotFlags = SlotFlags(1 << 4);
@@ -28,26 +28,26 @@ impl SlotFlags {
     pub(crate) const READING_TO_SEND: SlotFlags = SlotFlags(1 << 6);
     /// Cold entries are being read to be applied.
     pub(crate) const READING_TO_APPLY: SlotFlags = SlotFlags(1 << 7);
-    /// The log refused something vital of this group, which is repeated before anything else of it is written.
+    /// The log refused a write that Raft cannot do without. It is retried before the group writes anything else.
     pub(crate) const UNWRITTEN: SlotFlags = SlotFlags(1 << 8);
-    /// Is looked at again, whether it can be given up.
+    /// Is queued to be checked for retirement.
     pub(crate) const RETIRING: SlotFlags = SlotFlags(1 << 10);
     /// Has reads that wait.
     pub(crate) const HAS_READS: SlotFlags = SlotFlags(1 << 9);
-    /// Its log is as long as it may be: no proposals are taken until a snapshot is durable.
+    /// Its log has reached its limit: it accepts no proposals until a snapshot is durable.
     pub(crate) const LOG_FULL: SlotFlags = SlotFlags(1 << 11);
-    /// Its reads are looked at again after a while.
+    /// Its reads are watched for progress.
     pub(crate) const WATCHED: SlotFlags = SlotFlags(1 << 12);
-    /// Some replica of the group is not its node's first: messages name them. See `wire/replicas.rs`.
+    /// Some replica of the group is not its node's first, so messages carry replica numbers. See `wire/replicas.rs`.
     pub(crate) const NUMBERED: SlotFlags = SlotFlags(1 << 13);
-    /// The replica here was created by a write that is not durable yet: nobody is told of it.
+    /// The write that created this replica is not durable yet, so the replica is not announced.
     pub(crate) const CREATING: SlotFlags = SlotFlags(1 << 14);
-    /// Its state machine panicked at an entry: it is applied up to there.
+    /// Its state machine panicked at an entry. Only earlier entries are applied.
     pub(crate) const STOPPED: SlotFlags = SlotFlags(1 << 15);
-    /// It takes no proposals, for one of these reasons.
+    /// The conditions under which it accepts no proposals.
     pub(crate) const REFUSES: SlotFlags = SlotFlags(SlotFlags::LOG_FULL.0 | SlotFlags::STOPPED.0);
 
-    /// Sets a bit; whether it was clear.
+    /// Sets a bit. Returns whether it was clear.
     pub(crate) fn set(&mut self, flag: SlotFlags) -> bool {
         let was_clear = self.0 & flag.0 == 0;
         self.0 |= flag.0;
@@ -58,7 +58,7 @@ impl SlotFlags {
         self.0 &= !flag.0;
     }
 
-    /// Whether a bit is set, or one of several.
+    /// Whether any of the given bits is set.
     pub(crate) fn has(self, flag: SlotFlags) -> bool {
         self.0 & flag.0 != 0
     }
@@ -68,22 +68,22 @@ impl SlotFlags {
 #[derive(Debug)]
 #[repr(C, align(64))]
 pub(crate) struct SlotState {
-    /// Handle of the group's stream in the log.
+    /// The group's stream. Only the log changes it.
     pub(crate) stream: StreamSlot,
-    /// Which creation of the group this is; a message for another one is not for us.
+    /// Identifies this creation of the group. Messages for another creation are ignored.
     pub(crate) creation_id: u32,
-    /// Applied up to here.
+    /// The last index applied on this node.
     pub(crate) applied: LogIndex,
-    /// Queues this slot is in.
+    /// Its conditions, and the queues that it is in.
     pub(crate) flags: SlotFlags,
-    /// Bytes of entries applied that its growth does not count yet.
+    /// For the snapshots: bytes applied that are not yet counted in the group's growth.
     pub(crate) uncounted_bytes: u16,
-    /// Where this slot's last write is in the list of writes under way (a running number, wrapping).
+    /// For the log: the position of the group's last write among the pending writes (a wrapping sequence number).
     pub(crate) last_write: u32,
-    /// Proposals to be answered, in index order: first and last in the slab.
+    /// For the requests: the first and last of the group's unanswered proposals.
     pub(crate) pending_head: u32,
     pub(crate) pending_tail: u32,
-    /// Cached entries.
+    /// For the log: the group's cached entries.
     pub(crate) window: CacheWindow,
 }
 

@@ -4,11 +4,10 @@ use std::collections::VecDeque;
 
 /// "None" for positions in slabs.
 pub(crate) const NIL: u32 = u32::MAX;
-/// References kept inside a window; more are kept aside.
+/// The number of references stored inline in a window.
 const INLINE: usize = 4;
 
-/// The cached entries of one group: `first .. first + count`. Few of them are referred to inline, more through a queue
-/// on the side.
+/// The cached entries of one group: `first .. first + count`. A few references are stored inline; more spill into a queue.
 #[derive(Debug)]
 pub(crate) struct CacheWindow {
     first: u64,

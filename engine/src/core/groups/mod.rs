@@ -246,7 +246,7 @@ impl IndexMut<u32> for Groups {
 
 /// The slot of `group` in a table sorted by id.
 pub(super) fn find_slot(sorted: &[(GroupId, u32)], group: GroupId) -> Option<u32> {
-    // Ids are dense as a rule: then the place is known without a search.
+    // Ids are usually dense, so the position is known without a search.
     let first = sorted.first()?.0;
     let guess = group.0.checked_sub(first.0)? as usize;
     if let Some(&(id, slot)) = sorted.get(guess)

@@ -25,9 +25,9 @@ struct TimerNode {
     next: u32,
 }
 
-/// See the module.
+/// A hashed timer wheel with one deadline per slot.
 pub struct TimerWheel {
-    /// Ticks up to here have been looked at.
+    /// The last tick that was processed.
     hand: u64,
     nodes: Vec<TimerNode>,
     heads: Vec<u32>,
@@ -49,9 +49,9 @@ impl TimerWheel {
         }
     }
 
-    /// Has `slot` reported at `at` or up to two ticks later, unless it is armed for an earlier moment already.
+    /// Arms `slot` to expire at `at` or up to two ticks later, unless it is already armed for an earlier moment.
     pub fn arm(&mut self, slot: u32, at: Moment) {
-        // Rounded up, so that nothing is reported early; what is due already is reported with the next tick.
+        // Round up, so that nothing expires early. A deadline in the past expires with the next tick.
         let tick = (at.0 >> TICK_SHIFT).saturating_add(1).max(self.hand + 1);
         if at == Moment::NEVER || tick >= self.nodes[slot as usize].tick {
             return;
@@ -87,7 +87,7 @@ impl TimerWheel {
         if target <= self.hand {
             return;
         }
-        // The buckets passed, each once however long the pause was.
+        // Visit each passed bucket once, however long the pause was.
         let mut left = (target - self.hand).min(BUCKETS as u64) as usize;
         let mut from = bucket_of(self.hand + 1);
         self.hand = target;
@@ -141,7 +141,7 @@ impl TimerWheel {
         if here != 0 {
             return Some(word * 64 + here.trailing_zeros() as usize);
         }
-        // The words behind this one, then from the start up to this one: its bits below `bit` are the last ones.
+        // Search the later words, then wrap around. This word's bits below `bit` come last.
         let later = if word == 63 { 0 } else { self.summary & (!0 << (word + 1)) };
         let relay_messages = if later != 0 { later } else { self.summary };
         if relay_messages == 0 {

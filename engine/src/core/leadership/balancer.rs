@@ -13,23 +13,23 @@ use crate::core::base::options::GroupSetup;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
 
-/// How often the queue is looked at.
+/// The time between rounds.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// Groups looked at each time.
+/// The most groups checked in one round.
 const CHECKS_PER_ROUND_MAX: usize = 1024;
-/// Transfers under way.
+/// The most transfers in progress.
 const MOVES_MAX: usize = 32;
-/// Transfers under way when the node is about to stop.
+/// The most transfers in progress while the core sheds all its leaders.
 const HAND_OVERS_MAX: usize = 1024;
-/// How long a node that did not take a group over, or did not keep it, is left alone the first time; twice as long each time after that.
+/// The first backoff for a node that declined a group or gave it back. It doubles each time.
 const DECLINED_MIN: Duration = Duration::from_secs(1);
-/// The longest.
+/// The longest backoff.
 pub(crate) const DECLINED_MAX: Duration = Duration::from_secs(600);
-/// The longest where this node cannot lead the group: others may be able to as soon as their trouble has ended.
+/// The longest backoff if this node cannot lead the group: the others may recover at any moment.
 pub(crate) const DECLINED_URGENT: Duration = Duration::from_secs(5);
 
-/// A node that did not take over the group that it should lead, or had it and gave it back. While a transfer is under way the group takes no
-/// proposals, so it is not tried over and over: nodes whose settings differ may not agree on who should lead.
+/// The backoff for a node that declined a group or gave it back. A group accepts no proposals during a transfer, so transfers must
+/// not repeat endlessly, as they could when nodes with different settings disagree on who should lead.
 #[derive(Clone, Copy, Debug)]
 struct Declined {
     at: Moment,
@@ -37,13 +37,13 @@ struct Declined {
 }
 
 impl Declined {
-    /// Whether the next pause is a longer one.
+    /// Whether this is recent enough to double the next backoff.
     fn counts(&self, now: Moment) -> bool {
         now < self.at.after(self.pause * 4)
     }
 }
 
-/// State of the balancing.
+/// The placement of a core's leaders.
 #[derive(Debug)]
 pub(crate) struct Balancer {
     /// By slot: the node that should lead.
@@ -53,13 +53,13 @@ pub(crate) struct Balancer {
     /// Groups that are led here and should not be; see [`SlotFlags::MISPLACED`].
     misplaced: VecDeque<u32>,
     next: Moment,
-    /// Under way: which group, to whom.
+    /// Transfers in progress: slot and target.
     transfers: Vec<(u32, NodeId)>,
     /// By slot and node.
     declined: BTreeMap<(u32, NodeId), Declined>,
-    /// When each node was connected, or heard again, last.
+    /// When each node last connected or regained contact.
     connected: BTreeMap<NodeId, Moment>,
-    /// Nodes that this core brings up with snapshots, or is about to. They may have heard of nothing that they lack.
+    /// Nodes that this core is sending snapshots to, or is about to. They may not know yet that they are behind.
     snapshot_receivers: BTreeSet<NodeId>,
 }
 
@@ -78,7 +78,7 @@ impl Balancer {
         }
     }
 
-    /// A transfer has ended, one way or the other: the next one to this node has to wait.
+    /// Starts the backoff after a transfer, whether or not it succeeded.
     fn note_transfer(&mut self, now: Moment, slot: u32, to: NodeId) {
         let before = self.declined.get(&(slot, to)).filter(|before| before.counts(now));
         let pause = before.map_or(DECLINED_MIN, |declined| (declined.pause * 2).min(DECLINED_MAX));
@@ -90,13 +90,13 @@ impl Balancer {
         declined.is_some_and(|declined| now < declined.at.after(declined.pause.min(pause_max)))
     }
 
-    /// A node is connected anew: it may be able to lead what it did not take, and may have missed a lot.
+    /// A node has connected. It may now be able to lead groups that it declined, and it may be far behind.
     pub(crate) fn on_node_connected(&mut self, now: Moment, node: NodeId) {
         self.declined.retain(|(_, to), _| *to != node);
         self.on_contact(now, node);
     }
 
-    /// A node is in contact again. A process that stood still has missed as much as one that was started, and does not know it yet.
+    /// A node has regained contact. A paused process has missed as much as a restarted one, and does not know it yet.
     pub(crate) fn on_contact(&mut self, now: Moment, node: NodeId) {
         self.connected.insert(node, now);
     }

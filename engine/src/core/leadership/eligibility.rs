@@ -17,13 +17,13 @@ use logdrive_shard::Moment;
 
 use crate::ids::CoreId;
 
-/// How long a log is full before its leaders are given away.
+/// How long the log may be full before the core sheds its leaders.
 const FULL_GRACE: Duration = Duration::from_millis(500);
-/// How long all must be well before they may come back; twice as long each time that the trouble has come back soon after.
+/// How long the core must be healthy before leaders return. It doubles each time that the problem recurs soon afterwards.
 const COOLDOWN_MIN: Duration = Duration::from_secs(10);
-/// The longest.
+/// The longest cooldown.
 const COOLDOWN_MAX: Duration = Duration::from_secs(1280);
-/// So long a node must have been in contact at least, and so long nothing must have told it that it is behind, before it is given leaders.
+/// How long a node must be in contact, with no sign of being behind, before it is given leaders.
 pub(crate) const CAUGHT_UP_AFTER: Duration = Duration::from_millis(500);
 
 /// The reasons why this core should not lead.
@@ -145,7 +145,7 @@ impl Eligibility {
         true
     }
 
-    /// With each pulse: whether the disk stands still, or does so no more.
+    /// Call with each round of pulses. Notes when a stall of the disk begins or ends.
     pub(crate) fn watch_disk(&mut self, now: Moment, core: CoreId, is_stalled: bool, limit: Duration) {
         if is_stalled == (self.steady_from == Moment::NEVER) {
             return;
@@ -166,11 +166,11 @@ impl Eligibility {
     }
 }
 
-/// How long leaders stay away after trouble of one kind.
+/// How long leaders stay away after one kind of failure.
 #[derive(Debug)]
 struct Cooldown {
     length: Duration,
-    /// When leaders were, or are, let back last.
+    /// When the latest cooldown ended, or will end.
     ends: Moment,
 }
 

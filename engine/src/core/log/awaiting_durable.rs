@@ -9,7 +9,7 @@ use logdrive_wal::Ticket;
 
 use crate::core::base::slot::SlotState;
 
-/// What leaves, or is told, when its ticket is durable.
+/// A message that is delivered once its ticket is durable.
 #[derive(Clone, Debug)]
 pub(crate) enum DeferredBody {
     AppendReply(AppendReply),
@@ -21,16 +21,16 @@ pub(crate) enum DeferredBody {
     LocalNotice(LocalNotice),
 }
 
-/// What a core waits for on its own account.
+/// A write that the core itself waits for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum LocalNotice {
     /// The candidate's vote for itself.
     Vote(Term),
-    /// A replica was created: others may know.
+    /// A replica was created, and may now be announced.
     ReplicaCreated,
 }
 
-/// Something parked by a step.
+/// A message that a step has deferred.
 #[derive(Clone, Debug)]
 pub(crate) struct Deferred {
     pub(crate) ticket: Ticket,
@@ -42,8 +42,8 @@ pub(crate) struct Deferred {
     pub(crate) body: DeferredBody,
 }
 
-/// Messages parked at most; further ones are dropped, as a lossy network would, and what they answer is asked again. While the
-/// disk is full peers go on asking, and nothing that was parked may leave.
+/// The most deferred messages. Further ones are dropped, as on a lossy network, and the peers retry. The limit matters while the
+/// disk is full: peers keep sending, and no deferred reply can leave.
 const DEFERRED_MAX: usize = 1 << 17;
 
 impl Deferred {
@@ -52,14 +52,14 @@ impl Deferred {
         Deferred::own(slot, LocalNotice::Vote(term))
     }
 
-    /// Something of the group in `slot` that is for this core itself.
+    /// A notice to this core about the group in `slot`.
     pub(crate) fn own(slot: u32, own: LocalNotice) -> Deferred {
         let (ticket, to, body) = (Ticket(u64::MAX), Route::NONE, DeferredBody::LocalNotice(own));
         Deferred { ticket, slot, history: 0, connection: 0, to, body }
     }
 }
 
-/// A write of a group that is under way: entries up to `last`, of one epoch, in the batch of one ticket.
+/// A group's write that is not durable yet: entries up to `last`, of one epoch, in one ticket's batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PendingWrite {
     ticket: Ticket,
@@ -68,34 +68,34 @@ pub(crate) struct PendingWrite {
     pub(crate) last: u64,
 }
 
-/// See the module.
+/// The deferred messages and pending writes of a core.
 #[derive(Debug, Default)]
 pub(super) struct AwaitingDurable {
     deferred: VecDeque<Deferred>,
-    /// Parked by the step under way: their ticket is given when it ends.
+    /// How many messages the current step has deferred. They get their ticket when it ends.
     open: usize,
     writes: VecDeque<PendingWrite>,
-    /// Running number of the first touch, wrapping.
+    /// The wrapping sequence number of the first pending write.
     base: u32,
 }
 
 impl AwaitingDurable {
-    /// Whether no further message should be parked.
+    /// Whether the limit of deferred messages is reached.
     pub(super) fn is_full(&self) -> bool {
         self.deferred.len() >= DEFERRED_MAX
     }
 
-    /// Messages parked.
+    /// The number of deferred messages.
     pub(super) fn deferred(&self) -> u64 {
         self.deferred.len() as u64
     }
 
-    /// So many at most: the bound is asked before a message is taken, and each group has some of its own that are not asked.
+    /// The upper bound of that number. Each group can add a few local notices, which bypass the limit.
     pub(super) fn deferred_max(&self, groups: u64) -> u64 {
         DEFERRED_MAX as u64 + 4 * groups
     }
 
-    /// Parks something until the writes of the step under way are durable.
+    /// Defers a message until the writes of the current step are durable.
     pub(super) fn defer(&mut self, deferred: Deferred) {
         self.deferred.push_back(deferred);
         self.open += 1;
@@ -112,7 +112,7 @@ impl AwaitingDurable {
         }
     }
 
-    /// The step ended, but the log refused something of it: what it parked must not leave. Returns how many were dropped.
+    /// Drops the messages of a step whose write the log refused. Returns their number.
     pub(super) fn drop_open(&mut self) -> u64 {
         let dropped = self.open;
         self.deferred.truncate(self.deferred.len() - dropped);
@@ -120,7 +120,7 @@ impl AwaitingDurable {
         dropped as u64
     }
 
-    /// The next thing parked that may go.
+    /// The next deferred message that may be delivered.
     pub(super) fn pop_deferred(&mut self, durable: Ticket) -> Option<Deferred> {
         if self.deferred.front()?.ticket > durable {
             return None;
@@ -148,7 +148,7 @@ impl AwaitingDurable {
         self.writes.push_back(PendingWrite { ticket, slot, epoch, last });
     }
 
-    /// The slot of the write behind the next `ahead` ones.
+    /// The slot of the write `ahead` positions from the front.
     pub(super) fn peek_write(&self, ahead: usize) -> Option<u32> {
         Some(self.writes.get(ahead)?.slot)
     }
@@ -207,7 +207,7 @@ mod tests {
             popped.push((write.slot, write.epoch, write.last));
         }
         assert_eq!(popped, [(0, 0, 2), (1, 0, 1), (0, 1, 3)]);
-        // Positions of what is gone are not mistaken for others.
+        // The position of a completed write is not mistaken for that of a later one.
         waiting.note_write(&mut states[1], 1, Ticket(2), 0, 3);
         waiting.note_write(&mut states[1], 1, Ticket(3), 0, 4);
         let mut popped = Vec::new();

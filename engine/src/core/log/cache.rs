@@ -1,8 +1,8 @@
 //! The entry cache: payloads of recent entries of all groups, in chunks that are filled in order of arrival.
 //!
-//! An entry is released as soon as nobody is expected to ask for it, and a chunk without live entries is filled again
-//! next: in the steady state a few chunks circulate and stay in the processor's caches. Over the bound the oldest chunk
-//! is given up whatever is in it; the log has what was in it.
+//! An entry is released as soon as nothing is expected to need it, and a chunk without live entries is reused first. So in the
+//! steady state a few chunks circulate and stay in the processor's caches. Over the size limit, the oldest chunk is evicted with
+//! all its entries; they can be read back from the log.
 //!
 //! A group's cached entries are one contiguous run that ends at its last entry, see [`CacheWindow`].
 
@@ -14,17 +14,17 @@ use crate::wire::EntryKind;
 pub(crate) const CHUNK_BYTES: usize = 64 << 10;
 /// A larger payload gets a chunk of its own.
 const SHARED_PAYLOAD_BYTES_MAX: usize = CHUNK_BYTES / 4;
-/// Entries made for one chunk, so that ones without payload fill it too.
+/// The most entries in one chunk, so that entries without payload fill it too.
 const CHUNK_MEMBERS_MAX: usize = 4096;
 /// Empty chunks whose memory is kept.
 const CHUNKS_KEPT: usize = 64;
 
-/// An entry: where its payload is.
+/// The location of an entry's payload.
 #[derive(Clone, Copy, Debug)]
 struct CachedEntry {
     index: u64,
     slot: u32,
-    /// `NIL` if this head is free.
+    /// `NIL` if this record is free.
     chunk: u32,
     offset: u32,
     len: u32,
@@ -36,20 +36,20 @@ struct Chunk {
     data: Vec<u8>,
     /// Entries in it that are in a window.
     live: u32,
-    /// Heads that were made for it; some may have been released and used again since.
+    /// The entries that were added to it. Some of the references may have been released and reused since.
     members: Vec<u32>,
     /// Neighbours in order of age.
     older: u32,
     newer: u32,
 }
 
-/// See the module.
+/// The payloads of the recent entries of all groups.
 #[derive(Debug)]
 pub(super) struct EntryCache {
     heads: Vec<CachedEntry>,
     heads_free: Vec<u32>,
     chunks: Vec<Chunk>,
-    /// Chunks in use by nobody, their memory kept.
+    /// Unused chunks that have kept their memory.
     chunks_free: Vec<u32>,
     /// Chunks without memory.
     chunks_bare: Vec<u32>,
@@ -86,12 +86,12 @@ impl EntryCache {
         self.bytes
     }
 
-    /// Entries given up because of the bound.
+    /// Entries evicted because of the size limit.
     pub(super) fn evictions(&self) -> u64 {
         self.evictions
     }
 
-    /// The bound that eviction keeps, but for the newest chunk.
+    /// The size limit. The newest chunk may exceed it.
     pub(super) fn bytes_max(&self) -> u64 {
         self.bytes_max
     }
@@ -164,21 +164,21 @@ impl EntryCache {
         }
     }
 
-    /// Gives up the oldest chunks until the bound holds.
+    /// Evicts the oldest chunks until the cache is within its limit.
     pub(super) fn evict(&mut self, states: &mut [SlotState]) {
         while self.bytes > self.bytes_max && self.oldest != NIL && self.oldest != self.newest {
             self.give_up(self.oldest, states);
         }
     }
 
-    /// Gives up the oldest chunk, were it the only one.
+    /// Evicts the oldest chunk, even if it is the only one.
     pub(super) fn evict_oldest(&mut self, states: &mut [SlotState]) {
         if self.oldest != NIL {
             self.give_up(self.oldest, states);
         }
     }
 
-    /// Gives up a chunk and whatever is in it.
+    /// Evicts a chunk with all its entries.
     fn give_up(&mut self, chunk: u32, states: &mut [SlotState]) {
         if chunk == self.current {
             self.current = NIL;
@@ -198,7 +198,7 @@ impl EntryCache {
                 self.evictions += 1;
             }
         }
-        // The last entry to go has retired the chunk.
+        // Freeing the last entry has retired the chunk.
         let emptied = &mut self.chunks[chunk as usize];
         assert_eq!(emptied.live, 0, "every live entry of a chunk is in a window");
         emptied.members = members;

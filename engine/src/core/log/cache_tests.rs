@@ -19,8 +19,8 @@ fn payload(random: &mut Random) -> Vec<u8> {
     vec![byte; len as usize]
 }
 
-/// What the cache says agrees with plain maps under every mixture of pushing, releasing, truncating and evicting; what is
-/// evicted is a prefix of each group.
+/// The cache agrees with plain maps under any mix of pushing, releasing, truncating and evicting. Eviction removes a prefix of each
+/// group.
 #[test]
 fn agrees_with_plain_maps() {
     for seed in 0..8 {

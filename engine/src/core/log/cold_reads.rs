@@ -8,17 +8,17 @@ use std::collections::VecDeque;
 use logdrive_shard::Moment;
 use logdrive_wal::{EntryHeader, ReadDone, ReadError};
 
-/// Loads under way or held, at most.
+/// The most reads that are in flight or held in memory.
 const COLD_READS_MAX: usize = 32;
 
-/// What a load is for.
+/// Why entries are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadPurpose {
     Send,
     Apply,
 }
 
-/// A range of a group's entries that somebody needs.
+/// A range of a group's entries to read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ColdRange {
     pub(crate) slot: u32,
@@ -31,34 +31,34 @@ pub(crate) struct ColdRange {
 #[derive(Debug)]
 struct ColdRead {
     want: ColdRange,
-    /// The log replaced what is being read: the result is void.
+    /// The entries were replaced during the read, so its result is invalid.
     void: bool,
     entries: Option<Vec<(EntryHeader, Vec<u8>)>>,
 }
 
-/// See the module.
+/// The queued, running and completed cold reads of a core.
 #[derive(Debug, Default)]
 pub(super) struct ColdReads {
     slab: Vec<Option<ColdRead>>,
     queue: VecDeque<ColdRange>,
     failed: VecDeque<(Moment, u32, ReadPurpose)>,
-    /// What a group that was offered a load asked for next.
+    /// The range that a group asked for while it was sending the previous one.
     pub(super) next: Option<ColdRange>,
     errors: u64,
 }
 
 impl ColdReads {
-    /// Reads under way.
+    /// The number of reads that are in flight or held in memory.
     pub(super) fn in_flight(&self) -> u64 {
         self.slab.iter().flatten().count() as u64
     }
 
-    /// So many at most.
+    /// The limit of that number.
     pub(super) fn at_most(&self) -> u64 {
         COLD_READS_MAX as u64
     }
 
-    /// Puts a range in line. The caller sees to it that a group has one per purpose.
+    /// Queues a range. The caller ensures that a group has at most one per purpose.
     pub(super) fn want(&mut self, want: ColdRange) {
         self.queue.push_back(want);
     }
@@ -79,7 +79,7 @@ impl ColdReads {
         Some((at as u64, want))
     }
 
-    /// A read ended. Returns for whom, and whether entries have come.
+    /// Takes a completed read. Returns its range and its outcome.
     pub(super) fn on_read(&mut self, done: ReadDone) -> (ColdRange, Result<(), ReadError>) {
         let at = done.token as usize;
         let load = self.slab[at].as_mut().expect("a load stays until its read has ended");
@@ -108,7 +108,7 @@ impl ColdReads {
         entries.get(index.checked_sub(load.want.first)? as usize)
     }
 
-    /// Forgets a group's load.
+    /// Drops a group's completed read.
     pub(super) fn discard(&mut self, slot: u32, purpose: ReadPurpose) {
         for load in &mut self.slab {
             if load.as_ref().is_some_and(|load| load.is(slot, purpose) && load.entries.is_some()) {
@@ -117,8 +117,8 @@ impl ColdReads {
         }
     }
 
-    /// A group's entries up to `last` are applied: what was loaded for that is forgotten when there is no more of it, however much
-    /// the cache had behind it. What stayed would keep its place from all other groups.
+    /// Drops a group's read once all its entries are applied, even if `last` is beyond them. Otherwise it would block a place that
+    /// other groups need.
     pub(super) fn drop_applied(&mut self, slot: u32, last: u64) {
         for place in &mut self.slab {
             let Some(load) = place.as_ref().filter(|load| load.is(slot, ReadPurpose::Apply)) else {
@@ -131,19 +131,19 @@ impl ColdReads {
         }
     }
 
-    /// The group's log was replaced from `index` on: what is being read of that is void.
+    /// Invalidates a group's reads that reach `index`, from where its log was replaced.
     pub(super) fn void(&mut self, slot: u32, index: u64) {
         for load in self.slab.iter_mut().flatten() {
             load.void |= load.want.slot == slot && load.want.last >= index;
         }
     }
 
-    /// Tries a failed load again at `at`.
+    /// Schedules a failed read to be retried at `at`.
     pub(super) fn retry_at(&mut self, at: Moment, slot: u32, purpose: ReadPurpose) {
         self.failed.push_back((at, slot, purpose));
     }
 
-    /// A failed load whose time has come.
+    /// The next failed read that is due for a retry.
     pub(super) fn pop_retry(&mut self, now: Moment) -> Option<(u32, ReadPurpose)> {
         if self.failed.front()?.0 > now {
             return None;
@@ -151,7 +151,7 @@ impl ColdReads {
         self.failed.pop_front().map(|(_, slot, purpose)| (slot, purpose))
     }
 
-    /// When the next failed load is tried again.
+    /// When the next retry is due.
     pub(super) fn next_retry(&self) -> Moment {
         self.failed.front().map_or(Moment::NEVER, |first| first.0)
     }

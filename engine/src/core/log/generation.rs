@@ -8,38 +8,38 @@
 use logdrive_shard::GroupId;
 use logdrive_wal::StreamId;
 
-/// Which beginning of a group's log; later ones are greater.
+/// A generation of a group's log. Later generations compare greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Generation {
-    /// How often the group began anew here.
+    /// How often the group was reset on this node.
     pub(crate) life: u16,
-    /// How often its log did in this life.
+    /// How often its log was restarted in this life.
     pub(crate) log: u16,
 }
 
 impl Generation {
-    /// The group's next life; `None` after too many.
+    /// The first generation of the next life; `None` on overflow.
     pub(crate) fn next(self) -> Option<Generation> {
         Some(Generation { life: self.life.checked_add(1)?, log: 0 })
     }
 
-    /// The next log of this life; `None` after too many.
+    /// The next generation of this life; `None` on overflow.
     pub(crate) fn next_log(self) -> Option<Generation> {
         Some(Generation { log: self.log.checked_add(1)?, ..self })
     }
 
-    /// As it is named in files of snapshots.
+    /// The life, as snapshot files record it.
     pub(crate) fn number(self) -> u32 {
         u32::from(self.life)
     }
 }
 
-/// The stream of a beginning of a group's log.
+/// The stream that holds a generation of a group's log.
 pub(crate) fn stream_of(group: GroupId, generation: Generation) -> StreamId {
     StreamId(u64::from(generation.log) << 48 | u64::from(generation.life) << 32 | group.0)
 }
 
-/// The group and the beginning of its log that a stream is of.
+/// The inverse of [`stream_of`].
 pub(crate) fn generation_of(stream: StreamId) -> (GroupId, Generation) {
     let generation = Generation { life: (stream.0 >> 32) as u16, log: (stream.0 >> 48) as u16 };
     (GroupId(stream.0 & u64::from(u32::MAX)), generation)

@@ -49,7 +49,7 @@ pub(crate) struct Log<D: Disk> {
     has_completions: bool,
 }
 
-/// Something vital that the log refused for want of space.
+/// A write that Raft cannot do without, and that the log refused for lack of space.
 #[derive(Clone, Debug)]
 enum Unwritten {
     State { slot: u32, state: HardState },
@@ -64,7 +64,7 @@ impl Unwritten {
     }
 }
 
-/// Where an entry belongs, and what goes with it.
+/// An entry's position, with the group's write epoch and commit index at the time of writing.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EntryMeta {
     pub(super) index: LogIndex,
@@ -190,7 +190,7 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// Whether the place is to do its worst this time.
+    /// Whether the simulator forces the worst case at `point` this time.
     #[inline(always)]
     pub(super) fn strikes(&mut self, point: Point) -> bool {
         self.wal.disk().strikes(point)

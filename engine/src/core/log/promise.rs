@@ -19,12 +19,12 @@ use logdrive_wal::{Disk, StreamId, Ticket, Wal};
 use super::Log;
 use crate::mutant;
 
-/// Where it is kept.
+/// The stream that holds the record.
 const STREAM: StreamId = StreamId(1 << 32);
 const VERSION: u8 = 1;
 const BYTES: usize = 8;
 
-/// What a log says of the promises of earlier lives.
+/// The promise duration that earlier runs recorded in the log.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RecordedPromise {
     lasts: Option<Duration>,
@@ -37,7 +37,7 @@ impl RecordedPromise {
         stream == STREAM
     }
 
-    /// The newest state. False if this software does not understand it.
+    /// Decodes the newest record. Returns false if its format is unknown.
     pub(crate) fn read(&mut self, state: &[u8]) -> bool {
         let &[VERSION, _, _, _, a, b, c, d] = state else { return false };
         self.lasts = Some(Duration::from_millis(u32::from_le_bytes([a, b, c, d]).into()));
@@ -50,19 +50,19 @@ impl RecordedPromise {
     }
 }
 
-/// See the module.
+/// The duration of this core's promises: configured, recorded, and being written.
 #[derive(Debug)]
 pub(crate) struct Promises {
-    /// How long they last by the settings; zero if none are made.
+    /// The configured duration; zero if no promises are made.
     wanted: Duration,
-    /// Durable in the log: none that is told lasts longer.
+    /// The duration that is durable in the log. Pulses never announce a longer one.
     kept: Duration,
-    /// What is being written, and the ticket that it is durable with.
+    /// The duration being written, and its ticket.
     written: Option<(Duration, Ticket)>,
-    /// Those of earlier lives are over then, if there were any.
+    /// When the promises of earlier runs expire, if there were any.
     earlier_until: Moment,
     ran_before: bool,
-    /// The log suspects the stream until it is written anew.
+    /// The log marks the stream as damaged until it is rewritten.
     in_doubt: bool,
 }
 
@@ -80,7 +80,7 @@ impl Promises {
         }
     }
 
-    /// How long after a start what was promised before it may last.
+    /// How long after a start the promises of earlier runs may last.
     pub(crate) fn of_earlier_runs(config: &Config, recorded: RecordedPromise) -> Duration {
         match recorded.lasts {
             Some(lasts) if !recorded.in_doubt && !mutant::PROMISE_BY_SETTINGS.on() => lasts,
@@ -90,17 +90,17 @@ impl Promises {
         }
     }
 
-    /// Whether this core may be bound by what it promised in an earlier life.
+    /// Whether a promise from an earlier run may still bind this core.
     pub(crate) fn may_be_bound(&self, now: Moment) -> bool {
         self.ran_before && now < self.earlier_until
     }
 
-    /// What a pulse tells now.
+    /// The duration that pulses announce now.
     pub(crate) fn reported(&self) -> Duration {
         self.wanted.min(self.kept)
     }
 
-    /// Sees to it that the log says how long promises last: no less than is told, and no more than it must.
+    /// Keeps the recorded duration up to date: at least what is announced, and no longer than necessary.
     pub(crate) fn persist<D: Disk>(&mut self, log: &mut Log<D>, now: Moment) {
         let wal = &mut log.wal;
         if let Some((lasts, ticket)) = self.written {
@@ -114,14 +114,14 @@ impl Promises {
             let lasts = if is_over { self.wanted } else { self.wanted.max(self.kept) };
             match write(wal, lasts) {
                 Ok(ticket) => (self.written, self.in_doubt) = (Some((lasts, ticket)), false),
-                // Tried again with the next pulses. Until then none is told that the log does not know.
+                // Retried with the next pulses. Until then they announce no more than the recorded duration.
                 Err(error) => tracing::debug!(%error, "how long promises last is not written yet"),
             }
         }
     }
 }
 
-/// Whole milliseconds, as pulses tell them and the log keeps them.
+/// Whole milliseconds, the unit of pulses and of the record.
 fn millis(duration: Duration) -> u32 {
     u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)
 }
@@ -132,7 +132,7 @@ fn write<D: Disk>(wal: &mut Wal<D>, lasts: Duration) -> Result<Ticket, logdrive_
     state[4..].copy_from_slice(&millis(lasts).to_le_bytes());
     let stream = wal.stream(STREAM);
     wal.put_state(stream, &state)?;
-    // A log that lost streams which it cannot name suspects this one, too.
+    // A log that lost unidentified streams marks this one as damaged too.
     wal.heal(stream)
 }
 
@@ -140,7 +140,7 @@ fn write<D: Disk>(wal: &mut Wal<D>, lasts: Duration) -> Result<Ticket, logdrive_
 mod tests {
     use super::*;
 
-    /// The bytes of version 1, so that they stay what they are.
+    /// Pins the encoding of version 1.
     #[test]
     fn a_promise_of_version_1_is_these_bytes() {
         let mut recorded = RecordedPromise::default();

@@ -1,15 +1,15 @@
-//! What the core writes into log records beside payloads.
+//! The metadata that the core writes into log records.
 //!
 //! The `tag` of an entry is its term. The `note` is `commit << 2 | kind`: the commit index known when the entry was
 //! written, so that replay can apply in one pass what was known to be committed.
 //!
-//! A stream's state is 32 bytes, little-endian: version (1 byte, 1), 3 bytes of zero, history id (4), term (8), commit (8),
-//! vote (4), 4 bytes of zero. Of a member whose disk lost something it is 48: version 2, a byte with bit 0 (term and vote are in doubt)
+//! A stream's state is 32 bytes, little-endian: version (1 byte, 1), 3 bytes of zero, creation id (4), term (8), commit (8),
+//! vote (4), 4 bytes of zero. For a member whose disk lost data it is 48 bytes: version 2, a byte with bit 0 (term and vote are in doubt)
 //! and bit 1 (the log is incomplete), then as above, then the floor of the log: term (8) and index (8).
 //!
-//! Version 3 is that of a replica which is not its node's first, or of none: as version 2, with the replica's number (4) in the place of the
-//! last zeros; then the lowest number that may live here (4) and 4 bytes of zero; then, if the last replica was buried, the configuration
-//! that did it: its index (8) and its bytes.
+//! Version 3 is for a replica that is not its node's first, and for a tombstone. It is like version 2, with the replica number (4) in
+//! place of the last zeros. Then come the lowest replica number still allowed here (4) and 4 bytes of zero. If the last replica was
+//! retired, the configuration that retired it follows: its index (8) and its bytes.
 //!
 //! Versions 1 and 2 were first written by commit 251487c, the first release; version 3 by 1a3a87b.
 
@@ -21,16 +21,16 @@ use logdrive_shard::{
 use crate::core::base::replica::LocalReplica;
 use crate::wire::EntryKind;
 
-/// Bytes of a log record beside its payload, for admission.
+/// The overhead of a log record, for admission.
 pub(crate) const RECORD_BYTES: u64 = 64;
 /// Highest version of the state blob.
 pub(crate) const STATE_VERSION: u8 = 3;
 const WHOLE_BYTES: usize = 32;
 const LOST_BYTES: usize = 48;
 const NUMBERED_BYTES: usize = 56;
-/// Bytes of the state blob of a replica, at most.
+/// The largest state blob of a live replica.
 pub(super) const STATE_BYTES: usize = NUMBERED_BYTES;
-/// The same with the configuration that buried one.
+/// The largest state blob that includes the configuration that retired a replica.
 const TOMBSTONE_BYTES: usize = NUMBERED_BYTES + 8 + MEMBERSHIP_BYTES_MAX;
 const LOST_STATE: u8 = 1;
 const LOST_LOG: u8 = 2;
@@ -95,7 +95,7 @@ pub(crate) fn encode_state(state: HardState, creation_id: u32, replica: &LocalRe
     StateBlob { bytes: blob, len }
 }
 
-/// The hard state, the history id and the replica in a blob; `None` if it is not one of a known version.
+/// Decodes the hard state, the creation id and the replica; `None` if the blob's version is unknown.
 pub(crate) fn decode_state(blob: &[u8]) -> Option<(HardState, u32, LocalReplica)> {
     let lost = match (blob.first()?, blob.len()) {
         (1, WHOLE_BYTES) => 0,
@@ -119,7 +119,7 @@ pub(crate) fn decode_state(blob: &[u8]) -> Option<(HardState, u32, LocalReplica)
     Some((HardState { term, vote: NodeId(u32_at(24)), commit, lost }, u32_at(4), replica))
 }
 
-/// The history id of a group that was created with its cluster: the same on every node, never 0.
+/// The creation id of a group that was created with its cluster: the same on every node, and never 0.
 pub(crate) fn first_creation_id(cluster: u64, group: GroupId) -> u32 {
     let mixed = Random::new(cluster ^ Random::new(group.0).next_u64()).next_u64();
     (mixed >> 32) as u32 | 1
@@ -148,12 +148,12 @@ mod tests {
         assert_eq!(decode_state(&blob), None);
     }
 
-    /// The bytes of version 1, so that they stay what they are.
+    /// Pins the encoding of version 1.
     #[test]
     fn the_state_of_version_1_is_these_bytes() {
         let state = HardState { term: Term(2), vote: NodeId(3), commit: LogIndex(4), lost: Lost::NOTHING };
         let expected = [
-            1, 0, 0, 0, 5, 0, 0, 0, // version, history
+            1, 0, 0, 0, 5, 0, 0, 0, // version, creation id
             2, 0, 0, 0, 0, 0, 0, 0, // term
             4, 0, 0, 0, 0, 0, 0, 0, // commit
             3, 0, 0, 0, 0, 0, 0, 0, // vote
@@ -161,14 +161,14 @@ mod tests {
         assert_eq!(*encode_state(state, 5, &LocalReplica::FIRST), expected);
     }
 
-    /// The bytes of version 2, so that they stay what they are.
+    /// Pins the encoding of version 2.
     #[test]
     fn the_state_of_version_2_is_these_bytes_and_reads_back() {
         let floor = LogEnd { term: Term(6), index: LogIndex(7) };
         let lost = Lost { log: Some(floor), state: true };
         let state = HardState { term: Term(2), vote: NodeId(3), commit: LogIndex(4), lost };
         let expected = [
-            2, 3, 0, 0, 5, 0, 0, 0, // version, what is lost, history
+            2, 3, 0, 0, 5, 0, 0, 0, // version, what is lost, creation id
             2, 0, 0, 0, 0, 0, 0, 0, // term
             4, 0, 0, 0, 0, 0, 0, 0, // commit
             3, 0, 0, 0, 0, 0, 0, 0, // vote
@@ -184,7 +184,7 @@ mod tests {
         );
     }
 
-    /// The bytes of version 3, so that they stay what they are.
+    /// Pins the encoding of version 3.
     #[test]
     fn the_state_of_version_3_is_these_bytes_and_reads_back() {
         let state = HardState { term: Term(2), vote: NodeId(3), commit: LogIndex(4), lost: Lost::NOTHING };
@@ -192,7 +192,7 @@ mod tests {
         let (number, lowest) = (ReplicaNumber::NONE, ReplicaNumber(7));
         let retired = LocalReplica { number, lowest, retired_by: Some(Box::new((LogIndex(8), membership))) };
         let mut expected = vec![
-            3, 0, 0, 0, 5, 0, 0, 0, // version, what is lost, history
+            3, 0, 0, 0, 5, 0, 0, 0, // version, what is lost, creation id
             2, 0, 0, 0, 0, 0, 0, 0, // term
             4, 0, 0, 0, 0, 0, 0, 0, // commit
             3, 0, 0, 0, 0, 0, 0, 0, // vote, number

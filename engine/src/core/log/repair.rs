@@ -10,29 +10,29 @@ use super::Log;
 use crate::core::groups::Groups;
 use crate::ids::CoreId;
 
-/// How long a question for entries may remain without an answer before another member is asked.
+/// How long to wait for the answer to a fetch before asking another member.
 const FETCH_TIMEOUT: Duration = Duration::from_millis(500);
-/// Groups that are asked for in one turn at most.
+/// The most groups that send a fetch in one turn.
 const FETCHES_PER_TURN_MAX: usize = 64;
-/// Reads for others under way at most; further questions are dropped, and repeated by whoever asked.
+/// The most reads in flight for peers. Further fetches are dropped, and their senders retry.
 const SERVING_MAX: usize = 16;
 /// Payload bytes of one answer, unless a single entry is larger.
 const ANSWER_BYTES_MAX: u32 = 512 << 10;
-/// Tokens of reads for others begin here; those of cold reads are below.
+/// The first token of reads for peers. Cold reads use lower ones.
 const FIRST_TOKEN: u64 = 1 << 32;
 
 /// A group with entries missing.
 #[derive(Debug)]
 struct Repair {
-    /// When somebody is asked next.
+    /// When to send the next fetch.
     fetch_at: Moment,
-    /// How often somebody was asked without an answer.
+    /// The number of unanswered fetches.
     asked: usize,
-    /// All is put back, and durable with this ticket.
+    /// Once all entries are rewritten: the ticket that makes them durable.
     durable_with: Option<Ticket>,
 }
 
-/// Somebody waits for entries.
+/// A peer's fetch that waits for a read.
 #[derive(Debug)]
 pub(crate) struct PeerFetch {
     pub(crate) slot: u32,
@@ -40,13 +40,13 @@ pub(crate) struct PeerFetch {
     pub(crate) connection: u32,
 }
 
-/// See the module.
+/// The repairs in progress on a core.
 #[derive(Debug)]
 pub(crate) struct Repairs {
     damaged: BTreeMap<u32, Repair>,
     serving: BTreeMap<u64, PeerFetch>,
     next_token: u64,
-    /// The disk loses what was repaired.
+    /// The disk has lost repaired data again.
     failing: bool,
 }
 

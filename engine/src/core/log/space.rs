@@ -20,16 +20,16 @@ use crate::core::base::slot::{SlotFlags, SlotState};
 use crate::mutant;
 use crate::wire::{Entries, EntryKind};
 
-/// The headroom at most: what is on the way when a leader hears that it must stop.
+/// The largest headroom: enough for the entries in flight when a leader hears that it must stop.
 const HEADROOM_BYTES_MAX: u64 = 16 << 20;
-/// All groups together may have this part of what entries may use uncommitted.
+/// All groups together may have the space for entries, divided by this, uncommitted.
 const UNCOMMITTED_DIVISOR: u64 = 4;
-/// A leader's append is not taken while this many times the bound on the log's backlog waits: the runtime should have stopped
-/// reading before.
+/// Appends from leaders are refused while the log's backlog exceeds its limit by this factor. The runtime should have stopped
+/// reading earlier.
 pub(crate) const BACKLOG_FACTOR: u64 = 4;
 /// The hard state that an append of a new term writes before its entries.
 const STATE_RECORD_BYTES: u64 = STATE_BYTES as u64 + RECORD_BYTES;
-/// What a log takes that is moved, at most: two compactions and two states.
+/// The most bytes needed to move a log past a snapshot: two compactions and two states.
 const MOVE_BYTES: u64 = 4 * (STATE_BYTES as u64 + RECORD_BYTES);
 
 impl<D: Disk> Log<D> {
@@ -109,7 +109,7 @@ impl<D: Disk> Log<D> {
         match *error {
             AppendError::OutOfSpace { .. } => self.out_of_space(),
             AppendError::PayloadTooLarge { bytes, limit } => Error::PayloadTooLarge { bytes, limit },
-            // The node is about to end with the reason.
+            // The node is about to exit and report the cause.
             _ => Error::Stopped,
         }
     }
@@ -121,8 +121,9 @@ impl<D: Disk> Log<D> {
     }
 }
 
-/// Whether a group with `own` bytes uncommitted may have so many more, if all together have `all` of `most`. The last entry may go
-/// beyond its part, and whoever has none gets one in any case, as far as twice as much goes: large values come through on small logs, too.
+/// Whether a group with `own` bytes uncommitted may add `more`, while all groups use `all` of `most`. The last entry may exceed the
+/// group's share, and a group with nothing uncommitted always gets one, up to a total of twice `most`. So large values get through
+/// on small logs too.
 fn is_within(own: u64, all: u64, more: u64, most: u64) -> bool {
     match own {
         0 => all == 0 || all.saturating_add(more) <= 2 * most,

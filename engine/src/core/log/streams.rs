@@ -146,8 +146,8 @@ impl<D: Disk> Log<D> {
         groups[slot].stream = stream;
     }
 
-    /// A stream that nobody has written to, with its first state. A log that knows that it lost streams which it cannot name suspects
-    /// each that it has not seen; this one has lost nothing but what its state says.
+    /// Creates a stream with its first state. A log that lost unidentified streams marks every unseen stream as damaged. That mark
+    /// is cleared here, because the state records all that this stream has lost.
     fn begin_stream(&mut self, id: StreamId, state: &[u8]) -> Result<StreamSlot, logdrive_wal::AppendError> {
         let stream = self.wal.stream(id);
         self.wal.put_state(stream, state)?;
@@ -158,13 +158,13 @@ impl<D: Disk> Log<D> {
         Ok(stream)
     }
 
-    /// A stream of a group's former life, or of a group that does not live here: nobody will read it.
+    /// Discards a stream of an earlier generation, which nothing will read again.
     fn discard_stream(&mut self, groups: &Groups, stream: StreamSlot) {
         let Some((_, last)) = self.wal.entries(stream) else { return };
         let stream_id = self.wal.stream_id(stream);
         let (group, generation) = generation_of(stream_id);
         if groups.slot_of(group).is_none_or(|slot| generation >= self.generation(slot)) {
-            // Placed elsewhere by somebody: not this core's to throw away.
+            // The group was placed on another core, so this one must not discard its data.
             return;
         }
         if let Err(error) = self.wal.compact(stream, last) {

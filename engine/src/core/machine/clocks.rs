@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use logdrive_shard::{Group, LogIndex, Membership, Moment, NodeId, Term};
 
-/// From this level of a cluster on entries have room for the time.
+/// The cluster level from which entries can carry the time.
 pub const LEVEL_WITH_TIME: u16 = 2;
-/// How often a leader looks for groups in which something has ended.
+/// How often a leader scans for groups with expired data.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// A peer that seems to be slower than it was is believed by so much at a time: more likely its pulse was.
+/// When a peer's clock seems to have fallen back, the estimate moves by the difference divided by this: more likely the pulse was
+/// delayed.
 const SLOWDOWN_DIVISOR: i64 = 16;
 
-/// An entry that this core appended to bring the time.
+/// An entry that this core appended only to advance the time.
 #[derive(Clone, Copy, Debug)]
 struct TimeEntry {
     time: u64,
@@ -20,21 +21,21 @@ struct TimeEntry {
     index: LogIndex,
 }
 
-/// The clocks of this node and its peers, each as milliseconds since 1970 less those of [`Moment`].
+/// The clocks of this node and its peers. Each is the offset, in milliseconds, from [`Moment`] to the time since 1970.
 #[derive(Debug, Default)]
 pub(crate) struct Clocks {
     own: Option<i64>,
-    /// What each has passed for certain: a pulse is older than its arrival.
+    /// A lower bound for each peer, because a pulse takes time to arrive.
     peers: Vec<(NodeId, i64)>,
     scanned_at: Option<Moment>,
-    /// Where the look under way goes on.
+    /// Where the current scan continues.
     scan_cursor: Option<(u64, u32)>,
-    /// By slot: the last entry that only brought the time.
+    /// By slot: the last time entry.
     time_entries: BTreeMap<u32, TimeEntry>,
 }
 
 impl Clocks {
-    /// A peer told its time; 0 says nothing.
+    /// Takes the time that a peer reported; 0 means none.
     pub(crate) fn on_peer_time(&mut self, now: Moment, node: NodeId, time: u64) {
         if time == 0 {
             return;
@@ -47,7 +48,7 @@ impl Clocks {
         }
     }
 
-    /// What to tell peers; 0 without a clock.
+    /// The time to report to peers; 0 without a clock.
     pub(crate) fn reported(&self, now: Moment) -> u64 {
         self.own.map_or(0, |own| time_at(own, now))
     }
@@ -57,7 +58,7 @@ impl Clocks {
         Some(self.of(NodeId::NONE, peer)? - self.own?)
     }
 
-    /// What most clocks say: one's own may be hours behind.
+    /// The median of all clocks. This node's own may be hours behind.
     fn median(&self) -> Option<i64> {
         let mut clocks: Vec<i64> = self.own.into_iter().chain(self.peers.iter().map(|peer| peer.1)).collect();
         clocks.sort_unstable();
@@ -71,7 +72,7 @@ impl Clocks {
         self.peers.iter().find(|peer| peer.0 == node).map(|peer| peer.1)
     }
 
-    /// The latest that the clocks of a majority have passed, if so many are known.
+    /// The latest time that a majority of the voters' clocks have passed, if enough of them are known.
     fn of_majority(&self, me: NodeId, voters: &[NodeId]) -> Option<i64> {
         let has_majority = |clock: &i64| {
             let passed = voters.iter().filter(|voter| self.of(me, **voter) >= Some(*clock));

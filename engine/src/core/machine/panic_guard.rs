@@ -9,13 +9,13 @@ use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
 use crate::panics::contained;
 
-/// A group that does not go on.
+/// A group that a panic has stopped.
 #[derive(Debug)]
 struct Stopped {
     failure: &'static ApplyFailure,
-    /// Voters that leadership was handed to since they were connected.
+    /// Voters that were offered leadership since they last connected.
     tried: Vec<NodeId>,
-    /// Payload bytes that came into its log since.
+    /// Bytes appended to its log since it stopped.
     log_bytes: u64,
 }
 
@@ -27,14 +27,14 @@ pub(crate) struct Panicked {
     pub(crate) message: String,
 }
 
-/// See the module.
+/// Contains the panics of a core's state machine.
 pub(crate) struct PanicGuard<M> {
-    /// Makes another state machine; without it a panic is not caught.
+    /// Creates a new state machine. Without it, panics are not caught.
     make: Option<Box<dyn FnMut() -> M>>,
     stopped: BTreeMap<u32, Stopped>,
-    /// Groups that a new machine is being brought up for, and where they were.
+    /// Groups whose state is being rebuilt, with the index that each had reached.
     behind: BTreeMap<u32, LogIndex>,
-    /// Entries are applied one by one until that is over.
+    /// Entries are applied one at a time until the rebuild is complete.
     one_by_one: bool,
 }
 
@@ -43,7 +43,8 @@ impl<M: StateMachine> PanicGuard<M> {
         PanicGuard { make, stopped: BTreeMap::new(), behind: BTreeMap::new(), one_by_one: false }
     }
 
-    /// If the state machine panicked while the log was read back: another one, without any state. Which entry it was will show.
+    /// Replaces a state machine that panicked during recovery with an empty one, and returns whether it did. The rebuild identifies
+    /// the entry.
     pub(crate) fn replace_broken(
         &mut self,
         current: &mut M,
@@ -93,7 +94,8 @@ impl<M: StateMachine> PanicGuard<M> {
         Ok(())
     }
 
-    /// Answers a read as of a time; see [`StateMachine::query_at`]. After a panic the machine is what it was: it could not change anything.
+    /// Answers a read as of a time; see [`StateMachine::query_at`]. A read changes nothing, so the machine stays usable after a
+    /// panic.
     pub(crate) fn query(
         &self,
         machine: &M,
@@ -109,18 +111,18 @@ impl<M: StateMachine> PanicGuard<M> {
         })
     }
 
-    /// Calls what can change nothing of the machine; the message of its panic if it does.
+    /// Runs a call that cannot change the machine. If it panics, returns the message.
     pub(crate) fn call_read_only<R>(&self, call_read_only: impl FnOnce() -> R) -> Result<R, String> {
         if self.make.is_none() { Ok(call_read_only()) } else { contained(call_read_only) }
     }
 
-    /// Up to where a group may be applied: a stopped one not as far as its log goes.
+    /// The last index that may be applied. For a stopped group it precedes the failed entry.
     pub(crate) fn limit(&self, slot: u32, applicable: u64) -> u64 {
         let stopped = self.stopped.get(&slot);
         stopped.map_or(applicable, |stopped| applicable.min(stopped.failure.index.0 - 1))
     }
 
-    /// Why a group does not go on.
+    /// Why a group has stopped.
     pub(crate) fn failure(&self, slot: u32) -> Option<&'static ApplyFailure> {
         self.stopped.get(&slot).map(|stopped| stopped.failure)
     }
@@ -133,12 +135,12 @@ impl<M: StateMachine> PanicGuard<M> {
         self.stopped.len() as u32
     }
 
-    /// Whether a group is not where it was yet. No snapshot is taken of it before that.
+    /// Whether a group's state is still being rebuilt. No snapshot is taken meanwhile.
     pub(crate) fn is_behind(&self, slot: u32) -> bool {
         !self.behind.is_empty() && self.behind.contains_key(&slot)
     }
 
-    /// Whether a voter was not asked yet to lead in the place of this stopped member.
+    /// Whether this stopped member has yet to offer leadership to `voter`.
     pub(crate) fn may_ask(&self, slot: u32, voter: NodeId) -> bool {
         self.stopped.get(&slot).is_some_and(|stopped| !stopped.tried.contains(&voter))
     }
@@ -149,12 +151,12 @@ impl<M: StateMachine> PanicGuard<M> {
         }
     }
 
-    /// A stopped member keeps entries for the others; whether it has room for more of them.
+    /// Whether a stopped member, which stores entries for the others, has room for more.
     pub(crate) fn takes_entries(&self, slot: u32, bytes_max: u64) -> bool {
         self.stopped.get(&slot).is_none_or(|stopped| stopped.log_bytes < bytes_max)
     }
 
-    /// It has taken so many more bytes.
+    /// Counts bytes that a stopped member has accepted.
     pub(crate) fn on_taken(&mut self, slot: u32, bytes: u64) {
         if let Some(stopped) = self.stopped.get_mut(&slot) {
             stopped.log_bytes += bytes;

@@ -13,13 +13,13 @@ use crate::api::Error;
 #[derive(Debug, Default)]
 struct GroupSessions {
     table: SessionTable,
-    /// A time of the table, and the moment at which it was that time here: from there this node's clock carries it on.
+    /// A time of the table, and the local moment at which it was seen. This node's clock extrapolates from there.
     base: Option<(u64, Moment)>,
 }
 
 impl GroupSessions {
-    /// The group's time now: the table's, carried on with this node's clock since it was first seen here. Every member carries it on,
-    /// so that a new leader goes on where the old one was; nobody's time of day matters.
+    /// The group's current time: the table's time, extrapolated with this node's monotonic clock. Every member does this, so a new
+    /// leader continues where the old one stopped, and no wall clock matters.
     fn time(&mut self, now: Moment) -> u64 {
         let known = self.table.now_millis();
         let (time, at) = *self.base.get_or_insert((known, now));
@@ -31,7 +31,7 @@ impl GroupSessions {
     }
 }
 
-/// What a session entry of the batch comes to.
+/// The outcome of a session entry in the batch.
 #[derive(Clone, Copy, Debug)]
 enum SessionOutcome {
     /// It is the entry of the batch at [`BatchEntry::before`], and its reply is kept.
@@ -47,7 +47,7 @@ enum SessionOutcome {
 struct BatchEntry {
     slot: u32,
     index: u64,
-    /// So many entries of the batch come before it.
+    /// The number of the batch's entries that precede it.
     before: usize,
     outcome: SessionOutcome,
 }
@@ -65,7 +65,7 @@ pub(crate) struct SessionAnswer<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
     groups: Vec<Option<Box<GroupSessions>>>,
-    /// Of the batch under way, in order.
+    /// The session entries of the current batch, in order.
     batch: Vec<BatchEntry>,
     /// How many of them are settled.
     done: usize,
@@ -77,12 +77,12 @@ impl Sessions {
         Sessions { groups: (0..slots).map(|_| None).collect(), ..Sessions::default() }
     }
 
-    /// A group begins anew.
+    /// Drops the sessions of a group that is reset.
     pub(crate) fn forget(&mut self, slot: u32) {
         self.groups[slot as usize] = None;
     }
 
-    /// A group goes on from a snapshot.
+    /// Replaces a group's sessions with those from a snapshot.
     pub(crate) fn install(&mut self, slot: u32, table: Option<SessionTable>) {
         self.groups[slot as usize] = table.map(|table| Box::new(GroupSessions { table, base: None }));
     }
@@ -114,8 +114,8 @@ impl Sessions {
         SessionEntry { time_millis, expires_after_millis, op }.encode(entry);
     }
 
-    /// Takes a session entry of the batch, of which `before` entries are for the state machine so far. If it is to be executed, its
-    /// command is the next of them.
+    /// Adds a session entry to the batch, which has `before` entries for the state machine so far. Returns its command if that must
+    /// be executed as the next of them.
     pub(crate) fn admit<'e>(
         &mut self,
         slot: u32,
@@ -169,7 +169,7 @@ impl Sessions {
                 let table = self.groups[slot as usize].as_ref().map(|group| &group.table);
                 match table.and_then(|table| table.reply_to(key)) {
                     Some(reply) => (Ok(LogIndex(key.index)), reply),
-                    // Pushed out in between.
+                    // The reply was evicted in the meantime.
                     None => (Err(Error::UnknownSession { session: key.session }), &[][..]),
                 }
             }
@@ -199,8 +199,8 @@ impl Sessions {
         self.done = 0;
     }
 
-    /// A digest of a group's sessions, equal on nodes that applied the same entries; 0 for a group that never had one. A leader has a
-    /// table as soon as it was asked for a session, whether or not anything came of it.
+    /// A digest of a group's sessions, equal on nodes that applied the same entries. It is 0 if no session entry was ever applied,
+    /// although a leader creates a table as soon as a session is requested.
     pub(crate) fn digest(&self, slot: u32) -> u64 {
         let table = self.groups[slot as usize].as_ref().map(|group| &group.table);
         table.filter(|table| table.now_millis() > 0 || !table.is_empty()).map_or(0, |table| table.digest())
@@ -212,7 +212,7 @@ impl Sessions {
     }
 }
 
-/// What a refusal means to a client.
+/// Converts a refusal into the error for the client.
 fn error(refused: SessionRefused) -> Error {
     match refused {
         SessionRefused::Unknown { session } => Error::UnknownSession { session },

@@ -132,7 +132,7 @@ impl Peers {
         self.links.iter().position(|link| link.node == node && link.up && link.shares(slot))
     }
 
-    /// The way to a peer's replica: none if it has no replica, or an older one than its node is to have.
+    /// The route to a peer's replica. There is none if it has no replica, or a superseded one.
     pub(super) fn route_to(&self, at: usize, slot: u32) -> Route {
         let link = &self.links[at];
         match link
@@ -144,13 +144,13 @@ impl Peers {
         }
     }
 
-    /// The way to a node that the group has no place for, and whether it is in contact.
+    /// The route to a node that the group does not track, and whether it is in contact.
     pub(super) fn route_to_node(&self, slot: u32, node: NodeId) -> (Route, bool) {
         let at = self.link_to(slot, node);
         at.map_or((Route::NONE, false), |at| (self.route_to(at, slot), self.links[at].contact))
     }
 
-    /// Whether the core of `node` that the group lives on is in contact, takes leadership and can write.
+    /// Whether the core of `node` that hosts the group is in contact, accepts leadership and can write.
     pub(super) fn takes_leadership(&self, slot: u32, node: NodeId) -> bool {
         self.links.iter().any(|link| link.node == node && link.takes_leaders() && link.shared.has(slot))
     }
@@ -220,7 +220,7 @@ impl IndexMut<usize> for Peers {
     }
 }
 
-/// Packs the way to a group's peer.
+/// Packs a link and a remote slot into a route.
 fn route(link: LinkId, remote_slot: u32) -> Route {
     Route(u64::from(link.0) << 32 | u64::from(remote_slot))
 }

@@ -14,11 +14,11 @@ use crate::core::state::{ApplyRange, Core};
 use crate::mutant;
 use crate::wire::EntryKind;
 
-/// What an entry costs of the turn's budget beside its payload.
+/// An entry's cost against the turn's budget, in addition to its payload.
 const ENTRY_COST_BYTES: u64 = 64;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Applies the entries that may be, within the budget of a turn; what is left comes next turn.
+    /// Applies entries up to the turn's budget. The rest waits for the next turn.
     pub(in crate::core) fn apply_committed(&mut self) {
         if self.parts.groups.apply_queue_len() == 0 {
             return;
@@ -35,7 +35,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let mut ranges = std::mem::take(&mut self.scratch.ranges);
         let is_cut = self.choose_ranges(&mut ranges, budget);
         let mut entries = recycle(std::mem::take(&mut self.scratch.entries));
-        // Hardly ever one.
+        // Almost always empty.
         let mut configs = Vec::new();
         let parts = &mut self.parts;
         for &ApplyRange { slot, first, last, .. } in &ranges {
@@ -99,11 +99,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         is_cut
     }
 
-    /// Takes slots off the queue and chooses what of each is applied now. True if it stopped at costly entries.
+    /// Dequeues groups and chooses the entries to apply now. Returns true if it stopped because of costly entries.
     fn choose_ranges(&mut self, ranges: &mut Vec<ApplyRange>, budget: &mut u64) -> bool {
         let (parts, tells_costly) = (&mut self.parts, self.machine.costly());
         let mut costly = 0;
-        // What is put back comes next turn.
+        // A group that is queued again is not visited twice.
         for _ in 0..parts.groups.apply_queue_len() {
             if *budget == 0 || costly >= COSTLY_PER_CALL_MAX {
                 break;
@@ -142,7 +142,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 ranges.push(ApplyRange { slot, first, last: next - 1, bytes });
             }
             if is_cold && next == first {
-                // Read back and applied later; nobody else waits for it.
+                // These entries are applied after they are read back. Other groups do not wait.
                 parts.log.read_for_apply(hot, slot, next, limit);
             }
             parts.groups.end_apply(slot, next <= limit && (next > first || !is_cold));
@@ -150,7 +150,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         costly >= COSTLY_PER_CALL_MAX
     }
 
-    /// The entries of a range are applied.
+    /// Updates a group after a range of its entries was applied.
     fn end_range(&mut self, range: ApplyRange) {
         let ApplyRange { slot, first, last, bytes } = range;
         self.raft[slot as usize].on_applied(LogIndex(last));
@@ -174,13 +174,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 }
 
-/// Makes an array for other lifetimes out of an empty one; its memory is reused.
+/// Reuses a vector's memory for entries with another lifetime.
 fn recycle<'b>(mut entries: Vec<ApplyEntry<'_>>) -> Vec<ApplyEntry<'b>> {
     entries.clear();
     entries.into_iter().map(|_| unreachable!("the array is empty")).collect()
 }
 
-/// Whether applying an entry may take far more than its payload.
+/// Whether applying an entry may cost far more than its size suggests.
 fn is_costly_entry(is_costly: fn(&[u8]) -> bool, kind: EntryKind, payload: &[u8]) -> bool {
     match kind {
         EntryKind::Payload => is_costly(payload),

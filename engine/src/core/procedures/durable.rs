@@ -15,11 +15,11 @@ use crate::core::state::Core;
 use crate::mutant;
 use crate::prefetch::AHEAD;
 
-/// How long after a failed read of the log the entries are asked for again.
+/// The delay before a failed read of the log is retried.
 const READ_RETRY: Duration = Duration::from_secs(1);
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Takes what the log has finished. A poisoned log ends it all: nothing more is acknowledged.
+    /// Handles the log's completions. A poisoned log is fatal: nothing more is acknowledged.
     pub(in crate::core) fn poll_log(&mut self) -> Result<(), Fatal> {
         self.parts.log.poll(self.parts.now).map_err(|error| Fatal::LogPoisoned { core: self.id.0, error })?;
         self.finish_cold_reads();
@@ -45,7 +45,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Ok(())
     }
 
-    /// Sends what waited for the log and is covered by what is durable.
+    /// Delivers the deferred messages whose writes are durable.
     pub(in crate::core) fn release_deferred(&mut self) {
         let written = self.parts.log.wal().last_ticket();
         let durable = if mutant::VOUCHES_EARLY.on() { written } else { self.parts.log.wal().durable() };
@@ -79,7 +79,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 (Err(error), purpose) => {
                     let slot = want.slot;
                     let group = self.parts.groups.id(slot);
-                    // What is damaged is on its way already.
+                    // Damage is already being repaired.
                     if !matches!(error, ReadError::Damaged { .. }) {
                         tracing::error!(%group, %error, "reading the log failed");
                     }
@@ -95,8 +95,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// The log does not have what a group asked for. As a rule it was cut or replaced meanwhile, and the group decides anew at once. An entry
-    /// that waits for room in the log, and that the cache has given up, comes with the room: asking at once would go on for ever.
+    /// The log lacks an entry that a group asked for. Usually it was compacted or replaced meanwhile, and the group decides again at
+    /// once. But an evicted entry that still waits for space appears only when there is room, so retrying at once would spin.
     fn on_entry_not_found(&mut self, slot: u32, index: u64, purpose: ReadPurpose) {
         let group = &self.raft[slot as usize];
         if (group.first_index().0..=group.last_index().0).contains(&index) {
@@ -108,7 +108,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// A group's cold entries are there, or are to be asked for again: its peers take what they can, then it may ask on.
+    /// Lets a group send the cold entries that were read for it, or ask for them again.
     fn send_cold_entries(&mut self, slot: u32) {
         self.parts.log.begin_cold_send();
         self.step(slot, |group, env| group.on_entries_loaded(env));

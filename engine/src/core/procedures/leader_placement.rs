@@ -28,8 +28,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// The voter that could take over at once with the longest log; the preferred one if it is able. `None` if nobody is, those that are
-    /// shunned left out.
+    /// A voter that could take over at once and is not excluded: the preferred leader if possible, otherwise the one with the
+    /// longest log.
     fn best_successor(&self, slot: Slot, excludes: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let group = &self.raft[slot.0 as usize];
         let able = |node: NodeId| {
@@ -47,14 +47,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if !self.parts.eligibility.set_draining(draining) {
             return;
         }
-        // The peers hear of it at once: none of them hands anything over to a node that is being drained.
+        // Tell the peers at once, so that none of them transfers a leader to a draining node.
         self.pulse_all();
         if draining {
             self.queue_all_leaders();
         }
     }
 
-    /// Nothing should be led here any more; the peers hear of it at once.
+    /// Starts to move all leaders away, and tells the peers at once.
     pub(super) fn shed_leaders(&mut self) {
         self.pulse_all();
         self.queue_all_leaders();
@@ -65,13 +65,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.queue_all_leaders();
     }
 
-    /// Whatever is led here is to be led elsewhere.
+    /// Queues every group that is led here for a transfer.
     fn queue_all_leaders(&mut self) {
         self.parts.balancer.queue_all(&mut self.parts.groups, &self.raft, self.parts.now);
     }
 
-    /// Whether this node is about to stop and leads nothing any more. Its peers are told that it is not well, so that none of
-    /// them gives leadership back to it.
+    /// Whether this node is about to stop and no longer leads anything. It then reports itself unhealthy, so that no peer transfers
+    /// a leader back.
     pub(super) fn has_handed_over(&self) -> bool {
         self.parts.eligibility.is_handing_over() && self.parts.balancer.is_idle()
     }
@@ -100,7 +100,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.raft[slot as usize].is_leader() && (elsewhere || unfit || self.parts.sheds_leaders())
     }
 
-    /// Begins a transfer to the preferred node, or when leadership is given away to any node that could take over at once.
+    /// Begins a transfer to the preferred node or, if this node must give up the group, to any node that could take over at once.
     fn maybe_transfer(&mut self, slot: u32) {
         let group = &self.raft[slot as usize];
         let nobody_wants = !self.parts.peers.iter().any(Link::takes_leaders);
@@ -113,7 +113,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.parts.sheds_leaders() || self.parts.repairs.is_damaged(slot) || self.is_stuck(slot);
         let to = if must_go {
             let best = self.best_successor(Slot(slot), has_declined);
-            // This node is about to stop: one that cannot write, is being drained or did not want to is better than none.
+            // If this node is about to stop, a successor that is full, draining or has declined is better than none.
             let anybody = || {
                 let able = group.membership().members().filter(|node| group.peer_caught_up(*node));
                 able.min_by_key(|node| has_declined(*node))
@@ -140,8 +140,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Whether a node has been in contact for so long, and is level. Before that it has other things to do, and if it has just started it is
-    /// bound to leaders of before for an election base.
+    /// Whether a node has been in contact for `connected_for` and has caught up. Until then it is busy, and a node that has just
+    /// started is bound by its earlier promises for one election timeout.
     fn is_ready(&self, slot: u32, node: NodeId, connected_for: Duration) -> bool {
         if mutant::LEADS_BEHIND.on() {
             return true;
@@ -150,7 +150,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             && !self.parts.peers.is_behind(slot, node)
     }
 
-    /// The preferred leader, if nothing speaks against handing the group to it now.
+    /// The preferred leader, if the group can be transferred to it now.
     fn ready_preferred_leader(&self, slot: u32) -> Option<NodeId> {
         let (now, preferred) = (self.parts.now, self.parts.balancer.preferred(slot));
         let may_lead = self.is_ready(slot, preferred, CAUGHT_UP_AFTER)
@@ -160,12 +160,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         may_lead.then_some(preferred)
     }
 
-    /// The preferred leader is a voter, one of those that are wanted most: by turns, as when the groups were founded.
+    /// Chooses the preferred leader round-robin among the voters with the highest priority, as when the groups were founded.
     pub(in crate::core) fn update_preferred_leader(&mut self, slot: u32) {
         let at = slot as usize;
         let group = &mut self.raft[at];
         let membership = group.membership();
-        // The founders' turn is given.
+        // For the founding configuration, the setup names the preferred leader.
         let is_founding = group.membership_index() == LogIndex(0);
         if is_founding || membership.is_joint() || membership.voters().is_empty() {
             return;

@@ -30,7 +30,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Calls the transfer under way off. The node that it went to; `NONE` if there was none.
+    /// Cancels the transfer in progress. Returns its target, or `NONE` if there was none.
     fn cancel_transfer(&mut self, slot: Slot) -> Result<NodeId, Error> {
         let at = slot.0;
         let group = self.raft.get(at as usize).ok_or(Error::NoSuchGroup)?;
@@ -47,7 +47,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.requests.answer_now(port, token, LogIndex(0), &node.0.to_le_bytes());
     }
 
-    /// Begins a transfer, or joins the one under way to the same node. `Some` if nothing is to be done: that node leads already.
+    /// Begins a transfer, or joins one in progress to the same node. Returns `Some` if that node already leads.
     fn transfer(
         &mut self,
         port: PortId,
@@ -73,7 +73,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 }
 
-/// What a group's refusal of a transfer means to whoever asked.
+/// Converts a refusal into the error for the client.
 fn refused_transfer(refused: Refused) -> Error {
     match refused {
         Refused::NotLeader { leader } => Error::NotLeader { leader },

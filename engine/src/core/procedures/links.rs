@@ -11,7 +11,7 @@ use crate::ids::{CoreId, LinkId};
 use crate::wire::{HelloGroup, PeerHello, VERSION_MAX, VERSION_MIN};
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// The table the peer needs: every group here with its slot. Who is a member of what may change while the connection lasts.
+    /// The handshake for a peer. It lists every group with its slot, because memberships may change while the connection lasts.
     pub fn hello(&self) -> PeerHello {
         let groups = (0..).zip(self.parts.groups.ids()).map(|(slot, &id)| HelloGroup {
             id,
@@ -21,13 +21,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         PeerHello { node: self.parts.me, core: self.id, boot: self.boot, groups: groups.collect() }
     }
 
-    /// The link to a peer core, after [`super::Event::LinkUp`].
+    /// The link to a peer core, after [`Event::LinkUp`](crate::core::Event::LinkUp).
     pub fn link_of(&self, node: NodeId, core: CoreId) -> Option<LinkId> {
         self.parts.peers.find(node, core)
     }
 
-    /// The highest `durable_end` that the pulses of a link told of the peer core's log; remembered by the node to refuse a peer
-    /// that comes back with less.
+    /// The highest durable end of its log that a peer core has reported. The node remembers it, to refuse a peer that returns with
+    /// less.
     pub fn peer_durable_end(&self, link: LinkId) -> u64 {
         self.parts.peers[link.0 as usize].peer_durable_end()
     }
@@ -57,17 +57,17 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.announce_replicas(at);
     }
 
-    /// The frames of a link are of this version, as both ends agreed: to be told right after [`super::Event::LinkUp`]. Without a word they are
-    /// of the highest that this build speaks.
+    /// Sets the frame version that both ends agreed on. Call it right after [`Event::LinkUp`](crate::core::Event::LinkUp). The default is the highest
+    /// version that this build supports.
     ///
     /// # Panics
-    /// If this build does not speak the version.
+    /// If this build does not support the version.
     pub fn set_link_version(&mut self, link: LinkId, version: u16) {
         assert!((VERSION_MIN..=VERSION_MAX).contains(&version), "version {version} was not negotiated");
         let link = &mut self.parts.peers[link.0 as usize];
         link.set_version(version);
         if !link.announces_leaders() {
-            // Until now it was expected to.
+            // Until now the peer was assumed to announce its leaders.
             let slots = link.slots().to_vec();
             slots.into_iter().for_each(|slot| self.recheck_leader(slot));
         }
@@ -92,7 +92,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     // -- liveness -----------------------------------------------------------------------------------------------------
 
-    /// Whether this core's disk has written lately, or had nothing to write.
+    /// Whether this core's disk has completed its writes in time.
     fn is_healthy(&self) -> bool {
         !self.parts.log.is_stalled(self.parts.now, self.parts.settings.disk_stall)
     }
@@ -110,7 +110,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.peers[link].frame().pulse_time(self.clocks.reported(self.parts.now));
     }
 
-    /// Something changed that all peers should know at once.
+    /// Sends a pulse on every link now, to announce a change.
     pub(super) fn pulse_all(&mut self) {
         for link in 0..self.parts.peers.len() {
             if self.parts.peers[link].is_up() {
@@ -119,8 +119,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// The clock was read after the pulses of this turn came: echoes of them are promises from now on, the times that they tell have passed, and
-    /// those that want an answer get it. (Beside the time of the turn before, which may be long ago, peers would seem to be ahead.)
+    /// Processes this turn's pulses with a clock reading taken after they arrived: starts the promises, records the peers' clocks,
+    /// and answers where needed. Against the previous turn's reading, which may be old, the peers' clocks would seem to be ahead.
     pub(in crate::core) fn answer_pulses(&mut self) {
         for at in 0..self.parts.peers.len() {
             let (reported, wants_answer) = self.parts.peers[at].begin_turn(self.parts.now);
@@ -147,7 +147,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.peers[at].restore_slots(slots);
     }
 
-    /// Sends the pulses that are due and judges all links.
+    /// Sends the periodic pulses, and updates the contact state of all links.
     pub(in crate::core) fn pulse_when_due(&mut self) {
         if !self.parts.peers.poll_pulse(self.parts.now, self.config.heartbeat_interval) {
             return;
@@ -170,7 +170,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     // -- output -------------------------------------------------------------------------------------------------------
 
-    /// Groups that waited for a full way go on when it has drained.
+    /// Resumes the groups that waited for a full link to drain.
     pub(in crate::core) fn resume_drained(&mut self) {
         for at in 0..self.parts.peers.len() {
             if !self.parts.peers[at].has_drained() {
@@ -191,8 +191,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.peers.iter().any(Link::has_drained)
     }
 
-    /// Takes the next frame to send on a link, appended to `out`. False if there is none. To be called until it is: behind the frame of
-    /// a turn may be one with parts of snapshots, which must not be sent while a socket is full.
+    /// Appends the next frame for a link to `out`. Returns false if there is none. Call it until then: the turn's frame may be
+    /// followed by one with snapshot parts, which must not be sent while the socket is full.
     pub fn take_frames(&mut self, link: LinkId, out: &mut Vec<u8>) -> bool {
         let at = link.0 as usize;
         if !self.parts.peers.get(at).is_some_and(Link::has_frames) {
@@ -215,8 +215,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// The peer of a link understands echo delays in pulses: to be called right after [`super::Event::LinkUp`]. Without them the peer
-    /// knows the round trip to within a heartbeat interval only.
+    /// Enables echo delays in a link's pulses. Call it right after [`Event::LinkUp`](crate::core::Event::LinkUp) if the peer understands them. Without
+    /// them, the peer knows the round trip only to within a heartbeat interval.
     pub fn send_echo_delays(&mut self, link: LinkId) {
         self.parts.peers[link.0 as usize].send_echo_delays();
     }

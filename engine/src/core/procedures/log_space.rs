@@ -13,7 +13,7 @@ use crate::core::state::Core;
 use crate::mutant;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Takes what the log asks for, once per turn.
+    /// Handles the log's requests for compaction, once per turn.
     pub(in crate::core) fn poll_log_pressure(&mut self) {
         while let Some((slot, bytes)) = self.parts.log.poll_pressure(&self.parts.groups) {
             self.on_log_pressure(slot, bytes);
@@ -21,7 +21,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.reclaim_when_half_full();
     }
 
-    /// A group holds old segments with about so many bytes of entries. If it is not done with them in time, the log moves them itself.
+    /// A group pins old segments with about `bytes` of entries. Unless it compacts in time, the log moves them itself.
     fn on_log_pressure(&mut self, slot: u32, bytes: u64) {
         self.parts.counters.log_pressure += 1;
         tracing::debug!(group = %self.parts.groups.id(slot), bytes, "the log asks for old entries to be given up");
@@ -37,7 +37,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.watch_room();
     }
 
-    /// Once per turn: whether leaders are to be given away, or may come back.
+    /// Decides once per turn whether to shed leaders for lack of room, or to accept them again.
     fn watch_room(&mut self) {
         if mutant::FULL_LEADS.on() {
             return;

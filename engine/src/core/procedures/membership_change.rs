@@ -10,7 +10,7 @@ use crate::core::state::Core;
 use crate::ids::{PortId, Slot};
 use crate::mutant;
 
-/// A configuration's entry is let in like a payload of this size, at most.
+/// A configuration entry is admitted like a payload of this size.
 const MEMBERSHIP_BYTES: u64 = logdrive_shard::MEMBERSHIP_BYTES_MAX as u64;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
@@ -56,7 +56,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Ok(())
     }
 
-    /// Another configuration is in force: its members are told of the ways there are, and leadership may belong elsewhere.
+    /// Updates routes, leader placement and retirement after a new configuration took effect.
     pub(super) fn on_members_changed(&mut self, slot: u32) {
         self.note_numbers(slot);
         if self.level >= LEVEL_WITH_REPLICAS {
@@ -67,7 +67,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.maybe_retire(slot);
     }
 
-    /// Tells a group of all ways and contacts there are.
+    /// Gives a group the route and contact state of every connected peer.
     pub(super) fn update_routes(&mut self, slot: u32) {
         for at in 0..self.parts.peers.len() {
             let link = &self.parts.peers[at];
@@ -82,7 +82,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 }
 
-/// What a group's refusal of a change means to whoever asked.
+/// Converts a refusal into the error for the client.
 fn refused_change(refused: Refused) -> Error {
     match refused {
         Refused::NotLeader { leader } => Error::NotLeader { leader },

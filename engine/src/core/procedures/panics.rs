@@ -51,7 +51,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.replace_machine();
     }
 
-    /// The group does not go on behind the entry before `index`.
+    /// Stops a group before the entry at `index`.
     fn stop(&mut self, slot: u32, index: LogIndex, message: String) {
         let group = self.parts.groups.id(slot);
         tracing::error!(
@@ -69,19 +69,19 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             LogIndex(index.0 - 1),
             NodeId::NONE,
         );
-        // Nothing will be applied here that could tell them more.
+        // These proposals will never be applied here, so their outcome stays unknown.
         self.parts.requests.abort_proposals_from(&mut self.parts.groups[slot], index);
         self.parts.requests.fail_all_reads(&mut self.parts.groups, slot);
         self.maybe_misplaced(slot);
     }
 
-    /// Gives the state machine up, and makes another one.
+    /// Replaces the state machine with a new one.
     fn replace_machine(&mut self) {
         self.parts.counters.panics += 1;
         let Some(machine) = self.guard.new_machine(self.parts.groups.ids()) else { return };
         let broken = std::mem::replace(&mut self.machine, machine);
         let views = self.abandon_all_states();
-        // What it has of memory goes as far as it can.
+        // Free as much of its memory as possible.
         if contained(|| drop((views, broken))).is_err() {
             tracing::warn!(
                 core = self.id.0,
@@ -91,7 +91,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.rebuild_states();
     }
 
-    /// Loads this core's own snapshots into a new state machine, and has everything behind them applied again.
+    /// Loads this core's snapshots into a new state machine, and queues the later entries to be applied again.
     pub(in crate::core) fn rebuild_states(&mut self) {
         self.sessions = Sessions::new(self.raft.len());
         let loaded = self.load_own_snapshots();
@@ -116,14 +116,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.finish_rebuilds();
     }
 
-    /// After entries were applied: groups that are where they were.
+    /// Resumes the snapshots of groups whose rebuild is complete.
     pub(super) fn finish_rebuilds(&mut self) {
         for slot in self.guard.take_rebuilt(&self.parts.groups, &self.raft) {
             self.resume_postponed_snapshot(slot);
         }
     }
 
-    /// Whether a voter is to be asked to lead the group instead of this member, which has stopped.
+    /// Whether this member has stopped, and some voter has not been offered leadership yet.
     pub(super) fn seeks_successor(&self, slot: u32) -> bool {
         self.parts.groups[slot].flags.has(SlotFlags::STOPPED)
             && self.raft[slot as usize].membership().members().any(|node| {
@@ -132,7 +132,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             })
     }
 
-    /// A node is connected (anew): it may run another program now.
+    /// A node has connected, and may run a different program now.
     pub(super) fn on_node_connected(&mut self, node: NodeId) {
         self.parts.balancer.on_node_connected(self.parts.now, node);
         for slot in self.guard.on_node_connected(node) {
@@ -140,20 +140,20 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Why the group does not go on here, if its state machine panicked.
+    /// Why the group has stopped on this node, if its state machine panicked.
     pub fn apply_failure(&self, slot: Slot) -> Option<&'static ApplyFailure> {
         self.guard.failure(slot.0)
     }
 
-    /// What a stopped group answers.
+    /// The error for requests to a stopped group.
     pub(super) fn stopped_error(&self, slot: u32) -> Option<Error> {
         self.guard.failure(slot).map(Error::ApplyFailed)
     }
 
-    /// The newest good snapshots of what was applied here, loaded into the state machine, by slot.
+    /// Loads each group's newest good snapshot that is not ahead of its applied index. Returns their metadata by slot.
     fn load_own_snapshots(&mut self) -> Vec<Option<SnapshotMeta>> {
         let Core { snapshots, machine, sessions, parts, .. } = self;
-        // One that came from another node and is not installed is ahead of what is applied.
+        // A received snapshot that is not installed yet is ahead of the applied index.
         let fits = |slot: u32, header: &SnapshotHeader| {
             header.life == parts.log.generation(slot).number() && header.index <= parts.groups[slot].applied
         };

@@ -11,11 +11,11 @@ use crate::core::state::Core;
 use crate::ids::{PortId, Slot};
 use crate::wire::EntryKind;
 
-/// Bytes that the buffer of an entry keeps.
+/// The largest entry buffer that is kept for reuse.
 const ENTRY_BYTES_KEPT: usize = 64 << 10;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// A proposal whose entry may have room for the time.
+    /// Proposes a payload, first stamping it with the time if it has a field for that.
     pub(in crate::core) fn on_payload(&mut self, port: PortId, token: u64, slot: Slot, payload: &[u8]) {
         let Some(place) = self.machine.time_at(payload) else {
             return self.on_propose(port, token, slot, (EntryKind::Payload, payload));
@@ -73,12 +73,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Ok(())
     }
 
-    /// Appends an entry, if this member leads and no bound is reached.
+    /// Appends an entry, if this member leads and no limit is reached.
     fn append(&mut self, slot: Slot, entry: (EntryKind, &[u8])) -> Result<(LogIndex, Term), Error> {
         self.append_if(slot, entry, Core::admit_entry)
     }
 
-    /// The same, with what is to be asked of the log.
+    /// Like [`Core::append`], with `admit` as the check for space.
     pub(super) fn append_if(
         &mut self,
         slot: Slot,
@@ -111,7 +111,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Ok((proposed.first, proposed.term))
     }
 
-    /// Whether there is room for one more proposal of so many bytes, here and on a quorum.
+    /// Checks that there is room for a proposal of `bytes`, here and on a quorum.
     pub(super) fn admit_entry(&mut self, slot: Slot, bytes: u64) -> Result<(), Error> {
         self.parts.log.admit_proposal(bytes)?;
         let flags = self.parts.groups[slot.0].flags;
@@ -119,7 +119,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             if let Some(error) = self.stopped_error(slot.0) {
                 return Err(error);
             }
-            // The one that is due may have come to nothing. Nothing is applied that would make anybody look again.
+            // The snapshot that was due may have failed. Nothing is being applied, so nothing else would trigger another.
             self.want_snapshot(slot.0, true);
             return Err(busy(Busy::GroupLog));
         }
@@ -137,8 +137,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Ok(())
     }
 
-    /// Whether there is room for an entry without which a read cannot be answered: it may use this log's headroom, and be more than the group's
-    /// part. Where a quorum is full it would never be committed, and all reads behind it would wait.
+    /// Checks that there is room for an entry that a read depends on. It may use the headroom and exceed the group's share. It is
+    /// refused if a quorum is full: it would never commit, and all later reads would wait.
     pub(super) fn admit_for_reads(&mut self, slot: Slot, bytes: u64) -> Result<(), Error> {
         self.parts.log.admit_into_headroom(bytes)?;
         if !self.parts.peers.quorum_has_room(self.parts.me, slot.0, &self.raft[slot.0 as usize]) {
@@ -158,7 +158,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.requests.refuse(port, token, error);
     }
 
-    /// Why a node that does not lead takes no proposals and reads.
+    /// The error for a proposal or read on a node that does not lead.
     pub(super) fn not_leader(&self, slot: u32) -> Error {
         let leader = self.other_leader(slot);
         if !leader.is_some() {
@@ -173,7 +173,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Error::NotLeader { leader }
     }
 
-    /// The leader to send a client to: not this node, which has just refused.
+    /// The leader to refer a client to. Never this node, which has just refused.
     pub(super) fn other_leader(&self, slot: u32) -> NodeId {
         let (group, leader) = (&self.raft[slot as usize], self.known_leader(slot));
         if leader != self.parts.me { leader } else { group.transferring().unwrap_or(NodeId::NONE) }

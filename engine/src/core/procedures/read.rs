@@ -51,7 +51,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return Err(busy(Busy::GroupReads));
         }
         if read.policy == ReadPolicy::LeaderLease {
-            // Decided when the turn has read the clock: a lease may have ended while this process stood still.
+            // Decide after the turn has read the clock: the lease may have expired while this process was paused.
             self.parts.requests.begin(read.port, read.request.len());
             self.parts.counters.reads += 1;
             self.parts.requests.await_clock(at, (read.port, read.token), read.request);
@@ -82,7 +82,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Ok(())
     }
 
-    /// Whether the member would serve a read under its lease at `now`, for whoever watches cores. Changes nothing.
+    /// Whether this member would serve a read under its lease at `now`. For observers; it changes nothing.
     pub fn holds_lease(&mut self, now: Moment, slot: Slot) -> bool {
         let group = &mut self.raft[slot.0 as usize];
         let mut sink = StepSink { parts: &mut self.parts, slot: slot.0 };
@@ -90,7 +90,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         group.lease_read(&mut env).is_ok()
     }
 
-    /// The turn has read the clock: reads that came before are served under a lease, or join a round.
+    /// Serves the reads that arrived before the turn read the clock under a lease, or else adds them to a confirmation round.
     pub(in crate::core) fn decide_lease_reads(&mut self) {
         let Some(reads) = self.parts.requests.take_lease_reads() else { return };
         let now = self.parts.now;
@@ -127,7 +127,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         max_wait: Duration,
     ) -> Result<(), Error> {
         if !self.raft[read.slot.0 as usize].membership().contains(self.parts.me) {
-            // What is here, if anything is, says nothing about the group.
+            // The local state of a non-member says nothing about the group.
             return Err(self.not_leader(read.slot.0));
         }
         let have = self.parts.groups[read.slot.0].applied;
@@ -157,7 +157,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Ok(())
     }
 
-    /// Answers the reads whose round is confirmed and whose index is applied, as far as their replies are within the budget of a turn.
+    /// Answers the reads whose round is confirmed and whose index is applied, up to the turn's budget.
     pub(in crate::core) fn serve_reads(&mut self) {
         let mut budget = self.parts.settings.apply_bytes_per_turn.max(1);
         while budget > 0 {

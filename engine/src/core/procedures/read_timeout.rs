@@ -15,8 +15,8 @@ use logdrive_wal::Disk;
 use crate::api::StateMachine;
 use crate::core::state::Core;
 
-/// Reads wait for so many of the longest election timeouts without progress, and at most for twice as many: time for another
-/// leader to be elected and to bring its followers on.
+/// Reads fail after this many maximum election timeouts without progress, or at most twice as many. That leaves time to elect a new
+/// leader, and for its followers to catch up.
 const TIMEOUT_ELECTIONS: u32 = 3;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
@@ -24,15 +24,15 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         (self.config.election_base + self.config.election_spread) * TIMEOUT_ELECTIONS
     }
 
-    /// When the next group with reads is looked at.
+    /// When the next group's reads are checked for progress.
     pub(in crate::core) fn next_read_timeout(&self) -> Moment {
         self.parts.requests.oldest_watch().map_or(Moment::NEVER, |since| since.after(self.read_timeout()))
     }
 
-    /// Looks at the groups whose time has come.
+    /// Checks the groups that are due, and fails their stalled reads.
     pub(in crate::core) fn expire_stalled_reads(&mut self) {
         let timeout = self.read_timeout();
-        // What is put back comes after that time.
+        // A group that is watched again is not visited twice.
         for _ in 0..self.parts.requests.watch_count() {
             let watch = self.parts.requests.pop_watch(&mut self.parts.groups, self.parts.now, timeout);
             let Some((slot, stalled_since)) = watch else { return };
@@ -45,7 +45,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Ends the reads of a group that came until `until`. Those that a leader has not confirmed yet stay: it confirms them or steps down.
+    /// Fails a group's reads that arrived by `until`.
     fn fail_stalled_reads(&mut self, slot: u32, until: Moment) {
         let (at, leads) = (slot as usize, self.raft[slot as usize].is_leader());
         if self.parts.requests.reads_waiting(slot) == 0 {
@@ -60,7 +60,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             tracing::debug!(group = %self.parts.groups.id(slot), applied = %have, given_up, "reads that got no further are ended");
         }
         if !leads && self.parts.requests.reads_waiting(slot) == 0 {
-            // An answer that comes yet is for nobody; no more need be asked for.
+            // No read waits for the leader's answer any more, so stop asking for it.
             self.raft[at].forget_forwarded_reads();
         }
     }

@@ -34,7 +34,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Ok(())
     }
 
-    /// Our slot, if the message is for a group that both ends have in common, and for the replica that lives here.
+    /// The slot that a message addresses, if both ends share the group and it is meant for this node's replica.
     #[inline]
     fn addressed(&mut self, link: usize, to: Address) -> Option<u32> {
         let is_shared = self.parts.peers[link].shares(to.slot);
@@ -50,8 +50,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         ours.then_some(to.slot)
     }
 
-    /// The same for a message that grants something. Who was asked is a member by the configuration here; another replica of its node does not
-    /// grant for it. What it refuses, and the term that it tells, is as true as anybody's.
+    /// Like [`Core::addressed`], for a message that grants something. Only the replica that the configuration names can grant. A
+    /// refusal or a higher term counts from any replica.
     #[inline]
     fn granted(&mut self, link: usize, to: Address, term: Term) -> Option<u32> {
         let slot = self.addressed(link, to)?;
@@ -64,7 +64,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         counts.then_some(slot)
     }
 
-    /// Answers to what this node sent.
+    /// Handles the replies in a frame.
     fn on_replies(&mut self, link: usize, frame: &FrameView<'_>) {
         let from = self.parts.peers[link].node();
         for (n, (to, message)) in frame.append_replies().enumerate() {
@@ -83,7 +83,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         for (to, message) in frame.vote_replies() {
             let taken = match message.granted {
-                // The answer to a rehearsal bears the term that would come next.
+                // A granted pre-vote carries the next term, not the sender's.
                 true => self.granted(link, to, Term(0)),
                 false => self.addressed(link, to),
             };
@@ -106,7 +106,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// What others ask of this node.
+    /// Handles the requests in a frame.
     fn on_requests(&mut self, link: usize, frame: &FrameView<'_>) {
         let from = self.parts.peers[link].node();
         for (to, message) in frame.vote_requests() {
@@ -151,7 +151,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         for (to, message) in frame.timeout_nows() {
             let Some(slot) = self.addressed(link, to) else { continue };
-            // Whoever leads can apply what comes and cut the log, or is to ask somebody else.
+            // A leader must be able to apply entries and compact its log.
             let declines = self.parts.groups[slot].flags.has(SlotFlags::STOPPED) || self.is_stuck(slot);
             self.step(slot, |group, env| match declines {
                 true => group.decline_leadership(env, from, &message),
@@ -179,9 +179,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Whether the log would take the entries of an append. If not, the append is as good as lost on the way: nothing of it is
-    /// acknowledged, and the leader repeats it. A leader's no-op is let in even without space, so that reads go on; but nothing
-    /// is that the reserve has no room for either, together with the hard state of its term.
+    /// Whether this member can store the entries of an append. If not, the append is treated as lost: nothing is acknowledged, and
+    /// the leader resends it.
     fn has_space(&mut self, slot: u32, entries: &Entries<'_>) -> bool {
         let bytes = entries.payload_bytes() as u64 + entries.len() as u64 * RECORD_BYTES;
         let hot = &self.parts.groups[slot];
@@ -200,8 +199,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     fn on_append(&mut self, link: usize, slot: u32, message: &Append, mut entries: Entries<'_>) {
         let mut message = *message;
         while message.count > 0 && !self.has_space(slot, &entries) {
-            // The leader repeats what is not taken, in one piece. A log that never has room for all of that takes a part, applies it and
-            // makes room for the rest.
+            // The leader resends refused entries in one piece. A log that never has room for all of them accepts a prefix, applies
+            // it, and so makes room for the rest.
             self.parts.eligibility.note_behind(self.parts.now);
             message.count /= 2;
             if message.count == 0 {
@@ -239,7 +238,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.end_step(slot);
     }
 
-    /// The configurations among the entries of an append go into `scratch.memberships`. False if one cannot be read.
+    /// Decodes the configurations of an append into `scratch.memberships`. Returns false if one is invalid.
     fn read_memberships<'e>(
         &mut self,
         first: LogIndex,

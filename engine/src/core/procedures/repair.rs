@@ -21,7 +21,7 @@ use crate::core::state::Core;
 use crate::wire::Entries;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Takes what the log found damaged.
+    /// Handles the damage that the log has found.
     pub(super) fn poll_damage(&mut self) {
         while let Some(slot) =
             self.parts.repairs.poll_damage(&mut self.parts.log, &self.parts.groups, self.parts.now)
@@ -35,7 +35,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Asks for what is missing, and ends what has been put back.
+    /// Ends the completed repairs, and sends the fetches that are due.
     pub(in crate::core) fn repair_when_due(&mut self) {
         if self.parts.repairs.is_idle() {
             return;
@@ -53,7 +53,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Asks the leader, or if it did not answer the next of the members, for the first entries that are missing.
+    /// Asks the leader for the first missing entries or, if it did not answer, the next member.
     fn send_fetch(&mut self, slot: u32) {
         let awaits_snapshot = self.is_getting_snapshot(slot);
         let fetch = self.parts.repairs.begin_fetch(&self.parts.log, self.parts.now, slot, awaits_snapshot);
@@ -77,14 +77,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.peers[at].frame().fetch(to, LogIndex(first), LogIndex(last));
     }
 
-    /// Another member's disk lost entries.
+    /// Handles a fetch from a member whose disk lost entries.
     pub(super) fn on_fetch(&mut self, link: usize, slot: u32, first: LogIndex, last: LogIndex) {
         if !self.parts.repairs.can_serve() || first.0 == 0 || last < first {
             self.parts.counters.dropped += 1;
             return;
         }
         if first < self.raft[slot as usize].first_index() {
-            // It is in this log no more. If this member leads, it has a snapshot for whoever asks.
+            // The entries are compacted. If this member leads, it sends a snapshot instead.
             self.parts.snapshot_orders.push(SnapshotOrder::Missed { slot, link });
             return;
         }
@@ -92,14 +92,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.repairs.begin_serving(&mut self.parts.log, fetch, first, last);
     }
 
-    /// Entries for another member were read.
+    /// Sends the entries that were read for a peer's fetch.
     pub(super) fn on_fetch_read(&mut self, done: ReadDone) {
         let Some(PeerFetch { slot, link, connection }) = self.parts.repairs.end_serving(done.token) else {
             return;
         };
         let entries = match done.result {
             Ok(entries) => entries,
-            // It asks somebody else.
+            // The peer will ask another member.
             Err(error) => {
                 return tracing::debug!(group = %self.parts.groups.id(slot), %error, "cannot help with entries");
             }
@@ -120,7 +120,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Entries that were asked for: those that are missing and are of the right term are put back.
+    /// Rewrites those of the fetched entries that are missing and have the right term.
     pub(super) fn on_fetched(&mut self, slot: u32, message: &Append, entries: Entries<'_>) {
         if !self.parts.repairs.is_damaged(slot) || self.parts.repairs.is_disk_failing() {
             return;
@@ -139,7 +139,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             match self.parts.log.repair_entry(slot, header, payload) {
                 Ok(_) => any_repaired = true,
                 Err(AppendError::NotDamaged { .. }) => {}
-                // Asked for again later, except where that is in vain.
+                // It is fetched again later, unless the disk is failing.
                 Err(error) => {
                     tracing::warn!(group = %self.parts.groups.id(slot), %error, "an entry cannot be put back");
                     return;

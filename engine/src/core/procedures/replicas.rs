@@ -28,8 +28,8 @@ use crate::wire::replicas::word;
 use crate::wire::{Address, ReplicaNews};
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// The level of the cluster, which tells what all of its programs understand: to be told after opening, and whenever it rises. Without a word
-    /// it is 1, that of the first release.
+    /// Sets the cluster level, which says what all nodes support. Call it after opening, and whenever the level rises. The default
+    /// is 1, the level of the first release.
     pub fn set_level(&mut self, level: u16) {
         if level <= self.level {
             return;
@@ -43,7 +43,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             let group = &self.raft[slot as usize];
             let is_blank = group.membership().is_empty() && group.last_index() == LogIndex(0);
             if is_blank && *self.parts.groups.replica(slot) == LocalReplica::FIRST {
-                // Nobody has made this node a member; or somebody has, and it will be told.
+                // This node is not a member. If it has been added, it will be invited.
                 self.parts
                     .groups
                     .set_replica(slot, LocalReplica { number: ReplicaNumber::NONE, ..LocalReplica::FIRST });
@@ -54,7 +54,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// The group's configurations have numbers from now on, if the cluster's programs understand them.
+    /// Makes the group number its replicas, if all nodes support that.
     pub(super) fn enable_replica_numbers(&mut self, slot: u32) {
         if self.level >= LEVEL_WITH_REPLICAS {
             self.step(slot, |group, env| group.enable_replica_numbers(env));
@@ -62,7 +62,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Notes whether all replicas of a group are first ones: then messages need no numbers.
+    /// Notes whether a group's messages need replica numbers. They do not while all replicas are first ones.
     pub(in crate::core) fn note_numbers(&mut self, slot: u32) {
         let at = slot as usize;
         let is_plain = self.parts.groups.replica(slot).number == ReplicaNumber::FIRST
@@ -76,9 +76,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    // -- whom a message is for ----------------------------------------------------------------------------------------
+    // -- addressing ---------------------------------------------------------------------------------------------------
 
-    /// Whether a message is for the replica that lives here, and from one that may speak for the group.
+    /// Whether a message is for this node's replica, and from a replica that is not superseded.
     pub(super) fn is_for_replica(&mut self, at: usize, to: Address) -> bool {
         let (slot, link) = (to.slot, &self.parts.peers[at]);
         let mine = self.parts.groups.replica(slot).number;
@@ -88,14 +88,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         {
             return true;
         }
-        // It asks a replica that is gone, or is one itself.
+        // The sender addresses a retired replica, or is superseded itself.
         if !mine.is_some() || link.is_superseded(slot) {
             self.send_members(at, slot, ReplicaNumber::NONE);
         }
         false
     }
 
-    /// Tells a group the way to a peer.
+    /// Gives a group the route to a peer.
     pub(super) fn update_route(&mut self, at: usize, slot: u32) {
         let node = self.parts.peers[at].node();
         let named = self.raft[slot as usize].membership().number_of(node);
@@ -106,8 +106,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.recheck_leader(slot);
     }
 
-    /// Who leads, as far as this node knows. Where it has no replica of the group, the leader tells it. Those that run an earlier program
-    /// do not; then it is somebody who knows better: a voter of the configuration that ended the replica here, or else a node that has one.
+    /// The leader, as far as this node knows. If it has no replica, the leader announces itself. Older versions do not, and then
+    /// this returns a node that should know better: a voter of the configuration that retired the local replica, or else any node
+    /// with a replica.
     pub(in crate::core) fn known_leader(&self, slot: u32) -> NodeId {
         let leader = self.raft[slot as usize].leader();
         if self.is_hosted(slot) {
@@ -131,21 +132,21 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             .unwrap_or(NodeId::NONE)
     }
 
-    /// Whether a replica lives here that some configuration names, as far as is known.
+    /// Whether this node has a replica that knows a configuration.
     fn is_hosted(&self, slot: u32) -> bool {
         self.parts.groups.replica(slot).number.is_some() && !self.raft[slot as usize].membership().is_empty()
     }
 
-    /// Somebody was connected or lost who may be the one that [`Core::known_leader`] names.
+    /// Reports the leader again after a change that may affect [`Core::known_leader`].
     pub(super) fn recheck_leader(&mut self, slot: u32) {
         if !self.is_hosted(slot) {
             self.parts.groups.queue_leader_change(slot);
         }
     }
 
-    // -- what cores tell each other -----------------------------------------------------------------------------------
+    // -- announcements ------------------------------------------------------------------------------------------------
 
-    /// Which replica of a group others may know of.
+    /// The replica number that may be announced to peers.
     fn announced_number(&self, slot: u32) -> ReplicaNumber {
         match self.parts.groups[slot].flags.has(SlotFlags::CREATING) {
             true => ReplicaNumber::NONE,
@@ -153,7 +154,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// A connection began: the peer takes all replicas for first ones that it is not told of.
+    /// Announces this node's replicas on a new connection. The peer assumes first replicas unless it hears otherwise.
     pub(super) fn announce_replicas(&mut self, at: usize) {
         for n in 0..self.parts.peers[at].slots().len() {
             let slot = self.parts.peers[at].slots()[n];
@@ -167,7 +168,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Another replica of a group lives here, or none: everybody is told.
+    /// Tells all peers that this node's replica of a group has changed or is gone.
     pub(super) fn announce(&mut self, slot: u32) {
         self.note_numbers(slot);
         self.recheck_leader(slot);
@@ -198,8 +199,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// The peer leads a group that has no replica here, or does not lead it any more. Each speaks for itself: words of different peers come in any
-    /// order.
+    /// A peer announced whether it leads a group that has no replica here. This is kept per link, because announcements from
+    /// different peers arrive in any order.
     fn on_leader_announced(&mut self, at: usize, slot: u32, leads: bool) {
         if !self.parts.peers[at].set_leads(slot, leads) {
             return;
@@ -207,7 +208,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.recheck_leader(slot);
     }
 
-    /// Another replica lives at a peer: it knows nothing of what the one before it said.
+    /// A peer announced its replica. A new replica knows nothing of what its predecessor acknowledged.
     fn on_replica(&mut self, at: usize, slot: u32, number: ReplicaNumber) {
         if !self.parts.peers[at].set_number(slot, number) {
             return;
@@ -220,14 +221,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.step(slot, |group, env| group.on_route(env, node, Route::NONE));
         self.end_step(slot);
         self.update_route(at, slot);
-        // Also with a node that has no replica: whoever has to ask it for one needs a deadline to do so.
+        // Do this even if the node has no replica: a member that must invite it needs a deadline.
         self.step(slot, |group, env| group.on_contact(env, node, contact));
         self.end_step(slot);
     }
 
-    // -- who is behind ------------------------------------------------------------------------------------------------
+    // -- peers with an outdated configuration -------------------------------------------------------------------------
 
-    /// A candidate whose log ends before the newest committed configuration, or which that has buried, is told of it.
+    /// Sends the newest committed configuration to a candidate whose log ends before it, or whose replica it retires.
     pub(super) fn send_members_if_behind(&mut self, at: usize, slot: u32, last: LogIndex) {
         let link = &self.parts.peers[at];
         let (index, membership) = self.raft[slot as usize].committed_membership();
@@ -236,12 +237,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Tells a peer who the members are, as far as that is known to be committed. With `wanted`, it is to be that replica.
+    /// Sends a peer the newest committed configuration. If `wanted` is a number, the peer is invited to create that replica.
     fn send_members(&mut self, at: usize, slot: u32, wanted: ReplicaNumber) {
         let retired_by = self.parts.groups.replica(slot).retired_by.as_deref();
         let known = self.raft[slot as usize].committed_membership();
         let (index, membership) = retired_by.map_or(known, |(index, membership)| (*index, membership));
-        // A member in doubt must ask even if it knows no configuration. One without numbers and index buries nobody, and is older than any.
+        // A member in doubt must ask even if it knows no configuration. A stand-in without numbers or index retires nobody, and is
+        // older than any real one.
         let asks = membership.is_empty()
             && self.raft[slot as usize].lost().state
             && self.parts.groups.replica(slot).number.is_some();
@@ -260,7 +262,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         link.frame().replica_news(&ReplicaNews::Members { slot: remote, wanted, index, term, membership });
     }
 
-    /// A peer tells who the members are.
+    /// Handles a committed configuration that a peer sent.
     fn on_members_heard(
         &mut self,
         at: usize,
@@ -271,7 +273,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let me = self.parts.me;
         let retired_by = &self.parts.groups.replica(slot).retired_by;
         if retired_by.as_ref().is_some_and(|newer| committed.0 < newer.0) {
-            // The sender takes this node for a member still.
+            // The sender still considers this node a member.
             self.send_members(at, slot, ReplicaNumber::NONE);
         }
         if term > Term(0) && !self.parts.peers[at].number(slot).is_some() {
@@ -291,7 +293,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// What a node says of the term of a replica that lived there: to a member in doubt it counts as its word.
+    /// Passes the last term of a retired replica to a member in doubt, as if that replica had reported it.
     fn on_removed_node_term(&mut self, at: usize, slot: u32, term: Term, membership: &Membership) {
         let node = self.parts.peers[at].node();
         let voters = membership.members().filter(|&node| membership.is_voter(node)).collect();
@@ -305,7 +307,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Members in doubt ask those whose replicas are gone: they tell whom they take for members, and hear who knows better.
+    /// Lets members in doubt query the nodes whose replicas are retired. They send the configuration that they know, and get a newer
+    /// one back.
     fn query_removed_nodes(&mut self) {
         for (slot, node) in self.parts.invitations.take_term_queries() {
             for at in 0..self.parts.peers.len() {
@@ -317,8 +320,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Leaders ask nodes to be the members that their configurations name, until they are. So do candidates: they may need the vote of one that
-    /// was not there yet when its configuration was committed.
+    /// Leaders keep inviting the nodes that their configuration names until those replicas exist. So do candidates: they may need
+    /// the vote of a replica that did not exist yet when its configuration was committed.
     pub(in crate::core) fn invite_when_due(&mut self) {
         self.query_removed_nodes();
         for _ in 0..self.parts.invitations.len() {
@@ -337,8 +340,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Asks connected nodes for the replicas that the configuration names, and tells those of replicas that are over. Whether it has to be looked at
-    /// again.
+    /// Invites connected nodes to create the replicas that the configuration names, and notifies those with retired replicas.
+    /// Returns whether the group must be checked again.
     fn invite(&mut self, slot: u32) -> bool {
         let group = &self.raft[slot as usize];
         let mut is_open = group.committed_membership().0 < group.membership_index();
@@ -348,8 +351,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 continue;
             }
             let (hosted, named) = (link.number(slot), group.membership().number_of(link.node()));
-            // A change that is cut off gives its numbers out again, and a node never goes back to a lower one. So a learner is created only
-            // once its addition is committed. A voter cannot wait for that: the commit may need it.
+            // The numbers of a truncated change are issued again, and a node never goes back to a lower one. So a learner is created
+            // only once its addition is committed. A voter cannot wait for that: the commit may need it.
             let is_due = group.committed_membership().1.number_of(link.node()) == named
                 || group.membership().is_voter(link.node());
             let wanted = if hosted < named && is_due { named } else { ReplicaNumber::NONE };
@@ -369,16 +372,16 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         is_open
     }
 
-    /// This node is a member from now on: under this number, and from nothing.
+    /// Creates an empty replica with this number.
     fn create_replica(&mut self, slot: u32, number: ReplicaNumber) {
         let at = slot as usize;
         if number == ReplicaNumber::FIRST {
-            // Named by a configuration from before there were numbers. Whatever this node still knows of having been a member holds.
+            // The configuration predates replica numbers. Whatever this node remembers from an earlier membership stays valid.
             self.parts.groups.set_replica(slot, LocalReplica::FIRST);
             return self.announce(slot);
         }
         let state = self.raft[at].hard_state();
-        // If it is not known what this node was, it may have been this replica, and may have acknowledged any of its entries.
+        // A node that lost its hard state may have been this replica before, and may have acknowledged any of its entries.
         let unknown = Some(LogEnd { term: state.term, index: LogIndex(u64::MAX) });
         let lost = match state.lost.state {
             true => Lost { log: state.lost.log.max(unknown), state: true },

@@ -31,9 +31,9 @@ use crate::core::base::slot::SlotFlags;
 use crate::core::state::Core;
 use crate::mutant;
 
-/// Retirements that are begun in one turn, at most: each writes a record and tells all links.
+/// The most retirements in one turn. Each writes a record and sends a message on every link.
 const RETIRED_PER_TURN: usize = 64;
-/// What keeps a group from being retired now: something of it is on its way.
+/// Work in progress that delays a group's retirement.
 const BUSY: [SlotFlags; 6] = [
     SlotFlags::UNWRITTEN,
     SlotFlags::APPLY,
@@ -44,12 +44,12 @@ const BUSY: [SlotFlags; 6] = [
 ];
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// How long a removed member keeps what it has.
+    /// How long a removed member keeps its data.
     fn retention_period(&self) -> Duration {
         (self.config.election_base + self.config.election_spread) * 8
     }
 
-    /// Notes a group that this node is no member of.
+    /// Queues a group for retirement if this node is not a member.
     pub(in crate::core) fn maybe_retire(&mut self, slot: u32) {
         let group = &self.raft[slot as usize];
         let is_removed = !group.membership().is_empty() && !group.is_member();
@@ -59,7 +59,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Others know a committed configuration that buries the replica here: it has nothing to wait for but itself.
+    /// A peer reported a committed configuration that retires this replica. Only local work in progress can delay that now.
     pub(super) fn on_removal_reported(&mut self, slot: u32, committed: CommittedMembership) {
         if self.retirements.report_removal(slot, committed) {
             self.step(slot, |group, env| group.on_removed(env));
@@ -73,14 +73,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         for _ in 0..RETIRED_PER_TURN {
             let Some(slot) = self.retirements.pop_due(&mut self.parts.groups, self.parts.now) else { break };
             if self.is_removal_final(slot) {
-                // A leader may have said what they wait for before it forgot this member.
+                // The leader may have given them an index that it will never replicate to this member.
                 self.parts.requests.fail_all_reads(&mut self.parts.groups, slot);
             }
             let is_done = self.is_retirable(slot) && self.retire(slot);
             if !is_done && self.retirements.reported_removal(slot).is_some() {
                 postponed.push(slot);
             } else if !is_done {
-                // Looked at again later, unless it is a member by now.
+                // Check again later, unless this node is a member again.
                 self.maybe_retire(slot);
             }
         }
@@ -99,7 +99,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if self.retirements.reported_removal(slot).is_some() || self.retired_by(slot).is_some() {
             return true;
         }
-        // Where configurations have numbers, one that does not name this replica may be from before it was added.
+        // With replica numbers, a configuration that does not name this replica may predate its addition.
         !group.membership().is_empty()
             && !group.is_member()
             && self.level < LEVEL_WITH_REPLICAS
@@ -107,7 +107,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             && group.membership_index() <= group.commit()
     }
 
-    /// The committed configuration that buries the replica here, if its own log has one.
+    /// The committed configuration that retires this replica, if it is in the local log.
     fn retired_by(&self, slot: u32) -> Option<(LogIndex, &Membership)> {
         let number = self.parts.groups.replica(slot).number;
         let committed = self.raft[slot as usize].committed_membership();
@@ -119,10 +119,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         })
     }
 
-    /// Whether the removal is final, and nothing of the group is on its way.
+    /// Whether the removal is final, and the group has no work in progress.
     fn is_retirable(&self, slot: u32) -> bool {
         let (group, hot) = (&self.raft[slot as usize], &self.parts.groups[slot]);
-        // A member in doubt keeps the doubt beyond its end: the next replica begins with it.
+        // A numbered replica may retire while in doubt: the next replica inherits the doubt.
         let is_retired = self.retirements.reported_removal(slot).is_some() || self.retired_by(slot).is_some();
         self.is_removal_final(slot)
             && (is_retired || !group.hard_state().lost.state)
@@ -131,7 +131,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             && BUSY.iter().all(|flag| !hot.flags.has(*flag))
     }
 
-    /// Gives the group up. False if the log has no room for that now.
+    /// Discards the group. Returns false if the log has no room for that now.
     pub(in crate::core) fn retire(&mut self, slot: u32) -> bool {
         let at = slot as usize;
         let retired_by = self.retired_by(slot).map(|(index, membership)| (index, membership.clone()));
@@ -162,7 +162,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         true
     }
 
-    /// Term and vote, and the end of a log that is about to go.
+    /// The hard state to keep when the log is discarded: term, vote, and the log's end as a floor.
     fn state_without_log(&self, at: usize) -> HardState {
         let group = &self.raft[at];
         let (state, index) = (group.hard_state(), group.last_index());
@@ -174,7 +174,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         HardState { commit: LogIndex(0), lost: Lost { log: floor, ..state.lost }, ..state }
     }
 
-    /// Begins the group anew, as this replica. False if the log has no room for that now.
+    /// Resets the group to an empty `replica`. Returns false if the log has no room for that now.
     pub(super) fn reset_group(&mut self, slot: u32, state: HardState, replica: LocalReplica) -> bool {
         let at = slot as usize;
         let last = self.raft[at].last_index();

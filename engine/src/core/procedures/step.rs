@@ -10,7 +10,7 @@ use crate::core::state::Core;
 use crate::mutant;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// One step of one group. Every step is followed by [`Core::end_step`], with the writes that belong to it in between.
+    /// Runs one step of a group. Follow it with the writes that belong to the step, and then with [`Core::end_step`].
     pub(in crate::core) fn step<R>(
         &mut self,
         slot: u32,
@@ -24,7 +24,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         input(group, &mut Env { now, config: &self.config, random: &mut self.random, sink: &mut sink })
     }
 
-    /// What follows from a step.
+    /// Handles the effects of a step.
     pub(in crate::core) fn end_step(&mut self, slot: u32) {
         let group = &self.raft[slot as usize];
         let StepEffects { committed, lost, reads_lost, members_changed, .. } = self.parts.effects;

@@ -23,12 +23,12 @@ use crate::core::state::Core;
 use crate::ids::{PortId, Slot};
 use crate::wire::EntryKind;
 
-/// Groups that get the time in one turn.
+/// The most groups scanned in one turn.
 const GROUPS_PER_TURN: usize = 256;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// What the machine's clock says at `now`, in milliseconds since 1970: to be told before turns. Without it state machines get no time, and
-    /// entries that need one are refused as [`Busy::Clocks`].
+    /// Sets the wall-clock time at `now`, in milliseconds since 1970. Call it before turns. Without it, state machines get no time,
+    /// and entries that need one are refused with [`Busy::Clocks`].
     pub fn set_clock(&mut self, now: Moment, time: u64) {
         self.clocks.set(now, time);
     }
@@ -38,7 +38,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.clocks.group_time(self.parts.now, self.parts.me, self.raft[slot as usize].membership())
     }
 
-    /// The time for a read; 0 if nothing here ever ends, so that it does not matter.
+    /// The time for a read; 0 if the state machine does not need one.
     pub(super) fn time_to_read(&self, slot: u32) -> u64 {
         let matters = self.machine.reads_time() || self.machine.next_end(None).is_some();
         if matters { self.time_of(slot) } else { 0 }
@@ -53,7 +53,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         (kind, entry): (EntryKind, &mut [u8]),
         place: usize,
     ) {
-        // Whoever does not lead refuses it anyway.
+        // A non-leader refuses the proposal anyway.
         let leads = self.raft.get(slot.0 as usize).is_some_and(|group| group.is_leader());
         match if leads { self.time_to_write(slot.0) } else { Ok(0) } {
             Ok(time) => {
@@ -75,8 +75,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Appends an entry that brings a time to a group, unless one is under way. Returns its index, and the time that it brings: of the one under
-    /// way it may be a little earlier.
+    /// Appends a time entry, unless one is in flight. Returns the entry's index and time; that of an entry in flight may be slightly
+    /// earlier.
     fn append_time_entry(&mut self, slot: u32, time: u64) -> Result<(LogIndex, u64), Error> {
         let group = &self.raft[slot as usize];
         if let Some(usable) = self.clocks.usable_time_entry(slot, group, time) {
@@ -91,13 +91,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Ok((index, time))
     }
 
-    /// The answer to a read rests on the end of something that no entry has brought yet: it waits for one. `read` is out of its queue.
+    /// Makes a dequeued read wait for a time entry, because its answer depends on an expiry that no entry has reached yet.
     #[cold]
     pub(super) fn read_after_time(&mut self, slot: u32, read: u32, time: u64) {
         let waiting = self.parts.requests.take_read(read);
         let (from, request, has_waited) = ((waiting.port, waiting.token), waiting.request, waiting.time > 0);
 
-        // The entry that it waited for was replaced: whoever leads now knows the time.
+        // If it has waited before, its entry was replaced, and the client must ask the new leader.
         let time_entries =
             if has_waited { Err(self.not_leader(slot)) } else { self.append_time_entry(slot, time) };
         match time_entries {
@@ -115,13 +115,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// When [`Core::scan_expiries_when_due`] has something to look for.
+    /// When [`Core::scan_expiries_when_due`] next has work.
     pub(in crate::core) fn next_expiry_scan(&self) -> Moment {
         let Some((end, _)) = self.machine.next_end(None) else { return Moment::NEVER };
         self.clocks.next_scan(self.parts.now, end)
     }
 
-    /// Brings the time to groups that are led here and in which something has ended.
+    /// Appends a time entry to the groups that are led here and have expired data.
     pub(in crate::core) fn scan_expiries_when_due(&mut self) {
         if self.next_expiry_scan() > self.parts.now {
             return;
@@ -134,7 +134,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             cursor = Some((end, slot));
             let time = if self.raft[slot as usize].is_leader() { self.time_of(slot) } else { 0 };
             if time >= end && self.level >= LEVEL_WITH_TIME {
-                // Refused for want of room: the next look tries again.
+                // If there is no room, the next scan retries.
                 let _ = self.append_time_entry(slot, time);
             }
         }

@@ -11,19 +11,19 @@ use crate::wire::EntryKind;
 /// Payload bytes applied in one call.
 const REPLAY_BYTES: usize = 256 << 10;
 
-/// The state machine while the log is read back, and what waits to be applied to it.
+/// The state machine during recovery, and the entries that wait to be applied.
 pub(super) struct Applier<M> {
     pub(super) machine: M,
     bytes: Vec<u8>,
     /// Slot, index, end of the payload in `bytes`.
     pub(super) entries: Vec<(u32, u64, usize)>,
-    /// How many of them may take far more than their payload.
+    /// How many of them may cost far more than their size suggests.
     costly: u32,
     replies: Replies,
     pub(super) sessions: Sessions,
     now: Moment,
     pub(super) applied: u64,
-    /// Panics are caught: then nothing more is applied, and this is what it said.
+    /// Whether panics are caught. After one, nothing more is applied, and `panicked` has its message.
     contains: bool,
     pub(super) panicked: Option<String>,
 }
@@ -67,7 +67,7 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
-    /// What was applied of a group is void.
+    /// Drops the state of a group.
     pub(super) fn forget(&mut self, ids: &[GroupId], slot: u32) {
         self.flush(ids);
         if self.panicked.is_some() {
@@ -102,7 +102,7 @@ impl<M: StateMachine> Applier<M> {
             return;
         }
         if self.sessions.has_unsettled() {
-            // Nobody waits for the answers; the replies are kept as they were in the life before.
+            // No client waits for the answers, but the sessions must save the replies as in the previous run.
             for n in 0..entries.len() {
                 while self.sessions.next_before(n).is_some() {}
                 self.sessions.executed(n, self.replies.get(n));

@@ -24,41 +24,40 @@ pub(crate) struct TailEntry {
     term: Term,
 }
 
-/// What is known of a group so far.
+/// What recovery knows about a group so far.
 pub(crate) struct RecoveredGroup {
     state: HardState,
     pub(crate) creation_id: u32,
     pub(crate) fresh: bool,
-    /// The state is one of the present life.
+    /// `state` was read from the current life.
     has_state: bool,
-    /// Which replica this life is, if a state of it says so.
+    /// The replica of this life, if a state record names it.
     replica: Option<LocalReplica>,
     log: LogState,
-    /// The snapshot that was loaded before the log is read; or, once the log has led on from there, where its present beginning found
-    /// the state.
+    /// The snapshot that was loaded before replay, or the position that `rebase` has moved it to.
     base: Option<SnapshotMeta>,
     /// Handed to the state machine up to here, the snapshot included.
     pub(crate) applied: u64,
     /// The term of the entry at `applied`.
     applied_term: Term,
-    /// The log tells that it is committed up to here.
+    /// The highest commit index in the log's records.
     commit: u64,
     /// Entries `applied + 1 ..= log.last`, unless the log is detached.
     pub(crate) tail: VecDeque<TailEntry>,
-    /// The log begins behind `applied + 1`: nothing of it can be applied.
+    /// The log begins after `applied + 1`, so none of it can be applied.
     detached: bool,
-    /// Entries behind `log.last` that were acknowledged are damaged: the log is cut there.
+    /// Acknowledged entries after `log.last` are damaged, so the log is truncated there.
     gap: Option<Gap>,
-    /// Entries behind the first and up to the second may have been replaced in a place that cannot be read: what later records call committed
-    /// may be what replaced them.
+    /// The entries after the first index, up to the second, may have been replaced in an unreadable region. Later commit indexes may
+    /// refer to their replacements.
     unsure: Option<(u64, u64)>,
     /// The newest term and vote may be lost.
     in_doubt: bool,
     /// The founding configuration, if this node knows it, and those in the log.
     memberships: Vec<(LogIndex, Membership)>,
-    /// Which beginning of its log this is.
+    /// The generation being replayed.
     pub(crate) generation: Generation,
-    /// Bytes of the entries behind the snapshot.
+    /// Bytes of the entries after the snapshot.
     pub(crate) log_bytes: u64,
 }
 
@@ -101,7 +100,7 @@ impl RecoveredGroup {
         self.base = Some(snapshot);
     }
 
-    /// A later beginning of the log: what was in the one before is void. In another life of the group so is everything but term and vote.
+    /// Switches to a later generation, which voids the previous log. A new life also voids everything else except term and vote.
     pub(super) fn reset_group(&mut self, generation: Generation) {
         let same_life = generation.life == self.generation.life;
         if same_life {
@@ -127,7 +126,7 @@ impl RecoveredGroup {
         self.base.as_ref().map_or(0, |base| base.index.0)
     }
 
-    /// The configuration that the group was founded with, if this life of it knows.
+    /// The founding configuration, if this life knows it.
     pub(crate) fn founding(&self) -> Option<Membership> {
         self.memberships.iter().find(|known| known.0 == LogIndex(0)).map(|known| known.1.clone())
     }
@@ -139,8 +138,8 @@ impl RecoveredGroup {
         known.chain(base).filter(|known| known.0.0 <= index).max_by_key(|known| known.0)
     }
 
-    /// The state went on from the snapshot: it is as if there were one of where it is now. Its term is that of what was applied last: the log
-    /// may be cut behind that, and then what it knows of terms is of later entries.
+    /// Treats the applied state as if it were a snapshot. Its term is that of the last applied entry: the log may be compacted
+    /// beyond that entry, and then knows only later terms.
     fn rebase(&mut self) {
         let index = LogIndex(self.applied);
         if index.0 <= self.base_index() {
@@ -152,25 +151,25 @@ impl RecoveredGroup {
         self.base = Some(SnapshotMeta { index, term, membership, membership_index });
     }
 
-    /// What the group starts with: snapshot and log joined.
+    /// Joins snapshot and log into the group's starting state.
     pub(crate) fn start(&mut self) -> Result<Start, StartError> {
         let reached = self.log.first.0 <= self.applied + 1;
         if reached && self.base_index() + 1 < self.log.first.0 {
-            // An older snapshot than the one that the log was cut for; but all that was cut off was still there to be read.
+            // The log was compacted for a newer snapshot than this one, but all compacted entries were still readable.
             self.rebase();
         }
         if self.log.last.0 < self.applied {
-            // What is applied was being written again when the process ended.
+            // Applied entries were being rewritten when the process ended.
             self.rebase();
         }
         Start::join(self.base.as_ref(), self.log.clone(), self.hard_state(), self.memberships.clone())
     }
 
-    /// What the group starts with when snapshot and log do not belong together: the snapshot alone, if it can be trusted and there is
-    /// one, and the knowledge of how far the log once went.
+    /// The starting state when snapshot and log do not match: the snapshot alone, if there is a trusted one, and a record of where
+    /// the log once ended.
     pub(crate) fn start_without_log(&mut self, trusts_snapshot: bool) -> Start {
         if trusts_snapshot {
-            // What is committed and was read before the log was cut is in the state already.
+            // Committed entries that were read before the compaction are already in the state.
             self.rebase();
         } else {
             self.base = None;
@@ -197,7 +196,7 @@ impl RecoveredGroup {
         }
     }
 
-    /// Which replica of `me` this is. If the disk lost every state that says so, it is the one that the configurations name.
+    /// This node's replica. If the disk lost every state record, it is the one that the configurations name.
     pub(crate) fn replica(&mut self, me: NodeId, memberships: &[(LogIndex, Membership)]) -> LocalReplica {
         self.replica.take().unwrap_or_else(|| {
             let named = memberships.iter().map(|known| known.1.number_of(me)).max().unwrap_or_default();
@@ -206,7 +205,7 @@ impl RecoveredGroup {
         })
     }
 
-    /// The term that the log tells of.
+    /// The term in the log's state record.
     pub(crate) fn saved_term(&self) -> Term {
         self.state.term
     }
@@ -228,7 +227,7 @@ impl RecoveredGroup {
         if index > self.log.last.0 + 1
             && let Some(gap) = &mut self.gap
         {
-            // Behind the damage. It cannot be used without what is missing, but it was acknowledged.
+            // This entry follows the damage. It is unusable without the missing ones, but it was acknowledged.
             (gap.last, gap.term) = (index, Some(Term(header.tag)));
             gap.held.split_off(&index);
             gap.hold(header, payload);
@@ -236,7 +235,7 @@ impl RecoveredGroup {
         }
         self.gap = None;
         if self.log.last < self.log.first && index > self.log.last.0 + 1 {
-            // The first one that is left of the log.
+            // This is the first entry that remains of the log.
             (self.log.first, self.log.last) = (LogIndex(index), LogIndex(index - 1));
             self.log.prev_term = Term(0);
             self.detached = index > self.applied + 1;
@@ -250,7 +249,7 @@ impl RecoveredGroup {
         );
         self.cut(index);
         if index < self.log.first.0 {
-            // It was damaged, a snapshot stands for it, and the leader sent it again all the same: the log begins with it.
+            // The entry was damaged and a snapshot covers it, but the leader sent it again anyway. The log begins with it.
             (self.log.first, self.log.prev_term) = (LogIndex(index), Term(0));
         }
         self.log.last = LogIndex(index);
@@ -258,8 +257,8 @@ impl RecoveredGroup {
         if runs.last().is_none_or(|run| run.1.0 != header.tag) {
             runs.push((LogIndex(index), Term(header.tag)));
         } else if self.unsure.is_some_and(|unsure| unsure.1 + 1 == index) {
-            // Both are of one leader: whoever has this entry has the one before it, and all before that (Log Matching). Without this a
-            // group would hold back all that follows a hole, which may be long.
+            // Both entries are from one leader, so a log with this one has all the earlier ones too (Log Matching). Without this
+            // rule, a group would hold back everything after a hole, which may be a lot.
             self.unsure = None;
         }
         let kind = note_kind(header.note);
@@ -275,25 +274,25 @@ impl RecoveredGroup {
         Ok(())
     }
 
-    /// Bytes of whatever streams were lost here: an entry that is not known to be committed may have been replaced.
+    /// Records of unknown streams were lost here, so any entry that is not known to be committed may have been replaced.
     pub(super) fn unknown_lost(&mut self) {
         let known = self.unsure.map_or(self.commit.max(self.applied), |unsure| unsure.0);
         self.unsure = (known < self.log.last.0).then_some((known, self.log.last.0));
     }
 
-    /// How far what is known to be committed may be applied.
+    /// The last index that is safe to apply.
     fn apply_limit(&self) -> u64 {
         let known = self.unsure.filter(|unsure| self.applied <= unsure.1).map_or(u64::MAX, |unsure| unsure.0);
         self.commit.min(self.log.last.0).min(known)
     }
 
-    /// Entries `first ..= last` were acknowledged and cannot be read. What a follower needs is an unbroken log: it is cut before
-    /// them, and the group is told how far it once went.
+    /// Entries `first ..= last` were acknowledged and are unreadable. A follower needs a contiguous log, so it is truncated before
+    /// them, and the group learns where it once ended.
     pub(super) fn damaged(&mut self, first: u64, last: u64) {
         self.fresh = false;
         let base = self.base_index();
         if self.log.last.0 < base && first <= base {
-            // What the snapshot stands for is not missing.
+            // Entries that the snapshot covers are not missing.
             let prev_term =
                 if last >= base { self.base.as_ref().map_or(Term(0), |base| base.term) } else { Term(0) };
             let index = LogIndex(last.min(base));
@@ -314,7 +313,7 @@ impl RecoveredGroup {
         }
     }
 
-    /// An entry that was damaged was put back later. With the last one that is missing the log goes on to its end.
+    /// Takes a damaged entry that was rewritten later. The last missing one closes the gap.
     pub(super) fn repaired(
         &mut self,
         group: GroupId,
@@ -329,13 +328,13 @@ impl RecoveredGroup {
         self.close_gap(group)
     }
 
-    /// If all that was missing behind the log is there now, the log goes on.
+    /// Extends the log over the gap if no entry is missing any more.
     pub(super) fn close_gap(&mut self, group: GroupId) -> Result<(), InvalidMembership> {
         let last = self.log.last.0;
         let Some(gap) = self.gap.as_mut().filter(|gap| gap.last != u64::MAX && gap.last > last) else {
             return Ok(());
         };
-        // What was cut off meanwhile, or is in a snapshot, is no part of it.
+        // Skip the entries that were compacted meanwhile, or are in a snapshot.
         gap.held = gap.held.split_off(&(last + 1));
         if gap.held.len() as u64 != gap.last - last {
             return Ok(());
@@ -348,14 +347,14 @@ impl RecoveredGroup {
         Ok(())
     }
 
-    /// Entries of this log are applied: it is what is committed, up to there.
+    /// Whether entries of this log have been applied, which proves that it is committed up to there.
     fn has_applied_entries(&self) -> bool {
         self.applied > self.base_index()
     }
 
-    /// Whether an entry of the log may be an entry of this term. What is committed may come once more, as it was: if the disk could not
-    /// read it at an earlier start, the log was cut there and the leader sent it again; now the disk can. The state keeps what it
-    /// has; and if the log ends before that, it is as if a snapshot were ahead of it.
+    /// Whether the entry at `index` may be rewritten with this term. A committed entry can appear again, unchanged: an earlier start
+    /// could not read it, truncated the log, and got it from the leader, and now both copies are readable. The state keeps what it
+    /// has applied. If the log ends before that, the state counts as a snapshot that is ahead of it.
     fn may_replace(&self, index: u64, term: Term) -> bool {
         if index > self.applied || !self.has_applied_entries() {
             return true;
@@ -364,7 +363,7 @@ impl RecoveredGroup {
         run.filter(|_| index <= self.log.last.0).is_none_or(|run| run.1 == term)
     }
 
-    /// Takes the log back before `index`. Configurations that were applied stay.
+    /// Truncates the log from `index` on. Applied configurations stay.
     fn cut(&mut self, index: u64) {
         self.tail.truncate(index.saturating_sub(self.applied + 1) as usize);
         self.unsure = self
@@ -406,8 +405,8 @@ impl RecoveredGroup {
         state
     }
 
-    /// What is cut off within the log was committed: a snapshot stood for it. (One that took the place of the log, or ends it, is
-    /// noted behind the last entry, or in a stream whose successor is known by then.)
+    /// A compaction within the log proves that its entries were committed, because a snapshot covered them. (A snapshot that
+    /// replaced the log is recorded after the last entry, or in a stream whose successor is known by then.)
     pub(super) fn committed_if_cut(&mut self, index: u64) {
         if index <= self.log.last.0 {
             self.commit = self.commit.max(index);
@@ -422,10 +421,10 @@ impl RecoveredGroup {
             return;
         }
         let run = log.term_runs.iter().rev().find(|run| run.0.0 <= index);
-        // The term of an entry that was never here is not known: a snapshot took its place.
+        // A snapshot may have replaced an entry that was never in this log. Its term is then unknown.
         let is_known = index <= log.last.0;
         if !is_known {
-            // Nor are those of its configurations right that were not committed: the snapshot may have parted from this log before them.
+            // Uncommitted configurations are invalid too: the snapshot may have diverged from this log before them.
             let applied = if has_applied_entries { self.applied } else { 0 };
             let committed = self.commit.min(log.last.0).max(applied);
             self.memberships.retain(|known| known.0.0 <= committed);

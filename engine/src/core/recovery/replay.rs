@@ -17,17 +17,17 @@ pub(super) struct Replay<'a, M> {
     pub(super) sorted: &'a [(GroupId, u32)],
     pub(super) groups: Vec<RecoveredGroup>,
     pub(super) applier: Applier<M>,
-    /// What earlier lives promised.
+    /// The promise duration that earlier runs recorded in the log.
     pub(super) promised: RecordedPromise,
-    /// Records of groups that do not live here.
+    /// The number of records of groups that this core does not host.
     pub(super) foreign_records: u64,
-    /// A state that this software does not understand.
+    /// Set if a record has an unknown format.
     pub(super) unknown: Option<OpenError>,
     pub(super) progress: &'a mut dyn FnMut(u64, u64),
 }
 
 impl<M: StateMachine> Replay<'_, M> {
-    /// The slot of a stream; `None` for groups that do not live here, and for lives of groups that are over.
+    /// The slot of a stream; `None` for groups that this core does not host, and for earlier generations.
     fn slot(&mut self, stream: StreamId) -> Option<usize> {
         if RecordedPromise::is_in(stream) {
             return None;
@@ -40,7 +40,7 @@ impl<M: StateMachine> Replay<'_, M> {
         let at = slot as usize;
         if generation > self.groups[at].generation {
             if generation.life > self.groups[at].generation.life {
-                // The node was no member any more: what it had of the group is void.
+                // The node had left the group, so its earlier state is void.
                 self.applier.forget(self.ids, slot);
             }
             self.groups[at].reset_group(generation);
@@ -48,13 +48,14 @@ impl<M: StateMachine> Replay<'_, M> {
         (generation == self.groups[at].generation).then_some(at)
     }
 
-    /// Something that this software does not understand.
+    /// Fails recovery because a record has an unknown format.
     fn refuse(&mut self, stream: StreamId, bytes: &[u8]) {
         let found = bytes.first().copied().unwrap_or(0);
         self.unknown = Some(OpenError::State { stream: stream.0, found, supported: STATE_VERSION });
     }
 
-    /// Everything was read, and what may have been replaced is cut off: what is left is what it was.
+    /// Applies the entries that were held back. The whole log has been read and replaced entries are truncated, so the rest is
+    /// certain.
     pub(super) fn finish(&mut self) {
         for slot in 0..self.groups.len() {
             if self.groups[slot].end_uncertainty() {
@@ -63,7 +64,7 @@ impl<M: StateMachine> Replay<'_, M> {
         }
     }
 
-    /// Applies what is known to be committed of a group.
+    /// Applies a group's entries that are known to be committed.
     fn advance(&mut self, slot: usize) {
         let group = &mut self.groups[slot];
         while let Some(entry) = group.pop_committed() {
@@ -92,7 +93,7 @@ impl<M: StateMachine> Recovery for Replay<'_, M> {
         let (group, generation) = generation_of(stream);
         let known = find_slot(self.sorted, group).map(|slot| slot as usize);
         if let Some(slot) = known.filter(|&slot| generation < self.groups[slot].generation) {
-            // A snapshot of the present life was loaded, and nothing of it has been read yet: term and vote go on from life to life.
+            // A snapshot of a later life was loaded. Term and vote carry over from life to life.
             if let Some((state, creation_id, _)) = decode_state(state) {
                 self.groups[slot].inherit_state(state, creation_id);
             }

@@ -20,7 +20,7 @@ fn encode_state(state: HardState, creation_id: u32) -> StateBlob {
 /// Slot, index, payload of what was applied.
 type Applied = Vec<(u32, u64, Vec<u8>)>;
 
-/// Keeps what it applied. Replays of a log know no snapshots: a view of it is empty.
+/// Records the entries that it applies. Replay takes no snapshots, so its views are empty.
 #[derive(Default)]
 struct Journal(Applied);
 
@@ -248,7 +248,7 @@ fn what_a_leader_replaced_is_not_missing_any_more() {
         }
         replay.damaged(StreamId(5), 3, 4);
         entry(replay, 5, 5, 1, 0);
-        // The leader sends the range again, in a later life of this node, which had written down what it lost.
+        // The leader resends the range in a later run of this node, which had recorded its loss.
         let end = LogEnd { term: Term(1), index: LogIndex(5) };
         let lost = Lost { log: Some(end), state: false };
         let state = HardState { term: Term(1), lost, ..HardState::default() };
@@ -348,7 +348,7 @@ fn what_a_snapshot_stands_for_is_not_applied_again() {
 
 #[test]
 fn a_log_that_begins_behind_its_mark_and_its_snapshot_is_joined_to_it() {
-    // The segments before entry 3 are given up; the mark was written again at the end.
+    // The segments before entry 3 were freed; the compaction mark was rewritten at the end.
     let (mut groups, applied, _) = replay(|replay| {
         replay.groups[0].on_snapshot(0, snapshot_of(4, 2));
         for index in 3..=6 {
@@ -402,7 +402,7 @@ fn a_log_that_begins_anew_goes_on_from_the_term_of_what_was_applied_and_not_from
     let second =
         crate::core::log::generation::stream_of(GroupId(5), Generation::default().next_log().unwrap());
     let (mut groups, applied, _) = replay(|replay| {
-        // Entry 1 is applied; what the log is cut for is of a later term, and nowhere.
+        // Entry 1 is applied. The log was compacted for a snapshot of a later term, which is missing.
         entry(replay, 5, 1, 1, 0);
         replay.state(
             StreamId(5),
@@ -468,9 +468,9 @@ fn a_log_that_ends_while_what_is_applied_is_sent_again_begins_anew_behind_it() {
     let start = groups[0].start().unwrap();
     assert_eq!((start.applied, start.log.last, start.log_is_void), (LogIndex(2), LogIndex(2), true));
     assert_eq!(start.hard_state.commit, LogIndex(2));
-    // Entry 3 was acknowledged, and is to be had of the leader.
+    // Entry 3 was acknowledged, and must come from the leader.
     assert_eq!(start.hard_state.lost.log, Some(LogEnd { term: Term(1), index: LogIndex(3) }));
-    // As it is if what was sent again is damaged in its turn.
+    // The same holds if the resent entries are damaged too.
     let (mut groups, applied, _) = replay(|replay| {
         sent_again(replay, 0);
         replay.damaged(StreamId(5), 1, 1);
@@ -528,7 +528,8 @@ fn a_log_that_was_sent_again_from_a_damaged_entry_on_begins_with_it_though_a_sna
     assert_eq!(log.term_runs, [(LogIndex(11), Term(11)), (LogIndex(14), Term(12))]);
 }
 
-/// A leader whose last entry, a configuration, nobody else got; another leader's snapshot took the place of its log, which ended before it.
+/// A leader's last entry, a configuration, reached no other member. Another leader's snapshot, which is ahead of this log, replaced
+/// it.
 #[test]
 fn a_configuration_that_a_snapshot_parted_from_is_none_of_the_log_that_begins_behind_it() {
     let configuration = Membership::founding(&[NodeId(1), NodeId(4)]).expect("two voters").encode();
@@ -573,7 +574,7 @@ fn term_and_vote_of_an_earlier_life_go_on_when_a_snapshot_of_the_present_one_is_
     assert_eq!((state.term, state.vote, groups[0].log_last()), (Term(7), NodeId(3), LogIndex(0)));
 }
 
-/// Damage comes first in what is left of the log; then the entries before it, from another leader, and behind it; then a cut between them.
+/// The remaining log starts with damage. Then come another leader's entries before and after it, and then a compaction between them.
 #[test]
 fn entries_that_are_cut_off_are_no_part_of_what_follows_damage() {
     let (mut groups, ..) = replay(|replay| {

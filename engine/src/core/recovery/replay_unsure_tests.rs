@@ -16,7 +16,7 @@ fn nothing_is_applied_that_may_have_been_replaced_in_a_place_that_cannot_be_read
                 }
             }
             replay.unknown_lost_here();
-            // What it says may be of entries of another leader; group 9 has all that was sent anew.
+            // Its commit index may refer to another leader's entries. Group 9 has everything that was resent.
             replay.state(StreamId(5), &committed(4));
             entry(replay, 9, 3, 2, 2);
             entry(replay, 9, 4, 2, 3);
@@ -69,11 +69,11 @@ fn an_entry_of_the_same_leader_tells_that_nothing_before_it_was_replaced() {
         entry(replay, 9, 5, 2, 2);
         entry(replay, 9, 6, 2, 2);
         assert_eq!([replay.groups[0].applied, replay.groups[1].applied], [4, 2]);
-        // Nor does it say anything of what a second place lost.
+        // Nor does it prove anything about a second damaged region.
         replay.unknown_lost_here();
         entry(replay, 5, 6, 2, 5);
         assert_eq!(replay.groups[0].applied, 4);
-        // What came instead of entries that are not known to be committed makes those before it sure in the same way.
+        // In the same way, entries that replace uncommitted ones confirm those before them.
         entry(replay, 9, 4, 1, 3);
         assert_eq!(replay.groups[1].applied, 3);
         replay.finish();

@@ -8,13 +8,13 @@ use crate::core::base::slot::SlotFlags;
 use crate::core::state::Core;
 use crate::ids::Slot;
 
-/// A log is nearly full when so many eighths of what entries may use are used.
+/// A log is nearly full when this many eighths of the space for entries are used.
 const NEARLY_FULL: u64 = 6;
-/// A group in trouble is named before larger ones if it has this part of what entries may use.
+/// A group that cannot compact is named before larger ones if it has at least the space for entries divided by this.
 const LARGE_PART: u64 = 16;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// What holds the log, if it is nearly full or takes no proposals. Looks at all groups.
+    /// What fills the log, if it is nearly full or refuses proposals. Visits all groups.
     pub(super) fn log_held_by(&self, is_refusing: bool) -> Option<String> {
         let wal = self.parts.log.wal();
         if wal.is_disk_full() {
@@ -45,7 +45,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Some(format!("group {group} has {} KiB of it, {why}", bytes.div_ceil(1024)))
     }
 
-    /// Why a group cannot give up its log, and what to do about it.
+    /// Why a group cannot compact its log, and what to do about it.
     fn compaction_blocker(&self, slot: u32) -> Option<String> {
         let (id, group) = (self.parts.groups.id(slot), &self.raft[slot as usize]);
         if self.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
@@ -82,7 +82,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         lacking.map(|(_, missing)| missing).next().unwrap_or_default()
     }
 
-    /// Why the last snapshot of a group came to nothing here, and of how many groups that is so.
+    /// Why the last snapshot of a group failed, and how many other groups have failed too.
     pub(super) fn snapshots_failing(&self) -> Option<String> {
         let mut failing = (0..self.raft.len() as u32).filter(|slot| self.snapshots.has_failed(*slot));
         let first = failing.next()?;

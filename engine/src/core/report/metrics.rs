@@ -38,7 +38,7 @@ pub struct CoreMetrics {
 pub struct RefusedVotes {
     /// The node that asked.
     pub candidate: NodeId,
-    /// One of [`super::VOTE_REFUSALS`].
+    /// One of [`VOTE_REFUSALS`](crate::core::VOTE_REFUSALS).
     pub reason: &'static str,
     /// Refusals since the core opened.
     pub count: u64,
@@ -88,7 +88,7 @@ pub struct Survey {
 }
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Elections, links and the disk. Takes time in the number of links only.
+    /// Elections, links and the disk. The cost depends only on the number of links.
     pub fn metrics(&self, now: Moment) -> CoreMetrics {
         let refused_votes =
             self.parts.elections.refusals().map(|(&(candidate, reason), refused)| RefusedVotes {

@@ -17,11 +17,11 @@ use crate::wire::FRAME_BYTES_MAX;
 
 /// A log that refuses a proposal of this size counts as out of space.
 const LARGE_BYTES: u32 = 64 << 10;
-/// Groups that have stopped, with the reason, in the status of a core.
+/// The most stopped groups that a core's status lists.
 const STOPPED_LISTED_MAX: usize = 8;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Counts over all groups: takes time in their number.
+    /// The status of the core. Visits all groups.
     pub fn status(&self) -> CoreStatus {
         let mut status = self.status_without_roles();
         self.count_roles(0..self.raft.len(), &mut status);
@@ -121,13 +121,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// The first entries of a group that its log has and cannot read; cheap.
+    /// The first range of a group's entries that the log cannot read. Cheap.
     pub fn unreadable(&self, slot: Slot) -> Option<(LogIndex, LogIndex)> {
         let ranges = self.parts.log.wal().damaged_ranges(self.parts.groups[slot.0].stream);
         ranges.first().map(|(first, last)| (LogIndex(*first), LogIndex(*last)))
     }
 
-    /// The digest of a group's state. Takes time in its size: whatever else the core does waits for it.
+    /// The digest of a group's state. Blocks the core for a time proportional to the state's size.
     pub fn group_digest(&self, slot: Slot) -> GroupDigest {
         let applied = self.parts.groups[slot.0].applied;
         GroupDigest { applied, digest: self.machine.digest(slot.0) ^ self.sessions.digest(slot.0) }
@@ -147,14 +147,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         heard
     }
 
-    /// This node, and those that were heard lately: whoever leads is one of them. Until a group notices that its leader is gone it goes on to
-    /// name it.
+    /// This node and those that were heard recently. A live leader is among them; a group keeps naming a dead one until it notices.
     pub(super) fn heard_nodes(&self) -> Vec<NodeId> {
         let heard = self.parts.peers.iter().filter(|link| link.is_heard(self.parts.now));
         std::iter::once(self.parts.me).chain(heard.map(|link| link.node())).collect()
     }
 
-    /// Groups that this core leads, added to `led`; those that have a node as a member, or are about to, to `with_member` as well.
+    /// Adds the groups that this core leads to `led`. Also adds those that have `member`, or are about to, to `with_member`.
     pub fn led_groups(&self, member: NodeId, led: &mut Vec<GroupId>, with_member: &mut Vec<GroupId>) {
         for (id, group) in
             self.parts.groups.ids().iter().zip(&self.raft).filter(|(_, group)| group.is_leader())
@@ -166,7 +165,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Groups that have a node as a member, as far as this core knows: it is told late about those that others lead.
+    /// The groups that have `member`, as far as this core knows. It learns late about groups that others lead.
     pub fn groups_with_member(&self, member: NodeId) -> impl Iterator<Item = GroupId> {
         let groups = self.parts.groups.ids().iter().zip(&self.raft);
         groups.filter(move |(_, group)| group.is_member() && has_member(group, member)).map(|(id, _)| *id)
@@ -197,12 +196,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.counters
     }
 
-    /// Who leads the group, cheap. `NONE` if unknown.
+    /// The group's leader; `NONE` if unknown. Cheap.
     pub fn leader_of(&self, slot: Slot) -> NodeId {
         self.raft[slot.0 as usize].leader()
     }
 
-    /// Whether a core of another node was heard lately, well or not. What is known to lead there may otherwise be dead.
+    /// Whether any core of `node` was heard recently, healthy or not. If not, a leader on that node may be dead.
     pub fn hears(&self, node: NodeId) -> bool {
         self.parts.peers.iter().any(|link| link.node() == node && link.is_heard(self.parts.now))
     }
@@ -212,17 +211,17 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.raft[slot.0 as usize].is_leader()
     }
 
-    /// Applied here up to this index.
+    /// The last index applied on this node.
     pub fn applied(&self, slot: Slot) -> LogIndex {
         self.parts.groups[slot.0].applied
     }
 
-    /// The log, to be looked at.
+    /// The log, for queries.
     pub fn log(&self) -> &Wal<D> {
         self.parts.log.wal()
     }
 
-    /// The term of an entry, if the group knows it: of what was compacted or is behind the end it does not.
+    /// The term of an entry; `None` if it is compacted or beyond the end of the log.
     pub fn term_at(&self, slot: Slot, index: LogIndex) -> Option<Term> {
         self.raft[slot.0 as usize].term_at(index)
     }
@@ -233,7 +232,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         (group.membership(), group.membership_index())
     }
 
-    /// Which replica of a group lives here, and the lowest that may from now on.
+    /// This node's replica of a group, and the lowest replica number that it may still have.
     pub fn replica(&self, slot: Slot) -> (ReplicaNumber, ReplicaNumber) {
         let replica = self.parts.groups.replica(slot.0);
         (replica.number, replica.lowest)
@@ -244,13 +243,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.id
     }
 
-    /// Whether the log had no space even for a term, a vote or the no-op of a leader: the groups concerned take part in
-    /// nothing until it has.
+    /// Whether the log had no space even for a term, a vote or a leader's no-op. The affected groups are inactive until it has.
     pub fn holds_unwritten(&self) -> bool {
         self.parts.log.has_unwritten()
     }
 
-    /// Entries that the cache gave up because of its bound, and reads of the log that failed.
+    /// The number of entries evicted from the cache, and of failed reads of the log.
     pub fn cache_evictions_and_read_errors(&self) -> (u64, u64) {
         let usage = self.parts.log.usage();
         (usage.evictions, usage.read_errors)
@@ -264,14 +262,14 @@ fn has_member(group: &Group, member: NodeId) -> bool {
 }
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Everything that is bounded. Takes time in the number of links only.
+    /// The usage of every bounded resource. The cost depends only on the number of links.
     pub fn held(&self) -> [Held; 8] {
         let (parts, settings) = (&self.parts, &self.parts.settings);
         let held = |what, held, at_most| Held { what, held, at_most };
         let payload = u64::from(settings.wal.payload_bytes_max).max(CHUNK_BYTES as u64);
         let (usage, outbox) = (parts.log.usage(), parts.peers.largest_frame_bytes() as u64);
         let room = parts.log.wal().space();
-        // What is asked at the door is let in as a whole: the last one may pass the bound.
+        // An append is admitted whole, so the last one may exceed the limit.
         let backlog = settings.log_backlog_bytes_max.saturating_mul(BACKLOG_FACTOR);
         [
             held("requests", parts.requests.count().into(), settings.requests_max.into()),
@@ -285,7 +283,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             ),
             held("bytes of a frame that waits for its link", outbox, FRAME_BYTES_MAX as u64),
             held("reads of the log", usage.reads, usage.reads_max),
-            // A start at the budget adds a segment over it rather than leave the node without a vote, and what frees segments may use the reserve there.
+            // A start at the budget adds a segment so that the node can still vote, and reclaiming may use the reserve beyond it.
             held("bytes of the log", room.used_bytes, room.budget_bytes + 3 * settings.wal.segment_bytes),
         ]
     }

@@ -7,9 +7,9 @@ use crate::api::{Busy, Error};
 use crate::core::base::errors::busy;
 use crate::ids::PortId;
 
-/// Changes that were appended and are not answered, at most. One per group at a time is possible.
+/// The most unanswered membership changes on a core. A group can have one at a time.
 const CHANGES_MAX: usize = 65_536;
-/// Transfers that are waited for on one core, at most.
+/// The most requests on a core that wait for a leader transfer.
 const TRANSFERS_MAX: usize = 4096;
 
 impl Requests {
@@ -34,8 +34,7 @@ impl Requests {
         self.changes.push(PendingChange { slot, index, leaves, port, token });
     }
 
-    /// A configuration is appended on the leader's own account, or because it was asked for: the change before it, if one is waited
-    /// for, ends with it.
+    /// A configuration was appended at `index`. A change that waits to leave its joint configuration ends with this one.
     pub(crate) fn leave_joint(&mut self, slot: u32, index: LogIndex) {
         for change in self.changes.iter_mut().filter(|change| change.slot == slot && change.leaves) {
             (change.index, change.leaves) = (index, false);
@@ -49,7 +48,8 @@ impl Requests {
         });
     }
 
-    /// Leadership was lost: what is behind `commit` may or may not be, and who will leave a joint configuration is not known.
+    /// Fails the changes whose outcome is unknown after leadership was lost: those after `commit`, and those that have yet to leave
+    /// a joint configuration.
     pub(super) fn fail_changes(&mut self, slot: u32, commit: LogIndex) {
         self.end_changes(slot, |change| {
             (change.index > commit || change.leaves).then_some(Err(Error::Indeterminate))
@@ -83,12 +83,12 @@ impl Requests {
         self.transfers.push(PendingTransfer { slot, to, port, token });
     }
 
-    /// A transfer of `slot` to `to` ended: all who wait for it are told how.
+    /// Answers the requests that wait for the transfer of `slot` to `to`.
     pub(crate) fn end_transfer(&mut self, slot: u32, to: NodeId, end: TransferEnd) {
         self.end_transfers(|wait| (wait.slot, wait.to) == (slot, to), end);
     }
 
-    /// This node is no member of the group any more, and will not hear who leads it.
+    /// Fails the transfer requests of a group that this node has left. It will not learn who leads.
     pub(crate) fn abandon_transfers(&mut self, slot: u32) {
         self.end_transfers(|wait| wait.slot == slot, TransferEnd::Elsewhere(NodeId::NONE));
     }

@@ -89,7 +89,7 @@ impl LocalReads {
         self.waiting.range((slot, 0, 0)..=(slot, u64::MAX, u64::MAX)).next().is_some()
     }
 
-    /// The next one of `slot` that `applied` serves.
+    /// Takes the next read of `slot` whose index is applied.
     pub(super) fn pop_ready(&mut self, slot: u32, applied: LogIndex) -> Option<LocalRead> {
         let (&key, _) = self.waiting.range((slot, 0, 0)..=(slot, applied.0, u64::MAX)).next()?;
         let read = self.waiting.remove(&key)?;
@@ -97,7 +97,7 @@ impl LocalReads {
         Some(read)
     }
 
-    /// The next one whose time is over: its slot, the index it waited for, and itself.
+    /// Takes the next expired read, with its slot and the index that it waited for.
     pub(super) fn pop_expired(&mut self, now: Moment) -> Option<(u32, LogIndex, LocalRead)> {
         let &(until, key) = self.by_time.first()?;
         if until > now {
@@ -108,7 +108,7 @@ impl LocalReads {
         Some((key.0, LogIndex(key.1), read))
     }
 
-    /// When the next one's time is over.
+    /// When the next read expires.
     pub(super) fn next_deadline(&self) -> Moment {
         self.by_time.first().map_or(Moment::NEVER, |first| first.0)
     }

@@ -41,28 +41,28 @@ pub(crate) struct Requests {
     transfers: Vec<PendingTransfer>,
 }
 
-/// A group with reads.
+/// A group whose reads are watched for progress.
 #[derive(Clone, Copy, Debug)]
 struct ReadWatch {
     slot: u32,
     since: Moment,
-    /// What was applied then.
+    /// The applied index when the watch began.
     applied: LogIndex,
 }
 
-/// A change that was appended; answered when the configuration that it ends with is applied.
+/// A membership change that was appended. It is answered when its final configuration is applied.
 #[derive(Clone, Copy, Debug)]
 struct PendingChange {
     slot: u32,
-    /// The entry of the configuration that is waited for.
+    /// The index of the configuration that it waits for.
     index: LogIndex,
-    /// That one is joint and will be left by itself: the entry that leaves it is waited for instead, once it is appended.
+    /// That configuration is joint and will be left automatically. The change then waits for the entry that leaves it.
     leaves: bool,
     port: PortId,
     token: u64,
 }
 
-/// Somebody who waits for a transfer that the group accepted.
+/// A request that waits for a leader transfer.
 #[derive(Clone, Copy, Debug)]
 struct PendingTransfer {
     slot: u32,

@@ -53,7 +53,7 @@ impl Ports {
         self.ports[port.0 as usize].outstanding += 1;
     }
 
-    /// Answers a request that was never expected: refused on the spot.
+    /// Answers a request that was refused at once.
     pub(super) fn refuse(&mut self, port: PortId, token: u64, error: Error) {
         self.expect(port);
         self.answer(port, token, Err(error), &[]);

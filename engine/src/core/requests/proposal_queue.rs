@@ -25,7 +25,7 @@ pub(super) struct ProposalQueues {
 }
 
 impl ProposalQueues {
-    /// Adds at the end of a group's queue what was proposed at an index in a term.
+    /// Appends a proposal, with its index and term, to a group's queue.
     pub(super) fn push(
         &mut self,
         hot: &mut SlotState,
@@ -74,7 +74,7 @@ impl ProposalQueues {
         Some(pending)
     }
 
-    /// Takes the proposals up to `index` off a group's queue, each into `gone`.
+    /// Removes a group's proposals up to `index`, and passes each to `gone`.
     pub(super) fn cut_until(
         &mut self,
         hot: &mut SlotState,
@@ -90,7 +90,7 @@ impl ProposalQueues {
         }
     }
 
-    /// Takes the proposals behind `index` off a group's queue, each into `gone`.
+    /// Removes a group's proposals after `index`, and passes each to `gone`.
     pub(super) fn cut_after(
         &mut self,
         hot: &mut SlotState,

@@ -13,8 +13,7 @@ use crate::core::base::slot::SlotState;
 use crate::core::groups::Groups;
 use crate::ids::PortId;
 
-/// How long the proposals of a lost leadership wait for what is committed in their places: longer than a transfer takes, shorter than clients
-/// wait.
+/// How long proposals stay in doubt: longer than a leader transfer takes, and shorter than clients wait.
 const DOUBT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Requests {

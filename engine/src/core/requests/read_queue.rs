@@ -11,12 +11,12 @@ pub(crate) struct PendingRead {
     pub(crate) port: PortId,
     pub(crate) token: u64,
     pub(crate) request: Vec<u8>,
-    /// When it came.
+    /// When it arrived.
     since: Moment,
     round: u64,
-    /// What must be applied; `u64::MAX` until the round is confirmed.
+    /// The index that must be applied; `u64::MAX` until the round is confirmed.
     index: u64,
-    /// It waits for an entry that brings this time, and is answered as of then. 0: it does not.
+    /// Unless 0: the read waits for a time entry, and is answered as of this time.
     pub(crate) time: u64,
     next: u32,
 }
@@ -50,7 +50,7 @@ impl ReadQueues {
         self.queues[slot].count
     }
 
-    /// Adds a read that got `round`; whether it is confirmed already.
+    /// Adds a read in `round`. Returns whether that round is already confirmed.
     pub(super) fn push(
         &mut self,
         slot: usize,
@@ -99,7 +99,7 @@ impl ReadQueues {
         self.slab[tail as usize].index = index.0;
     }
 
-    /// Adds a read that waits for the entry at `index`, which brings it a time.
+    /// Adds a read that waits for the time entry at `index`.
     pub(super) fn push_timed(
         &mut self,
         slot: usize,
@@ -126,15 +126,14 @@ impl ReadQueues {
             }
             if read.index == u64::MAX {
                 read.index = index.0;
-                // Whatever the rounds of a later leadership are, this one is past.
+                // This round must count as past, however a later leadership numbers its rounds.
                 read.round = 0;
             }
             at = read.next;
         }
     }
 
-    /// The group's first read, if what is applied serves it: then it is out of the queue, to be given back with
-    /// [`ReadQueues::recycle`].
+    /// Dequeues the group's first read if its index is applied. Return it with [`ReadQueues::recycle`].
     pub(super) fn pop_ready(&mut self, slot: usize, applied: LogIndex) -> Option<u32> {
         let head = self.queues[slot].head;
         if head == NIL || self.slab[head as usize].index > applied.0 {
@@ -146,8 +145,8 @@ impl ReadQueues {
         Some(head)
     }
 
-    /// Leadership was lost: takes the reads that no round has confirmed off the queue, each into `gone`. Those that are
-    /// confirmed only wait for an index that is committed, except those that wait for an entry which brings the time: it may be replaced.
+    /// After a loss of leadership: removes the unconfirmed reads, and passes each to `gone`. Confirmed reads stay, because their
+    /// index is committed. The exception is reads that wait for a time entry, which may be replaced.
     pub(super) fn cut_unconfirmed(&mut self, slot: usize, mut gone: impl FnMut(PortId, u64, usize)) {
         self.queues[slot].confirmed_round = 0;
         let (mut kept, mut at) = (NIL, self.queues[slot].head);
@@ -176,7 +175,7 @@ impl ReadQueues {
         self.drop_from(slot, at, &mut gone);
     }
 
-    /// This node is no member of the group any more: what a read waits for, confirmed or not, may never come here.
+    /// Removes all reads of a group, confirmed or not, and passes each to `gone`.
     pub(super) fn cut_all(&mut self, slot: usize, mut gone: impl FnMut(PortId, u64, usize)) {
         let queue = &mut self.queues[slot];
         let first = queue.head;
@@ -184,8 +183,8 @@ impl ReadQueues {
         self.drop_from(slot, first, &mut gone);
     }
 
-    /// Takes the reads off the front of the queue that came until `until`, each into `gone` with the index that it waits for, if that is
-    /// known: those that are confirmed, and of the others only if `all`.
+    /// Removes the reads that arrived by `until` from the front of the queue, and passes each to `gone` with its index, if known.
+    /// Stops at the first unconfirmed read unless `all` is set.
     pub(super) fn cut_older(
         &mut self,
         slot: usize,
@@ -324,7 +323,7 @@ mod tests {
         assert_eq!(cut(&mut reads, 35, true), [(3, None)]);
         assert_eq!(reads.count(0), 1);
         assert_eq!(cut(&mut reads, 100, true), [(4, None)]);
-        // The queue goes on from empty.
+        // The emptied queue still works.
         reads.push(0, (PortId(0), 5), 9, b"", Moment(200));
         reads.confirm(0, 9, LogIndex(8));
         let read = reads.pop_ready(0, LogIndex(8)).expect("served");

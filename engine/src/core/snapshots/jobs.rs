@@ -10,15 +10,15 @@ use crate::snapshot::{ReadId, Share, SnapshotHeader, SnapshotId, WriteId};
 /// A snapshot that is being written.
 pub(super) struct Writing<V> {
     pub(super) slot: u32,
-    /// Nothing once all of it is handed out.
+    /// `None` once the state machine has produced all its bytes.
     pub(super) view: Option<V>,
     pub(super) write: WriteId,
     pub(super) index: LogIndex,
-    /// What the log had of the group when the state was frozen.
+    /// The size of the group's log when the state was frozen.
     pub(super) log_bytes: u64,
-    /// What was not counted in that yet.
+    /// Bytes that were not yet counted in `log_bytes`.
     pub(super) uncounted_bytes: u64,
-    /// Handed out by the state machine, and from where on the store has not taken it.
+    /// Bytes from the state machine. The store has taken those before `from`.
     pub(super) rest: Vec<u8>,
     pub(super) from: usize,
     /// The store has no room at present.
@@ -56,13 +56,13 @@ pub(super) struct Install<L> {
     pub(super) read: ReadId,
     pub(super) loading: L,
     pub(super) sessions: Option<SessionTable>,
-    /// Read, and from where on the state machine has not taken it.
+    /// Bytes from the file. The state machine has taken those before `from`.
     pub(super) rest: Vec<u8>,
     pub(super) from: usize,
     pub(super) is_stuck: bool,
-    /// All of it was good.
+    /// The whole file was loaded without error.
     pub(super) is_built: bool,
-    /// The log had no room: not before.
+    /// When to retry after the log had no room.
     pub(super) not_before: Moment,
 }
 
@@ -71,7 +71,7 @@ impl<L> Install<L> {
         self.wants_slice_at().is_some_and(|at| at <= now)
     }
 
-    /// When it goes on by itself.
+    /// When it can continue; `None` while it waits for the disk.
     pub(super) fn wants_slice_at(&self) -> Option<Moment> {
         (!self.is_stuck).then_some(self.not_before)
     }
@@ -79,11 +79,11 @@ impl<L> Install<L> {
 
 /// The first pause after a snapshot that could not be loaded.
 pub(super) const REFUSE_MIN: Duration = Duration::from_secs(1);
-/// The longest.
+/// The longest backoff.
 pub(super) const REFUSE_MAX: Duration = Duration::from_secs(600);
 
-/// A snapshot that could not be loaded is not taken again for long: what was wrong with it is most likely wrong with it the next time.
-/// Others are tried after a pause, which doubles.
+/// A snapshot that could not be loaded. It is refused for a long time, because it would most likely fail again. Other snapshots are
+/// accepted after a backoff that doubles.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct InstallRefusal {
     pub(super) snapshot: SnapshotId,
@@ -101,12 +101,12 @@ impl InstallRefusal {
 /// Reads a clock.
 pub(super) type Stopwatch = Box<dyn FnMut() -> Moment>;
 
-/// Slices of a core.
+/// The schedule of a core's slices.
 #[derive(Default)]
 pub(super) struct Slices {
-    /// The file that had the last one.
+    /// The file that had the last slice.
     pub(super) turn: usize,
-    /// Without a stopwatch: when the next one may be.
+    /// Without a stopwatch: the earliest time for the next slice.
     pub(super) next: Moment,
     pub(super) timed: Option<SliceTimer>,
 }
@@ -116,10 +116,10 @@ pub(super) struct SliceTimer {
     pub(super) share: Share,
 }
 
-/// What a step of a slice came to.
+/// The result of one step of a slice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SliceProgress {
-    /// So many bytes, and there may be more.
+    /// This many bytes were processed, and there may be more.
     Done(u64),
     /// There is nothing more to do on this file at present.
     Over,

@@ -14,7 +14,7 @@ use crate::core::groups::find_slot;
 use crate::core::machine::sessions::Sessions;
 use crate::snapshot::{BeginError, ReadId, ReadPart, SnapshotHeader, SnapshotId, SnapshotStore, StoreEvent};
 
-/// The life of the group that a snapshot is of, and what it says.
+/// The life that a loaded snapshot belongs to, and its metadata.
 pub(crate) type Loaded = Option<(u16, SnapshotMeta)>;
 
 /// Slot, group and life.
@@ -39,9 +39,9 @@ struct Loader<'a, D: Disk, M: StateMachine> {
     machine: &'a mut M,
     sessions: &'a mut Sessions,
     loads: Vec<Load<M::Loading>>,
-    /// Groups that have files, and their latest life that has.
+    /// The groups to load, each with its latest life that has files.
     queue: VecDeque<OfGroup>,
-    /// Files that are not good, whatever the store thinks.
+    /// Files that failed to load, even if the store considers them valid.
     bad: Vec<SnapshotId>,
     loaded: Vec<Loaded>,
     bytes: u64,
@@ -55,13 +55,13 @@ pub(crate) fn load_snapshots<D: Disk, M: StateMachine>(
     groups: (&[(GroupId, u32)], &CoreSettings),
     progress: &mut dyn FnMut(u64, u64),
 ) -> Vec<Loaded> {
-    // Nothing else was begun while a core opens.
+    // The store has no other work while a core opens.
     load_fitting(store, machine, sessions, groups, &|_, _| true, &mut Vec::new(), progress)
 }
 
 impl<D: Disk, M: StateMachine> Snapshots<D, M> {
-    /// Loads the newest good snapshots that fit into a state machine which is to take the place of the one in use. Blocks on the disk; what
-    /// else happens there is looked at afterwards.
+    /// Loads the newest good snapshots that `fits` accepts into a replacement state machine. Blocks on the disk. The store's other
+    /// events are handled afterwards.
     pub(crate) fn load_own(
         &mut self,
         machine: &mut M,
@@ -85,7 +85,7 @@ fn load_fitting<D: Disk, M: StateMachine>(
 ) -> Vec<Loaded> {
     let of_group =
         |header: &SnapshotHeader| Some((find_slot(sorted, header.group)?, header.group, header.life));
-    // By group and life.
+    // The store lists them sorted by group and life.
     let mut queue: Vec<OfGroup> = store.snapshots().filter_map(of_group).collect();
     queue.reverse();
     queue.dedup_by_key(|of| of.0);
@@ -155,21 +155,21 @@ impl<D: Disk, M: StateMachine> Loader<'_, D, M> {
                     let loading = self.machine.begin_load(slot);
                     self.loads.push(Load { slot, read, header, meta, loading, sessions: None });
                 }
-                // Others are about to end.
+                // Other reads will end soon.
                 Err(BeginError::TooMany { .. }) => return self.queue.push_front(of),
                 Err(error) => self.refuse(slot, &header, &error),
             }
         }
     }
 
-    /// Takes what can be had of a file.
+    /// Loads the parts of a file that are available.
     fn read(&mut self, read: ReadId) {
         let Some(at) = self.loads.iter().position(|load| load.read == read) else { return };
         loop {
             let load = &mut self.loads[at];
             let part = match self.store.read_part(read) {
                 Ok(Some(part)) => part,
-                // More comes, or word of a failure.
+                // An event will report more data or a failure.
                 Ok(None) | Err(_) => return,
             };
             let taken = match part {
@@ -193,7 +193,7 @@ impl<D: Disk, M: StateMachine> Loader<'_, D, M> {
             return self.refuse(slot, &header, &error);
         }
         self.sessions.install(slot, sessions);
-        // Lives are counted in 16 bits; a file that names another was not written by any version of this software.
+        // Lives are counted in 16 bits. No version of this software writes a larger one.
         let life = u16::try_from(header.life).unwrap_or(u16::MAX);
         self.loaded[slot as usize] = Some((life, meta));
     }
@@ -204,7 +204,7 @@ impl<D: Disk, M: StateMachine> Loader<'_, D, M> {
         self.refuse(load.slot, &load.header, why);
     }
 
-    /// A file is no good: the next older one is tried.
+    /// Rejects a file, and tries the next older one.
     fn refuse(&mut self, slot: u32, header: &SnapshotHeader, why: &dyn std::fmt::Display) {
         tracing::error!(
             group = %header.group,

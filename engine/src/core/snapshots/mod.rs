@@ -26,32 +26,32 @@ use crate::api::{CoreSettings, StateMachine};
 use crate::ids::PortId;
 use crate::snapshot::{SnapshotFileSettings, SnapshotOpenError, SnapshotStore, StoreEvent};
 
-/// Somebody who waits for a snapshot.
+/// A request that waits for a snapshot.
 #[derive(Clone, Copy, Debug)]
 struct SnapshotWaiter {
     port: PortId,
     token: u64,
-    /// What was applied when it was asked for.
+    /// The applied index when it arrived.
     index: LogIndex,
 }
 
 /// What is known of one group's snapshots.
 #[derive(Debug, Default)]
 struct GroupSnapshots {
-    /// The newest durable one stands for the log up to here; 0 if there is none.
+    /// The last index that the newest durable snapshot covers; 0 if there is none.
     index: LogIndex,
     /// Bytes of its file.
     file_bytes: u64,
-    /// When it became durable; nothing of those that were there when the core opened.
+    /// When it became durable; `None` if that was before the core opened.
     at: Option<Moment>,
-    /// About how many bytes of entries were applied that it does not stand for.
+    /// Approximate bytes of the entries applied after it.
     log_bytes: u64,
     /// About how many bytes an entry took between the last two snapshots.
     entry_bytes: u64,
     /// The configuration that was applied last, and the index of its entry.
     membership_index: LogIndex,
     membership: Membership,
-    /// The one that the group was founded with, if this is another one: a state that is made anew may begin with it.
+    /// The founding configuration, once another has replaced it. A rebuilt state may start from it.
     founding: Option<Box<Membership>>,
     /// Waits for its turn.
     is_due: bool,
@@ -59,17 +59,17 @@ struct GroupSnapshots {
     is_busy: bool,
     /// Is in [`Snapshots::uncompacted`].
     is_uncompacted: bool,
-    /// The log asked for old entries: none are kept for slow followers.
+    /// The log has asked for old entries, so none are kept for slow followers.
     under_pressure: bool,
-    /// Who waits for a snapshot, and of what at least.
+    /// The requests that wait for a snapshot.
     waiters: Vec<SnapshotWaiter>,
-    /// Why the last one came to nothing.
+    /// Why the last snapshot failed, if it did.
     failure: Option<Box<str>>,
-    /// The state machine could make nothing of one from another node.
+    /// Set if the state machine could not load a snapshot from another node.
     refusal: Option<InstallRefusal>,
 }
 
-/// See the module.
+/// The snapshot state of a core.
 pub(super) struct Snapshots<D: Disk, M: StateMachine> {
     store: SnapshotStore<D>,
     groups: Vec<GroupSnapshots>,
@@ -79,9 +79,9 @@ pub(super) struct Snapshots<D: Disk, M: StateMachine> {
     installs: Vec<Install<M::Loading>>,
     slices: Slices,
     failures: FailureBackoff,
-    /// Groups whose log could not be cut for want of room, to be tried again; each once.
+    /// Groups whose compaction failed for lack of room and must be retried. Each is here once.
     uncompacted: Vec<u32>,
-    /// That there are some was logged.
+    /// That failure has been logged.
     compaction_failure_logged: bool,
     next_compaction: Moment,
     /// The store has more to do at once.
@@ -89,15 +89,15 @@ pub(super) struct Snapshots<D: Disk, M: StateMachine> {
     events: Vec<StoreEvent>,
     /// Events of files that are sent or received.
     transfer_events: Vec<StoreEvent>,
-    /// What is on its way to other nodes, or from them.
+    /// The snapshots being sent or received.
     transfers: Transfers,
-    /// Lives of groups that are over: their files go when the log says so durably, which it does with these writes.
+    /// Lives that have ended. Their files are deleted once the ticket that records the end is durable.
     ended_lives: Vec<(GroupId, u32, Ticket)>,
-    /// When it is looked at next whether the log is half full.
+    /// When to check next whether the log is half full.
     next_reclaim: Moment,
     /// Spreads the groups' thresholds.
     seed: u64,
-    /// Entries of a group between two looks at its growth, as a power of two.
+    /// The base-2 logarithm of the number of entries between two checks of a group's growth.
     check_shift: u32,
     counters: SnapshotCounters,
 }
@@ -109,7 +109,7 @@ pub(super) fn open_store<D: Disk>(
     seed: u64,
 ) -> Result<SnapshotStore<D>, SnapshotOpenError> {
     let snapshots = &settings.snapshots;
-    // What is left to the log need not be more than the log may use, unless somebody wants it so.
+    // By default, reserve no more space for the log than its budget.
     let mut space_reserve_bytes = snapshots.files.space_reserve_bytes;
     if space_reserve_bytes == SnapshotFileSettings::default().space_reserve_bytes
         && settings.wal.budget_bytes > 0
@@ -171,7 +171,7 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
         }
     }
 
-    /// Whether the group's last snapshot came to nothing.
+    /// Whether the group's last snapshot failed.
     pub(super) fn has_failed(&self, slot: u32) -> bool {
         self.groups[slot as usize].failure.is_some()
     }
@@ -187,7 +187,8 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
             && self.store.is_idle()
     }
 
-    /// The nodes that are brought up, or wait for it. Who has refused what it was offered does not count: it may do so for ever.
+    /// The nodes that are being sent a snapshot, or wait for one. A node that refused its offer does not count: it may refuse
+    /// forever.
     pub(super) fn snapshot_receivers(&self) -> impl Iterator<Item = NodeId> {
         let Transfers { outgoing, queue, refused, .. } = &self.transfers;
         let members = outgoing.iter().chain(queue.values()).map(|wanted| (wanted.slot, wanted.to));

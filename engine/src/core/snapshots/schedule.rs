@@ -6,20 +6,21 @@ use logdrive_shard::{Moment, Random};
 
 /// The most snapshots in progress while the log is half full, including those that only wait for the disk.
 pub(super) const OVERLAPPING_MAX: u32 = 16;
-/// A group's growth is looked at so often on its way to a snapshot, at least, as far as entries go.
+/// A group's growth is checked at least this many times per `every_entries`.
 const CHECKS: u64 = 64;
-/// Entries between two looks, at most: a power of two.
+/// The base-2 logarithm of the most entries between two checks.
 const CHECK_SHIFT_MAX: u32 = 10;
 /// The first pause after a failure; it doubles with each one.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// The longest pause.
+/// The longest backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// Failures in a row: what fails for one group (a full disk, most of the time) is likely to fail for the next one.
+/// The backoff after consecutive failures. It applies to all groups, because the cause (usually a full disk) is likely to affect
+/// them all.
 #[derive(Debug, Default)]
 pub(super) struct FailureBackoff {
     count: u32,
-    /// Nothing is begun before.
+    /// No snapshot begins before this.
     pub(super) pause_until: Moment,
 }
 
@@ -35,13 +36,13 @@ impl FailureBackoff {
     }
 }
 
-/// Entries between two looks at a group's growth, as a power of two; `every_entries` as in the settings.
+/// The base-2 logarithm of the number of entries between two checks of a group's growth.
 pub(super) fn check_shift(every_entries: u64) -> u32 {
     let between = if every_entries == 0 { u64::MAX } else { every_entries / CHECKS };
     between.max(1).ilog2().min(CHECK_SHIFT_MAX)
 }
 
-/// A threshold of a group: up to `spread` 1024ths below that of the settings.
+/// A group's own threshold: up to `spread`/1024 below the configured one.
 pub(super) fn spread_out(threshold: u64, seed: u64, group: u64, spread: u64) -> u64 {
     let less = Random::new(seed ^ group).next_u64() % spread;
     (threshold - (u128::from(threshold) * u128::from(less) / 1024) as u64).max(1)

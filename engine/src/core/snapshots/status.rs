@@ -5,100 +5,100 @@ use logdrive_shard::{LogIndex, NodeId};
 /// Counters of a core's snapshots since it opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct SnapshotCounters {
-    /// Begun.
+    /// Snapshots begun.
     pub begun: u64,
     /// Written and durable.
     pub written: u64,
-    /// That could not be written: tried again.
+    /// Snapshots that could not be written. They are retried.
     pub failed: u64,
-    /// Times that a group's log was cut behind one.
+    /// Log compactions after a snapshot.
     pub logs_cut: u64,
-    /// From other nodes, installed.
+    /// Snapshots installed from other nodes.
     pub installed: u64,
-    /// Of these, so many that the log went on behind: they stand for what could not be read of it.
+    /// Installed snapshots that only replaced unreadable entries, so that the rest of the log was kept.
     pub fast_forwards: u64,
-    /// From other nodes, complete, and not to be used.
+    /// Snapshots that were received completely and could not be installed.
     pub installs_failed: u64,
-    /// Times that a group's log came to its bound, and the group took no proposals until a snapshot was durable.
+    /// Times that a group's log reached its limit, and the group refused proposals until a snapshot was durable.
     pub logs_full: u64,
 }
 
 /// A group's snapshots on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotStatus {
-    /// The newest durable one stands for the log up to here; 0 if there is none.
+    /// The last index that the newest durable snapshot covers; 0 if there is none.
     pub index: LogIndex,
     /// Bytes of its file.
     pub file_bytes: u64,
-    /// How long ago it became durable, in nanoseconds; nothing if that was in an earlier life of the process.
+    /// How long ago it became durable, in nanoseconds; `None` if that was before the process started.
     pub nanos_ago: Option<u64>,
-    /// About how many bytes of entries were applied that it does not stand for.
+    /// Approximate bytes of the entries applied after it.
     pub log_bytes: u64,
-    /// First index of the log: what is before it is gone.
+    /// The first index that is still in the log.
     pub log_first: LogIndex,
     /// One is being written or installed.
     pub is_busy: bool,
-    /// Why the last one came to nothing; nothing if it did not.
+    /// Why the last snapshot failed, if it did.
     pub failure: Option<String>,
 }
 
 /// Counters of a core's transfers since it opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct TransferCounters {
-    /// Begun to send, resumed ones not counted.
+    /// Outgoing transfers begun, not counting resumed ones.
     pub begun: u64,
     /// Ended because the receiver has what it needs.
     pub ended: u64,
-    /// Broken off.
+    /// Transfers that failed.
     pub failed: u64,
     /// Given to a follower to send.
     pub relayed: u64,
-    /// Failed ones, because the receiver did not take it.
+    /// Failed transfers that the receiver refused.
     pub refused: u64,
-    /// Given up for a newer snapshot.
+    /// Transfers abandoned for a newer snapshot.
     pub superseded: u64,
-    /// Gone on with behind the first byte, after a reconnect or a silence.
+    /// Transfers resumed partway, after a reconnect or a silence.
     pub resumed: u64,
     /// Offers sent.
     pub offers_sent: u64,
     /// Parts sent.
     pub parts_sent: u64,
-    /// Bytes of them.
+    /// Bytes in the parts sent.
     pub bytes_sent: u64,
     /// Times that a transfer waited because `transfers_max` are under way.
     pub waited: u64,
-    /// Parts taken.
+    /// Parts accepted.
     pub parts_taken: u64,
-    /// Bytes of them.
+    /// Bytes in the parts accepted.
     pub bytes_taken: u64,
-    /// Parts refused: of another snapshot, of a term that is over, of nothing that is being received, or not as they should be.
+    /// Parts refused: from another snapshot or a past term, for no current reception, or malformed.
     pub parts_refused: u64,
-    /// Parts dropped for want of room, or because one before them was lost. They come again.
+    /// Parts dropped for lack of room, or because an earlier one was lost. They are sent again.
     pub parts_dropped: u64,
 }
 
-/// Where a transfer is.
+/// The phase of the transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransferStep {
     /// Waits for a file, or for its turn.
     Waiting,
-    /// Offered, or silent: the receiver is asked where it is.
+    /// The sender has asked for the receiver's position, at the start or after a silence.
     Asking,
-    /// Goes on.
+    /// Data is flowing.
     Moving,
-    /// All of it is with the receiver, which checks and installs it.
+    /// The receiver has the whole file, and is checking and installing it.
     Installing,
-    /// No way to the receiver at present, or no leadership.
+    /// The receiver is unreachable, or this node no longer leads.
     Broken,
-    /// A follower sends it in the place of this node, which leads: its status says how far it is.
+    /// A follower sends it on behalf of this leader. The follower's status shows the progress.
     Relayed,
-    /// The receiver does not take it at present: its disk is full, or it could make nothing of what it got. Its own status and log
-    /// say more. It is offered again from time to time.
+    /// The receiver refuses it for now: its disk is full, or it could not load what it received. Its own status and log say more.
+    /// The offer is repeated periodically.
     Refused,
 }
 
 impl TransferStep {
-    /// One word.
+    /// The phase as one word.
     pub fn name(self) -> &'static str {
         match self {
             TransferStep::Waiting => "waiting",
@@ -119,11 +119,11 @@ pub struct TransferStatus {
     pub peer: NodeId,
     /// Sent by this node; otherwise received.
     pub outgoing: bool,
-    /// Where it is.
+    /// The phase of the transfer.
     pub step: TransferStep,
-    /// What the snapshot stands for; 0 if none is chosen yet.
+    /// The last index that the snapshot covers; 0 if none is chosen yet.
     pub index: LogIndex,
-    /// Bytes that are known to be with the receiver.
+    /// Bytes that the receiver is known to have.
     pub bytes: u64,
     /// Bytes of all chunks.
     pub bytes_total: u64,

@@ -15,29 +15,30 @@ const BURST_BYTES: u32 = crate::wire::PART_BYTES_MAX;
 
 /// All transfers of a core.
 pub(super) struct Transfers {
-    /// With a file each, `transfers_max` at most.
+    /// The transfers that have a file open; at most `transfers_max`.
     pub(super) outgoing: Vec<Outgoing>,
     /// Members that wait for a file or for their turn, by slot.
     pub(super) queue: BTreeMap<(u32, NodeId), Outgoing>,
-    /// The line is served from here on, and then from its start: a member that keeps falling behind in one group must not starve the others.
+    /// The queue is served from here, wrapping around, so that a member that keeps falling behind in one group does not starve the
+    /// others.
     pub(super) queue_cursor: (u32, NodeId),
-    /// When to look at the line again, whatever happens; and that something has happened before.
+    /// When to check the queue at the latest. `has_changed` triggers an earlier check.
     pub(super) next_queue_check: Moment,
     pub(super) has_changed: bool,
-    /// Snapshots that this core had written when the line was looked at.
+    /// The number of snapshots that this core had written at the last check.
     pub(super) written: u64,
-    /// Whose part comes next.
+    /// The round-robin position in `outgoing`.
     pub(super) turn: usize,
-    /// By slot and receiver, until the next attempt comes further.
+    /// Refusals by slot and receiver, kept until a later attempt succeeds.
     pub(super) refused: BTreeMap<(u32, NodeId), RefusedOffer>,
-    /// Of those that wait in line, which a follower sends, and what is to be said of them.
+    /// The queued transfers that a follower is sending.
     pub(super) relays: BTreeMap<(u32, NodeId), Relay>,
     pub(super) relay_messages: Vec<RelayMessage>,
     pub(super) pace: Pace,
-    /// Log that stays for those who have just been brought up.
+    /// Entries retained for a member that has just received a snapshot.
     pub(super) retentions: Vec<Retention>,
     pub(super) receiving: Vec<Receiving>,
-    /// Answers to what belongs to nothing.
+    /// Answers that belong to no reception.
     pub(super) strays: Vec<StrayAnswer>,
     pub(super) counters: TransferCounters,
 }
@@ -72,7 +73,7 @@ impl Transfers {
     }
 }
 
-/// A place in a file: bytes before it are there.
+/// A position in a snapshot file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FilePosition {
     pub(super) chunk: u64,
@@ -80,13 +81,13 @@ pub(super) struct FilePosition {
 }
 
 impl FilePosition {
-    /// Bytes of the file in front of it, the header not counted.
+    /// The byte offset, not counting the header.
     pub(super) fn bytes(self, header: &SnapshotHeader) -> u64 {
         self.chunk * u64::from(header.chunk_bytes) + u64::from(self.offset)
     }
 }
 
-/// A receiver that did not take what it was offered.
+/// An offer that the receiver refused.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RefusedOffer {
     pub(super) index: LogIndex,
@@ -100,30 +101,30 @@ pub(super) struct RefusedOffer {
 pub(super) enum SendCause {
     /// The group asked for it.
     Behind,
-    /// The member lost entries that it had acknowledged: the group knows nothing of that.
+    /// The member lost entries that it had acknowledged. Raft does not know about that.
     Repair,
     /// The leader, another node, asked for it.
     OnBehalf(NodeId),
 }
 
-/// A member that a group of this core brings up.
+/// An outgoing transfer to one member.
 pub(super) struct Outgoing {
     pub(super) slot: u32,
     pub(super) generation: Generation,
     pub(super) to: NodeId,
     pub(super) wanted: SnapshotWanted,
-    /// The way, and which connection that is.
+    /// The link, the group's slot at its other end, and its connection.
     pub(super) link: usize,
     pub(super) remote: u32,
     pub(super) connection: u32,
     pub(super) cause: SendCause,
-    /// No follower is asked to send it before.
+    /// The earliest time to ask a follower to relay it.
     pub(super) relay_from: Moment,
-    /// Since when there is no way to it, or no leadership.
+    /// When the connection or the leadership was lost.
     pub(super) broken_at: Option<Moment>,
     /// Where the core's log ended when the first file was offered. A newer file that takes its place does not move this.
     pub(super) began_at: Option<u64>,
-    /// When the group heard of it last.
+    /// When progress was last reported to the group.
     pub(super) reported: Moment,
     pub(super) file: Option<Box<Sending>>,
 }
@@ -159,16 +160,16 @@ pub(super) struct Sending {
     /// Counts offers.
     pub(super) attempt: u32,
     pub(super) offered: Moment,
-    /// When the receiver was heard last, and when it got on last.
+    /// When the receiver was last heard, and when it last made progress.
     pub(super) heard: Moment,
     pub(super) moved: Moment,
-    /// The receiver has everything before.
+    /// The first byte that is not acknowledged.
     pub(super) arrived: FilePosition,
-    /// Everything before was sent.
+    /// The first byte that is not sent.
     pub(super) sent: FilePosition,
     /// Bytes that the receiver has room for.
     pub(super) window: u32,
-    /// The log behind it does not wait for the pace.
+    /// It ignores the rate limit, because the retained log grows too fast.
     pub(super) is_urgent: bool,
     /// The next chunk to read.
     pub(super) asked: u64,
@@ -177,9 +178,9 @@ pub(super) struct Sending {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SendPhase {
-    /// Is to be offered, or offered again, at once.
+    /// An offer must be sent now.
     Offer,
-    /// Was offered: the answer tells where to go on.
+    /// An offer was sent. The answer says where to continue.
     Asked,
     Going,
     Here,
@@ -190,7 +191,7 @@ impl Sending {
         self.header.file_bytes().saturating_sub(self.header.offset_of(0))
     }
 
-    /// Whether the receiver has all of it. Then it checks it, which takes its time, and does not get on meanwhile.
+    /// Whether the receiver has the whole file. It then verifies it, which takes time without visible progress.
     pub(super) fn has_arrived(&self) -> bool {
         self.arrived >= self.end()
     }
@@ -199,7 +200,7 @@ impl Sending {
         FilePosition { chunk: self.header.chunks(), offset: 0 }
     }
 
-    /// Whether a part may leave, as far as the receiver and the file are concerned.
+    /// Whether the next part is in memory and fits the receiver's window.
     pub(super) fn has_part(&self, window_max: u32) -> bool {
         let on_the_way = self.sent.bytes(&self.header).saturating_sub(self.arrived.bytes(&self.header));
         self.step == SendPhase::Going
@@ -207,7 +208,7 @@ impl Sending {
             && on_the_way < u64::from(self.window.min(window_max))
     }
 
-    /// The answer to an offer: here it goes on.
+    /// Continues at the position that the receiver named.
     pub(super) fn resume_at(&mut self, place: FilePosition) {
         self.step = SendPhase::Going;
         (self.arrived, self.sent) = (place, place);
@@ -216,7 +217,7 @@ impl Sending {
     }
 }
 
-/// The log behind a snapshot that a member has just got.
+/// Entries retained for a member that has just received a snapshot.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Retention {
     pub(super) slot: u32,
@@ -231,11 +232,11 @@ pub(super) struct Relay {
     pub(super) node: NodeId,
     pub(super) link: usize,
     pub(super) connection: u32,
-    /// It is not waited for any longer.
+    /// When to stop waiting for it.
     pub(super) until: Moment,
 }
 
-/// Something to be said to another node.
+/// A relay message that waits to be sent.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RelayMessage {
     pub(super) slot: u32,
@@ -253,7 +254,7 @@ pub(super) struct Receiving {
     pub(super) header: SnapshotHeader,
     pub(super) attempt: u32,
     pub(super) write: WriteId,
-    /// The chunk whose parts are coming, as far as it is here.
+    /// The number of the incomplete chunk, and its bytes so far.
     pub(super) open: (u64, Vec<u8>),
     /// Whole chunks that the store had no room for, and their bytes.
     pub(super) waiting: VecDeque<(u64, Vec<u8>)>,
@@ -262,7 +263,7 @@ pub(super) struct Receiving {
     pub(super) heard: Moment,
 }
 
-/// An answer to what belongs to nothing that is being received.
+/// An answer that belongs to no reception.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StrayAnswer {
     pub(super) slot: u32,

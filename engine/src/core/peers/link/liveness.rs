@@ -8,10 +8,10 @@ use super::{Link, PULSES, SentPulse};
 use crate::core::peers::round_trips::RoundTrip;
 use crate::wire::{FrameView, Pulse};
 
-/// Into so many parts the time is divided after which a peer that does not echo is taken for dead.
+/// How many pulses are remembered per timeout, unless traffic calls for more.
 const PULSES_PER_TIMEOUT: u32 = 16;
 
-/// What a core tells of itself in a pulse.
+/// What a core reports about itself in a pulse.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PulseStatus {
     pub(crate) healthy: bool,
@@ -87,7 +87,7 @@ impl Link {
         self.informed.clear();
         self.pulse_seq += 1;
         self.received_since_pulse = 0;
-        // What waits behind the frame of the pulse has not arrived with it.
+        // Snapshot data is sent after this frame, so the echo does not acknowledge it.
         self.bytes_at_pulse = self.sent_bytes + self.builder.bytes() as u64;
         let (seq, echo) = (self.pulse_seq, self.seen);
         let support_epoch = self.support_epoch;
@@ -115,7 +115,7 @@ impl Link {
         }
     }
 
-    /// Takes the peer's pulse. Whether it is its first and wants an answer at once.
+    /// Handles the peer's pulse. Returns whether it is the first, which must be answered at once.
     pub(super) fn on_pulse(&mut self, now: Moment, pulse: Pulse) -> bool {
         let first = self.received_seq == 0;
         self.received_seq = self.received_seq.max(pulse.seq);
@@ -126,7 +126,7 @@ impl Link {
         self.peer_full = pulse.full;
         self.peer_drained = pulse.drained;
         self.peer_durable_end = self.peer_durable_end.max(pulse.durable_end);
-        // The latest remembered that the peer has seen: not later than the one it echoes.
+        // Find the latest remembered pulse that is not later than the echoed one.
         let seen = self.pulses.iter().filter(|sent| sent.seq != 0 && sent.seq <= pulse.echo);
         if let Some(sent) = seen.max_by_key(|sent| sent.seq) {
             self.echoed_sent_at = self.echoed_sent_at.max(sent.at);
@@ -142,7 +142,7 @@ impl Link {
         }
     }
 
-    /// The turn has read the clock: from now on the pulses that came are echoed, and each echo is a promise from now on.
+    /// Starts to echo the pulses received so far. Each echo is a promise that runs from `now`, which was read after they arrived.
     pub(super) fn promise(&mut self, now: Moment) {
         if self.received_seq > self.seen {
             self.seen = self.received_seq;
@@ -155,56 +155,56 @@ impl Link {
         self.contact && !self.peer_drained && !self.peer_full
     }
 
-    /// Until when what was promised to the peer lasts.
+    /// When this core's promise to the peer expires.
     pub(crate) fn promised(&self) -> Moment {
         self.promised_until
     }
 
-    /// A group left its leader there: later pulses carry a later epoch.
+    /// A group stopped following its leader on this peer, so later pulses carry a new epoch.
     pub(crate) fn withdraw_support(&mut self) {
         if std::mem::take(&mut self.epoch_is_sent) {
             self.support_epoch = self.support_epoch.wrapping_add(1);
         }
     }
 
-    /// The youngest pulse of ours that the peer has answered on this connection, and what it promises.
+    /// Our latest pulse that the peer has echoed on this connection, with its promise.
     pub(crate) fn support(&self) -> Option<Support> {
         let promises = self.up && !self.peer_promise.is_zero() && self.echoed_sent_at != Moment(0);
-        // Every connection has another generation, none the first one.
+        // Every connection has its own number, and none has 0.
         let epoch = u64::from(self.connection) << 32 | u64::from(self.peer_epoch);
         let (sent_at, promised) = (self.echoed_sent_at, self.peer_promise);
         promises.then_some(Support { epoch, sent_at, promised })
     }
 
-    /// Whether the peer hears us, we hear it, and it is well, each lately.
+    /// Whether the peer is healthy, and both ends have heard each other recently.
     pub(super) fn is_alive(&self, now: Moment) -> bool {
         let recent = |at: Moment| at != Moment(0) && now.since(at) < self.limits.timeout;
         self.up && self.peer_healthy && recent(self.heard_at) && recent(self.echoed_sent_at)
     }
 
-    /// Whether there is a connection and the peer was not silent on it lately, well or not.
+    /// Whether the link is up and the peer, healthy or not, has not gone silent.
     pub(crate) fn is_heard(&self, now: Moment) -> bool {
         self.up && self.heard_at().is_none_or(|at| now.since(at) < self.limits.timeout)
     }
 
-    /// When the peer was heard last; `None` if it was not since the connection began.
+    /// When the peer was last heard on this connection, if at all.
     pub(crate) fn heard_at(&self) -> Option<Moment> {
         (self.heard_at != Moment(0)).then_some(self.heard_at)
     }
 
-    /// A frame of `bytes` arrived. Whether so much has arrived since our last pulse that the peer should be told.
+    /// Counts a received frame. Returns whether enough has arrived since our last pulse to acknowledge it.
     pub(super) fn on_frame(&mut self, bytes: usize) -> bool {
         self.received_since_pulse += bytes as u64;
         self.received_since_pulse >= self.pulse_bytes()
     }
 
-    /// Whether so much was sent since the last pulse that the peer should be asked what has arrived.
+    /// Whether enough was sent since the last pulse to ask for an acknowledgement.
     pub(crate) fn wants_pulse(&self) -> bool {
         let bytes = self.sent_bytes + self.builder.bytes() as u64;
         bytes.saturating_sub(self.bytes_at_pulse) >= self.pulse_bytes()
     }
 
-    /// One pulse per so many bytes, either way.
+    /// The traffic in either direction that triggers a pulse.
     fn pulse_bytes(&self) -> u64 {
         self.limits.inflight_bytes_max.div_ceil(8)
     }

@@ -16,11 +16,11 @@ use crate::wire::{
     APPEND_BYTES_MAX, FRAME_BYTES_MAX, FRAME_MESSAGES_BYTES, FRAME_RESERVE_BYTES, FrameBuilder, VERSION_MAX,
 };
 
-/// Pulses remembered until they are echoed. Of pulses in quick succession only the first is: [`PULSES_PER_TIMEOUT`].
+/// The number of sent pulses that are remembered. Of several in quick succession, only the first is.
 const PULSES: usize = 64;
-/// Offers and parts of snapshots that wait for one frame; one part more may come on top.
+/// The most bytes of snapshot offers and parts in one frame. The last part may exceed it.
 const BULK_BYTES_MAX: usize = 256 << 10;
-/// A replica that is told of (`wire/replicas.rs`).
+/// The size of one replica announcement (`wire/replicas.rs`).
 const REPLICA_NEWS_BYTES: usize = 12;
 
 /// A pulse that was sent.
@@ -35,85 +35,85 @@ struct SentPulse {
 /// Bounds of a link.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LinkLimits {
-    /// A peer that was not heard for so long, or did not echo, is out of contact.
+    /// A peer that is silent or echoes nothing for this long is out of contact.
     pub(super) timeout: Duration,
     /// How long a promise to the peer's leaders lasts; zero if none is made.
     pub(super) promise: Duration,
-    /// Bytes that wait to be sent before appends are held back.
+    /// Appends are held back while this many bytes wait to be sent.
     pub(super) outbox_bytes_max: u64,
-    /// Bytes sent and not known to have arrived before appends are held back.
+    /// Appends are held back while this many bytes are unacknowledged.
     pub(super) inflight_bytes_max: u64,
 }
 
-/// A connection to a core of another node, and the next one after it ended.
+/// The link to a core of another node. It is reused for each new connection to that core.
 #[derive(Debug)]
 pub(crate) struct Link {
     pub(super) node: NodeId,
     pub(super) core: CoreId,
     limits: LinkLimits,
-    /// The peer's boot: frames for an earlier one do not reach it.
+    /// The peer's boot. It ignores frames for an earlier one.
     boot: u64,
-    /// Of the frames, both ways.
+    /// The frame version, in both directions.
     version: u16,
     pub(super) up: bool,
-    /// Counts connections: what was parked for an earlier one is dropped.
+    /// Counts connections. Messages that were deferred for an earlier one are dropped.
     pub(super) connection: u32,
     pub(super) builder: FrameBuilder,
-    /// Snapshots: a frame of its own, which leaves behind that of everything else.
+    /// A separate frame for snapshots, sent after the main one.
     bulk: FrameBuilder,
     /// Our slots of the groups that both ends host.
     slots: Vec<u32>,
     pub(super) shared: SlotSet,
     /// By our slot: the peer's slot of the same group, if it is in `shared`.
     remotes: Vec<u32>,
-    /// By our slot: which replica of the group the peer has. Empty as long as all are first ones.
+    /// By our slot: the peer's replica number. Empty while all its replicas are first ones.
     numbers: Vec<ReplicaNumber>,
-    /// Slots in which the configuration names another replica of the peer's node than it has: a later one, or an earlier one.
+    /// Slots in which the peer's replica is older than the one that the configuration names; in `is_later`, newer.
     is_superseded: SlotSet,
     is_later: SlotSet,
-    /// Slots that the peer leads, which has told so because there is no replica here; and those of which it was told the same.
+    /// Slots that the peer has announced it leads, because this node has no replica; in `announced_leader`, the reverse.
     leads: SlotSet,
     announced_leader: SlotSet,
-    /// Slots whose members the peer was told lately.
+    /// Slots whose members were sent to the peer since the last pulse.
     informed: SlotSet,
-    /// What time the peer told in the last pulse, until the turn has read the clock; 0 if nothing.
+    /// The time in the peer's last pulse, kept until the turn has read the clock; 0 if none.
     reported_time: u64,
-    /// In contact: it hears us, we hear it, and it is well.
+    /// Both ends hear each other, and the peer is healthy.
     pub(super) contact: bool,
-    /// Highest end of a durable log that the peer has told.
+    /// The highest durable end of its log that the peer has reported.
     peer_durable_end: u64,
-    /// Slots that wait for the way to drain.
+    /// Slots that wait for the link to drain.
     waiting: Vec<u32>,
     is_waiting: SlotSet,
-    /// One of them waits for an emptier frame, whatever the bounds of the way say.
+    /// One of them needs an emptier frame, regardless of the link's limits.
     waits_for_frame: bool,
 
     pulse_seq: u64,
     pulses: [SentPulse; PULSES],
-    /// Place of the latest in `pulses`.
+    /// The index of the latest pulse in `pulses`.
     latest: usize,
-    /// Highest pulse of the peer that came.
+    /// The highest pulse received from the peer.
     received_seq: u64,
-    /// Highest pulse of the peer that is echoed. It follows `came` when the turn has read the clock: an echo is a promise that
-    /// lasts for a time ([`Link::promise`]), and what a pause delayed must not have been heard before the pause.
+    /// The highest pulse of the peer that is echoed. It catches up with `received_seq` only after the turn has read the clock. An
+    /// echo is a timed promise ([`Link::promise`]), so a pulse that a pause delayed must not count as heard before the pause.
     seen: u64,
-    /// Until when this core stands by what it has promised to the peer. Outlives connections, as promises do.
+    /// When this core's promise to the peer expires. Like the promise, it outlives the connection.
     promised_until: Moment,
-    /// The epoch of our support for the peer's leaders, and whether a pulse told it.
+    /// The epoch of our support for the peer's leaders, and whether a pulse has carried it.
     support_epoch: u32,
     epoch_is_sent: bool,
-    /// The same of the peer's support for ours, and how long its promise lasts; zero if it makes none.
+    /// The epoch of the peer's support for our leaders, and the duration of its promise (zero if it makes none).
     peer_epoch: u32,
     peer_promise: Duration,
     /// The peer should be answered in this turn.
     wants_answer: bool,
     heard_at: Moment,
     peer_healthy: bool,
-    /// Its log is about to take no more entries.
+    /// Its log is nearly full.
     pub(super) peer_full: bool,
     /// It wants no leadership.
     peer_drained: bool,
-    /// It is not level with its groups, or has just started: it is given no leaders for the sake of balance.
+    /// It is catching up or has just started, so balancing gives it no leaders.
     pub(super) peer_behind: bool,
     /// When the latest of our pulses that the peer has echoed was sent.
     echoed_sent_at: Moment,
@@ -125,7 +125,7 @@ pub(crate) struct Link {
     sent_bytes: u64,
     arrived_bytes: u64,
     received_since_pulse: u64,
-    /// Sent up to the last pulse.
+    /// Bytes sent up to the last pulse.
     bytes_at_pulse: u64,
 }
 
@@ -183,7 +183,7 @@ impl Link {
         }
     }
 
-    /// A new connection: nothing of the last one counts.
+    /// Begins a new connection, and forgets the state of the previous one.
     pub(super) fn begin(&mut self, boot: u64) {
         self.reset();
         self.boot = boot;
@@ -313,7 +313,7 @@ impl Link {
 
     /// Whether a message without payload still has room.
     pub(crate) fn has_room(&self) -> bool {
-        // Replicas of all groups may have to be told of at once.
+        // Leave room to announce the replicas of all groups at once.
         let news = self.slots.len() * REPLICA_NEWS_BYTES;
         self.up && self.builder.bytes() + news < FRAME_BYTES_MAX - FRAME_RESERVE_BYTES
     }
@@ -323,7 +323,7 @@ impl Link {
         self.builder.bytes() as u64 >= self.limits.outbox_bytes_max || self.is_window_full()
     }
 
-    /// Whether the frame under construction has room for an append with so many payload bytes.
+    /// Whether the frame being built has room for an append with this much payload.
     pub(crate) fn has_room_for(&self, payload_bytes: u32) -> bool {
         self.builder.bytes() + payload_bytes as usize <= APPEND_BYTES_MAX as usize + FRAME_MESSAGES_BYTES
     }
@@ -339,14 +339,14 @@ impl Link {
         self.up && !(self.builder.is_empty() && self.bulk.is_empty())
     }
 
-    /// Whether parts of snapshots may be sent: the last ones have left, and appends have half of the window to themselves.
+    /// Whether snapshot parts may be added: the previous ones were sent, and half of the window stays free for appends.
     pub(crate) fn takes_bulk(&self) -> bool {
         self.up
             && self.bulk.bytes() < BULK_BYTES_MAX
             && self.bytes() - self.arrived_bytes < self.limits.inflight_bytes_max / 2
     }
 
-    /// Bytes sent, and those that wait to be.
+    /// Bytes sent or waiting to be sent.
     fn bytes(&self) -> u64 {
         let bulk = if self.bulk.is_empty() { 0 } else { self.bulk.bytes() };
         self.sent_bytes + (self.builder.bytes() + bulk) as u64
@@ -378,7 +378,7 @@ impl Link {
         self.is_waiting.clear();
     }
 
-    /// Ends the frame under construction and appends it to `out`; if there is none, that of snapshots.
+    /// Appends the finished main frame to `out`, or the snapshot frame if the main one is empty.
     pub(crate) fn finish(&mut self, out: &mut Vec<u8>) {
         let builder = if self.builder.is_empty() { &mut self.bulk } else { &mut self.builder };
         self.sent_bytes += builder.bytes() as u64;

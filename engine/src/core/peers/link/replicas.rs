@@ -7,13 +7,13 @@ use crate::mutant;
 use crate::wire::{ReplicaNews, VERSION_WITH_LEADERS, VERSION_WITH_NEWS};
 
 impl Link {
-    /// Which replica of the group in our `slot` the peer has. It says so with its first frame; until then it is the first one.
+    /// The peer's replica of the group in our `slot`. Its first frame announces that; until then the first replica is assumed.
     #[inline]
     pub(crate) fn number(&self, slot: u32) -> ReplicaNumber {
         self.numbers.get(slot as usize).copied().unwrap_or(ReplicaNumber::FIRST)
     }
 
-    /// The peer has told which replica it has. Whether that is another one.
+    /// Records the replica that the peer announced. Returns whether it changed.
     pub(crate) fn set_number(&mut self, slot: u32, number: ReplicaNumber) -> bool {
         if self.number(slot) == number {
             return false;
@@ -25,26 +25,26 @@ impl Link {
         true
     }
 
-    /// The configuration in force names this replica of the peer's node; none if the node is no member.
+    /// Records which replica the current configuration names for the peer's node; `NONE` if it is not a member.
     pub(crate) fn set_named(&mut self, slot: u32, named: ReplicaNumber) {
         let hosted = self.number(slot);
         self.is_superseded.set(slot, hosted < named);
         self.is_later.set(slot, named.is_some() && hosted > named);
     }
 
-    /// Whether the peer's replica is one that came before the one that is a member.
+    /// Whether the peer's replica is older than the one that the configuration names.
     #[inline]
     pub(crate) fn is_superseded(&self, slot: u32) -> bool {
         self.is_superseded.has(slot)
     }
 
-    /// Whether the peer's replica is the member that the configuration names, or its node is none.
+    /// False if the peer's replica is newer than the one that the configuration names for its node.
     #[inline]
     pub(crate) fn is_named_replica(&self, slot: u32) -> bool {
         !self.is_later.has(slot) || mutant::BURIED_SPEAKS.on()
     }
 
-    /// Whether the peer understands news of replicas.
+    /// Whether the peer understands replica announcements, and the frame has room for one.
     pub(crate) fn takes_news(&self) -> bool {
         self.version >= VERSION_WITH_NEWS && self.has_room()
     }
@@ -62,7 +62,7 @@ impl Link {
         self.version >= VERSION_WITH_LEADERS
     }
 
-    /// This replica leads the group in our `slot`, or does not: a peer without a replica is told when that is news.
+    /// Tells a peer without a replica whether this node leads the group, if that has changed.
     pub(crate) fn announce_leader(&mut self, slot: u32, number: ReplicaNumber, leads: bool) {
         let leads = leads && !self.number(slot).is_some();
         if self.up && self.announces_leaders() && self.announced_leader.has(slot) != leads {
@@ -71,19 +71,19 @@ impl Link {
         }
     }
 
-    /// The peer has told whether it leads the group in our `slot`. Whether that is news.
+    /// Records whether the peer leads the group in our `slot`. Returns whether that changed.
     pub(crate) fn set_leads(&mut self, slot: u32, leads: bool) -> bool {
         let is_news = self.leads.has(slot) != leads;
         self.leads.set(slot, leads);
         is_news
     }
 
-    /// Whether the peer has told that it leads the group in our `slot`.
+    /// Whether the peer has announced that it leads the group in our `slot`.
     pub(crate) fn leads(&self, slot: u32) -> bool {
         self.leads.has(slot)
     }
 
-    /// Whether the peer is to be told who the members of the group in `slot` are: once between two pulses, however often it asks.
+    /// Whether to send the peer a group's members. True at most once between two pulses, however often it asks.
     pub(crate) fn should_send_members(&mut self, slot: u32) -> bool {
         self.takes_news() && self.shared.has(slot) && self.informed.insert(slot)
     }

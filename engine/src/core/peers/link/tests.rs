@@ -70,7 +70,7 @@ fn a_peer_that_falls_silent_or_deaf_or_ill_is_out_of_contact() {
     silent.now += 1_001 * MS;
     assert!(!silent.is_alive(0));
 
-    // The peer's pulses arrive, ours do not reach it: what it echoes grows old.
+    // The peer's pulses arrive but ours do not, so its echo grows stale.
     let mut deaf = Pair::new();
     deaf.pulse(0, true, 1);
     for _ in 0..9 {
@@ -90,7 +90,7 @@ fn a_peer_that_falls_silent_or_deaf_or_ill_is_out_of_contact() {
     assert!(ill.is_alive(0));
 }
 
-/// Pulses are remembered sparsely, so that a long way with many pulses on it stays in contact.
+/// Pulses are remembered sparsely, so that a slow path with many pulses in flight stays in contact.
 #[test]
 fn hundreds_of_pulses_on_the_way_do_not_end_contact() {
     let mut pair = Pair::new();

@@ -22,16 +22,16 @@ use crate::core::state::Core;
 use crate::ids::Slot;
 use crate::snapshot::{BeginError, ReadId, ReadPart, SnapshotHeader, SnapshotId, StoreEvent, WriteId};
 
-/// What became of the offer of a snapshot.
+/// The outcome of a snapshot offer.
 #[derive(Debug)]
 pub enum Offered {
-    /// It is being received: its chunks go to the store under this name. When all are here it is installed without further ado.
+    /// Accepted: pass its chunks to the store under this id. It is installed automatically once it is complete.
     Receive(WriteId),
     /// It is here already, complete, and is being installed.
     Here,
-    /// This member has no use for it: its log is as far, or the offer is of a leader of the past.
+    /// This member does not need it: its log reaches as far, or the offer is from a former leader.
     Unneeded,
-    /// The state machine could make nothing of it before, or of another one a moment ago.
+    /// The state machine failed to load this snapshot earlier, or another one recently.
     Refused,
     /// The log has no room to install it.
     NoRoom,
@@ -48,10 +48,10 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
 }
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// The leader `from` of `leader_term` offers a snapshot, whose header (as in the file) comes ahead of its chunks.
+    /// Handles a snapshot that `from`, the leader of `leader_term`, offers. `header` is encoded as in the file.
     ///
     /// # Errors
-    /// The store cannot take it now, or never.
+    /// If the store cannot accept it, for now or for good.
     pub fn offer_snapshot(
         &mut self,
         slot: Slot,
@@ -69,7 +69,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return Ok(Offered::Refused);
         }
         if !self.parts.log.has_room_to_install(slot.0) {
-            // It would wait here and keep its sender from the groups that hold the log, whose snapshots would make room.
+            // It would wait here, and keep the sender from sending the snapshots of the groups that fill the log.
             return Ok(Offered::NoRoom);
         }
         let generation = self.parts.log.generation(slot.0);
@@ -83,7 +83,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
             Err(error) => return Err(error),
         };
-        // A leader of a later term may go on with the same file.
+        // A leader of a later term may continue with the same file.
         self.snapshots.incoming.retain(|incoming| incoming.write != write);
         self.snapshots.incoming.push(Incoming { write, origin });
         Ok(Offered::Receive(write))
@@ -95,12 +95,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         index > self.parts.groups[slot].applied && self.raft[at].needs_snapshot(leader_term, index)
     }
 
-    /// Whether a snapshot of the group comes from another node, or is being installed.
+    /// Whether a snapshot of the group is being received or installed.
     pub(in crate::core) fn is_getting_snapshot(&self, slot: u32) -> bool {
         self.is_receiving(slot) || self.snapshots.installs.iter().any(|install| install.origin.slot == slot)
     }
 
-    /// Events of files that are being received or sent: those that concern nobody else here.
+    /// Takes the store's events for files that are being sent or received.
     pub fn take_transfer_events(&mut self, events: &mut Vec<StoreEvent>) {
         events.append(&mut self.snapshots.transfer_events);
     }
@@ -127,7 +127,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.snapshots.store.remove(snapshot);
             return;
         }
-        // One at a time: an older one that is being built is not worth going on with.
+        // One at a time: an older snapshot is not worth finishing.
         self.abandon_installs(origin.slot);
         self.abandon_writing(origin.slot);
         match self.snapshots.store.begin_read(snapshot) {
@@ -181,7 +181,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 }
             },
             Ok(Some(ReadPart::End)) => install.is_built = true,
-            // There is more soon, or word of a failure.
+            // An event will report more data or a failure.
             Ok(None) | Err(_) => {
                 install.is_stuck = true;
                 return SliceProgress::Over;
@@ -220,7 +220,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             "slot {slot}: a new life gives up what is being built"
         );
         if meta.index <= self.parts.groups[slot].applied {
-            // The entries that this member could not read are back, and applied.
+            // The entries that this member could not read have been repaired and applied.
             self.snapshots.store.remove(header.id);
             return self.resume_postponed_snapshot(slot);
         }
@@ -241,8 +241,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.end_step(slot);
     }
 
-    /// Nothing comes of an installation. Whoever waits for a snapshot, whose writing was given up for it, gets another one; and so does a
-    /// group whose log came to its bound meanwhile: it takes no proposals, so that nothing else would ever ask for one.
+    /// Requests a snapshot that an installation or rebuild had displaced. Requests may be waiting for it. Or the group's log has
+    /// reached its limit meanwhile, so that no proposal would ever trigger one.
     pub(in crate::core) fn resume_postponed_snapshot(&mut self, slot: u32) {
         let at = slot as usize;
         if self.parts.groups[slot].flags.has(SlotFlags::LOG_FULL)
@@ -252,7 +252,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// What the group will decide, asked of a copy: after its decision nothing may fail any more.
+    /// Asks a copy of the group what it will decide, because nothing may fail after the real decision.
     fn would_install(
         &self,
         slot: u32,
@@ -267,7 +267,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         copy.on_snapshot(&mut env, from, leader_term, meta).installs()
     }
 
-    /// Carries the group's decision out in the log and in what is cached of it.
+    /// Applies the group's decision to the log and the cache.
     fn move_log(&mut self, slot: u32, index: LogIndex, last: LogIndex, decision: SnapshotDecision) {
         let at = slot as usize;
         let keeps = decision == SnapshotDecision::FastForward;
@@ -306,14 +306,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// A file cannot be read to its end.
+    /// Ends an installation whose file cannot be read.
     pub(super) fn fail_install(&mut self, at: usize, why: &str) {
         let install = self.end_install(at);
         self.snapshots.store.remove(install.header.id);
         self.on_install_failed(install.origin.slot, why);
     }
 
-    /// What a file holds cannot be loaded.
+    /// Ends an installation whose contents cannot be loaded.
     fn reject_install(&mut self, at: usize, why: &str) {
         let install = self.end_install(at);
         let Origin { slot, from, leader_term, .. } = install.origin;
@@ -327,7 +327,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         install
     }
 
-    /// The file is of no use, and its leader is told.
+    /// Deletes an unusable file, and tells the leader.
     fn refuse_install(&mut self, (slot, from, term): (u32, NodeId, Term), snapshot: SnapshotId, why: &str) {
         self.snapshots.store.remove(snapshot);
         let now = self.parts.now;
@@ -357,7 +357,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.resume_postponed_snapshot(slot);
     }
 
-    /// What is being built of a group is not wanted any more.
+    /// Cancels a group's installations.
     pub(super) fn abandon_installs(&mut self, slot: u32) {
         while let Some(at) = self.snapshots.installs.iter().position(|install| install.origin.slot == slot) {
             let install = self.snapshots.installs.swap_remove(at);
@@ -367,7 +367,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 }
 
-/// Takes what a copy of a group says: nothing of it happens.
+/// A sink that discards everything, for stepping a copy of a group.
 struct NullSink;
 
 impl Sink for NullSink {

@@ -11,7 +11,7 @@ use crate::ids::Slot;
 use crate::snapshot::{SnapshotStore, StoreEvent};
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// What opening found of a group.
+    /// Initialises a group's snapshot state from what recovery found.
     pub(in crate::core) fn init_snapshots(
         &mut self,
         slot: u32,
@@ -25,7 +25,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.snapshots.store.newest(self.parts.groups.id(slot), self.parts.log.generation(slot).number());
         let newest = newest.ok().flatten().map(|header| (header.index, header.file_bytes()));
         if let Some(before) = self.parts.log.generation(slot).number().checked_sub(1) {
-            // What was not removed when the group began anew.
+            // Delete any files left over from earlier lives.
             self.snapshots.store.forget(self.parts.groups.id(slot), before);
         }
         let state = &mut self.snapshots.groups[at];
@@ -38,8 +38,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         state.founding = founding.filter(|_| state.membership_index > LogIndex(0)).map(Box::new);
         if self.raft[at].first_index() > state.index.next() {
-            // The log was cut behind a snapshot that cannot be used any more. Only entries that had been given up, and that nothing keeps
-            // from being recycled, brought the state back this time.
+            // The log was compacted for a snapshot that is now unusable. The state was recovered only from compacted entries, whose
+            // segments can be recycled at any time.
             self.want_snapshot(slot, true);
         }
     }
@@ -57,8 +57,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// The state was made anew, from a snapshot or from nothing: so is what is known of its configuration. Those behind it are noted again when
-    /// their entries are applied.
+    /// Resets the applied configuration to that of a rebuilt state, which is a snapshot or empty. Later configurations are noted
+    /// again as they are applied.
     pub(in crate::core) fn reset_applied_membership(&mut self, slot: u32, loaded: Option<SnapshotMeta>) {
         let state = &mut self.snapshots.groups[slot as usize];
         match loaded {
@@ -73,13 +73,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// The state machine is given up: so are the states that are being written and built. Views of its states are returned.
+    /// Cancels all writes and installations because the state machine is being replaced. Returns its frozen views.
     pub(in crate::core) fn abandon_all_states(&mut self) -> Vec<M::View> {
         let mut views = Vec::new();
         for writing in std::mem::take(&mut self.snapshots.writings) {
             views.extend(self.abandon(writing));
         }
-        // They need places to read their files; transfers are begun again soon.
+        // The rebuild needs the store's read capacity. The transfers restart soon.
         self.abort_transfers();
         for slot in 0..self.raft.len() as u32 {
             self.abandon_installs(slot);
@@ -89,7 +89,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         views
     }
 
-    /// The group begins a new life here: its snapshots are void.
+    /// Invalidates the snapshots of a group that starts a new life.
     pub(in crate::core) fn forget_snapshots(&mut self, slot: u32) {
         let at = slot as usize;
         if let Some(before) = self.parts.log.generation(slot).number().checked_sub(1) {
@@ -103,7 +103,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.abandon_installs(slot);
         let state = &mut self.snapshots.groups[at];
         let waiters = std::mem::take(&mut state.waiters);
-        // What waits in the queue finds nothing to do.
+        // The group stays in its queues, where it will find nothing to do.
         *state = GroupSnapshots {
             is_due: state.is_due,
             is_uncompacted: state.is_uncompacted,
@@ -114,8 +114,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Removes the files of lives that are durably over. Without them, and without word of the end, the next start would find that the disk
-    /// has lost something.
+    /// Deletes the files of lives whose end is durable. If they were deleted earlier, a start after a crash would report data loss.
     fn delete_ended_lives(&mut self) {
         let durable = self.parts.log.wal().durable();
         while let Some(at) =
@@ -127,7 +126,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// What is done for snapshots in a turn, after everything that clients and peers wait for.
+    /// Does a turn's snapshot work, after everything that clients and peers wait for.
     pub(in crate::core) fn poll_snapshots(&mut self) {
         self.delete_ended_lives();
         if self.snapshots.is_quiet() && self.parts.snapshot_orders.is_empty() {
@@ -140,7 +139,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.poll_store();
     }
 
-    /// When the next turn must be for the sake of snapshots.
+    /// When snapshots next need a turn.
     pub(in crate::core) fn next_snapshot_work(&self) -> Moment {
         let snapshots = &self.snapshots;
         if snapshots.is_quiet() && self.parts.snapshot_orders.is_empty() {
@@ -157,7 +156,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         next.min(self.next_transfer_work()).max(self.parts.now)
     }
 
-    /// The disk of the snapshots, for what only its kind has.
+    /// The disk of the snapshots, for operations specific to its type.
     pub fn snapshot_disk(&mut self) -> &mut D {
         self.snapshots.store.disk_mut()
     }
@@ -194,7 +193,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                     self.snapshots.incoming.retain(|incoming| incoming.write != write);
                     self.snapshots.transfer_events.push(event);
                 }
-                // It was given up, and nobody waits for that.
+                // The write was aborted, and nothing waits for its result.
                 None => {}
             },
             StoreEvent::Writable { write } => match self.snapshots.writing(write) {

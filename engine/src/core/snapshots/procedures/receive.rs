@@ -15,17 +15,17 @@ use crate::ids::Slot;
 use crate::snapshot::{BeginError, Received, SnapshotHeader, SnapshotId, WriteFailure, WriteId};
 use crate::wire::{SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotVerdict};
 
-/// Answers to what belongs to nothing, in one turn at most; more of the kind is not answered.
+/// The most answers per turn that belong to no reception. Further ones are dropped.
 const STRAYS_MAX: usize = 64;
-// Times, in heartbeat intervals.
 
-/// A reception of which nothing was heard for so long makes room for another one.
+// The following times are in heartbeat intervals.
+/// A reception that is silent for this long may be displaced by another.
 const IDLE_AFTER: u32 = 100;
-/// A reception of which nothing was heard for so long is given up.
+/// A reception that is silent for this long is aborted.
 const GIVE_UP_AFTER: u32 = 3_000;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    // -- what the sender says -----------------------------------------------------------------------------------------
+    // -- messages from the sender -------------------------------------------------------------------------------------
 
     pub(in crate::core) fn on_snapshot_offer(
         &mut self,
@@ -47,7 +47,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let group = &self.raft[slot as usize];
         let leader = if offer.is_on_behalf() { group.leader() } else { from };
         if offer.is_on_behalf() && (group.term() != offer.term || !leader.is_some() || leader == from) {
-            // Whoever leads in that term will be heard, and the offer comes again.
+            // The offer will be repeated, and by then this member will know the leader of that term.
             let is_over = group.term() > offer.term || leader == from;
             let verdict = if is_over { SnapshotVerdict::Unneeded } else { SnapshotVerdict::Busy };
             return self.answer_stray(link, slot, offer, verdict);
@@ -61,7 +61,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 return self.answer_stray(link, slot, offer, SnapshotVerdict::Unneeded);
             }
             if is_other {
-                // Its leader prefers another one, or leads no more.
+                // The leader has switched to another snapshot, or was replaced.
                 let given_up = receiving.swap_remove(at);
                 self.abort_reception(&given_up);
             }
@@ -129,7 +129,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 && (receiving.term, receiving.header.id) == (part.term, part.snapshot)
         });
         if group_term > part.term {
-            // Of a leader of the past.
+            // The part is from a former leader.
             transfers.counters.parts_refused += 1;
             return;
         }
@@ -161,7 +161,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             open.0 = part.number;
             open.1.clear();
         } else if open.0 != part.number || open.1.len() != part.offset as usize {
-            // What was before it was lost, or this came twice.
+            // An earlier part was lost, or this one is a duplicate.
             transfers.counters.parts_dropped += 1;
             return;
         }
@@ -172,7 +172,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// A whole chunk is here.
+    /// Passes a complete chunk to the store.
     fn take_chunk(&mut self, at: usize, number: u64, bytes: Vec<u8>) {
         let Snapshots { store, transfers, more, .. } = &mut self.snapshots;
         let receiving = &mut transfers.receiving[at];
@@ -197,7 +197,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    // -- what the store says ------------------------------------------------------------------------------------------
+    // -- events of the store ------------------------------------------------------------------------------------------
 
     pub(super) fn on_reception_writable(&mut self, write: WriteId) {
         let Some(at) = self.reception(write) else { return };
@@ -247,7 +247,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// What came from a leader could not be loaded.
+    /// Tells the leader that its snapshot could not be loaded.
     pub(super) fn send_refusal(&mut self, slot: u32, from: NodeId, term: Term, snapshot: SnapshotId) {
         let link = self.parts.peers.link_to(slot, from);
         if let Some(link) = link {
@@ -257,12 +257,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     fn abort_reception(&mut self, receiving: &Receiving) {
-        // It may be over already.
+        // The write may have ended already.
         let _ = self.snapshots.store.abort(receiving.write);
         self.snapshots.more = true;
     }
 
-    /// As much as may be is being received: what nothing was heard of for long goes.
+    /// At the limit of receptions, aborts the one that has been silent longest, if it is idle.
     fn make_room_for_receptions(&mut self) {
         let idle = self.heartbeats(IDLE_AFTER);
         let transfers = &mut self.snapshots.transfers;
@@ -303,7 +303,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Tells the senders where it is.
+    /// Reports progress to the senders, and aborts silent receptions.
     pub(super) fn poll_receiving(&mut self) {
         for StrayAnswer { slot, link, connection, answer } in
             std::mem::take(&mut self.snapshots.transfers.strays)
@@ -337,7 +337,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             term: receiving.term,
             snapshot: receiving.header.id,
             attempt: receiving.attempt,
-            // How far an earlier process came is being read.
+            // While resuming, the store is still finding out how much an earlier run received.
             verdict: if is_resuming { SnapshotVerdict::Busy } else { SnapshotVerdict::Going },
             next: chunk,
             offset,
@@ -345,7 +345,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Everything before is here.
+    /// The position of the first missing byte.
     fn position_of(&self, receiving: &Receiving) -> FilePosition {
         let next = self.snapshots.store.progress(receiving.write).map_or(0, |progress| progress.next);
         let offset = if receiving.open.0 == next { receiving.open.1.len() as u32 } else { 0 };

@@ -15,9 +15,9 @@ use crate::core::snapshots::transfers::{Outgoing, Relay, RelayMessage, SendCause
 use crate::core::state::Core;
 use crate::wire::{RelayWord, SnapshotRelay};
 
-/// If a follower's sending came to nothing, one is asked again after so many heartbeats: it may have had no connection to the receiver yet.
+/// Heartbeats to wait after a failed relay before asking again. The follower may not have been connected to the receiver yet.
 const RELAY_AGAIN: u32 = 10;
-/// What followers are to be told, or leaders, in one turn at most.
+/// The most relay messages in one turn.
 const RELAY_MESSAGES_MAX: usize = 64;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
@@ -41,7 +41,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     // -- the leader ---------------------------------------------------------------------------------------------------
 
-    /// Whether a follower sends what waits in line here. If this node has no place for it, one is asked.
+    /// Whether a follower sends this queued snapshot. Asks one to, if this node has no capacity.
     pub(super) fn is_relayed(&mut self, waiting: &mut Outgoing, has_capacity: bool) -> bool {
         let now = self.parts.now;
         let of = (waiting.slot, waiting.to);
@@ -68,7 +68,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         true
     }
 
-    /// A follower that has what is needed and does not send too many already.
+    /// A follower that has the required entries and spare capacity.
     fn relay_for(&self, waiting: &Outgoing) -> Option<(NodeId, usize)> {
         let (slot, group) = (waiting.slot, &self.raft[waiting.slot as usize]);
         let capacity = self.parts.settings.snapshots.transfers_max.max(1) as usize;
@@ -166,7 +166,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.snapshots.transfers.outgoing.push(outgoing);
     }
 
-    /// Tells the leader that it goes on.
+    /// Tells the leader that the transfer is making progress.
     pub(super) fn report_on_behalf(&mut self, slot: u32, to: NodeId) {
         let outgoing = &self.snapshots.transfers.outgoing;
         let sent = outgoing.iter().find(|outgoing| (outgoing.slot, outgoing.to) == (slot, to));

@@ -9,14 +9,14 @@ use crate::core::snapshots::transfers::{Outgoing, RefusedOffer, SendCause};
 use crate::core::state::Core;
 use crate::wire::SnapshotVerdict;
 
-/// Receivers that did not take a snapshot and are told of in the status, at most.
+/// The most refusals kept for the status.
 const REFUSED_MAX: usize = 1024;
-/// A member that asks by itself and refused what it was offered is not offered anything before: in heartbeat intervals.
+/// Heartbeat intervals to wait before offering another snapshot to a member that requested one and then refused it.
 const REFUSED_FOR: u32 = 30;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// A member asked for entries that only a snapshot has. It asks again as long as it lacks them, and has acknowledged them long ago:
-    /// to the group it is a member like others, so this is between the two cores.
+    /// Queues a snapshot for a member that fetched compacted entries. It repeats the fetch while it lacks them. It acknowledged them
+    /// long ago, so Raft sees nothing wrong, and the two cores handle this alone.
     pub(super) fn want_for_repair(&mut self, slot: u32, at: usize) {
         let Some(link) = self.parts.peers.get(at).filter(|link| link.is_up()) else { return };
         let (to, connection) = (link.node(), link.connection());
@@ -69,7 +69,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let of = slot as usize;
         let has_news = self.parts.groups[slot].applied > self.snapshots.groups[of].index;
         if verdict == SnapshotVerdict::Refused && has_news && self.raft[of].is_leader() {
-            // The same one would not be taken again.
+            // The same snapshot would be refused again.
             self.want_snapshot(slot, true);
         }
         if !is_known {
@@ -81,7 +81,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Who did not take what this node, which leads the group, offered.
+    /// The members that refused this leader's offer.
     pub(super) fn refused_transfers(&self, slot: u32) -> impl Iterator<Item = TransferStatus> {
         let transfers = &self.snapshots.transfers;
         let group = &self.raft[slot as usize];

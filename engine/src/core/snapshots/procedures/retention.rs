@@ -13,16 +13,16 @@ use crate::core::snapshots::transfers::{Outgoing, Retention, Sending};
 use crate::core::state::Core;
 use crate::mutant;
 
-/// Logs that stay for members that were just brought up, at most.
+/// The most retentions for members that have just received a snapshot.
 const RETENTIONS_MAX: usize = 1024;
-/// The log behind all transfers together may take this part of what entries may use.
+/// All transfers together may retain the space for entries divided by this.
 const RETAINED_DIVISOR: u64 = 2;
-/// So many eighths of that are there before anything was sent, and so many more when all of it is: the rest is for the member to take in
-/// what it got, and to catch up.
+/// The eighths of that allowance that may be used at the start of a transfer, and in addition by its end. The rest gives the member
+/// time to install the snapshot and catch up.
 const EIGHTHS_AT_START: u128 = 1;
 const EIGHTHS_AT_END: u128 = 4;
 
-/// Whether so many bytes of log behind a file, of `room` that there may be, are too many for the part of the file that has arrived.
+/// Whether `behind` retained bytes, of an allowance of `room`, are too many for the progress of the transfer.
 fn is_urgent(behind: u64, room: u64, arrived: u64, total: u64) -> bool {
     let (behind, room, total) = (u128::from(behind), u128::from(room), u128::from(total.max(1)));
     8 * behind * total > room * (EIGHTHS_AT_START * total + EIGHTHS_AT_END * u128::from(arrived))
@@ -47,7 +47,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// A member that gets on with the log behind what it was brought up to keeps the rest of it; one that is level needs it no more.
+    /// Extends the retentions of members that make progress. Drops those that have expired or whose member has caught up.
     fn renew_retentions(&mut self, is_meant: impl Fn(u32) -> bool) {
         let (now, keep) = (self.parts.now, self.heartbeats(KEEP_FOR));
         let mut retentions = std::mem::take(&mut self.snapshots.transfers.retentions);
@@ -64,7 +64,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.snapshots.transfers.retentions = retentions;
     }
 
-    /// The log behind this index stays for those who continue with it; `is_asked`: although the log of the core asks for old entries.
+    /// The index after which entries must be kept for receivers of snapshots. `is_asked`: the log has asked for old entries.
     pub(super) fn retained_for_transfers(&mut self, slot: u32, is_asked: bool) -> LogIndex {
         self.renew_retentions(|of| of == slot);
         if is_asked && (!self.parts.log.has_ample_room() || mutant::TRANSFER_OUTRUN.on()) {
@@ -83,7 +83,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         held.chain(sent).chain(relayed).min().unwrap_or(LogIndex(u64::MAX))
     }
 
-    /// Nodes that have just got a snapshot and nothing yet of the log behind it.
+    /// Nodes that have just received a snapshot, and none of the entries after it yet.
     pub(in crate::core) fn resuming_nodes(&self) -> impl Iterator<Item = NodeId> {
         let waits = |hold: &&Retention| {
             let group = &self.raft[hold.slot as usize];
@@ -93,13 +93,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.snapshots.transfers.retentions.iter().filter(waits).map(|hold| hold.to)
     }
 
-    /// What a member is known to have of the log that this node leads.
+    /// A member's match index, in a group that this node leads.
     fn matched(&self, slot: u32, member: NodeId) -> LogIndex {
         let report = self.raft[slot as usize].report();
         report.peers.iter().find(|peer| peer.node == member).map_or(LogIndex(0), |peer| peer.matched)
     }
 
-    /// Sees which files are to be sent faster than the settings say.
+    /// Decides which transfers must exceed the configured rate.
     pub(super) fn update_urgency(&mut self) {
         for at in 0..self.snapshots.transfers.outgoing.len() {
             let end = self.parts.log.wal().durable_end();
@@ -115,7 +115,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// `written`: bytes that all groups have written since the transfer began. They push the entries behind the file into the oldest segment.
+    /// `written`: bytes that all groups have written since the transfer began. They push the retained entries into the oldest
+    /// segment.
     fn must_exceed_rate(&self, slot: u32, file: &Sending, written: u64) -> bool {
         let files = self.snapshots.transfers.outgoing.len().max(1) as u64;
         let room = self.parts.log.wal().entry_bytes_max() / RETAINED_DIVISOR;
@@ -124,7 +125,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             && is_urgent(behind, room, file.arrived.bytes(&file.header), file.total())
     }
 
-    /// About the bytes of a group's entries behind an index.
+    /// The approximate size of a group's entries after `index`.
     fn bytes_after(&self, slot: u32, index: LogIndex) -> u64 {
         let stream = self.parts.groups[slot].stream;
         let Some((first, last)) = self.parts.log.wal().entries(stream) else { return 0 };

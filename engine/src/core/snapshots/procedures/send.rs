@@ -16,27 +16,27 @@ use crate::wire::{PART_BYTES_MAX, SnapshotAnswer, SnapshotOffer, SnapshotPart, S
 
 /// Chunks of one file that are held in memory, or are being read, at most.
 const CHUNKS_READY_MAX: u64 = 2;
-// Times, in heartbeat intervals.
 
-/// A receiver that does not get on is asked where it is.
+// The following times are in heartbeat intervals.
+/// After this long without progress, the receiver is asked for its position.
 pub(super) const ASK_AFTER: u32 = 10;
-/// The group is told that the transfer goes on, or waits.
+/// How often the group is told that its transfer is still running or queued.
 pub(super) const REPORT_AFTER: u32 = 50;
-/// A receiver of which nothing was heard for so long is given up.
+/// A transfer fails if the receiver is silent for this long.
 pub(super) const SILENCE_MAX: u32 = 100;
-/// A file is kept open for a receiver that there is no way to, and the log behind it for one that was just brought up.
+/// How long a file stays open for an unreachable receiver, and how long entries are retained after a transfer.
 pub(super) const KEEP_FOR: u32 = 100;
-/// A receiver that answers and does not get on is given up after so long.
+/// A transfer fails if the receiver answers but makes no progress for this long.
 const STANDSTILL_MAX: u32 = 3_000;
 
-/// Whether a newer file is worth beginning anew with: it costs about as little as the rest of the old one, and spares the log between
-/// them; or nothing else helps.
+/// Whether to restart with a newer file. Either it is about as small as the rest of the old one and saves sending the entries in
+/// between, or the log no longer `reaches` back to the old one.
 fn is_cheaper(newer_bytes: u64, left_bytes: u64, reaches: bool) -> bool {
     !reaches || newer_bytes <= left_bytes.saturating_add(left_bytes / 8)
 }
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    // -- what the group says ------------------------------------------------------------------------------------------
+    // -- requests from the group --------------------------------------------------------------------------------------
 
     pub(super) fn want_transfer(&mut self, slot: u32, to: NodeId, route: Route, wanted: SnapshotWanted) {
         let Some((link, remote)) = unpack_route(route) else { return };
@@ -62,7 +62,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 reported: now,
                 file: None,
             };
-            // What a follower has sent in this node's place was not enough: waiting for it any longer helps nobody.
+            // A relayed snapshot was not enough, so stop waiting for it.
             transfers.relays.remove(&(slot, to));
             transfers.queue.insert((slot, to), waiting);
             return;
@@ -76,7 +76,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    // -- what the receiver says ---------------------------------------------------------------------------------------
+    // -- answers from the receiver ------------------------------------------------------------------------------------
 
     pub(in crate::core) fn on_snapshot_answer(&mut self, link: usize, slot: u32, answer: &SnapshotAnswer) {
         let (now, connection) = (self.parts.now, self.parts.peers[link].connection());
@@ -113,7 +113,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
             SnapshotVerdict::Here | SnapshotVerdict::Unneeded if *cause != SendCause::Behind => {
                 file.step = SendPhase::Here;
-                // If it comes to nothing there, the member asks again.
+                // If the installation fails, the member asks again.
                 let Outgoing { slot, to, .. } = self.remove_outgoing(at);
                 self.snapshots.transfers.refused.remove(&(slot, to));
                 self.snapshots.transfers.counters.ended += 1;
@@ -174,7 +174,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         outgoing
     }
 
-    /// Breaks off what is being sent.
+    /// Aborts all outgoing transfers.
     pub(super) fn abort_transfers(&mut self) {
         while let Some(at) = self.snapshots.transfers.outgoing.len().checked_sub(1) {
             self.fail_outgoing(at, SnapshotStatus::Failed);
@@ -185,7 +185,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let Outgoing { slot, to, .. } = self.remove_outgoing(at);
         self.snapshots.transfers.counters.failed += 1;
         if status == SnapshotStatus::Failed {
-            // That nothing is sent to it until the group has asked it where it is does not make it level.
+            // Nothing is sent to the node until the group has probed it again. It must not count as caught up meanwhile.
             self.parts.balancer.on_contact(self.parts.now.after(self.heartbeats(ASK_AFTER)), to);
         }
         self.report_transfer(slot, to, status);
@@ -223,7 +223,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.send_parts();
     }
 
-    /// Looks after one transfer; false if it is over (another one has its place).
+    /// Advances one transfer. Returns false if it has ended, and another has taken its index.
     fn poll_one_outgoing(&mut self, at: usize) -> bool {
         let now = self.parts.now;
         let (ask, report) = (self.heartbeats(ASK_AFTER), self.heartbeats(REPORT_AFTER));
@@ -245,7 +245,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return false;
         }
         if !is_connected || !leads {
-            // The group has ended the attempt; it asks again if it must, and then this goes on where it was.
+            // The group has ended the attempt. If it asks again, the transfer resumes where it stopped.
             let since = *outgoing.broken_at.get_or_insert(now);
             let is_over = outgoing.file.is_none() || is_on_behalf || now.since(since) >= keep;
             if is_over {
@@ -284,7 +284,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         true
     }
 
-    /// Begins to send the newest file of a group, if there is one that helps; otherwise sees to it that there will be.
+    /// Opens a group's newest snapshot for sending if it is recent enough. Otherwise requests a new one.
     pub(super) fn begin_file(&mut self, slot: u32, wanted: SnapshotWanted) -> Option<Sending> {
         let (of, now) = (slot as usize, self.parts.now);
         let needed = wanted.at_least.max(LogIndex(self.raft[of].first_index().0 - 1));
@@ -351,7 +351,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Asks the disk for what is to be sent next.
+    /// Reads the next chunks to send.
     fn read_ahead(&mut self) {
         let Snapshots { store, transfers, more, .. } = &mut self.snapshots;
         for file in transfers.outgoing.iter_mut().filter_map(|outgoing| outgoing.file.as_deref_mut()) {
@@ -361,7 +361,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             let end = (file.sent.chunk + CHUNKS_READY_MAX).min(file.header.chunks());
             file.asked = file.asked.max(file.sent.chunk);
             while file.asked < end {
-                // If the read is over, word of that comes as an event.
+                // If the read has ended, an event reports it.
                 let is_asked = file.ready.contains_key(&file.asked)
                     || store.read_chunk(file.read, file.asked) == Ok(true);
                 if !is_asked {
@@ -373,7 +373,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Parts for this turn: one of each transfer after the other, until the turn's share is used up.
+    /// Sends parts from the transfers round-robin, until the turn's budget is used.
     fn send_parts(&mut self) {
         let settings = &self.parts.settings.snapshots;
         let window = settings.transfer_window_bytes;
@@ -421,7 +421,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// When the next turn must be for the sake of what is sent.
+    /// When the outgoing transfers next need a turn.
     pub(super) fn next_of_outgoing(&self) -> Moment {
         let transfers = &self.snapshots.transfers;
         let window = self.parts.settings.snapshots.transfer_window_bytes;

@@ -9,7 +9,7 @@ use crate::core::snapshots::transfers::Outgoing;
 use crate::core::state::Core;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Looks after those who wait, which may be as many as there are groups: now and then, and when something has happened.
+    /// Starts queued transfers. The queue can be as long as the number of groups, so this runs only periodically and after a change.
     pub(super) fn poll_send_queue(&mut self) {
         let now = self.parts.now;
         self.snapshots.transfers.next_queue_check = now.after(self.heartbeats(ASK_AFTER));
@@ -44,7 +44,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         first.retain(&mut waits);
         queue.retain(&mut waits);
         queue.append(&mut first);
-        // Reporting asks for nothing new, so nobody came into the line meanwhile.
+        // Reporting requests no new transfer, so nothing was queued meanwhile.
         self.snapshots.transfers.counters.waited +=
             u64::from(self.snapshots.transfers.outgoing.len() >= capacity);
         self.snapshots.transfers.relays.retain(|of, _| queue.contains_key(of));

@@ -15,19 +15,19 @@ use crate::core::snapshots::jobs::{Install, SliceProgress, SliceTimer, Writing};
 use crate::core::state::Core;
 use crate::snapshot::Share;
 
-/// Bytes between two looks at the stopwatch: some microseconds of work.
+/// Bytes between two readings of the stopwatch: a few microseconds of work.
 const STEP_BYTES: u64 = 2 << 10;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// From now on slices of the work on snapshots are not part of a turn: the caller does them with [`Core::work_on_snapshots`] after it
-    /// took a turn's frames and answers to where they belong. `stopwatch` reads the clock that turns get their time from.
+    /// Takes snapshot slices out of the turn. The caller then runs them with [`Core::work_on_snapshots`], after it has delivered a
+    /// turn's frames and answers. `stopwatch` must read the same clock that turns use.
     pub fn time_slices(&mut self, stopwatch: impl FnMut() -> Moment + 'static) {
         let settings = &self.parts.settings.snapshots;
         let share = Share::new(settings.slice_time, settings.slice_interval);
         self.snapshots.slices.timed = Some(SliceTimer { stopwatch: Box::new(stopwatch), share });
     }
 
-    /// Whether a slice is due that is not part of a turn.
+    /// Whether [`Core::work_on_snapshots`] has a slice to run.
     pub fn wants_slice(&self, now: Moment) -> bool {
         self.snapshots.slices.timed.as_ref().is_some_and(|timed| {
             self.snapshots.slice_wanted_at() <= now
@@ -35,8 +35,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         })
     }
 
-    /// One slice of the work on snapshots, if it is time for one and there is such work. It ends when its time is used; what it leaves for
-    /// the other members and the log goes with the next turn.
+    /// Runs one slice of snapshot work, if one is due, until its time is up. The next turn sends the messages and writes that
+    /// result.
     pub fn work_on_snapshots(&mut self, now: Moment) {
         self.advance_clock(now);
         let Some(mut timed) = self.snapshots.slices.timed.take() else { return };
@@ -47,14 +47,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             let step = self.slice(STEP_BYTES, || (timed.stopwatch)().since(began) >= granted);
             // Handing chunks to the disk is work as well.
             self.poll_store();
-            // Whatever came to an end may have left something for the log and the others, which leaves with a turn.
+            // Finished work may have produced writes or messages, which need a turn.
             self.snapshots.more |= step == SliceProgress::Over;
             timed.share.spend((timed.stopwatch)().since(began));
         }
         self.snapshots.slices.timed = Some(timed);
     }
 
-    /// The slice of a turn, if nobody times them.
+    /// Runs a slice within the turn, if there is no stopwatch.
     pub(super) fn slice_in_turn(&mut self) {
         let slices = &self.snapshots.slices;
         if slices.timed.is_none() && self.snapshots.slice_wanted_at().max(slices.next) <= self.parts.now {
@@ -63,7 +63,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Steps of the work on one file, until there is no more to do, `slice_bytes` are done, or the time is up.
+    /// Works on one file until nothing is left to do, `slice_bytes` are done, or the time is up.
     fn slice(&mut self, step_max: u64, mut is_up: impl FnMut() -> bool) -> SliceProgress {
         let snapshots = &self.snapshots;
         let (writings, all) = (snapshots.writings.len(), snapshots.writings.len() + snapshots.installs.len());
@@ -94,14 +94,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 }
 
 impl<D: Disk, M: StateMachine> Snapshots<D, M> {
-    /// When there is work for a slice: an installation that the log has no room for waits.
+    /// When a slice next has work. An installation waits while the log has no room for it.
     fn slice_wanted_at(&self) -> Moment {
         let writes = self.writings.iter().any(Writing::wants_slice).then_some(Moment(0));
         let installs = self.installs.iter().filter_map(Install::wants_slice_at);
         writes.into_iter().chain(installs).min().unwrap_or(Moment::NEVER)
     }
 
-    /// When the next slice is due, if the core had something else to do at `others_at` and nothing comes up.
+    /// When the next slice is due, if the core last had other work at `foreground_at` and gets no more.
     pub(super) fn next_slice(&self, foreground_at: Moment) -> Moment {
         let may = match &self.slices.timed {
             None => self.slices.next,

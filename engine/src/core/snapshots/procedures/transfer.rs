@@ -27,7 +27,7 @@ use crate::ids::Slot;
 use crate::snapshot::StoreEvent;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// What transfers do in a turn, behind everything else.
+    /// Does a turn's work on transfers, after everything else.
     pub(super) fn poll_transfers(&mut self) {
         for order in std::mem::take(&mut self.parts.snapshot_orders) {
             match order {
@@ -53,7 +53,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.send_relay_messages();
     }
 
-    /// When the next turn must be for the sake of transfers.
+    /// When transfers next need a turn.
     pub(super) fn next_transfer_work(&self) -> Moment {
         let transfers = &self.snapshots.transfers;
         if !self.snapshots.transfer_events.is_empty()
@@ -66,12 +66,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.next_of_outgoing().min(next.unwrap_or(Moment::NEVER))
     }
 
-    /// So many heartbeat intervals.
+    /// The duration of `count` heartbeat intervals.
     pub(super) fn heartbeats(&self, count: u32) -> std::time::Duration {
         self.config.heartbeat_interval * count
     }
 
-    /// Snapshots of a group on their way.
+    /// A group's snapshots that are being sent or received.
     pub fn transfer_status(&self, slot: Slot) -> Vec<TransferStatus> {
         let transfers = &self.snapshots.transfers;
         let sent = transfers.outgoing.iter().filter(|outgoing| outgoing.slot == slot.0);

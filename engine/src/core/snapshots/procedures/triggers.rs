@@ -17,22 +17,22 @@ use crate::core::state::Core;
 use crate::ids::{PortId, Slot};
 use crate::mutant;
 
-/// Requests for a snapshot that wait for it, for each group at most.
+/// The most requests that wait for a snapshot of one group.
 const WAITERS_MAX: usize = 16;
-/// Bytes that are counted beside the group's hot state before its growth is looked at.
+/// Bytes that accumulate in a group's hot state before its growth is checked.
 const CHECK_BYTES: u64 = 1 << 16;
 /// With the default `every_entries`, a snapshot waits until the log is this many times as large as the last one (dissertation, 5.1.2).
 /// Otherwise a large group under small writes would rewrite its state all the time.
 const EXPANSION: u64 = 2;
-/// How often the log is looked at whether it is half full.
+/// How often to check whether the log is half full.
 const RECLAIM_INTERVAL: Duration = Duration::from_millis(100);
-/// How many groups are put in line then, at most.
+/// The most groups that one such check queues.
 const RECLAIMED_AT_ONCE: usize = 128;
-/// How often cutting a log is tried again that had no room to note it.
+/// How often to retry a compaction that the log had no room to record.
 pub(super) const COMPACTION_RETRY: Duration = Duration::from_millis(100);
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Entries `first ..= last` of a group, of so many bytes, are applied.
+    /// Counts the applied entries `first ..= last`, of `bytes` in total, towards a group's next snapshot.
     #[inline]
     pub(in crate::core) fn count_applied(&mut self, slot: u32, first: u64, last: u64, bytes: u64) {
         let hot = &mut self.parts.groups[slot];
@@ -70,7 +70,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Puts a group in line, or ahead of the line.
+    /// Queues a group for a snapshot; at the front if it is `urgent`.
     pub(in crate::core) fn want_snapshot(&mut self, slot: u32, urgent: bool) {
         let Snapshots { groups, due, .. } = &mut self.snapshots;
         let state = &mut groups[slot as usize];
@@ -80,17 +80,17 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if urgent { due.push_front(slot) } else { due.push_back(slot) }
     }
 
-    /// Nobody has entries that the disk lost and that were applied here: a snapshot stands for them.
+    /// Takes a snapshot to cover applied entries that the disk lost and no other member has.
     pub(in crate::core) fn snapshot_over_damage(&mut self, slot: u32) {
         self.snapshots.groups[slot as usize].under_pressure = true;
         self.want_snapshot(slot, true);
     }
 
-    /// The log wants the group's old entries to be given up: at once those that a snapshot stands for, and the others with the next one.
+    /// Frees a group's old entries: at once those that a snapshot covers, and the rest after the next snapshot.
     pub(in crate::core) fn reclaim_log(&mut self, slot: u32) {
         self.snapshots.groups[slot as usize].under_pressure = true;
         if self.snapshots.groups[slot as usize].is_uncompacted {
-            // There is no room even to note that the log is cut. It is tried again after a pause, however often the log asks.
+            // There is no room even to record a compaction. It is retried after a pause, however often the log asks.
             return;
         }
         self.compact_log(slot);
@@ -100,9 +100,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// The log asks for old entries when that frees more than it costs to move what is live. A log that many groups fill below their
-    /// thresholds is live all over, and would ask nobody until it is full: when half of it is used, those with the longest
-    /// logs take their snapshots earlier.
+    /// The log asks for old entries only when that frees more than it costs to move the live ones. If many groups fill it while each
+    /// stays below its threshold, everything is live, and it would not ask until it is full. So when it is half full, the groups
+    /// with the longest logs take their snapshots early.
     pub(in crate::core) fn reclaim_when_half_full(&mut self) {
         if self.parts.now < self.snapshots.next_reclaim {
             return;
@@ -172,7 +172,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 && self.parts.log.wal().space().used_bytes >= self.parts.log.wal().entry_bytes_max() / 2)
     }
 
-    /// Begins what is due while there are free places.
+    /// Begins the snapshots that are due, as capacity allows.
     pub(super) fn begin_due_snapshots(&mut self) {
         while self.snapshots.failures.pause_until <= self.parts.now
             && !self.snapshots.due.is_empty()

@@ -28,7 +28,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         let term = self.raft[at].term_at(applied);
         let (Some(term), true) = (term, applied > state.index && !state.membership.is_empty()) else {
-            // Nothing new; perhaps the log may be cut all the same.
+            // There is nothing new, but the log may still need compacting.
             self.compact_log(slot);
             let newest = self.snapshots.groups[at].index;
             let is_newest = newest >= applied;
@@ -83,7 +83,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                     machine.release(view);
                     let write = writing.write;
                     self.on_write_failed(at, &format!("the state machine panicked: {message}"));
-                    // Nobody waits for word of it.
+                    // The write was aborted, and nothing waits for its result.
                     let _ = self.snapshots.store.abort(write);
                     return SliceProgress::Over;
                 }
@@ -130,7 +130,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.answer_waiters(slot, Ok(index));
     }
 
-    /// Whether the group takes proposals again.
+    /// Lets the group accept proposals again if its log is below the limit. Otherwise requests another snapshot.
     fn maybe_log_full(&mut self, slot: u32) {
         let at = slot as usize;
         if self.snapshots.groups[at].log_bytes < self.parts.settings.snapshots.group_log_bytes_max {
@@ -140,10 +140,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Entries that a durable snapshot stands for leave the log, except the last ones, which followers may want.
+    /// Discards the entries that a durable snapshot covers, except the last ones, which followers may need.
     pub(super) fn compact_log(&mut self, slot: u32) {
         let at = slot as usize;
-        // A member that is being brought up continues with the log behind its snapshot.
+        // A member that receives a snapshot needs the entries after it.
         let held = self.retained_for_transfers(slot, self.snapshots.groups[at].under_pressure);
         let settings = &self.parts.settings.snapshots;
         let state = &mut self.snapshots.groups[at];
@@ -182,7 +182,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.snapshots.groups[slot as usize].is_uncompacted = false;
             self.compact_log(slot);
             if !self.snapshots.uncompacted.is_empty() {
-                // What one was refused the others would be, too.
+                // If one compaction was refused, the others would be too.
                 break;
             }
         }
@@ -197,7 +197,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.on_snapshot_failed(writing.slot, why);
     }
 
-    /// Consensus goes on as before; the group comes again later.
+    /// Schedules a failed snapshot to be retried. Consensus is not affected.
     fn on_snapshot_failed(&mut self, slot: u32, why: &str) {
         tracing::error!(
             group = %self.parts.groups.id(slot),
@@ -213,7 +213,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.maybe_misplaced(slot);
     }
 
-    /// The group is another one now: its snapshot under way is given up.
+    /// Cancels the snapshot being written, because the group's state is being replaced.
     pub(super) fn abandon_writing(&mut self, slot: u32) {
         let Some(at) = self.snapshots.writings.iter().position(|writing| writing.slot == slot) else {
             return;
@@ -224,15 +224,15 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// A file is not written on. Returns the view that it was of.
+    /// Aborts a write, and returns its frozen view.
     pub(super) fn abandon(&mut self, writing: Writing<M::View>) -> Option<M::View> {
         self.snapshots.groups[writing.slot as usize].is_busy = false;
-        // It may be over already; then nothing is left of it to be given up.
+        // The write may have ended already.
         let _ = self.snapshots.store.abort(writing.write);
         writing.view
     }
 
-    /// Answers who waits for a snapshot of the group; those who want a later one go on waiting.
+    /// Answers the requests that wait for a snapshot of the group. Those that need a later one keep waiting.
     pub(super) fn answer_waiters(&mut self, slot: u32, result: Result<LogIndex, Error>) {
         for waiter in std::mem::take(&mut self.snapshots.groups[slot as usize].waiters) {
             if result.is_ok_and(|index| index < waiter.index) {
