@@ -33,7 +33,7 @@ pub(super) const LOG_RETRY: Duration = Duration::from_millis(100);
 /// The log of all groups of a core.
 pub(crate) struct Log<D: Disk> {
     wal: Wal<D>,
-    /// By slot: a copy of [`SlotState::stream`] that prefetching can read without a cache miss.
+    /// By slot: a copy of `SlotState::stream` that prefetching can read without a cache miss.
     streams: Vec<StreamSlot>,
     /// By slot: the current generation.
     generations: Vec<Generation>,

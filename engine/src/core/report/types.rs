@@ -25,6 +25,12 @@ pub struct CoreStatus {
     pub proposals: u64,
     pub reads: u64,
     pub busy: u64,
+    /// Times that an append waited for a slow peer.
+    pub held_back: u64,
+    /// Appends from leaders that were refused because the log was out of space or its backlog was too large.
+    pub appends_refused: u64,
+    /// Linearizable reads that timed out without progress.
+    pub reads_given_up: u64,
     pub log_used_bytes: u64,
     pub log_budget_bytes: u64,
     pub log_out_of_space: bool,
