@@ -1,6 +1,7 @@
 //! All integration tests of the crate, in one program: each program links everything once more.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
+mod doc_links;
 mod process;
 mod redis_answers;
 mod redis_cluster;
