@@ -1,4 +1,4 @@
-//! All integration tests of the crate, in one program: each program links everything once more.
+//! All integration tests of the crate. They share one binary, because each binary links everything again.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 mod doc_links;

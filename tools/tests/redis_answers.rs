@@ -1,7 +1,8 @@
 //! Commands with the answers that Redis gives them, in both protocols.
 //!
-//! In `fixtures/answers`, a command is followed by its answer, or by one for each protocol where these differ. `~` in front of a command: the order of what
-//! it answers means nothing. With `LOGDRIVE_ANSWERS_OF=HOST:PORT` the answers are written anew, by the Redis that listens there and whose data is deleted.
+//! In `fixtures/answers`, each command is followed by its reply, or by one per protocol if they differ. A `~` before a command
+//! means that the order of its results is irrelevant. `LOGDRIVE_ANSWERS_OF=HOST:PORT` regenerates the replies from the Redis at
+//! that address, and deletes its data.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use std::fmt::Write;
@@ -53,7 +54,7 @@ fn show(reply: &Reply, is_sorted: bool) -> String {
     }
 }
 
-/// The commands of a file, each with its answers by this server.
+/// Runs a file's commands against a server, and returns them with the replies.
 fn answered_by(address: SocketAddr, text: &str) -> String {
     let mut clients = [2, 3].map(|protocol: u8| {
         let mut client = Client::connect(address);

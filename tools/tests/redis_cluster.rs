@@ -105,7 +105,7 @@ fn pipeline(n: usize, keys: &[String], state: &mut BTreeMap<String, i64>) -> (Ve
 
 #[test]
 fn a_pipeline_of_10_000_over_groups_and_cores_keeps_its_order() {
-    // A node alone: no group gets another leader meanwhile.
+    // With a single node, leaders cannot change.
     let cluster = Cluster::start(1, 2, 32);
     let keys = cluster.keys_led_by(1, 97);
     let clients: Vec<_> = (0..2)
@@ -274,7 +274,7 @@ fn a_web_page_cannot_write_through_the_browser() {
     assert_eq!(Client::connect(cluster.address(1)).ask(&["EXISTS", "pwned"]), Reply::Integer(0));
 }
 
-/// What the kernel's timer of a connection is for, as /proc/net/tcp names it.
+/// The kind of timer that is active on a connection, from /proc/net/tcp.
 fn timer(local: std::net::SocketAddr, remote: std::net::SocketAddr) -> Option<String> {
     let text = std::fs::read_to_string("/proc/net/tcp").unwrap();
     let port = |field: &str| u16::from_str_radix(field.rsplit(':').next().unwrap(), 16).unwrap();

@@ -1,4 +1,4 @@
-//! Keys that end, on real nodes, and the answers of a real Redis where there is one.
+//! Key expiry on real nodes, compared with a real Redis if one is installed.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use std::net::SocketAddr;
@@ -112,7 +112,7 @@ fn check(who: &str, address: SocketAddr) {
     }
 }
 
-/// A Redis of this machine, alone in its cluster; it ends with the test.
+/// A local single-node Redis Cluster that stops with the test.
 struct Redis {
     process: Child,
     address: SocketAddr,
@@ -138,7 +138,7 @@ impl Redis {
 
 impl Drop for Redis {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // It may already have exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -149,7 +149,7 @@ fn answers_are_those_of_redis() {
     // All keys are in one group, so that its leader has them all.
     let cluster = Cluster::start_steady(3, 1, 1);
     check("logdrive", cluster.address(cluster.leader_of("{k}")));
-    // The table is what Redis 7 answers; where one is installed, it says so itself.
+    // If Redis 7 is installed, check the table against it too.
     if let Some(redis) = Redis::start() {
         check("redis", redis.address);
     }

@@ -1,4 +1,4 @@
-//! Requests that meet an election, a node that stops, or the end of their client: each counts once, or not at all.
+//! A request that coincides with an election, a shutdown or its client's disconnect executes at most once.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use std::collections::BTreeMap;
@@ -46,12 +46,12 @@ fn requests_that_wait_for_a_leader_end_with_their_client() {
         watcher.ask(&["CLUSTER", "INFO"]).text().contains("cluster_state:fail").then_some(())
     });
     let keys: Vec<String> = (0..40).map(|n| format!("counter:{n}")).collect();
-    // Each gives up, as a client does whose time is over.
+    // Each client disconnects, as it would after a timeout.
     for key in &keys {
         let mut client = Client::connect(cluster.address(1));
         client.send(&["INCR", key]);
     }
-    // One had so much to ask that the node has not read all of it.
+    // This client sends more than the node will read.
     let mut busy = Client::connect(cluster.address(1));
     busy.send_bytes(
         &keys.iter().flat_map(|key| Client::encode(&["INCR", key]).repeat(100)).collect::<Vec<_>>(),
@@ -84,7 +84,7 @@ fn nobody_is_sent_to_a_dead_leader() {
         let line = nodes.text().lines().find(|line| line.contains(&dead.to_string())).unwrap().to_owned();
         line.contains("master,fail").then_some(())
     });
-    // At once, whether or not somebody is elected.
+    // Send immediately, whether or not the election has finished.
     for key in &keys {
         survivor.send(&["INCR", key]);
     }
@@ -102,7 +102,8 @@ fn nobody_is_sent_to_a_dead_leader() {
     }
 }
 
-/// Counts on one key until it is told to stop, following redirects: what was acknowledged. Whatever else it is told is a failure.
+/// Increments a key until stopped, following redirects, and returns the number of acknowledgements. Any unexpected reply fails
+/// the test.
 fn count(key: &str, [first, second]: [SocketAddr; 2], stop: &AtomicBool, progress: &AtomicU64) -> i64 {
     let mut clients: BTreeMap<SocketAddr, Client> = BTreeMap::new();
     let (mut at, mut acknowledged, mut last_sent) = (first, 0, now());
@@ -131,7 +132,7 @@ fn count(key: &str, [first, second]: [SocketAddr; 2], stop: &AtomicBool, progres
     acknowledged
 }
 
-/// Clients that each count on a key of their own and notice nothing of what happens to the cluster, see [`count`].
+/// Clients that each increment their own key and must not notice changes in the cluster. See [`count`].
 struct Counting {
     clients: Vec<(String, JoinHandle<i64>)>,
     stop: Arc<AtomicBool>,
@@ -148,7 +149,7 @@ impl Counting {
         Counting { clients: keys.into_iter().map(start).collect(), stop, progress }
     }
 
-    /// Waits until they have counted on, or one has failed.
+    /// Waits until the clients make progress or one fails.
     fn go_on(&self, what: &str) {
         let until = self.progress.load(Ordering::Relaxed) + 2_000;
         eventually(what, || {
@@ -157,7 +158,7 @@ impl Counting {
         });
     }
 
-    /// Ends them: what was acknowledged is what was counted.
+    /// Stops the clients and checks that each counter equals its number of acknowledgements.
     fn end(self, cluster: &Cluster) {
         self.stop.store(true, Ordering::Relaxed);
         for (key, client) in self.clients {
@@ -202,7 +203,7 @@ struct Counted {
     unknown: i64,
 }
 
-/// Counts on one key as an impatient client does, which gives up soon and asks another node, until it is told to stop.
+/// Increments a key until stopped, with a short timeout after which it tries another node.
 fn count_impatiently(key: &str, nodes: &[SocketAddr], stop: &AtomicBool, progress: &AtomicU64) -> Counted {
     let (mut counted, mut at, mut highest) = (Counted::default(), 0, 0);
     let mut connection: Option<Client> = None;
@@ -233,7 +234,7 @@ fn count_impatiently(key: &str, nodes: &[SocketAddr], stop: &AtomicBool, progres
                 connection = None;
             }
             Some(Reply::Error(text)) if text.starts_with("CLUSTERDOWN ") => {}
-            // In doubt, too late, or cut off.
+            // Indeterminate, timed out or disconnected.
             _ => {
                 counted.unknown += 1;
                 connection = None;

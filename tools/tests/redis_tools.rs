@@ -36,7 +36,7 @@ fn redis_cli_follows_leaders() {
     assert!(cli(&["INFO", "server"]).contains("redis_version:7"));
     assert!(cli(&["COMMAND", "DOCS", "GET"]).contains("Get the value of a key"));
     assert!(stdout(&run("redis-cli", &["-p", &port, "NOSUCH", "x"])).contains("unknown command 'NOSUCH'"));
-    // What the cluster manager of redis-cli makes of it.
+    // Run the cluster check of redis-cli.
     let check = stdout(&run("redis-cli", &["--cluster", "check", &format!("127.0.0.1:{port}")]));
     assert!(check.contains("[OK] All 16384 slots covered"), "{check}");
 }

@@ -114,7 +114,7 @@ fn groups_are_listed_and_shown_and_their_leaders_moved() {
     let (code, table) = say(&cluster, &["group", "digest", "1-2", "--wait"]);
     assert!(code == DONE && table.contains("2 groups equal, 0 different, 0 unsettled"), "{table}");
 
-    // To a named node and back, and then to whoever is best.
+    // Transfer to each node in turn, then to the best candidate.
     for to in [3, 1, 2] {
         let (code, moved) = ask(&cluster, &["group", "transfer", "4", "--to", &to.to_string(), "--wait"]);
         assert_eq!((code, moved["groups"][0]["leader"].as_u64()), (DONE, Some(to)), "{moved}");
@@ -187,12 +187,12 @@ fn a_transfer_to_a_node_that_stands_still_is_called_off() {
 #[test]
 fn a_drained_node_leads_nothing_until_it_is_undrained() {
     let cluster = Cluster::start(Shape::steady(12));
-    // The preferred leaders go round, so that some are at home on each node.
+    // Preferred leaders are assigned round-robin, so each node has four.
     wait_for("leaders at home", || (cluster.nodes[1].count("leaders") == Some(4)).then_some(()));
     let (code, drained) = ask(&cluster, &["node", "drain", "2", "--wait"]);
     assert_eq!((code, &drained["leaders"]), (DONE, &0.into()), "{drained}");
     cluster.wait_for_leaders();
-    // It votes and follows, and nobody gives anything back, also not when leadership moves elsewhere.
+    // The drained node receives no groups, even when leadership moves.
     let (code, moved) = ask(&cluster, &["group", "transfer", "all", "--wait"]);
     assert_eq!(code, DONE, "{moved}");
     assert_eq!(cluster.nodes[1].count("leaders"), Some(0));

@@ -1,12 +1,11 @@
-//! Nodes that the others' logs do not reach any more: one that was away for too long, and one that is new and empty. Both are brought up by
-//! snapshots while clients write.
+//! Snapshots catch up a node that was down for too long, and a new empty node, while clients write.
 
 use super::admin::{DONE, say, wait_for_groups};
 use super::cluster::{Cluster, Shape, wait_for};
 use super::crash::{check_cluster, check_node, wait_for_writes};
 use super::members::{all_done, join_another, under_load, wait_for_voters};
 
-/// Logs are cut behind snapshots that come soon.
+/// Frequent snapshots, after which the logs are compacted.
 fn shape() -> Shape {
     Shape {
         groups: super::members::GROUPS,
@@ -15,7 +14,7 @@ fn shape() -> Shape {
     }
 }
 
-/// Of each group: where the log begins on its leader, and where it ends.
+/// The first and last log index of each group, on its leader.
 pub(crate) fn logs(cluster: &Cluster) -> Vec<(u64, u64)> {
     let shown = wait_for_groups(cluster, "all", |_| true);
     let number = |value: &serde_json::Value| value.as_u64().unwrap();
@@ -23,7 +22,7 @@ pub(crate) fn logs(cluster: &Cluster) -> Vec<(u64, u64)> {
     groups.map(|group| (number(&group["snapshot"]["log_first"]), number(&group["last"]))).collect()
 }
 
-/// Waits until no log begins below what `before` ended with.
+/// Waits until every log is compacted past its last index in `before`.
 pub(crate) fn wait_for_cuts(cluster: &Cluster, before: &[(u64, u64)]) {
     wait_for("all logs to be cut", || {
         let now = logs(cluster);

@@ -1,4 +1,4 @@
-//! Clusters of real processes for the tests. Whatever way a test ends, its processes are ended, by their ids.
+//! Test clusters of real processes. However a test ends, its processes are killed by pid.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -15,14 +15,13 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::retry::{RetryingClient, retry};
 
-/// Long enough for a machine that runs other things as well; nothing waits this long when all is well. `LOGDRIVE_PATIENCE_S` if
-/// set, for tests that were made large.
+/// The timeout of every wait, long enough for a busy machine. `LOGDRIVE_PATIENCE_S` overrides it for scaled-up tests.
 pub(crate) fn patience() -> Duration {
     let seconds = std::env::var("LOGDRIVE_PATIENCE_S").ok().and_then(|text| text.parse().ok());
     Duration::from_secs(seconds.unwrap_or(60))
 }
 
-/// The machine is shared: one cluster at a time, so that a test's timing is its own.
+/// Clusters run one at a time, so that they do not disturb each other's timing.
 static ONE_CLUSTER: Mutex<()> = Mutex::new(());
 
 #[allow(clippy::disallowed_methods, reason = "tests of processes wait in real time")]
@@ -30,7 +29,7 @@ pub(crate) fn now() -> Instant {
     Instant::now()
 }
 
-/// Asks until there is an answer; fails the test if none comes.
+/// Polls until `ask` returns a value. Fails the test on timeout.
 #[track_caller]
 pub(crate) fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
     retry(what, || ask().ok_or("timed out"))
@@ -41,8 +40,7 @@ pub(crate) fn temp_dir() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
-/// A port that nothing listens on, below those that the kernel gives to outgoing connections: a node that is restarted
-/// finds its port free.
+/// An unused port below the ephemeral range, so that it is still free when a node restarts.
 pub(crate) fn free_port() -> u16 {
     free_listener().local_addr().unwrap().port()
 }
@@ -60,7 +58,7 @@ pub(crate) fn free_listener() -> TcpListener {
     panic!("no port is free");
 }
 
-/// How a test wants its nodes.
+/// The configuration of a test cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Shape {
     pub(crate) nodes: u32,
@@ -84,7 +82,7 @@ impl Shape {
     }
 }
 
-/// One node: its places, and its process while it runs.
+/// A node's addresses and files, and its process while it runs.
 pub(crate) struct Node {
     pub(crate) id: u32,
     pub(crate) clients: String,
@@ -168,13 +166,13 @@ impl Node {
         wait_for(&what, || process.child.try_wait().unwrap())
     }
 
-    /// `kill -9`: nothing is flushed, nothing is said.
+    /// `kill -9`.
     pub(crate) fn kill(&mut self) {
         self.signal(Signal::KILL);
         self.wait_end();
     }
 
-    /// SIGTERM and a clean end.
+    /// Sends SIGTERM and expects a clean exit.
     pub(crate) fn stop(&mut self) {
         self.signal(Signal::TERM);
         let status = self.wait_end();
@@ -270,7 +268,7 @@ impl Cluster {
         Cluster { nodes, shape, dir, _alone: alone }
     }
 
-    /// A further node that is to join; its place among the nodes. Nothing is started.
+    /// Prepares a node that will join, without starting it. Returns its index.
     pub(crate) fn add_node(&mut self) -> usize {
         let (id, ports) = (self.nodes.len() as u32 + 1, (free_port(), free_port()));
         let dir = self.dir.path();
@@ -305,7 +303,7 @@ impl Cluster {
         cluster
     }
 
-    /// Leaders on all nodes that answer.
+    /// The number of groups led by reachable nodes.
     pub(crate) fn leaders(&self) -> u64 {
         self.nodes.iter().filter(|node| node.process.is_some()).filter_map(|node| node.count("leaders")).sum()
     }
@@ -335,12 +333,12 @@ impl Cluster {
         (1..=self.shape.groups).map(&mut digest).collect()
     }
 
-    /// All nodes have applied the same.
+    /// Waits until all nodes have the same state.
     pub(crate) fn wait_for_equal_digests(&self) {
         self.wait_for_equal_digests_of(&(0..self.nodes.len()).collect::<Vec<_>>());
     }
 
-    /// These nodes have applied the same.
+    /// Waits until the given nodes have the same state.
     pub(crate) fn wait_for_equal_digests_of(&self, nodes: &[usize]) {
         wait_for("equal digests on all nodes", || {
             let first = self.digests(nodes[0]);
@@ -359,7 +357,7 @@ impl Addresses {
         let client = redis::cluster::ClusterClientBuilder::new(self.0.clone())
             .connection_timeout(Duration::from_secs(2))
             .response_timeout(Duration::from_secs(8))
-            // It doubles its pauses up to eleven minutes.
+            // By default the backoff doubles up to eleven minutes.
             .max_retry_wait(2_000)
             .build()
             .unwrap();
@@ -379,7 +377,7 @@ fn node_file(cluster: u64, id: u32, shape: &Shape, list: &str) -> String {
     )
 }
 
-/// Runs the binary to its end.
+/// Runs the binary to completion.
 pub(crate) fn logdrive(arguments: &[&str]) -> std::process::Output {
     Command::new(env!("CARGO_BIN_EXE_logdrive")).args(arguments).env("NO_COLOR", "1").output().unwrap()
 }

@@ -1,4 +1,4 @@
-//! Configuration files that are refused, and what is said about them.
+//! Invalid configuration files and their error messages.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -35,7 +35,7 @@ fn check(dir: &Path, text: &str) -> Output {
         .unwrap()
 }
 
-/// What is changed in the good file, and what must be said, place included.
+/// A replacement in the valid file, and the expected message with its location.
 const REFUSED: &[(&str, &str, &str)] = &[
     ("node = 1", "node = 1\nnodee = 2", "node.toml:3:1: unknown field `nodee`"),
     ("cluster = 7", "", "missing field `cluster`"),

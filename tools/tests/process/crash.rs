@@ -13,7 +13,7 @@ pub(crate) const WRITERS: u64 = 8;
 const ROUNDS: u64 = 5;
 /// Writes acknowledged between two events: with all nodes, and with one of them dead.
 const WRITES_BETWEEN: u64 = 300;
-/// A fixed seed: which node is killed when is the same in every run, what happens is not.
+/// The seed fixes the order of the victims, but not the timing.
 const SEED: u64 = 0x5eed;
 /// Keys read in one pipeline.
 const PIPELINE: usize = 256;
@@ -32,8 +32,7 @@ fn value(writer: u64, n: u64) -> String {
     format!("value {n} of {writer}")
 }
 
-/// Writes new keys until told to stop; returns the numbers of those that were acknowledged. What failed has an unknown
-/// outcome and is not written again.
+/// Writes new keys until stopped, and returns the acknowledged ones. A failed write has an unknown outcome and is not retried.
 pub(crate) fn write(
     cluster: &Addresses,
     writer: u64,
@@ -64,7 +63,7 @@ pub(crate) fn wait_for_writes(acknowledged: &AtomicU64) {
     });
 }
 
-/// Every acknowledged write, as a node has it, whoever leads.
+/// Checks that a node's local state has every acknowledged write.
 pub(crate) fn check_node(node: &Node, written: &[Vec<u64>]) {
     let mut connection = node.connect().unwrap();
     redis::cmd("READONLY").exec(&mut connection).unwrap();
@@ -83,7 +82,7 @@ pub(crate) fn check_node(node: &Node, written: &[Vec<u64>]) {
     }
 }
 
-/// Every acknowledged write, as the cluster's leaders answer.
+/// Checks that the leaders return every acknowledged write.
 pub(crate) fn check_cluster(addresses: &Addresses, written: &[Vec<u64>]) {
     let mut client = RetryingClient::new(addresses);
     for (writer, numbers) in (0..).zip(written) {
@@ -119,7 +118,7 @@ fn check_under_load(shape: Shape, events: impl FnOnce(&mut Cluster, &AtomicU64))
     cluster.nodes.iter().for_each(|node| check_node(node, &written));
 }
 
-/// Ends the writers when the test ends, however it does: the scope waits for them.
+/// Stops the writers however the test ends, because the thread scope waits for them.
 pub(crate) struct StopGuard<'a>(pub(crate) &'a AtomicBool);
 
 impl Drop for StopGuard<'_> {
@@ -172,7 +171,7 @@ fn with_two_of_three_killed_stale_reads_go_on_and_one_restart_restores_writes() 
             last = error.to_string();
             println!("the survivor says: {last}");
         }
-        // A redirect to a leader that is dead is an answer as well, until its death is noticed.
+        // The survivor redirects to the dead leader until it notices the failure.
         error.code().filter(|code| *code != "MOVED").map(str::to_owned)
     });
     assert!(["CLUSTERDOWN", "INDETERMINATE"].contains(&refused.as_str()), "{refused}");

@@ -9,10 +9,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::cluster::{Addresses, logdrive, temp_dir, text, wait_for};
 use super::retry::{RetryingClient, retry};
 
-/// What is said once the leaders are spread.
+/// The line printed once the leaders are balanced.
 const EVEN: &str = "all 48 groups have a leader: node 1 leads 16, node 2 leads 16, node 3 leads 16";
 
-/// A supervisor and what it says.
+/// A supervisor and its output.
 struct Dev {
     child: Child,
     output: PathBuf,
@@ -81,7 +81,7 @@ impl Dev {
         rest.split(' ').filter(|word| word.starts_with("127.")).map(str::to_owned).collect()
     }
 
-    /// The process ids of the nodes, in the order of their numbers, as they said them when they started.
+    /// The pids that the nodes printed at startup, ordered by node id.
     fn pids(&self) -> Vec<u32> {
         let said = self.said();
         let field = |line: &str, name: &str| {

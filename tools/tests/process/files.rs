@@ -20,7 +20,7 @@ fn start(limits: &str) -> Cluster {
     cluster
 }
 
-/// A client that has said something, and the line that it was answered.
+/// Connects and sends PING. Returns the connection and the reply.
 fn greet(node: &Node) -> (TcpStream, String) {
     let mut stream = TcpStream::connect(&node.clients).unwrap();
     stream.set_read_timeout(Some(patience())).unwrap();
@@ -44,7 +44,7 @@ fn a_node_raises_its_limit_on_open_files() {
 fn clients_leave_the_log_its_open_files() {
     let mut cluster = start("ulimit -n 320");
     let mut writer = cluster.nodes[0].connect().unwrap();
-    // More than there are files; those that were let in stay.
+    // Open more connections than there are descriptors, and keep the accepted ones open.
     let clients: Vec<_> = (0..400).map(|_| greet(&cluster.nodes[0])).collect();
     let let_in = clients.iter().filter(|(_, line)| line == "+PONG\r\n").count();
     assert!((50..300).contains(&let_in), "{let_in}");

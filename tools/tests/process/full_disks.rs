@@ -10,7 +10,7 @@ use super::mounted::Mounted;
 const SMALL: &str = "[log]\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"64 KiB\"\nbudget_bytes = \"10 MiB\"\n\
      [limits]\npayload_bytes = \"64 KiB\"\n[snapshots]\nevery_bytes = \"1 MiB\"\n";
 
-/// Writes so many keys; each is refused for a moment at most.
+/// Writes a range of keys, retrying brief refusals.
 fn write(cluster: &Cluster, from: u64, to: u64) {
     let mut client = cluster.addresses().client();
     let value = "v".repeat(8 << 10);
@@ -30,7 +30,7 @@ fn a_node_starts_on_a_full_disk_follows_and_reads_and_leads_again_when_there_is_
     write(&cluster, 0, 100);
     cluster.nodes[0].kill();
     disk.fill();
-    // Each start writes what must be durable before the node says anything.
+    // Each start must write durable state before the node sends any message.
     for _ in 0..3 {
         cluster.nodes[0].spawn(false);
         cluster.nodes[0].wait_ready();

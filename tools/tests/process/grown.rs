@@ -1,8 +1,9 @@
-//! A cluster with much in it: a node that was away while a large part was written anew, and a new and empty one, are brought up by
-//! snapshots while clients write, and every key is the same everywhere.
+//! A cluster with a large state. Snapshots catch up a node that missed many overwrites, and a new empty node, while clients
+//! write. Every key ends up the same on all nodes.
 //!
-//! How much is up to the environment: `LOGDRIVE_GROWN_MIB` of values of 1 KiB (16), half as much written while the node is away, in
-//! `LOGDRIVE_GROWN_GROUPS` groups (32). The times are printed; `LOGDRIVE_PATIENCE_S` is what each step may take.
+//! `LOGDRIVE_GROWN_MIB` (default 16) sets the total size of the 1 KiB values, half of which are overwritten while the node is
+//! down. `LOGDRIVE_GROWN_GROUPS` (default 32) sets the number of groups. Each step prints its duration and may take up to
+//! `LOGDRIVE_PATIENCE_S`.
 
 use super::admin::{DONE, ask};
 use super::catchup::{logs, wait_for_cuts};
@@ -34,7 +35,7 @@ impl Size {
         }
     }
 
-    /// A group's log is cut after a fifth of what the group holds, so that the second half of the writing cuts it beyond its end.
+    /// A group takes a snapshot after a fifth of its data, so the overwrites compact its log past what the stopped node has.
     fn shape(&self) -> Shape {
         let every = (self.keys * VALUE_BYTES as u64 / self.groups / 5).max(4096);
         let more =
@@ -47,7 +48,7 @@ fn key(n: u64) -> String {
     format!("grown:{n}")
 }
 
-/// What does not compress, and tells where it belongs.
+/// A poorly compressible value that identifies its key and version.
 fn value(n: u64, version: u64) -> String {
     let mut text = format!("{n} {version} ");
     let mut state = n ^ (version << 40);
@@ -59,7 +60,7 @@ fn value(n: u64, version: u64) -> String {
     text
 }
 
-/// Cuts the keys into pipelines and works on them with some threads; what fails is done again, for it may be done twice.
+/// Splits the keys into pipelines and processes them on several threads. `work` is idempotent and is retried on failure.
 fn in_bulk(
     addresses: &Addresses,
     keys: std::ops::Range<u64>,
@@ -108,7 +109,7 @@ fn check(addresses: &Addresses, keys: std::ops::Range<u64>, version: u64) {
     });
 }
 
-/// Does it, and says how long it took.
+/// Runs `work` and prints its duration.
 fn timed<T>(what: &str, work: impl FnOnce() -> T) -> T {
     let begin = now();
     let result = work();
@@ -116,7 +117,7 @@ fn timed<T>(what: &str, work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// So many snapshots were installed, and nothing is on its way any more.
+/// Waits until the node has installed as many snapshots as there are groups.
 fn wait_until_brought_up(cluster: &Cluster, node: usize) {
     let groups = cluster.shape.groups;
     wait_for("every group to be brought up by a snapshot", || {

@@ -1,4 +1,4 @@
-//! Data directories that are not what the configuration says: refused, with a message that says what to do.
+//! A data directory that does not match the configuration is refused, with advice on what to do.
 
 use std::fs;
 use std::path::Path;
@@ -8,14 +8,14 @@ use super::cluster::{Cluster, Shape, edit, wait_for};
 
 /// The exit code for a refused data directory.
 const DIRECTORY: i32 = 3;
-/// And for a cluster that is not well.
+/// The exit code for an unhealthy cluster.
 const UNWELL: i32 = 5;
 
 fn one_node() -> Shape {
     Shape { nodes: 1, groups: 4, ..Shape::default() }
 }
 
-/// Starts node 0, which must refuse, and returns what it says.
+/// Starts the first node, expects a refusal, and returns the message.
 fn refusal(cluster: &mut Cluster, bootstrap: bool) -> String {
     let before = cluster.nodes[0].stderr().len();
     cluster.nodes[0].spawn(bootstrap);
@@ -94,7 +94,7 @@ fn a_node_that_lost_its_disk_is_refused_by_its_peers() {
     set(1).unwrap();
     cluster.nodes[0].kill();
     fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
-    // Somebody insists: a first start, under the identity of a node that the others know.
+    // Force a bootstrap under an identity that the other nodes already know.
     cluster.nodes[0].spawn(true);
     cluster.nodes[0].wait_ready();
     wait_for("the refusal in the logs", || {
@@ -107,7 +107,7 @@ fn a_node_that_lost_its_disk_is_refused_by_its_peers() {
         UNWELL,
         &["node 2 has no connection to node 1", "refuse"],
     );
-    // The others go on without it, and it never leads anything.
+    // The others continue without it, and it leads no group.
     cluster.wait_for_leaders();
     wait_for("a write", || set(2).ok());
     assert_eq!(cluster.nodes[0].count("leaders"), Some(0));
@@ -159,7 +159,7 @@ fn field_29_a_backup_that_was_put_back_is_refused_by_the_peers_of_its_node() {
         UNWELL,
         &["node 2 has no connection to node 1", "restored backup"],
     );
-    // The others go on without it, and it leads nothing.
+    // The others continue without it, and it leads no group.
     let leaders = |node: usize| cluster.nodes[node].count("leaders");
     wait_for("leaders", || (leaders(1)? + leaders(2)? == cluster.shape.groups).then_some(()));
     assert_eq!(leaders(0), Some(0));

@@ -1,4 +1,4 @@
-//! `logdrive import` from one cluster into another: all types, large keys, keys that end, and an import that was cut off.
+//! `logdrive import` between two clusters: all types, large keys, expiring keys, and resuming.
 
 use redis::Commands;
 use redis::cluster::ClusterClient;
@@ -35,7 +35,7 @@ fn all_keys_arrive_with_what_they_hold_and_when_they_end() {
         there.zadd_multiple::<_, _, _, ()>("sorted", &scored).unwrap();
     }
     there.set_ex::<_, _, ()>("ends", "soon", 1_000).unwrap();
-    // Something that is in the way.
+    // Existing keys that the import must replace.
     here.rpush::<_, _, ()>("text:1", "old").unwrap();
     here.rpush::<_, _, ()>("list", "old").unwrap();
 
@@ -50,7 +50,7 @@ fn all_keys_arrive_with_what_they_hold_and_when_they_end() {
     let left: i64 = here.ttl("ends").unwrap();
     assert!((900..=1_000).contains(&left), "{left}");
 
-    // It is known that all is done; without that knowledge all is copied again.
+    // With the progress file nothing is left to copy. Without it, keys are copied again.
     let (code, said) = import(&from, &to, &["--resume", progress.to_str().unwrap()]);
     assert!(code == DONE && said.contains("0 keys copied"), "{said}");
     let (code, said) = import(&from, &to, &["--match", "l*"]);

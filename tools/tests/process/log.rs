@@ -1,4 +1,4 @@
-//! The log as its operators meet it: `logdrive wal` on a stopped node, and the end of the disk budget.
+//! The log from an operator's view: `logdrive wal` on a stopped node, and an exhausted disk budget.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,7 +16,7 @@ const UNWELL: i32 = 5;
 const TINY: &str = "[limits]\npayload_bytes = \"64 KiB\"\n\
      [log]\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"64 KiB\"\nbudget_bytes = \"8 MiB\"\n";
 
-/// The same, of a node whose groups give nothing of their logs up by themselves.
+/// The same log without automatic snapshots, so it is never compacted.
 const TINY_WITHOUT_SNAPSHOTS: &str = "[limits]\npayload_bytes = \"64 KiB\"\n\
      [log]\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"64 KiB\"\nbudget_bytes = \"8 MiB\"\n\
      [snapshots]\nevery_entries = 0\nevery_bytes = 0\n";
@@ -25,7 +25,7 @@ fn one_node(more: &'static str) -> Shape {
     Shape { nodes: 1, groups: 4, more, ..Shape::default() }
 }
 
-/// The file below a directory that contains some bytes, and where.
+/// Finds the file under `dir` that contains `needle`, and the offset.
 fn find(dir: &std::path::Path, needle: &[u8]) -> (PathBuf, u64) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
@@ -97,7 +97,7 @@ fn wal_verify_accepts_a_stopped_node_and_names_damage() {
     assert!(said.contains(segment), "the file is not named: {said}");
     assert!(said.contains("their unverified headers: group"), "nor the group and index: {said}");
 
-    // The same for programs: segment, offset, group and index of what was hit, and what is lost with it.
+    // The JSON gives the segment, offset, group and index of the damage, and the lost entries.
     let json = logdrive(&["wal", "verify", dir_text, "--json"]);
     assert_eq!(json.status.code(), Some(UNWELL));
     let report: serde_json::Value = serde_json::from_slice(&json.stdout).unwrap();
@@ -113,7 +113,7 @@ fn wal_verify_accepts_a_stopped_node_and_names_damage() {
     };
     assert!(lost.iter().any(names), "{report:#}");
 
-    // The node starts on it, says which groups miss something, and serves the others. There is nobody who could make up for it.
+    // The node starts, reports the damaged groups, and serves the others. It has no peer to repair from.
     let node = &mut cluster.nodes[0];
     node.spawn(false);
     node.wait_ready();
@@ -132,7 +132,7 @@ fn wal_verify_accepts_a_stopped_node_and_names_damage() {
     assert!(text(&status.stdout).contains("has lost log data of"), "{}", text(&status.stdout));
     let shown = logdrive(&["group", "show", &group.to_string(), "--node", "1", "--addr", &address]);
     assert!(text(&shown.stdout).contains("lost from its disk: entries"), "{}", text(&shown.stdout));
-    // Nothing is cut, and the next start says the same.
+    // The damaged data is left in place.
     cluster.nodes[0].stop();
     assert_eq!(find(&dir, b"Xeedle-100-in-the-log"), (path, offset));
 }
@@ -187,8 +187,8 @@ fn at_the_end_of_the_budget_writes_are_refused_and_reads_go_on() {
                 refused += 1;
                 let status =
                     logdrive(&["status", "--timeout-ms", "60000", "--addr", &cluster.nodes[0].clients]);
-                // While the log moves what is live it takes less for a moment; at the end of the budget it stays so.
-                // An election causes the same exit code.
+                // Reclaiming space causes brief refusals, but an exhausted budget persists. An election causes the same exit
+                // code.
                 if status.status.code() == Some(UNWELL) && text(&status.stdout).contains("out of space") {
                     break;
                 }
@@ -213,14 +213,14 @@ fn at_the_end_of_the_budget_writes_are_refused_and_reads_go_on() {
     let held = "KiB of it, and snapshots are taken on order only: `logdrive group snapshot ";
     wait_for_output(&cluster.nodes[0], &["status"], UNWELL, &["out of space", held]);
 
-    // A restart changes nothing about it: there are leaders, reads and refusals.
+    // After a restart there are still leaders, reads work, and writes are refused.
     cluster.nodes.iter_mut().for_each(|node| node.stop());
     cluster.nodes.iter_mut().for_each(|node| node.spawn(false));
     cluster.nodes.iter_mut().for_each(|node| node.wait_ready());
     cluster.wait_for_leaders();
     let mut client = cluster.client();
     check(&mut client);
-    // What is left of the segment that was begun takes a few more.
+    // The rest of the current segment holds a few more writes.
     let refused = (0..200).find_map(|n| {
         let set: redis::RedisResult<()> =
             redis::cmd("SET").arg(format!("more:{n}")).arg(&value).query(&mut client);

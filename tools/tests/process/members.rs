@@ -16,7 +16,7 @@ fn shape() -> Shape {
     Shape { groups: GROUPS, ..Shape::default() }
 }
 
-/// One more node that all others know, running and a member of nothing.
+/// Registers and starts another node, which is not yet a member of any group.
 pub(crate) fn join_another(cluster: &mut Cluster) {
     let known_to = cluster.nodes.len();
     let at = cluster.add_node();
@@ -111,7 +111,7 @@ fn a_fourth_node_takes_the_place_of_an_old_one_under_load_with_kills_in_between(
         cluster.nodes[2].signal(Signal::KILL);
         cluster.nodes[2].wait_end();
         wait_for_writes(acknowledged);
-        // Of the new three one may be missing.
+        // The new configuration tolerates one failure.
         cluster.nodes[1].kill();
         wait_for_writes(acknowledged);
         cluster.nodes[1].spawn(false);
@@ -124,7 +124,7 @@ fn a_fourth_node_takes_the_place_of_an_old_one_under_load_with_kills_in_between(
     for node in [0, 1, 3] {
         check_node(&cluster.nodes[node], &written);
     }
-    // The new one leads its share, and whoever comes back without membership disturbs nobody.
+    // The new node leads its share, and the removed node does no harm when it returns.
     wait_for("leaders on the new node", || cluster.nodes[3].count("leaders").filter(|leaders| *leaders > 0));
     cluster.nodes[2].spawn(false);
     cluster.nodes[2].wait_ready();
@@ -140,7 +140,7 @@ fn a_dead_node_is_replaced_in_one_call() {
         cluster.nodes[1].kill();
         wait_for_writes(acknowledged);
         all_done(cluster, &["group", "replace", "all", "2", "4", "--wait"]);
-        // It was done; doing it again does nothing.
+        // Repeating the command changes nothing.
         all_done(cluster, &["group", "replace", "all", "2", "4"]);
     });
     wait_for_voters(&cluster, &[1, 3, 4]);
@@ -149,7 +149,7 @@ fn a_dead_node_is_replaced_in_one_call() {
     check_cluster(&cluster.addresses(), &written);
     check_node(&cluster.nodes[3], &written);
     wait_for_output(&cluster.nodes[0], &["group", "show", "1"], DONE, &["voters 1 3 4"]);
-    // All nodes are restarted: who belongs to what is in the logs.
+    // Membership is stored in the logs and survives a restart.
     for node in [0, 2, 3] {
         cluster.nodes[node].stop();
         cluster.nodes[node].spawn(false);
@@ -177,7 +177,7 @@ fn changes_that_cannot_be_made_change_nothing() {
         (DONE, &serde_json::json!([4])),
         "{done}"
     );
-    // Nobody is promoted who is no learner.
+    // Only a learner can be promoted.
     let (code, refused) = ask(&cluster, &["group", "promote", "2", "4"]);
     assert_eq!((code, &refused["groups"][0]["error"]["code"]), (1, &"BADCHANGE".into()), "{refused}");
     let (code, said) = say(&cluster, &["group", "remove", "1", "4"]);

@@ -1,4 +1,4 @@
-//! A node that has no memory left refuses what would take more, and goes on.
+//! A node at its memory limit refuses commands that need more, and keeps running.
 
 use super::cluster::{Cluster, Shape};
 use super::retry::final_reply;

@@ -14,7 +14,7 @@ pub(crate) struct Mounted {
 }
 
 impl Mounted {
-    /// Mounts a new ext4 of so many bytes at a directory, which is made. `None` if this user may not.
+    /// Creates `root` and mounts a new ext4 file system of `bytes` there. Returns `None` if that is not permitted.
     pub(crate) fn new(root: &Path, bytes: u64) -> Option<Mounted> {
         match Mounted::try_new(root, bytes) {
             Ok(mounted) => Some(mounted),
@@ -36,7 +36,7 @@ impl Mounted {
         Ok(Mounted { image: directory, root: root.to_owned() })
     }
 
-    /// Somebody else's file takes all the space, to the last byte.
+    /// Fills the file system completely with an unrelated file.
     pub(crate) fn fill(&self) {
         let mut filler = std::fs::File::options().append(true).create(true).open(self.filler()).unwrap();
         for piece in [1 << 20, 4096, 1] {
@@ -55,7 +55,7 @@ impl Mounted {
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        // Lazily: the kernel ends a ring's hold on its files at its leisure.
+        // Unmount lazily, because the kernel releases an io_uring's files asynchronously.
         if let Err(why) = run("umount", &["-l".as_ref(), &self.root]) {
             eprintln!("{} stays mounted: {why}", self.image.path().display());
         }

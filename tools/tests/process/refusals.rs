@@ -1,5 +1,5 @@
-//! Snapshots that must not be used, between processes: one whose state its receiver can make nothing of although every checksum is right,
-//! and one that rotted on the disk of its source while that ran. The status says what is wrong, and another one brings the member up.
+//! Transfers of unusable snapshots: one with valid checksums whose state the receiver cannot load, and one corrupted on the
+//! running sender's disk. The status reports the problem, and a new snapshot catches the member up.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -13,14 +13,14 @@ use super::members::join_another;
 use super::retry::rerun_if_disturbed;
 use super::transfers::{before_install, show, snapshot, write};
 
-/// Snapshots on order only, and logs that are cut behind them.
+/// Snapshots only on request, after which the log is compacted.
 const ON_ORDER: &str = "[snapshots]\nevery_entries = 0\nevery_bytes = 0\nkeep_trailing_entries = 2\nkept = 0\ncompression = \"off\"\n";
 /// Where things are in a file (`engine/src/snapshot/FORMAT.md`).
 const HEADER_BYTES: u64 = 4096;
 const SESSIONS_BYTES_AT: u64 = 56;
 const CHUNK_BYTES_AT: u64 = 92;
 const CHUNK_HEAD_BYTES: u64 = 32;
-/// The polynomial of CRC-32C itself, as bytes: no such sum changes if these bits are flipped.
+/// The CRC-32C polynomial as bytes. Flipping these bits leaves the checksum unchanged.
 const UNSEEN: [u8; 5] = [0xf1, 0x76, 0xec, 0x05, 0x01];
 const FLIPPED: [u8; 1] = [0x10];
 
@@ -49,7 +49,7 @@ fn number(file: &File, at: u64) -> u64 {
     u64::from_le_bytes(bytes)
 }
 
-/// Flips bits of a file that lies still.
+/// Flips bits in a file that is not being written.
 fn flip(path: &Path, at: impl Fn(&File) -> u64, pattern: &[u8]) {
     let file = File::options().read(true).write(true).open(path).unwrap();
     let at = at(&file);
@@ -60,7 +60,7 @@ fn flip(path: &Path, at: impl Fn(&File) -> u64, pattern: &[u8]) {
     file.sync_all().unwrap();
 }
 
-/// Whether the file passes all checks that can be made of a file.
+/// Whether the file passes `snapshot verify`.
 fn is_intact(path: &Path) -> bool {
     let verified = logdrive(&["snapshot", "verify", path.to_str().unwrap()]);
     let said = text(&verified.stdout) + &text(&verified.stderr);
@@ -68,7 +68,7 @@ fn is_intact(path: &Path) -> bool {
     verified.status.code() == Some(DONE)
 }
 
-/// Node 1 with a group that only its snapshot can bring up on another node, and where that is.
+/// A single node whose group can only be replicated by snapshot, and the path of that snapshot.
 fn one_node() -> (Cluster, PathBuf) {
     let cluster = Cluster::start(Shape { nodes: 1, groups: 1, more: ON_ORDER, ..Shape::default() });
     write(&cluster, 0..40);
@@ -84,12 +84,12 @@ fn add_learner(cluster: &mut Cluster) {
     assert_eq!(code, DONE, "{added}");
 }
 
-/// What a node says of why a group's last snapshot came to nothing.
+/// The reason that a node reports for the last snapshot failure.
 fn failure(node: &Node) -> Option<String> {
     Some(show(node, 1)?["snapshot"]["failure"].as_str()?.to_owned())
 }
 
-/// Node 2 has what node 1 has, from one snapshot, and neither finds anything wrong any more.
+/// Checks that one snapshot catches node 2 up, and that neither node still reports a failure.
 fn is_brought_up(cluster: &Cluster) {
     wait_for("a snapshot to be installed", || {
         cluster.nodes[1].count("snapshots_installed").filter(|installed| *installed > 0)
@@ -103,7 +103,7 @@ fn is_brought_up(cluster: &Cluster) {
     });
 }
 
-/// The sender took another one, and does not have this one any more.
+/// Waits until the sender has replaced this snapshot.
 fn is_replaced(file: &Path) {
     wait_for("the file to be removed", || (!file.exists()).then_some(()));
 }
@@ -116,7 +116,7 @@ fn a_snapshot_that_the_receiver_can_make_nothing_of_is_refused_and_both_ends_say
 
 fn refuse_an_unloadable_snapshot() -> Result<(), String> {
     let (mut cluster, file) = one_node();
-    // The first bytes of the state, which say what it is.
+    // The magic bytes at the start of the state.
     let state_at = |file: &File| HEADER_BYTES + CHUNK_HEAD_BYTES + number(file, SESSIONS_BYTES_AT);
     flip(&file, state_at, &UNSEEN);
     assert!(is_intact(&file), "no checksum sees it");
@@ -141,7 +141,7 @@ fn refuse_an_unloadable_snapshot() -> Result<(), String> {
 #[test]
 fn a_snapshot_that_rotted_on_the_disk_of_its_sender_is_not_sent_to_its_end_and_another_one_is() {
     let (mut cluster, file) = one_node();
-    // In the third chunk: what comes before it is good, and is sent.
+    // Damage the third chunk. The earlier chunks are intact and get sent.
     let third = |file: &File| HEADER_BYTES + 2 * (number(file, CHUNK_BYTES_AT) & 0xffff_ffff) + 1000;
     flip(&file, third, &FLIPPED);
     assert!(!is_intact(&file));
@@ -151,7 +151,7 @@ fn a_snapshot_that_rotted_on_the_disk_of_its_sender_is_not_sent_to_its_end_and_a
     let said = cluster.nodes[0].stderr();
     assert!(said.contains("a snapshot cannot be sent"), "{said}");
     is_replaced(&file);
-    // What is good of a damaged one is not mixed with another: that was sent from its beginning.
+    // The new snapshot is sent from the start, without reusing chunks of the damaged one.
     let sent = cluster.nodes[0].count("transfer_bytes_sent").unwrap();
     let whole = snapshot_file(&cluster.nodes[0].dir).metadata().unwrap().len();
     assert!(sent > whole - HEADER_BYTES, "{sent} bytes sent, {whole} in the file");

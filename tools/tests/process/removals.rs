@@ -1,4 +1,4 @@
-//! Nodes that are added by mistake, replaced, and forgotten: what operators are told, and what is left.
+//! Adding nodes by mistake, replacing them and removing them: the messages and the resulting state.
 
 use redis::Value;
 use rustix::process::Signal;
@@ -43,7 +43,7 @@ fn a_dead_node_is_replaced_and_then_forgotten_for_good() {
         });
     }
 
-    // The files list it still.
+    // The configuration files still list the removed node.
     cluster.nodes[0].stop();
     cluster.nodes[0].spawn(false);
     cluster.nodes[0].wait_ready();
@@ -53,7 +53,7 @@ fn a_dead_node_is_replaced_and_then_forgotten_for_good() {
     assert!(cluster.nodes[0].stderr().contains(&warning), "{}", cluster.nodes[0].stderr());
     await_well(&cluster);
 
-    // It comes back, and is told what to do.
+    // The removed node restarts and logs what to do.
     cluster.nodes[1].spawn(false);
     cluster.nodes[1].wait_ready();
     wait_for("node 2 to say why it is alone", || {
@@ -92,7 +92,7 @@ fn what_is_no_new_node_is_refused_before_anything_is_changed() {
         assert!(code == REFUSED && said.contains("there is no node 9"), "{said}");
         assert!(said.contains("`logdrive node add 9 --peers HOST:PORT"), "{said}");
     }
-    // The nodes do not rely on the command.
+    // The nodes validate this themselves, without relying on the CLI.
     wait_for("the leader to refuse it", || {
         let refusals = cluster.nodes.iter().map(|node| {
             let mut connection = node.connect().unwrap();
@@ -102,7 +102,7 @@ fn what_is_no_new_node_is_refused_before_anything_is_changed() {
         refusals.into_iter().all(|said| said.contains("there is no node 9")).then_some(())
     });
 
-    // A node that is known and does not come: what was begun can be taken back.
+    // A registered node never starts. The partial change can be undone.
     let at = cluster.add_node();
     let (peers, clients) = (cluster.nodes[at].peers.clone(), cluster.nodes[at].clients.clone());
     assert_eq!(add(&cluster, "4", &peers, &clients).0, DONE);
@@ -160,7 +160,7 @@ fn a_node_without_groups_tells_what_their_members_say() {
     wait_for("a cluster that is up", || {
         cluster_says(&cluster.nodes[3], "INFO").contains("cluster_state:ok\r\n").then_some(())
     });
-    // Of three members one is left: nobody leads.
+    // With one of three members left, no group has a leader.
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
     let is_down = |cluster: &Cluster| {

@@ -7,7 +7,7 @@ use redis::Value;
 use super::cluster::{Cluster, Node, Shape, edit, free_port, patience, wait_for};
 use super::retry::{final_reply, retry};
 
-/// A cluster whose nodes have addresses as replicas, and these.
+/// Starts a cluster with replica addresses, and returns those too.
 fn start() -> (Cluster, Vec<String>) {
     let mut cluster = Cluster::prepare(Shape { groups: 12, ..Shape::default() });
     let replicas: Vec<String> = cluster.nodes.iter().map(|_| format!("127.0.0.1:{}", free_port())).collect();
@@ -52,7 +52,7 @@ fn cluster_clients_read_from_replicas() {
     for n in 0..50 {
         redis::cmd("SET").arg(format!("key:{n}")).arg(n).exec(&mut client).unwrap();
     }
-    // Whoever leads a key's group, all three answer.
+    // All three replicas serve every key, whichever node leads.
     for replica in &replicas {
         let client = redis::Client::open(format!("redis://{replica}")).unwrap();
         let mut connection = client.get_connection_with_timeout(patience()).unwrap();

@@ -1,11 +1,11 @@
-//! Nodes that sleep while the cluster changes around them.
+//! A node stays down while the rest of the cluster is replaced.
 
 use super::admin::{DONE, UNWELL, ask_node};
 use super::cluster::{Cluster, Shape, wait_for};
 use super::crash::{check_cluster, check_node, wait_for_writes};
 use super::members::{GROUPS, under_load};
 
-/// Starts one more node, which those that answer are told of.
+/// Registers another node with the reachable ones, and starts it.
 fn join(cluster: &mut Cluster, by_way_of: usize) -> usize {
     let at = cluster.add_node();
     let node = &cluster.nodes[at];
@@ -43,7 +43,7 @@ fn a_member_that_slept_while_all_others_were_replaced_is_found_and_counts_again(
             wait_for_writes(acknowledged);
             cluster.nodes[at - 3].stop();
         }
-        // Nobody is left of those that it knew. It is needed: of three members one more goes.
+        // All peers that it knew are gone. Another member is then killed, so the quorum needs it.
         cluster.nodes[2].spawn(false);
         cluster.nodes[2].wait_ready();
         for node in [3, 4] {

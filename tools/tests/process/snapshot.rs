@@ -1,4 +1,4 @@
-//! `logdrive snapshot`: files of snapshots as their operators look at them.
+//! `logdrive snapshot`: inspecting and verifying snapshot files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use super::cluster::{logdrive, text};
 const REFUSED: i32 = 3;
 const UNWELL: i32 = 5;
 
-/// The snapshots that the engine's tests keep of format version 1, as a core of a node would have them; their paths.
+/// Copies the engine's version 1 fixtures into a node's directory layout, and returns their paths.
 fn a_node(dir: &Path) -> Vec<PathBuf> {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../engine/tests/fixtures/snapshot-v1");
     let core = dir.join("core-0/snapshots");

@@ -16,13 +16,13 @@ const OFTEN: &str = "[log]\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"64 KiB\"\
      [limits]\npayload_bytes = \"16 KiB\"\ncache_bytes = \"1 MiB\"\n\
      [snapshots]\nevery_entries = 100\nevery_bytes = \"512 KiB\"\nkeep_trailing_entries = 20\n";
 const BUDGET_BYTES: u64 = 10 << 20;
-/// Beside the segments: a segment that is being made, small files.
+/// An allowance for a segment being prepared and for small files.
 const SLACK_BYTES: u64 = 2 << 20;
 const WRITERS: u64 = 4;
-/// Written again and again, so that the state is much smaller than what goes through the log.
+/// The keys are overwritten, so the state is much smaller than the data written.
 const KEYS_PER_WRITER: u64 = 100;
 const VALUE_BYTES: usize = 4 << 10;
-/// What goes through the log between two kills, in all more than it holds.
+/// The bytes logged between two kills. All rounds together exceed the budget.
 const BYTES_BETWEEN: u64 = 6 << 20;
 const ROUNDS: u64 = 3;
 
@@ -38,14 +38,14 @@ fn value(writer: u64, n: u64) -> String {
     value
 }
 
-/// What a key may be: the last write that was acknowledged, or a later one whose outcome is unknown.
+/// A key's permitted values: the last acknowledged write, or a later one whose outcome is unknown.
 #[derive(Default)]
 struct Written {
     acknowledged: Option<u64>,
     unknown: Vec<u64>,
 }
 
-/// Sets keys one after the other, around and around, until told to stop.
+/// Cycles through the keys until stopped.
 fn write(addresses: &Addresses, writer: u64, stop: &AtomicBool) -> BTreeMap<u64, Written> {
     let mut client = addresses.client();
     let mut written: BTreeMap<u64, Written> = BTreeMap::new();
@@ -65,7 +65,7 @@ fn write(addresses: &Addresses, writer: u64, stop: &AtomicBool) -> BTreeMap<u64,
     written
 }
 
-/// Every key as the node answers it.
+/// Checks the value of every key on the node.
 fn check(node: &Node, written: &[BTreeMap<u64, Written>]) {
     let mut connection = node.connect().unwrap();
     for (writer, keys) in (0..).zip(written) {
@@ -122,7 +122,7 @@ fn a_node_under_load_that_takes_snapshots_and_is_killed_serves_all_keys_in_a_bou
     cluster.wait_for_leaders();
     check(&cluster.nodes[0], &written);
 
-    // What the log begins with is in snapshots, and only there.
+    // The start of each log has been compacted into a snapshot.
     let (code, groups) = ask(&cluster, &["group", "show", "all"]);
     assert_eq!(code, DONE, "{groups}");
     for group in groups.as_array().unwrap() {

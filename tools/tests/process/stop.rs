@@ -1,4 +1,4 @@
-//! SIGTERM: leaders are handed over, the process ends with 0, and the next start is quick.
+//! On SIGTERM a node transfers leadership and exits with 0, and its next start is quick.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::cluster::{Cluster, Shape, now, patience, wait_for};
 use super::retry::rerun_if_disturbed;
 
-/// With this preset nobody would campaign before two seconds are over.
+/// With this preset no election starts within two seconds.
 const ELECTION_BASE: Duration = Duration::from_secs(2);
 
 /// Writes keys through a new client, which learns of the nodes that are there.

@@ -100,7 +100,7 @@ fn an_expired_certificate_is_named_and_renewed_without_a_restart() {
 
 #[test]
 fn only_the_certificate_of_the_calling_node_opens_the_peer_port() {
-    // Node 1 dials plain, and the test takes its greeting in the place of node 2.
+    // Node 1 dials without TLS, and the test poses as node 2 to capture its greeting.
     let mut secured = Secured::prepare(2, 1, "accept");
     let peers = secured.cluster.nodes[1].peers.clone();
     let listener = std::net::TcpListener::bind(&peers).unwrap();
@@ -235,7 +235,7 @@ fn clients_that_connect_at_once_cause_no_election() {
             .map(|group| group["term"].as_u64().unwrap())
             .collect()
     };
-    // A machine that stands still causes an election too, but not in every round.
+    // A stalled machine also causes an election, but not in every run.
     rerun_if_disturbed(|| {
         let before = terms();
         let config = Arc::new(secured.trusting().with_no_client_auth());

@@ -1,5 +1,5 @@
-//! Snapshots on their way between processes: one that goes on where it stopped when either end is killed, and one that a follower sends
-//! in its leader's place. What was sent is read from the status.
+//! Snapshot transfers between processes: one resumes after either end is killed, and one is relayed by a follower. The byte
+//! counts come from the status.
 
 use redis::Commands;
 use serde_json::Value;
@@ -11,13 +11,13 @@ use super::retry::rerun_if_disturbed;
 
 const MIB: u64 = 1 << 20;
 const VALUE_BYTES: usize = 64 << 10;
-/// Slow enough to be met on its way several times; snapshots on order only.
+/// Transfers slow enough to observe several times, and snapshots only on request.
 const SLOW: &str = "[snapshots]\nevery_entries = 0\nevery_bytes = 0\nkeep_trailing_entries = 2\n\
      transfer_bytes_per_s = \"6 MiB\"\ntransfer_window = \"256 KiB\"\n";
-/// What an end that is killed may have to send or get again: chunks that were not whole or not on disk, and what was on the way.
+/// How much may be resent after a kill: incomplete chunks, chunks not yet on disk, and data in flight.
 const AGAIN_MAX: u64 = 3 * MIB;
 
-/// What does not compress and is another one for each key.
+/// A poorly compressible value that differs for each key.
 fn value(n: u64) -> Vec<u8> {
     let mut state = n;
     let word = || {
@@ -41,14 +41,14 @@ pub(crate) fn show(node: &Node, group: u64) -> Option<Value> {
     Some(serde_json::from_str(&shown).unwrap())
 }
 
-/// Bytes of a group's snapshot that the node has got so far, and of how many.
+/// The snapshot bytes that the node has received so far, and the total.
 fn received(node: &Node) -> Option<(u64, u64)> {
     let shown = show(node, 1)?;
     let received = shown["transfers"].as_array()?.iter().find(|transfer| transfer["outgoing"] == false)?;
     Some((received["bytes"].as_u64()?, received["bytes_total"].as_u64()?))
 }
 
-/// Takes a snapshot of a group on one node: the log is cut behind it.
+/// Takes a snapshot of a group on one node, which compacts its log.
 pub(crate) fn snapshot(node: &Node, group: u64) {
     let taken: redis::RedisResult<String> =
         redis::cmd("LOGDRIVE").arg("GROUP").arg("SNAPSHOT").arg(group).query(&mut node.connect().unwrap());
@@ -103,7 +103,7 @@ fn kill_both_ends_of_a_transfer() -> Result<(), String> {
     let (second, _) = received(&cluster.nodes[1]).ok_or("the transfer finished too early")?;
     let again = (sent_second - sent_first).saturating_sub(second - first);
     assert!(again <= AGAIN_MAX, "{again} bytes again: {first} of {total} were there, then {second}");
-    // Without going on, it would have been all that was there before.
+    // Restarting from scratch would have resent far more.
     assert!(first > 2 * AGAIN_MAX);
 
     cluster.nodes[0].kill();

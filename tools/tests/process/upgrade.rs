@@ -1,4 +1,4 @@
-//! From an earlier program to this one: what it wrote is there, and the cluster is upgraded when all nodes run this one.
+//! Upgrading from an older version: its data is intact, and the level rises once all nodes run this version.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,7 +8,7 @@ use logdrive::node::LEVEL_MAX;
 use super::admin::{DONE, REFUSED, UNWELL, ask, say};
 use super::cluster::{Cluster, Shape, edit, now, wait_for};
 
-/// The level of a cluster whose nodes all run this program.
+/// The highest level that this version supports.
 const HIGHEST: u64 = LEVEL_MAX as u64;
 /// Keys in one pipeline.
 const PIPELINE: usize = 500;
@@ -17,7 +17,7 @@ fn fixture() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/cluster-251487c.tar.gz")
 }
 
-/// The cluster of the first released program, stopped: see the fixture's description.
+/// A stopped cluster written by the first release. See the fixtures' README.
 fn released() -> Cluster {
     let cluster = Cluster::prepare(Shape {
         groups: 8,
@@ -91,7 +91,7 @@ fn the_directories_of_the_released_program_are_opened_and_upgraded_with_every_ke
         code == REFUSED && said.contains("is at level 1") && said.contains("logdrive cluster upgrade"),
         "{said}"
     );
-    // As long as nobody has upgraded it, the released program could take it back.
+    // Until the upgrade, a rollback to the released version is possible.
     assert_eq!(identity_version(&cluster, 0), 2);
 
     let set_for_a_minute = |cluster: &Cluster| -> redis::RedisResult<i64> {
@@ -102,7 +102,7 @@ fn the_directories_of_the_released_program_are_opened_and_upgraded_with_every_ke
     let refused = set_for_a_minute(&cluster).unwrap_err().to_string();
     assert!(refused.contains("logdrive cluster upgrade"), "{refused}");
 
-    // A node that is off may run whatever it will.
+    // The version of a stopped node is unknown.
     cluster.nodes[2].stop();
     cluster.nodes[..2].iter().for_each(|node| node.wait_for_peers(1));
     let (code, held) = ask(&cluster, &["cluster", "upgrade"]);
@@ -123,14 +123,14 @@ fn the_directories_of_the_released_program_are_opened_and_upgraded_with_every_ke
         (DONE, &HIGHEST.into(), (HIGHEST, vec![HIGHEST; 2])),
         "{done}"
     );
-    // It follows as soon as it is back.
+    // It adopts the level when it returns.
     start(&mut cluster, &[2]);
     wait_for("node 3 to follow", || (levels(&cluster).1 == [HIGHEST; 3]).then_some(()));
     let (code, again) = ask(&cluster, &["cluster", "upgrade"]);
     assert_eq!((code, &again["level"]), (DONE, &HIGHEST.into()), "{again}");
     check(&cluster);
 
-    // And it stays so.
+    // The level survives a restart.
     cluster.nodes.iter_mut().for_each(|node| node.stop());
     (0..3).for_each(|node| assert_eq!(identity_version(&cluster, node), 3));
     start(&mut cluster, &[0, 1, 2]);
@@ -142,7 +142,7 @@ fn the_directories_of_the_released_program_are_opened_and_upgraded_with_every_ke
     assert!((59 - started.elapsed().as_secs() as i64..=60).contains(&left), "{left}");
 }
 
-/// The version of a node's `identity`, by which earlier programs refuse a directory.
+/// The format version of a node's `identity` file, which makes older versions refuse the directory.
 fn identity_version(cluster: &Cluster, node: usize) -> u16 {
     let bytes = std::fs::read(cluster.nodes[node].dir.join("identity")).unwrap();
     u16::from_le_bytes([bytes[8], bytes[9]])

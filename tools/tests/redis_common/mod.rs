@@ -1,6 +1,6 @@
-//! Clusters of nodes with front doors in this process, and a client that shows replies as they came.
+//! In-process clusters with Redis frontends, and a client that returns raw replies.
 
-// Every test file is a crate of its own and uses its part.
+// Each test module uses only some of these helpers.
 #![allow(dead_code, unreachable_pub)]
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -22,7 +22,7 @@ const CLUSTER: u64 = 0x10_67;
 /// The election timeout of [`Cluster::start_steady`]. The first election takes up to an eighth of it.
 const STEADY_ELECTION: Duration = Duration::from_secs(10);
 
-/// Polls until `done` says something, for a minute at most.
+/// Polls until `done` returns a value, for at most a minute.
 #[track_caller]
 #[allow(clippy::disallowed_methods, reason = "a test waits for the real world")]
 pub fn eventually<T>(what: &str, mut done: impl FnMut() -> Option<T>) -> T {
@@ -44,7 +44,7 @@ pub fn is_aged_ttl(found: &str, set: &str, elapsed: Duration) -> bool {
     (set.saturating_sub(lost_max)..=set).contains(&found)
 }
 
-/// A node's settings, its front door's, and the node while it runs.
+/// A node's engine and frontend settings, and its engine while it runs.
 struct Node {
     settings: NodeSettings,
     front_door: FrontDoorConfig,
@@ -208,7 +208,7 @@ impl Cluster {
         })
     }
 
-    /// Waits until every running node knows one and the same running leader of each group.
+    /// Waits until all running nodes agree on a running leader for each group.
     #[track_caller]
     pub fn await_leaders(&self) {
         for group in (1..=self.groups()).map(GroupId) {
