@@ -1,7 +1,7 @@
-//! What snapshots of the key-value machine cost: `cargo bench -p logdrive --bench kv_snapshot`.
+//! Measures key-value snapshots: `cargo bench -p logdrive --bench kv_snapshot`.
 //!
-//! `LOGDRIVE_KV_KEYS` names the numbers of keys, such as `10000,10000000`. Keys have 16 bytes and values 128. Times are of single calls:
-//! a SET goes through `apply` with one entry.
+//! `LOGDRIVE_KV_KEYS` lists the key counts, such as `10000,10000000`. Keys are 16 bytes and values 128. Times
+//! are per call; each SET is one `apply` with one entry.
 
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 
@@ -13,7 +13,7 @@ use logdrive_shard::{GroupId, LogIndex};
 
 const WRITES: usize = 200_000;
 const PART_BYTES: usize = 64 << 10;
-/// Writes between two parts: a tenth of the time or so goes into the snapshot.
+/// Writes between two parts, chosen so that the snapshot takes about a tenth of the time.
 const WRITES_PER_PART: usize = 500;
 
 fn main() {
@@ -35,7 +35,7 @@ fn measure(keys: u64) {
 
     let mut freezes = Vec::new();
     for _ in 0..1000 {
-        // Something in between, so that not all is in the cache.
+        // Do other work in between, so that not everything is cached.
         writer.set_any();
         let start = Instant::now();
         let view = writer.machine.freeze(0);
@@ -105,7 +105,7 @@ impl Writer {
         self.set(self.random % self.keys)
     }
 
-    /// One view from beginning to end: its bytes, and what each part took.
+    /// Writes a whole view. Returns its bytes and the time of each part.
     fn snapshot(&mut self) -> (Vec<u8>, Vec<Duration>) {
         let (mut bytes, mut parts) = (Vec::new(), Vec::new());
         let mut view = self.machine.freeze(0);
@@ -124,7 +124,7 @@ impl Writer {
         (bytes, parts)
     }
 
-    /// Writes while one view after the other is written out.
+    /// Measures writes while views are written back to back.
     fn under_views(&mut self) {
         let (mut sets, mut parts, mut most) = (Vec::new(), Vec::new(), 0);
         let mut out = Vec::with_capacity(2 * PART_BYTES);

@@ -1,10 +1,12 @@
-//! What the loop costs without a kernel: three cores in one thread, a disk that forgets, frames handed over in memory.
+//! Measures the core loop without the kernel: three cores in one thread, a null disk, and frames passed in
+//! memory.
 //!
 //! `cargo run --release -p logdrive --example core_loop -- [groups] [clients] [payload bytes] [proposals] [seed]`
 //!
-//! Clients have one proposal in flight each, to the leader of a random group. Printed: nanoseconds of CPU time per committed proposal,
-//! all three nodes together, how many proposals a turn took on average, and heap allocations per proposal. For instructions, run it
-//! under `valgrind --tool=callgrind --toggle-collect='*measured*'`.
+//! Each client keeps one proposal in flight, to the leader of a random group. The program prints the CPU time
+//! per committed proposal (all three nodes together), the average proposals per turn, and the heap
+//! allocations per proposal. To count instructions, run it under
+//! `valgrind --tool=callgrind --toggle-collect='*measured*'`.
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -21,16 +23,16 @@ use logdrive_wal::{Buffer, Completion, Disk, Done, FileId, Op, Token};
 
 const NODES: u32 = 3;
 
-/// Counts what is asked of the heap.
+/// Counts heap allocations.
 struct Counting;
 
 static ALLOCATIONS: AtomicU64 = AtomicU64::new(0);
 
-// SAFETY: everything is passed on to the system's allocator as it came.
+// SAFETY: every call is forwarded unchanged to the system allocator.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATIONS.fetch_add(1, Ordering::Relaxed);
-        // SAFETY: the caller's promises are the system allocator's conditions.
+        // SAFETY: the caller upholds the system allocator's contract.
         unsafe { System.alloc(layout) }
     }
 
@@ -49,7 +51,7 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static HEAP: Counting = Counting;
 
-/// A disk that says yes.
+/// A disk that acknowledges every operation and stores nothing.
 #[derive(Default)]
 struct NullDisk {
     done: Vec<Completion>,
@@ -106,7 +108,7 @@ impl Disk for NullDisk {
     }
 
     fn describe(&self) -> String {
-        "a disk that forgets".to_owned()
+        "the null disk stores nothing".to_owned()
     }
 
     fn root(&self) -> String {
@@ -244,7 +246,10 @@ impl Bench {
                 if from != to {
                     let hello = bench.nodes[from as usize - 1].core.hello();
                     let event = Event::LinkUp { hello: &hello };
-                    bench.nodes[to as usize - 1].core.handle(Moment(1), event).expect("no frame");
+                    bench.nodes[to as usize - 1]
+                        .core
+                        .handle(Moment(1), event)
+                        .expect("only frames are refused");
                 }
             }
         }
@@ -274,7 +279,7 @@ impl Bench {
         node.turns += 1;
         while let Some((from, bytes)) = node.inbox.pop_front() {
             let link = node.core.link_of(NodeId(from), CoreId(0)).expect("connected");
-            node.core.handle(now, Event::Frame { link, bytes: &bytes }).expect("a sound frame");
+            node.core.handle(now, Event::Frame { link, bytes: &bytes }).expect("the frame is valid");
             self.spare.push(bytes);
         }
         for n in 0..node.proposals.len() {
@@ -283,7 +288,7 @@ impl Bench {
                 node.core.prefetch(next);
             }
             let event = Event::Propose { port: node.port, token, slot, payload: &self.payload };
-            node.core.handle(now, event).expect("no frame");
+            node.core.handle(now, event).expect("only frames are refused");
         }
         node.proposals.clear();
         node.core.turn(now).expect("the disk never fails");
@@ -340,7 +345,7 @@ impl Bench {
     }
 }
 
-/// CPU time of this thread: others on the machine do not count.
+/// This thread's CPU time, which excludes other load on the machine.
 fn cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)

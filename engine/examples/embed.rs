@@ -1,4 +1,4 @@
-//! A replicated ledger in one process: three nodes, four groups, a state machine of one's own.
+//! A replicated ledger in one process: three nodes, four groups and a custom state machine.
 //!
 //!     cargo run --release --example embed
 

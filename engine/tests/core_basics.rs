@@ -32,7 +32,7 @@ fn proposals_are_pipelined_many_in_one_round_trip() {
         cluster.set_delay(leader, other, ms(10));
         cluster.set_delay(other, leader, ms(10));
     }
-    // One turn each: every millisecond a proposal, none waits for the one before.
+    // One proposal per millisecond, each in its own turn, without waiting for answers.
     let mut tokens = Vec::new();
     for n in 0..40 {
         tokens.push(cluster.propose(leader, 1, &payload(n)));

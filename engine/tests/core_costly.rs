@@ -1,4 +1,4 @@
-//! Short entries about long values: they neither take a member's memory nor stop it for long, also when its log is read back.
+//! Short entries that touch long values neither exhaust memory nor stall a member, even during log replay.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::common::{Cluster, Setup, ms};
 const GROUP: u64 = 1;
 const VALUE_BYTES: usize = 1 << 20;
 const REQUESTS: usize = 200;
-/// Of one call: a few values.
+/// One call may return only a few values.
 const REPLY_BYTES_MAX: usize = 9 * VALUE_BYTES;
 
 fn cluster_with_a_long_value() -> Cluster {
@@ -42,7 +42,7 @@ fn a_pipeline_of_short_entries_that_answer_with_a_long_value_is_applied_a_few_at
     let tokens: Vec<u64> = (0..REQUESTS).map(|_| cluster.propose(leader, GROUP, &payload)).collect();
     check_replies(&mut cluster, leader, &tokens);
     cluster.settle();
-    // One that reads all of it back from its log.
+    // Restart a node so that it replays everything.
     cluster.kill(leader);
     cluster.start(leader);
     cluster.run_for(Duration::from_secs(1));

@@ -1,4 +1,5 @@
-//! Disks that lose what they had made durable: the node opens, its groups make up for what is missing, nothing acknowledged is lost.
+//! Disks that lose durable data. The node opens, its groups repair the gaps, and no acknowledged write is
+//! lost.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use logdrive_wal::{Fault, FaultKind, OpKind};
 
 const GROUPS: u64 = 16;
 
-/// A cluster with writes in every group, and what of them was acknowledged, by group.
+/// A cluster with writes in every group, and each group's acknowledged payloads.
 fn written(seed: u64, writes: u64) -> (Cluster, BTreeMap<u64, Vec<Vec<u8>>>) {
     let mut cluster = Cluster::new(Setup { groups: GROUPS, seed, ..Setup::default() });
     cluster.elect();
@@ -36,7 +37,7 @@ fn used(cluster: &mut Cluster, node: u32) -> Vec<(String, u64)> {
     segments.map(|(name, _)| (name.clone(), end(&name))).filter(|(_, end)| *end > 4096).collect()
 }
 
-/// Everybody has everything that was acknowledged, and nobody misses anything.
+/// Asserts that every node has all acknowledged writes and no remaining damage.
 fn assert_whole(cluster: &mut Cluster, acknowledged: &BTreeMap<u64, Vec<Vec<u8>>>) {
     cluster.settle();
     for node in 1..=3 {
@@ -56,14 +57,14 @@ fn a_flipped_bit_in_the_middle_of_a_log_is_made_up_for_by_the_leaders() {
     let (mut cluster, acknowledged) = written(3, 320);
     cluster.kill(2);
     let (name, end) = used(&mut cluster, 2).remove(0);
-    // In the middle of what is used: batches lie before it and behind it.
+    // Damage the middle of the used range, with batches on both sides.
     assert!(cluster.node(2).platter.flip(&name, (end / 2) / 4096 * 4096 + 100, 0x10));
     cluster.start(2);
     assert!(cluster.core(2).status().damaged > 0, "somebody's bytes were there");
     cluster.elect();
     cluster.run_for(ms(5_000));
     assert_whole(&mut cluster, &acknowledged);
-    // And it holds: the next start finds nothing.
+    // The repair is durable: the next start finds no damage.
     cluster.kill(2);
     cluster.start(2);
     assert_eq!(cluster.core(2).status().damaged, 0);
@@ -121,7 +122,7 @@ fn whatever_one_disk_loses_nothing_acknowledged_is_lost_and_all_come_together() 
     }
 }
 
-/// Turns cold: the log reads what it gives from the disk, and looks at what it has while it rests.
+/// A setup in which entries are read from disk and the idle log is scrubbed.
 fn cold(seed: u64, scrub_interval_s: u32) -> Setup {
     let mut setup = Setup { groups: GROUPS, seed, ..Setup::default() };
     setup.settings.wal.segment_bytes = 64 << 10;
@@ -146,7 +147,7 @@ fn fill(cluster: &mut Cluster, writes: std::ops::Range<u64>) -> BTreeMap<u64, Ve
     acknowledged
 }
 
-/// Damages some blocks of one of a node's segments that is full of entries.
+/// Damages a few blocks in one of a node's full segments.
 fn damage(cluster: &mut Cluster, node: u32, what: FaultKind) {
     let (name, end) = used(cluster, node).remove(4);
     for offset in (4096 * 3..end / 4096 * 4096).step_by(4096 * 3) {
@@ -176,7 +177,7 @@ fn damage_while_running_is_found_by_the_scrubber_and_fetched_without_a_restart()
         let more = fill(&mut cluster, 320..352);
         more.into_iter().for_each(|(group, writes)| acknowledged.entry(group).or_default().extend(writes));
         assert_whole(&mut cluster, &acknowledged);
-        // What was put back outlives the process, and the other two do not have to be there.
+        // The repaired entries survive a restart, even without the other two nodes.
         for node in 1..=3 {
             cluster.kill(node);
         }
@@ -226,7 +227,8 @@ fn a_leader_that_cannot_read_what_it_must_send_hands_over_and_is_whole_again() {
         }
     }
     cluster.heal();
-    // It finds what it lacks when it reads for the one behind; somebody leads all the time, and nobody misses anything in the end.
+    // The leader finds the damage while reading for the lagging follower. The group always has a leader, and
+    // all nodes end up complete.
     cluster.run_until(ms(30_000), |cluster| cluster.core(leader).wal().damaged_entries() > 0);
     cluster.run_until(ms(30_000), |cluster| {
         leads.iter().any(|&group| cluster.find_leader(group).is_some_and(|now| now != leader))
@@ -236,7 +238,8 @@ fn a_leader_that_cannot_read_what_it_must_send_hands_over_and_is_whole_again() {
     assert!(cluster.core(leader).counters().healed > 0);
 }
 
-/// The disk of a leader loses the only copies of what it proposed: nothing brings them back, and nobody can be handed leadership.
+/// A leader's disk loses the only copies of its proposals. They cannot be repaired, and no follower can
+/// accept a transfer.
 #[test]
 fn a_leader_that_cannot_read_what_all_others_wait_for_makes_way() {
     let mut setup = cold(41, 3_600);
@@ -262,7 +265,7 @@ fn a_leader_that_cannot_read_what_all_others_wait_for_makes_way() {
             cluster.node(leader).platter.damage(&name, offset, FaultKind::Garbage { sector: 1, seed: 3 });
         }
     }
-    // With one other it leads, for its log is the longer one, and goes on leading although it gets nowhere.
+    // With one other node, its longer log wins the election. It stays leader although it makes no progress.
     cluster.start(others[0]);
     cluster.run_until(ms(30_000), |cluster| cluster.core(leader).wal().damaged_entries() > 0);
     cluster.run_for(ms(20_000));
@@ -286,7 +289,7 @@ fn damage_that_comes_back_stops_the_repairing_and_sheds_leadership_and_the_group
     let acknowledged = fill(&mut cluster, 0..320);
     let victim = 2;
     assert!((1..=GROUPS).any(|group| cluster.leader(group) == victim));
-    // Whatever is written to this disk from now on rots.
+    // Corrupt everything written to this disk from now on.
     damage(&mut cluster, victim, FaultKind::Garbage { sector: 0, seed: 9 });
     let rot = Fault {
         name_contains: ".seg".to_owned(),
@@ -309,7 +312,7 @@ fn damage_that_comes_back_stops_the_repairing_and_sheds_leadership_and_the_group
     let place = cluster.core(victim).wal().failing().expect("it fails").to_string();
     assert!(place.contains(".seg"), "{place}");
     cluster.run_until(ms(30_000), |cluster| cluster.core(victim).status().leaders == 0);
-    // The repairing has ended, the groups go on.
+    // Repair attempts have stopped, and the groups keep working.
     let (found, asked) = (cluster.core(victim).wal().damaged_entries(), cluster.core(victim).counters());
     for group in 1..=GROUPS {
         let answer = cluster.write(group, b"onward");
@@ -322,7 +325,7 @@ fn damage_that_comes_back_stops_the_repairing_and_sheds_leadership_and_the_group
         let applied = &cluster.core(1).machine().entries[*group as usize - 1];
         assert!(writes.iter().all(|write| applied.iter().any(|(_, payload)| payload == write)));
     }
-    // No commit rests on that disk: with one of the others away, writes wait.
+    // Commits do not count that disk: with another node down, writes wait.
     cluster.kill(3);
     cluster.elect();
     let waiting: Vec<u64> = (1..=GROUPS).map(|group| cluster.propose(1, group, b"waits")).collect();
@@ -336,7 +339,8 @@ fn damage_that_comes_back_stops_the_repairing_and_sheds_leadership_and_the_group
     }
 }
 
-/// The end of a group's log is lost on one disk, blocks `before ..= before + blocks` from the end, and the group's snapshot stands for it.
+/// One disk loses the end of a group's log, blocks `before ..= before + blocks` from the end. The group's
+/// snapshot covers them.
 fn end_of_a_log_is_lost(before: u64, blocks: usize) {
     let mut setup = Setup { groups: 2, ..Setup::default() };
     let snapshots = &mut setup.settings.snapshots;
@@ -355,7 +359,7 @@ fn end_of_a_log_is_lost(before: u64, blocks: usize) {
     let token = cluster.ask(victim, |port, token| Event::Snapshot { port, token, slot });
     let index = cluster.wait(victim, token).result.expect("it is taken");
     assert_eq!(cluster.core(victim).group_status(slot).raft.last, index, "all of the log is in the snapshot");
-    // Another group goes on: what nothing tells of this one is no torn tail.
+    // Another group keeps writing, so the untraceable loss is not a torn tail.
     (20..26).for_each(|n| write(&mut cluster, 2, n));
     cluster.settle();
     cluster.run_for(ms(100));

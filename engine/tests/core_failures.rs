@@ -14,12 +14,12 @@ fn one_group() -> Setup {
 fn a_limit_of_10_pending_with_followers_delayed_3_s_gives_busy_appends_nothing_and_recovers() {
     let mut setup = one_group();
     setup.settings.shard.uncommitted_entries_max = 10;
-    // The followers are slow, not gone: contact lasts.
+    // The followers are slow but stay in contact.
     setup.settings.shard.election_base = ms(10_000);
     setup.settings.shard.election_spread = ms(1_000);
     let mut cluster = Cluster::new(setup);
     cluster.elect();
-    // The group is led where it should be.
+    // Let the preferred leader take over.
     cluster.run_for(ms(1_000));
     cluster.settle();
     let leader = cluster.leader(1);
@@ -98,7 +98,7 @@ fn replies_blocked_leader_killed_the_clients_retry_applies_twice() {
         cluster.unhold(other, leader);
     }
     cluster.elect();
-    // The client does not know what became of it, and its request has no session.
+    // The client does not know the outcome, and has no session.
     assert!(cluster.write(1, b"once?").result.is_ok());
     cluster.start(leader);
     cluster.elect();
@@ -165,7 +165,7 @@ fn a_leader_cut_off_steps_down_and_its_uncommitted_entries_are_replaced() {
     assert_eq!(entries.iter().map(|entry| entry.1.clone()).collect::<Vec<_>>(), [b"kept".to_vec()]);
 }
 
-/// A leader with one proposal under way, and the other two nodes.
+/// A leader with one proposal in flight, and the other two nodes.
 fn with_a_proposal() -> (Cluster, u32, Vec<u32>) {
     let mut setup = one_group();
     TimingPreset::Lan.apply_to(&mut setup.settings.shard);
@@ -180,7 +180,7 @@ fn with_a_proposal() -> (Cluster, u32, Vec<u32>) {
 fn a_proposal_that_the_next_leader_commits_is_answered_by_the_old_one() {
     let (mut cluster, old, others) = with_a_proposal();
     let token = cluster.propose(old, 1, b"kept");
-    // Its followers take the entry, and it never hears of it.
+    // The followers accept the entry, but their replies never arrive.
     others.iter().for_each(|&other| cluster.hold(other, old));
     cluster.run_until(ms(10_000), |cluster| {
         others.iter().any(|&node| cluster.core(node).is_leader(Cluster::slot(1)))
@@ -212,7 +212,7 @@ fn a_proposal_whose_place_another_entry_takes_was_not_written() {
     assert_eq!(entries.iter().map(|entry| entry.1.clone()).collect::<Vec<_>>(), [b"kept".to_vec()]);
 }
 
-/// The log of who leads again is shorter than what it had been asked.
+/// The re-elected leader's log ends before the indexes of its earlier proposals.
 #[test]
 fn proposals_of_a_lost_leadership_end_although_it_was_won_back() {
     let (mut cluster, old, others) = with_a_proposal();
@@ -261,7 +261,7 @@ fn out_of_space_proposals_say_so_reads_go_on_and_a_restart_still_works() {
     let answer = cluster.wait(leader, read);
     assert!(answer.result.is_ok());
     assert_eq!(answer.reply[..8], written.to_le_bytes());
-    // Elections still go through, and reads at the new leader.
+    // Elections still work, and so do reads at the new leader.
     cluster.kill(leader);
     cluster.elect();
     let next = cluster.leader(1);
@@ -327,7 +327,7 @@ fn frames_for_another_boot_or_group_are_ignored_and_counted() {
     let mut cluster = Cluster::new(Setup::default());
     cluster.elect();
     cluster.settle();
-    // A frame from node 1 to node 2, delivered to the next life of node 2.
+    // A frame from node 1 to node 2, delivered after node 2 restarts.
     cluster.stuffed.insert((1, 2));
     cluster.run_for(ms(50));
     let mut stale = Vec::new();
@@ -340,7 +340,7 @@ fn frames_for_another_boot_or_group_are_ignored_and_counted() {
     let now = cluster.now;
     cluster.receive(2, 1, &stale, now);
     assert_eq!(cluster.core(2).counters().ignored, ignored + 1);
-    // Bytes that are no frame are an error, for the connection to be closed.
+    // An invalid frame is an error, so that the caller closes the connection.
     let link = cluster.link(2, 1);
     let last = stale.len() - 1;
     stale[last] ^= 1;
@@ -362,7 +362,7 @@ fn a_group_created_anew_under_the_same_id_is_not_joined() {
     hello.groups[0].history ^= 2;
     let now = Moment(cluster.now);
     let ignored = cluster.core(leader).counters().ignored;
-    cluster.core(leader).handle(now, Event::LinkUp { hello: &hello }).expect("no frame");
+    cluster.core(leader).handle(now, Event::LinkUp { hello: &hello }).expect("only frames are refused");
     assert_eq!(cluster.core(leader).counters().ignored, ignored + 1);
 }
 
@@ -439,21 +439,22 @@ fn a_core_whose_disk_is_stuck_is_not_alive() {
     cluster.elect();
     cluster.settle();
     let leader = cluster.leader(1);
-    // Its writes take for ever from now on, its loop turns.
+    // Its writes now hang, but its loop keeps running.
     cluster.core(leader).wal().disk().set_latency(100_000 * MS..100_001 * MS);
     let token = cluster.propose(leader, 1, b"stuck here, durable elsewhere");
     cluster.run_until(ms(5_000), |cluster| {
         (1..=3).any(|node| node != leader && cluster.core(node).is_leader(Cluster::slot(1)))
     });
     assert!(!cluster.core(leader).is_leader(Cluster::slot(1)));
-    // It is committed, as the core knows: it is answered when it is applied here, and not before.
+    // The core knows that the entry is committed, but answers only once it is applied locally.
     assert_eq!(cluster.answer(leader, token), None);
     let next = cluster.leader(1);
     let token = cluster.propose(next, 1, b"without it");
     assert!(cluster.wait(next, token).result.is_ok());
 }
 
-/// Terms and no-ops that the log has no space for, not even in its reserve, are not vouched for; with more budget all goes on.
+/// Terms and no-ops that do not fit even in the log's reserve are not acknowledged. A larger budget restores
+/// progress.
 #[test]
 fn elections_beyond_the_reserve_vouch_for_nothing_and_heal_with_more_budget() {
     let mut setup = Setup { groups: 200, preferred: false, ..Setup::default() };

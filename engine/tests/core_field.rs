@@ -1,10 +1,10 @@
-//! Bugs that others have shipped, at the level of a core: what is said and applied before it is durable. `.ci/mutants` turns
-//! them on, one at a time.
+//! Core-level bugs that other systems have shipped: acknowledging or applying before data is durable.
+//! `.ci/mutants` enables them one at a time.
 
 use crate::common::{Cluster, MS, Setup, ms};
 use logdrive_shard::Role;
 
-/// A write takes so long to be durable: two hundred times the way to another node.
+/// The write latency: 200 times the network delay.
 const SLOW: u64 = 40 * MS;
 
 fn slow_disks(nodes: u32) -> Cluster {
@@ -65,7 +65,7 @@ fn field_2_a_vote_counts_when_it_is_durable() {
         }
         led.is_some()
     });
-    // Its own vote is written before it asks, the vote of another before that one answers.
+    // The candidate saves its vote before asking, and the voter saves its own before answering.
     let took = at - began[&led.expect("somebody leads")];
     assert!(took >= 2 * SLOW, "elected {took} ns after the campaign began: two writes take {} ns", 2 * SLOW);
 }

@@ -1,4 +1,5 @@
-//! A log that is nearly full makes progress, whoever holds its oldest entries, and one group in trouble does not stop the others.
+//! A nearly full log makes progress whichever group holds its oldest entries, and one troubled group does not
+//! stop the others.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ const VALUE: usize = 20_000;
 /// Writers of healthy groups wait no longer than this.
 const PATIENCE: Duration = Duration::from_millis(2_000);
 
-/// The smallest budget that there is, and snapshots by the default settings.
+/// The minimum log budget, with default snapshot settings.
 fn smallest(nodes: u32, groups: u64) -> Setup {
     let mut setup = Setup { nodes, groups, preferred: false, keeps: 2, ..Setup::default() };
     let snapshots = &mut setup.settings.snapshots;
@@ -21,7 +22,7 @@ fn smallest(nodes: u32, groups: u64) -> Setup {
     setup
 }
 
-/// Writes once, and again as long as it is refused.
+/// Writes once, retrying while it is refused.
 fn write(cluster: &mut Cluster, group: u64, bytes: usize, what: &str) {
     let until = cluster.now + PATIENCE.as_nanos() as u64;
     loop {
@@ -63,7 +64,8 @@ fn a_healthy_node_with_the_smallest_log_takes_writes_for_ever() {
     cluster.elect();
     let budget = cluster.setup.settings.wal.budget_bytes;
     overwrite(&mut cluster, 16, 5 * budget, "all groups");
-    // Now nobody has news, and everybody keeps entries for slow followers. Then one group alone goes on.
+    // No group has new entries now, and all keep trailing entries for slow followers. Then a single group
+    // keeps writing.
     snapshot_all(&mut cluster);
     overwrite(&mut cluster, 1, 5 * budget, "after snapshots of all groups");
     cluster.kill(1);
@@ -91,7 +93,7 @@ fn orphaned(groups: u64) -> Cluster {
     cluster
 }
 
-/// Node 1 goes on; what the last group had let in is committed.
+/// Node 1 resumes, and the last group's pending entries commit.
 fn reunite(mut cluster: Cluster, last: logdrive_shard::LogIndex) {
     for other in [2, 3] {
         cluster.unhold(1, other);
@@ -142,7 +144,7 @@ fn a_group_that_cannot_commit_is_refused_at_its_share_and_the_others_go_on() {
     elect_without_1(&mut cluster, 7);
     let budget = cluster.setup.settings.wal.budget_bytes;
     overwrite(&mut cluster, 7, 5 * budget, "beside large entries");
-    // Whoever asks what such a log is full of is told, and what to do.
+    // The status says what fills the log and what to do.
     let mut said = None;
     for n in 0..200 {
         write(&mut cluster, n % 7 + 1, VALUE, "beside large entries");
@@ -157,7 +159,8 @@ fn a_group_that_cannot_commit_is_refused_at_its_share_and_the_others_go_on() {
     reunite(cluster, last);
 }
 
-/// Half of the groups have voters 1 and 2 only and node 1 freezes: together they would have several times the log.
+/// Half the groups have only voters 1 and 2, and node 1 freezes. Their individual limits add up to several
+/// times the log.
 #[test]
 fn many_groups_that_cannot_commit_are_refused_before_the_others() {
     let mut cluster = Cluster::new(smallest(3, 32));

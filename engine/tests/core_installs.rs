@@ -1,4 +1,4 @@
-//! Snapshots that come from another node: installed over a log that is behind, ahead or beside, whatever ends the process in between.
+//! Installing a received snapshot over a log that is behind, ahead or divergent, with crashes at any point.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -11,14 +11,14 @@ use logdrive::wire::{FrameView, VERSION_MAX};
 use logdrive_shard::{LogIndex, NodeId, Term};
 use logdrive_wal::FaultKind;
 
-/// A file of a snapshot: its id, its header, its chunks.
+/// A snapshot's id, header and chunks.
 type Fetched = (SnapshotId, Vec<u8>, Vec<Vec<u8>>);
 
 const SLOT: Slot = Slot(0);
 
 fn setup() -> Setup {
     let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
-    // On order only.
+    // Take snapshots only on request.
     (setup.settings.snapshots.every_entries, setup.settings.snapshots.every_bytes) = (0, 0);
     setup.settings.snapshots.keep_trailing_entries = 0;
     setup.settings.snapshots.files.chunk_bytes = 4096;
@@ -61,7 +61,7 @@ fn fetch(cluster: &mut Cluster, node: u32) -> Fetched {
     (header.id, header.encode(), chunks)
 }
 
-/// Hands a snapshot to a node, as its leader's transfer would. Nothing if it has no use for it.
+/// Delivers a snapshot to a node as a transfer would. Returns `None` if the node does not need it.
 fn hand_over(
     cluster: &mut Cluster,
     to: u32,
@@ -75,7 +75,7 @@ fn hand_over(
         if !cluster.is_up(to) {
             break;
         }
-        // It fails with the disk, if that is what is tried; and it waits while it is read what came before a restart.
+        // This fails if the test halts the disk, and waits while a partial file is being resumed.
         for _ in 0..100 {
             let taken = cluster.core(to).snapshots().receive(write, *id, number, chunk);
             cluster.wake(to);
@@ -88,12 +88,12 @@ fn hand_over(
     Some(write)
 }
 
-/// Three nodes; the last one is away while the others write and cut their logs. The leader, and its snapshot.
+/// Three nodes, one of which is away while the others write and compact. Also returns the leader's snapshot.
 fn one_lags(setup: Setup) -> (Cluster, u32, u32, Fetched) {
     one_is_away(setup, Cluster::kill)
 }
 
-/// As [`one_lags`]; how it goes is up to `leaves`.
+/// Like [`one_lags`], but `leaves` decides how the node goes away.
 fn one_is_away(setup: Setup, leaves: impl FnOnce(&mut Cluster, u32)) -> (Cluster, u32, u32, Fetched) {
     let mut cluster = Cluster::new(setup);
     cluster.lose_snapshots();
@@ -132,18 +132,18 @@ fn a_member_that_the_log_does_not_reach_any_more_goes_on_from_a_snapshot() {
     assert_eq!(journal(&mut cluster, lags).len(), 61);
     let digests = [leader, lags].map(|node| cluster.core(node).group_digest(SLOT));
     assert_eq!(digests[0], digests[1]);
-    // Appends inside the snapshot are answered; the same file again is of no use.
+    // Appends within the snapshot are answered, and a second copy is not needed.
     assert!(hand_over(&mut cluster, lags, (leader, term), &file).is_none());
     let token = cluster.read(lags, 1, ReadPolicy::Follower);
     assert!(cluster.wait(lags, token).result.is_ok());
-    // And it is what a restart goes on from.
+    // A restart resumes from the snapshot.
     cluster.kill(lags);
     cluster.start(lags);
     cluster.settle();
     assert_eq!(journal(&mut cluster, lags).len(), 61);
 }
 
-/// Ends the process of the member after so many operations of one of its disks while it takes in and installs a snapshot.
+/// Crashes the member after `operations` operations on one disk, while it receives and installs a snapshot.
 fn install_crash(operations: u64, of_snapshots: bool, power: bool) -> bool {
     let (mut cluster, leader, lags, file) = one_lags(setup());
     cluster.start(lags);
@@ -211,7 +211,7 @@ fn a_crash_after_any_operation_of_the_log_during_an_installation_recovers() {
     }
 }
 
-/// The disk of a node, which leads and goes on leading, loses a place in its log of which nothing tells what it held.
+/// Damages a range in the log of a node that stays leader, leaving no record of what it held.
 fn damage_in_the_middle(cluster: &mut Cluster, node: u32) {
     cluster.kill(node);
     let platter = &cluster.node(node).platter;
@@ -221,7 +221,7 @@ fn damage_in_the_middle(cluster: &mut Cluster, node: u32) {
     };
     let segments = platter.list().into_iter().filter(|(name, _)| name.ends_with(".seg"));
     let (end, name) = segments.map(|(name, _)| (used(&name), name)).max().expect("there is a log");
-    // Blocks of several batches in a row: the directories that would tell are among them.
+    // Overwrite several consecutive batches, including the directories that describe them.
     assert!(platter.overwrite(&name, (end / 2) / 4096 * 4096, &[0x5a; 4 * 4096]));
     cluster.start(node);
     assert!(cluster.core(node).status().damaged > 0);
@@ -236,7 +236,7 @@ fn damage_in_the_middle(cluster: &mut Cluster, node: u32) {
     assert_eq!(cluster.leader(1), node);
 }
 
-/// A member whose log goes further than the snapshot, on a way that was given up: what lies behind the snapshot's end must not come back.
+/// A member's log extends past the snapshot on an abandoned branch. Those entries must not come back.
 fn parted(damaged_before: bool, power_loss_before_the_move: bool) {
     let mut cluster = Cluster::new(setup());
     cluster.lose_snapshots();
@@ -250,7 +250,7 @@ fn parted(damaged_before: bool, power_loss_before_the_move: bool) {
         damage_in_the_middle(&mut cluster, old);
     }
     let others: Vec<u32> = (1..=3).filter(|&node| node != old).collect();
-    // It goes on alone for a while, and nothing of that is committed.
+    // It keeps appending alone for a while, and none of that commits.
     for &other in &others {
         cluster.hold(old, other);
     }
@@ -278,7 +278,7 @@ fn parted(damaged_before: bool, power_loss_before_the_move: bool) {
     assert!(last > LogIndex(60), "its log is the longer one");
     let term = term(&mut cluster, leader);
     if power_loss_before_the_move {
-        // The file is complete; the log's disk takes nothing any more.
+        // The file is complete, and the log disk halts.
         cluster.connect(old, leader);
         cluster.node(old).platter.halt_after(0);
         hand_over(&mut cluster, old, (leader, term), &file);
@@ -333,7 +333,7 @@ fn a_log_that_parted_from_a_durable_snapshot_is_moved_by_the_next_start() {
     parted(false, true);
 }
 
-/// What a frame says in its sender's own term. (A vote may be asked for in a later one.)
+/// Whether a frame shows its sender to be in `term`. A vote request may name a later term.
 fn says_in(frame: &FrameView<'_>, term: Term) -> bool {
     let appends = frame.append_replies().any(|(_, reply)| reply.term >= term);
     let beats = frame.heartbeat_replies().any(|(_, reply)| reply.term >= term);
@@ -342,10 +342,10 @@ fn says_in(frame: &FrameView<'_>, term: Term) -> bool {
 
 #[test]
 fn a_term_that_only_a_snapshot_brought_is_in_the_log_before_anything_is_said_in_it() {
-    // Whether the log's disk has its last write after all depends on the seed.
+    // The seed decides whether the last log write survives.
     for seed in 1..=8 {
         let setup = Setup { seed, disk_latency: 2_000_000..4_000_000, ..setup() };
-        // While it is away another one is elected.
+        // Another leader is elected while it is away.
         let (mut cluster, leader, lags, file) = one_is_away(setup, |cluster, lags| {
             let old = cluster.leader(1);
             cluster.kill(lags);
@@ -354,10 +354,10 @@ fn a_term_that_only_a_snapshot_brought_is_in_the_log_before_anything_is_said_in_
             cluster.settle();
         });
         let later = term(&mut cluster, leader);
-        // The file is complete; the log's disk takes nothing any more.
+        // The file is complete, and the log disk halts.
         cluster.start_alone(lags);
         let before = term(&mut cluster, lags);
-        // What a start writes by itself is durable.
+        // Let the startup writes become durable.
         cluster.run_for(ms(20));
         cluster.node(lags).platter.halt_after(0);
         cluster.connect(lags, leader);
@@ -382,7 +382,7 @@ fn a_term_that_only_a_snapshot_brought_is_in_the_log_before_anything_is_said_in_
         while !said.get() {
             assert!(cluster.advance(end), "it says nothing");
         }
-        // Whatever becomes of its snapshot, it stands by what it said.
+        // It keeps the term that it reported, whatever happens to its snapshot.
         cluster.power_loss(lags);
         for (name, _) in files {
             cluster.node(lags).snapshots.remove(&name);
@@ -443,7 +443,7 @@ fn a_snapshot_that_was_given_up_for_an_installation_that_cannot_begin_is_taken_l
     let mut old = None;
     let (mut cluster, leader, lags, file) = one_is_away(setup, |cluster, node| {
         snapshot(cluster, node);
-        // The only read there may be.
+        // Occupy the only read slot.
         let id = cluster.core(node).snapshots().snapshots().next().expect("it was taken").id;
         old = Some(cluster.core(node).snapshots().begin_read(id).expect("it is there"));
         assert!(cluster.write(1, &[7; 8000]).result.is_ok());
@@ -451,7 +451,7 @@ fn a_snapshot_that_was_given_up_for_an_installation_that_cannot_begin_is_taken_l
         let others: Vec<u32> = cluster.running().into_iter().filter(|&other| other != node).collect();
         cluster.partition(&[&others, &[node]]);
     });
-    // It writes a snapshot when another one arrives.
+    // It is writing a snapshot when another arrives.
     let token = cluster.ask(lags, |port, token| Event::Snapshot { port, token, slot: SLOT });
     cluster.run_for(ms(1));
     let term = term(&mut cluster, leader);
@@ -470,14 +470,14 @@ fn a_snapshot_that_was_given_up_for_an_installation_that_cannot_begin_is_taken_l
     assert_eq!(journal(&mut cluster, lags), journal(&mut cluster, leader));
 }
 
-/// Its log comes to its bound while a snapshot is being installed, and nothing comes of that: the log was faster.
+/// The log reaches its limit during an installation, which is then dropped because the log caught up first.
 #[test]
 fn a_log_that_is_full_when_an_installation_comes_to_nothing_gets_its_snapshot() {
     let mut setup = setup();
     let snapshots = &mut setup.settings.snapshots;
     snapshots.keep_trailing_entries = 1_000;
     snapshots.group_log_bytes_max = 64 << 10;
-    // So slow that the log is there first.
+    // Slow enough for the log to catch up first.
     snapshots.slice_interval = std::time::Duration::from_millis(300);
     let mut cluster = Cluster::new(setup);
     cluster.lose_snapshots();
@@ -511,12 +511,12 @@ fn a_log_that_is_full_when_an_installation_comes_to_nothing_gets_its_snapshot() 
     assert!(cluster.core(lags).snapshot_status(SLOT).log_bytes < 64 << 10);
 }
 
-/// A leader knows that entries are committed, and cannot read them to apply them; before anybody sends them again, the others have cut their
-/// logs.
+/// A leader cannot read committed entries to apply them, and the others compact their logs before resending
+/// them.
 #[test]
 fn what_a_leader_cannot_read_is_answered_when_a_snapshot_stands_for_it_and_so_is_what_comes_after() {
     let mut setup = setup();
-    // What is to be applied, and is more than this, is read from the disk.
+    // Unapplied entries beyond this size are read from disk.
     setup.settings.cache_bytes_max = 1 << 10;
     let mut cluster = Cluster::new(setup);
     cluster.elect();
@@ -526,7 +526,7 @@ fn what_a_leader_cannot_read_is_answered_when_a_snapshot_stands_for_it_and_so_is
     cluster.settle();
     let leader = cluster.leader(1);
     let others = [leader % 3 + 1, (leader + 1) % 3 + 1];
-    // The others have it; what they say of it is on its way.
+    // The followers have the entries, but their replies are held.
     others.iter().for_each(|&other| cluster.hold(other, leader));
     let waiting: Vec<u64> = (0..48).map(|n| cluster.propose(leader, 1, &[n; 15_000])).collect();
     cluster.run_for(ms(20));
@@ -556,7 +556,7 @@ fn what_a_leader_cannot_read_is_answered_when_a_snapshot_stands_for_it_and_so_is
     assert_eq!(unanswered(&mut cluster), 0);
     let answers: Vec<Answer> = waiting.iter().filter_map(|&token| cluster.answer(leader, token)).collect();
     assert!(answers.iter().any(|answer| answer.result == Err(Error::Indeterminate)), "{answers:?}");
-    // The ones that come after it do not wait for them.
+    // Later proposals do not wait for them.
     cluster.run_until(ms(60_000), |cluster| cluster.core(leader).status().damaged == 0);
     cluster.settle();
     let now = cluster.leader(1);

@@ -8,26 +8,26 @@ use logdrive_shard::{MemberStep, MembershipChange, NodeId, Term};
 
 const GROUP: u64 = 1;
 
-/// A change under way, and what was seen of it.
-struct Story {
+/// A change in progress, and the observations so far.
+struct JointChange {
     cluster: Cluster,
-    /// Who led in which term.
+    /// The leader of each term.
     leaders: BTreeMap<Term, u32>,
     /// Proposals: node, token, payload.
     sent: Vec<(u32, u64, Vec<u8>)>,
-    /// Who was asked for the change, and the token of it.
+    /// The node that received the change, and the request's token.
     leader: u32,
     token: u64,
     change: MembershipChange,
     before: String,
     after: String,
-    /// Turns since time went on.
+    /// Turns since time last advanced.
     stuck: u32,
 }
 
-impl Story {
-    /// Three founders of which one stays, two learners that become voters: the change is proposed.
-    fn begin(leader_stays: bool) -> Story {
+impl JointChange {
+    /// Proposes a change that keeps one of three founders and promotes two learners.
+    fn begin(leader_stays: bool) -> JointChange {
         let mut setup = Setup { nodes: 5, founders: 3, groups: 1, preferred: false, ..Setup::default() };
         setup.settings.balance_leaders = false;
         let mut cluster = Cluster::new(setup);
@@ -53,10 +53,10 @@ impl Story {
         );
         let after = format!("voters {stays} 4 5");
         let (leaders, sent) = (BTreeMap::new(), Vec::new());
-        Story { cluster, leaders, sent, leader, token, change, before, after, stuck: 0 }
+        JointChange { cluster, leaders, sent, leader, token, change, before, after, stuck: 0 }
     }
 
-    /// The next moment at which anything happens. At most one node leads in a term.
+    /// Runs the next instant, and checks that each term has at most one leader.
     fn turn(&mut self) {
         let end = self.cluster.now + 5 * MS;
         let before = self.cluster.now;
@@ -77,7 +77,7 @@ impl Story {
         }
     }
 
-    /// A client writes to whoever leads.
+    /// Proposes a write at the current leader.
     fn propose(&mut self) {
         let Some(leader) = self.cluster.find_leader(GROUP) else { return };
         let payload = payload(100 + self.sent.len() as u64);
@@ -85,7 +85,7 @@ impl Story {
         self.sent.push((leader, token, payload));
     }
 
-    /// The configuration that all members have, when it is not a joint one and they all have applied the same.
+    /// The common configuration, if it is not joint and all members have caught up.
     fn rests(&mut self) -> Option<String> {
         let leader = self.cluster.find_leader(GROUP)?;
         let slot = Cluster::slot(GROUP);
@@ -103,7 +103,7 @@ impl Story {
         rests.then_some(membership)
     }
 
-    /// Runs until the change is done or undone on all members; the configuration.
+    /// Runs until the change has completed or been rolled back everywhere. Returns the configuration.
     fn rest(&mut self) -> String {
         let end = self.cluster.now + 60_000 * MS;
         loop {
@@ -118,65 +118,65 @@ impl Story {
 
 /// How many turns it takes until the change is done everywhere when nothing goes wrong.
 fn turns_of(leader_stays: bool) -> usize {
-    let mut story = Story::begin(leader_stays);
+    let mut scenario = JointChange::begin(leader_stays);
     for turns in 0.. {
-        let (leader, after) = (story.cluster.find_leader(GROUP), story.after.clone());
-        if leader.is_some_and(|leader| story.cluster.membership(leader, GROUP) == after)
-            && story.rests() == Some(after)
+        let (leader, after) = (scenario.cluster.find_leader(GROUP), scenario.after.clone());
+        if leader.is_some_and(|leader| scenario.cluster.membership(leader, GROUP) == after)
+            && scenario.rests() == Some(after)
         {
             return turns;
         }
-        story.propose_sometimes(turns);
-        story.turn();
+        scenario.propose_sometimes(turns);
+        scenario.turn();
         assert!(turns < 10_000, "the change is never left");
     }
     unreachable!()
 }
 
-impl Story {
+impl JointChange {
     fn propose_sometimes(&mut self, turn: usize) {
-        // Not so often that the members never have the same.
+        // Write rarely enough for the members to converge.
         if turn < 40 && turn.is_multiple_of(4) {
             self.propose();
         }
     }
 
-    /// The victims lose power after so many turns and come back. Whether the change was done.
+    /// Cuts the victims' power after `turns` turns and restarts them. Returns whether the change completed.
     fn with_power_loss(leader_stays: bool, turns: usize, victims: &[u32]) -> bool {
-        let mut story = Story::begin(leader_stays);
+        let mut scenario = JointChange::begin(leader_stays);
         for turn in 0..turns {
-            story.propose_sometimes(turn);
-            story.turn();
+            scenario.propose_sometimes(turn);
+            scenario.turn();
         }
-        // Numbered from the leader of before on: 0 is that leader, 1 and 2 are the other founders, 3 and 4 the new voters.
-        let leader = story.leader;
+        // Victim 0 is the original leader, 1 and 2 are the other founders, and 3 and 4 are the new voters.
+        let leader = scenario.leader;
         let victims = victims.iter().map(|&n| if n < 3 { (leader + n - 1) % 3 + 1 } else { n + 1 });
         let victims: Vec<u32> = victims.collect();
-        victims.iter().for_each(|&victim| story.cluster.power_loss(victim));
-        let until = story.cluster.now + 400 * MS;
-        while story.cluster.now < until {
-            story.turn();
+        victims.iter().for_each(|&victim| scenario.cluster.power_loss(victim));
+        let until = scenario.cluster.now + 400 * MS;
+        while scenario.cluster.now < until {
+            scenario.turn();
         }
-        victims.iter().for_each(|&victim| story.cluster.start(victim));
-        let membership = story.rest();
+        victims.iter().for_each(|&victim| scenario.cluster.start(victim));
+        let membership = scenario.rest();
         let what = format!("leader stays: {leader_stays}, {victims:?} lose power after {turns} turns");
-        let is_done = membership == story.after;
-        assert!(is_done || membership == story.before, "{what}: {membership}");
-        let answer = story.cluster.answer(leader, story.token);
+        let is_done = membership == scenario.after;
+        assert!(is_done || membership == scenario.before, "{what}: {membership}");
+        let answer = scenario.cluster.answer(leader, scenario.token);
         if answer.is_some_and(|answer| answer.result.is_ok()) {
             assert!(is_done, "{what}: it was said to be done");
         }
-        story.nothing_acknowledged_is_lost(&what);
+        scenario.nothing_acknowledged_is_lost(&what);
         if !is_done {
-            let change = story.change.clone();
-            story.cluster.must_change(GROUP, &change);
-            assert_eq!(story.rest_as_changed(), story.after, "{what}: it can be asked for again");
+            let change = scenario.change.clone();
+            scenario.cluster.must_change(GROUP, &change);
+            assert_eq!(scenario.rest_as_changed(), scenario.after, "{what}: it can be asked for again");
         }
-        story.nothing_acknowledged_is_lost(&what);
+        scenario.nothing_acknowledged_is_lost(&what);
         is_done
     }
 
-    /// Runs until the change that was asked for again is done.
+    /// Runs until the retried change completes.
     fn rest_as_changed(&mut self) -> String {
         let end = self.cluster.now + 60_000 * MS;
         while self.rest() != self.after && self.cluster.now < end {
@@ -201,7 +201,8 @@ impl Story {
     }
 }
 
-/// Every third turn of a full sweep, another third for each set of victims; `LOGDRIVE_JOINT=all` takes every turn for every set.
+/// Every third turn, with a different offset for each set of victims. `LOGDRIVE_JOINT=all` tries every turn
+/// for every set.
 fn turns_to_try(turns: usize, set: usize) -> Vec<usize> {
     let stride = if std::env::var("LOGDRIVE_JOINT").is_ok_and(|value| value == "all") {
         1
@@ -222,15 +223,15 @@ fn turns_to_try(turns: usize, set: usize) -> Vec<usize> {
 fn power_lost_at_any_turn_of_a_joint_change_leaves_it_done_or_undone_everywhere() {
     for leader_stays in [true, false] {
         let turns = turns_of(leader_stays);
-        assert!(turns > 10, "only {turns} turns: not much of a story");
+        assert!(turns > 10, "only {turns} turns: too few to test anything");
         let sets = [&[0][..], &[1], &[3], &[0, 3], &[1, 4], &[0, 1, 2, 3, 4]];
         for (set, victims) in sets.into_iter().enumerate() {
             let mut done = Vec::new();
             for after in turns_to_try(turns, set) {
-                done.push(Story::with_power_loss(leader_stays, after, victims));
+                done.push(JointChange::with_power_loss(leader_stays, after, victims));
             }
             assert_eq!(done.last(), Some(&true), "{victims:?}: it was done before");
-            // Without the leader's word nobody else knows of it; all its own disk had was undone.
+            // The leader had not sent the change yet, so its only copy was rolled back.
             if victims.contains(&0) {
                 assert_eq!(done.first(), Some(&false), "{victims:?}: nobody had heard of it");
             }

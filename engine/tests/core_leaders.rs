@@ -1,4 +1,4 @@
-//! Where leaders are, what an idle core does, and two stories of the field.
+//! Leader placement, idle cores, and two bugs seen in other systems.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use logdrive::core::Event;
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, Moment, NodeId};
 use logdrive_wal::{Fault, FaultKind, OpKind};
 
-/// 0 where there is none.
+/// Each group's leader, or 0 if it has none.
 fn leaders(cluster: &mut Cluster) -> Vec<u32> {
     let groups = cluster.setup.groups;
     (1..=groups).map(|group| cluster.find_leader(group).unwrap_or(0)).collect()
@@ -36,8 +36,8 @@ fn leaders_are_spread_and_spread_again_when_a_node_returns() {
     }
 }
 
-/// The member's disk takes long to fail at the last step of a snapshot that it needs for group 1. Until its leader has asked it again where it is
-/// nothing is on its way to it, and it has heard of nothing that it lacks.
+/// A member's disk fails slowly at the last step of a snapshot for group 1. Until the leader probes it again,
+/// nothing is in flight and the member does not know that it is behind.
 #[test]
 fn a_node_whose_snapshot_came_to_nothing_is_given_no_leaders_before_it_is_brought_up() {
     let mut setup = Setup { groups: 2, ..Setup::default() };
@@ -62,7 +62,7 @@ fn a_node_whose_snapshot_came_to_nothing_is_given_no_leaders_before_it_is_brough
     cluster.heal();
     cluster.run_until(ms(30_000), |cluster| {
         let is_level = cluster.core(3).snapshot_counters().installed > 0;
-        assert!(is_level || !cluster.core(3).is_leader(Cluster::slot(2)), "it is not level");
+        assert!(is_level || !cluster.core(3).is_leader(Cluster::slot(2)), "it has not caught up");
         is_level
     });
     assert!(cluster.core(2).transfer_counters().failed > 0);
@@ -108,7 +108,7 @@ fn a_group_whose_leader_was_just_lost_counts_as_one_without() {
     assert_eq!(cluster.core(follower).status().leaderless, 0);
     cluster.kill(leader);
     cluster.run_for(ms(1));
-    // It has not noticed yet, and goes on to name it.
+    // The follower has not noticed yet and still names the old leader.
     assert_eq!(cluster.core(follower).leader_of(Cluster::slot(1)), NodeId(leader));
     assert_eq!(cluster.core(follower).status().leaderless, 1);
     let mut list = Vec::new();
@@ -122,7 +122,7 @@ fn a_group_whose_leader_was_just_lost_counts_as_one_without() {
 fn a_transfer_to_a_node_that_cannot_catch_up_times_out_and_proposals_go_on() {
     let (mut cluster, leader) = unbalanced();
     let (slow, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    // Its disk takes longer than an election: what it is sent it does not acknowledge in time.
+    // Its disk is slower than an election timeout, so it does not acknowledge in time.
     cluster.core(slow).wal().disk().set_latency(700 * MS..701 * MS);
     assert!(cluster.write(1, b"not there yet").result.is_ok(), "the other two are a majority");
     let term = cluster.core(leader).group_status(Cluster::slot(1)).raft.term;
@@ -149,7 +149,7 @@ fn a_transfer_to_a_node_that_cannot_catch_up_times_out_and_proposals_go_on() {
     assert_eq!(cluster.leader(1), leader);
     assert_eq!(cluster.core(leader).group_status(Cluster::slot(1)).raft.term, term);
     assert_eq!(cluster.core(leader).requests_waiting(), 0);
-    // The one that has everything takes over: the best is chosen.
+    // The best target is the fully caught-up follower.
     let best = cluster.transfer(leader, 1, 0);
     assert_eq!(cluster.wait(leader, best).reply, other.to_le_bytes());
     cluster.core(slow).wal().disk().set_latency(100_000..300_000);
@@ -170,7 +170,7 @@ fn transfers_that_cannot_begin_are_refused_and_one_that_loses_its_leader_ends_to
     assert_eq!(ask(leader, leader), Ok(LogIndex(0)), "it leads already");
     // Neither a node that is being drained nor one that is dead is chosen.
     let now = Moment(cluster.now);
-    cluster.core(one).handle(now, Event::Drain(true)).expect("no frame");
+    cluster.core(one).handle(now, Event::Drain(true)).expect("only frames are refused");
     cluster.wake(one);
     cluster.run_for(ms(100));
     let best = cluster.transfer(leader, 1, 0);
@@ -180,7 +180,7 @@ fn transfers_that_cannot_begin_are_refused_and_one_that_loses_its_leader_ends_to
     cluster.run_for(ms(100));
     let nobody = cluster.transfer(other, 1, 0);
     assert_eq!(cluster.wait(other, nobody).result, Err(Error::NobodyToTakeOver));
-    // Its followers are gone, and with them its leadership: it does not know to whom.
+    // It loses its followers and so its leadership, without knowing the successor.
     let lost = cluster.transfer(other, 1, one);
     cluster.kill(one);
     let elsewhere = Error::TransferElsewhere { to: NodeId(one), leader: NodeId::NONE };
@@ -221,7 +221,8 @@ fn a_transfer_that_is_called_off_ends_for_all_who_wait_for_it_and_proposals_go_o
     cluster.settle();
 }
 
-/// The target of a transfer is an outgoing voter, out of reach when the joint configuration is left: it is a member no longer.
+/// The transfer's target is an outgoing voter. It is unreachable when the joint configuration ends, which
+/// removes it.
 #[test]
 fn a_transfer_to_a_node_that_is_removed_meanwhile_is_cancelled_and_proposals_go_on() {
     let mut setup = Setup { nodes: 4, founders: 3, groups: 1, preferred: false, ..Setup::default() };
@@ -254,7 +255,7 @@ fn a_node_that_stops_hands_all_its_leaders_over_and_takes_no_proposals() {
     cluster.elect();
     cluster.run_until(ms(5_000), |cluster| misplaced(cluster) == 0);
     let now = Moment(cluster.now);
-    cluster.core(1).handle(now, Event::HandOver).expect("no frame");
+    cluster.core(1).handle(now, Event::HandOver).expect("only frames are refused");
     let token = cluster.propose(1, 3, b"x");
     assert!(matches!(cluster.wait(1, token).result, Err(Error::NotLeader { .. })));
     cluster.run_until(ms(1_000), |cluster| cluster.core(1).status().leaders == 0);
@@ -284,7 +285,7 @@ fn ten_thousand_idle_groups_are_not_touched() {
     assert!(cluster.write(5_000, b"awake").result.is_ok());
 }
 
-/// `now` read before a pause serves a lease, or a round, that ended during it.
+/// A `now` read before a pause must not validate a lease or round that ended during the pause.
 #[test]
 fn field_44_a_read_after_a_pause_is_confirmed_only_by_what_was_answered_after_it() {
     let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
@@ -324,7 +325,7 @@ fn field_44_a_read_after_a_pause_is_confirmed_only_by_what_was_answered_after_it
         policy: ReadPolicy::Linearizable,
         request: b"all",
     };
-    cluster.core(old).handle(Moment(stale_now), read).expect("no frame");
+    cluster.core(old).handle(Moment(stale_now), read).expect("only frames are refused");
     let now = cluster.now;
     for &other in &others {
         cluster.unhold(other, old);
@@ -361,7 +362,8 @@ fn field_45_a_leader_does_not_apply_what_its_own_log_does_not_hold() {
     assert_eq!(cluster.core(leader).applied(Cluster::slot(1)), LogIndex(2));
 }
 
-/// Two of five try in vain for a long time. The third that comes back lacks what they have, so that only they can win.
+/// Two of five nodes campaign unsuccessfully for a long time. The third returns with a shorter log, so only
+/// they can win.
 #[test]
 fn who_tried_in_vain_for_long_does_not_wait_when_there_is_a_quorum_again() {
     for seed in 1..=10 {

@@ -1,5 +1,5 @@
 //! Reads under leases and on followers, through whole cores: real pulses, real links.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ fn one_group() -> Setup {
     Setup { groups: 1, preferred: false, ..Setup::default() }
 }
 
-/// A cluster that has come to rest, its leader, and a lease.
+/// A settled cluster and its leader, which holds a lease.
 fn leased() -> (Cluster, u32) {
     let mut cluster = Cluster::new(one_group());
     cluster.elect();
@@ -50,8 +50,8 @@ fn the_first_read_asks_for_a_round_and_later_ones_ask_nobody() {
     assert_eq!(refused, Err(Error::NotLeader { leader: NodeId(leader) }));
 }
 
-/// The process of the leader stands still for longer than the lease, and others elect another and write. The read that comes
-/// when it goes on must not be served from the old state, whatever moment its event was handled at.
+/// The leader pauses for longer than its lease, while the others elect a new leader and write. A read that
+/// arrives when it resumes must not see the old state, whatever timestamp the event carries.
 #[test]
 fn field_44_a_paused_leader_serves_no_read_under_a_lease_that_ended() {
     let (mut cluster, old) = leased();
@@ -79,7 +79,7 @@ fn field_44_a_paused_leader_serves_no_read_under_a_lease_that_ended() {
     cluster.node(old).core = stopped;
     let now = cluster.now;
     assert!(now - paused_at > 150 * MS);
-    // The event is handled with the time that was read before the pause; the turn reads it anew.
+    // The event carries the time from before the pause; the turn reads the clock again.
     cluster.now = paused_at;
     let token = cluster.read(old, 1, ReadPolicy::LeaderLease);
     cluster.now = now;
@@ -104,7 +104,7 @@ fn a_leader_cut_off_serves_reads_only_as_long_as_its_lease_lasts() {
         let token = cluster.read(leader, 1, ReadPolicy::LeaderLease);
         cluster.run_for(ms(10));
         if served_by_lease(&mut cluster, leader) > before {
-            // 150 ms less 50 thousandths, from the last pulse that was answered.
+            // 150 ms minus 5%, counted from the last answered pulse.
             assert!(cluster.now - cut_at < 153 * MS, "{} ms", (cluster.now - cut_at) / MS);
             assert!(cluster.answer(leader, token).unwrap().result.is_ok());
         }
@@ -188,8 +188,8 @@ fn a_local_read_waits_for_its_index_as_long_as_it_may() {
     assert_eq!(cluster.core(follower).requests_waiting(), 0);
 }
 
-/// Both followers promise five seconds, end, and come back with elections after half a second, while their leader is cut off from them.
-/// What they have promised still holds: until then it reads without asking anybody.
+/// Both followers promise five seconds, then restart with a half-second election timeout while cut off from
+/// the leader. Their promises must hold, because the leader serves lease reads until they expire.
 #[test]
 fn promises_outlive_a_restart_with_quicker_elections() {
     let mut setup = one_group();
@@ -212,7 +212,7 @@ fn promises_outlive_a_restart_with_quicker_elections() {
     let took = (cluster.now - restarted) / MS;
     assert_eq!(stale, None, "a stale read {took} ms after the restart, under a promise of 5,000 ms");
 
-    // What was promised before is over by now: another restart waits for the short promises only.
+    // The old promises have expired, so another restart waits only for the short ones.
     cluster.run_for(ms(6_000));
     restart_unheard(&mut cluster, &others, 500);
     let restarted = cluster.now;
@@ -220,7 +220,7 @@ fn promises_outlive_a_restart_with_quicker_elections() {
     assert!(cluster.now - restarted < 3_000 * MS, "{} ms", (cluster.now - restarted) / MS);
 }
 
-/// Ends nodes without a word to the others, and starts them with another election timeout, connected to each other only.
+/// Silently kills nodes and restarts them with a new election timeout, connected only to each other.
 fn restart_unheard(cluster: &mut Cluster, nodes: &[u32], election_ms: u64) {
     for &node in nodes {
         cluster.vanish(node);

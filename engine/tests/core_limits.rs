@@ -1,5 +1,5 @@
-//! Limits of the settings: those that can be set work, the others are refused at the start.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+//! Valid limits work, and invalid ones are refused at startup.
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use crate::common::{Cluster, Setup};
 use logdrive::api::{CoreSettings, Error, LimitError, PAYLOAD_BYTES_MAX};
@@ -11,7 +11,7 @@ fn large(payload_bytes: u32) -> Setup {
     let mut setup = Setup { groups: 1, disk_bytes: 1 << 30, ..Setup::default() };
     setup.settings.wal.segment_bytes = 32 << 20;
     setup.settings.wal.budget_bytes = 256 << 20;
-    // That of the log follows.
+    // The log's limit follows the proposal limit.
     setup.settings.wal.payload_bytes_max = CoreSettings::default().wal.payload_bytes_max;
     setup.settings.payload_bytes_max = payload_bytes;
     setup
@@ -32,7 +32,7 @@ fn the_largest_payload_that_can_be_set_is_committed_everywhere() {
     assert_eq!(cluster.wait(leader, token).result, Err(error));
 }
 
-/// The entries in the logs are larger than what their leader would take now: they still go to whoever lacks them, beside others.
+/// Existing entries exceed the new limit, but still reach a lagging follower along with other entries.
 #[test]
 fn entries_from_before_the_limit_was_lowered_reach_a_follower() {
     let mut cluster = Cluster::new(large(8 << 20));
@@ -84,7 +84,7 @@ fn limits_that_cannot_work_are_refused_with_the_one_that_can() {
     assert!(error.to_string().contains("append_bytes_max"), "{error}");
     let error = refusal(|settings| settings.peer_inflight_bytes_max = 1);
     assert!(error.to_string().contains("peer_inflight_bytes_max"), "{error}");
-    // Neither of the two is the default: one of them would not count.
+    // Both limits are set explicitly, and one would have no effect.
     let error = refusal(|settings| settings.payload_bytes_max = 2 << 20);
     let (payload, log) = (2 << 20, 128 << 10);
     assert!(matches!(error, OpenError::Limit(e) if e == LimitError::OverLog { payload, log }), "{error}");

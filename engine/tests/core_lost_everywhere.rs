@@ -1,4 +1,4 @@
-//! Entries that a disk lost while the node ran, and that no log has any more: a snapshot stands for them.
+//! A running node loses entries that no other log still has. A snapshot replaces them.
 
 use crate::common::{Cluster, Setup, ms, payload};
 use logdrive::core::{Event, Slot};
@@ -19,7 +19,7 @@ fn setup() -> Setup {
     settings.wal.payload_bytes_max = 16 << 10;
     settings.wal.batch_bytes_max = 16 << 10;
     settings.payload_bytes_max = 16 << 10;
-    // As little as may be stays in memory.
+    // Cache as little as possible.
     settings.cache_bytes_max = 1 << 10;
     setup
 }
@@ -33,7 +33,7 @@ fn snapshot(cluster: &mut Cluster, node: u32) -> LogIndex {
     cluster.wait(node, token).result.expect("a snapshot is taken")
 }
 
-/// Damages a node's log, a block in three.
+/// Damages every third block of a node's log.
 fn damage(cluster: &mut Cluster, node: u32) {
     let platter = &cluster.node(node).platter;
     for (name, _) in platter.list().into_iter().filter(|(name, _)| name.ends_with(".seg")) {
@@ -45,8 +45,8 @@ fn damage(cluster: &mut Cluster, node: u32) {
     }
 }
 
-/// One member has acknowledged entries that it does not know to be committed, and is cut off; the others give their logs up, and then
-/// its disk loses such entries. The leader and that member.
+/// A member acknowledges entries and is cut off before learning that they committed. The others compact their
+/// logs, and then its disk loses those entries. Returns the leader and that member.
 fn one_has_what_it_cannot_read(cluster: &mut Cluster) -> (u32, u32) {
     cluster.elect();
     for n in 0..10 {
@@ -56,7 +56,7 @@ fn one_has_what_it_cannot_read(cluster: &mut Cluster) -> (u32, u32) {
     let leader = cluster.leader(1);
     let away = leader % 3 + 1;
     let third = (1..=3).find(|node| ![leader, away].contains(node)).expect("there are three");
-    // The answers are slow, and the word of the commit does not arrive.
+    // Delay the replies, so that the commit index never reaches it.
     cluster.hold(away, leader);
     cluster.hold(third, leader);
     let last = (10..110).map(|n| cluster.propose(leader, 1, &large(n))).last().expect("a hundred");
@@ -94,7 +94,7 @@ fn what_was_not_applied_and_no_log_has_any_more_comes_with_a_snapshot_of_the_lea
     let counters = cluster.core(leader).transfer_counters();
     assert_eq!((counters.begun, counters.ended, counters.failed), (1, 1, 0), "{counters:?}");
     assert_eq!(cluster.core(leader).transfer_status(SLOT), []);
-    // It holds, and it is a full member: it can lead.
+    // The repair survives a restart, and the member can lead.
     cluster.kill(away);
     cluster.start(away);
     assert_eq!(cluster.core(away).status().damaged, 0);

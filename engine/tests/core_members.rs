@@ -1,4 +1,4 @@
-//! Members that come and go, over cores with a simulated network and simulated disks: what the engine does with configurations.
+//! Membership changes, on cores with a simulated network and disks.
 
 use crate::common::{Answer, Cluster, Setup, ms, payload};
 use logdrive::api::{Error, ReadPolicy};
@@ -31,7 +31,7 @@ fn change(steps: &[MemberStep]) -> MembershipChange {
     MembershipChange::of(steps)
 }
 
-/// A node has applied what the leader has.
+/// Waits until a node has applied as much as the leader.
 fn await_applied(cluster: &mut Cluster, group: u64, node: u32) {
     cluster.run_until(ms(20_000), |cluster| {
         let slot = Cluster::slot(group);
@@ -56,7 +56,7 @@ fn a_node_that_was_not_there_does_nothing_until_it_is_made_a_member_and_then_cat
     write(&mut cluster, 2, 50, 10);
     // The other groups have not heard of it.
     assert_eq!(cluster.membership(1, 3), "voters 1 2 3");
-    // With two of four dead nothing is committed, with one of four it is.
+    // With two of four voters down, nothing commits. With one down, it does.
     let leader = cluster.leader(2);
     let (victim, other) = match leader {
         1 => (2, 3),
@@ -109,7 +109,7 @@ fn every_group_moves_from_one_node_to_another_while_it_is_written() {
     }
 }
 
-/// Writes, after a leader has left perhaps.
+/// Writes, allowing for a leader change.
 fn write_when_led(cluster: &mut Cluster, group: u64, from: u64, count: u64) {
     for n in from..from + count {
         loop {
@@ -129,7 +129,7 @@ fn a_change_that_was_not_committed_is_undone_on_the_old_leader() {
     write(&mut cluster, 1, 0, 3);
     let old = cluster.leader(1);
     let others: Vec<u32> = (1..=4).filter(|&node| node != old).collect();
-    // It believes in its followers still, but nothing of it reaches them any more.
+    // The leader still considers its followers alive, but its messages no longer reach them.
     others.iter().for_each(|&other| cluster.hold(old, other));
     let token = cluster.change(old, 1, &change(LEARN));
     assert_eq!(cluster.membership(old, 1), "voters 1 2 3, learners 4", "in force when it is appended");
@@ -141,7 +141,7 @@ fn a_change_that_was_not_committed_is_undone_on_the_old_leader() {
     cluster.heal();
     cluster.run_until(ms(20_000), |cluster| cluster.membership(old, 1) == "voters 1 2 3");
     await_applied(&mut cluster, 1, old);
-    // Undone on disk as well.
+    // The rollback is durable.
     cluster.power_loss(old);
     cluster.start(old);
     assert_eq!(cluster.membership(old, 1), "voters 1 2 3");
@@ -203,7 +203,7 @@ fn a_dead_voter_is_replaced_in_one_change() {
         write_when_led(&mut cluster, group, 20, 5);
         await_applied(&mut cluster, group, 4);
     }
-    // The dead one comes back: it learns that it is no member any more, and disturbs nobody.
+    // The dead node returns, learns of its removal and causes no election.
     let terms: Vec<Term> =
         (1..=3).map(|group| cluster.core(1).group_status(Cluster::slot(group)).raft.term).collect();
     cluster.start(3);
@@ -243,7 +243,7 @@ fn a_joint_change_is_answered_when_the_joint_configuration_was_left() {
     let raft = cluster.core(leader).group_status(slot).raft;
     assert_eq!(index, joint.membership_index.next(), "the entry that leaves the joint configuration");
     assert!(!raft.membership.is_joint() && raft.membership_index == index && raft.commit >= index);
-    // It is what a next change expects.
+    // The next change can use this as its expected index.
     let back = MembershipChange {
         expected: Some(index),
         ..change(&[MemberStep::AddLearner(NodeId(gone)), MemberStep::Demote(NodeId(4))])
@@ -279,13 +279,13 @@ fn a_joint_change_whose_leader_is_lost_before_it_was_left_is_indeterminate() {
     let token = cluster.change(old, 1, &MembershipChange::replace(NodeId(gone), NodeId(4)));
     let joint = cluster.core(old).group_status(slot).raft.membership_index;
     cluster.run_until(ms(5_000), |cluster| cluster.core(old).group_status(slot).raft.commit >= joint);
-    // The entry that leaves it is appended, and reaches nobody.
+    // The entry that leaves the joint configuration is appended but not delivered.
     assert!(cluster.core(old).group_status(slot).raft.last > joint);
     assert_eq!(cluster.answer(old, token), None);
     others.iter().for_each(|&other| cluster.lose(old, other));
     cluster.partition(&[&[old], &others]);
     assert_eq!(cluster.wait(old, token).result, Err(Error::Indeterminate));
-    // Whoever leads next leaves it.
+    // The next leader leaves the joint configuration.
     cluster.run_until(ms(20_000), |cluster| {
         let leader = cluster.find_leader(1).filter(|&leader| leader != old);
         leader.is_some_and(|leader| !cluster.membership(leader, 1).contains("outgoing"))
@@ -313,7 +313,7 @@ fn a_removed_member_gives_its_log_up_keeps_its_vote_and_can_learn_again_from_the
     let before = blank(&mut cluster).1;
     cluster.run_until(ms(20_000), |cluster| blank(cluster).0);
     assert_eq!(blank(&mut cluster), (true, before, 0), "the term stays");
-    // Once that is durable. The other group of the same log is not touched, and a restart finds both as they were.
+    // Wait until that is durable. The other group in the same log is unaffected, and both survive a restart.
     cluster.run_for(ms(200));
     for lose_power in [false, true] {
         if lose_power {

@@ -21,7 +21,7 @@ fn round_trips_are_exact_with_echo_delays_and_within_a_heartbeat_without() {
             let link = cluster.link(2, 1);
             cluster.core(2).send_echo_delays(link);
         }
-        // The second is too slow for contact, and is measured all the same.
+        // The second delay is too long to stay in contact, but is still measured.
         for one_way in [7, 100, 1] {
             cluster.set_delay(1, 2, ms(one_way));
             cluster.set_delay(2, 1, ms(one_way));

@@ -1,4 +1,4 @@
-//! Nodes that are wanted more than others as leaders.
+//! Leader priorities.
 
 use crate::common::{Cluster, Setup, ms};
 use logdrive_shard::NodeId;
@@ -34,7 +34,7 @@ fn who_is_wanted_most_leads_and_the_next_one_when_it_is_dead() {
     cluster.start(2);
     cluster.run_for(ms(2_000));
     assert_eq!(led(&mut cluster), [0, 0, GROUPS], "nobody is deposed for it");
-    // The one that nobody wants leads as well, when it is all there is.
+    // The lowest-priority node leads when no other can.
     for group in 1..=GROUPS {
         assert!(cluster.write(group, b"kept").result.is_ok());
     }
@@ -69,10 +69,10 @@ fn leaders_are_spread_over_those_that_are_wanted_most() {
     });
 }
 
-/// Settings are changed node by node, or differ for good.
+/// Nodes may disagree during a rolling settings change, or permanently.
 #[test]
 fn nodes_that_do_not_agree_on_who_should_lead_pass_leadership_on_less_and_less() {
-    // So many that transfers wait for each other.
+    // Enough groups for transfers to queue.
     let groups = 600;
     let mut cluster = Cluster::new(Setup { groups, ..Setup::default() });
     cluster.elect();

@@ -1,4 +1,4 @@
-//! Random failures over small caches and windows: nothing acknowledged is lost, all nodes apply the same.
+//! Random failures with small caches and windows. No acknowledged write is lost, and all nodes converge.
 
 use std::time::Duration;
 

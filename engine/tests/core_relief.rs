@@ -1,4 +1,4 @@
-//! Leaders are where writes can be taken: members that cannot write make way, and one that comes back leads when it is level.
+//! Members that cannot write give up leadership, and a returning member leads only once it has caught up.
 
 use std::time::Duration;
 
@@ -8,13 +8,13 @@ use logdrive_shard::{HistoryEvent, MemberStep, MembershipChange, NodeId, Transfe
 
 const SPACE: u64 = 256 << 20;
 
-/// The disk of a node gets no further space.
+/// Caps a node's disk at its current usage.
 fn fill(cluster: &mut Cluster, node: u32) {
     let used: u64 = cluster.node(node).platter.list().iter().map(|file| file.1).sum();
     cluster.node(node).platter.set_capacity(used);
 }
 
-/// Writes to every group in turn until `is_over`; how long a group was refused its writes at worst.
+/// Writes to each group in turn until `is_over`. Returns the longest time that a group refused writes.
 fn write_until(cluster: &mut Cluster, is_over: impl Fn(&mut Cluster) -> bool) -> Duration {
     let (begun, mut worst) = (cluster.now, 0);
     let mut refused_since = vec![None; cluster.setup.groups as usize];
@@ -43,7 +43,7 @@ fn led_by(cluster: &mut Cluster, node: u32) -> usize {
 #[test]
 fn a_leader_whose_disk_is_full_makes_way_and_leads_again_when_there_was_room_for_a_while() {
     let mut setup = Setup { groups: 9, keeps: 2, ..Setup::default() };
-    // Old entries go, so that only the disk without space fills up.
+    // Compact old entries, so that only the capped disk fills up.
     setup.settings.snapshots.every_bytes = 1 << 20;
     setup.settings.snapshots.files.space_reserve_bytes = 0;
     let mut cluster = Cluster::new(setup);
@@ -55,7 +55,7 @@ fn a_leader_whose_disk_is_full_makes_way_and_leads_again_when_there_was_room_for
     assert!(worst < ms(3_000), "{worst:?}");
     let worst = write_until(&mut cluster, |cluster| led_by(cluster, 1) == 0);
     assert!(worst < ms(3_000), "{worst:?}");
-    // They stay there, and everything is written.
+    // The leaders stay put, and all writes succeed.
     let until = cluster.now + ms(3_000).as_nanos() as u64;
     let worst = write_until(&mut cluster, |cluster| cluster.now > until);
     assert!(worst < ms(200) && led_by(&mut cluster, 1) == 0, "{worst:?}");
@@ -127,7 +127,7 @@ fn a_node_that_comes_back_leads_nothing_before_it_is_level() {
         }
     }
     cluster.start(1);
-    // What it missed comes slowly.
+    // It catches up slowly.
     cluster.core(1).wal().disk().set_latency(ms(20).as_nanos() as u64..ms(21).as_nanos() as u64);
     let behind = |cluster: &mut Cluster| {
         (1..=30).any(|group| {
@@ -150,7 +150,7 @@ fn a_node_that_comes_back_leads_nothing_before_it_is_level() {
 fn who_has_just_started_declines_at_once_and_its_leader_goes_on_taking_writes() {
     let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
     setup.settings.balance_leaders = false;
-    // For so long after a start nobody may campaign.
+    // No node may campaign for this long after starting.
     (setup.settings.shard.election_base, setup.settings.shard.election_spread) = (ms(5_000), ms(500));
     let mut cluster = Cluster::new(setup);
     cluster.elect();

@@ -1,4 +1,5 @@
-//! Members that were removed, slept, or came back, over cores with a simulated network and simulated disks: nothing acknowledged is lost.
+//! No acknowledged write is lost when members are removed, go down or return. Uses a simulated network and
+//! disks.
 
 use crate::common::{Cluster, Setup, ms, payload};
 use logdrive::api::Error;
@@ -6,7 +7,7 @@ use logdrive::core::LEVEL_WITH_REPLICAS;
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId, Role};
 use logdrive_wal::{EntryHeader, Recovery, StreamId, Wal};
 
-/// Before replicas had numbers, and since.
+/// Levels without and with replica numbers.
 const LEVELS: [u16; 2] = [1, LEVEL_WITH_REPLICAS];
 
 /// Three founders, more nodes, one group; leaders stay where they are.
@@ -35,7 +36,7 @@ fn has_forgotten(cluster: &mut Cluster, node: u32) -> bool {
     raft.last == LogIndex(0) && raft.membership.is_empty()
 }
 
-/// All of these nodes have applied so many payloads.
+/// Waits until all these nodes have applied `count` payloads.
 fn await_payloads(cluster: &mut Cluster, nodes: &[u32], count: usize) {
     cluster.run_until(ms(20_000), |cluster| {
         nodes.iter().all(|&node| cluster.core(node).machine().entries[0].len() == count)
@@ -50,7 +51,7 @@ fn remove(node: u32) -> MembershipChange {
     MembershipChange::of(&[MemberStep::Remove(NodeId(node))])
 }
 
-/// `new` learns, then takes the vote of `old`.
+/// Adds `new` as a learner, then makes it a voter in place of `old`.
 fn replace(cluster: &mut Cluster, old: u32, new: u32) {
     cluster.must_change(1, &add(new));
     cluster.must_change(1, &MembershipChange::replace(NodeId(old), NodeId(new)));
@@ -78,7 +79,7 @@ fn a_removed_member_that_has_forgotten_its_log_does_not_elect_one_that_slept_thr
             cluster.power_loss(gone);
             cluster.start(gone);
         }
-        // For a moment the sleeper finds nobody but the removed member.
+        // At first, the returning node can reach only the removed member.
         cluster.start_alone(sleeper);
         cluster.connect(sleeper, gone);
         cluster.run_for(ms(3_000));
@@ -103,7 +104,7 @@ fn a_member_that_is_removed_and_added_again_at_once_begins_from_nothing_and_keep
         await_payloads(&mut cluster, &[1, 2, 3], 10 * (round as usize + 1));
         cluster.must_change(1, &MembershipChange::of(&[MemberStep::Promote(NodeId(back))]));
     }
-    // Longer than a removed member keeps anything.
+    // Wait until a removed member would have discarded its data.
     cluster.run_for(ms(10_000));
     write(&mut cluster, 40, 5);
     await_payloads(&mut cluster, &[1, 2, 3], 45);
@@ -121,7 +122,7 @@ fn a_removal_that_is_cut_off_costs_nobody_its_vote() {
     let old = cluster.leader(1);
     let others: Vec<u32> = (1..=5).filter(|&node| node != old).collect();
     let (victim, rest) = (others[0], &others[1..]);
-    // The removal reaches the one that is to go, and nobody else.
+    // The removal reaches only the node being removed.
     rest.iter().for_each(|&node| cluster.hold(old, node));
     cluster.hold(victim, old);
     cluster.change(old, 1, &remove(victim));
@@ -131,13 +132,13 @@ fn a_removal_that_is_cut_off_costs_nobody_its_vote() {
     cluster.kill(old);
     rest.iter().for_each(|&node| cluster.unhold(old, node));
     cluster.unhold(victim, old);
-    // Longer than a removed member keeps anything, it hears of nothing else.
+    // Isolate it for longer than a removed member keeps its data.
     cluster.partition(&[&[victim], rest]);
     cluster.run_for(ms(10_000));
     cluster.heal();
     write(&mut cluster, 5, 5);
     await_payloads(&mut cluster, &others, 10);
-    // Three of five decide, and one of them is the victim.
+    // The quorum is three of five and needs the victim.
     cluster.kill(rest[0]);
     write(&mut cluster, 10, 5);
     cluster.start(old);
@@ -179,7 +180,7 @@ fn a_removed_member_that_slept_is_told_and_gives_its_log_up() {
     write(&mut cluster, 10, 5);
     cluster.start(gone);
     cluster.run_until(ms(5_000), |cluster| has_forgotten(cluster, gone));
-    // It stays so, and comes back as another replica.
+    // The removal survives a power loss, and the node returns as a new replica.
     cluster.run_for(ms(200));
     cluster.power_loss(gone);
     cluster.start(gone);
@@ -188,7 +189,7 @@ fn a_removed_member_that_slept_is_told_and_gives_its_log_up() {
     await_payloads(&mut cluster, &[1, 2, 3, 4], 15);
 }
 
-/// Whom a node names to somebody who asks it for the group.
+/// The leader that a node redirects clients to.
 fn named_by(cluster: &mut Cluster, node: u32) -> u32 {
     let token = cluster.propose(node, 1, &payload(0));
     let answer = cluster.wait(node, token);
@@ -222,7 +223,7 @@ fn a_node_without_a_replica_names_the_leader_and_nobody_where_none_is() {
         cluster.run_for(ms(50));
         assert_eq!(named_by(&mut cluster, 4), 0);
     }
-    // One of three members is left, which nobody elects.
+    // Only one of three members is left, so there is no leader.
     cluster.run_for(ms(5_000));
     assert_eq!(named_by(&mut cluster, 4), 0);
     (1..=3)
@@ -234,7 +235,7 @@ fn a_node_without_a_replica_names_the_leader_and_nobody_where_none_is() {
         let leader = cluster.find_leader(1);
         leader.is_some() && Some(named_by(cluster, 5)) == leader
     });
-    // One that was a member and is none any more hears it as well.
+    // A former member also learns who leads.
     let leader = cluster.leader(1);
     let gone = leader % 3 + 1;
     cluster.must_change(1, &remove(gone));
@@ -286,7 +287,7 @@ fn a_cluster_begins_to_number_its_replicas_while_it_runs() {
     let is_numbered = |cluster: &mut Cluster, node: u32| {
         cluster.core(node).group_status(slot).raft.membership.is_numbered()
     };
-    // One node after the other hears of the level, the leader last.
+    // The nodes learn the level one by one, the leader last.
     for node in (1..=4).filter(|&node| node != leader).chain([leader]) {
         assert!(!is_numbered(&mut cluster, leader));
         cluster.core(node).set_level(LEVEL_WITH_REPLICAS);
@@ -297,7 +298,7 @@ fn a_cluster_begins_to_number_its_replicas_while_it_runs() {
     let members = [leader, third(leader, gone), 4];
     cluster.run_until(ms(5_000), |cluster| members.iter().all(|&node| is_numbered(cluster, node)));
     cluster.run_until(ms(20_000), |cluster| has_forgotten(cluster, gone));
-    // Who was a member before there were numbers is another one from now on.
+    // A member from before replica numbers rejoins as a new replica.
     cluster.must_change(1, &add(gone));
     await_payloads(&mut cluster, &[1, 2, 3, 4], 19);
     let raft = cluster.core(leader).group_status(slot).raft;
@@ -325,7 +326,7 @@ impl Recovery for NewestState {
     fn compacted(&mut self, _: StreamId, _: u64) {}
 }
 
-/// Writes another state of group 1 into the log of a node that is down.
+/// Edits group 1's stored state in the log of a stopped node.
 fn edit_state(cluster: &mut Cluster, node: u32, edit: impl FnOnce(&mut Vec<u8>)) {
     let options = cluster.setup.settings.wal.clone();
     let mut now = cluster.now;
@@ -355,7 +356,7 @@ fn a_member_that_the_first_release_emptied_elects_nobody_who_may_lack_something(
     replace(&mut cluster, gone, 4);
     cluster.run_until(ms(20_000), |cluster| has_forgotten(cluster, gone));
     write(&mut cluster, 10, 40);
-    // That release wrote term and vote, and nothing of how far the log had gone.
+    // That release stored the term and vote, but not the log position.
     cluster.kill(gone);
     edit_state(&mut cluster, gone, |state| {
         assert_eq!((state[0], state.len()), (2, 48), "a floor");
@@ -370,12 +371,12 @@ fn a_member_that_the_first_release_emptied_elects_nobody_who_may_lack_something(
     cluster.heal();
     write(&mut cluster, 50, 5);
     await_payloads(&mut cluster, &[leader, 4, sleeper], 55);
-    // It may be a member again.
+    // It can rejoin.
     cluster.must_change(1, &add(gone));
     await_payloads(&mut cluster, &[gone], 55);
 }
 
-/// The term and vote of a founder that is down may be older than what it said last.
+/// Marks a stopped founder's stored term and vote as possibly stale.
 fn put_in_doubt(cluster: &mut Cluster, node: u32) {
     edit_state(cluster, node, |state| {
         assert_eq!((state[0], state.len()), (1, 32));
@@ -404,7 +405,7 @@ fn a_member_in_doubt_whose_witness_is_gone_for_good_recovers_when_it_is_removed_
         cluster.disconnect(doubter, nodes);
         cluster.must_change(1, &add(doubter));
         cluster.run_for(ms(1_000));
-        // It cannot know whether it has been this replica before, so it elects nobody until it has the log.
+        // It cannot know whether it has been this replica before, so it does not vote until it has the log.
         assert_eq!(cluster.core(doubter).replica(Cluster::slot(1)).0.0, 3);
         let lost = cluster.core(doubter).group_status(Cluster::slot(1)).raft.lost;
         assert!(lost.state && lost.log.is_some(), "{lost:?}");

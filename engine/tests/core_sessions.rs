@@ -1,4 +1,4 @@
-//! Sessions: a command is executed once, whatever is lost, repeated, restarted or handed over in between.
+//! A session command executes once, despite losses, retries, restarts and leader changes.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ fn a_retry_after_a_lost_reply_applies_once_in_a_session_and_twice_outside() {
     let mut cluster = one_group();
     let session = cluster.open_session(1);
     let leader = cluster.leader(1);
-    // The followers get the entries; that they have them does not come back before the leader dies.
+    // The followers get the entries, but the leader dies before their replies arrive.
     for follower in (1..=3).filter(|&node| node != leader) {
         cluster.hold(follower, leader);
     }
@@ -170,7 +170,7 @@ fn sessions_expire_by_the_log_under_whichever_leader() {
     let mut cluster = Cluster::new(setup);
     cluster.elect();
     let (idle, busy) = (cluster.open_session(1), cluster.open_session(1));
-    // Time passes, and leaders with it: none of the clocks starts again.
+    // Leader changes do not reset the expiry clocks.
     for round in 1..=4_u64 {
         cluster.run_for(ms(4_000));
         let leader = cluster.leader(1);

@@ -1,5 +1,5 @@
-//! Slices of the work on snapshots: they end when their time is used, pauses pay for them, and consensus goes first. The clock is one
-//! that goes on by so much at every look, so that a step of a slice takes as long as a test says.
+//! Snapshot slices end when their time is up, pauses make up for them, and consensus goes first. The test
+//! clock advances by a fixed amount on every read, which sets the duration of each step.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use crate::common::{Cluster, Setup, Slice, ms, payload};
 use logdrive::core::{Event, Slot};
 
 const SLOT: Slot = Slot(0);
-/// As the settings say.
+/// The configured values.
 const TIME: u64 = 50_000;
 const INTERVAL: u64 = 250_000;
-/// A core that has nothing else to do takes so many times as long, and rests for a quarter of that.
+/// An idle core's slices are this many times longer, each followed by a pause a quarter as long.
 const ALONE: u64 = 4;
-/// The bytes of a slice, two KiB for each step.
+/// A slice's byte limit, in steps of 2 KiB.
 const STEPS_MAX: u64 = 32;
 
 fn setup() -> Setup {
@@ -39,7 +39,7 @@ fn slices_of(cluster: &mut Cluster, node: u32) -> Vec<Slice> {
     cluster.node(node).timed.as_mut().map_or(Vec::new(), |timed| std::mem::take(&mut timed.slices))
 }
 
-/// Takes a snapshot at a node whose clock goes on by so much in each step: its slices.
+/// Takes a snapshot with steps of duration `step`, and returns its slices.
 fn snapshot(cluster: &mut Cluster, node: u32, step: u64, is_busy: bool) -> Vec<Slice> {
     match is_busy {
         true => cluster.time_slices_when_busy(node, Duration::from_nanos(step)),
@@ -50,13 +50,13 @@ fn snapshot(cluster: &mut Cluster, node: u32, step: u64, is_busy: bool) -> Vec<S
     slices_of(cluster, node)
 }
 
-/// Steps of a slice that ended because its time was up: each ended with a look at the clock, and there was one before the first and one
-/// after the last.
+/// The number of steps in a slice that ran out of time. The clock is read after each step, and once more at
+/// each end of the slice.
 fn steps(slice: &Slice, step: u64) -> u64 {
     slice.took / step - 2
 }
 
-/// In any stretch of time slices took no more than their share, and what one of them was too long.
+/// Checks that in every period, slices took at most their share plus one overrun.
 fn check_share(slices: &[Slice], step: u64, is_busy: bool) {
     let longest = if is_busy { TIME } else { ALONE * TIME };
     for first in 0..slices.len() {
@@ -64,14 +64,14 @@ fn check_share(slices: &[Slice], step: u64, is_busy: bool) {
         for slice in &slices[first..] {
             let elapsed = slice.at - slices[first].at;
             let share = if is_busy { elapsed * TIME / INTERVAL } else { elapsed * 4 / 5 };
-            // The look before the first step is not the slice's any more.
+            // The clock read before the first step does not count towards the slice.
             assert!(took <= share + longest + step, "{took} ns of {elapsed} ns: {slices:?}");
             took += slice.took - step;
         }
     }
 }
 
-/// Snapshots on machines that are slower and slower: how many slices each took.
+/// The number of slices that a snapshot takes on increasingly slow machines.
 fn slices_of_ever_slower_machines(is_busy: bool) -> Vec<usize> {
     let mut cluster = Cluster::new(Setup { nodes: 1, ..setup() });
     cluster.elect();
@@ -81,7 +81,7 @@ fn slices_of_ever_slower_machines(is_busy: bool) -> Vec<usize> {
         let slices = snapshot(&mut cluster, 1, step, is_busy);
         check_share(&slices, step, is_busy);
         let longest = slices.iter().map(|slice| steps(slice, step)).max().unwrap_or_default();
-        // As many steps as fit, the last of which may end late; not more bytes than may be, on the fastest machine.
+        // As many steps as fit, and the last may overrun. The byte limit caps the fastest machine.
         let time = if is_busy { TIME } else { ALONE * TIME };
         let fit = time.div_ceil(step).min(STEPS_MAX);
         assert_eq!(longest, fit, "steps of {step} ns: {slices:?}");
@@ -148,7 +148,7 @@ fn the_frames_of_a_turn_leave_before_its_slice_and_writes_go_on_between_slices()
     assert!(cluster.answer(leader, token).unwrap().result.is_ok());
     let slices = slices_of(&mut cluster, leader);
     check_share(&slices, step, false);
-    // (That a turn itself does nothing of a slice is what the cluster checks in each one.)
+    // The cluster checks in every turn that the turn itself does no slice work.
     assert!(slices.iter().any(|slice| slice.frames > 0), "no slice came in a turn with frames: {slices:?}");
     let each = (cluster.now - begin) / (n - 60);
     assert!(n - 60 > 50 && each < 5_000_000, "{} writes, {each} ns each", n - 60);

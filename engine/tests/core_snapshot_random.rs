@@ -1,4 +1,4 @@
-//! Snapshots all the time, and trouble of every kind: in the end everybody has the same.
+//! Constant snapshots under random faults. All nodes converge in the end.
 
 use crate::common::{Cluster, Setup, ms, payload};
 use crate::sweep::sweep;
@@ -21,7 +21,7 @@ fn setup(seed: u64) -> Setup {
     setup
 }
 
-/// What happens next. One node is down at most.
+/// Runs one random action. At most one node is down.
 fn trouble(cluster: &mut Cluster, random: &mut Random, written: &mut u64) {
     let node = random.below(3) as u32 + 1;
     let other = node % 3 + 1;

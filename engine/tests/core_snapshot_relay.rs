@@ -1,11 +1,11 @@
-//! A follower sends snapshots in the place of a leader that sends as many as it may.
+//! A follower sends snapshots for a leader that is at its transfer limit.
 
 use crate::common::{Cluster, Setup, ms, payload};
 use logdrive::core::{Event, Slot, TransferStep};
 use logdrive_shard::LogIndex;
 
 const GROUPS: u64 = 4;
-/// The leader of all groups, the follower that has what it has, and who needs it.
+/// The leader of all groups, the up-to-date follower, and the lagging node.
 const LEADER: u32 = 1;
 const HELPER: u32 = 2;
 const AWAY: u32 = 3;
@@ -29,14 +29,15 @@ fn snapshot(cluster: &mut Cluster, node: u32, slot: Slot) -> LogIndex {
     cluster.wait(node, token).result.expect("a snapshot is taken")
 }
 
-/// One node leads all groups and sends one snapshot at a time; another one has the same; the third needs them all.
+/// One node leads all groups and sends one snapshot at a time. The second is up to date, and the third needs
+/// every snapshot.
 fn all_groups_are_behind() -> Cluster {
     let mut cluster = away();
     cluster.heal();
     cluster
 }
 
-/// The same before the third is connected again.
+/// The same cluster before the third node reconnects.
 fn away() -> Cluster {
     let mut cluster = Cluster::new(setup());
     cluster.elect();
@@ -122,7 +123,7 @@ fn what_a_follower_does_not_bring_to_an_end_its_leader_sends() {
 #[test]
 fn a_follower_without_a_snapshot_that_helps_says_so() {
     let mut cluster = all_groups_are_behind();
-    // What it has is too old for what is needed now.
+    // Make the helper's snapshots too old to be useful.
     cluster.partition(&[&[LEADER, HELPER], &[AWAY]]);
     for group in 1..=GROUPS {
         for n in 150..200 {

@@ -1,5 +1,5 @@
-//! Snapshots between nodes: a member that the leader's log does not reach any more is brought up while the others serve, whatever
-//! happens on the way.
+//! Snapshot transfers. A member that is behind the leader's log catches up despite faults, while the others
+//! keep serving.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -12,7 +12,7 @@ use logdrive_shard::{LogIndex, MemberStep, MembershipChange, Moment, NodeId};
 
 const SLOT: Slot = Slot(0);
 
-/// Three nodes, small chunks, a small window, snapshots on order.
+/// Three nodes, small chunks, a small window, and snapshots only on request.
 fn setup() -> Setup {
     let mut setup = Setup { groups: 1, preferred: false, ..Setup::default() };
     let snapshots = &mut setup.settings.snapshots;
@@ -20,7 +20,7 @@ fn setup() -> Setup {
     snapshots.keep_trailing_entries = 5;
     snapshots.transfer_window_bytes = 32 << 10;
     snapshots.transfer_bytes_per_turn = 16 << 10;
-    // Slow enough for others to be seen meanwhile.
+    // Slow enough to observe other activity meanwhile.
     snapshots.slice_interval = Duration::from_micros(500);
     snapshots.files.chunk_bytes = 4096;
     snapshots.files.space_reserve_bytes = 0;
@@ -37,14 +37,14 @@ fn write_all(cluster: &mut Cluster, group: u64, numbers: std::ops::Range<u64>) {
     }
 }
 
-/// Orders a snapshot at a node and waits until the log is cut behind it.
+/// Requests a snapshot at a node and waits until the log is compacted.
 fn snapshot(cluster: &mut Cluster, node: u32, group: u64) -> LogIndex {
     let slot = Cluster::slot(group);
     let token = cluster.ask(node, |port, token| Event::Snapshot { port, token, slot });
     cluster.wait(node, token).result.expect("a snapshot is taken")
 }
 
-/// One member is cut off; what is written meanwhile is in the others' snapshots and not in their logs. The leader and the member.
+/// Cuts off one member while the others write, snapshot and compact. Returns the leader and that member.
 fn one_is_away(cluster: &mut Cluster, writes: u64) -> (u32, u32) {
     cluster.elect();
     write_all(cluster, 1, 0..20);
@@ -69,7 +69,7 @@ fn is_bulk(frame: &[u8]) -> bool {
     view.snapshot_parts().next().is_some()
 }
 
-/// Gives a frame that was tampered with a right checksum.
+/// Fixes the checksum of a tampered frame.
 fn reseal(frame: &mut [u8]) {
     let crc = crc32c::crc32c(&frame[8..]);
     frame[4..8].copy_from_slice(&crc.to_le_bytes());
@@ -79,7 +79,7 @@ fn brought_up(cluster: &mut Cluster, node: u32) -> u64 {
     cluster.core(node).snapshot_counters().installed
 }
 
-/// Runs until so many bytes of a snapshot have left a node.
+/// Runs until a node has sent `bytes` bytes of a snapshot.
 fn run_until_sent(cluster: &mut Cluster, from: u32, bytes: u64) {
     cluster.run_until(ms(20_000), |cluster| cluster.core(from).transfer_counters().bytes_sent >= bytes);
 }
@@ -94,7 +94,7 @@ fn a_member_away_for_longer_than_the_log_reaches_is_brought_up_while_the_others_
     while brought_up(&mut cluster, away) == 0 {
         write_all(&mut cluster, 1, written..written + 1);
         written += 1;
-        assert!(written < 2_000, "it is not brought up");
+        assert!(written < 2_000, "it did not catch up");
         for status in cluster.core(leader).transfer_status(SLOT) {
             assert!(status.outgoing && status.peer == NodeId(away) && status.bytes <= status.bytes_total);
             steps.push(status.step);
@@ -102,7 +102,7 @@ fn a_member_away_for_longer_than_the_log_reaches_is_brought_up_while_the_others_
     }
     steps.dedup();
     assert!(steps.contains(&TransferStep::Moving), "{steps:?}");
-    assert!(written > 305, "writes went on");
+    assert!(written > 305, "writes continued");
     cluster.settle();
     let counters = cluster.core(leader).transfer_counters();
     assert_eq!(
@@ -119,7 +119,7 @@ fn a_member_away_for_longer_than_the_log_reaches_is_brought_up_while_the_others_
 fn a_new_and_empty_learner_is_brought_up_by_a_snapshot() {
     let mut setup = setup();
     (setup.nodes, setup.founders) = (4, 3);
-    // Large chunks, which go in parts.
+    // Large chunks, which are sent in parts.
     setup.settings.snapshots.files.chunk_bytes = 256 << 10;
     setup.settings.snapshots.transfer_window_bytes = 128 << 10;
     let mut cluster = Cluster::new(setup);
@@ -153,7 +153,7 @@ fn parts_that_are_lost_doubled_and_overtaken_do_no_harm() {
             match random >> 60 {
                 0..3 => vec![],
                 3..6 => vec![frame.clone(), frame],
-                // Later, behind another one.
+                // Deliver it after a later frame.
                 6..9 => {
                     kept.push(frame);
                     vec![]
@@ -203,7 +203,7 @@ fn after_a_reconnect_it_goes_on_where_it_stopped() {
     cluster.settle();
     let counters = cluster.core(leader).transfer_counters();
     assert!(counters.resumed >= 1, "{counters:?}");
-    // Twice is sent at most what was on the way.
+    // Only data that was in flight may be sent twice.
     let once = cluster.core(leader).snapshot_status(SLOT).file_bytes;
     assert!(counters.bytes_sent <= once + (48 << 10), "{} of {once} bytes", counters.bytes_sent);
 }
@@ -226,7 +226,7 @@ fn a_receiver_that_was_killed_goes_on_where_it_stopped() {
         cluster.settle();
         let counters = cluster.core(leader).transfer_counters();
         assert!(counters.resumed >= 1, "{counters:?}");
-        // Twice is sent at most what was on the way to the receiver or its disk.
+        // Only data in flight to the receiver or its disk may be sent twice.
         let once = cluster.core(leader).snapshot_status(SLOT).file_bytes;
         assert!(counters.bytes_sent <= once + (64 << 10), "{} of {once} bytes", counters.bytes_sent);
         assert_eq!(cluster.core(away).snapshots().stats().resumed, 1);
@@ -273,7 +273,7 @@ fn a_newer_snapshot_does_not_take_the_place_of_one_that_is_half_way() {
 fn field_21_a_leader_change_in_the_middle_and_parts_of_the_old_one_make_no_mixture() {
     let mut cluster = Cluster::new(setup());
     let (leader, away) = one_is_away(&mut cluster, 300);
-    // What the old leader sends is noted, to come again later.
+    // Record the old leader's frames to replay them later.
     let noted = Rc::new(RefCell::new(Vec::new()));
     let notes = noted.clone();
     cluster.tamper = Some(Box::new(move |_, direction, frame| {
@@ -288,7 +288,7 @@ fn field_21_a_leader_change_in_the_middle_and_parts_of_the_old_one_make_no_mixtu
     let token = cluster.transfer(leader, 1, next);
     assert!(cluster.wait(leader, token).result.is_ok());
     assert_eq!(cluster.leader(1), next);
-    // The snapshots of two nodes have different names.
+    // Snapshots from different nodes have different ids.
     cluster.run_until(ms(20_000), |cluster| cluster.core(next).transfer_counters().bytes_sent > 60_000);
     let refused = cluster.core(away).transfer_counters().parts_refused;
     for frame in noted.take() {
@@ -345,7 +345,7 @@ fn a_snapshot_that_the_state_machine_refuses_is_not_sent_again_and_both_ends_say
     let status = cluster.core(away).snapshot_status(SLOT);
     assert!(status.failure.is_some_and(|why| why.contains("bytes")) && !status.is_busy);
     assert_eq!(cluster.core(away).snapshot_counters().installs_failed, 1);
-    // Another one is tried, once.
+    // A new snapshot is tried, once.
     write_all(&mut cluster, 1, 200..210);
     snapshot(&mut cluster, leader, 1);
     cluster.run_for(ms(30_000));
@@ -360,7 +360,8 @@ fn a_snapshot_that_the_state_machine_refuses_is_not_sent_again_and_both_ends_say
     assert_eq!(cluster.core(away).snapshot_status(SLOT).failure, None);
 }
 
-/// The receiver ends after so many operations of one of its disks while it is brought up. Whether it came to that.
+/// Crashes the receiver after `operations` operations on one disk during the catch-up. Returns whether the
+/// crash point was reached.
 fn crash_after(operations: u64, of_snapshots: bool, power: bool) -> bool {
     let mut cluster = Cluster::new(setup());
     let (_, away) = one_is_away(&mut cluster, 60);
@@ -442,7 +443,7 @@ fn parts_leave_behind_everything_else_of_a_turn_and_in_bounds_and_appends_flow()
     }));
     cluster.heal();
     run_until_sent(&mut cluster, leader, 1);
-    // To every part belongs a proposal, whose append goes to both others as if there were no transfer.
+    // Propose once per part. The appends reach both followers as if there were no transfer.
     let mut written = 400;
     while brought_up(&mut cluster, away) == 0 {
         write_all(&mut cluster, 1, written..written + 1);
@@ -551,7 +552,7 @@ fn parts_that_come_slower_than_the_receiver_is_asked_where_it_is_make_up_a_chunk
     let snapshots = &mut setup.settings.snapshots;
     snapshots.files.chunk_bytes = 1 << 20;
     (snapshots.transfer_window_bytes, snapshots.transfer_bytes_per_turn) = (256 << 10, 256 << 10);
-    // A part a second.
+    // One part per second.
     snapshots.transfer_bytes_per_s = 60_000;
     let mut cluster = Cluster::new(setup);
     let (leader, away) = one_is_away(&mut cluster, 300);

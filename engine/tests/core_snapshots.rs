@@ -1,4 +1,4 @@
-//! Snapshots on one node: logs stay short, restarts find what there was, whatever a crash left behind.
+//! Local snapshots keep logs short, and a restart recovers the state after any crash.
 
 use crate::common::{Cluster, Setup, ms, payload};
 use logdrive::api::Error;
@@ -105,7 +105,8 @@ fn a_restart_finds_the_same_with_snapshots_and_without_sessions_and_members_incl
     assert_eq!(with.0, without.0);
 }
 
-/// Writes, snapshots and cuts, and ends after so many operations of one of the disks; then all that was acknowledged is there.
+/// Writes, snapshots and compacts, crashing after `operations` operations on one disk. All acknowledged
+/// writes must survive.
 fn crash_after(operations: u64, of_snapshots: bool, power: bool) -> bool {
     let mut cluster = Cluster::new(setup());
     cluster.elect();
@@ -164,14 +165,14 @@ fn a_crash_after_any_operation_of_the_snapshots_disk_loses_nothing() {
 #[test]
 fn a_crash_after_any_operation_of_the_log_around_a_snapshot_loses_nothing() {
     for power in [false, true] {
-        // Enough for the snapshot and the cut, which come after about 64 entries.
+        // Enough to cover the snapshot and compaction, which follow about 64 entries.
         for operations in (0..110).step_by(3) {
             crash_after(operations, false, power);
         }
     }
 }
 
-/// So much that the segments of what was cut off are given up.
+/// Writes enough for the compacted segments to be recycled.
 fn write_much(cluster: &mut Cluster) {
     for n in 0..300 {
         let bytes = [&payload(n)[..], &[0; 20_000]].concat();
@@ -188,7 +189,7 @@ fn field_14_a_gap_between_snapshot_and_log_after_a_restart_is_noticed() {
     write_much(&mut cluster);
     let files = cluster.node(1).snapshots.list();
     cluster.kill(1);
-    // The newest file is gone; the log begins behind the older one.
+    // The newest file is gone, and the log no longer reaches back to the older one.
     let newest = files.iter().map(|file| file.0.clone()).filter(|name| name.ends_with(".snapshot")).max();
     let newest = newest.unwrap_or_else(|| panic!("{files:?}"));
     let kept = cluster.node(1).snapshots.read_file(&newest);
@@ -216,7 +217,7 @@ fn field_30_a_state_older_than_the_start_of_the_log_is_noticed_and_the_only_copy
     let token = cluster.propose(1, 1, b"no");
     assert_eq!(cluster.wait(1, token).result, Err(Error::GroupCorrupt));
     cluster.kill(1);
-    // The operator gives the directory back what it had.
+    // The operator restores the directory.
     cluster.node(1).snapshots = backup;
     cluster.start(1);
     cluster.elect();
@@ -273,7 +274,7 @@ fn a_small_log_leaves_room_for_snapshots_on_a_small_disk() {
     setup.settings.snapshots.files.space_reserve_bytes = 64 << 20;
     let mut cluster = Cluster::new(setup);
     cluster.elect();
-    // Less than is left to a large log.
+    // Less than the reserve for a large log.
     cluster.node(1).snapshots.set_capacity(24 << 20);
     write_all(&mut cluster, 0..200);
     cluster.run_until(ms(10_000), |cluster| cluster.core(1).snapshot_counters().written > 0);
@@ -313,7 +314,7 @@ fn a_cold_group_that_holds_old_segments_takes_a_snapshot_and_gives_its_log_up() 
     cluster.elect();
     write_all(&mut cluster, 0..20);
     for _ in 0..600 {
-        // Without room for a moment it is told so.
+        // A write may be refused briefly for lack of space.
         if cluster.write(2, &[7; 20_000]).result.is_err() {
             cluster.run_for(ms(100));
         }
@@ -465,7 +466,7 @@ fn a_start_loads_a_few_snapshots_at_a_time_and_tells_how_far_it_is() {
     cluster.start(1);
     let (now, most) = cluster.core(1).machine().loads;
     assert_eq!((now, most), (0, 3));
-    // First of the snapshots, then of the log: each comes to its end, and never goes back.
+    // Progress covers the snapshots and then the log. Each phase completes and never goes backwards.
     let told = cluster.node(1).told.clone();
     let total = told[0].1;
     let of_snapshots: Vec<_> = told.iter().take_while(|told| told.1 == total).map(|told| told.0).collect();
@@ -489,7 +490,7 @@ fn so_many_bytes_make_a_group_take_a_snapshot_as_well() {
         cluster.run_for(ms(100));
         cluster.core(1).snapshot_counters().written
     };
-    // The first one comes after a quarter of that at least.
+    // The first snapshot needs at least a quarter of that.
     assert_eq!(write(&mut cluster, 8), 0);
     assert_eq!(write(&mut cluster, 42), 1);
 }
@@ -512,7 +513,7 @@ fn a_state_that_its_snapshot_does_not_stand_for_any_more_gets_another_one_at_onc
     cluster.run_for(ms(50));
     let status = cluster.core(2).snapshot_status(slot);
     assert_eq!(status.log_first, index.next(), "the log is cut: {status:?}");
-    // The file is damaged. What was cut off has not been recycled yet.
+    // The file is damaged, but the compacted entries have not been recycled yet.
     cluster.kill(2);
     let files = cluster.node(2).snapshots.list();
     let (name, _) = files.into_iter().find(|(name, _)| name.ends_with(".snapshot")).expect("it is there");
@@ -543,5 +544,5 @@ fn by_default_a_large_state_is_not_written_again_for_a_short_log() {
         })
     };
     assert_eq!(taken(default), [0, 1]);
-    assert_eq!(taken(default - 1)[0], 1, "a number that somebody chose is followed");
+    assert_eq!(taken(default - 1)[0], 1, "an explicit setting is respected");
 }

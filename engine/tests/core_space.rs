@@ -16,21 +16,21 @@ fn vital_room(core: &mut TestCore) -> bool {
     core.wal().has_reserve_room(96)
 }
 
-/// Writes at `leader` until `node`, whose disk gets no further space, has room for so many votes. All nodes have all entries.
+/// Caps the disk of `node` and writes at `leader` until only `votes` votes fit. All nodes have all entries.
 fn exhaust(cluster: &mut Cluster, leader: u32, node: u32, votes: u64) {
     let used: u64 = cluster.node(node).platter.list().iter().map(|file| file.1).sum();
     cluster.node(node).platter.set_capacity(used);
     for _ in 0..5_000 {
-        // A vote of its own turn takes a block.
+        // A vote written in its own turn takes one block.
         if !cluster.core(node).wal().has_reserve_room(96 + votes * 4096) {
             return;
         }
         if cluster.core(node).wal().admit(64 + 1).is_err() {
-            // The rest is kept for what is vital: a block of it.
+            // The rest is the reserve; use one block of it.
             let stream = cluster.core(node).wal().stream(StreamId(1 << 40));
             let index = cluster.core(node).wal().entries(stream).map_or(1, |(_, last)| last + 1);
             let header = EntryHeader { index, tag: 1, note: 0 };
-            cluster.core(node).wal().append(stream, header, &[]).expect("there is room for what is vital");
+            cluster.core(node).wal().append(stream, header, &[]).expect("the reserve has room");
             cluster.wake(node);
             cluster.run_for(ms(5));
             continue;
@@ -43,7 +43,7 @@ fn exhaust(cluster: &mut Cluster, leader: u32, node: u32, votes: u64) {
     panic!("the disk never fills up");
 }
 
-/// Takes the last room of a node whose disk gets no further space, reserve included, for records that nobody needs.
+/// Fills a capped disk, including the reserve, with dummy records.
 fn take_last_room(cluster: &mut Cluster, node: u32) {
     let used: u64 = cluster.node(node).platter.list().iter().map(|file| file.1).sum();
     cluster.node(node).platter.set_capacity(used);
@@ -86,7 +86,7 @@ fn a_leaders_no_op_ends_the_process_of_a_follower_whose_disk_has_no_room_for_it(
     cluster.transfer(leader, 1, next);
     cluster.run_until(ms(5_000), |cluster| cluster.core(next).is_leader(Cluster::slot(1)));
     cluster.run_for(ms(2_000));
-    // It lost a message or two, no more; with space it follows.
+    // It dropped only a message or two, and catches up once it has space.
     assert!(cluster.core(full).counters().appends_refused > 0);
     cluster.node(full).platter.set_capacity(SPACE);
     cluster.run_for(ms(2_000));
@@ -122,7 +122,7 @@ fn a_no_op_that_waits_for_room_and_is_in_no_cache_is_not_looked_for_without_end(
         }
     }
     assert!(cluster.core(full).is_leader(slot) && cluster.core(full).holds_unwritten());
-    // It asks its log for what it is to send now and then, and has time to turn for other things.
+    // It retries reading its log only occasionally, leaving time for other work.
     let turns = cluster.core(full).counters().cold_entries;
     cluster.run_for(ms(2_000));
     assert_eq!(cluster.core(full).counters().cold_entries, turns);
@@ -163,7 +163,8 @@ fn a_hard_state_that_found_no_space_is_written_after_a_newer_one_and_undoes_a_vo
         cluster.core(full).group_status(Cluster::slot(1)).raft.term > before
     });
     let refused = cluster.core(full).group_status(Cluster::slot(1)).raft.term;
-    // Space returns, and the log notices while a turn submits: every operation ends at the next look from now on.
+    // Space returns, and the log notices during a turn's submit. From now on, every operation completes at
+    // the next poll.
     cluster.node(full).platter.set_capacity(SPACE);
     cluster.core(full).wal().disk().release();
     let mut now = cluster.now;
@@ -211,7 +212,7 @@ fn a_member_whose_log_has_no_room_does_not_keep_others_from_their_snapshots() {
     for n in 0..100 {
         assert!(cluster.write(1, &[n; 100]).result.is_ok());
     }
-    // Nobody else has one that could be sent in the leader's place.
+    // No other node has a snapshot to relay.
     let token = cluster.ask(leader, |port, token| Event::Snapshot { port, token, slot: Cluster::slot(1) });
     assert!(cluster.wait(leader, token).result.is_ok());
     take_last_room(&mut cluster, full);

@@ -1,5 +1,5 @@
-//! Disks that stand still for a while: a leader keeps its groups through a short stall and sheds them in a long one, also while there
-//! is nothing to write, and nothing acknowledged is lost.
+//! Disk stalls. A leader keeps its groups through a short stall and sheds them in a long one, even when idle.
+//! No acknowledged write is lost.
 
 use crate::common::{Cluster, MS, Setup, ms, payload};
 use logdrive::api::TimingPreset;
@@ -17,7 +17,7 @@ fn cluster(seed: u64) -> Cluster {
     cluster
 }
 
-/// From now on, until it is over, every operation of the node's disk takes so much longer.
+/// Adds `stall` to the latency of every operation on the node's disk until it is reset.
 fn stall(cluster: &mut Cluster, node: u32, stall: u64) {
     for on in [OpKind::Write, OpKind::Sync, OpKind::Read] {
         let fault = Fault { times: u32::MAX, ..Fault::next(on, FaultKind::Delay(stall)) };
@@ -31,7 +31,7 @@ fn field_19_a_leader_whose_disk_stands_still_sheds_leadership_also_when_nobody_w
     let leader = cluster.leader(1);
     let led: Vec<u64> = (1..=GROUPS).filter(|&group| cluster.leader(group) == leader).collect();
     stall(&mut cluster, leader, 100_000 * MS);
-    // Nothing is proposed: it is the mark of each second that does not come back.
+    // Nothing is proposed; the log's once-a-second mark is the write that hangs.
     cluster.run_for(ms(1_000 + 500 + 2_000));
     for &group in &led {
         assert!(!cluster.core(leader).is_leader(Cluster::slot(group)), "group {group}");
@@ -84,7 +84,7 @@ fn stalls_from_a_millisecond_to_half_a_minute_cost_no_acknowledged_write_and_onl
     }
 }
 
-/// Disks that are held up by their provider stand still every few seconds: others lead by then, and go on to.
+/// A throttled cloud disk stalls every few seconds. Other nodes take over and stay leaders.
 #[test]
 fn groups_stay_away_from_a_disk_that_stands_still_again_and_again() {
     let mut setup = Setup { groups: 9, ..Setup::default() };
@@ -100,7 +100,8 @@ fn groups_stay_away_from_a_disk_that_stands_still_again_and_again() {
             led(cluster) == 0 && (1..=9).all(|group| cluster.find_leader(group).is_some())
         });
         let took = (cluster.now - began) / MS;
-        // The disk is at work once a second at least, stands still for one, and an election follows.
+        // The disk is written at least once a second, the stall is detected after another second, and an
+        // election follows.
         assert!(took < 3_500, "round {round}: {took} ms");
         cluster.run_for(ms(2_500));
         cluster.node(1).platter.clear_faults();

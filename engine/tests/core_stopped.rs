@@ -1,5 +1,5 @@
-//! A state machine that panics at an entry: one group stops, everything else goes on.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+//! When the state machine panics on an entry, one group stops and everything else keeps running.
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use crate::common::{Cluster, Setup, ms, payload};
 use logdrive::api::{Error, ReadPolicy, Retry};
@@ -12,8 +12,9 @@ fn setup(groups: u64) -> Setup {
     Setup { groups, panics_at: Some(BAD), ..Setup::default() }
 }
 
-/// Proposes the bad command in group 2, together with others in all groups, and waits until all nodes have met it. Its index.
-fn strike(cluster: &mut Cluster) -> LogIndex {
+/// Proposes the bad command in group 2, among good ones in all groups, and waits until every node reaches it.
+/// Returns its index.
+fn propose_bad_command(cluster: &mut Cluster) -> LogIndex {
     let groups = cluster.setup.groups;
     let mut tokens = Vec::new();
     for round in 0..3 {
@@ -43,7 +44,7 @@ fn strike(cluster: &mut Cluster) -> LogIndex {
     failure.index
 }
 
-/// All groups but the second have applied the same on all nodes.
+/// Checks that all groups except group 2 match on all nodes.
 fn others_are_equal(cluster: &mut Cluster) {
     let nodes = cluster.running();
     for group in (1..=cluster.setup.groups).filter(|group| *group != 2) {
@@ -64,7 +65,7 @@ fn others_are_equal(cluster: &mut Cluster) {
 fn one_bad_command_stops_its_group_and_a_repaired_program_continues_it() {
     let mut cluster = Cluster::new(setup(4));
     cluster.elect();
-    let index = strike(&mut cluster);
+    let index = propose_bad_command(&mut cluster);
     others_are_equal(&mut cluster);
     let slot = Cluster::slot(2);
     let reason = format!(
@@ -76,7 +77,7 @@ fn one_bad_command_stops_its_group_and_a_repaired_program_continues_it() {
         let status = cluster.core(node).status();
         assert_eq!((status.stopped, status.stopped_at), (1, vec![reason.clone()]));
     }
-    // What is asked of it is told why.
+    // Requests to the group fail with the reason.
     let leader = cluster.leader(2);
     let linearizable = cluster.read(leader, 2, ReadPolicy::Linearizable);
     for token in
@@ -89,7 +90,7 @@ fn one_bad_command_stops_its_group_and_a_repaired_program_continues_it() {
     let local = ReadPolicy::Local { min_index: LogIndex(0), max_wait: ms(0) };
     let token = cluster.read(leader, 2, local);
     assert_eq!(cluster.wait(leader, token).result, Ok(LogIndex(index.0 - 1)));
-    // The same program finds the same again, whatever it starts from.
+    // The same build stops at the same entry after any restart.
     for node in 1..=3 {
         cluster.kill(node);
         cluster.start(node);
@@ -114,13 +115,13 @@ fn one_bad_command_stops_its_group_and_a_repaired_program_continues_it() {
     assert!(entries.iter().any(|entry| entry.0 == index.0 && entry.1 == BAD));
 }
 
-/// Only one node runs a program that can apply the entry: it leads, whoever should lead by preference.
+/// Only one node runs a build that can apply the entry. It leads, regardless of the preferred leader.
 #[test]
 fn a_member_that_can_apply_leads_in_the_place_of_those_that_cannot() {
     for repaired in 1..=3 {
         let mut cluster = Cluster::new(setup(4));
         cluster.elect();
-        strike(&mut cluster);
+        propose_bad_command(&mut cluster);
         cluster.kill(repaired);
         cluster.setup.panics_at = None;
         cluster.start(repaired);
@@ -129,7 +130,7 @@ fn a_member_that_can_apply_leads_in_the_place_of_those_that_cannot() {
             leader == Some(repaired) && cluster.core(repaired).apply_failure(Cluster::slot(2)).is_none()
         });
         assert!(cluster.write(2, b"goes on").result.is_ok());
-        // Nor does it go back to those, nor stop for trying.
+        // Leadership does not move back, and transfer attempts do not block writes.
         let mut refused = 0;
         for _ in 0..100 {
             cluster.run_for(ms(100));
@@ -141,7 +142,7 @@ fn a_member_that_can_apply_leads_in_the_place_of_those_that_cannot() {
     }
 }
 
-/// States come from snapshots and from what the log has behind them; sessions as well, so that a repeated command counts once.
+/// States and sessions are rebuilt from snapshots and the log, so a retried command still executes once.
 #[test]
 fn all_other_groups_come_back_from_their_snapshots_and_logs() {
     let mut setup = setup(3);
@@ -159,7 +160,7 @@ fn all_other_groups_come_back_from_their_snapshots_and_logs() {
     let token = cluster.session(leader, 1, op);
     let first = cluster.wait(leader, token);
     assert!(first.result.is_ok());
-    strike(&mut cluster);
+    propose_bad_command(&mut cluster);
     others_are_equal(&mut cluster);
     let leader = cluster.leader(1);
     let token = cluster.session(leader, 1, op);
@@ -167,7 +168,7 @@ fn all_other_groups_come_back_from_their_snapshots_and_logs() {
     let entries = &cluster.core(leader).machine().entries[0];
     assert_eq!(entries.iter().filter(|entry| entry.1 == b"once").count(), 1);
     assert!(entries.len() > 150);
-    // Snapshots go on as well.
+    // Snapshots continue too.
     let before = cluster.core(leader).status().snapshots_written;
     for n in 0..60 {
         assert!(cluster.write(1, &payload(n)).result.is_ok());
@@ -176,7 +177,8 @@ fn all_other_groups_come_back_from_their_snapshots_and_logs() {
     others_are_equal(&mut cluster);
 }
 
-/// A configuration that came behind the bad entry belongs to no state of those that stopped before it, whatever was known when they started.
+/// A configuration after the bad entry must not appear in a stopped replica's snapshot, even if it was known
+/// at startup.
 #[test]
 fn snapshots_of_a_stopped_group_are_readable_and_lose_nothing() {
     for has_snapshot in [false, true] {
@@ -193,8 +195,8 @@ fn snapshots_of_a_stopped_group_are_readable_and_lose_nothing() {
             all_have_the_last(&mut cluster, slot);
             (1..=4).for_each(|node| assert!(snapshot(&mut cluster, node, slot).is_ok()));
         }
-        let index = strike(&mut cluster);
-        // The configuration is written once more, with numbers.
+        let index = propose_bad_command(&mut cluster);
+        // The configuration is rewritten with replica numbers.
         cluster.setup.level = LEVEL_WITH_REPLICAS;
         for node in 1..=4 {
             cluster.core(node).set_level(LEVEL_WITH_REPLICAS);
@@ -203,7 +205,7 @@ fn snapshots_of_a_stopped_group_are_readable_and_lose_nothing() {
         cluster.run_for(ms(2_000));
         let raft = cluster.core(1).group_status(slot).raft;
         assert!(raft.commit > index && raft.membership.is_numbered(), "{raft:?}");
-        // After the first round the logs say that all of it is committed: starts meet the entry before anything else.
+        // After the first round, the logs record everything as committed, so startup hits the entry first.
         for is_last in [false, true] {
             for node in 1..=4 {
                 cluster.kill(node);

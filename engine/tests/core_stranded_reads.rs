@@ -1,4 +1,4 @@
-//! Linearizable reads that get no further: they end, and say where to ask.
+//! A linearizable read that cannot make progress fails and says where to retry.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -8,7 +8,7 @@ use logdrive::api::{Error, ReadPolicy, Retry};
 use logdrive::wire::{FrameView, VERSION_MAX};
 use logdrive_shard::{MemberStep, MembershipChange, NodeId};
 
-/// No read waits longer than six of the longest election timeouts, which are 300 ms here, if nothing is applied meanwhile.
+/// If nothing is applied, a read waits at most six maximum election timeouts of 300 ms.
 const LONGEST_MS: u64 = 6 * 300;
 
 fn three() -> (Cluster, u32) {
@@ -22,7 +22,7 @@ fn three() -> (Cluster, u32) {
     (cluster, leader)
 }
 
-/// Appends to `node` are lost from now on, until told otherwise; everything else arrives.
+/// Drops appends to `node` until the returned flag changes. Other messages arrive.
 fn lose_appends_to(cluster: &mut Cluster, node: u32) -> Rc<Cell<bool>> {
     let loses = Rc::new(Cell::new(true));
     let told = loses.clone();
@@ -34,7 +34,7 @@ fn lose_appends_to(cluster: &mut Cluster, node: u32) -> Rc<Cell<bool>> {
     loses
 }
 
-/// A read at a node that is behind: its leader has said what it waits for.
+/// Starts a read at a lagging node and lets it get its read index.
 fn confirmed_read(cluster: &mut Cluster, leader: u32, follower: u32) -> u64 {
     let written = cluster.propose(leader, 1, b"the follower does not get this");
     let written = cluster.wait(leader, written).result.expect("the others are a majority");
@@ -59,8 +59,8 @@ fn ends_and_says_whom_to_ask(cluster: &mut Cluster, node: u32, token: u64) {
     assert_eq!(cluster.core(node).requests_waiting(), 0);
 }
 
-/// The leader answers a follower's question, removes it, and hands over to one that never heard of it: nobody sends it what the read
-/// waits for, and nobody tells it that it was removed.
+/// The leader gives a follower a read index, removes it, and hands over to a node that never knew it. The
+/// follower gets neither the entries nor notice of its removal.
 #[test]
 fn reads_at_a_follower_that_was_removed_and_not_told_end() {
     let (mut cluster, leader) = three();
@@ -79,13 +79,13 @@ fn reads_at_a_follower_that_was_removed_and_not_told_end() {
     ends_and_says_whom_to_ask(&mut cluster, gone, token);
     let believes = cluster.membership(gone, 1);
     assert!(believes.contains(&gone.to_string()), "it was told: {believes}");
-    // One whose question nobody answers any more ends as well, and those after it.
+    // Reads whose read index request goes unanswered also fail.
     for _ in 0..2 {
         let token = cluster.read(gone, 1, ReadPolicy::Follower);
         ends_and_says_whom_to_ask(&mut cluster, gone, token);
     }
     assert_eq!(cluster.core(gone).counters().reads_given_up, 3);
-    // A member again, it serves them.
+    // Once it is a member again, it serves reads.
     cluster.must_change(1, &MembershipChange::of(&[MemberStep::AddLearner(NodeId(gone))]));
     cluster.settle();
     let token = cluster.read(gone, 1, ReadPolicy::Follower);
@@ -100,7 +100,7 @@ fn a_confirmed_read_at_a_follower_that_gets_nothing_ends_and_one_that_gets_on_wa
     let loses = lose_appends_to(&mut cluster, follower);
     let token = confirmed_read(&mut cluster, leader, follower);
     ends_and_says_whom_to_ask(&mut cluster, follower, token);
-    // What comes late, but comes, is worth waiting for.
+    // A read waits for entries that are merely late.
     let token = confirmed_read(&mut cluster, leader, follower);
     cluster.run_for(ms(500));
     loses.set(false);
@@ -109,7 +109,8 @@ fn a_confirmed_read_at_a_follower_that_gets_nothing_ends_and_one_that_gets_on_wa
     assert_eq!(cluster.core(follower).counters().reads_given_up, 1);
 }
 
-/// A leader does not know what its own log will make of the entry that a read waits for. It says so, and leads on.
+/// A read waits for an entry that is stuck in the leader's own log. The read fails, and the leader keeps
+/// leading.
 #[test]
 fn a_confirmed_read_at_a_leader_whose_log_hangs_ends() {
     let (mut cluster, leader) = three();

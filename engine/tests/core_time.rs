@@ -1,4 +1,4 @@
-//! Keys end when a majority's clocks say so, on all members, and do not come back.
+//! Keys expire on all members when a majority of the clocks agree, and never come back.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ fn cluster(ahead: [i64; 3], level: u16) -> Cluster {
     let mut cluster = Cluster::new(Setup { groups: 1, level, ..Setup::default() });
     cluster.clocks = (1..).zip(ahead).collect();
     cluster.elect();
-    // Each core has told the others its time.
+    // Let the cores exchange their clocks.
     cluster.run_for(ms(200));
     cluster
 }
@@ -53,9 +53,9 @@ fn a_key_that_a_leader_found_ended_does_not_come_back_with_a_slower_successor() 
         assert!(cluster.write(GROUP, &set(b"lock", Expiry::After(expiry))).result.is_ok());
         assert!(has(&mut cluster, b"lock"));
         cluster.run_for(Duration::from_millis(expiry as u64 + 5));
-        assert!(!has(&mut cluster, b"lock"), "it ends in time, although nothing else is written");
+        assert!(!has(&mut cluster, b"lock"), "the key expires on time without other writes");
         cluster.kill(old);
-        // Both that are left have gone back half a second, which is more than the key lived or less.
+        // Both remaining clocks go back half a second, which may be more or less than the key's lifetime.
         for clock in cluster.clocks.values_mut() {
             *clock = -500;
         }
@@ -81,7 +81,7 @@ fn a_clock_that_is_an_hour_ahead_ends_no_lock_and_one_that_is_behind_keeps_none(
             }
             assert!(cluster.write(GROUP, &set(b"lock", Expiry::After(2_000))).result.is_ok());
             cluster.run_for(ms(1_900));
-            assert!(has(&mut cluster, b"lock"), "node {leader} of {ahead:?} ended it early");
+            assert!(has(&mut cluster, b"lock"), "node {leader} of {ahead:?} expired it early");
             cluster.run_for(ms(150));
             assert!(!has(&mut cluster, b"lock"), "node {leader} of {ahead:?} kept it");
         }
@@ -96,12 +96,12 @@ fn an_idle_group_is_told_the_time_once_when_something_ends_and_never_otherwise()
     }
     let last = last_index(&mut cluster);
     cluster.run_for(ms(2_500));
-    assert_eq!(last_index(&mut cluster), last, "nothing has ended");
+    assert_eq!(last_index(&mut cluster), last, "nothing has expired");
     cluster.run_for(ms(3_000));
     let told = last_index(&mut cluster) - last;
     assert!((1..=2).contains(&told), "{told} entries");
     cluster.run_for(ms(20_000));
-    assert_eq!(last_index(&mut cluster), last + told, "everything has ended");
+    assert_eq!(last_index(&mut cluster), last + told, "everything has expired");
     for node in 1..=3 {
         assert_eq!(cluster.core(node).machine().kv.len(0), 0, "node {node} has not freed its memory");
     }
@@ -135,7 +135,7 @@ fn reads_of_keys_that_have_ended_are_answered_although_the_log_takes_no_writes()
     cluster.run_for(ms(200));
     assert!(cluster.write(GROUP, &set(b"lock", Expiry::After(60_000))).result.is_ok());
     let begun = cluster.now;
-    // No snapshot can be written, so that the log comes to its bound.
+    // Make snapshots fail, so that the log reaches its limit.
     for node in 1..=3 {
         cluster.node(node).snapshots.set_capacity(0);
     }
@@ -147,7 +147,7 @@ fn reads_of_keys_that_have_ended_are_answered_although_the_log_takes_no_writes()
     }
     assert!(has(&mut cluster, b"lock"));
     cluster.run_for(ms(59_600).saturating_sub(Duration::from_nanos(cluster.now - begun)));
-    // The next look at what has ended comes later than this.
+    // Stop before the next periodic expiry check.
     cluster.run_until(ms(1_000), |cluster| cluster.now >= begun + ms(60_010).as_nanos() as u64);
     assert!(!has(&mut cluster, b"lock"));
     assert!(is_full(&cluster.write(GROUP, &[7; 20_000])));

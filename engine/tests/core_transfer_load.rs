@@ -1,4 +1,4 @@
-//! A member that needs a snapshot gets it while writes go on, whatever the log has room for.
+//! A member catches up by snapshot under write load, however little room the log has.
 
 use crate::common::{Cluster, Setup, ms};
 use logdrive::api::Error;
@@ -21,7 +21,8 @@ fn setup() -> Setup {
     setup
 }
 
-/// Writes to a group at a steady rate until `is_over`; how many writes were refused for want of room.
+/// Writes to a group at a steady rate until `is_over`. Returns how many writes were refused for lack of
+/// space.
 fn write_until(cluster: &mut Cluster, seconds_max: u64, is_over: impl Fn(&mut Cluster) -> bool) -> usize {
     let end = cluster.now + ms(seconds_max * 1_000).as_nanos() as u64;
     let mut tokens = Vec::new();

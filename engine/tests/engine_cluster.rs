@@ -68,7 +68,7 @@ fn a_batch_is_answered_in_order_and_a_dropped_future_does_no_harm() {
     let mut forgotten = Box::pin(group.propose(set("n", "forgotten")));
     assert!(block_on(poll_once(&mut forgotten)).is_none_or(|reply| reply.is_ok()));
     drop(forgotten);
-    // It may take effect all the same: what is proposed behind it comes after it.
+    // It may still take effect, but before any later proposal.
     cluster.set(1, "n", "last");
     assert_eq!(cluster.get(1, "n").as_deref(), Some("last"));
 }
@@ -83,7 +83,7 @@ fn a_session_goes_on_at_the_next_leader_and_counts_once() {
     let first = session.next_call().unwrap();
     let one = block_on(group.propose_in_session(first, increment("n"))).unwrap();
     assert_eq!(Reply::decode(&one).unwrap(), Reply::Integer(1));
-    // The client did not see the answer; the leader dies, and the same call goes to whoever leads next.
+    // The client missed the answer. The leader dies, and the client retries at the next one.
     cluster.crash(leader);
     let next = cluster.leader(1);
     let group = cluster.group(next, 1);
@@ -129,7 +129,7 @@ fn a_payload_over_the_limit_is_refused_and_nothing_is_appended() {
 fn what_does_not_fit_into_the_sockets_at_once_arrives_all_the_same() {
     let mut cluster = Cluster::new(3, 1, 2);
     for id in 1..=3 {
-        // Little may wait for the log, which writes one batch at a time: readers pause and go on.
+        // A small backlog limit and one write in flight make the readers pause and resume.
         cluster.settings(id).core.log_backlog_bytes_max = 64 << 10;
         cluster.settings(id).core.wal.writes_in_flight = 1;
         cluster.settings(id).runtime.socket_buffer_bytes = 64 << 10;
@@ -148,7 +148,8 @@ fn what_does_not_fit_into_the_sockets_at_once_arrives_all_the_same() {
                 if answers.iter().any(Result::is_ok) {
                     break;
                 }
-                // It is being handed to the node that should lead it, or the log has not written the round before.
+                // A transfer to the preferred leader is in progress, or the previous round is still being
+                // written.
                 let moves = |answer: &Result<_, Error>| {
                     matches!(
                         answer,
@@ -177,7 +178,7 @@ fn requests_beyond_the_queue_of_a_core_are_busy() {
     cluster.start_node(1);
     cluster.set(1, "a", "1");
     let group = cluster.group(1, 1);
-    // The core takes what is queued in no time: ask faster than it can look.
+    // The core drains its queue quickly, so submit in bursts.
     let refused = eventually("the queue is full", || {
         let mut asked: Vec<_> = (0..100).map(|_| Box::pin(group.read(LOCAL, get("a")))).collect();
         let begun: Vec<_> = asked.iter_mut().filter_map(|read| block_on(poll_once(read))).collect();
@@ -223,7 +224,7 @@ fn a_transfer_can_be_called_off() {
     assert!(matches!(refused, Err(Error::NotLeader { .. })), "{refused:?}");
     cluster.shutdown(gone.0);
     eventually("a transfer that is called off", || {
-        // A machine with much else to do may cost leaderships; then it is the other one's, and all is tried again.
+        // A busy machine may cause an election. If so, retry at the new leader.
         let group = cluster.group(cluster.leader(1), 1);
         let transfer = group.transfer_leadership(gone);
         let waits = std::thread::spawn(move || block_on(transfer));
@@ -374,7 +375,7 @@ fn two_of_three_are_enough_and_one_is_not() {
     cluster.set(1, "a", "2");
     cluster.crash(third);
     let group = cluster.group(leader, 1);
-    // The last one cannot commit: what it took is not known to be committed, later ones are refused.
+    // The last node cannot commit. Accepted proposals are indeterminate, and later ones are refused.
     let failed = eventually("the minority gives up", || block_on(group.propose(set("a", "3"))).err());
     assert!(matches!(failed, Error::Indeterminate | Error::NotLeader { .. }), "{failed:?}");
     assert_eq!(cluster.read(leader, 1, "a", LOCAL), Ok(Some("2".to_owned())));

@@ -22,7 +22,7 @@ fn service<F: Future<Output = ()> + 'static>(
     Box::new(move |client| Box::pin(body(client)))
 }
 
-/// Asks until nothing is refused any more; the replies by token.
+/// Retries until no request is refused. Returns the replies by token.
 async fn ask_all(client: &CoreClient, requests: BTreeMap<u64, Request>) -> BTreeMap<u64, Vec<u8>> {
     let port = client.open_port();
     let (mut open, mut done) = (requests, BTreeMap::new());
@@ -189,7 +189,7 @@ fn the_mesh_between_two_cores_is_bounded() {
                     }
                 }
             }
-            // What was answered makes room again.
+            // Answered requests free up the budget.
             port.propose(99, away, &set("k", "w"));
             port.answers(&mut answers).await;
             assert!(answers.iter().all(|(completion, _)| completion.result.is_ok()));

@@ -1,4 +1,4 @@
-//! The example of the documentation runs.
+//! Runs the documentation's example.
 
 #[path = "../examples/embed.rs"]
 mod embed;

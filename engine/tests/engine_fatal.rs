@@ -1,5 +1,5 @@
-//! A write of the log fails: the node stops acknowledging, says so once, and restart is recovery. The failure is made with a
-//! limit on the whole process, so the test has one of its own.
+//! When a log write fails, the node stops acknowledging, reports the error once, and recovers on restart. The
+//! failure comes from a process-wide limit, so the test runs in its own process.
 
 #![allow(clippy::unwrap_used)]
 
@@ -46,6 +46,6 @@ fn a_failed_write_ends_the_node_and_restart_is_recovery() {
     setrlimit(Resource::Fsize, before).unwrap();
     cluster.start_node(1);
     let value = cluster.get(1, "a").unwrap();
-    // What was not acknowledged may be there or not; what was acknowledged is.
+    // Acknowledged writes survive; unacknowledged ones may or may not.
     assert!(value == "1" || value == "2", "{value}");
 }

@@ -1,4 +1,4 @@
-//! Who may take part: directories and connections that are refused.
+//! Refused directories and connections.
 
 #![allow(clippy::unwrap_used)]
 
@@ -48,7 +48,7 @@ fn a_wiped_directory_under_a_known_identity_is_refused_by_the_others() {
     assert!(reason.0.contains("wiped"), "{reason:?}");
     assert!(reason.1.contains("wiped"), "{reason:?}");
     assert_eq!(cluster.engine(3).peers().iter().map(|peer| peer.links).sum::<u32>(), 0);
-    // The others go on without it.
+    // The others continue without it.
     cluster.set(1, "a", "2");
 }
 
@@ -64,7 +64,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// A copy is taken in boot 1; the node acknowledges more in boot 2; then it begins its boot 2 again, on the copy.
+/// A copy is taken in boot 1. The node acknowledges more in boot 2, then starts a second boot 2 from the
+/// copy.
 #[test]
 fn field_29_a_restored_backup_is_refused_even_in_a_boot_that_was_met() {
     let mut cluster = Cluster::start(3, 1, 1);
@@ -82,7 +83,7 @@ fn field_29_a_restored_backup_is_refused_even_in_a_boot_that_was_met() {
     cluster.crash(3);
     std::fs::remove_dir_all(&dir).unwrap();
     copy(&backup, &dir);
-    // The second start of the copy begins a boot that nobody has met: it descends from the wrong one.
+    // The copy's second start has an unseen boot number, but descends from the wrong boot 2.
     for boot in [2, 3] {
         cluster.start_node(3);
         let reason = eventually("the refusal is visible on both sides", || {
@@ -97,12 +98,12 @@ fn field_29_a_restored_backup_is_refused_even_in_a_boot_that_was_met() {
         assert_eq!(cluster.engine(3).peers().iter().map(|peer| peer.links).sum::<u32>(), 0);
         cluster.crash(3);
     }
-    // The others go on without it.
+    // The others continue without it.
     cluster.set(1, "a", "3");
     assert_eq!(cluster.get(1, "a").as_deref(), Some("3"));
 }
 
-/// Waits until a node has heard more pulses of another one than can have been on their way: it knows how far that one's log is durable.
+/// Waits for more pulses than can have been in flight, so the receiver knows the sender's durable end.
 #[allow(clippy::disallowed_methods, reason = "pulses are told apart by when they came")]
 fn await_pulses(cluster: &Cluster, from: u32, to: u32) {
     let begin = Instant::now();
@@ -117,7 +118,8 @@ fn await_pulses(cluster: &Cluster, from: u32, to: u32) {
     }
 }
 
-/// The copy is taken while the node runs. One more write is acknowledged, and then the node comes back on the copy, again and again.
+/// The copy is taken while the node runs. After one more acknowledged write, the node restarts from the copy
+/// repeatedly.
 #[test]
 fn a_restored_backup_of_a_running_node_is_refused_however_often_it_starts() {
     let mut cluster = Cluster::start(3, 1, 1);
@@ -148,7 +150,7 @@ fn a_restored_backup_of_a_running_node_is_refused_however_often_it_starts() {
             0,
             "at start {start}"
         );
-        // In order: the log closes with more in it than it had.
+        // A clean shutdown makes the log longer.
         cluster.shutdown(3);
     }
     assert_eq!(cluster.get(1, "a").as_deref(), Some("2"));
@@ -228,12 +230,12 @@ fn garbage_at_the_address_for_peers_does_no_harm() {
     let mut stranger = TcpStream::connect(cluster.engine(2).peer_address()).unwrap();
     stranger.write_all(b"GET / HTTP/1.1\r\nHost: logdrive\r\n\r\n").unwrap();
     let mut answer = Vec::new();
-    // Closed without an answer; a reset is as good.
+    // Closed without an answer; a reset also counts.
     let _ = stranger.read_to_end(&mut answer);
     assert_eq!(answer, b"");
-    // One that says nothing and goes.
+    // A caller that disconnects without sending.
     drop(TcpStream::connect(cluster.engine(2).peer_address()).unwrap());
-    // One with the right magic and nonsense behind it.
+    // A caller with the right magic followed by garbage.
     let mut stranger = TcpStream::connect(cluster.engine(2).peer_address()).unwrap();
     stranger.write_all(b"LDS\x1a0123456789abcdefghijklmnopqrstuvwxyz").unwrap();
     let _ = stranger.read_to_end(&mut answer);

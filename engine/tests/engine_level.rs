@@ -1,4 +1,4 @@
-//! The cluster's level between engines, and with a node of the first released program.
+//! The cluster level, between engines and with a node from the first release.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -13,7 +13,7 @@ use logdrive::wire::{
 };
 use logdrive_shard::NodeId;
 
-/// What node 2 says when it runs the released program, which speaks frames of version 2 only.
+/// Node 2's greeting under the first release, which speaks only frame version 2.
 fn released(boot: u64) -> Handshake {
     Handshake::Hello(Hello {
         versions: Versions { min: 2, max: 2 },
@@ -31,7 +31,7 @@ fn released(boot: u64) -> Handshake {
     })
 }
 
-/// Greets a node; its answer, and the connection.
+/// Greets a node, and returns its answer and the connection.
 fn greet(cluster: &Cluster, hello: &Handshake) -> (Handshake, TcpStream) {
     let mut socket = TcpStream::connect(cluster.engine(1).peer_address()).unwrap();
     let mut bytes = Vec::new();

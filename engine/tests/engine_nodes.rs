@@ -1,4 +1,4 @@
-//! Nodes that come while others sleep: who learns of whom, and who is let in.
+//! Discovery and admission of nodes that are added while others are down.
 
 use crate::engine_common::{Cluster, eventually};
 use futures_lite::future::block_on;
@@ -42,7 +42,7 @@ fn a_node_that_slept_while_another_was_added_learns_of_it_and_keeps_it() {
     let fourth = address(&mut cluster, 4);
     cluster.engine(1).add_node(fourth).unwrap();
     cluster.start_node(4);
-    // Node 2 was not told by the operator either.
+    // The operator did not tell node 2 either.
     await_link(&cluster, 2, 4);
     cluster.start_node(3);
     await_link(&cluster, 3, 4);
@@ -71,7 +71,7 @@ fn a_node_that_slept_while_all_others_were_replaced_is_found_by_the_new_ones() {
     cluster.start_node(3);
     await_link(&cluster, 3, 4);
     await_link(&cluster, 3, 5);
-    // Who is off and in nobody's list is not waited for.
+    // A node that is down and not listed anywhere is not waited for.
     let listed = |id: u32| -> Vec<u32> {
         let mut nodes: Vec<u32> = cluster.engine(id).peers().iter().map(|peer| peer.node).collect();
         nodes.sort_unstable();
@@ -93,7 +93,7 @@ fn a_node_that_nobody_added_is_not_let_in_whatever_it_says_of_itself() {
     };
     eventually("all refuse it", || refused(&cluster));
     assert!(cluster.engine(1).peers().iter().all(|peer| peer.node != 4));
-    // Until somebody does.
+    // That changes once an operator adds it.
     let fourth = address(&mut cluster, 4);
     cluster.engine(2).add_node(fourth).unwrap();
     for id in 1..=3 {
@@ -101,7 +101,7 @@ fn a_node_that_nobody_added_is_not_let_in_whatever_it_says_of_itself() {
     }
 }
 
-/// The nodes that one lists.
+/// The peers that a node lists.
 fn listed(cluster: &Cluster, id: u32) -> Vec<u32> {
     let mut nodes: Vec<u32> = cluster.engine(id).peers().iter().map(|peer| peer.node).collect();
     nodes.sort_unstable();
@@ -141,7 +141,7 @@ fn a_node_that_was_removed_is_forgotten_by_who_slept_too_and_is_let_in_by_nobody
         by.all(|peer| peer.links == 0 && peer.refused.as_ref().is_some_and(said)).then_some(())
     };
     eventually("it is told why", || is_refused(&cluster, &[1, 2]));
-    // The one that slept knows it from before, and the two meet at once.
+    // The node that was down still knows it, and the two connect immediately.
     cluster.start_node(3);
     eventually("node 3 has heard of it", || (listed(&cluster, 3) == [1, 2]).then_some(()));
     cluster.shutdown(4);

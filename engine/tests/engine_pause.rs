@@ -1,5 +1,5 @@
-//! A node in a process of its own is stopped for longer than its leases last, and goes on in the middle of what it did.
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test that cannot go on has failed")]
+//! A node in its own process is paused for longer than its leases, then resumes where it left off.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic fails the test")]
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::net::SocketAddr;
@@ -13,10 +13,10 @@ use logdrive::runtime::{Engine, NodeSettings, PeerAddress};
 use logdrive_shard::{GroupId, NodeId};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Set for the process of the node: its directory, and the addresses of all nodes.
+/// Passes the directory and all node addresses to the node's process.
 const PLACES: &str = "LOGDRIVE_TEST_PAUSED_NODE";
 const NODE: &str = "engine_pause::the_node_that_is_stopped";
-/// Reads that lie in its pipe when it goes on.
+/// The number of reads waiting in its pipe when it resumes.
 const READS: usize = 20;
 
 /// Node 1, in a process of its own. Ended when dropped.
@@ -47,10 +47,10 @@ impl Paused {
         writeln!(self.asks, "read").unwrap();
     }
 
-    /// What it says of the key, or why it does not.
+    /// Its answer to a read: the value or an error.
     fn answer(&mut self) -> String {
         loop {
-            let line = self.says.next().expect("it goes on").unwrap();
+            let line = self.says.next().expect("it resumes").unwrap();
             if let Some((_, answer)) = line.split_once("answer: ") {
                 return answer.to_owned();
             }
@@ -70,7 +70,7 @@ fn a_leader_that_was_stopped_longer_than_its_lease_does_not_trust_it() {
     let mut cluster = Cluster::new(3, 1, 1);
     let addresses: Vec<String> = cluster.settings.iter().map(|node| node.listen.to_string()).collect();
     let dir = cluster.path().join("node-1");
-    // The address is its own from now on.
+    // The other process owns the address from now on.
     cluster.settings(1).listener = None;
     for id in [2, 3] {
         cluster.settings(id).core.balance_leaders = false;
@@ -81,7 +81,7 @@ fn a_leader_that_was_stopped_longer_than_its_lease_does_not_trust_it() {
     eventually("the node to lead", || {
         let leader = cluster.engine(2).leader_of(GroupId(1));
         if [2, 3].contains(&leader.0) {
-            // How it ended is seen by who leads.
+            // The resulting leader shows whether this worked.
             let _ = block_on(cluster.group(leader.0, 1).transfer_leadership(NodeId(1)));
         }
         (leader == NodeId(1)).then_some(())
@@ -92,7 +92,7 @@ fn a_leader_that_was_stopped_longer_than_its_lease_does_not_trust_it() {
     }
 
     paused.signal(Signal::STOP);
-    // The others give it up, elect another one, and go on.
+    // The others time out, elect a new leader and continue.
     cluster.set(1, "k", "new");
     (0..READS).for_each(|_| paused.ask());
     paused.signal(Signal::CONT);
@@ -104,7 +104,7 @@ fn a_leader_that_was_stopped_longer_than_its_lease_does_not_trust_it() {
     });
 }
 
-/// Not a test but the other process: it does nothing unless it was started for that.
+/// The child process's entry point. It does nothing when run as an ordinary test.
 #[test]
 fn the_node_that_is_stopped() {
     let Ok(places) = std::env::var(PLACES) else { return };

@@ -1,6 +1,6 @@
-//! Executors that park with tasks that are ready: a machine that puts a core's thread aside between its look at the rings and its first task
-//! does that to it now and then, and a very short preemption timer all the time.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+//! Executors that park with runnable tasks. This happens occasionally when a thread is descheduled between
+//! polling its rings and running a task. A very short preemption timer makes it happen constantly.
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
@@ -14,6 +14,6 @@ fn a_node_that_nobody_sends_anything_turns_though_its_executor_parks_with_work_t
     for round in 0..20 {
         cluster.set(1, "a", &round.to_string());
     }
-    eventually("it was roused", || (cluster.engine(1).counters().executors_roused > 0).then_some(()));
-    cluster.set(1, "a", "and goes on");
+    eventually("the watchdog woke it", || (cluster.engine(1).counters().executors_roused > 0).then_some(()));
+    cluster.set(1, "a", "it keeps running");
 }

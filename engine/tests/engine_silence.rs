@@ -1,4 +1,5 @@
-//! A connection on which nothing arrives any more, though the system at its other end acknowledges every byte: nothing but the silence tells.
+//! A connection goes silent although the remote kernel acknowledges every byte. Only the silence reveals the
+//! failure.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -7,12 +8,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::engine_common::{Cluster, eventually};
 
-/// Stands between those who dial and a node.
+/// A TCP proxy in front of a node.
 struct Relay {
     address: SocketAddr,
-    /// Connections taken.
+    /// The number of connections accepted.
     taken: Arc<AtomicUsize>,
-    /// What comes on the first so many is swallowed.
+    /// Data on the first N connections is discarded.
     swallowed: Arc<AtomicUsize>,
 }
 
@@ -62,6 +63,6 @@ fn a_connection_on_which_nothing_arrives_is_replaced() {
     cluster.set(1, "before", "1");
     let taken = relay.taken.load(Ordering::SeqCst);
     relay.swallowed.store(taken, Ordering::SeqCst);
-    eventually("node 1 dials anew", || (relay.taken.load(Ordering::SeqCst) > taken).then_some(()));
+    eventually("node 1 dials again", || (relay.taken.load(Ordering::SeqCst) > taken).then_some(()));
     cluster.set(1, "after", "2");
 }

@@ -1,4 +1,4 @@
-//! Snapshots on real files: a node that crashed and one that was stopped go on from them.
+//! Snapshots on real files. Nodes recover from them after a crash and after a clean stop.
 
 #![allow(clippy::unwrap_used)]
 
@@ -6,7 +6,7 @@ use crate::engine_common::{Cluster, eventually, log_to_stderr};
 use futures_lite::future::block_on;
 use logdrive_shard::LogIndex;
 
-/// Files of snapshots below the cluster's directory.
+/// The number of snapshot files under the cluster's directory.
 fn files(cluster: &Cluster) -> usize {
     let (mut dirs, mut found) = (vec![cluster.path().to_owned()], 0);
     while let Some(dir) = dirs.pop() {

@@ -1,4 +1,4 @@
-//! A real node whose state machine panics: the process and all other groups go on.
+//! When a real node's state machine panics, the process and all other groups keep running.
 
 #![allow(clippy::unwrap_used)]
 
@@ -10,10 +10,10 @@ use logdrive::api::{ApplyEntry, BadSnapshot, Error, GroupState, PerGroup, ReadPo
 use logdrive::runtime::Engine;
 use logdrive_shard::{GroupId, NodeId};
 
-/// The program knows what to do with the command.
+/// Simulates a fixed build that can apply the command.
 static IS_REPAIRED: AtomicBool = AtomicBool::new(false);
 
-/// Adds up.
+/// A running total.
 #[derive(Default)]
 struct Sum(u64);
 
@@ -46,7 +46,7 @@ fn start(cluster: &mut Cluster, id: u32) {
     cluster.settings[at].bootstrap = false;
 }
 
-/// Adds a number at the leader, again after refusals of which nothing was appended.
+/// Adds a number at the leader, retrying refusals that appended nothing.
 fn add(cluster: &Cluster, group: u64, number: u64) -> u64 {
     let reply = cluster.propose(group, &number.to_le_bytes());
     u64::from_le_bytes(reply.try_into().unwrap())
@@ -67,7 +67,7 @@ fn a_panic_of_the_state_machine_stops_one_group_of_a_running_cluster() {
         let failure = eventually("the group has stopped", || stopped_on(id));
         assert_eq!((failure.group, &failure.message[..]), (GroupId(2), "5000 is more than anybody needs"));
     }
-    let told = eventually("who asks is told why", || {
+    let told = eventually("requests fail with the reason", || {
         let leader = cluster.engine(1).leader_of(GroupId(2));
         let node = if leader == NodeId::NONE { 1 } else { leader.0 };
         match block_on(cluster.group(node, 2).propose(1_u64.to_le_bytes().to_vec())) {
@@ -77,9 +77,9 @@ fn a_panic_of_the_state_machine_stops_one_group_of_a_running_cluster() {
     });
     assert!(told.contains("of group 2: 5000 is more than anybody needs"), "{told}");
     for group in [1, 3, 4] {
-        assert_eq!(add(&cluster, group, 7), 18, "group {group} goes on where it was");
+        assert_eq!(add(&cluster, group, 7), 18, "group {group} resumes where it stopped");
     }
-    // A read that panics is told so, and changes nothing.
+    // A read that panics returns an error and changes nothing.
     let leader = cluster.leader(1);
     let read =
         |request: &[u8]| block_on(cluster.group(leader, 1).read(ReadPolicy::Linearizable, request.to_vec()));

@@ -1,5 +1,5 @@
-//! All integration tests of the crate, in one program: each program links everything once more.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+//! All integration tests of the crate, in one binary so that it is linked only once.
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod common;
 mod core_basics;

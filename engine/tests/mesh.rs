@@ -1,4 +1,4 @@
-//! The mesh between the cores of a node, without cores and without threads: bounds, order, and that every answer goes to whoever asked.
+//! Tests the mesh without cores or threads: limits, ordering and the routing of answers.
 //!
 //! `LOGDRIVE_MESH_SEED` runs one seed of the random test.
 
@@ -15,7 +15,7 @@ use logdrive_shard::{LogIndex, Random};
 
 const WIDE: Limits = Limits { requests_max: 1_000, bytes_max: 1 << 20 };
 
-/// An end of the mesh whose core gives out ports from 0 on: the embedder's, one for each core, then the clients'.
+/// A mesh end with ports numbered from 0: the embedder's, one per core, then the clients'.
 fn end(cores: u16, limits: Limits) -> Mesh<u32> {
     let mut ports = 0;
     Mesh::new(cores, limits, PortId(0), || {
@@ -30,7 +30,7 @@ fn connect(mesh: &mut Mesh<u32>, port: u32, client: u32) -> PortKey {
     key
 }
 
-/// What a core was handed: token, slot and bytes of proposals and reads.
+/// The token, slot and bytes of a proposal or read.
 fn told_of(event: &Event<'_>) -> (u64, Slot, Vec<u8>) {
     match *event {
         Event::Propose { token, slot, payload, .. } => (token, slot, payload.to_vec()),
@@ -175,22 +175,23 @@ fn count() {
     ALLOCATIONS.with(|count| count.set(count.get() + 1));
 }
 
-// SAFETY: every call goes to the system's allocator unchanged; counting touches only a number of the thread, which needs no memory.
+// SAFETY: every call is forwarded unchanged to the system allocator. The thread-local counter does not
+// allocate.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count();
-        // SAFETY: the caller's promises are passed on.
+        // SAFETY: the caller upholds the system allocator's contract.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        // SAFETY: the caller's promises are passed on.
+        // SAFETY: the caller upholds the system allocator's contract.
         unsafe { System.dealloc(memory, layout) }
     }
 
     unsafe fn realloc(&self, memory: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         count();
-        // SAFETY: the caller's promises are passed on.
+        // SAFETY: the caller upholds the system allocator's contract.
         unsafe { System.realloc(memory, layout, size) }
     }
 }
@@ -198,7 +199,7 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static COUNTING: Counting = Counting;
 
-/// A hundred requests go over and their answers come back, in two batches that meet in the lane each time.
+/// Sends a hundred requests and their answers, each way in two batches that merge in the lane.
 fn round(
     here: &mut Mesh<u32>,
     there: &mut Mesh<u32>,
@@ -276,26 +277,26 @@ fn an_answer_to_an_earlier_life_of_a_port_is_dropped() {
     assert_eq!(told, [(None, 1)]);
     assert_eq!(here.unanswered(), 0);
 
-    // A client of a core that is gone has no number; nothing finds it.
+    // A client of a stopped core has no port id, so its key matches nothing.
     let nowhere = here.key(None);
     assert!(!here.close(nowhere));
 }
 
 const CORES: u16 = 3;
 
-/// A node of which nothing but the mesh is there: cores answer what they are handed when chance says so, in any order.
+/// A node reduced to its mesh. Cores answer at random times and in any order.
 struct Node {
     random: Random,
     ends: Vec<Mesh<u32>>,
     /// `from * CORES + to`.
     lanes: Vec<Lane>,
-    /// What was asked along each lane and was not handed over yet: token, slot, bytes.
+    /// Each lane's undelivered requests: token, slot and bytes.
     sent: Vec<VecDeque<(u64, Slot, Vec<u8>)>>,
-    /// What cores work on: for which core, the core's token, what was asked.
+    /// Each core's pending requests: source core, local token and bytes.
     works: Vec<Vec<(CoreId, u64, Vec<u8>)>>,
-    /// Clients: their core, their key, their requests that are not answered.
+    /// Each client's core, key and unanswered requests.
     clients: Vec<(usize, PortKey, BTreeMap<u64, Vec<u8>>)>,
-    /// Ports of cores that nobody uses.
+    /// Each core's unused ports.
     free_ports: Vec<Vec<u32>>,
     names: u32,
     tokens: u64,
@@ -328,7 +329,7 @@ impl Node {
         self.random.below(bound as u64) as usize
     }
 
-    /// A client comes: its number is its name, for the mesh and here.
+    /// Connects a client. Its index identifies it both here and in the mesh.
     fn connect(&mut self) {
         let core = self.below(CORES.into());
         if let Some(port) = self.free_ports[core].pop() {
@@ -373,7 +374,7 @@ impl Node {
         }
     }
 
-    /// A turn of a core: some answers, and everything that it has for others leaves.
+    /// Runs a turn: a core answers some requests and flushes its batches.
     fn turn(&mut self) {
         let core = self.below(CORES.into());
         for _ in 0..self.below(4) {
@@ -394,7 +395,7 @@ impl Node {
         });
     }
 
-    /// One lane is served.
+    /// Drains one lane.
     fn serve(&mut self) {
         let lane = self.below(self.lanes.len());
         let (from, to) = (lane / usize::from(CORES), lane % usize::from(CORES));

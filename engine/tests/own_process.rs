@@ -1,8 +1,8 @@
-//! Tests that change what belongs to the whole process: limits, signals, the working directory.
+//! Isolates tests that change process-wide state: limits, signals or the working directory.
 
 use std::process::{Command, Stdio};
 
-/// Set in the process that a test has for itself.
+/// Set in a test's dedicated process.
 const ALONE: &str = "LOGDRIVE_TEST_ALONE";
 
 /// Runs the test of this name again in a process of its own and returns false; returns true in that process.
@@ -21,7 +21,7 @@ pub(crate) fn in_own_process(test: &str) -> bool {
         .expect("the test program can be started");
     let (said, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     println!("{said}\n{errors}");
-    // A name that no test has would succeed as well.
+    // A filter that matches no test would also exit successfully.
     assert!(output.status.success() && said.contains("1 passed"), "{test} failed in a process of its own");
     false
 }

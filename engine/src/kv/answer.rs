@@ -1,4 +1,4 @@
-//! What each query is answered.
+//! Query execution.
 
 use super::basic::QueryView;
 use super::glob::matches;
@@ -19,7 +19,7 @@ pub(super) fn answer(context: &ReadContext<'_>, request: &[u8], reply: &mut Vec<
 
 pub(super) fn answer_query(context: &ReadContext<'_>, query: AnyQueryView<'_>, reply: &mut Vec<u8>) {
     let end = |key| context.find(key).map_or(-2, |present| i64::try_from(present.end).unwrap_or(-1));
-    let record = |key| context.group.record(key).filter(|record| context.is_there(record.end()));
+    let record = |key| context.group.record(key).filter(|record| context.is_live(record.end()));
     let answer = match query {
         AnyQueryView::Basic(QueryView::Get { key }) => {
             match context.find(key).map(|present| present.value.string()) {
@@ -43,7 +43,7 @@ pub(super) fn answer_query(context: &ReadContext<'_>, query: AnyQueryView<'_>, r
             let wanted = |record: &Record| {
                 (type_name.is_empty() || type_name == name_of(record.content()))
                     && (pattern.is_empty() || matches(pattern, record.key()))
-                    && context.is_there(record.end())
+                    && context.is_live(record.end())
             };
             let (keys, next) = context.group.scan(from, looks as usize, pattern.len(), wanted);
             return put_scanned(reply, next, &keys);
@@ -67,7 +67,7 @@ pub(super) fn answer_query(context: &ReadContext<'_>, query: AnyQueryView<'_>, r
     answer.encode(reply);
 }
 
-/// The name of a type, as TYPE has it.
+/// The type name that TYPE reports.
 fn name_of(content: Content<'_>) -> &'static [u8] {
     match content {
         Content::String(_) => b"string",

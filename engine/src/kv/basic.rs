@@ -1,14 +1,16 @@
-//! The commands and queries of the first release, for programs that match all of them: these enums never get another variant.
+//! The basic commands and queries. These enums never gain variants, so programs that match them exhaustively
+//! keep compiling.
 
 use super::codec::{AnyCommand, AnyCommandView, Condition};
 use super::encoding::{Malformed, Pairs, Strings};
 use super::query::{AnyQuery, AnyQueryView};
 
-/// A change of one group's state, with the semantics of the Redis command named. All keys belong to the same group. [`AnyCommand`] has more.
+/// A write to one group, with the semantics of the named Redis command. All keys must belong to that group.
+/// [`AnyCommand`] has more commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Command<'a> {
-    /// `SET key value [NX | XX] [GET]`. Replies `Ok`, or `Nil` if the condition did not hold; with `get`: the value before, or
-    /// `Nil`, whether or not it was set. The key has no end any more.
+    /// `SET key value [NX | XX] [GET]`. Replies `Ok`, or `Nil` if the condition fails. With `get`, replies
+    /// with the old value or `Nil`, whether or not the key was set. Clears any expiry.
     Set {
         /// Key.
         key: &'a [u8],
@@ -16,7 +18,7 @@ pub enum Command<'a> {
         value: &'a [u8],
         /// NX, XX or neither.
         condition: Condition,
-        /// Reply with the value before.
+        /// Reply with the old value.
         get: bool,
     },
     /// DEL key... Replies with the number of keys removed.
@@ -24,12 +26,12 @@ pub enum Command<'a> {
         /// Keys.
         keys: &'a [&'a [u8]],
     },
-    /// INCRBY key by. Replies with the new value; a value that is not an integer of 64 bits, or a result that would not be
-    /// one, is a failure and changes nothing.
+    /// INCRBY key by. Replies with the new value. Fails without effect if the value or the result is not a
+    /// 64-bit integer.
     Increment {
         /// Key.
         key: &'a [u8],
-        /// By how much; may be negative.
+        /// The increment, which may be negative.
         by: i64,
     },
     /// MSET key value... Replies `Ok`. A key that is named twice gets the last value.
@@ -52,7 +54,7 @@ impl Command<'_> {
     }
 }
 
-/// A question about one group's state. [`AnyQuery`] has more.
+/// A read of one group. [`AnyQuery`] has more queries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Query<'a> {
     /// GET key. Replies `Value` or `Nil`.
@@ -70,7 +72,8 @@ pub enum Query<'a> {
         /// Keys.
         keys: &'a [&'a [u8]],
     },
-    /// DBSIZE, of this group. Replies with the number of keys; those that have ended count until their memory is free.
+    /// DBSIZE for this group. Replies with the number of keys, including expired keys that have not been
+    /// freed yet.
     Count,
     /// The digest of the whole group (see [`crate::api::StateMachine::digest`]), as the integer with the same bits.
     Digest,
@@ -89,7 +92,7 @@ impl Query<'_> {
     }
 }
 
-/// One of the commands of the first release as it was encoded, borrowed from the payload. [`AnyCommandView`] has the others, too.
+/// A decoded [`Command`] that borrows from the payload. [`AnyCommandView`] covers all commands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandView<'a> {
     /// See [`Command::Set`](super::Command::Set).
@@ -100,7 +103,7 @@ pub enum CommandView<'a> {
         value: &'a [u8],
         /// NX, XX or neither.
         condition: Condition,
-        /// Reply with the value before.
+        /// Reply with the old value.
         get: bool,
     },
     /// See [`Command::Delete`](super::Command::Delete).
@@ -112,7 +115,7 @@ pub enum CommandView<'a> {
     Increment {
         /// Key.
         key: &'a [u8],
-        /// By how much.
+        /// The increment, which may be negative.
         by: i64,
     },
     /// See [`Command::SetMany`](super::Command::SetMany).
@@ -123,7 +126,7 @@ pub enum CommandView<'a> {
 }
 
 impl<'a> CommandView<'a> {
-    /// Reads an encoded command. Any bytes give a command or an error, the same on every node; later commands are errors.
+    /// Decodes a basic command; any other input is an error. The result is the same on every node.
     pub fn decode(payload: &'a [u8]) -> Result<CommandView<'a>, Malformed> {
         match AnyCommandView::decode(payload)? {
             AnyCommandView::Basic(command) => Ok(command),
@@ -132,7 +135,7 @@ impl<'a> CommandView<'a> {
     }
 }
 
-/// One of the queries of the first release as it was encoded, borrowed from the request. [`AnyQueryView`] has the others, too.
+/// A decoded [`Query`] that borrows from the request. [`AnyQueryView`] covers all queries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QueryView<'a> {
     /// See [`Query::Get`](super::Query::Get).
@@ -157,7 +160,7 @@ pub enum QueryView<'a> {
 }
 
 impl<'a> QueryView<'a> {
-    /// Reads an encoded query; later ones are errors.
+    /// Decodes a basic query; any other input is an error.
     pub fn decode(request: &'a [u8]) -> Result<QueryView<'a>, Malformed> {
         match AnyQueryView::decode(request)? {
             AnyQueryView::Basic(query) => Ok(query),
@@ -172,7 +175,7 @@ mod tests {
         AnyCommand, AnyQuery, Command, CommandView, Condition, Malformed, Query, QueryView, Reply,
     };
 
-    /// It compiles as long as a program of the first release does.
+    /// If this compiles, so do exhaustive matches written for the first release.
     #[test]
     fn programs_that_match_all_that_the_first_release_had_still_compile() {
         let name = |payload: &[u8]| match CommandView::decode(payload) {

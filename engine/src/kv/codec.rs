@@ -1,22 +1,24 @@
-//! How commands are encoded.
+//! Command encoding.
 //!
 //! ```text
-//! byte 0   version: 1, or 2 and 3 with a time
+//! byte 0   version: 1, 2 or 3
 //! byte 1   operation
-//! byte 2   flags of the operation
-//! not 1    time (u64): milliseconds since 1970, written by the leader as it appends the entry; until then 0
-//! then     strings: length (u32) and bytes; they fill the rest exactly
+//! byte 2   flags
+//! then     versions 2 and 3: time (u64), milliseconds since 1970; 0 until the leader appends the entry
+//! then     strings, each a length (u32) and bytes; they fill the rest exactly
 //! ```
 //!
-//! Integers are little-endian. A list of keys has no count: it is the strings up to the end. Encoded commands live in the log for as long
-//! as it is kept, so that operations and flags are never reused for something else, and none ever changes what it does.
+//! Integers are little-endian. A key list has no count and runs to the end. Encoded commands persist in the
+//! log, so operation numbers and flags are never reused and never change meaning.
 //!
-//! Version 1 (first: 251487c) has operations 1 to 4 only. Version 2 (first: ef663d2) needs level 2 of a cluster: below it nothing of
-//! version 2 is appended (see [`StateMachine::time_at`](crate::api::StateMachine::time_at)). Version 3 (first: 1832d61) has the operations on types beside
-//! strings ([`Operation`], which are numbered there) and transactions, and needs level 3.
+//! - Version 1 (since 251487c) has only operations 1 to 4.
+//! - Version 2 (since ef663d2) needs cluster level 2 and is never appended below it; see
+//!   [`StateMachine::time_at`](crate::api::StateMachine::time_at).
+//! - Version 3 (since 1832d61) needs level 3. It has transactions and the collection operations numbered in
+//!   [`Operation`].
 //!
-//! A transaction (operation 0 of version 3) begins with a string that has pairs of strings: watched keys, and the version of each (u64). Then come its
-//! steps: encoded commands, and encoded queries, whose numbers are permanent for this reason.
+//! A transaction is operation 0 of version 3. Its first string holds pairs of strings: each watched key and
+//! its version (u64). Its steps follow as encoded commands and queries, so query numbers are permanent too.
 
 use super::basic::{Command, CommandView};
 use super::encoding::{Malformed, Pairs, Strings, number, put_pairs, put_string};
@@ -27,7 +29,7 @@ const UNTIMED: u8 = 1;
 const TIMED: u8 = 2;
 const TYPED: u8 = 3;
 
-/// Where the time of version 2 lies, and the strings behind it.
+/// The offsets of the timestamp and of the strings that follow it.
 const TIME_AT: usize = 3;
 const TIMED_STRINGS_AT: usize = TIME_AT + 8;
 
@@ -35,7 +37,7 @@ const SET: u8 = 1;
 const DELETE: u8 = 2;
 const INCREMENT: u8 = 3;
 const SET_MANY: u8 = 4;
-/// The last one of version 1.
+/// The highest operation in version 1.
 const UNTIMED_MAX: u8 = SET_MANY;
 const SET_FOR: u8 = 5;
 const EXPIRE: u8 = 6;
@@ -48,7 +50,7 @@ const INCREMENT_DECIMAL: u8 = 12;
 const CLEAR: u8 = 13;
 const TIME: u8 = 14;
 
-/// Of version 3; all others are numbers of [`Operation`].
+/// In version 3, every other number is an [`Operation`].
 const TRANSACTION: u8 = 0;
 
 const FLAG_IF_ABSENT: u8 = 1;
@@ -67,13 +69,14 @@ pub enum Condition {
     IfPresent,
 }
 
-/// A change of one group's state, with the semantics of the Redis command named. All keys belong to the same group.
+/// A write to one group, with the semantics of the named Redis command. All keys must belong to that group.
 ///
-/// All but [`AnyCommand::Basic`] need level 2 of the cluster, and so does whatever [`AnyCommand::encode_timed`] encodes.
+/// Every variant except [`AnyCommand::Basic`] needs at least cluster level 2, as does anything encoded with
+/// [`AnyCommand::encode_timed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum AnyCommand<'a> {
-    /// What the first release had.
+    /// A basic command, available at every cluster level.
     Basic(Command<'a>),
     /// `SET key value` with EX, PX, EXAT, PXAT or KEEPTTL. Replies as [`Command::Set`].
     SetFor {
@@ -83,16 +86,17 @@ pub enum AnyCommand<'a> {
         value: &'a [u8],
         /// NX, XX or neither.
         condition: Condition,
-        /// Reply with the value before.
+        /// Reply with the old value.
         get: bool,
-        /// When the key ends.
+        /// The new expiry.
         expiry: Expiry,
     },
-    /// PEXPIRE, PEXPIREAT and PERSIST. Replies 1 if the key's end is another one now, or the key has ended by it; 0 if not.
+    /// PEXPIRE, PEXPIREAT and PERSIST. Replies 1 if the expiry changed or the key expired as a result,
+    /// otherwise 0.
     Expire {
         /// Key.
         key: &'a [u8],
-        /// When it ends.
+        /// The new expiry.
         expiry: Expiry,
         /// NX, XX, GT, LT.
         condition: ExpireIf,
@@ -101,7 +105,7 @@ pub enum AnyCommand<'a> {
     GetExpire {
         /// Key.
         key: &'a [u8],
-        /// When it ends.
+        /// The new expiry.
         expiry: Expiry,
     },
     /// GETDEL. Replies with the value, or `Nil`.
@@ -113,19 +117,19 @@ pub enum AnyCommand<'a> {
     Append {
         /// Key.
         key: &'a [u8],
-        /// What is added.
+        /// The bytes to append.
         value: &'a [u8],
     },
     /// SETRANGE. Replies with the length of the new value.
     SetRange {
         /// Key.
         key: &'a [u8],
-        /// Where in the value; bytes that are missing before it are 0.
+        /// The offset in the value. A shorter value is padded with zeros.
         offset: u64,
-        /// What is written there.
+        /// The bytes to write.
         value: &'a [u8],
     },
-    /// MSETNX. Replies 1, or 0 if one of the keys exists: then nothing is set.
+    /// MSETNX. Replies 1, or sets nothing and replies 0 if any key exists.
     SetManyIfAbsent {
         /// Keys and values.
         pairs: &'a [(&'a [u8], &'a [u8])],
@@ -134,20 +138,21 @@ pub enum AnyCommand<'a> {
     IncrementDecimal {
         /// Key.
         key: &'a [u8],
-        /// By how much, as it was written.
+        /// The increment, as text.
         by: &'a [u8],
     },
-    /// FLUSHALL, of this group. Replies `Ok`. Takes the same short time whatever the group holds.
+    /// FLUSHALL for this group. Replies `Ok`. Takes constant time.
     Clear,
-    /// An operation on a hash, a set, a list or a sorted set. Needs level 3 of the cluster.
+    /// An operation on a hash, set, list or sorted set. Needs cluster level 3.
     Call {
-        /// Which.
+        /// The operation.
         operation: Operation,
-        /// Its arguments, from the key on.
+        /// Its arguments, starting with the key.
         arguments: &'a [&'a [u8]],
     },
-    /// Several commands and queries that take effect together, if no watched key has changed. Replies `Nil` if one has, and otherwise
-    /// `Values`: the encoded reply to each. Replies after the first 32 MiB are failures, although their commands took effect. Needs level 3 of the cluster.
+    /// Runs commands and queries atomically. Replies `Nil` and does nothing if a watched key has changed.
+    /// Otherwise replies `Values` with each step's encoded reply. Replies beyond the first 32 MiB become
+    /// failures, although their commands take effect. Needs cluster level 3.
     Transaction {
         /// Keys, and the version that each must have: see [`AnyQuery::Versions`](super::AnyQuery::Versions).
         watched: &'a [(&'a [u8], u64)],
@@ -157,14 +162,14 @@ pub enum AnyCommand<'a> {
 }
 
 impl AnyCommand<'_> {
-    /// Appends the encoded command to `out`. The first four commands are encoded as the first release knew them: they take effect at the time
-    /// that the group has come to, however long ago that was.
+    /// Appends the encoded command to `out`. Basic commands get no timestamp, as in the first release, so
+    /// they run at the group's current clock, however old that is.
     pub fn encode(&self, out: &mut Vec<u8>) {
         self.put(if matches!(self, AnyCommand::Basic(_)) { UNTIMED } else { TIMED }, out);
     }
 
-    /// Appends the encoded command to `out`, with room for the time at which it takes effect: keys that have ended by then are gone. Needs
-    /// level 2 of the cluster.
+    /// Appends the encoded command to `out` with room for a timestamp, so that it does not see keys that have
+    /// expired by then. Needs cluster level 2.
     pub fn encode_timed(&self, out: &mut Vec<u8>) {
         self.put(TIMED, out);
     }
@@ -231,12 +236,12 @@ impl AnyCommand<'_> {
     }
 }
 
-/// Any command as it was encoded, borrowed from the payload. See [`AnyCommand`] for what each does.
+/// A decoded [`AnyCommand`] that borrows from the payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 #[non_exhaustive]
 pub enum AnyCommandView<'a> {
-    /// What the first release had.
+    /// A basic command, available at every cluster level.
     Basic(CommandView<'a>),
     SetFor {
         key: &'a [u8],
@@ -282,17 +287,17 @@ pub enum AnyCommandView<'a> {
         watched: Pairs<'a>,
         steps: Strings<'a>,
     },
-    /// Nothing but the time.
+    /// Only advances the group's clock.
     Time,
 }
 
 impl<'a> AnyCommandView<'a> {
-    /// Reads an encoded command. Any bytes give a command or an error, the same on every node.
+    /// Decodes a command. Any input gives a command or an error, and the same one on every node.
     pub fn decode(payload: &'a [u8]) -> Result<AnyCommandView<'a>, Malformed> {
         AnyCommandView::decode_timed(payload).map(|(_, command)| command)
     }
 
-    /// The same with the time that the leader wrote; 0 if there is none.
+    /// Also returns the leader's timestamp, or 0 if there is none.
     pub fn decode_timed(payload: &'a [u8]) -> Result<(u64, AnyCommandView<'a>), Malformed> {
         let (time, operation, flags, strings) = split_timed(payload)?;
         let command = match payload[0] {
@@ -374,7 +379,7 @@ impl<'a> AnyCommandView<'a> {
     }
 }
 
-/// An entry that does nothing but bring the time.
+/// An entry that only advances the clock.
 pub(super) const TIME_ENTRY: &[u8] = &[TIMED, TIME, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
 /// Whether a command answers with, copies or builds a value that may be far longer than the command.
@@ -398,7 +403,7 @@ fn split_timed(payload: &[u8]) -> Result<(u64, u8, u8, Strings<'_>), Malformed> 
         return Err(Malformed);
     };
     match (*version, rest.split_first_chunk::<8>()) {
-        // To the first release the others were not commands.
+        // The first release rejects higher operations in version 1, so this build must too.
         (UNTIMED, _) if *operation <= UNTIMED_MAX => Ok((0, *operation, *flags, Strings::new(rest))),
         (TIMED | TYPED, Some((time, rest))) => {
             Ok((u64::from_le_bytes(*time), *operation, *flags, Strings::new(rest)))

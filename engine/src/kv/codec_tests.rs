@@ -118,7 +118,7 @@ fn commands_with_room_for_the_time_are_read_back_and_the_first_release_knows_onl
         let at = time_at(&bytes).expect("there is room");
         bytes[at..at + 8].copy_from_slice(&99_u64.to_le_bytes());
         let (time, read) = AnyCommandView::decode_timed(&bytes).unwrap();
-        // Both show the same fields, but for lists, which the other one has not taken apart.
+        // Both print the same fields, except for lists, which the view leaves encoded.
         let name = |text: String| text.split([' ', '(']).next().map(str::to_owned);
         assert_eq!((time, name(format!("{read:?}"))), (99, name(format!("{command:?}"))));
         // Its flags and strings, without the time.

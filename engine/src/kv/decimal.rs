@@ -1,14 +1,16 @@
-//! Numbers of INCRBYFLOAT: decimals with 17 digits behind the point, as many as Redis prints.
+//! Number parsing and formatting for the increment commands.
 //!
-//! Sums are exact and the same on every machine. Redis adds in the binary fractions of its processor, whose errors show in large numbers.
+//! INCRBYFLOAT uses fixed-point decimals with 17 fractional digits, as many as Redis prints. Sums are exact
+//! and identical on every machine. Redis uses hardware floating point, whose rounding errors show in large
+//! numbers.
 
 use std::io::Write;
 
-/// Digits behind the point.
+/// The number of fractional digits.
 const PLACES: i32 = 17;
 const ONE: i128 = 10_i128.pow(PLACES as u32);
 
-/// Digits of a number that may have an effect, before and behind the point.
+/// The maximum number of significant digits.
 const DIGITS_MAX: i32 = 38;
 
 /// A number, in units of the last digit.
@@ -18,8 +20,8 @@ pub(super) struct Decimal(i128);
 impl Decimal {
     pub(super) const ZERO: Decimal = Decimal(0);
 
-    /// Reads digits with a sign, a point and an exponent, each of which may be missing. `None` for anything else, and for numbers from about
-    /// 10^21 on.
+    /// Parses digits with an optional sign, point and exponent. Returns `None` for anything else, and for
+    /// magnitudes of about 10^21 or more.
     pub(super) fn parse(text: &[u8]) -> Option<Decimal> {
         let (negative, rest) = match text {
             [b'-', rest @ ..] => (true, rest),
@@ -81,10 +83,10 @@ fn exponent(text: &[u8]) -> Option<i32> {
     text.parse::<i32>().ok().filter(|exponent| (-9_999..10_000).contains(exponent))
 }
 
-/// The longest text that INCRBYFLOAT takes for a number, as in Redis.
+/// The longest number that INCRBYFLOAT accepts, as in Redis.
 pub(super) const DECIMAL_BYTES_MAX: usize = 5 << 10;
 
-/// Digits of an integer, and its sign.
+/// A buffer for an integer's digits and sign.
 pub(super) type Digits = [u8; 20];
 
 /// An integer's decimal form, without an allocation.
@@ -95,7 +97,7 @@ pub(super) fn decimal(number: i64, digits: &mut Digits) -> &[u8] {
     &digits[..len]
 }
 
-/// An integer as Redis reads it: the shortest decimal form and nothing else.
+/// Parses an integer as Redis does, accepting only the canonical decimal form.
 pub(super) fn integer(text: &[u8]) -> Option<i64> {
     if text.len() > size_of::<Digits>() {
         return None;

@@ -1,4 +1,4 @@
-//! The least a state machine can do.
+//! A minimal state machine.
 
 use logdrive_shard::GroupId;
 
@@ -10,18 +10,18 @@ struct GroupDigest {
     entries: u64,
 }
 
-/// Keeps, per group, a rolling digest of every entry's index and payload, and their number. Replies are empty.
+/// Keeps an entry count and a rolling digest of all indexes and payloads for each group. Replies are empty.
 ///
-/// Two nodes that applied the same entries in the same order have the same digests, and no others have (but for accidents of one
-/// in 2^64): what benchmarks and simulations compare at their end. A query replies with the digest and the count, 8 bytes
-/// each, little-endian.
+/// Barring a 64-bit collision, two nodes have the same digest exactly when they applied the same entries in
+/// the same order. Benchmarks and simulations compare digests at the end of a run. A query returns the digest
+/// and the count, 8 bytes each, little-endian.
 #[derive(Clone, Debug, Default)]
 pub struct DigestMachine {
     groups: Vec<GroupDigest>,
 }
 
 impl DigestMachine {
-    /// No groups yet.
+    /// Creates a machine with no groups.
     pub fn new() -> DigestMachine {
         DigestMachine::default()
     }

@@ -1,4 +1,4 @@
-//! What a group would become.
+//! Speculative execution of commands.
 
 use super::answer::answer;
 use super::codec::AnyCommandView;
@@ -8,18 +8,18 @@ use super::record::Record;
 use super::reply::{Failure, Reply};
 use super::table::Table;
 
-/// Commands that take effect on copies of the keys that they name, while the group stays as it is.
+/// Runs commands on copies of their keys, leaving the group unchanged.
 ///
-/// It is how a program decides on what to write: it tries commands, looks at their replies, and proposes those that count as a
-/// [transaction](super::AnyCommand::Transaction), with [`Draft::watched`] as the keys that must not have changed. Copying a key costs a few steps, whatever
-/// it holds, unless that is a long string.
+/// A program uses a draft to decide what to write. It tries commands, inspects the replies, and proposes the
+/// ones it wants as a [transaction](super::AnyCommand::Transaction) that watches [`Draft::watched`]. Copying
+/// a key is cheap unless it holds a long string.
 pub struct Draft<'a> {
     group: &'a Table,
     copy: Table,
-    /// Keys that were named, and their versions.
+    /// The keys accessed, with their original versions.
     watched: Vec<(Vec<u8>, u64)>,
     saw_expired: bool,
-    /// For random choices: another one for each query.
+    /// The seed for random choices. It changes with each query.
     seed: u64,
 }
 
@@ -27,11 +27,11 @@ impl<'a> Draft<'a> {
     pub(super) fn new(group: &'a Table, time: u64, seed: u64) -> Draft<'a> {
         let mut copy = Table::default();
         copy.begin(group.index() + 1);
-        copy.come_to(time.max(group.clock()));
+        copy.advance_clock(time.max(group.clock()));
         Draft { group, copy, watched: Vec::new(), saw_expired: false, seed: mix(seed) }
     }
 
-    /// Carries out an encoded command about these keys, and appends the reply.
+    /// Runs an encoded command on these keys and appends the reply.
     pub fn command(&mut self, keys: &[&[u8]], payload: &[u8], reply: &mut Vec<u8>) {
         self.take(keys);
         match AnyCommandView::decode(payload) {
@@ -52,12 +52,12 @@ impl<'a> Draft<'a> {
         self.copy.clock()
     }
 
-    /// All keys that were named, and the version that each had.
+    /// The keys accessed, with their original versions.
     pub fn watched(&self) -> impl Iterator<Item = (&[u8], u64)> {
         self.watched.iter().map(|(key, version)| (&key[..], *version))
     }
 
-    /// Whether a key was named that has ended since the time that entries have brought.
+    /// Whether an accessed key expired between the group's clock and the draft's time.
     pub fn saw_expired(&self) -> bool {
         self.saw_expired
     }
@@ -70,7 +70,7 @@ impl<'a> Draft<'a> {
             let record = self.group.record(key);
             self.watched.push((key.to_vec(), record.map_or(0, Record::version)));
             if let Some(record) = record {
-                self.saw_expired |= !record.is_there(self.copy.clock());
+                self.saw_expired |= !record.is_live(self.copy.clock());
                 self.copy.insert_copy(record);
             }
         }
@@ -126,7 +126,7 @@ mod tests {
         let transaction = encoded(AnyCommand::Transaction { watched: &watched, steps: &steps });
         assert!(matches!(Reply::decode(&apply(&mut machine, 2, &transaction)), Ok(Reply::Values(_))));
         assert_eq!(machine.get(0, b"text"), Some(&b"v"[..]));
-        // Its keys have changed by itself.
+        // The first run changed the watched keys.
         assert_eq!(Reply::decode(&apply(&mut machine, 3, &transaction)), Ok(Reply::Nil));
     }
 }

@@ -14,14 +14,14 @@ impl<'a> Strings<'a> {
         Strings(bytes)
     }
 
-    /// Itself and how many there are, if they fill the bytes exactly.
+    /// Checks that the strings fill the bytes exactly, and returns them with their count.
     pub(super) fn checked(self) -> Result<(Strings<'a>, usize), Malformed> {
         let mut rest = self.clone();
         let count = rest.by_ref().count();
         if rest.0.is_empty() { Ok((self, count)) } else { Err(Malformed) }
     }
 
-    /// So many strings and nothing more.
+    /// Reads exactly `N` strings, with nothing left over.
     pub(super) fn exactly<const N: usize>(&mut self) -> Result<[&'a [u8]; N], Malformed> {
         let mut strings: [&[u8]; N] = [&[]; N];
         for string in &mut strings {
@@ -34,7 +34,7 @@ impl<'a> Strings<'a> {
 impl<'a> Iterator for Strings<'a> {
     type Item = &'a [u8];
 
-    /// The next string; `None` at the end and before bytes that are not one.
+    /// The next string, or `None` at the end or at malformed bytes.
     fn next(&mut self) -> Option<&'a [u8]> {
         let (len, rest) = self.0.split_first_chunk::<4>()?;
         let (string, rest) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
@@ -65,12 +65,12 @@ impl<'a> Iterator for Pairs<'a> {
     }
 }
 
-/// The bytes of a number of 64 bits.
+/// The bytes of a 64-bit number.
 pub(super) fn number(bytes: &[u8]) -> Result<[u8; 8], Malformed> {
     bytes.try_into().map_err(|_| Malformed)
 }
 
-/// Strings are far below 4 GiB: a payload is bounded by `payload_bytes_max`, of 32 bits, before it is proposed.
+/// The length fits in 32 bits, because `payload_bytes_max` limits a payload before it is proposed.
 pub(super) fn put_string(out: &mut Vec<u8>, string: &[u8]) {
     out.extend_from_slice(&(string.len() as u32).to_le_bytes());
     out.extend_from_slice(string);

@@ -1,4 +1,4 @@
-//! What each command does to the keys of a group.
+//! Command execution.
 
 use super::basic::CommandView;
 use super::codec::{AnyCommandView, Condition};
@@ -10,12 +10,13 @@ use super::reply::{Failure, Reply};
 use super::table::{Change, LiveValue, Table};
 use super::transaction::transact;
 
-/// The longest key with its value that a command may build out of a shorter one: about as long as one that a client may send, so that a short
-/// command costs no more than a long one. A constant: were it a setting, members could differ.
+/// The maximum size of a key plus value that a command may build from a shorter one. It is close to what a
+/// client can send, so a short command costs no more than a long one. It is a constant because a setting
+/// could make replicas diverge.
 pub const KEY_BYTES_MAX: usize = 8 << 20;
 
 impl Table {
-    /// Executes a command, all but FLUSHALL, and appends the reply.
+    /// Executes any command except FLUSHALL and appends the reply.
     pub(super) fn execute(&mut self, command: AnyCommandView<'_>, reply: &mut Vec<u8>) {
         let answer = match command {
             AnyCommandView::Basic(CommandView::Set { key, value, condition, get }) => {
@@ -94,7 +95,7 @@ impl Table {
                 return (Change::Nothing, ());
             }
             let end = expiry.end(clock, before.map_or(NEVER, |before| before.end));
-            (if end > clock { Change::End(end) } else { Change::Remove }, ())
+            (if end > clock { Change::Expire(end) } else { Change::Remove }, ())
         });
     }
 
@@ -109,7 +110,7 @@ impl Table {
             let change = match has_effect {
                 false => Change::Nothing,
                 true if end <= clock => Change::Remove,
-                true => Change::End(end),
+                true => Change::Expire(end),
             };
             (change, Reply::Integer(i64::from(has_effect)))
         })
@@ -162,7 +163,7 @@ impl Table {
         Reply::Ok
     }
 
-    /// Writes a part of a value: at its end if no place is given.
+    /// Writes `part` into a value at offset `at`, or appends it if `at` is `None`.
     fn write(&mut self, key: &[u8], at: Option<u64>, part: &[u8]) -> Reply<'static> {
         self.change(key, |before| {
             let len = match before.map(|before| before.value.string()) {
@@ -183,7 +184,7 @@ impl Table {
     }
 }
 
-/// Answers with the string of a key. False if it holds something else: then that is the answer.
+/// Replies with a key's old string value. For another type, replies with an error and returns false.
 fn reply_previous(before: Option<LiveValue<'_>>, reply: &mut Vec<u8>) -> bool {
     let value = before.map(|before| before.value.string());
     match value {

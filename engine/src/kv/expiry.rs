@@ -1,31 +1,32 @@
-//! When keys end. All times are milliseconds, those of moments since 1970.
+//! Key expiry. Times are in milliseconds, and absolute times count from 1970.
 
 use super::encoding::{Malformed, number, put_string};
 
-/// The end of a key that never ends.
+/// The expiry time of a persistent key.
 pub(super) const NEVER: u64 = u64::MAX;
 
 const KEEP: u8 = 1;
 const AFTER: u8 = 2;
 const AT: u8 = 3;
 
-/// When a key ends, as a command says it.
+/// The expiry that a command requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expiry {
-    /// Never.
+    /// The key does not expire.
     Never,
-    /// When it would have ended anyway.
+    /// The key keeps its current expiry.
     Keep,
-    /// So many milliseconds after the command took effect, by the time that its entry brought.
+    /// The key expires this many milliseconds after the command takes effect, by the group's clock.
     After(i64),
-    /// At this moment.
+    /// The key expires at this time.
     At(i64),
 }
 
 impl Expiry {
-    /// The end that follows for a key that ended at `before`, at the time `clock`. What is not after `clock` has ended already.
+    /// The new expiry time, given the group's `clock` and the old expiry `before`. A result at or before
+    /// `clock` means that the key has expired.
     pub(super) fn end(self, clock: u64, before: u64) -> u64 {
-        // The end of time is not `NEVER`.
+        // Even `i64::MAX` stays distinct from `NEVER`.
         let moment = |millis: i64| u64::try_from(millis).unwrap_or(0);
         match self {
             Expiry::Never => NEVER,
@@ -35,7 +36,7 @@ impl Expiry {
         }
     }
 
-    /// As a string: nothing, or the kind and a number.
+    /// Encodes it as a string: empty, or a kind and a number.
     pub(super) fn put(self, out: &mut Vec<u8>) {
         let (kind, millis) = match self {
             Expiry::Never => return put_string(out, &[]),
@@ -60,21 +61,21 @@ impl Expiry {
     }
 }
 
-/// On what condition a key gets another end.
+/// The conditions for changing a key's expiry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ExpireIf {
-    /// NX: it has none.
+    /// NX: only if the key has no expiry.
     pub endless: bool,
-    /// XX: it has one.
+    /// XX: only if the key has an expiry.
     pub ends: bool,
-    /// GT: the new one is later; never is the latest.
+    /// GT: only if the new expiry is later. No expiry counts as the latest.
     pub later: bool,
-    /// LT: the new one is earlier.
+    /// LT: only if the new expiry is earlier.
     pub earlier: bool,
 }
 
 impl ExpireIf {
-    /// Whether a key that ends at `before` may end at `after`.
+    /// Whether the expiry may change from `before` to `after`.
     pub(super) fn allows(self, before: u64, after: u64) -> bool {
         !(self.endless && before != NEVER
             || self.ends && before == NEVER

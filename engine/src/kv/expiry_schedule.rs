@@ -1,20 +1,20 @@
-//! When keys of the groups of a core end, and which groups have memory of such keys to free.
+//! Tracks the next expiry in each group of a core, and the groups with expired keys to free.
 
 use std::collections::BTreeSet;
 
 use super::expiry::NEVER;
 use super::table::Table;
 
-/// Keys whose memory is freed in one go.
+/// How many expired keys one sweep frees.
 const KEYS_PER_SWEEP: usize = 128;
 
-/// What is to be done for groups when time passes.
+/// The pending expiry work for all groups.
 #[derive(Default)]
 pub(super) struct ExpirySchedule {
-    /// By slot: when the next key ends, as it is in `ends`.
+    /// Each slot's next expiry time, as recorded in `ends`.
     next: Vec<u64>,
     ends: BTreeSet<(u64, u32)>,
-    /// Slots in which keys have ended whose memory is not free yet.
+    /// The slots with expired keys that have not been freed yet.
     ended: BTreeSet<u32>,
 }
 
@@ -23,14 +23,14 @@ impl ExpirySchedule {
         ExpirySchedule { next: vec![NEVER; slots], ..ExpirySchedule::default() }
     }
 
-    /// The state of a group has changed.
+    /// Updates the schedule after a group has changed.
     #[inline]
     pub(super) fn note(&mut self, slot: u32, table: &Table) {
         let next = table.next_end();
         if next != self.next[slot as usize] {
             self.move_end(slot, next);
         }
-        if table.has_ended() {
+        if table.has_expired() {
             self.ended.insert(slot);
         }
     }
@@ -43,18 +43,18 @@ impl ExpirySchedule {
         }
     }
 
-    /// The group whose next key ends first, and when; behind another one in this order.
+    /// The earliest `(time, slot)`, or the first one after the given pair.
     pub(super) fn next_end(&self, behind: Option<(u64, u32)>) -> Option<(u64, u32)> {
         let from = behind.map_or((0, 0), |(end, slot)| (end, slot.saturating_add(1)));
         self.ends.range(from..).next().copied()
     }
 
-    /// Frees the memory of some keys that have ended. Whether there is more.
+    /// Frees some expired keys. Returns true if more remain.
     pub(super) fn sweep(&mut self, groups: &mut [Table]) -> bool {
         if let Some(&slot) = self.ended.first() {
             let table = &mut groups[slot as usize];
             table.sweep(KEYS_PER_SWEEP);
-            if !table.has_ended() {
+            if !table.has_expired() {
                 self.ended.remove(&slot);
             }
         }

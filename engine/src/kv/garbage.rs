@@ -1,27 +1,27 @@
-//! Records that nobody needs any more.
+//! Incremental freeing of discarded records.
 
 use std::rc::Rc;
 
-use super::saved::Saved;
+use super::saved::SavedRecords;
 use super::table::{Chunk, Expiries, Table};
 use super::view::Overlay;
 
-/// Records freed per call, about.
+/// Roughly how many records one call frees.
 const RECORDS_PER_SWEEP: usize = 256;
 
-/// A table that holds more than this is taken down bit by bit, however few keys it has.
+/// A table larger than this is freed incrementally, however few keys it has.
 const BYTES_AT_ONCE_MAX: u64 = 16 << 20;
 
-/// What a record counts for that holds so many bytes: large keys are made of many parts.
+/// Each this many bytes count as one more record, because large values have many parts.
 const BYTES_PER_RECORD: usize = 64 << 10;
 
-/// Tables and what was saved for views, taken down a few hundred records at a time: freeing a million at once would stop the core for
-/// some tenths of a second.
+/// Discarded tables and view data, freed a few hundred records at a time. Freeing a million at once would
+/// stall the core for hundreds of milliseconds.
 #[derive(Default)]
 pub(super) struct Garbage {
     chunks: Vec<Chunk>,
     ends: Vec<Expiries>,
-    saved: Vec<Saved>,
+    saved: Vec<SavedRecords>,
 }
 
 impl Garbage {
@@ -37,19 +37,19 @@ impl Garbage {
         }
     }
 
-    /// What is left of a view.
+    /// Queues a released view's data for freeing.
     pub(super) fn add_view(&mut self, view: Overlay) {
         let (saved, table) = view.into_parts();
         if saved.len() > RECORDS_PER_SWEEP {
             self.saved.push(saved);
         }
-        // Another view may need the table still; the last one brings it here.
+        // Other views may still need the table. The last one queues it.
         if let Some(Ok(table)) = table.map(Rc::try_unwrap) {
             self.add_table(table);
         }
     }
 
-    /// Frees some.
+    /// Frees a batch of records.
     pub(super) fn sweep(&mut self) {
         let mut freed = 0;
         while freed < RECORDS_PER_SWEEP {
@@ -68,7 +68,7 @@ impl Garbage {
                     self.saved.pop();
                 }
             } else {
-                // The lists themselves.
+                // Finally, free the lists themselves.
                 *self = Garbage::default();
                 return;
             }

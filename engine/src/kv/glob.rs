@@ -1,12 +1,13 @@
-//! Patterns of keys, as KEYS and SCAN have them.
+//! Glob patterns for KEYS and SCAN.
 
-/// The longest pattern that is taken: matching a key may take as many steps as the product of both lengths.
+/// The maximum pattern length. Matching can take time proportional to pattern length times key length.
 pub const PATTERN_BYTES_MAX: usize = 1_024;
 
-/// Whether `text` matches `pattern`: `*` is any bytes, `?` any one, `[a-z]` and `[^a-z]` one of a class, `\` takes the next byte as it is. As
-/// in Redis 7, also where a class has no end.
+/// Whether `text` matches `pattern`. `*` matches any bytes, `?` one byte, and `[a-z]` or `[^a-z]` one byte of
+/// a class; `\` escapes the next byte. This follows Redis 7, even for unterminated classes.
 pub(super) fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
-    // Behind the last star, and where the text goes on if the star takes one byte more. Earlier stars need not take more than they have.
+    // The backtracking point: the pattern after the last star, and the text if that star consumes one more
+    // byte. Earlier stars never need to consume more.
     let mut retry: Option<(&[u8], &[u8])> = None;
     loop {
         if let Some((b'*', rest)) = pattern.split_first() {
@@ -32,7 +33,8 @@ pub(super) fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
     }
 }
 
-/// Matches one byte with the beginning of a pattern that has one and no star there; what follows in the pattern.
+/// Matches one byte against the pattern's first element, which must exist and not be a star. Returns the rest
+/// of the pattern.
 fn one(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     match pattern {
         [b'?', rest @ ..] => Some(rest),
@@ -46,7 +48,7 @@ fn one(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     }
 }
 
-/// Whether a byte is in the class whose inside `class` begins with, and what follows the class.
+/// `class` starts just after a `[`. Returns whether the byte matches, and the pattern after the class.
 fn in_class(class: &[u8], byte: u8) -> (bool, &[u8]) {
     let (negated, mut rest) = match class {
         [b'^', rest @ ..] => (true, rest),

@@ -1,4 +1,4 @@
-//! A group that is being built from a snapshot.
+//! Loading a group from a snapshot.
 
 use super::expiry::NEVER;
 use super::object::{Kind, Object, Value};
@@ -6,12 +6,12 @@ use super::pack::{Unpacked, unpack};
 use super::record::ObjectDigest;
 use super::table::{Table, order_of};
 use super::view::{
-    CLOCK_BYTES, END_OF_RECORDS, ENDS, HEADER_BYTES, IS_OBJECT, MAGIC, RECORD_HEADER_BYTES, TRAILER_BYTES,
-    VERSION, VERSION_UNTIMED, clock_digest,
+    CLOCK_BYTES, END_OF_RECORDS, HAS_EXPIRY, HEADER_BYTES, IS_OBJECT, MAGIC, RECORD_HEADER_BYTES,
+    TRAILER_BYTES, VERSION, VERSION_UNTIMED, clock_digest,
 };
 use crate::api::BadSnapshot;
 
-/// The longest key with its value: no payload of the log is longer.
+/// The maximum size of a key plus value, equal to the log's payload limit.
 const RECORD_BYTES_MAX: u64 = 1 << 28;
 
 /// What is read next.
@@ -19,11 +19,11 @@ const RECORD_BYTES_MAX: u64 = 1 << 28;
 enum Expect {
     Header,
     Clock,
-    /// So many more.
+    /// This many more records.
     Records(u64),
-    /// As many as come before their end.
+    /// Records up to the end marker.
     TimedRecords,
-    /// So many more of [`KvLoading::object`].
+    /// This many more items of [`KvLoading::object`].
     Items(u64),
     Trailer,
     /// Nothing: the trailer was read.
@@ -32,24 +32,24 @@ enum Expect {
 
 /// A state that is being loaded into a [`KvMachine`](super::KvMachine).
 ///
-/// It takes the memory of the keys that came, and of at most one record that has not come as a whole: a length or a number of keys
-/// that the bytes do not keep costs two mebibytes.
+/// It holds the keys received so far and at most one incomplete record. A false length or key count wastes at
+/// most 2 MiB.
 pub struct KvLoading {
     expect: Expect,
     table: Table,
-    /// Bytes read as whole items.
+    /// The bytes consumed by complete items.
     at: u64,
-    /// The beginning of an item.
+    /// An incomplete item.
     pending: Vec<u8>,
     digest: u64,
     /// Order and key of the last record.
     last: Option<(u32, Vec<u8>)>,
-    /// The key whose items come.
-    object: Option<Box<Unloaded>>,
+    /// The collection whose items are being read.
+    object: Option<Box<PartialObject>>,
 }
 
-/// A key that has not come as a whole.
-struct Unloaded {
+/// A partly loaded collection.
+struct PartialObject {
     object: Object,
     digest: ObjectDigest,
     /// The name of the last item.
@@ -70,7 +70,7 @@ impl KvLoading {
         }
     }
 
-    /// Takes the next bytes.
+    /// Consumes the next bytes.
     pub(super) fn push(&mut self, bytes: &[u8]) -> Result<(), BadSnapshot> {
         if self.pending.is_empty() {
             let used = self.read(bytes)?;
@@ -108,7 +108,7 @@ impl KvLoading {
         Ok(bytes.len() - rest.len())
     }
 
-    /// Reads one item and returns what follows it; `None` if it has not come as a whole.
+    /// Reads one item and returns the remaining bytes, or `None` if the item is incomplete.
     fn read_item<'a>(&mut self, bytes: &'a [u8]) -> Result<Option<&'a [u8]>, BadSnapshot> {
         match self.expect {
             Expect::Header => match bytes.split_first_chunk() {
@@ -117,7 +117,7 @@ impl KvLoading {
             },
             Expect::Clock => Ok(bytes.split_first_chunk::<CLOCK_BYTES>().map(|(clock, rest)| {
                 let clock = u64::from_le_bytes(*clock);
-                self.table.come_to(clock);
+                self.table.advance_clock(clock);
                 self.digest = clock_digest(clock);
                 self.expect = Expect::TimedRecords;
                 rest
@@ -158,11 +158,11 @@ impl KvLoading {
         let Some((header, rest)) = bytes.split_first_chunk::<RECORD_HEADER_BYTES>() else { return Ok(None) };
         let is_timed = self.expect == Expect::TimedRecords;
         let (key_len, second) = (u32_at(header, 0), u32_at(header, 4));
-        let ends = is_timed && key_len & ENDS != 0;
-        let key_len = if ends { key_len & !ENDS } else { key_len };
+        let ends = is_timed && key_len & HAS_EXPIRY != 0;
+        let key_len = if ends { key_len & !HAS_EXPIRY } else { key_len };
         let is_object = self.table.is_typed() && key_len & IS_OBJECT != 0;
         let key_len = u64::from(if is_object { key_len & !IS_OBJECT } else { key_len });
-        // Behind the key of an object: what changed it last, and the number of its items.
+        // A collection's key is followed by the index of its last change and its item count.
         let value_len = if is_object { 16 } else { u64::from(second) };
         if key_len + value_len > RECORD_BYTES_MAX {
             return Err(BadSnapshot::TooLarge {
@@ -196,7 +196,7 @@ impl KvLoading {
         Ok(Some(rest))
     }
 
-    /// A key that holds more than a string begins; `numbers` are the last two before its items.
+    /// Starts a collection. `numbers` holds the index of its last change and its item count.
     fn begin_object(&mut self, key: &[u8], end: u64, kind: u32, numbers: &[u8]) -> Result<(), BadSnapshot> {
         let number = |at: usize| u64::from_le_bytes(*numbers[at..].first_chunk().expect("there are two"));
         let malformed = |what, found| Err(BadSnapshot::Malformed { at: self.at, what, found });
@@ -210,7 +210,7 @@ impl KvLoading {
         }
         let object = Object { key: key.into(), end, changed: number(0), value: Value::new(kind) };
         let digest = ObjectDigest::new(&object);
-        self.object = Some(Box::new(Unloaded { object, digest, last: Vec::new() }));
+        self.object = Some(Box::new(PartialObject { object, digest, last: Vec::new() }));
         self.expect = Expect::Items(items);
         Ok(())
     }
@@ -240,7 +240,7 @@ impl KvLoading {
         Ok(Some(&bytes[len..]))
     }
 
-    /// Keys come in strictly ascending order, so that none comes twice and parts that changed places are noticed.
+    /// Requires strictly ascending keys, which rules out duplicates and detects reordered parts.
     fn check_order(&mut self, key: &[u8]) -> Result<(), BadSnapshot> {
         let order = order_of(key);
         match &mut self.last {
@@ -268,7 +268,7 @@ impl KvLoading {
     }
 }
 
-/// A field of a header that has it.
+/// Reads a field that is known to lie within the header.
 fn u32_at(header: &[u8], at: usize) -> u32 {
     let field = header[at..].first_chunk().expect("headers are arrays and longer than their fields");
     u32::from_le_bytes(*field)

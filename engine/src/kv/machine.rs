@@ -17,24 +17,24 @@ use super::table::{PREFETCH_BATCH, Table, prefetch_keys};
 use super::view::KvView;
 use crate::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
 
-/// A [`StateMachine`] of keys and values: see [`Command`](super::Command) and [`Query`](super::Query) for what it understands. A payload that
-/// it does not understand is answered with [`Failure::Malformed`] and changes nothing.
+/// A key-value [`StateMachine`]. See [`Command`](super::Command) and [`Query`](super::Query) for its
+/// requests. An unknown payload changes nothing and gets [`Failure::Malformed`].
 ///
-/// A group is frozen in constant time. While a view of it is alive, the first change of a key that the view has not written keeps
-/// the value before; a view that is written drops what was kept as it goes. Views that are given up, states that were replaced and
-/// groups that were forgotten are freed bit by bit with the calls that follow.
+/// Freezing a group takes constant time. While a view is live, the first change to a key that it has not yet
+/// written saves the old value, and the view drops saved values as it writes them. Abandoned views, replaced
+/// states and forgotten groups are freed incrementally during later calls.
 #[derive(Default)]
 pub struct KvMachine {
     /// By slot.
     groups: Vec<Table>,
     schedule: ExpirySchedule,
     garbage: Garbage,
-    /// Reads so far, for random choices.
+    /// A read counter that seeds random choices.
     reads: Cell<u64>,
 }
 
 impl KvMachine {
-    /// No groups yet.
+    /// Creates a machine with no groups.
     pub fn new() -> KvMachine {
         KvMachine::default()
     }
@@ -44,13 +44,14 @@ impl KvMachine {
         self.groups.get(slot as usize)?.get(key)
     }
 
-    /// A draft of what a group may become, at a time that entries may not have brought yet; 0 if it is not known.
+    /// Starts a draft of a group at `time`, which may be ahead of the group's clock. Pass 0 if the time is
+    /// unknown.
     pub fn draft(&self, slot: u32, time: u64) -> Draft<'_> {
         self.reads.set(self.reads.get().wrapping_add(1));
         Draft::new(&self.groups[slot as usize], time, self.reads.get())
     }
 
-    /// Keys of a group, with those that have ended until their memory is free.
+    /// The number of keys, including expired keys that have not been freed yet.
     pub fn len(&self, slot: u32) -> usize {
         self.groups.get(slot as usize).map_or(0, Table::len)
     }
@@ -71,10 +72,10 @@ impl KvMachine {
             return Reply::Failed(Failure::Malformed).encode(reply);
         };
         self.groups[slot as usize].begin(index.0);
-        self.groups[slot as usize].come_to(time);
+        self.groups[slot as usize].advance_clock(time);
         if command == AnyCommandView::Clear {
             let mut empty = Table::default();
-            empty.come_to(self.groups[slot as usize].clock());
+            empty.advance_clock(self.groups[slot as usize].clock());
             self.replace(slot, empty);
         }
         let group = &mut self.groups[slot as usize];
@@ -82,7 +83,7 @@ impl KvMachine {
         self.schedule.note(slot, group);
     }
 
-    /// Gives a group another state; views of the one before keep it.
+    /// Replaces a group's state. Existing views keep the old one.
     fn replace(&mut self, slot: u32, table: Table) {
         let before = std::mem::replace(&mut self.groups[slot as usize], table);
         self.schedule.note(slot, &self.groups[slot as usize]);

@@ -173,7 +173,7 @@ fn step() -> impl Strategy<Value = MachineAction> {
     ]
 }
 
-/// What the commands mean, without encoding and without hashing.
+/// A reference model of the commands, with no encoding or hashing.
 fn model(state: &mut BTreeMap<Vec<u8>, Vec<u8>>, step: &MachineAction) -> Option<Answer> {
     Some(match step {
         MachineAction::Set(key, value, condition, get) => {
@@ -253,7 +253,7 @@ proptest! {
         for (key, value) in &state {
             prop_assert_eq!(machine.get(0, key), Some(&value[..]));
         }
-        // The digest depends on the state alone, not on how it came about or the order of the table.
+        // The digest depends only on the state, not on its history or the table order.
         let mut rebuilt = self::machine();
         for (key, value) in state.iter().rev() {
             apply(&mut rebuilt, set(key, value));

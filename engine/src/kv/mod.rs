@@ -1,19 +1,20 @@
 //! The in-memory key-value state machine.
 //!
-//! - [`Command`], [`Query`] and [`Reply`]: what is proposed, what is asked and what is answered, with their encoding. A
-//!   program (the Redis front door is one) encodes a command, proposes it to the key's group, and decodes the reply. [`Operation`] has those on hashes,
-//!   sets, lists and sorted sets.
-//! - [`KvMachine`]: the [`StateMachine`](crate::api::StateMachine) that holds the keys of all groups of one core.
-//!   [`KvView`] is a group of it as it was at one moment, [`KvLoading`] one that is being read from a snapshot.
-//! - [`DigestMachine`]: the least a state machine can do, for benchmarks and simulations: a count and a digest.
+//! - [`Command`], [`Query`] and [`Reply`] are the writes, reads and results, with their encodings. A client
+//!   such as the Redis frontend encodes a command, proposes it to the key's group and decodes the reply.
+//!   [`Operation`] covers hashes, sets, lists and sorted sets.
+//! - [`KvMachine`] is the [`StateMachine`](crate::api::StateMachine) that holds the keys of all groups on one
+//!   core. [`KvView`] is a frozen group, and [`KvLoading`] is one being loaded from a snapshot.
+//! - [`DigestMachine`] keeps only a count and a digest, for benchmarks and simulations.
 //!
 //! # Time
 //!
-//! Each group has a clock of its own, which is part of its state: the latest time that a leader wrote into an entry. A key whose end has come on it
-//! is not there any more, for commands, digests and snapshots, on all members alike; each frees the memory when it has time. Nothing here reads another clock:
-//! see [`StateMachine::time_at`](crate::api::StateMachine::time_at) for where the time comes from.
+//! Each group's state includes a clock: the highest timestamp that a leader wrote into an entry. Once that
+//! clock reaches a key's expiry, the key is invisible to commands, digests and snapshots on every replica.
+//! Each replica frees the memory at its own pace. This module reads no other clock;
+//! [`StateMachine::time_at`](crate::api::StateMachine::time_at) explains where timestamps come from.
 //!
-//! Deliberately absent: routing of keys to groups, and the texts of the protocol (the front door's).
+//! Deliberately absent: routing keys to groups, and the client protocol. Both belong to the frontend.
 
 mod answer;
 mod basic;

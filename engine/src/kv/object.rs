@@ -1,11 +1,11 @@
-//! What a key holds that is no string: a hash, a set, a list or a sorted set.
+//! Collection values: hashes, sets, lists and sorted sets.
 
 use std::collections::BTreeSet;
 
 use super::pack::{Item, Items, Pack, Place};
 use super::table::order_of;
 
-/// The kinds, as snapshots number them.
+/// The collection types, numbered as in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Hash = 1,
@@ -14,20 +14,20 @@ pub(super) enum Kind {
     Sorted = 4,
 }
 
-/// Items whose names are unique, in an order that the names alone decide: that of a number made of each, then of the names themselves. A scan
-/// goes on at such a number, whatever was added or removed meanwhile.
+/// Items with unique names, sorted by a hash of the name (its *order*) and then by the name. A scan resumes
+/// from an order, so insertions and removals do not disturb it.
 ///
-/// The number is the beginning of the item's name in the pack.
+/// The pack stores the order as a prefix of the name.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Named(pub(super) Pack);
+pub(super) struct NamedItems(pub(super) Pack);
 
-/// Finding one name by its position takes as long as going past so many.
+/// One lookup by position costs about as much as iterating over this many items.
 const SPARSE: usize = 64;
 
-/// Bytes of the number in front of a name.
+/// The length of the order prefix.
 const ORDER_BYTES: usize = 4;
 
-impl Named {
+impl NamedItems {
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }
@@ -50,7 +50,7 @@ impl Named {
         self.search(name).2
     }
 
-    /// Gives a name a value. Whether the name is new.
+    /// Sets a name's value. Returns true if the name is new.
     pub(super) fn set(&mut self, name: &[u8], value: &[u8]) -> bool {
         let (order, place, is_there) = self.search(name);
         match is_there {
@@ -60,7 +60,7 @@ impl Named {
         !is_there
     }
 
-    /// Whether the name was there.
+    /// Returns true if the name existed.
     pub(super) fn remove(&mut self, name: &[u8]) -> bool {
         let (_, place, is_there) = self.search(name);
         if is_there {
@@ -69,7 +69,7 @@ impl Named {
         is_there
     }
 
-    /// The name that has so many before it, and its value.
+    /// The name and value at `position`.
     pub(super) fn at(&self, position: usize) -> Option<(&[u8], &[u8])> {
         self.0.get(position).map(bare)
     }
@@ -91,7 +91,7 @@ impl Named {
     /// Removes the names at these positions.
     pub(super) fn remove_at(&mut self, positions: &BTreeSet<usize>) {
         if positions.len() < self.len() / SPARSE {
-            // From the end, so that the positions of the others stay.
+            // Remove from the end, so that the remaining positions stay valid.
             positions.iter().rev().for_each(|position| self.0.remove(self.0.place(*position)));
             return;
         }
@@ -104,7 +104,7 @@ impl Named {
         }
     }
 
-    /// The names from a number on, with their numbers.
+    /// The items from `order` onwards, each with its order.
     pub(super) fn iter_from(&self, order: u32) -> impl Iterator<Item = (u32, &[u8], &[u8])> {
         let (place, _) = self.0.search(|other| {
             if other[..ORDER_BYTES] < order.to_be_bytes()[..] {
@@ -124,7 +124,7 @@ fn number_of(packed: &[u8]) -> u32 {
     u32::from_be_bytes(*packed.first_chunk().expect("names begin with their number"))
 }
 
-/// An item without the number in front of its name.
+/// An item without its order prefix.
 fn bare(item: Item<'_>) -> (&[u8], &[u8]) {
     (&item.name[ORDER_BYTES..], item.value)
 }
@@ -132,18 +132,18 @@ fn bare(item: Item<'_>) -> (&[u8], &[u8]) {
 /// Members in the order of their scores, then of their names.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sorted {
-    /// Members without values: the score, so that it sorts as bytes, is the beginning of each name.
+    /// The members, each prefixed with its score in a form that sorts bytewise. Values are empty.
     scores: Pack,
     /// The same scores by member.
-    members: Named,
+    members: NamedItems,
 }
 
 /// Bytes of a score.
 pub(super) const SCORE_BYTES: usize = 8;
 
-/// A score as bytes that sort as it does.
+/// Encodes a score so that byte order matches numeric order.
 fn pack_score(score: f64) -> [u8; SCORE_BYTES] {
-    // There is one zero only.
+    // Normalise negative zero.
     let bits = (score + 0.0).to_bits();
     let flipped = if bits >> 63 == 1 { !bits } else { bits | 1 << 63 };
     flipped.to_be_bytes()
@@ -159,12 +159,12 @@ impl Sorted {
         self.scores.len()
     }
 
-    /// Of all members and their scores, in their packed form.
+    /// The packed size of all members and scores.
     pub(super) fn bytes(&self) -> usize {
         self.scores.bytes()
     }
 
-    /// The members at these positions of the order that does not change.
+    /// The members at these positions in scan order.
     pub(super) fn pick(&self, positions: &BTreeSet<usize>) -> Vec<(&[u8], f64)> {
         let picked = self.members.pick(positions).into_iter();
         picked.map(|(member, score)| (member, unpack_score(score))).collect()
@@ -174,7 +174,7 @@ impl Sorted {
         self.members.get(member).map(unpack_score)
     }
 
-    /// Gives a member a score; the one that it had.
+    /// Sets a member's score and returns the old one.
     pub(super) fn set(&mut self, member: &[u8], score: f64) -> Option<f64> {
         let before = self.score(member);
         if before == Some(score) {
@@ -190,7 +190,7 @@ impl Sorted {
         before
     }
 
-    /// The score that the member had.
+    /// Removes a member and returns its score.
     pub(super) fn remove(&mut self, member: &[u8]) -> Option<f64> {
         let score = self.score(member)?;
         self.members.remove(member);
@@ -210,7 +210,7 @@ impl Sorted {
                 members.remove(&item.name[SCORE_BYTES..]);
             });
         } else {
-            // Many are gone: what stays is gone through once.
+            // With many removals, rebuilding in one pass is faster.
             let all = std::mem::take(&mut members.0);
             for item in all.iter() {
                 let place = (item.value, &item.name[ORDER_BYTES..]);
@@ -237,14 +237,14 @@ impl Sorted {
         })
     }
 
-    /// How many members come before one.
+    /// A member's rank and score.
     pub(super) fn rank(&self, member: &[u8]) -> Option<(usize, f64)> {
         let score = self.score(member)?;
         let (place, _) = self.search(&pack_score(score), member);
         Some((self.scores.position(place), score))
     }
 
-    /// How many members come before the first that `is_before` does not hold for. It must hold for a beginning of the order.
+    /// Counts the leading members that satisfy `is_before`, which must hold for a prefix of the set only.
     pub(super) fn count_while(&self, is_before: impl Fn(f64, &[u8]) -> bool) -> usize {
         let (place, _) = self.scores.search(|other| {
             let (score, member) = other.split_at(SCORE_BYTES);
@@ -256,7 +256,7 @@ impl Sorted {
         self.scores.position(place)
     }
 
-    /// Members and their scores from a position on.
+    /// The members and scores from `position` onwards.
     pub(super) fn iter_from(&self, position: usize) -> impl Iterator<Item = (&[u8], f64)> {
         self.scores.iter_from(position).map(|item| {
             let (score, member) = item.name.split_at(SCORE_BYTES);
@@ -264,18 +264,18 @@ impl Sorted {
         })
     }
 
-    /// Members in an order that does not change, with its numbers.
+    /// The members in stable scan order, each with its order and score.
     pub(super) fn scan_from(&self, order: u32) -> impl Iterator<Item = (u32, &[u8], f64)> {
         self.members.iter_from(order).map(|(order, member, score)| (order, member, unpack_score(score)))
     }
 }
 
-/// What a key holds that is no string.
+/// A collection value.
 #[derive(Clone, Debug)]
 pub(super) enum Value {
-    Hash(Named),
+    Hash(NamedItems),
     /// Members are names without values.
-    Set(Named),
+    Set(NamedItems),
     /// Elements are values without names.
     List(Pack),
     Sorted(Box<Sorted>),
@@ -284,8 +284,8 @@ pub(super) enum Value {
 impl Value {
     pub(super) fn new(kind: Kind) -> Value {
         match kind {
-            Kind::Hash => Value::Hash(Named::default()),
-            Kind::Set => Value::Set(Named::default()),
+            Kind::Hash => Value::Hash(NamedItems::default()),
+            Kind::Set => Value::Set(NamedItems::default()),
             Kind::List => Value::List(Pack::default()),
             Kind::Sorted => Value::Sorted(Box::default()),
         }
@@ -300,7 +300,7 @@ impl Value {
         }
     }
 
-    /// What snapshots and digests have of it: everything else follows from that.
+    /// The data that snapshots and digests use. Everything else is derived from it.
     pub(super) fn pack(&self) -> &Pack {
         match self {
             Value::Hash(named) | Value::Set(named) => &named.0,
@@ -313,7 +313,7 @@ impl Value {
         self.pack().is_empty()
     }
 
-    /// Memory taken, about.
+    /// The approximate memory used.
     pub(super) fn footprint(&self) -> usize {
         let members = match self {
             Value::Sorted(sorted) => sorted.members.0.footprint(),
@@ -322,14 +322,14 @@ impl Value {
         self.pack().footprint() + members
     }
 
-    /// Adds the next item of a snapshot, behind the one with the name `last`. False if it does not belong there: no such item is written, or
-    /// not in this place.
+    /// Appends an item from a snapshot after the one named `last`. Returns false if it is invalid or out of
+    /// order.
     #[must_use]
     pub(super) fn load(&mut self, item: Item<'_>, last: &[u8]) -> bool {
         let follows = |pack: &Pack| pack.is_empty() || last < item.name;
         let is_named = item.name.len() >= ORDER_BYTES;
         let is_good = match self {
-            Value::Hash(Named(pack)) | Value::Set(Named(pack)) => {
+            Value::Hash(NamedItems(pack)) | Value::Set(NamedItems(pack)) => {
                 is_named && number_of(item.name) == order_of(&item.name[ORDER_BYTES..]) && follows(pack)
             }
             Value::List(_) => item.name.is_empty(),
@@ -345,7 +345,7 @@ impl Value {
             return false;
         }
         match self {
-            Value::Hash(Named(pack)) | Value::Set(Named(pack)) | Value::List(pack) => {
+            Value::Hash(NamedItems(pack)) | Value::Set(NamedItems(pack)) | Value::List(pack) => {
                 pack.push_back([item.name, &[]], item.value);
                 true
             }
@@ -358,18 +358,18 @@ impl Value {
     }
 }
 
-/// A key with what it holds.
+/// A key with its collection.
 #[derive(Clone)]
 pub(super) struct Object {
     pub(super) key: Box<[u8]>,
-    /// When the key ends, or [`NEVER`](super::life::NEVER).
+    /// The expiry time, or [`NEVER`](super::expiry::NEVER).
     pub(super) end: u64,
     /// The entry that changed it last.
     pub(super) changed: u64,
     pub(super) value: Value,
 }
 
-/// Elements of a list from a position on.
+/// A list's elements from `position` onwards.
 pub(super) fn elements(list: &Pack, position: usize) -> std::iter::Map<Items<'_>, fn(Item<'_>) -> &[u8]> {
     list.iter_from(position).map(|item| item.value)
 }

@@ -1,14 +1,15 @@
-//! Items in order, packed into parts that copies share.
+//! A sequence of items, packed into copy-on-write parts.
 //!
-//! Hashes, sets, lists and sorted sets are made of it. An item is two byte strings, a name and a value:
+//! Hashes, sets, lists and sorted sets are built on it. An item is two byte strings, a name and a value:
 //!
 //! ```text
 //! name length (varint), value length (varint), name, value
 //! ```
 //!
-//! A part holds items one behind the other in some kibibytes, so that a million short items take little more memory than their bytes, and
-//! freeing them takes a few thousand steps. A copy shares all parts and costs a few bytes for each; a change copies the part that it
-//! touches. That is how a view of a group keeps a large key as it was while the key goes on changing.
+//! A part holds a few kibibytes of items back to back. A million short items therefore need little more
+//! memory than their bytes, and freeing them takes a few thousand steps. A clone shares all parts, at a few
+//! bytes each, and a write copies only the part that it touches. This lets a view keep a large collection
+//! frozen while the live one changes.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -18,10 +19,10 @@ use std::rc::Rc;
 /// A part that grows beyond this is split, unless it is a single item.
 const PART_BYTES_MAX: usize = 2 << 10;
 
-/// Parts that have become shorter than this join a neighbour that has room.
+/// A part that shrinks below this merges with a neighbour that has room.
 const PART_BYTES_MIN: usize = PART_BYTES_MAX / 4;
 
-/// Memory of a part beside its items, about.
+/// The approximate memory overhead per part.
 const PART_OVERHEAD_BYTES: usize = 80;
 
 /// One item.
@@ -37,7 +38,7 @@ struct Part {
     count: u32,
 }
 
-/// Items in an order that their owner keeps.
+/// A sequence of items. The caller maintains their order.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pack {
     /// Invariant: none is empty.
@@ -59,7 +60,7 @@ pub(super) struct Place {
 }
 
 impl Pack {
-    /// Items.
+    /// The number of items.
     pub(super) fn len(&self) -> usize {
         self.len
     }
@@ -68,17 +69,17 @@ impl Pack {
         self.len == 0
     }
 
-    /// Bytes of all items in their packed form, which does not depend on how they came.
+    /// The packed size of all items, which is independent of their history.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Memory taken, about.
+    /// The approximate memory used.
     pub(super) fn footprint(&self) -> usize {
         self.bytes + self.parts.len() * PART_OVERHEAD_BYTES
     }
 
-    /// The packed items, in pieces: one behind the other they are the same bytes however they were cut.
+    /// The packed items in pieces. Their concatenation does not depend on the part boundaries.
     pub(super) fn pieces(&self) -> impl Iterator<Item = &[u8]> {
         self.parts.iter().map(|part| &part.items[..])
     }
@@ -88,7 +89,8 @@ impl Pack {
         self.parts.get(n).map(|part| &part.items[..])
     }
 
-    /// The first item that `order` does not call less than what is looked for, and whether it calls it equal. Items must be in this order.
+    /// Finds the first item for which `order` is not `Less`, and whether it is `Equal`. The items must be
+    /// sorted accordingly.
     pub(super) fn search(&self, order: impl Fn(&[u8]) -> Ordering) -> (Place, bool) {
         let after = self.parts.partition_point(|part| order(read(&part.items).0.name) != Ordering::Greater);
         let index = after.saturating_sub(1);
@@ -120,7 +122,7 @@ impl Pack {
         }
     }
 
-    /// The place of the item that has so many before it; the end if there are no more.
+    /// The place of the item at `position`, or the end if that is out of range.
     pub(super) fn place(&self, position: usize) -> Place {
         let Some(last) = self.parts.len().checked_sub(1) else {
             return Place { part: 0, at: 0, nth: 0, len: 0 };
@@ -158,7 +160,7 @@ impl Pack {
         Some(read(&part.items[place.at..]).0)
     }
 
-    /// The item that has so many before it.
+    /// The item at `position`.
     pub(super) fn get(&self, position: usize) -> Option<Item<'_>> {
         if position < self.len { self.item(self.place(position)) } else { None }
     }
@@ -168,25 +170,25 @@ impl Pack {
         self.iter_from(0)
     }
 
-    /// The items from a position on.
+    /// The items from `position` onwards.
     pub(super) fn iter_from(&self, position: usize) -> Items<'_> {
         let place = self.place(position);
         Items { pack: self, part: place.part, at: place.at }
     }
 
-    /// The items from a place on.
+    /// The items from `place` onwards.
     pub(super) fn iter_at(&self, place: Place) -> Items<'_> {
         Items { pack: self, part: place.part, at: place.at }
     }
 
-    /// Adds an item behind all others. Its name comes in two pieces.
+    /// Appends an item. Its name is given in two pieces.
     pub(super) fn push_back(&mut self, name: [&[u8]; 2], value: &[u8]) {
         let part = self.parts.len().saturating_sub(1);
         let (at, nth) = self.parts.back().map_or((0, 0), |part| (part.items.len(), part.count as usize));
         self.insert(Place { part, at, nth, len: 0 }, name, value);
     }
 
-    /// Adds an item at a place, before the one that is there.
+    /// Inserts an item before the one at `place`.
     pub(super) fn insert(&mut self, place: Place, name: [&[u8]; 2], value: &[u8]) {
         let (header, header_len) = header(name[0].len() + name[1].len(), value.len());
         let pieces = [&header[..header_len], name[0], name[1], value];
@@ -198,7 +200,8 @@ impl Pack {
         let here = self.parts.get(place.part);
         let here_len = here.map_or(0, |part| part.items.len());
         let Place { part, at, .. } = place;
-        // At the edge of a full part: a neighbour takes it, or a new part. So parts that are only added to at an end become full.
+        // At the edge of a full part, use a neighbour or a new part. Pushing at one end then fills parts
+        // completely.
         let (part, at) = match (at == 0, at == here_len) {
             _ if has_room(here) => (part, at),
             (true, _) if part > 0 && has_room(self.parts.get(part - 1)) => {
@@ -220,7 +223,7 @@ impl Pack {
         }
     }
 
-    /// Gives the item at a place another name or value. The order must stay.
+    /// Replaces the item at `place`. This must preserve the order.
     pub(super) fn replace(&mut self, place: Place, name: [&[u8]; 2], value: &[u8]) {
         let (header, header_len) = header(name[0].len() + name[1].len(), value.len());
         let pieces = [&header[..header_len], name[0], name[1], value];
@@ -255,7 +258,7 @@ impl Pack {
             left -= taken;
             let parts = self.parts.len();
             self.cut(part, at..end, taken);
-            // A part that is gone has left its place to the next one.
+            // If the part was removed, the next one now has its index.
             part += usize::from(self.parts.len() == parts);
             (at, nth) = (0, 0);
         }
@@ -275,7 +278,7 @@ impl Pack {
         splice(Rc::make_mut(&mut here.items), bytes.start, bytes.len(), &[]);
     }
 
-    /// Cuts a part at the item that is nearest to its middle.
+    /// Splits a part at the item nearest its middle.
     fn split(&mut self, index: usize) {
         let part = &mut self.parts[index];
         let (mut at, mut nth) = (0, 0);
@@ -292,7 +295,7 @@ impl Pack {
         items.truncate(at);
         items.shrink_to(PART_BYTES_MAX);
         self.parts.insert(index + 1, behind);
-        // A long item may have left either side too long still.
+        // A long item may leave either half too large.
         for half in [index + 1, index] {
             let part = &self.parts[half];
             if part.items.len() > PART_BYTES_MAX && part.count > 1 {
@@ -301,7 +304,7 @@ impl Pack {
         }
     }
 
-    /// Puts a short part together with a neighbour that has room.
+    /// Merges a short part with a neighbour that has room.
     fn join(&mut self, index: usize) {
         let len = |index: usize| self.parts.get(index).map(|part| part.items.len());
         let Some(here) = len(index).filter(|len| *len < PART_BYTES_MIN) else { return };
@@ -318,7 +321,7 @@ impl Pack {
     }
 }
 
-/// Items from a place on.
+/// An iterator over items.
 #[derive(Clone)]
 pub(super) struct Items<'a> {
     pack: &'a Pack,
@@ -342,7 +345,7 @@ impl<'a> Iterator for Items<'a> {
     }
 }
 
-/// The first item of packed ones, and its length.
+/// The first packed item and its encoded length.
 fn read(bytes: &[u8]) -> (Item<'_>, usize) {
     let (name_len, value_len, start) = match *bytes {
         [name @ ..0x80, value @ ..0x80, ..] => (usize::from(name), usize::from(value), 2),
@@ -352,14 +355,14 @@ fn read(bytes: &[u8]) -> (Item<'_>, usize) {
     (Item { name: &bytes[start..name_end], value: &bytes[name_end..end] }, end)
 }
 
-/// Lengths of the name and the value of an item, and where they begin; `None` if these are no lengths, or not all of their bytes are there.
+/// An item's name length, value length and data offset, or `None` if its header is invalid or incomplete.
 fn lengths(bytes: &[u8]) -> Option<(usize, usize, usize)> {
     let (name, first) = varint(bytes)?;
     let (value, second) = varint(&bytes[first..])?;
     Some((name, value, first + second))
 }
 
-/// A number of at most 28 bits in its shortest form, and its length.
+/// Decodes a canonical varint of up to 28 bits, and returns its value and length.
 fn varint(bytes: &[u8]) -> Option<(usize, usize)> {
     let mut number = 0;
     for (n, byte) in bytes.iter().take(4).enumerate() {
@@ -371,18 +374,18 @@ fn varint(bytes: &[u8]) -> Option<(usize, usize)> {
     None
 }
 
-/// What was found at the beginning of bytes from outside.
+/// The result of decoding an item from untrusted bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Unpacked<'a> {
     /// An item, and its length.
     Item(Item<'a>, usize),
     /// More bytes are needed.
     Incomplete,
-    /// No item begins like this.
+    /// The bytes are invalid.
     Malformed,
 }
 
-/// Reads an item from outside: a snapshot may be damaged.
+/// Decodes an item from a snapshot, which may be damaged.
 pub(super) fn unpack(bytes: &[u8]) -> Unpacked<'_> {
     let Some((name_len, value_len, start)) = lengths(bytes) else {
         // Two lengths have at most eight bytes.
@@ -398,7 +401,7 @@ pub(super) fn unpack(bytes: &[u8]) -> Unpacked<'_> {
     }
 }
 
-/// The lengths of an item as they are packed.
+/// Encodes an item's lengths.
 fn header(name_len: usize, value_len: usize) -> ([u8; 8], usize) {
     let (mut header, mut at) = ([0; 8], 0);
     for mut left in [name_len, value_len] {
@@ -414,14 +417,14 @@ fn header(name_len: usize, value_len: usize) -> ([u8; 8], usize) {
     (header, at)
 }
 
-/// Puts `pieces` in the place of some bytes.
+/// Replaces `removed` bytes at `at` with `pieces`.
 fn splice(bytes: &mut Vec<u8>, at: usize, removed: usize, pieces: &[&[u8]]) {
     let added: usize = pieces.iter().map(|piece| piece.len()).sum();
     let (len, tail) = (bytes.len(), at + removed);
     if added > removed {
         let grown = len + added - removed;
         if grown > bytes.capacity() {
-            // An eighth more than is needed: small keys stay small, large ones do not move each time.
+            // Reserve an extra eighth: small values stay small, and large ones are not moved on every write.
             bytes.reserve_exact(grown - len + grown / 8);
         }
         bytes.resize(grown, 0);
@@ -434,7 +437,7 @@ fn splice(bytes: &mut Vec<u8>, at: usize, removed: usize, pieces: &[&[u8]]) {
         at += piece.len();
     }
     if bytes.capacity() > PART_BYTES_MAX + 2 * bytes.len() {
-        // A long item has become short, or is gone.
+        // A long item shrank or was removed.
         bytes.shrink_to_fit();
     }
 }

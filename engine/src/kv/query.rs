@@ -1,5 +1,5 @@
-//! Questions about one group's state, and how they are encoded: version, operation, a byte that is 0, strings as in commands. Transactions store them, so
-//! that numbers are never used for something else.
+//! Queries and their encoding: version, operation, a zero byte, then strings as in commands. Transactions
+//! store queries in the log, so operation numbers are never reused.
 
 use super::basic::{Query, QueryView};
 use super::encoding::{Malformed, Strings, number, put_string};
@@ -20,31 +20,33 @@ const VERSIONS: u8 = 41;
 const MEMORY: u8 = 42;
 const CALL: u8 = 43;
 
-/// A question about one group's state.
+/// A read of one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum AnyQuery<'a> {
-    /// What the first release had.
+    /// A basic query.
     Basic(Query<'a>),
-    /// PEXPIRETIME key. Replies with the moment, in milliseconds since 1970; -1 if the key never ends, -2 if there is none.
+    /// PEXPIRETIME key. Replies with the expiry time in milliseconds since 1970, -1 if the key has no expiry,
+    /// or -2 if it does not exist.
     End {
         /// Key.
         key: &'a [u8],
     },
-    /// PTTL key. Replies with the milliseconds until the key ends; -1 if it never does, -2 if there is none.
+    /// PTTL key. Replies with the milliseconds until expiry, -1 if the key has no expiry, or -2 if it does
+    /// not exist.
     TimeLeft {
         /// Key.
         key: &'a [u8],
     },
-    /// The next keys in an order that never changes. Replies [`Scanned`](super::Scanned).
+    /// Returns the next keys in a stable order. Replies [`Scanned`](super::Scanned).
     Scan {
-        /// Where to go on; 0 is the beginning.
+        /// The cursor; 0 starts a new scan.
         from: u32,
-        /// Keys to look at, about.
+        /// Roughly how many keys to examine.
         looks: u32,
-        /// What keys must look like, as in SCAN. Nothing: all.
+        /// A glob pattern, as in SCAN. Empty matches all keys.
         pattern: &'a [u8],
-        /// What keys must hold, as TYPE tells it. Nothing: all.
+        /// A type name, as reported by TYPE. Empty matches all types.
         type_name: &'a [u8],
     },
     /// TYPE key. Replies with the name of the type, or `Nil`.
@@ -52,21 +54,22 @@ pub enum AnyQuery<'a> {
         /// Key.
         key: &'a [u8],
     },
-    /// What a transaction compares to see whether keys have changed. Replies with one number (u64) for each; 0 if there is no such key.
+    /// The key versions that a transaction watches. Replies with a u64 for each key, or 0 if it does not
+    /// exist.
     Versions {
         /// Keys.
         keys: &'a [&'a [u8]],
     },
-    /// MEMORY USAGE key. Replies with about the bytes of memory that the key takes, or `Nil`.
+    /// MEMORY USAGE key. Replies with the key's approximate memory use in bytes, or `Nil`.
     Memory {
         /// Key.
         key: &'a [u8],
     },
-    /// An operation that changes nothing.
+    /// A read-only collection operation.
     Call {
-        /// Which.
+        /// The operation.
         operation: Operation,
-        /// Its arguments, from the key on.
+        /// Its arguments, starting with the key.
         arguments: &'a [&'a [u8]],
     },
 }
@@ -113,10 +116,11 @@ impl AnyQuery<'_> {
     }
 }
 
-/// What a look of a scan counts for in a turn of the core, beside its reply: with a long pattern it takes a microsecond or more.
+/// The charge to the turn's budget for each key that a scan examines. With a long pattern, one key takes a
+/// microsecond or more.
 const LOOKUP_COST_BYTES: u64 = 1 << 10;
 
-/// What a read counts for that may look at all that its keys hold, whatever it answers.
+/// The charge for a read that may examine whole collections, regardless of its reply.
 const LONG_READ_COST_BYTES: u64 = 256 << 10;
 
 /// See [`StateMachine::query_cost`](crate::api::StateMachine::query_cost).
@@ -131,12 +135,12 @@ pub(super) fn cost(request: &[u8]) -> u64 {
     }
 }
 
-/// Any query as it was encoded, borrowed from the request. See [`AnyQuery`] for what each asks.
+/// A decoded [`AnyQuery`] that borrows from the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 #[non_exhaustive]
 pub enum AnyQueryView<'a> {
-    /// What the first release had.
+    /// A basic query.
     Basic(QueryView<'a>),
     End {
         key: &'a [u8],

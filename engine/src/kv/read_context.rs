@@ -7,13 +7,13 @@ use super::object::{Kind, Value};
 use super::reply::Failure;
 use super::table::{LiveValue, Table};
 
-/// A group at a moment that its entries may not have brought yet.
+/// A group at the time of a read, which may be ahead of the group's clock.
 pub(super) struct ReadContext<'a> {
     pub(super) group: &'a Table,
     pub(super) time: u64,
-    /// Something was met that has ended since the group's own time.
+    /// The read saw a key that expired between the group's clock and `time`.
     saw_expired: Cell<bool>,
-    /// The state of random choices.
+    /// The random generator's state.
     pub(super) random: Cell<u64>,
 }
 
@@ -28,17 +28,17 @@ impl<'a> ReadContext<'a> {
         self.saw_expired.get()
     }
 
-    pub(super) fn is_there(&self, end: u64) -> bool {
+    pub(super) fn is_live(&self, end: u64) -> bool {
         let is_there = end > self.time;
         self.saw_expired.set(self.saw_expired.get() || !is_there);
         is_there
     }
 
     pub(super) fn find(&self, key: &[u8]) -> Option<LiveValue<'a>> {
-        self.group.find(key).filter(|present| self.is_there(present.end))
+        self.group.find(key).filter(|present| self.is_live(present.end))
     }
 
-    /// What a key holds that is no string; an error if it does not hold this kind.
+    /// The collection at a key. Fails if the key has another type than `kind`.
     pub(super) fn object(&self, key: &[u8], kind: Kind) -> Result<Option<&'a Value>, Failure> {
         match self.value(key)? {
             Some(value) if value.kind() != kind => Err(Failure::WrongType),
@@ -46,14 +46,14 @@ impl<'a> ReadContext<'a> {
         }
     }
 
-    /// What a key holds, if that is no string.
+    /// The collection at a key. Fails if the key holds a string.
     pub(super) fn value(&self, key: &[u8]) -> Result<Option<&'a Value>, Failure> {
         let Some(present) = self.find(key) else { return Ok(None) };
         present.value.object().map(|object| Some(&object.value))
     }
 }
 
-/// A number below `bound`, from a state that changes with each.
+/// Draws a random number below `bound` and advances `state`.
 pub(super) fn draw(state: &Cell<u64>, bound: usize) -> usize {
     let next = mix(state.get().wrapping_add(0x9E37_79B9_7F4A_7C15));
     state.set(next);

@@ -11,47 +11,48 @@ use super::object::Object;
 use super::reply::Failure;
 use crate::prefetch::prefetch_bytes;
 
-/// Bytes of a record that are asked for ahead; the processor goes on by itself with what is longer.
+/// How much of a record to prefetch. The hardware prefetcher handles the rest.
 const PREFETCH_BYTES: usize = 256;
 
-/// Bytes in front of the value of a key that ends: when.
-const END_BYTES: usize = 8;
+/// The length of the expiry time that precedes an expiring key's value.
+const EXPIRY_BYTES: usize = 8;
 
-/// The bit of [`Record::key_len`] that says that the key ends.
-const ENDS: u32 = 1 << 31;
+/// The bit in [`Record::key_len`] that marks an expiring key.
+const HAS_EXPIRY: u32 = 1 << 31;
 
-/// A value that grows gets an eighth more room than it needs from this length on, so that adding to a long one does not copy it each time.
-const ROOMY_BYTES: usize = 4_096;
+/// A growing value of at least this length reserves an extra eighth, so that appends do not copy it every
+/// time.
+const SPARE_CAPACITY_FROM_BYTES: usize = 4_096;
 
-/// A key with its end and its value.
+/// A key with its expiry and value.
 ///
-/// A string has all three in one allocation: a lookup costs one cache miss beside the table's own.
+/// For a string, all three share one allocation, so a lookup costs one cache miss in addition to the table's.
 #[derive(Clone)]
 pub(super) struct Record {
-    /// With [`ENDS`].
+    /// Includes the [`HAS_EXPIRY`] flag.
     key_len: u32,
-    /// Of the bytes that are in use, if it is a string.
+    /// For a string, the number of bytes in use.
     len: u32,
-    /// The table's epoch when the record got this value, or an earlier one if no view that was alive then had to keep the value
-    /// before: a view sees the record if this is below the view's own epoch.
-    born: u32,
-    /// Of the key: a view that looks for what comes next need not look at the keys, each of which is somewhere else in memory.
+    /// The table's epoch when the record got this value, or an earlier epoch if no live view needed the old
+    /// value. A view sees the record if this is below the view's epoch.
+    epoch: u32,
+    /// The key's order, cached so that a view can find the next record without a cache miss per key.
     order: u32,
     body: Body,
 }
 
 #[derive(Clone)]
 enum Body {
-    /// Key, end if there is one, string.
+    /// The key, the optional expiry time, and the string.
     String(Box<[u8]>),
-    /// Copies share it until one is changed.
+    /// Copied on write.
     Object(Rc<Object>),
 }
 
-/// Half a cache line: a look at a record is one miss at most.
+/// Half a cache line, so reading a record costs at most one miss.
 const _: () = assert!(size_of::<Record>() == 32);
 
-/// What a key holds.
+/// A key's value.
 #[derive(Clone, Copy)]
 pub(super) enum Content<'a> {
     String(&'a [u8]),
@@ -59,7 +60,7 @@ pub(super) enum Content<'a> {
 }
 
 impl<'a> Content<'a> {
-    /// The string, or the answer to a command that needs one.
+    /// The string, or a wrong-type error.
     pub(super) fn string(self) -> Result<&'a [u8], Failure> {
         match self {
             Content::String(value) => Ok(value),
@@ -67,7 +68,7 @@ impl<'a> Content<'a> {
         }
     }
 
-    /// What is no string, or the answer to a command that needs it.
+    /// The collection, or a wrong-type error.
     pub(super) fn object(self) -> Result<&'a Object, Failure> {
         match self {
             Content::String(_) => Err(Failure::WrongType),
@@ -77,31 +78,31 @@ impl<'a> Content<'a> {
 }
 
 impl Record {
-    pub(super) fn new(key: &[u8], value: &[u8], end: u64, born: u32, order: u32) -> Record {
+    pub(super) fn new(key: &[u8], value: &[u8], end: u64, epoch: u32, order: u32) -> Record {
         let bytes = match end {
             NEVER => [key, value].concat(),
             end => [key, &end.to_le_bytes(), value].concat(),
         };
         let len = bytes.len() as u32;
-        Record { key_len: key_len(key, end), len, born, order, body: Body::String(bytes.into_boxed_slice()) }
+        Record { key_len: key_len(key, end), len, epoch, order, body: Body::String(bytes.into_boxed_slice()) }
     }
 
-    pub(super) fn with_object(object: Object, born: u32, order: u32) -> Record {
+    pub(super) fn with_object(object: Object, epoch: u32, order: u32) -> Record {
         let key_len = key_len(&object.key, object.end);
-        Record { key_len, len: 0, born, order, body: Body::Object(Rc::new(object)) }
+        Record { key_len, len: 0, epoch, order, body: Body::Object(Rc::new(object)) }
     }
 
-    fn ends(&self) -> bool {
-        self.key_len & ENDS != 0
+    fn has_expiry(&self) -> bool {
+        self.key_len & HAS_EXPIRY != 0
     }
 
     fn value_at(&self) -> usize {
-        (self.key_len & !ENDS) as usize + if self.ends() { END_BYTES } else { 0 }
+        (self.key_len & !HAS_EXPIRY) as usize + if self.has_expiry() { EXPIRY_BYTES } else { 0 }
     }
 
     pub(super) fn key(&self) -> &[u8] {
         match &self.body {
-            Body::String(bytes) => &bytes[..(self.key_len & !ENDS) as usize],
+            Body::String(bytes) => &bytes[..(self.key_len & !HAS_EXPIRY) as usize],
             Body::Object(object) => &object.key,
         }
     }
@@ -113,7 +114,7 @@ impl Record {
         }
     }
 
-    /// Its object, if it is no string.
+    /// The collection, unless this is a string.
     pub(super) fn object(&self) -> Option<&Rc<Object>> {
         match &self.body {
             Body::String(_) => None,
@@ -121,7 +122,7 @@ impl Record {
         }
     }
 
-    /// Its object, for changing it: copies keep what it was.
+    /// The collection for writing. Clones keep the old contents.
     pub(super) fn object_mut(&mut self) -> Option<&mut Object> {
         match &mut self.body {
             Body::String(_) => None,
@@ -129,32 +130,32 @@ impl Record {
         }
     }
 
-    /// When the key ends, or [`NEVER`].
+    /// The expiry time, or [`NEVER`].
     pub(super) fn end(&self) -> u64 {
         match &self.body {
-            _ if !self.ends() => NEVER,
+            _ if !self.has_expiry() => NEVER,
             Body::String(bytes) => {
-                let key_len = (self.key_len & !ENDS) as usize;
+                let key_len = (self.key_len & !HAS_EXPIRY) as usize;
                 u64::from_le_bytes(*bytes[key_len..].first_chunk().expect("the record has an expiry time"))
             }
             Body::Object(object) => object.end,
         }
     }
 
-    /// Whether the key is there at a time.
-    pub(super) fn is_there(&self, clock: u64) -> bool {
-        !self.ends() || self.end() > clock
+    /// Whether the key is unexpired at `clock`.
+    pub(super) fn is_live(&self, clock: u64) -> bool {
+        !self.has_expiry() || self.end() > clock
     }
 
-    pub(super) fn born(&self) -> u32 {
-        self.born
+    pub(super) fn epoch(&self) -> u32 {
+        self.epoch
     }
 
     pub(super) fn order(&self) -> u32 {
         self.order
     }
 
-    /// The memory that it takes, about.
+    /// The approximate memory used.
     pub(super) fn len(&self) -> usize {
         match &self.body {
             Body::String(bytes) => bytes.len(),
@@ -162,23 +163,23 @@ impl Record {
         }
     }
 
-    /// Asks the processor for the beginning of its bytes, which is all of most records.
+    /// Prefetches the start of the record, which usually covers all of it.
     pub(super) fn prefetch(&self) {
         if let Body::String(bytes) = &self.body {
             prefetch_bytes(&bytes[..bytes.len().min(PREFETCH_BYTES)]);
         }
     }
 
-    /// Asks the processor for the beginning of its key.
+    /// Prefetches the start of the key.
     pub(super) fn prefetch_key(&self) {
         if let Body::String(bytes) = &self.body {
             prefetch_bytes(&bytes[..bytes.len().min(1)]);
         }
     }
 
-    /// Gives the key a string and an end, in place if the length stays the same.
+    /// Sets a string value and expiry, in place if the length is unchanged.
     pub(super) fn set(&mut self, value: &[u8], end: u64) {
-        let (key_len, value_at, ends) = (self.key().len(), self.value_at(), self.ends());
+        let (key_len, value_at, ends) = (self.key().len(), self.value_at(), self.has_expiry());
         match &mut self.body {
             Body::String(bytes) if ends == (end != NEVER) && value_at + value.len() == bytes.len() => {
                 self.len = bytes.len() as u32;
@@ -187,36 +188,36 @@ impl Record {
                     bytes[key_len..value_at].copy_from_slice(&end.to_le_bytes());
                 }
             }
-            _ => *self = Record::new(self.key(), value, end, self.born, self.order),
+            _ => *self = Record::new(self.key(), value, end, self.epoch, self.order),
         }
     }
 
-    /// Gives the key another end.
-    pub(super) fn set_end(&mut self, end: u64) {
-        let (key_len, value_at, ends) = (self.key().len(), self.value_at(), self.ends());
+    /// Sets the expiry time.
+    pub(super) fn set_expiry(&mut self, end: u64) {
+        let (key_len, value_at, ends) = (self.key().len(), self.value_at(), self.has_expiry());
         match &mut self.body {
             Body::String(bytes) if ends && end != NEVER => {
                 bytes[key_len..value_at].copy_from_slice(&end.to_le_bytes());
             }
             Body::String(bytes) if ends != (end != NEVER) => {
                 let (key, value) = (&bytes[..key_len], &bytes[value_at..self.len as usize]);
-                *self = Record::new(key, value, end, self.born, self.order);
+                *self = Record::new(key, value, end, self.epoch, self.order);
             }
             Body::String(_) => {}
             Body::Object(object) => {
                 Rc::make_mut(object).end = end;
-                self.key_len = key_len as u32 | if end == NEVER { 0 } else { ENDS };
+                self.key_len = key_len as u32 | if end == NEVER { 0 } else { HAS_EXPIRY };
             }
         }
     }
 
-    /// Writes a part of a string, which becomes longer if need be. Bytes that were missing before it are 0.
+    /// Overwrites part of a string, extending it and padding with zeros if needed.
     pub(super) fn write(&mut self, at: usize, part: &[u8]) {
         let start = self.value_at() + at;
         let Body::String(bytes) = &mut self.body else { unreachable!("only strings are written to") };
         let (end, len) = (start + part.len(), self.len as usize);
         if end > bytes.len() {
-            let room = if end >= ROOMY_BYTES { end / 8 } else { 0 };
+            let room = if end >= SPARE_CAPACITY_FROM_BYTES { end / 8 } else { 0 };
             let mut grown = std::mem::take(bytes).into_vec();
             grown.reserve_exact(end + room - grown.len());
             grown.resize(end + room, 0);
@@ -229,9 +230,9 @@ impl Record {
         self.len = end.max(len) as u32;
     }
 
-    /// From now on it belongs to another epoch of its table.
-    pub(super) fn set_born(&mut self, born: u32) {
-        self.born = born;
+    /// Moves the record to another epoch.
+    pub(super) fn set_epoch(&mut self, epoch: u32) {
+        self.epoch = epoch;
     }
 
     pub(super) fn digest(&self) -> u64 {
@@ -243,14 +244,14 @@ impl Record {
                 return digest.end();
             }
         };
-        // Two checksums from different starts make 64 bits; the lengths tell where the key ends.
+        // Two checksums with different seeds make 64 bits. The lengths mark where the key ends.
         let lengths = u64::from(self.key_len) << 32 | u64::from(self.len);
         let low = u64::from(crc32c_append(0, &bytes[..self.len as usize]));
         let high = u64::from(crc32c_append(0x9E37_79B9, &bytes[self.value_at()..self.len as usize]));
         mix(mix(lengths) ^ (high << 32 | low))
     }
 
-    /// Another number after each change of the key, the same on all members. Never 0.
+    /// A non-zero number that changes when the key does, and is the same on all replicas.
     pub(super) fn version(&self) -> u64 {
         match self.content() {
             Content::String(value) => xxh3_64_with_seed(value, self.end()).max(1),
@@ -260,10 +261,10 @@ impl Record {
 }
 
 fn key_len(key: &[u8], end: u64) -> u32 {
-    key.len() as u32 | if end == NEVER { 0 } else { ENDS }
+    key.len() as u32 | if end == NEVER { 0 } else { HAS_EXPIRY }
 }
 
-/// The digest of a record that is no string, from its packed items in pieces: how they are cut does not matter.
+/// Computes a collection's digest from its packed pieces, regardless of how they are split.
 pub(super) struct ObjectDigest(Box<Xxh3>);
 
 impl ObjectDigest {

@@ -1,5 +1,5 @@
-//! How replies are encoded: a tag byte, then what the tag says. They are not stored, so that they have no version: both sides are
-//! the same program.
+//! Reply encoding: a tag byte followed by its data. Replies have no version, because they are not stored and
+//! the same program encodes and decodes them.
 
 use super::encoding::Malformed;
 
@@ -10,17 +10,17 @@ const VALUE: u8 = 3;
 const VALUES: u8 = 4;
 const FAILED: u8 = 5;
 
-/// Length that says "no value".
+/// The length that encodes a missing value.
 const ABSENT: u32 = u32::MAX;
 
-/// Bytes of all values of one reply. A request is short, whatever it asks for.
+/// The maximum total size of the values in one reply. A short request can ask for any amount.
 pub(super) const VALUES_BYTES_MAX: usize = 64 << 20;
 
-/// Why a command or query had no effect. The text is what Redis says.
+/// Why a command or query had no effect. The messages match those of Redis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Failure {
-    /// INCRBY of something else.
+    /// INCRBY on a value that is not an integer.
     #[error("ERR value is not an integer or out of range")]
     NotAnInteger,
     /// INCRBY beyond 64 bits.
@@ -29,43 +29,43 @@ pub enum Failure {
     /// The payload is not a command or query that this build knows. Nothing was changed.
     #[error("ERR malformed command")]
     Malformed,
-    /// The values asked for are too many bytes for one reply.
+    /// The requested values are too large for one reply.
     #[error(
         "ERR the values are over the limit of {} bytes for one reply; ask for fewer keys",
         VALUES_BYTES_MAX
     )]
     ReplyTooLarge,
-    /// The key would have more than [`KEY_BYTES_MAX`](super::KEY_BYTES_MAX).
+    /// The key and value would exceed [`KEY_BYTES_MAX`](super::KEY_BYTES_MAX).
     #[error("ERR string exceeds maximum allowed size (proto-max-bulk-len)")]
     TooLarge,
-    /// INCRBYFLOAT of something else, or by it.
+    /// INCRBYFLOAT with a value or increment that is not a number.
     #[error("ERR value is not a valid float")]
     NotADecimal,
-    /// INCRBYFLOAT beyond what is computed.
+    /// INCRBYFLOAT beyond the supported range.
     #[error("ERR increment would produce NaN or Infinity")]
     DecimalOverflow,
-    /// A command for one type, of a key that holds another one.
+    /// The key has the wrong type for the command.
     #[error("WRONGTYPE Operation against a key holding the wrong kind of value")]
     WrongType,
-    /// Options that do not exist, or do not go together.
+    /// Unknown or incompatible options.
     #[error("ERR syntax error")]
     Syntax,
-    /// HINCRBY of something else.
+    /// HINCRBY on a field that is not an integer.
     #[error("ERR hash value is not an integer")]
     FieldNotAnInteger,
-    /// HINCRBYFLOAT of something else.
+    /// HINCRBYFLOAT on a field that is not a number.
     #[error("ERR hash value is not a float")]
     FieldNotADecimal,
     /// LSET of a key that does not exist.
     #[error("ERR no such key")]
     NoSuchKey,
-    /// LSET behind the end.
+    /// LSET with an index out of range.
     #[error("ERR index out of range")]
     IndexOutOfRange,
     /// A negative count.
     #[error("ERR value is out of range, must be positive")]
     NotPositive,
-    /// A number of keys of 0 or less.
+    /// A key count of 0 or less.
     #[error("ERR numkeys should be greater than 0")]
     NoKeys,
     /// A count of 0 or less.
@@ -85,22 +85,22 @@ pub enum Failure {
         "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to start from the end of the list"
     )]
     RankIsZero,
-    /// HSCAN, SSCAN or ZSCAN with a cursor that is no number.
+    /// HSCAN, SSCAN or ZSCAN with a non-numeric cursor.
     #[error("ERR invalid cursor")]
     Cursor,
     /// A pattern over the limit.
     #[error("ERR the pattern is over the limit of {} bytes", super::PATTERN_BYTES_MAX)]
     PatternTooLong,
-    /// ZINCRBY to what is no number.
+    /// ZINCRBY would produce NaN.
     #[error("ERR resulting score is not a number (NaN)")]
     NotANumber,
-    /// A range of scores whose ends are none.
+    /// Invalid bounds for a score range.
     #[error("ERR min or max is not a float")]
     NotAScoreRange,
-    /// A range of names whose ends are none.
+    /// Invalid bounds for a lexicographic range.
     #[error("ERR min or max not valid string range item")]
     NotANameRange,
-    /// WEIGHTS that are no numbers.
+    /// Non-numeric WEIGHTS.
     #[error("ERR weight value is not a float")]
     NotAWeight,
     /// ZADD with NX and XX.
@@ -121,12 +121,12 @@ pub enum Failure {
     /// The key would hold more than [`OBJECT_BYTES_MAX`](super::OBJECT_BYTES_MAX).
     #[error("ERR the key would hold more than {} bytes", super::OBJECT_BYTES_MAX)]
     KeyFull,
-    /// The keys of one command hold too much together.
+    /// The command's collections are too large in total.
     #[error("ERR the keys hold too much for one command")]
     KeysTooLarge,
 }
 
-/// By number, from 1 on.
+/// Indexed by failure code minus 1.
 const FAILURES: [Failure; 33] = [
     Failure::NotAnInteger,
     Failure::Overflow,
@@ -163,7 +163,7 @@ const FAILURES: [Failure; 33] = [
     Failure::KeysTooLarge,
 ];
 
-/// What the machine answers.
+/// The result of a command or query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply<'a> {
     /// Done.
@@ -174,7 +174,7 @@ pub enum Reply<'a> {
     Integer(i64),
     /// A value.
     Value(&'a [u8]),
-    /// One value or nothing for each key asked for.
+    /// An optional value for each requested key.
     Values(Values<'a>),
     /// Nothing was changed.
     Failed(Failure),
@@ -221,13 +221,14 @@ impl<'a> Reply<'a> {
     }
 }
 
-/// What [`AnyQuery::Scan`](super::AnyQuery::Scan) found: a [`Reply::Values`] whose first value says where to go on, or is none at the end.
+/// The result of [`AnyQuery::Scan`](super::AnyQuery::Scan): a [`Reply::Values`] whose first value is the next
+/// cursor, or nil at the end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Scanned<'a> {
-    /// Where to go on; `None` if these were the last.
+    /// The next cursor, or `None` if the scan is complete.
     pub next: Option<u32>,
-    /// Keys, in an order that never changes.
+    /// The keys, in a stable order.
     pub keys: Values<'a>,
 }
 
@@ -250,11 +251,11 @@ pub(super) fn put_scanned(out: &mut Vec<u8>, next: Option<u32>, keys: &[&[u8]]) 
     put_values(out, std::iter::once(next).chain(keys.iter().copied().map(Some)));
 }
 
-/// Encodes a [`Reply::Values`] from where the values are, or a failure if they are too many bytes.
+/// Encodes a [`Reply::Values`] directly from `values`, or a failure if they are too large.
 pub(super) fn put_values<'v>(out: &mut Vec<u8>, values: impl Iterator<Item = Option<&'v [u8]>>) {
     let start = out.len();
     out.push(VALUES);
-    // Their number, then length and bytes of each.
+    // The count, then each value's length and bytes.
     let count_at = out.len();
     out.extend_from_slice(&[0; 4]);
     let mut count = 0_u32;

@@ -1,18 +1,18 @@
-//! Records that a view has yet to write and the table has no more.
+//! Old records that have left the table but that a view has yet to write.
 
 use super::record::Record;
 
-/// Keys of a frozen group per bin, about.
+/// Roughly how many keys of the frozen group map to one bin.
 const BIN_KEYS: u64 = 64;
 
-/// Bins of a view: 384 KiB of headers.
+/// The maximum number of bins per view: 384 KiB of headers.
 const BINS_MAX: u64 = 1 << 14;
 
-/// Records by their keys' order, in bins that are equal ranges of it: saving one is a push, and no key is compared before the bin
-/// is written.
+/// Records in bins that cover equal ranges of the key order. Saving one is a push; keys are compared only
+/// when the bin is written.
 #[derive(Default)]
-pub(super) struct Saved {
-    /// Made when the first record is saved: most views of small groups are written before anything changes.
+pub(super) struct SavedRecords {
+    /// Allocated on first use, because most views of small groups are written before anything changes.
     bins: Vec<Vec<Record>>,
     /// There are `1 << bits` bins.
     bits: u32,
@@ -22,18 +22,18 @@ pub(super) struct Saved {
     bytes: u64,
 }
 
-impl Saved {
-    /// For a group of so many keys.
-    pub(super) fn new(keys: u64) -> Saved {
+impl SavedRecords {
+    /// Sizes the bins for a group with `keys` keys.
+    pub(super) fn new(keys: u64) -> SavedRecords {
         let bins = (keys / BIN_KEYS).clamp(1, BINS_MAX).next_power_of_two();
-        Saved { bits: bins.trailing_zeros(), ..Saved::default() }
+        SavedRecords { bits: bins.trailing_zeros(), ..SavedRecords::default() }
     }
 
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    /// Of the records and their places.
+    /// The memory used by the records and their slots.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -48,13 +48,13 @@ impl Saved {
         self.bins[bin].push(record);
     }
 
-    /// The records from one order up to before another, in no order.
+    /// The records with an order in `start..end`, unsorted.
     pub(super) fn range(&self, start: u64, end: u64) -> impl Iterator<Item = &Record> {
         let bins = if self.len == 0 { &[][..] } else { &self.bins[self.bin(start)..=self.bin(end - 1)] };
         bins.iter().flatten().filter(move |record| (start..end).contains(&u64::from(record.order())))
     }
 
-    /// Drops what is below an order.
+    /// Drops the bins below `order`.
     pub(super) fn drop_below(&mut self, order: u64) {
         if self.len == 0 {
             return;
@@ -74,7 +74,7 @@ impl Saved {
         }
     }
 
-    /// Drops some bins, of `records` or a few more; returns how many records these were.
+    /// Drops whole bins until at least `records` records are freed, and returns how many were.
     pub(super) fn drop_some(&mut self, records: usize) -> usize {
         let mut dropped = 0;
         while dropped < records && self.len > 0 {

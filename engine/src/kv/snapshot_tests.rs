@@ -71,16 +71,16 @@ enum SnapshotAction {
     Set(u16, u8),
     Increment(u16),
     Delete(u16),
-    /// Sets so many keys from one on: enough of them split chunks.
+    /// Sets a range of keys. A large range splits chunks.
     Grow(u16, u16),
-    /// Removes so many keys from one on.
+    /// Removes a range of keys.
     Shrink(u16, u16),
     Freeze,
     /// Writes parts of one of the views.
     Write(usize, usize),
     GiveUp(usize),
     Forget,
-    /// Loads what was written last, cut like this.
+    /// Loads the last snapshot in parts of this size.
     Load(usize),
 }
 
@@ -105,7 +105,7 @@ fn key(number: u16) -> Vec<u8> {
     format!("key-{number}").into_bytes()
 }
 
-/// A view that is being written, and what it must be.
+/// A view being written, with its expected state.
 struct Open {
     view: KvView,
     bytes: Vec<u8>,
@@ -114,7 +114,7 @@ struct Open {
 }
 
 impl Open {
-    /// The written bytes are the state at the freeze, and no other bytes are.
+    /// Checks that the written bytes are exactly the state at the freeze.
     fn check(&self) {
         let mut expected = fresh(&self.model);
         assert_eq!(self.bytes, snapshot(&mut expected, 0), "equal states are equal bytes");
@@ -126,12 +126,12 @@ impl Open {
     }
 }
 
-/// A machine beside a sorted map, with views of it.
+/// A machine, its sorted-map model, and its open views.
 struct Run {
     machine: KvMachine,
     model: Model,
     open: Vec<Open>,
-    /// What was written last, and what it was.
+    /// The last snapshot written, with its expected state.
     last: Option<(Vec<u8>, Model)>,
 }
 
@@ -270,7 +270,7 @@ proptest! {
     }
 }
 
-/// More with `LOGDRIVE_KV_CASES`.
+/// Set `LOGDRIVE_KV_CASES` to run more cases.
 fn cases() -> u32 {
     std::env::var("LOGDRIVE_KV_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(150)
 }

@@ -12,26 +12,28 @@ use super::record::{Content, Record};
 use super::view::{Overlay, RECORD_HEADER_BYTES, clock_digest};
 use crate::api::VIEWS_PER_GROUP_MAX;
 
-/// Keys per chunk at which the next chunk is split off, on average. Smaller ones make shorter pauses (a split moves the keys of one
-/// chunk) and more of them; at 128 a million keys have 8 thousand chunks, whose headers are 256 KiB.
+/// The average number of keys per chunk that triggers a split. A split moves one chunk's keys, so smaller
+/// chunks give shorter but more frequent pauses. At 128, a million keys need 8,000 chunks with 256 KiB of
+/// headers.
 const CHUNK_KEYS: usize = 128;
 
-/// Chunks that a load makes in advance because the snapshot says how many keys it has: 2 MiB of headers if it lies.
+/// The most chunks that a load preallocates from the snapshot's key count. A false count wastes 2 MiB of
+/// headers.
 const CHUNKS_IN_ADVANCE_MAX: usize = 1 << 16;
 
-/// What a key costs beside its bytes and its value's, about: bucket, free buckets, the allocator's share.
+/// The approximate overhead per key: its bucket, empty buckets and allocator metadata.
 const KEY_OVERHEAD_BYTES: u64 = 64;
 
-/// What a key that ends costs beside that, about.
-const END_OVERHEAD_BYTES: u64 = 24;
+/// The approximate extra overhead of an expiring key.
+const EXPIRY_OVERHEAD_BYTES: u64 = 24;
 
-/// Keys that one scan returns, in bytes; it may be one key more.
+/// The size limit for the keys that one scan returns. The last key may exceed it.
 const SCAN_BYTES_MAX: usize = 1 << 20;
 
-/// Steps of matching a key with a pattern that cost as much as a look at a short one.
-const STEPS_PER_LOOK: usize = 1 << 10;
+/// How many pattern-matching steps cost as much as examining one short key.
+const MATCH_STEPS_PER_ITEM: usize = 1 << 10;
 
-/// Where epochs begin anew, once no view is alive.
+/// Past this value, epochs restart from 0 once no view is live.
 const EPOCHS_MAX: u32 = u32::MAX / 2;
 
 mod edit;
@@ -39,41 +41,41 @@ mod prefetch;
 
 pub(super) use prefetch::{PREFETCH_BATCH, prefetch_keys};
 
-/// The value of a bucket of a chunk.
+/// One of the small hash tables that make up a [`Table`].
 pub(super) type Chunk = HashTable<Record>;
 
-/// Keys that end, in the order in which they do: when, and the key's hash.
+/// The expiring keys as `(expiry time, key hash)`, earliest first.
 pub(super) type Expiries = BTreeSet<(u64, u64)>;
 
-/// A key that is there.
+/// The value and expiry of an unexpired key.
 #[derive(Clone, Copy)]
 pub(super) struct LiveValue<'a> {
     pub(super) value: Content<'a>,
-    /// When it ends, or [`NEVER`].
+    /// The expiry time, or [`NEVER`].
     pub(super) end: u64,
 }
 
-/// What becomes of a key. One that is not there has an empty value and no end.
+/// A change to a key. A missing key counts as empty, with no expiry.
 #[derive(Clone, Copy)]
 pub(super) enum Change<'v> {
     Nothing,
-    /// Another value, and when the key ends.
+    /// Sets the value and the expiry time.
     Set(&'v [u8], u64),
-    /// Another end.
-    End(u64),
-    /// Writes a part of the value from a place on.
+    /// Sets the expiry time.
+    Expire(u64),
+    /// Overwrites part of the value at an offset.
     Write(usize, &'v [u8]),
     Remove,
 }
 
-/// The same on every machine: the order of a snapshot comes from it.
+/// This must be the same on every machine, because it determines the order in snapshots.
 fn hash_of(key: &[u8]) -> u64 {
     xxh3_64(key)
 }
 
-/// A key's place in the order in which views are written.
+/// A key's *order*: its sort position in views and scans.
 ///
-/// It is made of bits that a chunk's own table does not look at (that one takes the top seven, and the low ones for the bucket).
+/// It uses hash bits that a chunk ignores. A chunk uses the top seven bits, and the low bits for the bucket.
 pub(super) fn order_of(key: &[u8]) -> u32 {
     order(hash_of(key))
 }
@@ -86,16 +88,17 @@ fn address(hash: u64) -> u32 {
     (hash >> 25) as u32
 }
 
-/// A table of keys that is cut into small hash tables ("chunks") by linear hashing: when the keys have become too many for the chunks,
-/// one chunk is split in two, so that no insertion ever waits for all keys to move.
+/// A key table made of small hash tables ("chunks") that grows by linear hashing. It splits one chunk at a
+/// time, so an insertion never has to rehash all keys.
 ///
-/// The chunk of a key is told by the low bits of its address. Seen in the order of the reversed bits, each chunk is a range, and a split cuts
-/// a range in two: a position in this order stays good whatever the table does. Views are written along it. While views are alive,
-/// a record that is changed or removed before they came to it goes to them (see [`Overlay`]); while none is, the price of all this
-/// is one comparison per write.
+/// The low bits of a key's address select its chunk. With the bits reversed, each chunk is a contiguous range
+/// and a split halves that range, so a position in this order stays valid as the table changes. Views are
+/// written in this order. If a record changes before a live view reaches it, the view gets the old record
+/// (see [`Overlay`]). Without live views, this costs one comparison per write.
 ///
-/// A key that has ended by the group's clock is not there for anybody, whether or not its memory is free already: [`Table::sweep`] frees it
-/// bit by bit, on each member in its own time, so that a million keys that end at once stop nobody.
+/// A key that has expired by the group's clock is invisible even if it is still in memory. [`Table::sweep`]
+/// frees such keys incrementally, at each replica's own pace, so a million simultaneous expiries cause no
+/// stall.
 #[derive(Default)]
 pub(super) struct Table {
     /// Most groups have no other chunk.
@@ -104,27 +107,28 @@ pub(super) struct Table {
     rest: Vec<Chunk>,
     /// The number of chunks, rounded up to a power of two, less one.
     mask: u32,
-    /// How often the group was frozen.
+    /// How many times the group has been frozen.
     epoch: u32,
     len: usize,
-    /// Of keys and values.
+    /// The total size of the keys and values.
     bytes: u64,
     views: Vec<Rc<RefCell<Overlay>>>,
-    /// The latest time that an entry has brought.
+    /// The group's clock: the highest timestamp applied.
     clock: u64,
     /// The entry that is being applied.
     index: u64,
-    /// What an operation looks at counts as copied: it may be far more than its own bytes.
+    /// Whether the current operation is charged for the data it examines, which may far exceed its arguments.
     is_long: bool,
-    /// There was a key that held no string. Equal on all members, also where no such key is left.
+    /// Whether the group has ever held a collection. All replicas agree on this, even after the last one is
+    /// deleted.
     is_typed: bool,
     ends: Expiries,
-    /// Bytes of records that were copied or built by commands that did not bring them, since somebody asked.
+    /// The work accumulated for `take_copied`.
     copied: u64,
 }
 
 impl Table {
-    /// An empty table that has the chunks for so many keys, within reason.
+    /// An empty table with chunks preallocated for `keys` keys, up to a limit.
     pub(super) fn with_keys(keys: u64) -> Table {
         let chunks = keys.div_ceil(CHUNK_KEYS as u64).clamp(1, CHUNKS_IN_ADVANCE_MAX as u64) as usize;
         let mut table = Table::default();
@@ -133,97 +137,97 @@ impl Table {
         table
     }
 
-    /// With those that have ended and whose memory is not free yet.
+    /// The number of keys, including expired keys that have not been freed yet.
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    /// About the memory taken, with what views made it keep.
+    /// The approximate memory used, including records saved for views.
     pub(super) fn state_bytes(&self) -> u64 {
         let kept: u64 = self.views.iter().map(|view| view.borrow().saved_bytes()).sum();
-        let ends = self.ends.len() as u64 * END_OVERHEAD_BYTES;
+        let ends = self.ends.len() as u64 * EXPIRY_OVERHEAD_BYTES;
         self.bytes + self.len as u64 * KEY_OVERHEAD_BYTES + ends + kept
     }
 
-    /// Bytes that commands have copied or built since the last call beside those that they brought.
+    /// Returns and resets the bytes that commands copied or built in addition to their own payloads.
     pub(super) fn take_copied(&mut self) -> u64 {
         std::mem::take(&mut self.copied)
     }
 
-    /// The time that the group has come to.
+    /// The group's clock: the highest timestamp applied.
     pub(super) fn clock(&self) -> u64 {
         self.clock
     }
 
-    /// An entry brought the time. It never goes back.
-    pub(super) fn come_to(&mut self, time: u64) {
+    /// Advances the clock to an entry's timestamp. It never goes back.
+    pub(super) fn advance_clock(&mut self, time: u64) {
         self.clock = self.clock.max(time);
     }
 
-    /// An entry is about to take effect.
+    /// Starts applying the entry at `index`.
     pub(super) fn begin(&mut self, index: u64) {
         self.index = index;
     }
 
-    /// Whether the operation that begins may look at far more than its own bytes.
+    /// Sets whether the next operation is charged for the data it examines.
     pub(super) fn set_long(&mut self, is_long: bool) {
         self.is_long = is_long;
     }
 
-    /// So many bytes were looked at.
+    /// Charges a long operation for examining `bytes` bytes.
     pub(super) fn charge(&mut self, bytes: usize) {
         self.copied += if self.is_long { bytes as u64 } else { 0 };
     }
 
-    /// The entry that takes effect.
+    /// The index of the entry being applied.
     pub(super) fn index(&self) -> u64 {
         self.index
     }
 
-    /// Whether there ever was a key that held no string.
+    /// Whether the group has ever held a collection.
     pub(super) fn is_typed(&self) -> bool {
         self.is_typed
     }
 
-    /// It comes from a snapshot of a group in which there was such a key.
+    /// Restores `is_typed` from a snapshot.
     pub(super) fn set_typed(&mut self) {
         self.is_typed = true;
     }
 
-    /// Whether there ever was a time, or a key with an end.
+    /// Whether the group has a clock or an expiring key.
     pub(super) fn is_timed(&self) -> bool {
         self.clock > 0 || !self.ends.is_empty()
     }
 
-    /// When the next key ends, or [`NEVER`].
+    /// The next expiry time, or [`NEVER`].
     pub(super) fn next_end(&self) -> u64 {
         match self.ends.first() {
             None => NEVER,
             Some(first) if first.0 > self.clock => first.0,
-            // Those before have ended, and are to be freed.
+            // Skip keys that have expired but are not freed yet.
             Some(_) => self.ends.range((self.clock + 1, 0)..).next().map_or(NEVER, |first| first.0),
         }
     }
 
-    /// Whether memory of keys that have ended waits to be freed.
-    pub(super) fn has_ended(&self) -> bool {
+    /// Whether any expired keys are waiting to be freed.
+    pub(super) fn has_expired(&self) -> bool {
         self.ends.first().is_some_and(|first| first.0 <= self.clock)
     }
 
-    /// Frees the memory of some keys that have ended; how many.
+    /// Frees up to `keys_max` expired keys and returns the count.
     pub(super) fn sweep(&mut self, keys_max: usize) -> usize {
         let mut swept = 0;
-        while swept < keys_max && self.has_ended() {
+        while swept < keys_max && self.has_expired() {
             let Some((_, hash)) = self.ends.pop_first() else { break };
             let place = place(address(hash), self.mask, self.chunks());
             let clock = self.clock;
             swept += 1;
-            // All that have this hash: the ends of two such keys may have been one.
+            // Free every expired key with this hash: colliding keys may have shared one expiry entry.
             while let Ok(found) = chunk_mut(&mut self.first, &mut self.rest, place)
-                .find_entry(hash, |record| !record.is_there(clock))
+                .find_entry(hash, |record| !record.is_live(clock))
             {
                 let (record, _) = found.remove();
-                self.let_go(hash, record);
+                self.on_removed(hash, record);
             }
         }
         swept
@@ -238,15 +242,15 @@ impl Table {
         self.record(key).map(|record| LiveValue { value: record.content(), end: record.end() })
     }
 
-    /// The record of a key that is there.
+    /// The record of an unexpired key.
     pub(super) fn record(&self, key: &[u8]) -> Option<&Record> {
         let hash = hash_of(key);
         self.chunk(place(address(hash), self.mask, self.chunks()))
             .find(hash, |record| record.key() == key)
-            .filter(|record| record.is_there(self.clock))
+            .filter(|record| record.is_live(self.clock))
     }
 
-    /// Shows a key to `decide` and does what it says.
+    /// Passes a key's current value to `decide` and applies the change that it returns.
     pub(super) fn change<'v, R>(
         &mut self,
         key: &[u8],
@@ -283,13 +287,13 @@ impl Table {
                 save(&self.views, std::mem::replace(record, record_now));
             }
             Change::Set(value, end) => record.set(value, end),
-            Change::End(_) | Change::Write(..) => {
+            Change::Expire(_) | Change::Write(..) => {
                 if is_seen {
                     save(&self.views, record.clone());
-                    record.set_born(self.epoch);
+                    record.set_epoch(self.epoch);
                 }
                 match change {
-                    Change::End(end) => record.set_end(end),
+                    Change::Expire(end) => record.set_expiry(end),
                     Change::Write(at, part) => record.write(at, part),
                     _ => {}
                 }
@@ -314,7 +318,7 @@ impl Table {
         let (value, end) = match change {
             Change::Set(value, end) => (value, end),
             Change::Write(..) => (&[][..], NEVER),
-            Change::Nothing | Change::End(_) | Change::Remove => return,
+            Change::Nothing | Change::Expire(_) | Change::Remove => return,
         };
         let mut record = Record::new(key, value, end, self.epoch, order(hash));
         if let Change::Write(at, part) = change {
@@ -324,20 +328,20 @@ impl Table {
         self.insert(hash, place(address(hash), self.mask, self.chunks()), record);
     }
 
-    /// Whether there was such a key.
+    /// Returns true if the key existed.
     pub(super) fn remove(&mut self, key: &[u8]) -> bool {
         let hash = hash_of(key);
         let place = place(address(hash), self.mask, self.chunks());
         let chunk = chunk_mut(&mut self.first, &mut self.rest, place);
         let Ok(found) = chunk.find_entry(hash, |record| record.key() == key) else { return false };
         let (record, _) = found.remove();
-        let was_there = record.is_there(self.clock);
-        self.let_go(hash, record);
+        let was_there = record.is_live(self.clock);
+        self.on_removed(hash, record);
         was_there
     }
 
-    /// A record is out of its chunk.
-    fn let_go(&mut self, hash: u64, record: Record) {
+    /// Does the bookkeeping for a record that was removed from its chunk.
+    fn on_removed(&mut self, hash: u64, record: Record) {
         self.len -= 1;
         self.bytes -= record.len() as u64;
         if record.end() != NEVER {
@@ -365,7 +369,7 @@ impl Table {
         }
         let chunk = chunk_mut(&mut self.first, &mut self.rest, place);
         if chunk.len() == chunk.capacity() {
-            // It grows, and hashes every key again.
+            // The chunk is about to grow and rehash every key.
             chunk.iter().for_each(Record::prefetch_key);
         }
         chunk.insert_unique(hash, record, |record| hash_of(record.key()));
@@ -374,7 +378,7 @@ impl Table {
         }
     }
 
-    /// Adds a chunk, which takes its keys from one other.
+    /// Splits one chunk in two.
     fn split(&mut self) {
         let added = self.chunks();
         self.mask = mask_of(added + 1);
@@ -404,7 +408,7 @@ impl Table {
             // Once in two billion snapshots of a group.
             std::iter::once(&mut self.first)
                 .chain(&mut self.rest)
-                .for_each(|chunk| chunk.iter_mut().for_each(|record| record.set_born(0)));
+                .for_each(|chunk| chunk.iter_mut().for_each(|record| record.set_epoch(0)));
             self.epoch = 0;
         }
         assert!(
@@ -417,12 +421,12 @@ impl Table {
         view
     }
 
-    /// The view needs nothing any more.
+    /// Stops saving records for a view.
     pub(super) fn release(&mut self, view: &Rc<RefCell<Overlay>>) {
         self.views.retain(|other| !Rc::ptr_eq(other, view));
     }
 
-    /// The table is not the group's any more: gives it to its views, or back if it has none.
+    /// Hands a replaced table over to its live views, or returns it if there are none.
     pub(super) fn retire(mut self) -> Option<Table> {
         let mut views = std::mem::take(&mut self.views);
         views.retain(is_alive);
@@ -436,12 +440,12 @@ impl Table {
         None
     }
 
-    /// The chunk that has the keys from `order` on, the order at which they end, and how long the whole range is.
+    /// The chunk that contains `order`, the end of its range, and the length of that range.
     pub(super) fn range_from(&self, order: u32) -> (&Chunk, u64, u64) {
         let chunks = self.chunks();
         let low = order.reverse_bits() & (self.mask >> 1);
         let half = (self.mask as usize).div_ceil(2);
-        // The half of the address space that this chunk was split from has a chunk of its own, or not yet.
+        // Check whether this chunk has already been split in the current round.
         let split = self.mask > 0 && low as usize + half < chunks;
         let mask = if split { self.mask } else { self.mask >> 1 };
         let bits = 32 - mask.count_ones();
@@ -449,15 +453,18 @@ impl Table {
         (self.chunk((order.reverse_bits() & mask) as usize), end, 1 << bits)
     }
 
-    /// About the bytes of what is in a chunk, as a view writes it.
+    /// Estimates a chunk's size in a snapshot.
     pub(super) fn chunk_bytes(&self, chunk: &Chunk) -> u64 {
         let each = self.bytes / self.len.max(1) as u64 + RECORD_HEADER_BYTES as u64;
         chunk.len() as u64 * each
     }
 
-    /// Looks at about `looks_max` records from an order on and returns the keys of those that are `wanted`, and the order of the next one; `None`
-    /// at the end. Keys of one order stay together, so that a scan neither misses a key nor finds one twice, whatever is added meanwhile.
-    /// Matching may take as many steps as a key is long times `pattern_len`: a long key counts as many looks.
+    /// Examines about `looks_max` records starting at order `from`. Returns the `wanted` keys and the next
+    /// cursor, or `None` at the end.
+    ///
+    /// Keys with the same order are returned together, so concurrent insertions cause no misses or
+    /// duplicates. Matching may take key length times `pattern_len` steps, so a long key counts as several
+    /// records.
     pub(super) fn scan(
         &self,
         from: u32,
@@ -478,25 +485,26 @@ impl Table {
                 if looks >= looks_max || bytes >= SCAN_BYTES_MAX {
                     return (keys, Some(same[0].order()));
                 }
-                let cost =
-                    |record: &&Record| 1 + record.key().len().saturating_mul(pattern_len) / STEPS_PER_LOOK;
+                let cost = |record: &&Record| {
+                    1 + record.key().len().saturating_mul(pattern_len) / MATCH_STEPS_PER_ITEM
+                };
                 looks += same.iter().map(cost).sum::<usize>();
-                for record in same.iter().filter(|record| record.is_there(self.clock) && wanted(record)) {
+                for record in same.iter().filter(|record| record.is_live(self.clock) && wanted(record)) {
                     bytes += record.key().len();
                     keys.push(record.key());
                 }
             }
-            // An empty chunk costs a look, too.
+            // An empty chunk also counts.
             looks += 1;
             next = end;
         }
         (keys, None)
     }
 
-    /// All keys that are there.
+    /// All unexpired records.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Record> {
         let records = self.first.iter().chain(self.rest.iter().flatten());
-        records.filter(|record| record.is_there(self.clock))
+        records.filter(|record| record.is_live(self.clock))
     }
 
     /// A sum over all keys, so that their order in the table does not matter. Costs a pass over the group.
@@ -504,13 +512,13 @@ impl Table {
         self.iter().map(Record::digest).fold(clock_digest(self.clock), u64::wrapping_add)
     }
 
-    /// What it is made of, for whoever takes it down piece by piece.
+    /// Takes the table apart for incremental freeing.
     pub(super) fn into_parts(mut self) -> (Vec<Chunk>, Expiries) {
         self.rest.push(self.first);
         (self.rest, self.ends)
     }
 
-    /// How often the group was frozen.
+    /// How many times the group has been frozen.
     pub(super) fn epoch(&self) -> u32 {
         self.epoch
     }
@@ -532,13 +540,13 @@ fn mask_of(chunks: usize) -> u32 {
     (chunks.next_power_of_two() - 1) as u32
 }
 
-/// Linear hashing: the low bits that all chunks together need, or one fewer where the chunk is not split yet.
+/// Linear hashing: use enough low bits to address all chunks, or one fewer if that chunk is not split yet.
 fn place(address: u32, mask: u32, chunks: usize) -> usize {
     let place = (address & mask) as usize;
     if place < chunks { place } else { (address & (mask >> 1)) as usize }
 }
 
-/// Whether somebody else holds the view still.
+/// Whether anything other than the table still holds the view.
 fn is_alive(view: &Rc<RefCell<Overlay>>) -> bool {
     Rc::strong_count(view) > 1
 }

@@ -1,4 +1,4 @@
-//! Keys that end: the same on all members, whenever each frees its memory.
+//! Key expiry is identical on all replicas, regardless of when each frees its memory.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ fn machine() -> KvMachine {
     machine
 }
 
-/// Applies a command as a leader would have appended it at a time, and shows the reply.
+/// Applies a command with the given timestamp and passes on the reply.
 fn apply_at<R>(
     machine: &mut KvMachine,
     time: u64,
@@ -39,7 +39,7 @@ fn check(machine: &mut KvMachine, time: u64, command: AnyCommand<'_>, expected: 
     apply_at(machine, time, command, |reply| assert_eq!(reply, expected, "{command:?} at {time}"));
 }
 
-fn come_to(machine: &mut KvMachine, time: u64) {
+fn advance_clock(machine: &mut KvMachine, time: u64) {
     let mut payload = machine.time_entry().to_vec();
     let at = machine.time_at(&payload).unwrap();
     payload[at..at + 8].copy_from_slice(&time.to_le_bytes());
@@ -82,11 +82,11 @@ fn a_key_is_gone_once_an_entry_has_brought_its_end() {
     check(&mut m, 1_000, set(b"lock", b"a", Expiry::After(500)), OK);
     assert_eq!(ask(&m, 1_200, AnyQuery::TimeLeft { key: b"lock" }), (300, false));
     assert_eq!(ask(&m, 1_200, AnyQuery::End { key: b"lock" }), (1_500, false));
-    // Somebody whose clock is ahead asks: the answer needs the time to be brought.
+    // A read ahead of the group's clock reports that the time must be committed first.
     assert_eq!(ask(&m, 1_500, AnyQuery::Basic(Query::Exists { keys: &[b"lock"] })), (0, true));
     assert_eq!(ask(&m, 0, AnyQuery::Basic(Query::Exists { keys: &[b"lock"] })), (1, false));
     assert_eq!(m.next_end(None), Some((1_500, 0)));
-    // A slower leader goes back in time, and the state does not.
+    // A leader with a slower clock does not move the group's clock back.
     check(&mut m, 1_500, AnyCommand::Basic(Command::Increment { key: b"n", by: 1 }), Reply::Integer(1));
     check(
         &mut m,
@@ -101,7 +101,7 @@ fn a_key_is_gone_once_an_entry_has_brought_its_end() {
     );
     assert_eq!(ask(&m, 1_100, AnyQuery::Basic(Query::Exists { keys: &[b"lock"] })), (0, false));
     assert_eq!(m.next_end(None), None);
-    // Relative times count from the latest.
+    // Relative times count from the highest timestamp.
     check(&mut m, 1_100, set(b"lock", b"c", Expiry::After(10)), OK);
     assert_eq!(ask(&m, 0, AnyQuery::End { key: b"lock" }), (1_510, false));
 }
@@ -175,10 +175,10 @@ fn a_hundred_thousand_keys_that_end_at_once_are_freed_bit_by_bit() {
     }
     let digest_of_nothing = {
         let mut empty = machine();
-        come_to(&mut empty, 50);
+        advance_clock(&mut empty, 50);
         empty.digest(0)
     };
-    come_to(&mut m, 50);
+    advance_clock(&mut m, 50);
     assert!(m.len(0) > 99_000, "one entry does not free them all");
     assert_eq!((m.digest(0), m.get(0, &7_u32.to_le_bytes())), (digest_of_nothing, None));
     let mut calls = 0;
@@ -229,7 +229,7 @@ enum TimeAction {
     Increment(u8),
     Pass(u8),
     Clear,
-    /// One of the members frees memory; one of them is made anew from a snapshot.
+    /// One replica frees memory, or is rebuilt from a snapshot.
     Tidy,
     Restart(usize),
 }
@@ -251,7 +251,7 @@ fn steps() -> impl Strategy<Value = Vec<TimeAction>> {
     vec(step, 1..80)
 }
 
-/// What a group is: the time, and values with their ends.
+/// The model of a group: its clock, and values with their expiry times.
 #[derive(Default)]
 struct Model {
     time: u64,
@@ -333,7 +333,7 @@ impl Model {
                     run(key, &|key, m| {
                         check(m, time, AnyCommand::Basic(Command::Increment { key, by: 1 }), expected.clone())
                     });
-                    // No number stays, so that each is new.
+                    // Overwrite the number, so that every increment starts afresh.
                     run(key, &|key, m| check(m, time, set(key, b"v", Expiry::Never), OK));
                     self.keys.insert(key, (b"v".to_vec(), NEVER));
                 } else {
@@ -345,7 +345,7 @@ impl Model {
             TimeAction::Pass(by) => {
                 self.pass(time + u64::from(by));
                 let time = self.time;
-                machine.iter_mut().for_each(|machine| come_to(machine, time));
+                machine.iter_mut().for_each(|machine| advance_clock(machine, time));
             }
             TimeAction::Clear => {
                 machine.iter_mut().for_each(|machine| check(machine, time, AnyCommand::Clear, OK));
@@ -403,7 +403,7 @@ proptest! {
             found.extend(keys.flatten().map(<[u8]>::to_vec));
             prop_assert!(then.is_none_or(|then| then > from));
             next = then;
-            // The table grows, which cuts its chunks.
+            // Grow the table so that its chunks split.
             for n in 0..added.next().unwrap_or(0) {
                 check(&mut m, 1, set(format!("new:{from}:{n}").as_bytes(), b"", Expiry::Never), OK);
             }

@@ -1,4 +1,4 @@
-//! Several commands that take effect together.
+//! Transactions: several commands applied atomically.
 
 use super::answer::answer_query;
 use super::basic::QueryView;
@@ -11,14 +11,14 @@ use super::record::Record;
 use super::reply::{Failure, Reply, VALUES_BYTES_MAX, put_values};
 use super::table::Table;
 
-/// What the encoded form of a reply takes beside it.
+/// The encoding overhead per item of a reply.
 const REPLY_OVERHEAD_BYTES: usize = 8;
 
-/// All replies together.
+/// The maximum total size of a transaction's replies.
 const REPLIES_BYTES_MAX: usize = VALUES_BYTES_MAX / 2;
 
-/// Whether all members answer alike: some answers are about the memory of one of them.
-fn is_the_same_everywhere(query: &AnyQueryView<'_>) -> bool {
+/// Whether all replicas give the same answer. Some queries depend on local memory state.
+fn is_deterministic(query: &AnyQueryView<'_>) -> bool {
     let is_local = matches!(
         query,
         AnyQueryView::Memory { .. }
@@ -44,7 +44,7 @@ pub(super) fn transact(group: &mut Table, watched: Pairs<'_>, steps: Strings<'_>
                 Reply::Failed(Failure::Malformed).encode(&mut answer);
             }
             (Ok(command), _) => group.execute(command, &mut answer),
-            (_, Ok(query)) if !is_the_same_everywhere(&query) => {
+            (_, Ok(query)) if !is_deterministic(&query) => {
                 Reply::Failed(Failure::Malformed).encode(&mut answer);
             }
             (_, Ok(_)) if is_full => Reply::Failed(Failure::ReplyTooLarge).encode(&mut answer),

@@ -1,4 +1,6 @@
-//! What a group was at one moment, written out piece by piece.
+//! A frozen group, serialised incrementally.
+//!
+//! Version 1 (since 251487c) is written for a group that has never applied a timestamp:
 //!
 //! ```text
 //! header    magic "LDKV", version (u32), number of keys (u64)
@@ -6,30 +8,30 @@
 //! trailer   digest (u64)
 //! ```
 //!
-//! That is version 1 (first: 251487c), and still what is written of a group that no entry has brought a time. Version 2 (first: ef663d2), from level 2
-//! of a cluster on, has a clock and keys that end:
+//! Version 2 (since ef663d2, cluster level 2) adds the clock and key expiry:
 //!
 //! ```text
-//! header    magic "LDKV", version (u32), number of keys (u64): about, for some may have ended
+//! header    magic "LDKV", version (u32), number of keys (u64), which may count expired ones
 //! clock     (u64)
-//! records   as above, but if bit 31 of the key length is set, the key's end (u64) comes before the key
-//! end       two words of ones
+//! records   as above; if bit 31 of the key length is set, the expiry time (u64) precedes the key
+//! end       eight bytes of 0xff
 //! trailer   digest (u64)
 //! ```
 //!
-//! Version 3 (first: 1832d61), from level 3 of a cluster on, is written of a group in which a key has held more than a string. It is version 2 with records of another
-//! form where bit 30 of the key length is set:
+//! Version 3 (since 1832d61, cluster level 3) is written for a group that has ever held a collection. It
+//! extends version 2 with a second record type, marked by bit 30 of the key length:
 //!
 //! ```text
-//! object    key length (u32), kind (u32: 1 hash, 2 set, 3 list, 4 sorted set), end if there is one, key,
-//!           index of the entry that changed it last (u64), number of items (u64), items as `pack.rs` has them
+//! object    key length (u32), kind (u32: 1 hash, 2 set, 3 list, 4 sorted set), optional expiry time, key,
+//!           index of the last entry that changed it (u64), number of items (u64), items as in `pack.rs`
 //! ```
 //!
-//! The name of an item is the field of a hash or the member of a set, behind its order (u32, big-endian); in a sorted set the member behind its score,
-//! as eight bytes that sort like the scores; nothing in a list. Items come in the order of their names, those of a list in its own.
+//! In a hash or set, an item's name is its order (u32, big-endian) followed by the field or member. In a
+//! sorted set, it is the score, as eight bytes that sort numerically, followed by the member. These items are
+//! sorted by name. List items have empty names and keep their list order.
 //!
-//! Integers are little-endian, times are milliseconds since 1970. The order of a key is a 32-bit number from its XXH3 hash, the bits 25 to 56 reversed: the same on every
-//! machine, so that equal states are equal bytes.
+//! Other integers are little-endian, and times are milliseconds since 1970. A key's order is bits 25 to 56 of
+//! its XXH3 hash, reversed. It is the same on every machine, so equal states give equal bytes.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -38,7 +40,7 @@ use std::rc::Rc;
 use super::digest::mix;
 use super::expiry::NEVER;
 use super::record::{Content, ObjectDigest, Record};
-use super::saved::Saved;
+use super::saved::SavedRecords;
 use super::table::{Chunk, Table};
 
 pub(super) const MAGIC: [u8; 4] = *b"LDKV";
@@ -47,55 +49,55 @@ pub(super) const VERSION_TIMED: u32 = 2;
 pub(super) const VERSION: u32 = 3;
 pub(super) const HEADER_BYTES: usize = 16;
 pub(super) const CLOCK_BYTES: usize = 8;
-/// The bit of a key's length that says that the key ends.
-pub(super) const ENDS: u32 = 1 << 31;
-/// The bit of a key's length that says that the key holds more than a string.
+/// The key length bit that marks an expiring key.
+pub(super) const HAS_EXPIRY: u32 = 1 << 31;
+/// The key length bit that marks a collection.
 pub(super) const IS_OBJECT: u32 = 1 << 30;
-/// What follows the last record of version 2.
+/// The marker after the last record, in version 2 and later.
 pub(super) const END_OF_RECORDS: [u8; RECORD_HEADER_BYTES] = [0xff; RECORD_HEADER_BYTES];
 pub(super) const RECORD_HEADER_BYTES: usize = 8;
 pub(super) const TRAILER_BYTES: usize = 8;
 
-/// More than this of a key is written in pieces: other things are to be done meanwhile.
+/// A larger collection is written in pieces, so that other work can run in between.
 const WHOLE_BYTES_MAX: usize = 64 << 10;
 
-/// The end of all orders.
+/// One past the highest order.
 const END: u64 = 1 << 32;
 
-/// A chunk is looked through so many times at most.
+/// The maximum number of passes over one chunk.
 const PARTS_PER_CHUNK_MAX: u64 = 16;
 
-/// Records are asked for so many places before they are written.
+/// How many records ahead to prefetch while writing.
 const AHEAD: usize = 6;
 
-/// Records that are asked for before they are put in order.
+/// How many records to prefetch before sorting.
 const PREFETCHED_MAX: usize = 16;
 
-/// What looking at a record that the view does not write costs the part's budget.
+/// The charge to a part's budget for examining a record without writing it.
 const VISIT_COST_BYTES: usize = 16;
 
-/// What a table and a view of it share: how far the view is written, and what changed before it was.
+/// State shared by a table and one view: the view's progress, and the old records that it still needs.
 ///
-/// A view sees the records of the table that were born before it, and the ones saved here: these were born before it too, and were
-/// changed or removed since. What is saved is dropped as it is written. So a view makes the table keep at most what it held
-/// when it was frozen, and that only if everything is changed before anything is written.
+/// A view sees the table's records from before its epoch, plus the records saved here, which have since been
+/// changed or removed. Saved records are dropped as they are written. A view therefore retains at most the
+/// table's size at the freeze, and only if every key changes before any is written.
 pub(super) struct Overlay {
-    /// Records born at this epoch or later are not seen.
+    /// Records from this epoch or later are invisible to the view.
     epoch: u32,
-    /// Keys at the freeze.
+    /// The number of keys at the freeze.
     keys: u64,
-    /// The time at the freeze: what had ended is not seen. Nothing of it is written if the group had no times.
+    /// The clock at the freeze. Keys expired by then are invisible. Version 1 does not store it.
     clock: u64,
     version: u32,
     /// All keys of a lower order are written.
     next: u64,
-    saved: Saved,
-    /// The table, if it is not the group's any more.
+    saved: SavedRecords,
+    /// The frozen table, if the group has since replaced it.
     detached: Option<Rc<Table>>,
 }
 
 impl Overlay {
-    /// Of a table that has just begun another epoch.
+    /// Creates the overlay for a table that has just started a new epoch.
     pub(super) fn new(table: &Table) -> Overlay {
         let keys = table.len() as u64;
         Overlay {
@@ -108,7 +110,7 @@ impl Overlay {
                 (false, false) => VERSION_UNTIMED,
             },
             next: 0,
-            saved: Saved::new(keys),
+            saved: SavedRecords::new(keys),
             detached: None,
         }
     }
@@ -119,7 +121,7 @@ impl Overlay {
 
     /// Whether it sees the record, written or not.
     fn sees(&self, record: &Record) -> bool {
-        record.born() < self.epoch && record.is_there(self.clock)
+        record.epoch() < self.epoch && record.is_live(self.clock)
     }
 
     /// Whether it sees the record and has not written it yet.
@@ -139,55 +141,55 @@ impl Overlay {
         self.detached = Some(table);
     }
 
-    /// The records of a chunk that it sees and has not written, as far as `end`, in their order.
+    /// A chunk's visible, unwritten records below `end`, sorted.
     fn unwritten<'a>(&'a self, chunk: &'a Chunk, end: u64) -> Vec<&'a Record> {
         let is_next =
             |record: &&Record| (self.next..end).contains(&u64::from(record.order())) && self.sees(record);
         let mut records: Vec<&Record> = Vec::with_capacity(2 * PREFETCHED_MAX);
         records.extend(chunk.iter().filter(is_next));
         records.extend(self.saved.range(self.next, end));
-        // Each is somewhere else in memory: the first are on their way while they are put in order.
+        // The records are scattered in memory, so prefetch the first ones during the sort.
         records.iter().take(PREFETCHED_MAX).for_each(|record| record.prefetch());
         records.sort_unstable_by(|a, b| a.order().cmp(&b.order()).then_with(|| a.key().cmp(b.key())));
         records
     }
 
-    /// How far to go for about so many bytes in a chunk of so many, whose keys are spread over a range of that length: what is not
-    /// written now need not be put in order.
+    /// The order at which to stop to get about `bytes` from a chunk of `chunk_bytes` that spans `range`. This
+    /// avoids sorting records that will not be written yet.
     fn end_for(&self, bytes: usize, chunk_bytes: u64, range: u64) -> u64 {
-        // Not less than some records, however large they are.
+        // Take at least a few records, however large they are.
         let bytes = u128::from((bytes as u64).max(chunk_bytes / PARTS_PER_CHUNK_MAX).max(1));
         let part = u128::from(range) * bytes / u128::from(chunk_bytes.max(1));
         self.next + part.clamp(1, u128::from(range)) as u64
     }
 
-    /// All keys of an order below are written.
+    /// Records that all keys below `next` are written.
     fn advance(&mut self, next: u64) {
         self.next = next;
         self.saved.drop_below(next);
     }
 
-    /// What is left of it, for whoever takes it down piece by piece.
-    pub(super) fn into_parts(self) -> (Saved, Option<Rc<Table>>) {
+    /// Takes the overlay apart for incremental freeing.
+    pub(super) fn into_parts(self) -> (SavedRecords, Option<Rc<Table>>) {
         (self.saved, self.detached)
     }
 }
 
-/// A group of a [`KvMachine`](super::KvMachine) as it was at one moment.
+/// A point-in-time view of one group of a [`KvMachine`](super::KvMachine).
 ///
-/// Equal states are written as equal bytes, on every machine. A part is longer than it should be only if one key and its value are, and
-/// may be empty if many keys were added since.
+/// Equal states serialise to equal bytes on every machine. A part exceeds the requested size only if a single
+/// key and value do. It may be empty if many keys were added after the freeze.
 pub struct KvView {
     pub(super) slot: u32,
     pub(super) overlay: Rc<RefCell<Overlay>>,
     begun: bool,
     keys: u64,
     digest: u64,
-    /// Keys of one order, one of which is large: they are written before all others.
+    /// Keys with the same order, one of them large. They are finished before any others.
     unfinished: VecDeque<Unfinished>,
 }
 
-/// A key that is written in pieces, as it was when that began.
+/// A copy of a record that is being written in pieces.
 struct Unfinished {
     record: Record,
     /// The next piece, and the digest of those before; `None` before the first.
@@ -199,7 +201,7 @@ impl KvView {
         KvView { slot, overlay, begun: false, keys: 0, digest: 0, unfinished: VecDeque::new() }
     }
 
-    /// Appends the next part; `table` is what the group has now. Whether it was the last.
+    /// Appends the next part and returns true if it was the last. `table` is the group's current table.
     pub(super) fn write(&mut self, table: &Table, bytes_max: usize, out: &mut Vec<u8>) -> bool {
         let overlay = Rc::clone(&self.overlay);
         let mut overlay = overlay.borrow_mut();
@@ -247,10 +249,11 @@ impl KvView {
         true
     }
 
-    /// Appends records until `out` has `len_max` bytes; at least one if it had only `start`. Returns the order of the first that was left.
+    /// Appends records until `out` reaches `len_max`, and at least one if it is still at `start`. Returns the
+    /// order of the first record left over.
     fn put(&mut self, records: &[&Record], len_max: usize, start: usize, out: &mut Vec<u8>) -> Option<u64> {
         let mut at = 0;
-        // The position is an order, so that keys of one order (hardly ever two) are not torn apart.
+        // Progress is stored as an order, so the rare keys that share one must be written together.
         for same in records.chunk_by(|a, b| a.order() == b.order()) {
             let bytes: usize = same.iter().map(|record| RECORD_HEADER_BYTES + record.len()).sum();
             if out.len() + bytes > len_max && out.len() > start {
@@ -277,7 +280,7 @@ impl KvView {
         None
     }
 
-    /// Goes on with keys that are written in pieces, until `out` has `len_max` bytes. Whether all are written.
+    /// Continues the unfinished keys until `out` reaches `len_max`. Returns true if all are written.
     fn put_unfinished(&mut self, len_max: usize, out: &mut Vec<u8>) -> bool {
         while let Some(Unfinished { record, pieces }) = self.unfinished.front_mut() {
             let digest = match record.object() {
@@ -309,10 +312,10 @@ impl KvView {
     }
 }
 
-/// A record as far as its items.
+/// Writes a record, excluding a collection's items.
 fn put_head(record: &Record, out: &mut Vec<u8>) {
     let (key, end) = (record.key(), record.end());
-    let ends = if end == NEVER { 0 } else { ENDS };
+    let ends = if end == NEVER { 0 } else { HAS_EXPIRY };
     let (flag, second) = match record.content() {
         Content::String(value) => (0, value.len() as u32),
         Content::Object(object) => (IS_OBJECT, object.value.kind() as u32),
@@ -332,7 +335,7 @@ fn put_head(record: &Record, out: &mut Vec<u8>) {
     }
 }
 
-/// What the time of a group adds to its digest.
+/// The clock's contribution to the digest.
 pub(super) fn clock_digest(clock: u64) -> u64 {
     if clock == 0 { 0 } else { mix(clock) }
 }

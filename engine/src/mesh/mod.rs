@@ -32,7 +32,7 @@ pub use lane::{Answer, Batch, Lane, Request};
 pub use pair::Limits;
 pub use ports::{Owner, PortKey};
 
-use pair::{Asked, Outgoing};
+use pair::{Incoming, Outgoing};
 use ports::Ports;
 
 use crate::api::{Completions, Error};
@@ -46,7 +46,7 @@ struct Pair {
     /// The port on which this core answers the other core's requests.
     port: PortId,
     out: Outgoing,
-    asked: Asked,
+    asked: Incoming,
 }
 
 /// One core's end of the mesh. `C` is the per-client state.
@@ -73,7 +73,7 @@ impl<C> Mesh<C> {
             .map(|other| {
                 let port = add_port();
                 ports.set(port, Owner::Core(CoreId(other)));
-                Pair { port, out: Outgoing::default(), asked: Asked::default() }
+                Pair { port, out: Outgoing::default(), asked: Incoming::default() }
             })
             .collect();
         Mesh { limits, pairs, ports }
@@ -136,29 +136,29 @@ impl<C> Mesh<C> {
         }
     }
 
-    /// Delivers a batch from `other`. `hand` submits a request to this core; if it fails, the error becomes
-    /// the answer. `tell` delivers an answer to its client, which is `None` if the port has closed.
+    /// Delivers a batch from `other`. `submit` submits a request to this core; if it fails, the error becomes
+    /// the answer. `deliver` delivers an answer to its client, which is `None` if the port has closed.
     ///
     /// Returns true if a request was refused. That answer is sent with the next turn.
     pub fn take(
         &mut self,
         other: CoreId,
         batch: &Batch,
-        mut hand: impl FnMut(Event<'_>) -> Result<(), Error>,
-        mut tell: impl FnMut(Option<&C>, &Answer, &[u8]),
+        mut submit: impl FnMut(Event<'_>) -> Result<(), Error>,
+        mut deliver: impl FnMut(Option<&C>, &Answer, &[u8]),
     ) -> bool {
         let Pair { port, out, asked } = &mut self.pairs[usize::from(other.0)];
         let mut refused = false;
         for (request, payload) in batch.requests() {
             let token = asked.insert(request.from, request.token, payload.len() as u32);
-            if let Err(error) = hand(request.kind.event(*port, token, request.slot, payload)) {
+            if let Err(error) = submit(request.kind.event(*port, token, request.slot, payload)) {
                 asked.answer(token, Err(error), &[], &mut out.batch);
                 refused = true;
             }
         }
         for (answer, reply) in batch.answers() {
             out.answered(answer);
-            tell(self.ports.client(answer.to), answer, reply);
+            deliver(self.ports.client(answer.to), answer, reply);
         }
         refused
     }

@@ -58,7 +58,7 @@ impl Outgoing {
 
 /// A request that another core waits for.
 #[derive(Clone, Copy, Debug)]
-struct Waiting {
+struct PendingRequest {
     from: PortKey,
     token: u64,
     request_bytes: u32,
@@ -66,14 +66,14 @@ struct Waiting {
 
 /// The answering side: pending requests from another core, indexed by their local token.
 #[derive(Debug, Default)]
-pub(super) struct Asked {
-    slots: Vec<Waiting>,
+pub(super) struct Incoming {
+    slots: Vec<PendingRequest>,
     free: Vec<u32>,
 }
 
-impl Asked {
+impl Incoming {
     pub(super) fn insert(&mut self, from: PortKey, token: u64, request_bytes: u32) -> u64 {
-        let entry = Waiting { from, token, request_bytes };
+        let entry = PendingRequest { from, token, request_bytes };
         match self.free.pop() {
             Some(slot) => {
                 self.slots[slot as usize] = entry;
@@ -95,7 +95,7 @@ impl Asked {
         batch: &mut Batch,
     ) {
         self.free.push(token as u32);
-        let Waiting { from, token, request_bytes } = self.slots[token as usize];
+        let PendingRequest { from, token, request_bytes } = self.slots[token as usize];
         batch.push_answer(from, token, result, request_bytes, reply);
     }
 
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn tokens_of_asked_requests_are_reused_and_give_the_request_back() {
         let from = PortKey { port: 3, generation: 9 };
-        let (mut asked, mut batch) = (Asked::default(), Batch::default());
+        let (mut asked, mut batch) = (Incoming::default(), Batch::default());
         let a = asked.insert(from, 100, 1);
         let b = asked.insert(from, 101, 2);
         assert_ne!(a, b);

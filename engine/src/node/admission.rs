@@ -62,21 +62,21 @@ pub fn judge(own: &Own<'_>, memory: &PeersMemory, hello: &Hello) -> Result<Accep
     if memory.cores_changed(hello) {
         remembered.durable_end = 0;
     }
-    let found = Found {
+    let found = Reported {
         incarnation: hello.incarnation,
         boot: hello.boot,
         names: &hello.names,
         durable_end: hello.durable_end,
     };
-    judge_history(hello.node, hello.core.0, &remembered, &found)?;
+    check_rollback(hello.node, hello.core.0, &remembered, &found)?;
     // Also check what the peer remembers about this node.
-    let found = Found {
+    let found = Reported {
         incarnation: own.incarnation,
         boot: own.boot,
         names: own.names,
         durable_end: own.durable_end,
     };
-    judge_history(own.node, hello.to_core.0, &hello.remembered, &found)?;
+    check_rollback(own.node, hello.to_core.0, &hello.remembered, &found)?;
     Ok(Accepted { version })
 }
 
@@ -113,7 +113,7 @@ fn judge_address(own: &Own<'_>, hello: &Hello) -> Result<(), Reject> {
 }
 
 /// The state that a core reports about itself.
-struct Found<'a> {
+struct Reported<'a> {
     incarnation: u64,
     boot: u64,
     names: &'a BootNames,
@@ -121,7 +121,7 @@ struct Found<'a> {
 }
 
 /// Compares a core's reported state with its remembered state.
-fn judge_history(node: NodeId, core: u16, known: &Remembered, found: &Found<'_>) -> Result<(), Reject> {
+fn check_rollback(node: NodeId, core: u16, known: &Remembered, found: &Reported<'_>) -> Result<(), Reject> {
     if known.incarnation == 0 {
         return Ok(()); // Never met.
     }

@@ -118,7 +118,7 @@ impl<D: Disk> NodeDirectory<D> {
         let (mut identity, level) = read_identity(&mut files)?;
         check_identity(&files, start, &identity)?;
         let placement = read_placement(&mut files, start)?;
-        let saved_nodes = read_roster(&mut files, start, &names)?;
+        let saved_nodes = read_nodes(&mut files, start, &names)?;
         let (version, peers) = files.read(&PEERS)?;
         let peers = PeersMemory::decode(&peers, version >= WITH_NAMES)
             .ok_or_else(|| files.damaged(&PEERS, "contradictory"))?;
@@ -233,7 +233,7 @@ fn bootstrap<D: Disk>(files: &mut Files<D>, start: &Start<'_>, names: &[String])
     // A node with peers learns the level from them: a founder may start late, in a cluster that includes
     // older builds.
     let level = if start.founders == [start.node] { LEVEL_MAX } else { LEVEL_MIN };
-    write_roster(files, &SavedNodes::founded_by(start.founders), level)?;
+    write_nodes(files, &SavedNodes::founded_by(start.founders), level)?;
     files.write(&PEERS, &PeersMemory::default().encode())?;
     let Start { cluster, node, incarnation, .. } = *start;
     let names = BootNames::default();
@@ -265,11 +265,7 @@ fn nodes_version(level: u16) -> u16 {
     }
 }
 
-fn write_roster<D: Disk>(
-    files: &mut Files<D>,
-    saved_nodes: &SavedNodes,
-    level: u16,
-) -> Result<(), NodeError> {
+fn write_nodes<D: Disk>(files: &mut Files<D>, saved_nodes: &SavedNodes, level: u16) -> Result<(), NodeError> {
     let version = nodes_version(level);
     files.write(&NODES.of_version(version), &saved_nodes.encode(version))
 }
@@ -299,14 +295,14 @@ fn read_placement<D: Disk>(files: &mut Files<D>, start: &Start<'_>) -> Result<Pl
 }
 
 /// Reads the node list, creating the file if the directory predates it.
-fn read_roster<D: Disk>(
+fn read_nodes<D: Disk>(
     files: &mut Files<D>,
     start: &Start<'_>,
     names: &[String],
 ) -> Result<SavedNodes, NodeError> {
     if !names.iter().any(|name| name == NODES.name) {
         let saved_nodes = SavedNodes::founded_by(start.founders);
-        write_roster(files, &saved_nodes, LEVEL_MIN)?;
+        write_nodes(files, &saved_nodes, LEVEL_MIN)?;
         return Ok(saved_nodes);
     }
     let (version, body) = files.read(&NODES)?;

@@ -126,7 +126,7 @@ fn the_directory_of_a_foreign_cluster_or_another_node_is_refused() {
         error => panic!("{error}"),
     }
     let node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
-    assert_eq!(node.identity().boot, 2, "what was refused counts no boot");
+    assert_eq!(node.identity().boot, 2, "a refused start does not count as a boot");
 }
 
 #[test]

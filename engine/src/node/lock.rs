@@ -18,13 +18,13 @@ pub struct DirectoryLock {
 }
 
 impl DirectoryLock {
-    /// Creates the directory if needed and locks it. Blocks for up to `patience`, because a killed process
+    /// Creates the directory if needed and locks it. Blocks for up to `timeout`, because a killed process
     /// keeps its lock until the kernel has finished its I/O.
-    pub fn acquire(dir: &Path, patience: Duration) -> Result<DirectoryLock, NodeError> {
+    pub fn acquire(dir: &Path, timeout: Duration) -> Result<DirectoryLock, NodeError> {
         let failed = |doing: &'static str| move |error| NodeError::Io { doing, dir: dir.to_owned(), error };
         std::fs::create_dir_all(dir).map_err(failed("cannot create"))?;
         let directory = File::open(dir).map_err(failed("cannot open"))?;
-        let mut tries = patience.as_millis() / RETRY.as_millis();
+        let mut tries = timeout.as_millis() / RETRY.as_millis();
         loop {
             match flock(&directory, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => return Ok(DirectoryLock { _directory: directory }),

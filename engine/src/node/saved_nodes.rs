@@ -337,7 +337,7 @@ mod tests {
         }
         let known = asleep.version();
         assert!(awake.remove(NodeId(4)) && awake.remove(NodeId(5)) && awake.remove(NodeId(3)));
-        assert!(awake.version() > known, "who was not told yet has the older list");
+        assert!(awake.version() > known, "a node that has not heard yet has the older list");
         assert!(!asleep.to_gossip(&[]).iter().any(|node| awake.learn(node, NodeId(2))));
         assert!(!awake.learn(&told(4, "again", 9), NodeId(4)) && !awake.add(address(4, "again")));
         assert_eq!(awake.to_gossip(&[address(3, "file"), address(1, "file")]), [told(1, "file", 0)]);
@@ -361,7 +361,10 @@ mod tests {
         }
         assert_eq!(saved_nodes, other);
         assert_eq!((saved_nodes.hints().len(), saved_nodes.hints()[0].node), (HINTS_MAX, NodeId(11)));
-        assert!(!saved_nodes.learn(&told(5, "h", 0), NodeId(1)), "no news, or it would be told for ever");
+        assert!(
+            !saved_nodes.learn(&told(5, "h", 0), NodeId(1)),
+            "this must not count as a change, or gossip would never end"
+        );
     }
 
     proptest! {
@@ -383,7 +386,7 @@ mod tests {
             for (node, host) in hints {
                 saved_nodes.learn(&told(node, &host, 0), NodeId(1));
             }
-            prop_assert_eq!(saved_nodes.encode(1), first, "the first version says nothing of doors");
+            prop_assert_eq!(saved_nodes.encode(1), first, "version 1 stores no hints");
             let second = saved_nodes.encode(2);
             prop_assert_eq!(SavedNodes::decode(&second, 2), Some(saved_nodes.clone()));
             prop_assert!(removed.into_iter().all(|node| saved_nodes.remove(NodeId(node))));

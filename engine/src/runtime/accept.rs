@@ -13,7 +13,7 @@ use crate::api::StateMachine;
 use crate::wire::gossip::Greeting;
 use crate::wire::handshake::{Handshake, Reject};
 
-use super::connect::{admit_peer, link_up, note_failure, our_groups, send_greeting, serve_link};
+use super::connect::{admit_peer, link_up, our_groups, report_failure, send_greeting, serve_link};
 use super::connection::{Connection, Detached};
 use super::connector::{Connector, Permit};
 use super::core_task::CoreTask;
@@ -151,7 +151,7 @@ pub(crate) fn adopt<M: StateMachine>(
                 let is_announcement =
                     greeting.introduction.as_ref().is_some_and(|introduction| introduction.is_announcement);
                 let peer = task.base.node.peer(greeting.hello.node);
-                note_failure(&connector, peer.as_deref(), &from, &error, is_announcement);
+                report_failure(&connector, peer.as_deref(), &from, &error, is_announcement);
             }
         }
     });

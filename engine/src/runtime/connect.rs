@@ -197,7 +197,7 @@ fn judge<M: StateMachine>(
     connector.identity.judge(greeting, durable_end(task), dialled)
 }
 
-pub(crate) fn note_failure(
+pub(crate) fn report_failure(
     connector: &Connector,
     peer: Option<&Peer>,
     from: &str,

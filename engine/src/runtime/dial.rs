@@ -24,7 +24,7 @@ use crate::ids::CoreId;
 use crate::wire::gossip::Greeting;
 use crate::wire::handshake::Handshake;
 
-use super::connect::{admit_peer, link_up, note_failure, our_groups, send_greeting, serve_link};
+use super::connect::{admit_peer, link_up, our_groups, report_failure, send_greeting, serve_link};
 use super::connection::Connection;
 use super::connector::Connector;
 use super::core_task::CoreTask;
@@ -179,7 +179,7 @@ impl<M: StateMachine> Dialler<M> {
         self.peer().set_dial_error((!is_refusal).then(|| error.to_string()));
         self.attempt.set(self.attempt.get().wrapping_add(1));
         let from = format!("node {} core {}", self.peer().node, core.0);
-        note_failure(&self.connector, Some(self.peer()), &from, error, is_announcement);
+        report_failure(&self.connector, Some(self.peer()), &from, error, is_announcement);
     }
 
     async fn dial(

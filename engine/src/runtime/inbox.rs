@@ -271,7 +271,7 @@ mod tests {
         assert!(inbox.poll_signal(&mut Context::from_waker(&waker)).is_pending());
         inbox.signal();
         inbox.signal();
-        assert_eq!(count.0.load(Ordering::Relaxed), 1, "once until it looks");
+        assert_eq!(count.0.load(Ordering::Relaxed), 1, "one wake-up until the core polls");
         assert!(!inbox.is_late(Moment(600), late) && inbox.is_late(Moment(601), late));
         assert!(inbox.wake() && inbox.wake());
         assert_eq!(count.0.load(Ordering::Relaxed), 3);

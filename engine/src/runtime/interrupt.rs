@@ -78,12 +78,12 @@ mod tests {
             let _asleep = asleep.begin();
             rustix::event::poll(&mut [], None).map(|_| ())
         });
-        // It may be hit before it sleeps.
+        // The signal may arrive before the thread sleeps.
         while !thread.is_finished() {
             sleeper.interrupt();
             std::thread::yield_now();
         }
         assert_eq!(thread.join().ok(), Some(Err(rustix::io::Errno::INTR)));
-        assert!(!sleeper.interrupt(), "nobody is there any more");
+        assert!(!sleeper.interrupt(), "the thread is unregistered");
     }
 }

@@ -59,7 +59,7 @@ async fn write_link<M: StateMachine>(task: &CoreTask<M>, link: &Link) -> LinkEnd
             return LinkEnd::Io(error);
         }
         link.blocked.set(false);
-        // What the core's builder collected meanwhile goes out with a turn.
+        // The next turn sends the messages that accumulated meanwhile.
         task.base.turn.notify();
     }
 }
@@ -111,7 +111,7 @@ async fn read_link<M: StateMachine>(task: &CoreTask<M>, connector: &Connector, l
                 Ok(None) => break,
                 Err(error) => return LinkEnd::InvalidMessage(error),
             };
-            // What follows may need the level that was told.
+            // Finish this first: later frames may need the announced level.
             if let Err(error) = gossip::learn(task, connector, link.peer.0, gossip).await {
                 return LinkEnd::NotLearned(error);
             }

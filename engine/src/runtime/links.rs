@@ -1,4 +1,4 @@
-//! The connections to peer cores: writing what a turn produced, reading frames in place.
+//! A core's established connections, and the sending of each turn's frames.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -25,16 +25,16 @@ pub(crate) struct Link {
     /// The other end.
     pub(crate) peer: (NodeId, CoreId),
     pub(crate) version: u16,
-    /// The peer takes [`Gossip`] between frames.
+    /// Whether the peer understands [`Gossip`] between frames.
     pub(crate) accepts_gossip: bool,
-    /// The newest that the peer was not told: it goes before further frames.
+    /// The latest unsent gossip. It is sent before any further frames.
     gossip: RefCell<Option<Rc<[u8]>>>,
     out: RefCell<Vec<u8>>,
     sent: Cell<usize>,
-    /// The socket is full: the writer task waits, the core's builder collects.
+    /// The socket is full. The writer task is waiting, and messages accumulate in the core.
     pub(super) blocked: Cell<bool>,
     pub(super) closed: Cell<bool>,
-    /// Whatever the peer sends is taken at once. Not so while the core has too much to do.
+    /// Whether a read is pending on the socket. False while the core is overloaded.
     pub(super) is_listening: Cell<bool>,
     pub(super) write_wanted: Notify,
 }
@@ -69,7 +69,7 @@ impl Link {
         }
     }
 
-    /// Sends an encoded [`Gossip`], in the place of one that could not be sent yet.
+    /// Sends encoded [`Gossip`], replacing any that is still unsent.
     pub(crate) fn send_gossip(&self, gossip: Rc<[u8]>) {
         *self.gossip.borrow_mut() = Some(gossip);
         if !self.blocked.get() && !self.closed.get() {
@@ -114,7 +114,7 @@ impl Link {
         }
     }
 
-    /// Waits until what `out` holds is sent. For the writer task.
+    /// Waits until `out` is fully sent. Called by the writer task.
     pub(super) async fn send_rest(&self) -> io::Result<()> {
         poll_fn(|context| {
             let mut out = self.out.borrow_mut();
@@ -133,7 +133,7 @@ impl Link {
     }
 }
 
-/// The links of a core, by their dense numbers.
+/// A core's links, indexed by [`LinkId`].
 #[derive(Default)]
 pub(crate) struct Links {
     links: RefCell<Vec<Option<Rc<Link>>>>,
@@ -144,7 +144,7 @@ impl Links {
         self.links.borrow().get(usize::from(id.0)).cloned().flatten()
     }
 
-    /// Puts a link in its place and returns the one that was there.
+    /// Stores a link under its id and returns the one it replaces.
     pub(crate) fn put(&self, link: Rc<Link>) -> Option<Rc<Link>> {
         let mut links = self.links.borrow_mut();
         let index = usize::from(link.id.0);
@@ -154,7 +154,7 @@ impl Links {
         links[index].replace(link)
     }
 
-    /// Removes a link if it is the one in its place.
+    /// Removes a link, unless it has already been replaced.
     pub(crate) fn remove(&self, link: &Rc<Link>) -> bool {
         let mut links = self.links.borrow_mut();
         match links.get_mut(usize::from(link.id.0)) {
@@ -176,7 +176,7 @@ impl Links {
         }
     }
 
-    /// Sends what the core has for a link. True if the socket was full.
+    /// Sends the core's pending frames for a link. Returns true if the socket filled up.
     pub(crate) fn flush<D: Disk, M: StateMachine>(&self, id: LinkId, core: &mut Core<D, M>) -> bool {
         let links = self.links.borrow();
         let Some(Some(link)) = links.get(usize::from(id.0)) else { return false };

@@ -33,7 +33,7 @@ pub struct Reading {
     pub peers: Vec<PeerStatus>,
     /// Why the last dial failed, for nodes that have not been connected since. Refusals are in `peers`.
     pub dial_errors: Vec<(NodeId, String)>,
-    /// Counts of connections.
+    /// Connection counters.
     pub counters: RuntimeCounters,
     /// The cluster's level.
     pub level: u16,
@@ -56,7 +56,7 @@ impl Reading {
     }
 }
 
-/// Measures a node from any thread. It may outlive the engine: then no core answers.
+/// Reads a node's metrics from any thread. It may outlive the engine, in which case no core answers.
 #[derive(Clone)]
 pub struct Meter {
     pub(super) node: Arc<Node>,

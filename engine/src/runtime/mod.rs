@@ -1,15 +1,22 @@
-//! The glommio glue: one executor per core, TCP, timers, the wake-ups between cores, the await on the ring. The interface that
-//! embedding programs, the Redis front door and the bench use.
+//! Runs the cores on glommio, one executor each, with TCP, timers and cross-core wake-ups. This is the API
+//! for embedding programs, the Redis frontend and the benchmarks.
 //!
-//! - [`Engine`] starts and stops a node; [`Group`] is one group, from any thread.
-//! - [`CoreClient`] and [`Port`] are the batched API of one core, for a [`Service`] that runs on its executor.
+//! - [`Engine`] starts and stops a node. [`Group`] is a thread-safe handle to one group.
+//! - [`CoreClient`] and [`Port`] are the batched API for a [`Service`] that runs on a core's executor.
 //!
-//! How it is built: `thread` is the life of one core's thread, `task` what happens in a turn, `links` the connections of a core
-//! and `connect` and `dial` how they come about, `gossip` what nodes tell each other of the cluster, `nodes` who is added and removed, `inbox` what other threads bring (among it the lanes of [`crate::mesh`]), `identity` what
-//! the data directory says.
+//! | modules | job |
+//! |---|---|
+//! | `engine`, `thread` | starting and stopping the node and each core's thread |
+//! | `core_task` | one core's inputs and turns |
+//! | `inbox` | input from other threads, including the lanes of [`crate::mesh`] |
+//! | `accept`, `dial`, `connect` | establishing connections |
+//! | `links`, `link_task` | sending and receiving frames |
+//! | `identity`, `known_nodes` | the data directory and the node list |
+//! | `gossip`, `node_admin`, `upgrade` | spreading and changing the node list and the cluster level |
+//! | `watchdog` | waking executors that parked with work to do |
 //!
-//! What is deliberately absent: any decision. Which messages are sent, what is written, who is answered, is the business of
-//! [`crate::core`], and where a request goes that of [`crate::mesh`]; here is only what a deterministic state machine cannot have.
+//! Deliberately absent: protocol decisions. [`crate::core`] decides what to send, write and answer, and
+//! [`crate::mesh`] routes requests. This module holds only what a deterministic state machine cannot.
 
 mod accept;
 mod admin_error;

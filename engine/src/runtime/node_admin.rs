@@ -1,4 +1,4 @@
-//! Nodes that an operator adds and removes while the cluster runs.
+//! Adding and removing nodes at run time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +15,11 @@ use super::reply::{ReplySender, reply};
 use super::shared::Node;
 use super::status::LedGroups;
 
-/// How often the groups here are asked whether they are rid of a node, and how long after one another.
-const ASKS_MAX: u32 = 20;
-const ASK_PAUSE: Duration = Duration::from_millis(100);
+/// How many times, and at what interval, to check whether the local groups have dropped a node.
+const CHECKS_MAX: u32 = 20;
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Makes a node known: durably first, then to those who judge handshakes, then to those who dial, and to the other nodes.
+/// Saves a new node, then admits it in handshakes, dials it and tells the other nodes.
 pub(crate) async fn add(
     node: Arc<Node>,
     connector: Arc<Connector>,
@@ -46,7 +46,7 @@ async fn try_add(node: &Node, connector: &Connector, address: PeerAddress) -> Re
     Ok(())
 }
 
-/// Forgets a node for good: durably first, then its connections end, and the other nodes are told.
+/// Saves a permanent removal, then closes the node's connections and tells the other nodes.
 pub(crate) async fn remove(
     node: Arc<Node>,
     connector: Arc<Connector>,
@@ -77,22 +77,23 @@ async fn try_remove(node: &Node, connector: &Connector, gone: NodeId) -> Result<
     Ok(())
 }
 
-/// Refuses if a group has the node as a member, as far as this node knows. What others lead it may have heard late.
+/// Fails if a local group still includes the node. Retries briefly for groups led elsewhere, since this
+/// node's view of them may lag.
 async fn check_groups(node: &Node, member: NodeId) -> Result<(), RemoveNodeError> {
     for ask in 1.. {
         let groups = groups_with(node, member).await?;
         if groups.shared.is_empty() {
             break;
         }
-        if !groups.with_member.is_empty() || ask == ASKS_MAX {
+        if !groups.with_member.is_empty() || ask == CHECKS_MAX {
             return Err(RemoveNodeError::Member { node: member, groups: groups.shared });
         }
-        glommio::timer::sleep(ASK_PAUSE).await;
+        glommio::timer::sleep(CHECK_INTERVAL).await;
     }
     Ok(())
 }
 
-/// The groups that have a replica here and the node as a member. A core that does not answer may have some.
+/// The local groups that include the node. Fails if a core does not answer, because it might have some.
 async fn groups_with(node: &Node, member: NodeId) -> Result<LedGroups, RemoveNodeError> {
     let mut all = LedGroups::default();
     for inbox in &node.inboxes {

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
 
-/// "There is something to do", for one waiting task. Notifying twice before the task ran is the same as once.
+/// Wakes one waiting task. Notifications coalesce until the task runs.
 #[derive(Default)]
 pub(crate) struct Notify {
     set: Cell<bool>,
@@ -40,14 +40,14 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    /// Lets all who wait go on.
+    /// Wakes all waiters.
     pub(crate) fn open(&self) {
         for waker in self.waiters.take() {
             waker.wake();
         }
     }
 
-    /// Waits while `closed` says so; asked again each time the gate is opened.
+    /// Waits until `closed` returns false, checking each time the gate opens.
     pub(crate) async fn wait_while(&self, closed: impl Fn() -> bool) {
         poll_fn(|context| {
             if !closed() {

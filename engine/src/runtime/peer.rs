@@ -13,7 +13,7 @@ pub(crate) struct Peer {
     pub(crate) node: NodeId,
     pub(crate) cores: AtomicU16,
     pub(crate) links: AtomicU32,
-    /// The highest version of frames that it speaks, as it said in the last handshake; 0 before the first.
+    /// Its highest frame version, from the last handshake; 0 before the first.
     pub(crate) version_max: AtomicU16,
     pub(crate) addresses: Arc<AddressCache>,
     refused: Mutex<Option<String>>,
@@ -36,7 +36,7 @@ impl Peer {
         }
     }
 
-    /// Notes why a handshake was refused. True if that is news.
+    /// Records why a handshake was refused. Returns true if the reason changed.
     pub(crate) fn refuse(&self, reason: &str) -> bool {
         let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
         if refused.as_deref() == Some(reason) {
@@ -51,7 +51,7 @@ impl Peer {
         self.refused.lock().unwrap_or_else(PoisonError::into_inner).is_some()
     }
 
-    /// A handshake succeeded. True if the last one did not.
+    /// Records a successful handshake. Returns true if the previous one was refused.
     pub(crate) fn accept(&self) -> bool {
         self.set_dial_error(None);
         self.refused.lock().unwrap_or_else(PoisonError::into_inner).take().is_some()

@@ -16,7 +16,7 @@ pub(crate) struct PortState {
     pub(crate) key: PortKey,
     /// The core holds answers.
     pub(crate) ready: Cell<bool>,
-    /// Answers of other cores, and refusals that no core was asked for.
+    /// Answers from other cores, and refusals of requests that never reached a core.
     pub(crate) elsewhere: RefCell<Completions>,
     pub(crate) wake: Notify,
 }
@@ -35,7 +35,7 @@ impl PortState {
         self.key.port()
     }
 
-    /// An answer that does not come from this core.
+    /// Delivers an answer that does not come from this core.
     pub(crate) fn answer(&self, token: u64, result: Result<LogIndex, Error>, reply: &[u8]) {
         self.elsewhere.borrow_mut().push(token, result, reply);
         self.wake.notify();

@@ -3,7 +3,7 @@
 use crate::wire::gossip::Gossip;
 use crate::wire::{FRAME_BYTES_MAX, FrameError, HEADER_LEN, HandshakeError, frame_len};
 
-/// Bytes that are nothing a peer says.
+/// Why data from a peer could not be decoded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InvalidMessage {
     #[error("{0}")]
@@ -12,19 +12,19 @@ pub(crate) enum InvalidMessage {
     Gossip(#[from] HandshakeError),
 }
 
-/// What a peer sent.
+/// A message from a peer.
 pub(super) enum Message<'a> {
     Frame(&'a [u8]),
     Gossip(Gossip),
 }
 
-/// Bytes of a link that are not handled yet; frames are handed out in place. Grows to the largest frame, and shrinks back
-/// when large frames no longer come.
+/// A link's unprocessed input, from which frames are borrowed in place. It grows to fit the largest frame and
+/// shrinks once large frames stop arriving.
 pub(super) struct ReadBuffer {
     bytes: Vec<u8>,
     start: usize,
     end: usize,
-    /// Times that all was handled since a large frame came.
+    /// How many times the buffer has emptied since the last large frame.
     drains: u32,
 }
 
@@ -32,14 +32,14 @@ impl ReadBuffer {
     const BASE: usize = 256 << 10;
     /// Less room than this at the end is not worth a system call.
     const LOW: usize = 32 << 10;
-    /// `drains` at which a grown buffer gives its memory back.
+    /// A grown buffer shrinks when `drains` reaches this value.
     const SHRINK_AFTER_DRAINS: u32 = 1000;
 
     pub(super) fn new() -> ReadBuffer {
         ReadBuffer { bytes: vec![0; ReadBuffer::BASE], start: 0, end: 0, drains: 0 }
     }
 
-    /// Where to read to; never empty.
+    /// The free space to read into; never empty.
     pub(super) fn free(&mut self) -> &mut [u8] {
         if self.start == self.end {
             self.start = 0;
@@ -62,7 +62,7 @@ impl ReadBuffer {
         self.end += count;
     }
 
-    /// The next whole message, or `None` if more bytes are needed; then there is room for them.
+    /// The next complete message. If more bytes are needed, makes room for them and returns `None`.
     pub(super) fn message(&mut self, version: u16) -> Result<Option<Message<'_>>, InvalidMessage> {
         let begun = &self.bytes[self.start..self.end];
         let (len, is_news) = match Gossip::len(begun) {
@@ -81,7 +81,7 @@ impl ReadBuffer {
         Ok(Some(if is_news { Message::Gossip(Gossip::decode(message)?) } else { Message::Frame(message) }))
     }
 
-    /// A frame of `len` bytes fits behind `start`, with room to read on.
+    /// Ensures that a frame of `len` bytes fits at `start`.
     fn make_room(&mut self, len: usize) {
         if len > ReadBuffer::BASE {
             self.drains = 0;
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn the_buffer_never_runs_out_of_room_in_the_middle_of_a_frame() {
-        // Frames that do not divide the buffer, many times its size.
+        // Many buffers' worth of frames whose size does not divide the buffer's.
         let sent: Vec<Vec<u8>> = (0..20_000).map(frame).collect();
         let mut buffer = ReadBuffer::new();
         assert_eq!(feed(&mut buffer, &sent.concat(), 100_000), sent);

@@ -1,4 +1,4 @@
-//! One value, once, from a core to a future on any thread and under any async runtime.
+//! A one-shot channel from a core to a future on any thread and any async runtime.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -22,12 +22,12 @@ struct Shared<T> {
 
 impl<T> Shared<T> {
     fn with<R>(&self, f: impl FnOnce(&mut State<T>) -> R) -> R {
-        // The closures below cannot panic half-way: a poisoned state is still a whole one.
+        // The closures below cannot panic midway, so a poisoned state is still consistent.
         f(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-/// Gives the value. Dropped without, the receiver learns that none will come.
+/// The sending half. If it is dropped without sending, the receiver gets `None`.
 pub(crate) struct ReplySender<T> {
     shared: Arc<Shared<T>>,
 }
@@ -45,7 +45,7 @@ pub(crate) fn reply<T>() -> (ReplySender<T>, ReplyReceiver<T>) {
 impl<T> ReplySender<T> {
     pub(crate) fn send(self, value: T) {
         self.shared.with(|state| state.value = Some(value));
-        // Dropping wakes.
+        // Dropping `self` wakes the receiver.
     }
 }
 
@@ -62,12 +62,12 @@ impl<T> Drop for ReplySender<T> {
 }
 
 impl<T> ReplyReceiver<T> {
-    /// Blocks this thread until the value is there. Not on an executor's thread.
+    /// Blocks until the value arrives. Do not call it on an executor's thread.
     pub(crate) fn wait(self) -> Option<T> {
         futures_lite::future::block_on(self)
     }
 
-    /// The same, but not longer than that.
+    /// Like `wait`, but gives up at `until`.
     pub(crate) fn wait_until(mut self, until: Moment) -> Option<T> {
         let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
         let mut context = Context::from_waker(&waker);

@@ -1,7 +1,7 @@
-//! Where a peer is.
+//! Resolves peer host names.
 //!
-//! Names are looked up for each dial, because they may move. But what interrupts a network often takes its name service with it: then the address that
-//! was found last is dialled, and nobody waits for the service.
+//! Every dial resolves the name again, because addresses change. A network outage often takes DNS down too,
+//! so a slow or failed lookup falls back to the last known addresses.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -13,10 +13,10 @@ use std::time::Duration;
 use super::clock;
 use super::tasks::TaskSet;
 
-/// How often it is looked whether the service has answered.
+/// How often to check whether a lookup has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// What is known of the address of one peer.
+/// The last known addresses of one peer.
 #[derive(Debug, Default)]
 pub(crate) struct AddressCache(Mutex<Resolved>);
 
@@ -32,13 +32,14 @@ impl AddressCache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The addresses that were found last, if they are those of `name`.
+    /// The cached addresses, if they belong to `name`.
     fn known(&self, name: &str) -> Option<Vec<SocketAddr>> {
         let resolved = self.resolved();
         resolved.addresses.clone().filter(|_| resolved.name == name)
     }
 
-    /// Whether the service is to be asked: one question is under way at most, for each takes a thread.
+    /// Returns true if the caller should start a lookup. Only one runs at a time, because each occupies a
+    /// thread.
     fn begin(&self) -> bool {
         !std::mem::replace(&mut self.resolved().is_resolving, true)
     }
@@ -52,7 +53,8 @@ impl AddressCache {
     }
 }
 
-/// The addresses of `host:port`, at least one. If they were known before, the service has `timeout` to say something else.
+/// Resolves `host:port` to at least one address. If addresses are cached, waits at most `timeout` for fresh
+/// ones.
 pub(crate) async fn look_up(
     tasks: &Rc<TaskSet>,
     cache: &Arc<AddressCache>,
@@ -111,7 +113,7 @@ mod tests {
     fn an_address_is_kept_while_the_service_does_not_answer_or_knows_nothing() {
         let (cache, old, new) = (AddressCache::default(), "10.0.0.1:9000", "10.0.0.2:9000");
         let resolved = |address: &str| Some(vec![address.parse().unwrap()]);
-        assert!(cache.begin() && !cache.begin(), "one question at a time");
+        assert!(cache.begin() && !cache.begin(), "one lookup at a time");
         cache.end("a:9000", resolved(old));
         assert_eq!(cache.known("a:9000"), resolved(old));
         assert_eq!(cache.known("b:9000"), None, "the node has moved to another name");

@@ -1,8 +1,9 @@
 //! TCP's retransmission timeout on connections between nodes.
 //!
-//! Linux waits at least 200 ms before it sends a lost segment again. That is longer than an election timeout of the `lan` preset, so a few
-//! lost packets would cost every group its leader. From Linux 6.15 on a socket can have a lower minimum. TCP still adds the round-trip time
-//! that it measures. Older kernels refuse the options; there a route can set the same (`ip route change ... rto_min 10ms`).
+//! Linux waits at least 200 ms before retransmitting a lost segment. That exceeds the `lan` preset's election
+//! timeout, so a few lost packets would cost every group its leader. Since Linux 6.15, a socket can set a
+//! lower minimum; TCP still adds the measured round-trip time. Older kernels refuse these options, but a
+//! route can set the same minimum (`ip route change ... rto_min 10ms`).
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -12,7 +13,7 @@ use std::time::Duration;
 const TCP_RTO_MIN_US: libc::c_int = 45;
 const TCP_DELACK_MAX_US: libc::c_int = 46;
 
-/// A segment can be sent this often within an election timeout.
+/// How many transmissions of a segment should fit in one election timeout.
 const ATTEMPTS: u32 = 20;
 /// The kernel's own minimum, and the most that it accepts.
 const RTO_MIN_DEFAULT: Duration = Duration::from_millis(200);
@@ -27,7 +28,7 @@ fn set_timeouts(election_base: Duration, mut set: impl FnMut(libc::c_int, Durati
     let mut timeout = (election_base / ATTEMPTS).max(Duration::from_millis(1));
     while timeout < RTO_MIN_DEFAULT {
         match set(TCP_RTO_MIN_US, timeout) {
-            // Less than two ticks of the kernel's clock.
+            // The kernel refuses values below two ticks of its clock.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => timeout *= 2,
             Err(_) => return,
             Ok(()) => {

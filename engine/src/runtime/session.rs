@@ -1,8 +1,8 @@
-//! Sessions as other threads ask for them.
+//! Session requests from other threads.
 
 use crate::mesh::SessionKind;
 
-/// A request of a client's session that crosses threads.
+/// An owned session request that can cross threads.
 #[derive(Debug)]
 pub(crate) struct SessionRequest {
     pub(crate) kind: SessionKind,

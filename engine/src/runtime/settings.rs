@@ -1,4 +1,4 @@
-//! What a node is started with.
+//! Node settings.
 
 use std::fmt;
 use std::io::Write;
@@ -13,7 +13,7 @@ use crate::api::CoreSettings;
 use crate::core::Fatal;
 use crate::ids::{CoreId, PeerAddress};
 
-/// What a node is started with. Begin with [`NodeSettings::new`]: fields may be added.
+/// The settings that a node starts with. Use [`NodeSettings::new`], because fields may be added.
 #[derive(Clone, Debug)]
 pub struct NodeSettings {
     /// The cluster; never changes.
@@ -22,39 +22,40 @@ pub struct NodeSettings {
     pub node: NodeId,
     /// The data directory.
     pub dir: PathBuf,
-    /// Listens here for peers. Port 0 takes a free one.
+    /// The address to listen on for peers. Port 0 picks a free port.
     pub listen: SocketAddr,
-    /// Listens on this socket, which is bound already, instead of `listen`: for clusters in one process, whose nodes must
-    /// know each other's ports before the first one starts.
+    /// An already bound socket to use instead of `listen`. Useful for in-process clusters, whose nodes must
+    /// know each other's ports before any of them starts.
     pub listener: Option<Arc<TcpListener>>,
     /// All nodes, this one included.
     pub nodes: Vec<PeerAddress>,
-    /// Groups 1 ..= groups.
+    /// The number of groups. Their ids are `1 ..= groups`.
     pub groups: u64,
-    /// Executors of this node.
+    /// The number of cores, each with its own executor.
     pub cores: u16,
-    /// Pin executors to CPUs from this one on; `None`: unpinned (nodes share cores).
+    /// Pins executors to consecutive CPUs starting at this one. `None` leaves them unpinned, for nodes that
+    /// share CPUs.
     pub pin_from: Option<usize>,
-    /// Spin so long before parking, microseconds. Only pinned executors spin.
+    /// How long to spin before parking, in microseconds. Only pinned executors spin.
     pub spin_us: u64,
-    /// The directory may be new: this is the first start of this member, and of the cluster. The groups are founded with all
-    /// of `nodes` as voters.
+    /// Allows an empty directory, for the first start of a new cluster. All of `nodes` become voters in every
+    /// group.
     pub bootstrap: bool,
-    /// The directory may be new: this is the first start of this node, the cluster is there already. Its groups' members
-    /// are what their leaders say; this node is none until it is made one. The other nodes must know it
-    /// ([`crate::runtime::Engine::add_node`], or their configuration).
+    /// Allows an empty directory, for a new node joining an existing cluster. The node belongs to no group
+    /// until a leader adds it. The other nodes must know it, from [`crate::runtime::Engine::add_node`] or
+    /// their configuration.
     pub join: bool,
-    /// Settings of every core, the priorities of nodes as leaders included.
+    /// The settings for every core, including leader priorities.
     pub core: CoreSettings,
-    /// Bounds and times of what surrounds the cores.
+    /// The runtime's limits and timeouts.
     pub runtime: RuntimeSettings,
-    /// What the node tells the program it runs in.
+    /// Callbacks into the embedding program.
     pub hooks: Hooks,
 }
 
 impl NodeSettings {
-    /// A node with one unpinned core and the defaults of everything else, in a directory that must exist already unless
-    /// `bootstrap` is set.
+    /// Default settings with one unpinned core. The directory must already exist unless `bootstrap` or `join`
+    /// is set.
     pub fn new(
         cluster: u64,
         node: NodeId,
@@ -83,10 +84,10 @@ impl NodeSettings {
     }
 }
 
-/// Bounds and times of the runtime: connections, the mesh between cores, the queues of the embedding API, the executors.
+/// Limits and timeouts for connections, the mesh, the embedding API's queues and the executors.
 #[derive(Clone, Debug)]
 pub struct RuntimeSettings {
-    /// A peer that does not take a connection within this time counts as not reachable.
+    /// A peer that does not accept a connection within this time counts as unreachable.
     pub connect_timeout: Duration,
     /// A connection whose handshake takes longer is closed.
     pub handshake_timeout: Duration,
@@ -94,25 +95,27 @@ pub struct RuntimeSettings {
     pub dial_backoff_min: Duration,
     /// The longest pause.
     pub dial_backoff_max: Duration,
-    /// Buffers of the kernel for each connection and direction, bytes; 0 leaves them to the kernel, which adapts them.
+    /// The kernel's send and receive buffer size per connection. With 0, the kernel tunes them automatically.
     pub socket_buffer_bytes: usize,
-    /// Accepted connections whose handshake is under way, at most. A further one replaces an idle one, or is closed at once.
+    /// The maximum number of concurrent incoming handshakes. A further connection evicts an idle one or is
+    /// closed immediately.
     pub handshakes_max: u32,
-    /// Requests from one core of this node to another that are not answered, at most; further ones are `Busy`.
+    /// The maximum number of unanswered requests from one core to another. Further requests fail with `Busy`.
     pub mesh_requests_max: u32,
-    /// Payload bytes of them; a larger request is let in when no other one waits.
+    /// Their maximum total payload. A larger request is admitted when it is the only one.
     pub mesh_bytes_max: u64,
-    /// Requests of the embedding API waiting to be taken by one core, at most; further ones are `Busy`.
+    /// The maximum number of embedding API requests queued for one core. Further requests fail with `Busy`.
     pub queue_requests_max: u32,
-    /// Payload bytes of them.
+    /// Their maximum total payload.
     pub queue_bytes_max: u64,
-    /// At shutdown, wait so long for other nodes to take over.
+    /// How long shutdown waits for other nodes to take over leadership.
     pub hand_over_max: Duration,
-    /// At shutdown, wait so long for services to return.
+    /// How long shutdown waits for services to return.
     pub services_stop_max: Duration,
-    /// At shutdown, wait so long for answers to requests that are under way.
+    /// How long shutdown waits for pending requests.
     pub drain_max: Duration,
-    /// Memory that each executor registers with io_uring for I/O of its own (the log has its own ring and buffers), bytes.
+    /// The memory that each executor registers with io_uring for its own I/O. The log has a separate ring and
+    /// buffers.
     pub io_memory_bytes: usize,
     /// How the logs make their writes durable.
     pub durable_writes: logdrive_wal::DurableWrites,
@@ -146,18 +149,18 @@ impl Default for RuntimeSettings {
     }
 }
 
-/// What the node tells the program it runs in.
+/// Callbacks into the embedding program.
 #[derive(Clone)]
 pub struct Hooks {
-    /// A core cannot go on (see [`Fatal`]). Called on that core's thread. The default prints the message and ends the process
-    /// with exit code 70: restart is recovery. If it returns, all cores of the node stop as if the process had crashed, and
-    /// [`crate::runtime::Engine::shutdown`] returns the error.
+    /// Called on a core's thread when it hits a [`Fatal`] error. The default prints the message and exits
+    /// with code 70; the node recovers when restarted. If the hook returns, all cores stop as if the process
+    /// had crashed, and [`crate::runtime::Engine::shutdown`] returns the error.
     pub on_fatal: Arc<dyn Fn(&Fatal) + Send + Sync>,
-    /// A core reads its log back: so many bytes of so many. Called on that core's thread.
+    /// Called on a core's thread while it replays its log, with the bytes done and the total.
     pub on_progress: Arc<dyn Fn(CoreId, u64, u64) + Send + Sync>,
 }
 
-/// Exit code of the process when a core cannot go on (EX_SOFTWARE of sysexits.h).
+/// The exit code after a fatal error (`EX_SOFTWARE` in sysexits.h).
 pub const EXIT_FATAL: i32 = 70;
 
 impl Default for Hooks {
@@ -172,9 +175,10 @@ impl Default for Hooks {
     }
 }
 
-/// Writes a line before the process ends. Not with `eprintln`: what a test prints is kept for its end, which does not come.
+/// Prints a line just before the process ends. It avoids `eprintln`, whose output the test harness would
+/// capture and never show.
 pub(crate) fn print_before_exit(line: &str) {
-    // Where nobody can be told, ending is all that is left.
+    // If stderr fails, there is nothing left to do but exit.
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
@@ -184,5 +188,5 @@ impl fmt::Debug for Hooks {
     }
 }
 
-/// So long a core is waited for that has nothing to do but to answer.
+/// How long to wait for a core to answer a status request.
 pub const ANSWER_MAX: Duration = Duration::from_secs(5);

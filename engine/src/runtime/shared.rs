@@ -1,4 +1,4 @@
-//! What all cores of a node, and the handles of the embedding program, share.
+//! State shared by all cores of a node and by the embedding program's handles.
 
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -18,16 +18,17 @@ use super::peer::Peer;
 use super::settings::NodeSettings;
 use super::status::{PeerStatus, RuntimeCounters};
 
-/// From 1 on.
+/// Whole seconds, at least 1.
 fn seconds(now: Moment) -> u32 {
     u32::try_from(now.0 / 1_000_000_000).unwrap_or(u32::MAX).max(1)
 }
 
-/// When this node ceased to lead each of its groups, by group id, in seconds of [`Moment`] and from 1 on; 0: it never did.
+/// When this node last stopped leading each group, in [`Moment`] seconds; 0 for never. Indexed by group id
+/// minus 1.
 struct LastLed(Vec<AtomicU32>);
 
 impl LastLed {
-    /// What was led in the life before nobody knows: the groups that this node should lead, most likely, until now.
+    /// Leadership before the restart is unknown, so assume that this node led its preferred groups until now.
     fn new(now: Moment, is_preferred: &[bool]) -> LastLed {
         let last_led = |is_preferred: &bool| if *is_preferred { seconds(now) } else { 0 };
         LastLed(is_preferred.iter().map(|it| AtomicU32::new(last_led(it))).collect())
@@ -43,7 +44,7 @@ impl LastLed {
     }
 }
 
-/// Nodes that are dialled in the life of a process, at most: far more than a cluster has.
+/// The maximum number of peers over the life of the process, far above any cluster's size.
 const PEERS_MAX: usize = 1024;
 
 #[derive(Default)]
@@ -60,14 +61,14 @@ pub(crate) struct Counters {
     pub(crate) executors_roused: AtomicU64,
 }
 
-/// Adds one; nobody orders anything by these.
+/// Increments a counter. Counters synchronise nothing, so relaxed ordering is enough.
 pub(crate) fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
 pub(crate) struct Node {
     pub(crate) settings: NodeSettings,
-    /// By group id, from 1 on; `None`: not on this node.
+    /// Indexed by group id minus 1; `None` if the group is not on this node.
     locations: Vec<Option<GroupLocation>>,
     /// Leader of each group as last seen here, by group id. Written only by the core that hosts the group.
     leaders: Vec<AtomicU32>,
@@ -79,16 +80,16 @@ pub(crate) struct Node {
     /// All nodes with their addresses.
     pub(crate) known_nodes: Arc<KnownNodes>,
     peers: RwLock<Vec<Arc<Peer>>>,
-    /// The cluster's, as it is in the directory.
+    /// The cluster level stored in the directory.
     pub(crate) level: Arc<AtomicU16>,
     pub(crate) counters: Counters,
-    /// Services end.
+    /// Set when services should stop.
     stopping: AtomicBool,
     fatal: Mutex<Option<Fatal>>,
 }
 
 impl Node {
-    /// `is_preferred`, by group id from 1 on: whether this node should lead the group.
+    /// `is_preferred` says, for each group in id order, whether this node is its preferred leader.
     pub(crate) fn new(
         settings: NodeSettings,
         locations: Vec<Option<GroupLocation>>,
@@ -130,7 +131,7 @@ impl Node {
         NodeId(leader.map_or(0, |leader| leader.load(Ordering::Acquire)))
     }
 
-    /// The owner of the group tells its leader.
+    /// Records a group's leader. Called by the core that hosts the group.
     pub(crate) fn set_leader(&self, now: Moment, group: GroupId, leader: NodeId) {
         let (at, me) = ((group.0 - 1) as usize, self.settings.node);
         if self.leaders[at].load(Ordering::Relaxed) == me.0 && leader != me {
@@ -139,14 +140,14 @@ impl Node {
         self.leaders[at].store(leader.0, Ordering::Release);
     }
 
-    /// Whether this node leads a group or did so within a time, or may have before it was started.
+    /// Whether this node leads a group or led it within the last `time`, possibly before a restart.
     pub(crate) fn led_within(&self, now: Moment, group: GroupId, time: Duration) -> bool {
         let at = group.0.checked_sub(1).and_then(|at| usize::try_from(at).ok());
         at.is_some_and(|at| self.last_led.is_within(at, now, time))
             || self.leader_of(group) == self.settings.node
     }
 
-    /// After one or more [`Node::set_leader`].
+    /// Call this after one or more calls to [`Node::set_leader`].
     pub(crate) fn leaders_changed(&self) {
         self.leadership_epoch.fetch_add(1, Ordering::AcqRel);
     }
@@ -172,7 +173,7 @@ impl Node {
             .cloned()
     }
 
-    /// Makes peers of the nodes that are on the roll by now, and returns them.
+    /// Creates and returns a peer for each newly known node.
     pub(crate) fn new_peers(&self) -> Vec<Arc<Peer>> {
         let mut peers = self.peers.write().unwrap_or_else(PoisonError::into_inner);
         let is_new =
@@ -184,7 +185,7 @@ impl Node {
         new
     }
 
-    /// Of the nodes that count at present.
+    /// The status of the peers that currently count as cluster nodes.
     pub(crate) fn peer_status(&self) -> Vec<PeerStatus> {
         let nodes = self.known_nodes.nodes();
         let peers = self.peers();
@@ -214,7 +215,7 @@ impl Node {
         self.stopping.load(Ordering::Acquire)
     }
 
-    /// A core cannot go on. The first one counts.
+    /// Records a fatal error. Only the first is kept.
     pub(crate) fn set_fatal(&self, fatal: &Fatal) {
         let mut first = self.fatal.lock().unwrap_or_else(PoisonError::into_inner);
         first.get_or_insert_with(|| fatal.clone());
@@ -224,7 +225,7 @@ impl Node {
         self.fatal.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Where an error must be one of the caller's doing: the group is not here.
+    /// A group's location, or `NoSuchGroup`.
     pub(crate) fn hosted(&self, group: GroupId) -> Result<GroupLocation, Error> {
         self.location(group).ok_or(Error::NoSuchGroup)
     }

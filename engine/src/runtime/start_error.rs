@@ -1,4 +1,4 @@
-//! Why a node did not start: what happened, where, what to do.
+//! Startup errors. Each message says what happened, where, and what to do.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,11 +11,11 @@ use crate::api::LimitError;
 use crate::core::OpenError;
 use crate::node::NodeError;
 
-/// Why a node did not start. What happened, where, what to do.
+/// Why a node did not start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// The settings contradict themselves.
+    /// The settings are invalid.
     #[error("invalid settings: {0}")]
     Settings(#[from] SettingsError),
     /// The limit on locked memory is too low for the executors.
@@ -30,15 +30,15 @@ pub enum StartError {
         /// What the executors of this node register.
         needed: u64,
     },
-    /// An executor could not be made.
+    /// An executor could not be created.
     #[error("the executor of core {core} did not start: {error}")]
     Executor {
         /// Which core.
         core: u16,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
-    /// The data directory was refused: it is another node's, or another cluster's, or empty, or in use, or damaged.
+    /// The data directory belongs to another node or cluster, or is empty, in use or damaged.
     #[error("the data directory was refused: {0}")]
     Node(Box<NodeError>),
     /// A directory could not be used.
@@ -46,7 +46,7 @@ pub enum StartError {
     Directory {
         /// The directory.
         dir: PathBuf,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
     /// The kernel has no io_uring, or does not let this process use it.
@@ -57,7 +57,7 @@ pub enum StartError {
         /// What the kernel said, and what to do about it.
         error: RingError,
     },
-    /// The directory of a core's log could not be used: another process has it, ...
+    /// A core's log directory could not be used, for example because another process holds it.
     #[error("core {core}: {error}")]
     Disk {
         /// Which core.
@@ -65,7 +65,7 @@ pub enum StartError {
         /// Why, and what to do.
         error: RingError,
     },
-    /// The log of a core, or its snapshots, did not open.
+    /// A core's log or snapshots could not be opened.
     #[error("cannot open {} of core {core} in {}: {error}", match error {
         OpenError::Snapshots(_) => "the snapshots",
         _ => "the log",
@@ -75,21 +75,21 @@ pub enum StartError {
         core: u16,
         /// Its directory.
         dir: PathBuf,
-        /// Why.
+        /// The cause.
         error: OpenError,
     },
-    /// The address for peers could not be listened on.
+    /// The peer address could not be bound.
     #[error("cannot listen for peers on {address}: {error}")]
     Listen {
         /// The address.
         address: SocketAddr,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
 }
 
 impl StartError {
-    /// A ring that could not be set up: the machine's fault, or the directory's.
+    /// Classifies a ring setup failure as a problem with the machine or with the directory.
     pub(crate) fn ring(core: u16, error: RingError) -> StartError {
         match error {
             RingError::Missing { .. } | RingError::Forbidden { .. } | RingError::LockedMemory { .. } => {
@@ -119,7 +119,7 @@ pub enum SettingsError {
     /// A node is listed twice.
     #[error("node {node} is listed twice")]
     DuplicateNode {
-        /// Which.
+        /// The duplicate id.
         node: NodeId,
     },
     /// More nodes than a group can have voters.
@@ -133,15 +133,15 @@ pub enum SettingsError {
     /// No cores.
     #[error("a node needs at least one core")]
     NoCores,
-    /// No groups, or more than the engine can number.
+    /// The number of groups is out of range.
     #[error("the number of groups must be between 1 and {max}, not {groups}")]
     Groups {
-        /// As set.
+        /// The configured value.
         groups: u64,
         /// The limit.
         max: u64,
     },
-    /// A limit with which no core could work.
+    /// A limit in the core settings is unusable.
     #[error(transparent)]
     Limit(#[from] LimitError),
     /// Pinning to CPUs that do not exist.

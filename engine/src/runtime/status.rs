@@ -6,12 +6,12 @@ use logdrive_shard::GroupId;
 
 use crate::core::{CoreMetrics, Survey};
 
-/// How the connections to another node are.
+/// The connection status of another node.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct PeerStatus {
     /// The node.
     pub node: u32,
-    /// Cores of that node, as it said in the last handshake; 0 before the first.
+    /// Its number of cores, from the last handshake; 0 before the first.
     pub cores: u16,
     /// Connections that are up between its cores and the cores of this node.
     pub links: u32,
@@ -19,25 +19,25 @@ pub struct PeerStatus {
     pub refused: Option<String>,
 }
 
-/// Counts of a node's connections since its start.
+/// A node's connection counters since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct RuntimeCounters {
-    /// Connections that came in at the address for peers.
+    /// Connections accepted at the peer address.
     pub connections_accepted: u64,
-    /// Of those, the ones whose handshake did not end in a link: strangers, refusals, timeouts.
+    /// Accepted connections whose handshake failed: unknown callers, refusals and timeouts.
     pub handshakes_failed: u64,
-    /// Connections closed at once because too many handshakes were under way.
+    /// Connections closed because too many handshakes were in progress.
     pub handshakes_over_limit: u64,
-    /// Connections closed because the peer sent garbage.
+    /// Connections closed because the peer sent invalid data.
     pub frames_refused: u64,
-    /// Dials that did not end in a link.
+    /// Dials that did not produce a link.
     pub dials_failed: u64,
-    /// Times that a link's socket was full: its frames waited.
+    /// How often frames had to wait for a full socket.
     pub writes_blocked: u64,
-    /// Times that a core over its bounds kept the links from being read.
+    /// How often an overloaded core paused reading from its links.
     pub reads_paused: u64,
-    /// Times that a core was not awake when it was to be, and was woken from outside: it had gone to sleep with work to do, or the
-    /// machine did not let it run.
+    /// How often the watchdog woke an overdue core, which had either parked with work to do or been starved
+    /// of CPU.
     pub executors_roused: u64,
 }
 
@@ -63,19 +63,20 @@ pub struct CoreReading {
     pub longest_slice: Duration,
 }
 
-/// The groups that a node leads, as far as another node is concerned.
+/// The groups that this node leads, and the groups that include a given other node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LedGroups {
-    /// All of them.
+    /// All groups that this node leads.
     pub led: Vec<GroupId>,
-    /// Those of which the other node is a member, or will be.
+    /// Those in which the other node is or will be a member.
     pub with_member: Vec<GroupId>,
-    /// The same of all groups that have a replica here, whoever leads them. Those that others lead may have got rid of it since.
+    /// All local groups that include the other node, regardless of leader. This may be stale for groups led
+    /// elsewhere.
     pub shared: Vec<GroupId>,
 }
 
 impl LedGroups {
-    /// What another core says as well.
+    /// Merges another core's answer.
     pub(crate) fn add(&mut self, more: LedGroups) {
         for (list, more) in [
             (&mut self.led, more.led),

@@ -1,5 +1,7 @@
-//! The tasks of one core. glommio drops detached tasks without a word when an executor ends, or leaks them when they wait for
-//! something: here every task is known, so that a stop can cancel all of them and what they hold is really dropped.
+//! Tracks the tasks of one core.
+//!
+//! When an executor ends, glommio silently drops detached tasks, or leaks them if they are waiting. Tracking
+//! every task lets shutdown cancel them all and release what they hold.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -20,8 +22,8 @@ struct Slots {
 }
 
 impl TaskSet {
-    /// Runs a task on this executor, later in this turn; never at once, so that callers may hold borrows. Nothing is run once
-    /// the set is cancelled.
+    /// Schedules a task on this executor. It never runs immediately, so callers may hold borrows. Does
+    /// nothing once the set is cancelled.
     pub(crate) fn spawn(self: &Rc<Self>, future: impl Future<Output = ()> + 'static) {
         if self.closed.get() {
             return;
@@ -50,7 +52,7 @@ impl TaskSet {
         slots.free.push(slot);
     }
 
-    /// Cancels every task and waits until each is dropped with what it holds. Not to be called from a task of the set.
+    /// Cancels every task and waits until all are dropped. Do not call it from a task in the set.
     pub(crate) async fn cancel_all(&self) {
         self.closed.set(true);
         loop {

@@ -1,4 +1,4 @@
-//! One core's thread: opens the log, runs the executor, follows orders to stop.
+//! One core's thread: it opens the log, runs the executor and handles shutdown.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -39,9 +39,9 @@ pub(crate) struct CoreStart {
     pub(crate) services: Arc<Vec<Box<Service>>>,
     /// Core 0 accepts for all.
     pub(crate) listener: Option<std::net::TcpListener>,
-    /// Told once whether the core opened.
+    /// Reports, once, whether the core opened.
     pub(crate) opened: Sender<Result<LogEnd, StartError>>,
-    /// Hangs up if another core did not open.
+    /// Signals the start, or closes if another core failed to open.
     pub(crate) go: Receiver<()>,
 }
 
@@ -51,8 +51,8 @@ pub(crate) struct LogEnd {
     pub(crate) end: u64,
 }
 
-/// The body of a core's thread. A panic here would leave the node half alive: it ends the process instead. (Panics of the state machine
-/// at an entry do not come so far: `core/procedures/panics.rs`.)
+/// The body of a core's thread. A panic here would leave the node half alive, so it aborts the process. The
+/// core catches state machine panics in `apply` before they get here.
 pub(crate) fn run<M: StateMachine>(start: CoreStart, machine: impl Fn(CoreId) -> M + 'static) {
     let core = start.id.0;
     let result = catch_unwind(AssertUnwindSafe(|| open_and_run(start, machine)));
@@ -73,8 +73,8 @@ fn open_and_run<M: StateMachine>(start: CoreStart, machine: impl Fn(CoreId) -> M
         let durable_writes = node.settings.runtime.durable_writes;
         let open = |dir, options| RingDisk::open(dir, options).map_err(|error| StartError::ring(id.0, error));
         let log = open(&dirs.log, RingOptions { durable_writes, ..RingOptions::default() })?;
-        // Large files now and then: no registered memory, nothing that a probe would be worth, for files are synced as a whole, and
-        // nobody waits for a chunk.
+        // Occasional large files need no registered buffers. Probing the disk is pointless too: files are
+        // synced as a whole, and nothing waits for a single chunk.
         let (durable_writes, background) = (DurableWrites::Dsync, true);
         let snapshot_ring = RingOptions {
             buffers: 0,
@@ -99,7 +99,7 @@ fn open_and_run<M: StateMachine>(start: CoreStart, machine: impl Fn(CoreId) -> M
     let (executor, core) = match open() {
         Ok(open) => open,
         Err(error) => {
-            // Nobody listens only if another core failed first.
+            // This fails only if another core failed first.
             let _ = opened.send(Err(error));
             return;
         }
@@ -133,13 +133,13 @@ fn executor(node: &Node, id: CoreId, log_dir: &std::path::Path) -> Result<LocalE
         .blocking_thread_pool_placement(PoolPlacement::Unbound(1))
         .make();
     made.map_err(|error| match RingDisk::open(log_dir, RingOptions::default()) {
-        // The log's ring says more about what is missing.
+        // The log's ring gives a more helpful error.
         Err(ring) => StartError::ring(id.0, ring),
         Ok(_) => StartError::Executor { core: id.0, error: io::Error::from(error) },
     })
 }
 
-/// Orders that end a core, and what they wait for.
+/// A core's shutdown state: its running services and any stop request.
 #[derive(Default)]
 pub(crate) struct Lifecycle {
     services: Cell<usize>,
@@ -220,7 +220,7 @@ async fn turns<M: StateMachine>(task: Rc<CoreTask<M>>, lifecycle: Rc<Lifecycle>)
         match task.turn(&mut scratch) {
             TurnOutcome::Done => {}
             TurnOutcome::SliceDue => {
-                // Behind all that is ready: connections write what the turn answered, peers get their frames.
+                // Let ready tasks run first, so that this turn's answers and frames go out.
                 futures_lite::future::yield_now().await;
                 task.slice();
             }
@@ -232,8 +232,8 @@ async fn turns<M: StateMachine>(task: Rc<CoreTask<M>>, lifecycle: Rc<Lifecycle>)
     }
 }
 
-/// Wakes the turn when the core's next deadline comes, and the executor every few milliseconds whatever happens (glommio can
-/// park with runnable tasks).
+/// Wakes the turn task at the core's next deadline. Also wakes the executor every few milliseconds, because
+/// glommio can park with runnable tasks.
 async fn deadlines<M: StateMachine>(task: Rc<CoreTask<M>>) {
     loop {
         let mut timer = glommio::timer::Timer::new(task.arm());
@@ -247,7 +247,7 @@ async fn deadlines<M: StateMachine>(task: Rc<CoreTask<M>>) {
     }
 }
 
-/// Tells the core when one of its disks, that of the log or that of the snapshots, has completions.
+/// Notifies the core of completions on its log disk or snapshot disk.
 async fn completions<M: StateMachine>(task: Rc<CoreTask<M>>, lifecycle: Rc<Lifecycle>, of_snapshots: bool) {
     let event_fd = task.with_core(|core| match of_snapshots {
         false => core.wal().disk().event_fd(),
@@ -273,7 +273,7 @@ async fn completions<M: StateMachine>(task: Rc<CoreTask<M>>, lifecycle: Rc<Lifec
     }
 }
 
-/// Takes what other threads bring.
+/// Handles input from other threads.
 async fn inbox<M: StateMachine>(task: Rc<CoreTask<M>>, connector: Arc<Connector>, lifecycle: Rc<Lifecycle>) {
     let mut scratch = TurnBuffers::default();
     let mut items = Vec::new();
@@ -371,16 +371,16 @@ fn take_item<M: StateMachine>(
     }
 }
 
-/// When whoever waits for a campaign is told that it was in vain.
+/// The deadline for a requested campaign.
 fn give_up_at<M: StateMachine>(task: &CoreTask<M>) -> logdrive_shard::Moment {
     let shard = &task.base.node.settings.core.shard;
     task.now().after(shard.election_base * 2 + shard.election_spread)
 }
 
-/// How often a stopping core looks whether it may go on.
+/// How often a stopping core checks its progress.
 const STOP_POLL: Duration = Duration::from_millis(2);
 
-/// Gives leadership away and waits until it is gone, or nobody is there to take it, or it takes too long.
+/// Hands over leadership. Finishes when no leaders remain, no peer is alive, or the timeout expires.
 async fn hand_over<M: StateMachine>(task: Rc<CoreTask<M>>, reply: ReplySender<()>) {
     let _ = task.input(Event::HandOver);
     let give_up = clock::now().after(task.base.node.settings.runtime.hand_over_max);
@@ -414,7 +414,7 @@ async fn stop_services<M: StateMachine>(
     reply.send(());
 }
 
-/// Waits until all requests are answered, or it takes too long.
+/// Waits until all requests are answered or the timeout expires.
 async fn drain<M: StateMachine>(task: &Rc<CoreTask<M>>) {
     let give_up = clock::now().after(task.base.node.settings.runtime.drain_max);
     while clock::now() < give_up {

@@ -1,4 +1,4 @@
-//! A rate limit for log lines that strangers can cause.
+//! A rate limit for log lines that unauthenticated callers can trigger.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;

@@ -14,7 +14,8 @@ use super::gossip;
 use super::reply::ReplySender;
 use super::shared::Node;
 
-/// Raises the level to the highest that this program knows, if all nodes but those in `without` know it too. Answers with the level.
+/// Raises the level to this build's highest, if all nodes outside `without` support it. Replies with the
+/// level.
 pub(crate) async fn upgrade(
     node: Arc<Node>,
     connector: Arc<Connector>,
@@ -42,7 +43,8 @@ async fn raise(node: &Node, connector: &Connector, without: &[NodeId]) -> Result
     Ok(LEVEL_MAX)
 }
 
-/// The nodes that count, are not in `without`, and do not speak the frames of the highest level on a connection that is up.
+/// The cluster nodes outside `without` that are disconnected or do not speak the highest level's frame
+/// version.
 fn blocking_nodes(node: &Node, without: &[NodeId]) -> Vec<BlockingNode> {
     let needed = versions_at(LEVEL_MAX).min;
     let nodes = node.known_nodes.nodes();

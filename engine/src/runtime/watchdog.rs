@@ -1,13 +1,13 @@
-//! Sees to it that the executors turn.
+//! A watchdog thread that keeps the executors running.
 //!
-//! glommio's executor parks although tasks are ready if its preemption timer runs out between its look at the rings and the first of its
-//! task queues, as it does when the machine puts the thread aside there. What wakes it then is the next event: I/O, another thread, the
-//! timer that each core has armed. But if that timer has just gone off, its task is among those that are ready, none is armed, and
-//! whoever else would wake the core believes that it is awake already. At its start, before any task of ours has run, and at its end, when all
-//! timers are cancelled, there is nothing at all that would wake it. A node that nobody sends anything stood still for ever.
+//! glommio can park with runnable tasks. This happens when its preemption timer expires between polling the
+//! rings and running the first task queue, for example because the thread was descheduled. Normally the next
+//! event wakes it: I/O, another thread, or the core's timer. But if that timer has just fired, its task is
+//! among the runnable ones, no timer is armed, and other wakers believe that the core is awake. During
+//! startup and shutdown there are no timers at all. A node without traffic could hang forever.
 //!
-//! Only another thread can help. It wakes the core as whoever brings something does, and interrupts the system call that the executor sleeps
-//! in with a signal, which works without anything of ours being ready.
+//! Only another thread can help. The watchdog wakes the core through its inbox. If that is not enough, it
+//! interrupts the executor's system call with a signal, which needs no cooperation from our tasks.
 
 use std::io;
 use std::sync::Arc;
@@ -18,15 +18,16 @@ use std::time::Duration;
 use super::clock;
 use super::shared::{Node, count};
 
-/// Looks at the cores once in so many wake intervals.
+/// The time between checks, in wake intervals.
 const INTERVALS_PER_CHECK: u32 = 4;
-/// A core that was to be awake before so many wake intervals is roused: late it is often, when the machine is busy, and rousing one that
-/// is awake costs it a look at its channels.
+/// A core overdue by this many wake intervals is woken. That is common on a busy machine, and a needless
+/// wake-up only makes the core poll its channels.
 const INTERVALS_LATE: u32 = 2;
-/// One that is so late is interrupted as well. A busy machine hardly ever makes a core that late, and no system call is interrupted without need.
+/// A core overdue by this many is also interrupted. Load alone rarely causes such a delay, so system calls
+/// are not interrupted needlessly.
 const INTERVALS_ASLEEP: u32 = 25;
 
-/// The thread; it ends when this is dropped.
+/// The watchdog thread. Dropping this ends it.
 pub(crate) struct Watchdog {
     stop: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,

@@ -1,4 +1,4 @@
-//! Sessions and state to chunks and back.
+//! Encodes sessions and state into chunks, and decodes them again.
 
 use std::collections::VecDeque;
 
@@ -10,23 +10,23 @@ use super::format::{CHUNK_HEAD, ChunkPlace, HEADER_BYTES, SnapshotHeader, open, 
 use super::names::SnapshotId;
 use super::types::Compression;
 
-/// Bytes of content in a compressed block, at most: as far as LZ4 looks back.
+/// The maximum uncompressed size of a block, equal to LZ4's window.
 pub(super) const BLOCK_BYTES: usize = 64 << 10;
-/// Content that is made of a chunk in one go.
+/// How much content is decoded at a time.
 const PIECE_BYTES: usize = 16 << 10;
-/// Bytes of a chunk's CRC, in front of all that it is of.
+/// The length of a chunk's CRC, which precedes the bytes it covers.
 const CRC_BYTES: usize = 4;
-/// Bytes of a block's head: bytes of its content, bytes of what follows.
+/// The length of a block header: the uncompressed length and the stored length.
 const BLOCK_HEAD: usize = 8;
 
-/// A sealed chunk that is to be written.
+/// A sealed chunk waiting to be written.
 pub(super) struct Piece {
     pub(super) offset: u64,
     pub(super) buffer: Buffer,
     pub(super) len: u32,
 }
 
-/// What the header says of the content when all of it was seen.
+/// Running lengths and checksums, which end up in the header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Totals {
     pub(super) content_bytes: u64,
@@ -35,19 +35,19 @@ pub(super) struct Totals {
     pub(super) chunks_crc: u32,
 }
 
-/// Makes chunks of content.
+/// Turns content into chunks.
 pub(super) struct Encoder {
     id: SnapshotId,
     chunk_bytes: u32,
     compression: Compression,
-    /// Of the block that is not compressed yet.
+    /// Content waiting to be compressed.
     block: Vec<u8>,
     packed: Vec<u8>,
     /// The chunk that is not full yet.
     open: Option<Chunk>,
     number: u64,
     totals: Totals,
-    /// What is behind the head of a full chunk.
+    /// Combines checksums for the payload of a full chunk.
     full: CrcCombiner,
 }
 
@@ -56,7 +56,7 @@ struct Chunk {
     buffer: Buffer,
     /// Where its payload ends.
     end: usize,
-    /// Of its payload so far: all of a chunk need not be looked at in the moment in which it is full.
+    /// The running payload checksum, which avoids a pass over the chunk when it fills.
     crc: u32,
 }
 
@@ -68,7 +68,7 @@ impl Encoder {
         Encoder { id, chunk_bytes, compression, block, packed, open: None, number: 0, totals, full }
     }
 
-    /// Content that fits without more than one more chunk becoming full, whatever it is.
+    /// How much content can be added without filling more than one chunk, however it compresses.
     pub(super) fn room(&self) -> usize {
         match self.compression {
             Compression::Off => {
@@ -79,7 +79,7 @@ impl Encoder {
         }
     }
 
-    /// Takes content. Full chunks go to `pieces`.
+    /// Adds content, pushing full chunks to `pieces`.
     pub(super) fn push(
         &mut self,
         bytes: &[u8],
@@ -88,7 +88,7 @@ impl Encoder {
     ) {
         self.totals.content_bytes += bytes.len() as u64;
         match self.compression {
-            // What is stored is the content: the sums of the chunks make the content's.
+            // The content is stored as is, so its checksum is derived from those of the chunks.
             Compression::Off => self.store(bytes, new, pieces),
             Compression::Lz4 => {
                 self.totals.content_crc = crc32c::crc32c_append(self.totals.content_crc, bytes);
@@ -105,7 +105,7 @@ impl Encoder {
         }
     }
 
-    /// The last chunk goes to `pieces`.
+    /// Pushes the last chunk to `pieces`.
     pub(super) fn finish(
         &mut self,
         new: &mut impl FnMut() -> Buffer,
@@ -118,12 +118,12 @@ impl Encoder {
         self.totals
     }
 
-    /// Takes the open chunk's buffer back, when the file is given up.
+    /// Reclaims the open chunk's buffer when the file is abandoned.
     pub(super) fn take_buffer(&mut self) -> Option<Buffer> {
         self.open.take().map(|chunk| chunk.buffer)
     }
 
-    /// Compresses the block; as it is if that does not make it shorter.
+    /// Compresses the block, or stores it as is if compression does not shrink it.
     fn pack(&mut self, new: &mut impl FnMut() -> Buffer, pieces: &mut VecDeque<Piece>) {
         let block = std::mem::take(&mut self.block);
         let mut packed = std::mem::take(&mut self.packed);
@@ -156,7 +156,7 @@ impl Encoder {
         }
     }
 
-    /// Of the chunk that is being filled.
+    /// The position of the chunk being filled.
     fn place(&self) -> ChunkPlace {
         let offset = HEADER_BYTES as u64 + self.number * u64::from(self.chunk_bytes);
         ChunkPlace { id: self.id, number: self.number, offset }
@@ -185,11 +185,11 @@ impl Encoder {
     }
 }
 
-/// Makes content of chunks, in their order, and checks everything on the way.
+/// Verifies chunks in order and turns them back into content.
 pub(super) struct Decoder {
     next: u64,
     totals: Totals,
-    /// Of a block whose end is in a later chunk: its head and what there is of it.
+    /// The start of a block that continues in a later chunk.
     block: Vec<u8>,
 }
 
@@ -199,19 +199,19 @@ impl Decoder {
         Decoder { next: 0, totals, block: Vec::new() }
     }
 
-    /// The chunk that is to come.
+    /// The number of the next chunk.
     pub(super) fn next(&self) -> u64 {
         self.next
     }
 
-    /// Takes the next chunk and checks it. Where its payload lies; [`Decoder::content`] makes content of that.
+    /// Verifies the next chunk and returns its payload range, for [`Decoder::content`].
     pub(super) fn push(
         &mut self,
         header: &SnapshotHeader,
         chunk: &[u8],
     ) -> Result<std::ops::Range<usize>, DamageKind> {
         let payload = open(header, self.next, chunk)?.len();
-        // The chunk's CRC stands in its first bytes, and is right: the others are summed already.
+        // The chunk starts with its verified CRC, so the rest need not be checksummed again.
         let (stored, others) = chunk.split_at(CRC_BYTES);
         let sum = stored.first_chunk().map_or(0, |stored| u32::from_le_bytes(*stored));
         let front = crc32c::crc32c_append(self.totals.chunks_crc, stored);
@@ -221,8 +221,9 @@ impl Decoder {
         Ok(CHUNK_HEAD..CHUNK_HEAD + payload)
     }
 
-    /// Adds content to `out`, and answers how much of the payload that took: what is left comes with the next call, because
-    /// a short payload may be much content, and a long one much work. At least [`PIECE_BYTES`] of content, or all there is.
+    /// Appends at least [`PIECE_BYTES`] of content to `out`, or all that remains, and returns how much
+    /// payload it consumed. It stops there because a short payload may expand a lot, and a long one takes
+    /// time.
     pub(super) fn content(
         &mut self,
         header: &SnapshotHeader,
@@ -285,7 +286,7 @@ impl Decoder {
         Ok(payload.len() - rest.len())
     }
 
-    /// After the last chunk: whether the whole is what the header says.
+    /// After the last chunk, checks the totals against the header.
     pub(super) fn finish(&self, header: &SnapshotHeader) -> Result<(), DamageKind> {
         let totals = &self.totals;
         if self.next != header.chunks() || totals.stored_bytes != header.stored_bytes {
@@ -310,7 +311,7 @@ impl Decoder {
     }
 }
 
-/// Bytes of a block's content and of what is stored of it.
+/// A block's uncompressed and stored lengths.
 fn lengths(head: &[u8; BLOCK_HEAD]) -> (usize, usize) {
     let [a, b, c, d, e, f, g, h] = *head;
     (u32::from_le_bytes([a, b, c, d]) as usize, u32::from_le_bytes([e, f, g, h]) as usize)

@@ -1,25 +1,26 @@
-//! The CRC-32C of two pieces, one behind the other, from those of each: a sum over all of a chunk need not be made in the moment
-//! in which the chunk is full, and no byte is summed twice because two sums cover it.
+//! Computes the CRC-32C of a concatenation from the CRCs of its pieces. This avoids a pass over each chunk
+//! when it fills, and avoids reading bytes twice when two checksums cover them.
 //!
-//! A CRC is the remainder of a polynomial over two elements. Bytes behind others multiply these by a power of x, and sums of pieces are added
-//! without carries: `crc(front ++ back) = crc(front) * x^(8 * len(back)) + crc(back)`, with the inversions at both ends cancelling out.
+//! A CRC is a polynomial remainder over GF(2). Appending bytes multiplies the prefix by a power of x, and
+//! addition is XOR, so `crc(front ++ back) = crc(front) * x^(8 * len(back)) + crc(back)`. The initial and
+//! final inversions cancel out.
 
-/// The polynomial of CRC-32C without its highest term; as all numbers here the lowest power is the highest bit.
+/// The CRC-32C polynomial without its leading term. In this module, the highest bit is the lowest power.
 const POLYNOMIAL: u32 = 0x82F6_3B78;
-/// 1.
+/// The polynomial 1.
 const ONE: u32 = 1 << 31;
-/// x to the eighth: one byte further.
+/// x^8, which shifts by one byte.
 const BYTE: u32 = 1 << 23;
 
-/// Joins pieces to others that are so many bytes long.
+/// Combines checksums for a second piece of a fixed length.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CrcCombiner {
-    /// What these bytes multiply the sum of whatever is in front of them by.
+    /// The factor for the first piece's checksum.
     factor: u32,
 }
 
 impl CrcCombiner {
-    /// For a piece of so many bytes behind another.
+    /// Prepares for a second piece of length `bytes`.
     pub(super) fn new(bytes: usize) -> CrcCombiner {
         let (mut bytes, mut power, mut factor) = (bytes, BYTE, ONE);
         while bytes > 0 {
@@ -32,7 +33,7 @@ impl CrcCombiner {
         CrcCombiner { factor }
     }
 
-    /// The sum of both.
+    /// The checksum of the concatenation.
     pub(super) fn join(self, front: u32, back: u32) -> u32 {
         multiply(self.factor, front) ^ back
     }

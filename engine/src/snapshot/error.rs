@@ -1,19 +1,19 @@
-//! What can be wrong with a snapshot, said with file, place and what to do.
+//! Snapshot errors. The messages give the file, the position and what to do.
 
 use logdrive_shard::{GroupId, InvalidMembership, LogIndex, SessionFormatError};
 use logdrive_wal::DiskError;
 
 use super::names::SnapshotId;
 
-/// A file that is not what it should be.
+/// Damage found in a file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("snapshot {file} at offset {offset}: {kind}")]
 pub struct Damage {
     /// Its name.
     pub file: String,
-    /// Where in it: the beginning of the header or chunk that is wrong.
+    /// The offset of the damaged header or chunk.
     pub offset: u64,
-    /// What.
+    /// The kind of damage.
     pub kind: DamageKind,
 }
 
@@ -21,96 +21,96 @@ pub struct Damage {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DamageKind {
-    /// The file's length is not the one that its header names.
+    /// The file length does not match the header.
     #[error("the file has {found} bytes and should have {expected}")]
     Length {
-        /// By the header.
+        /// The value according to the header.
         expected: u64,
-        /// Of the file.
+        /// The actual value.
         found: u64,
     },
-    /// The file does not begin as a snapshot does.
+    /// The magic number is wrong.
     #[error("not a snapshot header")]
     Magic,
-    /// Of another version of the format. The file may be good.
+    /// The format version is unsupported. The file may be intact.
     #[error("format version {found}, but this build reads version {}", super::format::VERSION)]
     Version {
-        /// The file's.
+        /// The file's version.
         found: u32,
     },
-    /// The header is not the one that was written.
+    /// The header's checksum does not match.
     #[error("the header is damaged (expected crc {expected:#010x}, found {found:#010x})")]
     HeaderCrc {
-        /// By what is in it.
+        /// The computed checksum.
         expected: u32,
-        /// In it.
+        /// The stored checksum.
         found: u32,
     },
-    /// Numbers that no writer writes.
+    /// A header field is out of range or inconsistent.
     #[error("invalid header field: {field}")]
     Header {
-        /// Where.
+        /// The field.
         field: &'static str,
     },
-    /// The name is that of another snapshot.
+    /// The file name does not match the header.
     #[error("the header does not match the file name")]
     Name,
-    /// A chunk is not the one that was written.
+    /// A chunk's checksum does not match.
     #[error("chunk {chunk} is damaged (expected crc {expected:#010x}, found {found:#010x})")]
     ChunkCrc {
-        /// Which.
+        /// The chunk's position in the file.
         chunk: u64,
-        /// By what is in it.
+        /// The computed checksum.
         expected: u32,
-        /// In it.
+        /// The stored checksum.
         found: u32,
     },
-    /// A good chunk, of another snapshot.
+    /// An intact chunk belongs to another snapshot.
     #[error("chunk {chunk} belongs to snapshot {found:016x}, not {expected:016x}")]
     ChunkOfOther {
-        /// Which place.
+        /// The chunk's position in the file.
         chunk: u64,
         /// The file's snapshot.
         expected: u64,
-        /// The chunk's.
+        /// The chunk's snapshot.
         found: u64,
     },
-    /// A good chunk of this snapshot, in another one's place.
+    /// An intact chunk of this snapshot is in the wrong position.
     #[error("expected chunk {chunk} but found chunk {found}, which belongs at offset {offset}")]
     ChunkPlace {
-        /// Which place.
+        /// The chunk's position in the file.
         chunk: u64,
-        /// Which chunk.
+        /// The number stored in the chunk.
         found: u64,
-        /// Where it says that it belongs.
+        /// The offset stored in the chunk.
         offset: u64,
     },
-    /// A chunk of another length than its place.
+    /// A chunk has the wrong length for its position.
     #[error("chunk {chunk} has {found} bytes and should have {expected}")]
     ChunkLength {
-        /// Which.
+        /// The chunk's position in the file.
         chunk: u64,
-        /// By the header.
+        /// The value according to the header.
         expected: u64,
-        /// By the chunk.
+        /// The actual value.
         found: u64,
     },
-    /// All chunks are good by themselves, and not as a whole.
+    /// Each chunk is intact, but an overall checksum does not match.
     #[error(
         "the overall checksum does not match (expected crc {expected:#010x} over the {what}, found {found:#010x})"
     )]
     Total {
         /// Chunks or content.
         what: &'static str,
-        /// By the header.
+        /// The value according to the header.
         expected: u32,
-        /// Of what is there.
+        /// The actual value.
         found: u32,
     },
-    /// A compressed block is none.
+    /// A compressed block is invalid.
     #[error("chunk {chunk} has an invalid compressed block")]
     Block {
-        /// Where the block ends, or should.
+        /// The chunk in which the block ends, or should end.
         chunk: u64,
     },
     /// The device cannot read it.
@@ -119,18 +119,18 @@ pub enum DamageKind {
         /// errno of the failure.
         errno: i32,
     },
-    /// The bytes are those that were written, and are no configuration.
+    /// The checksum matches, but the configuration does not decode.
     #[error("invalid configuration in the header: {0}")]
     Membership(InvalidMembership),
-    /// The bytes are those that were written, and are no sessions.
+    /// The checksum matches, but the session table does not decode.
     #[error("invalid session table: {0}")]
     Sessions(SessionFormatError),
     /// There is more or less content than the header says.
     #[error("the content has {found} bytes and should have {expected}")]
     ContentLength {
-        /// By the header.
+        /// The value according to the header.
         expected: u64,
-        /// So far.
+        /// The length decoded so far.
         found: u64,
     },
 }
@@ -146,22 +146,22 @@ pub enum SnapshotOpenError {
     Disk {
         /// The directory.
         root: String,
-        /// Which operation, and how.
+        /// The failed operation.
         source: DiskError,
     },
-    /// Settings that cannot be.
+    /// A setting is invalid.
     #[error("snapshot setting {setting} is {value}: {rule}")]
     Setting {
-        /// Which.
+        /// The setting's name.
         setting: &'static str,
-        /// What it is.
+        /// The configured value.
         value: u64,
-        /// What it should be.
+        /// The allowed values.
         rule: &'static str,
     },
 }
 
-/// A group has snapshots and none of them is good.
+/// A group has snapshots, but none is valid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "group {} has no valid snapshot in generation {life}: {}; unless its log starts at index 1, it needs \
@@ -172,7 +172,7 @@ pub enum SnapshotOpenError {
 pub struct NoGoodSnapshot {
     /// Which group.
     pub group: GroupId,
-    /// In which life.
+    /// The group's generation on this node.
     pub life: u32,
     /// What is wrong with each of its files.
     pub damages: Vec<ReadFailure>,
@@ -182,16 +182,16 @@ pub struct NoGoodSnapshot {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BeginError {
-    /// As many as may be are under way.
+    /// The concurrency limit is reached.
     #[error(
         "{under_way} {what} are in progress, which is the limit ({setting}): try again when one has finished"
     )]
     TooMany {
-        /// Of what.
+        /// The kind of operation.
         what: &'static str,
-        /// How many.
+        /// How many are in progress.
         under_way: u32,
-        /// The setting that says so.
+        /// The setting that limits them.
         setting: &'static str,
     },
     /// The file system is too full.
@@ -202,14 +202,14 @@ pub enum BeginError {
     NoSpace {
         /// The directory.
         root: String,
-        /// Bytes that the file will have, as far as is known.
+        /// The estimated file size.
         needed: u64,
         /// Bytes that are free.
         free: u64,
         /// `space_reserve_bytes`.
         reserve: u64,
     },
-    /// No start would accept the file.
+    /// The configuration is newer than the state, so recovery would reject the file.
     #[error("the configuration at index {membership} is newer than the state, which ends at index {index}")]
     Future {
         /// The configuration's entry.
@@ -217,26 +217,26 @@ pub enum BeginError {
         /// The last entry of the state.
         index: LogIndex,
     },
-    /// A configuration longer than a header.
+    /// The configuration does not fit in the header.
     #[error("a configuration of {bytes} bytes does not fit the header, which has room for {max}")]
     Membership {
-        /// Its bytes.
+        /// Its encoded length.
         bytes: u64,
-        /// The most.
+        /// The limit.
         max: u64,
     },
-    /// More sessions than a table can have.
+    /// The session table is too large.
     #[error("a session table of {bytes} bytes is over the limit of {max}")]
     Sessions {
-        /// Their bytes.
+        /// Its encoded length.
         bytes: u64,
-        /// The most.
+        /// The limit.
         max: u64,
     },
-    /// What the peer sent is not the header of a snapshot.
+    /// The peer sent an invalid header.
     #[error("the received header is invalid: {0}")]
     Header(DamageKind),
-    /// This snapshot is here and complete.
+    /// The store already has this snapshot.
     #[error("snapshot {:016x} already exists", .0.0)]
     Here(SnapshotId),
     /// There is no such snapshot, or it is damaged.
@@ -244,16 +244,16 @@ pub enum BeginError {
     Gone(SnapshotId),
 }
 
-/// A file was not written.
+/// Why a file could not be written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WriteFailure {
-    /// An operation failed. What was written is given up: a failed write or sync is never tried again.
+    /// An operation failed. The file is abandoned, because a failed write or sync is never retried.
     #[error(
         "writing a snapshot failed: {0}; its file is removed; older snapshots and the log are unaffected"
     )]
     Disk(DiskError),
-    /// A write came out shorter than it was asked.
+    /// A write was short.
     #[error(
         "writing a snapshot failed: wrote only {written} of {asked} bytes at offset {offset} of {file}; \
          the file is removed. Is the disk full?"
@@ -261,14 +261,14 @@ pub enum WriteFailure {
     Short {
         /// Which file.
         file: String,
-        /// Where.
+        /// The offset of the write.
         offset: u64,
-        /// How many bytes were to be written.
+        /// The bytes requested.
         asked: u32,
-        /// How many were.
+        /// The bytes written.
         written: u32,
     },
-    /// The file system ran full.
+    /// The file system filled up.
     #[error(
         "writing snapshot {file} stopped at offset {offset}: {free} bytes are free and {reserve} are \
          reserved; the file is removed. Free some space, or keep fewer snapshots"
@@ -283,13 +283,13 @@ pub enum WriteFailure {
         /// `space_reserve_bytes`.
         reserve: u64,
     },
-    /// What was received is not what its header says.
+    /// The received data does not match its header.
     #[error(
         "a received snapshot is damaged: {0}; its file is removed. Fetch it again, from another member if \
          possible"
     )]
     Damaged(Damage),
-    /// The owner gave it up.
+    /// The caller aborted the write.
     #[error("the snapshot write was aborted")]
     Aborted,
 }
@@ -305,19 +305,19 @@ impl WriteFailure {
     }
 }
 
-/// A chunk was not taken. The reception goes on.
+/// Why a chunk was refused. The reception continues.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReceiveError {
-    /// The reception is over, or never was.
+    /// No reception with this id is in progress.
     #[error("no snapshot is being received with this id")]
     Unknown,
-    /// The chunk is of another snapshot.
+    /// The chunk belongs to another snapshot.
     #[error("a chunk of snapshot {:016x} does not belong to snapshot {:016x}", found.0, expected.0)]
     OtherSnapshot {
         /// The one that is being received.
         expected: SnapshotId,
-        /// The chunk's.
+        /// The chunk's snapshot.
         found: SnapshotId,
     },
     /// The file has no such chunk.
@@ -328,7 +328,7 @@ pub enum ReceiveError {
         /// How many there are.
         chunks: u64,
     },
-    /// The bytes are not those of the chunk.
+    /// The chunk is damaged.
     #[error("the received chunk is invalid: {0}")]
     Damaged(DamageKind),
 }
@@ -340,7 +340,7 @@ pub enum ReadFailure {
     /// An operation failed.
     #[error("reading a snapshot failed: {0}; the file is ignored until the next start")]
     Disk(DiskError),
-    /// The file is not what was written.
+    /// The file is damaged.
     #[error(
         "{0}; the file is ignored, and the group uses an older snapshot plus the log, or one from the \
          leader. `logdrive snapshot verify` lists all damage"
@@ -348,7 +348,7 @@ pub enum ReadFailure {
     Damaged(Damage),
 }
 
-/// There is nothing under way under this number.
+/// No operation with this id is in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no snapshot operation with id {0} is in progress")]
 pub struct UnknownId(pub u64);

@@ -1,4 +1,4 @@
-//! Header and chunk: bytes to values and back, see FORMAT.md. Little-endian, fixed widths.
+//! Encoding of headers and chunks, with fixed-width little-endian fields. See FORMAT.md.
 
 use logdrive_shard::{GroupId, LogIndex, MEMBERSHIP_BYTES_MAX, Term};
 use logdrive_wal::ALIGNMENT;
@@ -9,68 +9,68 @@ use super::types::Compression;
 
 /// The version that is written, and the only one that is read.
 pub(super) const VERSION: u32 = 1;
-/// Bytes of the header at the beginning of a file.
+/// The length of the file header.
 pub const HEADER_BYTES: usize = ALIGNMENT;
 const MAGIC: [u8; 8] = *b"LDSNAP\r\n";
-/// Bytes of the header's numbers, in front of the configuration.
+/// The length of the header's fixed fields, which precede the configuration.
 const NUMBERS_BYTES: usize = 128;
-/// Bytes of a configuration, at most.
+/// The maximum length of an encoded configuration.
 pub(super) const MEMBERSHIP_MAX: usize = 1024;
 const _: () =
     assert!(MEMBERSHIP_BYTES_MAX <= MEMBERSHIP_MAX && NUMBERS_BYTES + MEMBERSHIP_MAX <= HEADER_BYTES);
-/// Bytes of a session table, at most: it is handed out in one piece.
+/// The maximum length of a session table, which is returned in one piece.
 pub(super) const SESSIONS_MAX: u64 = 16 << 20;
-// As many sessions as may be, with all the replies that are kept.
+// A full session table must fit, with all its stored replies.
 const _: () = assert!(
     SESSIONS_MAX > 4 * logdrive_shard::SESSION_REPLY_BYTES_MAX + 256 * logdrive_shard::SESSIONS_MAX as u64
 );
-/// Bytes of a chunk's head.
+/// The length of a chunk header.
 pub(super) const CHUNK_HEAD: usize = 32;
 pub(super) const CHUNK_BYTES_MIN: u32 = ALIGNMENT as u32;
 pub(super) const CHUNK_BYTES_MAX: u32 = 16 << 20;
-/// No file is longer, so that no sum of numbers from outside overflows.
+/// The maximum file length. It keeps arithmetic on untrusted lengths from overflowing.
 const BYTES_MAX: u64 = 1 << 50;
 
 /// The header of a snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotHeader {
-    /// The file, among all that were ever written.
+    /// The snapshot's globally unique id.
     pub id: SnapshotId,
-    /// Whose.
+    /// The group.
     pub group: GroupId,
-    /// The life of the group on the node that has the file.
+    /// The group's generation on this node.
     pub life: u32,
-    /// The last entry that is in it.
+    /// The last entry that the snapshot covers.
     pub index: LogIndex,
     /// That entry's term.
     pub term: Term,
-    /// The index of the entry that brought the configuration.
+    /// The index of the configuration's entry.
     pub membership_index: LogIndex,
     /// The configuration, encoded.
     pub membership: Vec<u8>,
-    /// Bytes of the sessions, which are the first of the content.
+    /// The length of the session table, which starts the content.
     pub sessions_bytes: u64,
-    /// Bytes of the content: sessions and state, as they were before compression.
+    /// The uncompressed length of the content: sessions and state.
     pub content_bytes: u64,
     /// CRC-32C of the content.
     pub content_crc: u32,
     /// How the content is compressed.
     pub compression: Compression,
-    /// Bytes of the content as it is in the chunks.
+    /// The length of the content as stored in the chunks.
     pub stored_bytes: u64,
-    /// CRC-32C of all bytes of the file behind the header.
+    /// The CRC-32C of everything after the header.
     pub chunks_crc: u32,
-    /// Bytes of a chunk.
+    /// The chunk size.
     pub chunk_bytes: u32,
 }
 
 impl SnapshotHeader {
-    /// Chunks of the file.
+    /// The number of chunks in the file.
     pub fn chunks(&self) -> u64 {
         self.stored_bytes.div_ceil(self.payload_max())
     }
 
-    /// Bytes of the file.
+    /// The file length.
     pub fn file_bytes(&self) -> u64 {
         HEADER_BYTES as u64 + (0..self.chunks()).next_back().map_or(0, |last| self.end_of(last))
     }
@@ -105,12 +105,12 @@ impl SnapshotHeader {
         FileKey { group: self.group, life: self.life, index: self.index, id: self.id }
     }
 
-    /// The header as it is in the file.
+    /// Encodes the header.
     pub fn encode(&self) -> Vec<u8> {
         let mut to = Vec::with_capacity(HEADER_BYTES);
         to.extend_from_slice(&MAGIC);
         to.extend_from_slice(&VERSION.to_le_bytes());
-        // The place of the checksum.
+        // A placeholder for the checksum.
         to.extend_from_slice(&[0; 4]);
         for number in [self.id.0, self.group.0, self.index.0, self.term.0, self.membership_index.0] {
             to.extend_from_slice(&number.to_le_bytes());
@@ -137,10 +137,10 @@ impl SnapshotHeader {
         to
     }
 
-    /// The header of some bytes: all of them, exactly as [`SnapshotHeader::encode`] writes them.
+    /// Decodes a header. The bytes must be exactly what [`SnapshotHeader::encode`] writes.
     ///
     /// # Errors
-    /// What is wrong, whatever the bytes are.
+    /// The kind of damage, for any other input.
     pub fn decode(bytes: &[u8]) -> Result<SnapshotHeader, DamageKind> {
         let short = DamageKind::Length { expected: HEADER_BYTES as u64, found: bytes.len() as u64 };
         if bytes.len() != HEADER_BYTES {
@@ -149,7 +149,7 @@ impl SnapshotHeader {
         if bytes[..8] != MAGIC {
             return Err(DamageKind::Magic);
         }
-        let mut at = Numbers { bytes, at: 8 };
+        let mut at = FieldReader { bytes, at: 8 };
         let version = at.u32();
         let (expected, found) = (header_crc(bytes), at.u32());
         if expected != found {
@@ -188,7 +188,7 @@ impl SnapshotHeader {
             chunk_bytes,
         };
         header.check(file_bytes)?;
-        // Zeros where nothing is: there is one way to write a header.
+        // Unused bytes must be zero, so that each header has only one encoding.
         if header.encode() != bytes {
             return Err(wrong("reserved bytes"));
         }
@@ -219,7 +219,7 @@ impl SnapshotHeader {
     }
 }
 
-/// Whether a chunk may have so many bytes.
+/// Whether this is a valid chunk size.
 pub(super) fn is_chunk_bytes(bytes: u32) -> bool {
     (CHUNK_BYTES_MIN..=CHUNK_BYTES_MAX).contains(&bytes) && bytes.is_multiple_of(ALIGNMENT as u32)
 }
@@ -228,13 +228,13 @@ fn header_crc(bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..])
 }
 
-/// Takes numbers out of bytes that are long enough.
-struct Numbers<'b> {
+/// Reads numbers from a slice that is known to be long enough.
+struct FieldReader<'b> {
     bytes: &'b [u8],
     at: usize,
 }
 
-impl Numbers<'_> {
+impl FieldReader<'_> {
     fn take<const N: usize>(&mut self) -> [u8; N] {
         let mut number = [0; N];
         number.copy_from_slice(&self.bytes[self.at..self.at + N]);
@@ -251,7 +251,7 @@ impl Numbers<'_> {
     }
 }
 
-/// Which chunk of which file, and where in it.
+/// A chunk's snapshot, number and file offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ChunkPlace {
     pub(super) id: SnapshotId,
@@ -259,7 +259,8 @@ pub(super) struct ChunkPlace {
     pub(super) offset: u64,
 }
 
-/// Writes a chunk's head, except for its CRC. The CRC of the rest of the head; it goes on with what is behind the head.
+/// Writes a chunk header except for its CRC. Returns the CRC of those fields, to be extended over the rest of
+/// the chunk.
 pub(super) fn seal_head(chunk: &mut [u8], payload: u32, place: ChunkPlace) -> u32 {
     chunk[4..8].copy_from_slice(&payload.to_le_bytes());
     chunk[8..16].copy_from_slice(&place.id.0.to_le_bytes());
@@ -268,7 +269,7 @@ pub(super) fn seal_head(chunk: &mut [u8], payload: u32, place: ChunkPlace) -> u3
     crc32c::crc32c(&chunk[4..CHUNK_HEAD])
 }
 
-/// The payload of a chunk, if it is the chunk `number` of the file with this header.
+/// Verifies that this is chunk `number` of the snapshot, and returns its payload.
 pub(super) fn open<'c>(
     header: &SnapshotHeader,
     number: u64,
@@ -278,7 +279,7 @@ pub(super) fn open<'c>(
     if chunk.len() as u64 != expected {
         return Err(DamageKind::ChunkLength { chunk: number, expected, found: chunk.len() as u64 });
     }
-    let mut at = Numbers { bytes: chunk, at: 0 };
+    let mut at = FieldReader { bytes: chunk, at: 0 };
     let (found, expected) = (at.u32(), crc32c::crc32c(&chunk[4..]));
     if found != expected {
         return Err(DamageKind::ChunkCrc { chunk: number, expected, found });

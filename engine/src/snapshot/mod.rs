@@ -1,54 +1,59 @@
-//! The files of snapshots: one directory per core, beside the log and on a ring of its own.
+//! Snapshot files. Each core keeps them in a directory next to its log, with a separate ring.
 //!
-//! A [`SnapshotStore`] writes snapshots of this node's groups, takes those of others in chunk by chunk, and reads both. It is
-//! driven by completions, as the log is: no clock, no thread, no async. The bytes are described in FORMAT.md, beside this file.
+//! A [`SnapshotStore`] writes local snapshots, receives remote ones chunk by chunk, and reads both. Like the
+//! log, it is driven by completions and has no clock, thread or async. FORMAT.md, in this directory,
+//! specifies the files.
 //!
 //! # Order of calls
 //!
-//! [`SnapshotStore::open`] removes what was left half-written, reads the headers, and says what is damaged. Then, once per turn
-//! of the owner's loop, [`SnapshotStore::poll`] moves everything and says what happened ([`StoreEvent`]); if it answers `true`
-//! there is more to do at once. Otherwise wait for the ring's eventfd, or until [`SnapshotStore::next_wake`]: only the limit of
-//! bytes per second waits for time.
+//! [`SnapshotStore::open`] removes half-written files, reads the headers and reports damage. After that, call
+//! [`SnapshotStore::poll`] once per turn to make progress and collect [`StoreEvent`]s. If it returns `true`,
+//! poll again. Otherwise, wait for the ring's eventfd or until [`SnapshotStore::next_wake`]; only the rate
+//! limit depends on time.
 //!
-//! - To write: [`begin_write`](SnapshotStore::begin_write), [`write`](SnapshotStore::write) as often as needed (it takes as much
-//!   as it has room for; [`StoreEvent::Writable`] says that there is room again), [`finish`](SnapshotStore::finish), and then
-//!   [`StoreEvent::Durable`] or [`StoreEvent::WriteFailed`].
-//! - To load: [`newest`](SnapshotStore::newest), [`begin_read`](SnapshotStore::begin_read),
-//!   [`read_part`](SnapshotStore::read_part) after each [`StoreEvent::Readable`]: first the sessions, then parts of the state, then
-//!   the end. Only the end says that all of it was good. After [`StoreEvent::ReadFailed`] `newest` names the next older one.
-//! - To send: [`header_of`](SnapshotStore::header_of) goes ahead, [`begin_send`](SnapshotStore::begin_send) and
-//!   [`read_chunk`](SnapshotStore::read_chunk) give the chunks as they are in the file.
-//! - To receive: [`begin_receive`](SnapshotStore::begin_receive) with the header, [`receive`](SnapshotStore::receive) for each
-//!   chunk, in any order; [`progress`](SnapshotStore::progress) says which one is missing, after a reconnect as well. The last
-//!   chunk ends it, by `Durable` or `WriteFailed`. What is done with it is the owner's decision: [`accept`](SnapshotStore::accept) when its
-//!   state is in use, [`remove`](SnapshotStore::remove) if it is of no use.
+//! - **Write:** call [`begin_write`](SnapshotStore::begin_write), then [`write`](SnapshotStore::write)
+//!   repeatedly. It accepts what fits, and [`StoreEvent::Writable`] signals more room. Call
+//!   [`finish`](SnapshotStore::finish) and wait for [`StoreEvent::Durable`] or [`StoreEvent::WriteFailed`].
+//! - **Load:** call [`newest`](SnapshotStore::newest) and [`begin_read`](SnapshotStore::begin_read), then
+//!   [`read_part`](SnapshotStore::read_part) after each [`StoreEvent::Readable`]. It yields the sessions, the
+//!   state in parts, and an end marker. Only the end marker confirms that everything was intact. After
+//!   [`StoreEvent::ReadFailed`], `newest` returns the next older snapshot.
+//! - **Send:** send [`header_of`](SnapshotStore::header_of) first. [`begin_send`](SnapshotStore::begin_send)
+//!   and [`read_chunk`](SnapshotStore::read_chunk) then yield the raw chunks.
+//! - **Receive:** call [`begin_receive`](SnapshotStore::begin_receive) with the header, then
+//!   [`receive`](SnapshotStore::receive) for each chunk, in any order. [`progress`](SnapshotStore::progress)
+//!   reports the first missing chunk, even after a reconnect. The last chunk leads to `Durable` or
+//!   `WriteFailed`. Then [`accept`](SnapshotStore::accept) the snapshot once its state is in use, or
+//!   [`remove`](SnapshotStore::remove) it.
 //!
 //! # When a file is complete
 //!
-//! Chunks and then the header go to a file with a temporary name; then fsync of the file, rename, fsync of the directory. What
-//! was received is read back and verified as a whole before the rename. Only then is it a snapshot, and only then are older
-//! ones removed; if it was received, only when it is accepted, because until then the older ones are what the group's log begins behind.
-//! A file with a temporary name is never looked into, only removed.
+//! The store writes the chunks and then the header under a temporary name, syncs the file, renames it and
+//! syncs the directory. A received file is read back and verified in full before the rename. Only then does
+//! the file count as a snapshot, and only then are older ones removed. A received snapshot must also be
+//! accepted first, because until then the group's log depends on the older ones.
+//!
+//! After a restart, a half-written file is removed unread. A half-received file is resumed if the same
+//! snapshot is offered again.
 //!
 //! # Modules
 //!
-//! | module | what |
+//! | module | job |
 //! |---|---|
-//! | `format` | header and chunk: bytes to values and back |
-//! | `content`, `join` | sessions and state to chunks and back, compression; sums of pieces made into one |
-//! | `names` | what the files are called |
-//! | `error` | what can be wrong, and what to do then |
-//! | `store`, `open` | the store: what is there, what is kept, poll |
-//! | `io`, `types` | what is under way on the disk; the words |
-//! | `output` | a file under way, from its first chunk to the fsync of the directory |
-//! | `write`, `receive`, `read` | where its bytes come from and go to |
-//! | `pace` | bytes per second |
-//! | [`offline`] | files at rest: looked at and verified, never changed |
+//! | `format` | encoding headers and chunks |
+//! | `content`, `crc_combine` | chunking, compression and checksums |
+//! | `names` | file names and snapshot ids |
+//! | `error`, `types` | errors, settings and events |
+//! | `store`, `open` | the file list, retention and polling |
+//! | `io` | in-flight disk operations |
+//! | `output` | one file, from its first chunk to the directory sync |
+//! | `write`, `receive`, `read` | the sources and readers of files |
+//! | `pace`, `time_share` | limits on bytes per second and on CPU time |
+//! | [`offline`] | read-only inspection and verification |
 //!
 //! # What is deliberately absent
 //!
-//! When to take a snapshot, whom to send it to and what to do with one: that is the core's. Resuming what was being received when
-//! the process ended: it begins again.
+//! Policy. The core decides when to take a snapshot, where to send it and whether to install it.
 
 mod content;
 mod crc_combine;

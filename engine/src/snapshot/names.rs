@@ -1,14 +1,14 @@
-//! What the files are called.
+//! Snapshot ids and file names.
 
 use logdrive_shard::{GroupId, LogIndex};
 
 const SUFFIX: &str = ".snapshot";
 const TEMPORARY: &str = ".snapshot-tmp";
 const PARTIAL: &str = ".snapshot-part";
-/// Hexadecimal digits of group, life, index and id.
+/// The number of hex digits for the group, generation, index and id.
 const WIDTHS: [usize; 4] = [16, 8, 16, 16];
 
-/// What the name of a file says.
+/// The fields encoded in a file name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FileKey {
     pub(super) group: GroupId,
@@ -37,12 +37,12 @@ impl FileKey {
         self.stem() + PARTIAL
     }
 
-    /// What the name of a complete file says; nothing if it is not one.
+    /// Parses the name of a complete file.
     pub(super) fn parse(name: &str) -> Option<FileKey> {
         FileKey::parse_stem(name.strip_suffix(SUFFIX)?)
     }
 
-    /// The same of a file that was being received.
+    /// Parses the name of a partly received file.
     pub(super) fn parse_partial(name: &str) -> Option<FileKey> {
         FileKey::parse_stem(name.strip_suffix(PARTIAL)?)
     }
@@ -62,18 +62,18 @@ impl FileKey {
     }
 }
 
-/// Whether a file was being written when its writer ended.
+/// Whether this is the name of a partly written file.
 pub(super) fn is_temporary(name: &str) -> bool {
     name.ends_with(TEMPORARY)
 }
 
-/// Whether a file was being received when its receiver ended.
+/// Whether this is the name of a partly received file.
 pub(super) fn is_partial(name: &str) -> bool {
     name.ends_with(PARTIAL)
 }
 
-/// Names one snapshot file among all that were ever written, on all nodes: chosen when it is begun, the same in the file, its name
-/// and every chunk, and kept when it is copied to another node.
+/// A snapshot's globally unique id. It is chosen when writing starts, appears in the file name, the header
+/// and every chunk, and stays the same in copies on other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SnapshotId(pub u64);
 

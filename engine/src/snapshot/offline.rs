@@ -1,4 +1,5 @@
-//! Snapshot files at rest: looked at and verified, never changed. All damage of a file is found, not only the first.
+//! Read-only inspection and verification of snapshot files. It reports all damage in a file, not just the
+//! first.
 
 use std::fs::File;
 use std::io;
@@ -12,10 +13,10 @@ use super::error::{Damage, DamageKind};
 use super::format::{HEADER_BYTES, SnapshotHeader, open};
 use super::names::{FileKey, is_partial, is_temporary};
 
-/// How deep directories are searched for snapshots: a node's, a core's, the snapshots'.
+/// How many directory levels to search: enough to get from a node's directory to its snapshots.
 const DEPTH_MAX: u32 = 4;
 
-/// What is below a path.
+/// The snapshot files under a path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Found {
     /// Complete files, in the order of their names.
@@ -24,36 +25,36 @@ pub struct Found {
     pub half_written: Vec<PathBuf>,
 }
 
-/// How much of a file is looked at.
+/// How much of a file to check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Depth {
     /// Length and header.
     Header,
-    /// Every byte, and that sessions and configuration can be read.
+    /// Every byte, and that the sessions and configuration decode.
     All,
 }
 
-/// What a file is.
+/// The result of examining a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Examined {
     /// Where it is.
     pub path: PathBuf,
     /// Its length.
     pub bytes: u64,
-    /// Its header, if that is good.
+    /// Its header, if valid.
     pub header: Option<SnapshotHeader>,
-    /// The configuration in it, if that can be read.
+    /// Its configuration, if it decodes.
     pub membership: Option<Membership>,
-    /// Sessions in it: only of a file that was looked at as a whole and is good.
+    /// The number of sessions, if the file was fully checked and is intact.
     pub sessions: Option<u64>,
-    /// All that is wrong with it, in order of the place.
+    /// All damage found, ordered by offset.
     pub damages: Vec<Damage>,
 }
 
-/// The snapshots in a directory and those in it; or the one file, whatever its name is.
+/// Finds the snapshots under a directory. If `path` is a file, returns it regardless of its name.
 ///
 /// # Errors
-/// Something cannot be listed.
+/// A directory cannot be listed.
 pub fn find(path: &Path) -> io::Result<Found> {
     let mut found = Found::default();
     if std::fs::metadata(path)?.is_dir() {
@@ -80,10 +81,10 @@ fn search(dir: &Path, depth: u32, found: &mut Found) -> io::Result<()> {
     Ok(())
 }
 
-/// Looks at one file.
+/// Examines one file.
 ///
 /// # Errors
-/// The file cannot be opened. What cannot be read in it is damage.
+/// The file cannot be opened. Read errors are reported as damage instead.
 pub fn examine(path: &Path, depth: Depth) -> io::Result<Examined> {
     let file = File::open(path)?;
     let bytes = file.metadata()?.len();
@@ -119,7 +120,7 @@ impl Examined {
 
     fn check_header(&mut self, header: &SnapshotHeader) {
         let name = self.path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        // A copy may be called otherwise.
+        // A copy may have an arbitrary name.
         if FileKey::parse(name).is_some_and(|key| key != header.key()) {
             self.damaged(0, DamageKind::Name);
         }
@@ -135,12 +136,12 @@ impl Examined {
 
     fn check_chunks(&mut self, file: &File, header: &SnapshotHeader) {
         let mut content = Content { decoder: Decoder::new(), sessions: Vec::new(), scratch: Vec::new() };
-        // The whole can only be judged when no part is damaged.
+        // The overall checksums are meaningful only if every chunk is intact.
         let mut is_whole = true;
         for number in 0..header.chunks() {
             let offset = header.offset_of(number);
             if offset >= self.bytes {
-                // The length said so already.
+                // The length check has already reported this.
                 is_whole = false;
                 break;
             }

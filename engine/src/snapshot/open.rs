@@ -1,4 +1,4 @@
-//! What is in the directory when the store is opened.
+//! Scans the directory when the store opens.
 
 use std::collections::BTreeMap;
 
@@ -7,16 +7,17 @@ use logdrive_wal::{Buffer, Completion, Disk, DiskError, Done, FileId, Op, OpenMo
 use super::error::{Damage, DamageKind, ReadFailure, SnapshotOpenError};
 use super::format::{HEADER_BYTES, SnapshotHeader};
 use super::names::{FileKey, is_partial, is_temporary};
-use super::store::{Entry, Partial};
+use super::store::{PartialFile, StoredFile};
 use super::types::Opened;
 
-/// Headers that are read at once.
+/// How many headers are read concurrently.
 const AT_ONCE: usize = 64;
 
-/// What a directory has: complete files, and those that were being received.
-type Scanned = (BTreeMap<FileKey, Entry>, BTreeMap<FileKey, Partial>, Opened);
+/// The complete files, the partly received files, and a report.
+type Scanned = (BTreeMap<FileKey, StoredFile>, BTreeMap<FileKey, PartialFile>, Opened);
 
-/// Removes temporary files, and reads the headers of the others. Of files that were being received no more than `partials_max` stay.
+/// Removes temporary files and reads the other files' headers. Keeps at most `partials_max` partly received
+/// files.
 pub(super) fn scan<D: Disk>(disk: &mut D, partials_max: u32) -> Result<Scanned, SnapshotOpenError> {
     let root = disk.root();
     let fail = |source| SnapshotOpenError::Disk { root: root.clone(), source };
@@ -43,11 +44,11 @@ pub(super) fn scan<D: Disk>(disk: &mut D, partials_max: u32) -> Result<Scanned, 
     let mut partials = BTreeMap::new();
     let mut parts = BTreeMap::new();
     read_headers(disk, &part_keys, FileKey::partial, &mut parts);
-    for (key, Entry { bytes, header, .. }) in parts {
+    for (key, StoredFile { bytes, header, .. }) in parts {
         match header {
             Ok(header) => {
                 opened.half_received.push(key.partial());
-                partials.insert(key, Partial { bytes, header });
+                partials.insert(key, PartialFile { bytes, header });
             }
             Err(_) => opened.half_written.push(key.partial()),
         }
@@ -57,7 +58,7 @@ pub(super) fn scan<D: Disk>(disk: &mut D, partials_max: u32) -> Result<Scanned, 
         let is_gone = |error: &DiskError| error.errno == libc::ENOENT;
         completion.result.map(drop).or_else(|e| if is_gone(&e) { Ok(()) } else { Err(fail(e)) })?;
     }
-    // What is listed may not be durable yet, if the one who wrote it was killed: nothing is built on it before.
+    // If the writer was killed, the listed names may not be durable yet. Sync before relying on them.
     for completion in run(disk, vec![Op::SyncDir]) {
         completion.result.map_err(fail)?;
     }
@@ -78,18 +79,18 @@ fn read_headers<D: Disk>(
     disk: &mut D,
     keys: &[(FileKey, u64)],
     name_of: fn(FileKey) -> String,
-    files: &mut BTreeMap<FileKey, Entry>,
+    files: &mut BTreeMap<FileKey, StoredFile>,
 ) {
     let opens = keys.iter().map(|(key, _)| Op::Open { name: name_of(*key), mode: OpenMode::ReadOnly });
     let mut open: Vec<(FileKey, u64, FileId)> = Vec::new();
     for (completion, (key, bytes)) in run(disk, opens.collect()).into_iter().zip(keys) {
         match completion.result {
             Ok(Done::Opened { file, .. }) => open.push((*key, *bytes, file)),
-            // Its removal was under way when the process was killed.
+            // It was being removed when the process was killed.
             Err(error) if error.errno == libc::ENOENT => {}
             Err(error) => {
                 let header = Err(ReadFailure::Disk(error));
-                files.insert(*key, Entry { bytes: *bytes, header, on_trial: false });
+                files.insert(*key, StoredFile { bytes: *bytes, header, awaits_accept: false });
             }
             Ok(other) => unreachable!("unexpected result of an open: {other:?}"),
         }
@@ -101,14 +102,14 @@ fn read_headers<D: Disk>(
     let reads = reads.collect();
     for (completion, (key, bytes, _)) in run(disk, reads).into_iter().zip(&open) {
         let header = header_of((*key, name_of(*key)), *bytes, &completion.result, completion.buffer.as_ref());
-        files.insert(*key, Entry { bytes: *bytes, header, on_trial: false });
+        files.insert(*key, StoredFile { bytes: *bytes, header, awaits_accept: false });
         completion.buffer.into_iter().for_each(|buffer| disk.recycle(buffer));
     }
-    // A file that does not close takes a descriptor, no more.
+    // A failed close only leaks a descriptor.
     run(disk, open.iter().map(|(_, _, file)| Op::Close { file: *file }).collect());
 }
 
-/// The header of a file of so many bytes, if it is that of the snapshot that the name says.
+/// Decodes a header and checks it against the file's name and length.
 fn header_of(
     (key, name): (FileKey, String),
     bytes: u64,
@@ -125,7 +126,7 @@ fn header_of(
         if header.key() != key {
             return Err(DamageKind::Name);
         }
-        // One that was being received is as long as it got.
+        // A partly received file may be shorter.
         if expected != bytes && !(is_partial(&name) && bytes < expected) {
             return Err(DamageKind::Length { expected, found: bytes });
         }
@@ -134,7 +135,7 @@ fn header_of(
     checked.map_err(|kind| ReadFailure::Damaged(Damage { file: name, offset: 0, kind }))
 }
 
-/// Performs operations and waits for all; what became of them, in their order.
+/// Runs the operations and returns their completions in the same order.
 fn run<D: Disk>(disk: &mut D, ops: Vec<Op>) -> Vec<Completion> {
     let count = ops.len();
     for (number, op) in ops.into_iter().enumerate() {

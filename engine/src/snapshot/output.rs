@@ -1,5 +1,5 @@
-//! A file under way: chunks, header, fsync, verification of what was received, rename, fsync of the directory; and out of the way
-//! again if something fails.
+//! The stages of writing one file: chunks, header, fsync, verification (if received), rename and directory
+//! fsync. A failure at any stage leads to cleanup.
 
 use std::collections::VecDeque;
 
@@ -8,28 +8,28 @@ use logdrive_wal::{Buffer, Completion, Disk, Done, FileId, Op, OpenMode};
 use super::content::{Decoder, Encoder, Piece};
 use super::error::{Damage, DamageKind, WriteFailure};
 use super::format::{HEADER_BYTES, SnapshotHeader, open};
-use super::io::{Io, Place, Purpose};
+use super::io::{DiskQueue, Purpose, WriteRange};
 use super::names::FileKey;
 use super::receive::Reception;
 
-/// Chunks of one file that are full and not on disk, at most; one block of compressed content may come on top.
+/// The maximum number of full, unwritten chunks per file. One compressed block may be added on top.
 pub(super) const CHUNKS_QUEUED_MAX: usize = 4;
 
 /// Where a file's bytes come from.
 pub(super) enum Source {
     /// From this node's state machine.
-    Local(Box<Writing>),
+    Local(Box<LocalWrite>),
     /// From another node.
     Remote(Box<Reception>),
 }
 
-/// A snapshot of this node while it is written.
-pub(super) struct Writing {
+/// A local snapshot being written.
+pub(super) struct LocalWrite {
     pub(super) encoder: Encoder,
     pub(super) sessions: Vec<u8>,
     /// How much of the sessions went to the encoder.
     pub(super) fed: usize,
-    /// No more of the state comes.
+    /// The caller has supplied the whole state.
     pub(super) finished: bool,
     /// Becomes the header of the file when its totals are known.
     pub(super) header: SnapshotHeader,
@@ -38,25 +38,25 @@ pub(super) struct Writing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     Opening,
-    /// What is received has its header first, so that it can be gone on with after a restart.
+    /// A received file gets its header first, so that it can be resumed after a restart.
     Begin,
-    /// What an earlier process received is read, chunk by chunk, as far as it is good.
+    /// Reading the chunks that an earlier process received, up to the first invalid one.
     Resume,
     Body,
     Header,
     Sync,
-    /// What was received is read back.
+    /// Reading back the received file.
     Verify,
     Closing,
     Renaming,
     SyncDir,
     /// Durable.
     Done,
-    /// It failed: what is under way ends, then the file is closed and removed.
+    /// Failed. Once in-flight operations complete, the file is closed and removed.
     Failing,
     CleanClose,
     CleanUnlink,
-    /// Failed, and out of the way.
+    /// Failed and cleaned up.
     Gone,
 }
 
@@ -66,16 +66,16 @@ pub(super) struct Output {
     pub(super) source: Source,
     pub(super) stage: Stage,
     pub(super) file: Option<FileId>,
-    /// Chunks that wait for the file, for bytes per second, or for those before them.
+    /// Chunks waiting for the file to open, for the rate limit, or for earlier chunks.
     pub(super) queue: VecDeque<Piece>,
     pub(super) in_flight: u32,
     pub(super) failure: Option<WriteFailure>,
-    /// The owner was told that there is no room.
+    /// The caller is waiting for room.
     pub(super) wants_room: bool,
     /// Known when the body is complete.
     pub(super) header: Option<SnapshotHeader>,
     renamed: bool,
-    /// The file stays where it is if this comes to an end before it is complete.
+    /// Keep the incomplete file if the output is abandoned.
     pub(super) stays: bool,
     decoder: Decoder,
     scratch: Vec<u8>,
@@ -101,12 +101,12 @@ impl Output {
         }
     }
 
-    pub(super) fn open<D: Disk>(&mut self, io: &mut Io<D>) {
+    pub(super) fn open<D: Disk>(&mut self, io: &mut DiskQueue<D>) {
         let mode = if self.resumes() { OpenMode::ReadWrite } else { OpenMode::CreateNew };
         self.submit(io, Op::Open { name: self.working_name(), mode });
     }
 
-    /// What the file is called until it is complete.
+    /// The file's name until it is complete.
     pub(super) fn working_name(&self) -> String {
         match self.source {
             Source::Local(_) => self.key.temporary(),
@@ -114,21 +114,21 @@ impl Output {
         }
     }
 
-    /// Whether it is still being found out what an earlier process received.
+    /// Whether it is still checking what an earlier process received.
     pub(super) fn resumes(&self) -> bool {
         matches!(&self.source, Source::Remote(reception) if reception.resumes)
     }
 
-    fn submit<D: Disk>(&mut self, io: &mut Io<D>, op: Op) {
+    fn submit<D: Disk>(&mut self, io: &mut DiskQueue<D>, op: Op) {
         let place = match op {
-            Op::Write { offset, len, .. } => Place { offset, len },
-            _ => Place::default(),
+            Op::Write { offset, len, .. } => WriteRange { offset, len },
+            _ => WriteRange::default(),
         };
         self.in_flight += 1;
         io.submit(Purpose::Output { output: self.number, place }, op);
     }
 
-    /// Whether it takes more chunks.
+    /// Whether it can accept more chunks.
     pub(super) fn has_room(&self) -> bool {
         !self.resumes() && self.queue.len() + (self.in_flight as usize) < CHUNKS_QUEUED_MAX
     }
@@ -138,16 +138,16 @@ impl Output {
         self.stage == Stage::Body && !self.queue.is_empty()
     }
 
-    /// Writes the chunk that waits longest. Its bytes.
-    pub(super) fn write_next<D: Disk>(&mut self, io: &mut Io<D>) -> u32 {
+    /// Writes the oldest queued chunk and returns its length.
+    pub(super) fn write_next<D: Disk>(&mut self, io: &mut DiskQueue<D>) -> u32 {
         let (Some(file), Some(piece)) = (self.file, self.queue.pop_front()) else { return 0 };
         let Piece { offset, buffer, len } = piece;
         self.submit(io, Op::Write { file, offset, buffer, len, durable: false });
         len
     }
 
-    /// From now on it only gets out of the way.
-    pub(super) fn fail<D: Disk>(&mut self, io: &mut Io<D>, failure: WriteFailure) {
+    /// Records a failure and switches to cleanup.
+    pub(super) fn fail<D: Disk>(&mut self, io: &mut DiskQueue<D>, failure: WriteFailure) {
         if matches!(self.stage, Stage::Failing | Stage::CleanClose | Stage::CleanUnlink | Stage::Gone) {
             return;
         }
@@ -163,11 +163,16 @@ impl Output {
         }
     }
 
-    /// An operation ended. `place`: what it should have written.
-    pub(super) fn on_completion<D: Disk>(&mut self, io: &mut Io<D>, completion: Completion, place: Place) {
+    /// Handles a completion. For a write, `place` is the range that it should have covered.
+    pub(super) fn on_completion<D: Disk>(
+        &mut self,
+        io: &mut DiskQueue<D>,
+        completion: Completion,
+        place: WriteRange,
+    ) {
         self.in_flight -= 1;
         if matches!(self.stage, Stage::Closing | Stage::CleanClose) {
-            // However that ended: the number may be another file's by now.
+            // Even if the close failed, the descriptor may already have been reused.
             self.file = None;
         }
         if let Some(buffer) = completion.buffer {
@@ -180,13 +185,14 @@ impl Output {
                 self.fail(io, WriteFailure::Short { file, offset, asked, written });
             }
             Ok(_) => {}
-            // Whoever gets out of the way does what can be done: what stays behind is removed when the store is opened next.
+            // Cleanup is best effort. Leftovers are removed when the store next opens.
             Err(error) => self.fail(io, WriteFailure::Disk(error)),
         }
     }
 
-    /// A chunk of what an earlier process received was read. The first one that is not good, or not there, is where it goes on.
-    fn on_resumed<D: Disk>(&mut self, io: &mut Io<D>, completion: Completion) {
+    /// Handles a chunk read from a partly received file. Reception resumes at the first invalid or missing
+    /// chunk.
+    fn on_resumed<D: Disk>(&mut self, io: &mut DiskQueue<D>, completion: Completion) {
         let Source::Remote(reception) = &mut self.source else { return };
         let number = reception.next_missing();
         let is_good = match (&completion.result, &completion.buffer) {
@@ -205,7 +211,7 @@ impl Output {
     }
 
     /// A chunk was read back.
-    pub(super) fn on_verified<D: Disk>(&mut self, io: &mut Io<D>, completion: Completion) {
+    pub(super) fn on_verified<D: Disk>(&mut self, io: &mut DiskQueue<D>, completion: Completion) {
         self.in_flight -= 1;
         if self.header.is_none() {
             return self.on_resumed(io, completion);
@@ -231,8 +237,8 @@ impl Output {
         }
     }
 
-    /// Goes on to the next stages, as far as nothing is under way.
-    pub(super) fn advance<D: Disk>(&mut self, io: &mut Io<D>) {
+    /// Advances through the stages until an operation is in flight.
+    pub(super) fn advance<D: Disk>(&mut self, io: &mut DiskQueue<D>) {
         while self.in_flight == 0 {
             match self.stage {
                 Stage::Opening => match &self.source {
@@ -260,7 +266,7 @@ impl Output {
                 Stage::Verify => self.verify_next(io),
                 Stage::Closing => {
                     self.stage = Stage::Renaming;
-                    // Even if it fails it may have happened.
+                    // The rename may take effect even if it reports an error.
                     self.renamed = true;
                     self.submit(io, Op::Rename { from: self.working_name(), to: self.key.name() });
                 }
@@ -286,7 +292,7 @@ impl Output {
         }
     }
 
-    fn on_file<D: Disk>(&mut self, io: &mut Io<D>, stage: Stage, op: impl FnOnce(FileId) -> Op) {
+    fn on_file<D: Disk>(&mut self, io: &mut DiskQueue<D>, stage: Stage, op: impl FnOnce(FileId) -> Op) {
         let file = self.file.expect("the file is open from the first chunk until it is closed");
         self.stage = stage;
         self.submit(io, op(file));
@@ -301,7 +307,7 @@ impl Output {
         }
     }
 
-    fn write_header<D: Disk>(&mut self, io: &mut Io<D>, header: &[u8], stage: Stage) {
+    fn write_header<D: Disk>(&mut self, io: &mut DiskQueue<D>, header: &[u8], stage: Stage) {
         let mut buffer: Buffer = io.disk.buffer(HEADER_BYTES);
         buffer.as_mut_slice()[..HEADER_BYTES].copy_from_slice(header);
         let len = HEADER_BYTES as u32;
@@ -309,7 +315,7 @@ impl Output {
     }
 
     /// Reads the next chunk that an earlier process may have received.
-    fn resume_next<D: Disk>(&mut self, io: &mut Io<D>) {
+    fn resume_next<D: Disk>(&mut self, io: &mut DiskQueue<D>) {
         let (Source::Remote(reception), Some(file)) = (&mut self.source, self.file) else {
             unreachable!("only a reception can be resumed, and its file is open")
         };
@@ -325,8 +331,8 @@ impl Output {
         io.submit(Purpose::Verify { output: self.number }, Op::Read { file, offset, buffer, len });
     }
 
-    /// Reads the next chunk back, or goes on if that was all and all was well.
-    fn verify_next<D: Disk>(&mut self, io: &mut Io<D>) {
+    /// Reads back the next chunk, or moves on once all are verified.
+    fn verify_next<D: Disk>(&mut self, io: &mut DiskQueue<D>) {
         let (Some(header), Some(file)) = (&self.header, self.file) else {
             unreachable!("verified too early")
         };

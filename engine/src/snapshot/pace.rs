@@ -1,27 +1,27 @@
-//! So many bytes per second: a bucket that time fills and writes empty. Time is an argument.
+//! A token bucket that limits bytes per second. The caller supplies the time.
 
 use logdrive_shard::Moment;
 
 const SECOND: i128 = 1_000_000_000;
-/// The bucket holds what this share of a second brings, and at least one chunk.
+/// The bucket holds 1/N of a second's bytes, and at least one chunk.
 const BURST_SHARE: u64 = 20;
 
 pub(crate) struct Pace {
     bytes_per_s: u64,
-    /// Bytes, times nanoseconds of a second so that nothing is rounded. Below zero: the last write took more than there was.
+    /// The available bytes, scaled by 10^9 to avoid rounding. Negative if the last write overdrew the bucket.
     level: i128,
     full: i128,
     at: Moment,
 }
 
 impl Pace {
-    /// 0: no limit.
+    /// A rate of 0 means no limit.
     pub(crate) fn new(bytes_per_s: u64, chunk_bytes: u32) -> Pace {
         let full = i128::from((bytes_per_s / BURST_SHARE).max(u64::from(chunk_bytes))) * SECOND;
         Pace { bytes_per_s, level: full, full, at: Moment(0) }
     }
 
-    /// Time goes on; it never goes back.
+    /// Refills the bucket. Time never goes back.
     pub(crate) fn advance(&mut self, now: Moment) {
         let nanos = i128::from(now.0.saturating_sub(self.at.0));
         self.at = self.at.max(now);
@@ -34,12 +34,12 @@ impl Pace {
 
     pub(crate) fn take(&mut self, bytes: u32) {
         if self.bytes_per_s > 0 {
-            // What had to be sent faster is not made up for by standing still for minutes.
+            // Cap the debt, so that a forced burst does not cause minutes of stalling.
             self.level = (self.level - i128::from(bytes) * SECOND).max(-self.full);
         }
     }
 
-    /// When it is open again.
+    /// When the next write is allowed.
     pub(crate) fn opens_at(&self) -> Moment {
         if self.is_open() {
             return self.at;

@@ -7,12 +7,12 @@ use logdrive_wal::{Buffer, Completion, Disk, Done, FileId, Op, OpenMode};
 use super::content::Decoder;
 use super::error::{BeginError, Damage, DamageKind, ReadFailure, UnknownId};
 use super::format::{SnapshotHeader, open};
-use super::io::{Io, Purpose};
+use super::io::{DiskQueue, Purpose};
 use super::names::{FileKey, SnapshotId};
 use super::store::SnapshotStore;
 use super::types::{ReadId, ReadPart, StoreEvent};
 
-/// Chunks of one file that are read ahead, or asked for and not yet delivered, at most.
+/// The maximum number of chunks per file that are read ahead, or requested but not yet delivered.
 const CHUNKS_AHEAD_MAX: usize = 2;
 
 pub(super) struct ActiveRead {
@@ -22,7 +22,7 @@ pub(super) struct ActiveRead {
     file: Option<FileId>,
     in_flight: u32,
     mode: Mode,
-    /// Nobody wants it any more: it ends when nothing is under way.
+    /// The read was cancelled and ends once its I/O completes.
     ending: bool,
 }
 
@@ -34,25 +34,25 @@ enum Mode {
 
 struct Load {
     decoder: Decoder,
-    /// The next chunk that is to be read.
+    /// The next chunk to read.
     ahead: u64,
-    /// Chunks that were read, by number: they come in any order.
+    /// Chunks that have been read, keyed by number because they complete in any order.
     ready: BTreeMap<u64, (Buffer, u32)>,
-    /// The chunk that is being taken apart, and what of its payload is left.
+    /// The chunk being decoded, and its remaining payload.
     open: Option<(Buffer, std::ops::Range<usize>)>,
-    /// The sessions as far as they have come; nothing once they are handed out.
+    /// The session bytes read so far; `None` once they have been returned.
     sessions: Option<Vec<u8>>,
-    /// Of the state, what came in one piece with the end of the sessions.
+    /// State bytes that were decoded together with the end of the sessions.
     state: Vec<u8>,
-    /// The owner waits for a part.
+    /// The caller is waiting for a part.
     starved: bool,
 }
 
 impl<D: Disk> SnapshotStore<D> {
-    /// Begins to read a snapshot, to load it.
+    /// Starts reading a snapshot in order to load it.
     ///
     /// # Errors
-    /// [`BeginError`]; nothing was begun.
+    /// [`BeginError`]; nothing was started.
     pub fn begin_read(&mut self, snapshot: SnapshotId) -> Result<ReadId, BeginError> {
         let load = Load {
             decoder: Decoder::new(),
@@ -66,10 +66,10 @@ impl<D: Disk> SnapshotStore<D> {
         self.begin(snapshot, Mode::Load(Box::new(load)))
     }
 
-    /// Begins to read a snapshot chunk by chunk, to send it.
+    /// Starts reading a snapshot's raw chunks in order to send them.
     ///
     /// # Errors
-    /// [`BeginError`]; nothing was begun.
+    /// [`BeginError`]; nothing was started.
     pub fn begin_send(&mut self, snapshot: SnapshotId) -> Result<ReadId, BeginError> {
         self.begin(snapshot, Mode::Send(VecDeque::new()))
     }
@@ -86,11 +86,11 @@ impl<D: Disk> SnapshotStore<D> {
         Ok(ReadId(read))
     }
 
-    /// Asks for a chunk as it is in the file: [`StoreEvent::Chunk`] brings it, in any order. False if two are under way for
-    /// this read: ask again when one has come.
+    /// Requests a raw chunk. Chunks arrive as [`StoreEvent::Chunk`], in any order. Returns false if two are
+    /// already pending for this read; retry when one arrives.
     ///
     /// # Errors
-    /// The read is over, or is one to load; or the file has no such chunk.
+    /// The read has ended or was started for loading, or the file has no such chunk.
     pub fn read_chunk(&mut self, read: ReadId, number: u64) -> Result<bool, UnknownId> {
         let unknown = UnknownId(read.0);
         let reading = self.reads.get_mut(&read.0).filter(|r| !r.ending).ok_or(unknown)?;
@@ -107,11 +107,11 @@ impl<D: Disk> SnapshotStore<D> {
         Ok(true)
     }
 
-    /// The next part of a snapshot that is being loaded. `None`: not yet, [`StoreEvent::Readable`] comes; or never, and then
-    /// [`StoreEvent::ReadFailed`] comes. With [`ReadPart::End`] the read is over.
+    /// The next part of a snapshot being loaded. After `None`, wait for [`StoreEvent::Readable`] or
+    /// [`StoreEvent::ReadFailed`]. [`ReadPart::End`] ends the read.
     ///
     /// # Errors
-    /// The read is over, or is one to send.
+    /// The read has ended or was started for sending.
     pub fn read_part(&mut self, read: ReadId) -> Result<Option<ReadPart>, UnknownId> {
         let unknown = UnknownId(read.0);
         let reading = self.reads.get_mut(&read.0).filter(|r| !r.ending).ok_or(unknown)?;
@@ -131,7 +131,7 @@ impl<D: Disk> SnapshotStore<D> {
         }
     }
 
-    /// Nothing more is wanted of a read. No event of it comes any more.
+    /// Ends a read. It produces no further events.
     pub fn end_read(&mut self, read: ReadId) {
         if let Some(reading) = self.reads.get_mut(&read.0) {
             reading.ending = true;
@@ -149,7 +149,7 @@ impl<D: Disk> SnapshotStore<D> {
 
     fn give_up_read(&mut self, read: u64, failure: ReadFailure) {
         let Some(snapshot) = self.reads.get(&read).filter(|r| !r.ending).map(|r| r.snapshot) else { return };
-        self.distrust(snapshot, &failure);
+        self.mark_unreadable(snapshot, &failure);
         self.events.push(StoreEvent::ReadFailed { read: ReadId(read), snapshot, failure });
         self.end_read(ReadId(read));
     }
@@ -216,7 +216,7 @@ impl<D: Disk> SnapshotStore<D> {
         self.maybe_forget_read(read);
     }
 
-    /// Tells the owner that there is a part, if it waits for one.
+    /// Notifies a waiting caller that a part is ready.
     fn feed_read(&mut self, read: u64) {
         let Some(reading) = self.reads.get_mut(&read) else { return };
         let Mode::Load(load) = &mut reading.mode else { return };
@@ -244,8 +244,8 @@ impl ActiveRead {
         self.header.key()
     }
 
-    /// Asks the disk for what is wanted next.
-    fn ask<D: Disk>(&mut self, read: u64, io: &mut Io<D>) {
+    /// Submits the next disk reads.
+    fn ask<D: Disk>(&mut self, read: u64, io: &mut DiskQueue<D>) {
         let Some(file) = self.file else { return };
         loop {
             let number = match &mut self.mode {
@@ -270,7 +270,7 @@ impl ActiveRead {
         }
     }
 
-    fn drop_buffers<D: Disk>(&mut self, io: &mut Io<D>) {
+    fn drop_buffers<D: Disk>(&mut self, io: &mut DiskQueue<D>) {
         let Mode::Load(load) = &mut self.mode else { return };
         let ready = std::mem::take(&mut load.ready).into_values().map(|(buffer, _)| buffer);
         ready.chain(load.open.take().map(|open| open.0)).for_each(|buffer| io.disk.recycle(buffer));
@@ -278,11 +278,11 @@ impl ActiveRead {
 }
 
 impl Load {
-    /// The next part, or where in the file what is wrong.
+    /// The next part, or the offset and kind of the damage.
     fn part<D: Disk>(
         &mut self,
         header: &SnapshotHeader,
-        io: &mut Io<D>,
+        io: &mut DiskQueue<D>,
     ) -> Result<Option<ReadPart>, (u64, DamageKind)> {
         loop {
             if let Some(sessions) = &mut self.sessions
@@ -331,7 +331,7 @@ impl Load {
         &mut self,
         header: &SnapshotHeader,
         content: &mut Vec<u8>,
-        io: &mut Io<D>,
+        io: &mut DiskQueue<D>,
     ) -> Result<(), (u64, DamageKind)> {
         let Some((buffer, payload)) = &mut self.open else { return Ok(()) };
         let place = header.offset_of(self.decoder.next() - 1);

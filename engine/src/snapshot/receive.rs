@@ -1,4 +1,4 @@
-//! Snapshots from other nodes, taken in chunk by chunk.
+//! Receiving snapshots from other nodes, chunk by chunk.
 
 use logdrive_shard::GroupId;
 use logdrive_wal::Disk;
@@ -11,18 +11,18 @@ use super::output::{Output, Source};
 use super::store::SnapshotStore;
 use super::types::{Progress, Received, WriteId};
 
-/// Chunks of a file that can be received, at most: one bit each is kept.
+/// The maximum number of chunks in a received file. Tracking takes one bit per chunk.
 const CHUNKS_MAX: u64 = 1 << 26;
 
-/// What has come of a snapshot.
+/// The state of a snapshot being received.
 pub(super) struct Reception {
-    /// As it will be in the file: with this node's life of the group.
+    /// The header to store, with this node's generation of the group.
     pub(super) header: SnapshotHeader,
     here: Vec<u64>,
     count: u64,
-    /// All chunks below are here.
+    /// All chunks below this number have arrived.
     next: u64,
-    /// An earlier process began it, and it is being read how far that one came.
+    /// An earlier process started this file, and its progress is still being checked.
     pub(super) resumes: bool,
 }
 
@@ -53,12 +53,12 @@ impl Reception {
 }
 
 impl<D: Disk> SnapshotStore<D> {
-    /// Begins to receive the snapshot with this header, as [`SnapshotStore::header_of`] of the sender gave it, for this node's
-    /// life of the group: the file will say so. If it is being received already, as after a reconnect, it goes on: see
-    /// [`SnapshotStore::progress`].
+    /// Starts receiving a snapshot. `header` comes from the sender's [`SnapshotStore::header_of`]. `life` is
+    /// this node's generation of the group and is stored in the file. If the snapshot is already being
+    /// received, for example after a reconnect, that reception continues; see [`SnapshotStore::progress`].
     ///
     /// # Errors
-    /// [`BeginError`]; nothing was begun.
+    /// [`BeginError`]; nothing was started.
     pub fn begin_receive(&mut self, header: &[u8], life: u32) -> Result<WriteId, BeginError> {
         let header = SnapshotHeader::decode(header).map_err(BeginError::Header)?;
         let header = SnapshotHeader { life, ..header };
@@ -74,17 +74,17 @@ impl<D: Disk> SnapshotStore<D> {
             return Err(BeginError::Header(field));
         }
         self.check_receives()?;
-        // Whatever else there is of the group is of an older offer.
+        // The group's other partial files come from older offers.
         self.forget_partials(|other| other.group == key.group && other != key);
         let there = self.partials.get(&key);
         if there.is_some_and(|partial| partial.header != header) {
-            // Nobody writes two different snapshots under one id; it is gone before the next offer.
+            // Different snapshots never share an id. Remove the partial file so that the next offer succeeds.
             self.forget_partials(|other| other == key);
             return Err(BeginError::Header(super::error::DamageKind::Name));
         }
         let there_bytes = there.map_or(0, |partial| partial.bytes);
         if let Err(error) = self.check_space(header.file_bytes().saturating_sub(there_bytes)) {
-            // What nobody goes on with makes room for the next attempt.
+            // Remove abandoned partial files to make room for the next attempt.
             self.forget_partials(|other| other != key);
             return Err(error);
         }
@@ -98,12 +98,13 @@ impl<D: Disk> SnapshotStore<D> {
         Ok(write)
     }
 
-    /// Whether it is still being read what an earlier process received: [`super::StoreEvent::Writable`] comes when that is known.
+    /// Whether the store is still checking what an earlier process received. [`super::StoreEvent::Writable`]
+    /// signals the end of the check.
     pub fn is_resuming(&self, write: WriteId) -> bool {
         self.outputs.get(&write.0).is_some_and(Output::resumes)
     }
 
-    /// The reception of exactly this file, if it is under way.
+    /// The reception in progress for exactly this header, if any.
     fn reception_of(&self, header: &SnapshotHeader) -> Option<(WriteId, &Reception)> {
         self.receptions().find(|(_, reception)| reception.header == *header)
     }
@@ -117,21 +118,21 @@ impl<D: Disk> SnapshotStore<D> {
         })
     }
 
-    /// What is being received for a group.
+    /// The receptions in progress for a group.
     pub fn receptions_of(&self, group: GroupId) -> impl Iterator<Item = (WriteId, Progress)> {
         self.receptions().filter(move |(_, r)| r.header.group == group).map(|(write, r)| (write, progress(r)))
     }
 
-    /// How far a reception is; nothing if it is over.
+    /// A reception's progress, or `None` if it has ended.
     pub fn progress(&self, write: WriteId) -> Option<Progress> {
         self.receptions().find(|(other, _)| *other == write).map(|(_, reception)| progress(reception))
     }
 
-    /// A chunk that came, in any order. It is checked before it is written. With the last one the file is completed, and
-    /// [`super::StoreEvent::Durable`] comes.
+    /// Verifies and writes a chunk. Chunks may arrive in any order. The last one completes the file and leads
+    /// to [`super::StoreEvent::Durable`].
     ///
     /// # Errors
-    /// [`ReceiveError`]; the chunk was not taken, and the reception goes on with what it has.
+    /// [`ReceiveError`]; the chunk was refused, and the reception continues.
     pub fn receive(
         &mut self,
         write: WriteId,
@@ -166,7 +167,7 @@ impl<D: Disk> SnapshotStore<D> {
     }
 }
 
-/// Whether the chunk is here already.
+/// Verifies a chunk, and returns whether it is a duplicate.
 fn check(output: &Output, snapshot: SnapshotId, number: u64, bytes: &[u8]) -> Result<bool, ReceiveError> {
     let Source::Remote(reception) = &output.source else { return Err(ReceiveError::Unknown) };
     let header = &reception.header;

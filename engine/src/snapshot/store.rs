@@ -1,4 +1,4 @@
-//! The store: what is there, what is kept, and the poll that moves everything.
+//! The snapshot store: the file list, retention and polling.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use logdrive_wal::{Completion, Disk, Op};
 
 use super::error::{BeginError, NoGoodSnapshot, ReadFailure, SnapshotOpenError, WriteFailure};
 use super::format::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, SnapshotHeader, is_chunk_bytes};
-use super::io::{Io, Purpose};
+use super::io::{DiskQueue, Purpose};
 use super::names::{FileKey, SnapshotId};
 use super::output::{Output, Source, Stage};
 use super::pace::Pace;
@@ -15,51 +15,53 @@ use super::read::ActiveRead;
 use super::types::{Opened, SnapshotFileSettings, StoreEvent, StoreStats, WriteId};
 use super::write::pump;
 
-/// Rounds of submitting and collecting in one poll, at most.
+/// The maximum number of submit-and-collect rounds per poll.
 const ROUNDS_MAX: u32 = 4;
 
 /// A complete file.
-pub(super) struct Entry {
+pub(super) struct StoredFile {
     pub(super) bytes: u64,
     /// Its header, or why it is not used.
     pub(super) header: Result<SnapshotHeader, ReadFailure>,
-    /// It came from another node, and nothing rests on it yet: it may still go, so it makes no other file superfluous.
-    pub(super) on_trial: bool,
+    /// Received but not accepted yet. It may still be removed, so it does not supersede older files.
+    pub(super) awaits_accept: bool,
 }
 
 /// A file that an earlier process was receiving.
-pub(super) struct Partial {
+pub(super) struct PartialFile {
     pub(super) bytes: u64,
     pub(super) header: SnapshotHeader,
 }
 
-/// The snapshots of one core's groups, on a directory of their own. The module's documentation says how it is used.
+/// The snapshots of one core's groups, in their own directory. See the module docs for usage.
 pub struct SnapshotStore<D: Disk> {
-    pub(super) io: Io<D>,
+    pub(super) io: DiskQueue<D>,
     pub(super) settings: SnapshotFileSettings,
-    files: BTreeMap<FileKey, Entry>,
-    pub(super) partials: BTreeMap<FileKey, Partial>,
+    files: BTreeMap<FileKey, StoredFile>,
+    pub(super) partials: BTreeMap<FileKey, PartialFile>,
     pub(super) outputs: BTreeMap<u64, Output>,
     pub(super) reads: BTreeMap<u64, ActiveRead>,
     pub(super) events: Vec<StoreEvent>,
     pub(super) stats: StoreStats,
-    /// Something was asked for since the last poll.
+    /// There has been a new request since the last poll.
     pub(super) moved: bool,
-    /// Snapshots that got an id.
+    /// The number of ids generated.
     pub(super) ids: u64,
     pace: Pace,
-    /// A chunk waits for the pace.
+    /// A chunk is waiting for the rate limit.
     paced: bool,
-    /// Whose chunk was written last: the next one is another's.
+    /// The output served last, for round-robin scheduling.
     served: u64,
     next: u64,
 }
 
 impl<D: Disk> SnapshotStore<D> {
-    /// Opens a directory: removes what is half-written, keeps what is half-received, reads all headers. Waits for the disk, as opening a log does.
+    /// Opens a directory: removes half-written files, keeps half-received ones and reads all headers. Blocks
+    /// on the disk.
     ///
     /// # Errors
-    /// The directory cannot be listed or changed, or a setting is out of its range. Files that are damaged are no error.
+    /// The directory cannot be listed or modified, or a setting is out of range. Damaged files are not an
+    /// error.
     pub fn open(
         disk: D,
         settings: SnapshotFileSettings,
@@ -70,7 +72,7 @@ impl<D: Disk> SnapshotStore<D> {
         let damaged = opened.damaged.len() as u64;
         let pace = Pace::new(settings.snapshot_bytes_per_s, settings.chunk_bytes);
         let mut store = SnapshotStore {
-            io: Io::new(disk),
+            io: DiskQueue::new(disk),
             settings,
             files,
             partials,
@@ -92,7 +94,7 @@ impl<D: Disk> SnapshotStore<D> {
         Ok((store, opened))
     }
 
-    /// The newest good snapshot of a group's life; `None` if there never was one.
+    /// The newest valid snapshot for a generation (`life`) of a group, or `None` if it has no files.
     ///
     /// # Errors
     /// There are files, and all of them are damaged.
@@ -107,36 +109,38 @@ impl<D: Disk> SnapshotStore<D> {
         if damages.is_empty() { Ok(None) } else { Err(NoGoodSnapshot { group, life, damages }) }
     }
 
-    /// All good snapshots, by group, life and index.
+    /// All valid snapshots, ordered by group, generation and index.
     pub fn snapshots(&self) -> impl Iterator<Item = &SnapshotHeader> {
         self.files.values().filter_map(|entry| entry.header.as_ref().ok())
     }
 
-    /// The header of a good snapshot.
+    /// The header of a valid snapshot.
     pub fn header(&self, snapshot: SnapshotId) -> Option<&SnapshotHeader> {
         self.snapshots().find(|header| header.id == snapshot)
     }
 
-    /// The header of a good snapshot as it is sent, ahead of the chunks.
+    /// The encoded header of a valid snapshot, to send ahead of its chunks.
     pub fn header_of(&self, snapshot: SnapshotId) -> Option<Vec<u8>> {
         self.header(snapshot).map(SnapshotHeader::encode)
     }
 
-    /// The state of a group rests on a snapshot that was received: older ones are superfluous from now on, as the settings say.
+    /// Marks a received snapshot as installed. Older ones are then removed according to the retention
+    /// settings.
     pub fn accept(&mut self, snapshot: SnapshotId) {
         let Some((&key, entry)) = self.files.iter_mut().find(|(key, _)| key.id == snapshot) else { return };
-        entry.on_trial = false;
+        entry.awaits_accept = false;
         self.retain(key.group, key.life, true);
     }
 
-    /// Removes a snapshot that is not wanted any more, whatever the settings keep. False if there is none, or it is being read.
+    /// Removes a snapshot regardless of the retention settings. Returns false if it does not exist or is
+    /// being read.
     pub fn remove(&mut self, snapshot: SnapshotId) -> bool {
         let Some(key) = self.files.keys().find(|key| key.id == snapshot).copied() else { return false };
         !self.is_read(key) && self.remove_file(key)
     }
 
-    /// Removes all snapshots of a group in this life of it and the earlier ones, and gives up those that are being written. A read
-    /// that has its file open comes to its end all the same.
+    /// Removes a group's snapshots up to and including generation `life`, and aborts those being written. A
+    /// read that already has its file open still finishes.
     pub fn forget(&mut self, group: GroupId, life: u32) {
         self.forget_partials(|key| key.group == group && key.life <= life);
         let keys: Vec<FileKey> =
@@ -150,8 +154,8 @@ impl<D: Disk> SnapshotStore<D> {
         self.moved = true;
     }
 
-    /// Moves everything: takes completions, writes what may be written now, and says what happened. True: there is more to do at
-    /// once.
+    /// Handles completions, submits the writes that are allowed now, and reports events. Returns true if
+    /// there is more to do immediately.
     pub fn poll(&mut self, now: Moment, events: &mut Vec<StoreEvent>) -> bool {
         self.pace.advance(now);
         self.moved = false;
@@ -171,8 +175,8 @@ impl<D: Disk> SnapshotStore<D> {
         self.io.fresh || self.moved
     }
 
-    /// As [`SnapshotStore::poll`], but waits for the disk if nothing has happened and something is under way. For opening a core; never
-    /// from a running one.
+    /// Like [`SnapshotStore::poll`], but blocks on in-flight I/O if there are no events. Use it only while
+    /// opening a core.
     pub fn wait(&mut self, now: Moment, events: &mut Vec<StoreEvent>) {
         let before = events.len();
         if self.poll(now, events) || events.len() > before || self.io.is_idle() {
@@ -186,35 +190,36 @@ impl<D: Disk> SnapshotStore<D> {
         events.append(&mut self.events);
     }
 
-    /// When to poll again even if the disk has nothing to say: when bytes per second allow the next chunk.
+    /// When the rate limit allows the next chunk. Poll then, even if the disk has no completions.
     pub fn next_wake(&self) -> Moment {
         if self.paced { self.pace.opens_at() } else { Moment::NEVER }
     }
 
-    /// Whether nothing is under way.
+    /// Whether nothing is in progress.
     pub fn is_idle(&self) -> bool {
         self.io.is_idle() && self.outputs.is_empty() && self.reads.is_empty() && self.events.is_empty()
     }
 
-    /// Counters, and what there is now.
+    /// The store's counters and current usage.
     pub fn stats(&self) -> StoreStats {
         let files = self.snapshots().count() as u64;
         let file_bytes = self.files.values().map(|entry| entry.bytes).sum();
         StoreStats { files, file_bytes, ..self.stats }
     }
 
-    /// The disk, for what only its kind has: an eventfd, say.
+    /// The underlying disk, for example to get its eventfd.
     pub fn disk(&self) -> &D {
         &self.io.disk
     }
 
-    /// The disk, for what only its kind has: faults, say. Operations that the store did not ask for must not complete on it.
+    /// The underlying disk, for example to inject faults. Do not submit operations to it: the store expects
+    /// only its own completions.
     pub fn disk_mut(&mut self) -> &mut D {
         &mut self.io.disk
     }
 
-    /// Gives up what is under way, removes the files that were being written (those that were being received are gone on with by the
-    /// next process), and hands the disk back. Waits for the disk.
+    /// Aborts all work and returns the disk. Half-written files are removed; half-received ones are kept for
+    /// the next process to resume. Blocks on the disk.
     pub fn close(mut self) -> D {
         for output in self.outputs.values_mut() {
             output.stays = output.failure.is_none() && matches!(output.source, Source::Remote(_));
@@ -262,7 +267,7 @@ impl<D: Disk> SnapshotStore<D> {
                 }
                 self.io.submit(Purpose::Removed, Op::SyncDir);
             }
-            // A close or a sync of removals that failed changes nothing that anybody counts on.
+            // Nothing depends on the success of a close or of the sync after a removal.
             Purpose::Removed | Purpose::Close => {}
         }
     }
@@ -288,7 +293,7 @@ impl<D: Disk> SnapshotStore<D> {
         }
     }
 
-    /// Chunks that wait go to the disk, one of each file in turn, as far as bytes per second allow.
+    /// Writes queued chunks, round-robin across files, up to the rate limit.
     fn write_chunks(&mut self) {
         self.paced = false;
         loop {
@@ -324,8 +329,11 @@ impl<D: Disk> SnapshotStore<D> {
                 let key = output.key;
                 self.stats.durable += 1;
                 self.events.push(StoreEvent::Durable { write, snapshot: header.id });
-                let on_trial = matches!(output.source, Source::Remote(_));
-                self.files.insert(key, Entry { bytes: header.file_bytes(), header: Ok(header), on_trial });
+                let awaits_accept = matches!(output.source, Source::Remote(_));
+                self.files.insert(
+                    key,
+                    StoredFile { bytes: header.file_bytes(), header: Ok(header), awaits_accept },
+                );
                 self.retain(key.group, key.life, true);
             }
             (failure, _) => {
@@ -336,9 +344,10 @@ impl<D: Disk> SnapshotStore<D> {
         }
     }
 
-    /// Removes what the newest good snapshot of a group's life and the settings make superfluous.
-    /// `damaged`: those that could not be read as well, because there is a newer one that was just written. Before that they may
-    /// be needed: a device that could not read them may do so at the next start.
+    /// Removes the snapshots of a group's generation that the retention settings no longer keep.
+    ///
+    /// With `damaged`, it also removes unreadable ones. Pass that only after writing a newer snapshot: until
+    /// then they may be needed, and the device may read them again after a restart.
     pub(super) fn retain(&mut self, group: GroupId, life: u32, damaged: bool) {
         let newest = self.newest(group, life).ok().flatten().map_or(LogIndex(0), |header| header.index);
         self.forget_partials(|key| key.group == group && key.life == life && key.index <= newest);
@@ -347,7 +356,7 @@ impl<D: Disk> SnapshotStore<D> {
         let mut superfluous = Vec::new();
         for (key, entry) in self.of(group, life).rev() {
             match entry.header {
-                Ok(_) if entry.on_trial && good == 0 => {}
+                Ok(_) if entry.awaits_accept && good == 0 => {}
                 Ok(_) if good < kept => good += 1,
                 Ok(_) => superfluous.push(*key),
                 Err(_) if damaged && good > 0 => superfluous.push(*key),
@@ -362,7 +371,7 @@ impl<D: Disk> SnapshotStore<D> {
         }
     }
 
-    /// What an earlier process received and nobody will go on with.
+    /// Removes the matching files that an earlier process partly received.
     pub(super) fn forget_partials(&mut self, which: impl Fn(FileKey) -> bool) {
         let keys: Vec<FileKey> = self.partials.keys().copied().filter(|key| which(*key)).collect();
         for key in keys {
@@ -383,8 +392,8 @@ impl<D: Disk> SnapshotStore<D> {
         removed
     }
 
-    /// A file that could not be read is not offered any more.
-    pub(super) fn distrust(&mut self, snapshot: SnapshotId, failure: &ReadFailure) {
+    /// Stops offering a file that could not be read.
+    pub(super) fn mark_unreadable(&mut self, snapshot: SnapshotId, failure: &ReadFailure) {
         let entry = self.files.iter_mut().find(|(key, _)| key.id == snapshot);
         if let Some((_, entry)) = entry.filter(|(_, entry)| entry.header.is_ok()) {
             entry.header = Err(failure.clone());
@@ -392,7 +401,7 @@ impl<D: Disk> SnapshotStore<D> {
         }
     }
 
-    fn of(&self, group: GroupId, life: u32) -> impl DoubleEndedIterator<Item = (&FileKey, &Entry)> {
+    fn of(&self, group: GroupId, life: u32) -> impl DoubleEndedIterator<Item = (&FileKey, &StoredFile)> {
         let key = |index, id| FileKey { group, life, index: LogIndex(index), id: SnapshotId(id) };
         self.files.range(key(0, 0)..=key(u64::MAX, u64::MAX))
     }

@@ -1,43 +1,43 @@
-//! So much of a core's time: slices of work that end when their budget is used, and pauses that pay for them. Time is an argument.
+//! Limits the share of a core's time spent on snapshots, by alternating budgeted slices with pauses. The
+//! caller supplies the time.
 
 use std::time::Duration;
 
 use logdrive_shard::Moment;
 
-/// A slice is not begun for less than this part of the budget: beginning costs something as well.
+/// A slice needs at least 1/N of the budget, because starting one has a cost.
 const GRANTS_PER_BUDGET: u64 = 2;
-/// A slice that took longer than so many budgets was not at work all the time (the machine had put its thread aside): no more is
-/// held against it.
+/// The most that one slice is charged, in budgets. A longer slice must have been descheduled.
 const BUDGETS_OWED_MAX: u64 = 320;
-/// Budgets in a slice of a core that has nothing else to do: what comes waits so long at most, and coming to a slice costs such a core
-/// some microseconds each time.
+/// The slice length on an otherwise idle core, in budgets. It trades the delay for new work against the few
+/// microseconds that each slice costs to start.
 const BUDGETS_ALONE: u64 = 4;
-/// Such a core rests for this part of what a slice took before the next one, to see what has come.
+/// An idle core pauses for 1/N of a slice's duration to check for new work.
 const RESTS_PER_SLICE: u64 = 4;
 
-/// Work on snapshots takes at most `budget` of each `interval` of a core that has other things to do, in slices of at most `budget`.
+/// Limits snapshot work on a busy core to `budget` per `interval`, in slices of at most `budget`.
 ///
-/// Time is earned as it goes by and spent by slices. Whoever comes often, because there is much else to do, gets small slices; whoever comes
-/// only for that gets whole ones. A slice that took longer than it was granted, on a slow machine or because a step of it could not be
-/// cut, is paid for by a longer pause: the share holds whatever the machine gives.
+/// Credit accrues over time, and slices spend it. A core that asks often gets small slices; one that wakes
+/// only for this gets full ones. If a slice overruns, on a slow machine or in a step that cannot be split, a
+/// longer pause follows, so the share holds at any speed.
 ///
-/// A core that has had nothing else to do for an interval need not earn anything: it takes one slice of four budgets after the other, with
-/// short rests. Only what these take beyond what they were granted is owed.
+/// A core that has been otherwise idle for an interval needs no credit. It runs slices of four budgets with
+/// short pauses, and is charged only for overruns.
 #[derive(Clone, Debug)]
 pub struct Share {
     budget: u64,
     interval: u64,
-    /// Nanoseconds earned and not spent, times `interval` so that nothing is rounded. Below zero: more was taken than was there.
+    /// Unspent credit in nanoseconds, scaled by `interval` to avoid rounding. Negative after an overrun.
     earned: i128,
     at: Moment,
-    /// What was granted last, if that need not be earned.
+    /// The last grant, if it was free because the core was idle.
     free: Option<u64>,
-    /// A core that has nothing else to do rests until then.
+    /// The end of an idle core's pause.
     rests_until: Moment,
 }
 
 impl Share {
-    /// An interval shorter than two budgets counts as two: what snapshots take is less than what they leave.
+    /// The interval is raised to at least two budgets, so snapshots get at most half of a busy core.
     pub fn new(budget: Duration, interval: Duration) -> Share {
         let budget = (budget.as_nanos() as u64).max(1);
         let interval = (interval.as_nanos() as u64).max(2 * budget);
@@ -45,8 +45,8 @@ impl Share {
         Share { budget, interval, earned, at: Moment(0), free: None, rests_until: Moment(0) }
     }
 
-    /// How long a slice that begins now may take; nothing if it would be too short. `others_at`: when the core had something else to do
-    /// last.
+    /// How long a slice starting now may run, or `None` if that is too short. `others_at` is when the core
+    /// last had other work.
     pub fn grant(&mut self, now: Moment, others_at: Moment) -> Option<Duration> {
         let nanos = i128::from(now.0.saturating_sub(self.at.0));
         self.at = self.at.max(now);
@@ -58,17 +58,17 @@ impl Share {
         }
         let granted = self.earned / i128::from(self.interval);
         let least = i128::from((self.budget / GRANTS_PER_BUDGET).max(1));
-        // At most the budget, which came from 64 bits.
+        // This is at most the budget, which fits in 64 bits.
         (granted >= least).then(|| Duration::from_nanos(granted as u64))
     }
 
-    /// The slice that was granted took so long.
+    /// Charges the actual duration of the granted slice.
     pub fn spend(&mut self, took: Duration) {
         let most = self.budget.saturating_mul(BUDGETS_OWED_MAX);
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX).min(most);
         self.rests_until = Moment(self.at.0.saturating_add(nanos + nanos / RESTS_PER_SLICE));
         let owed = match self.free.take() {
-            // Nothing was earned meanwhile: whoever comes next is not met by another slice at once.
+            // A free slice earns no credit, so new work is not immediately delayed by another slice.
             Some(free) => {
                 self.earned = self.earned.min(0);
                 self.at = Moment(self.at.0.saturating_add(nanos));
@@ -79,13 +79,13 @@ impl Share {
         self.earned -= i128::from(owed) * i128::from(self.interval);
     }
 
-    /// When to come for the next slice, if nothing else comes up: nobody needs to come earlier only for that.
+    /// When to wake for the next slice if nothing else happens first.
     pub fn due_at(&self, others_at: Moment) -> Moment {
         let alone_at = self.alone_at(others_at).max(self.earned_at(0));
         self.earned_at(self.full()).min(alone_at)
     }
 
-    /// From when on the core has had nothing else to do for long enough, and has rested.
+    /// When the core will have been idle for an interval and finished its pause.
     fn alone_at(&self, others_at: Moment) -> Moment {
         self.rests_until.max(Moment(others_at.0.saturating_add(self.interval)))
     }
@@ -106,15 +106,15 @@ mod tests {
     use super::*;
 
     const US: u64 = 1_000;
-    /// Much later: the core never had nothing else to do.
+    /// A time in the far future, so the core always counts as busy.
     const BUSY: Moment = Moment(u64::MAX);
 
     fn us(n: u64) -> Duration {
         Duration::from_micros(n)
     }
 
-    /// Takes slices for a tenth of a second, coming every `every` microseconds at least; each overruns what it was granted `times`.
-    /// What all of them took, and how many there were.
+    /// Runs slices for 100 ms, asking at least every `every` microseconds. Each takes `times` its grant.
+    /// Returns their total time and count.
     fn take(share: &mut Share, (every, times): (u64, u32), others_at: Moment) -> (u64, u64) {
         let (mut now, mut took, mut slices) = (Moment(0), 0, 0);
         while now.0 < 100_000 * US {
@@ -152,7 +152,7 @@ mod tests {
         assert!(took <= 20_500 * US, "{took} ns of 100 ms, with slices five times too long");
         let mut share = Share::new(us(10), us(50));
         assert!(share.grant(Moment(0), BUSY).is_some());
-        // A thread that was put aside for a second does not hold a snapshot up for five.
+        // A thread descheduled for one second must not delay a snapshot by five.
         share.spend(Duration::from_secs(1));
         assert_eq!(share.due_at(BUSY), Moment(320 * 50 * US));
     }
@@ -170,7 +170,7 @@ mod tests {
         let (took, slices) = take(&mut Share::new(us(10), us(50)), (1, 1), Moment(0));
         assert!((75_000 * US..=80_100 * US).contains(&took), "{took} ns of 100 ms");
         assert!(took / slices <= 40 * US, "{took} ns in {slices} slices");
-        // It says itself when to come, without rounds in vain, and rests a little before each.
+        // `due_at` causes no wasted wake-ups and leaves a short pause before each slice.
         let (mut share, mut now) = (Share::new(us(10), us(50)), Moment(1_000 * US));
         for _ in 0..10 {
             assert_eq!(share.grant(now, Moment(0)), Some(us(40)));
@@ -187,7 +187,7 @@ mod tests {
         let start = Moment(1_000 * US);
         assert_eq!(share.grant(start, Moment(0)), Some(us(40)));
         share.spend(us(42));
-        // A frame came meanwhile.
+        // A frame arrived meanwhile.
         let (came, now) = (start.after(us(20)), start.after(us(42)));
         assert_eq!(share.grant(now, came), None);
         assert_eq!(
@@ -198,7 +198,7 @@ mod tests {
         let mut busy = share.clone();
         let (mut now, mut took) = (now, 0);
         while now < start.after(us(10_000)) {
-            // Something comes every 30 microseconds.
+            // Other work arrives every 30 microseconds.
             let came = Moment(now.0 / (30 * US) * 30 * US);
             if let Some(granted) = busy.grant(now, came) {
                 assert!(granted <= us(10), "{granted:?}");
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn a_core_alone_that_is_put_aside_again_and_again_pays_for_that() {
-        // Others want the machine: what a slice takes longer than it should is not what snapshots may take.
+        // On a contended machine, overruns are charged even if the core is idle.
         let (took, slices) = take(&mut Share::new(us(10), us(50)), (1, 10), Moment(0));
         assert!(took <= 26_000 * US, "{took} ns of 100 ms in {slices} slices");
     }

@@ -1,4 +1,4 @@
-//! The words of the store.
+//! The store's settings, events and other public types.
 
 use logdrive_shard::{GroupId, LogIndex, Term};
 
@@ -13,60 +13,61 @@ pub struct WriteId(pub(super) u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadId(pub(super) u64);
 
-/// What a snapshot is of: everything but the state itself.
+/// Everything in a snapshot except the state itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotMeta {
-    /// Whose.
+    /// The group.
     pub group: GroupId,
-    /// The life of the group on this node, which each has a stream of the log of its own.
+    /// The group's generation on this node. Each generation has its own stream in the log.
     pub life: u32,
-    /// The last entry that is in it.
+    /// The last entry that the snapshot covers.
     pub index: LogIndex,
     /// That entry's term.
     pub term: Term,
-    /// The index of the entry that brought the configuration; 0 for the first one of a group.
+    /// The index of the configuration's entry; 0 for a group's initial configuration.
     pub membership_index: LogIndex,
     /// The configuration at `index`, as [`logdrive_shard::Membership::encode`] writes it.
     pub membership: Vec<u8>,
-    /// The sessions at `index`, as their table writes itself.
+    /// The encoded session table at `index`.
     pub sessions: Vec<u8>,
 }
 
-/// What the content of a file goes through on its way to the chunks.
+/// How a snapshot's content is compressed.
 ///
-/// LZ4 and not zstd: a core writes snapshots beside its consensus, and what compression takes it takes from that. LZ4 is several
-/// times as fast for somewhat longer files, and there is an implementation without C and without `unsafe` (`lz4_flex`). Off by default: disks are
-/// larger than cores are fast.
+/// Compression runs on the same core as consensus, so this uses LZ4 rather than zstd. LZ4 is several times
+/// faster for slightly larger files, and `lz4_flex` needs neither C nor `unsafe`. It is off by default
+/// because CPU time is scarcer than disk space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Compression {
-    /// As it is.
+    /// No compression.
     #[default]
     Off,
-    /// Blocks of LZ4.
+    /// LZ4 blocks.
     Lz4,
 }
 
 /// Settings of a core's store. Every bound that was hit is counted in [`StoreStats`].
 #[derive(Clone, Debug)]
 pub struct SnapshotFileSettings {
-    /// Bytes of a chunk in the file, its head included: a multiple of 4096, from 4 KiB to 16 MiB.
+    /// The chunk size, including its header: a multiple of 4096, from 4 KiB to 16 MiB.
     pub chunk_bytes: u32,
-    /// How new files are compressed. Files are read however they are compressed.
+    /// How new files are compressed. Existing files are readable with any setting.
     pub compression: Compression,
-    /// Snapshots of a group's life that are kept beside the newest one.
+    /// How many older snapshots to keep per group generation, in addition to the newest.
     pub snapshots_kept: u32,
-    /// Bytes per second that are written to disk, by all writes and receptions together; 0: no limit.
+    /// The total disk write rate for local and received snapshots; 0 means no limit.
     pub snapshot_bytes_per_s: u64,
-    /// Bytes of the file system that snapshots leave to others. By default a core leaves no more than its log may use.
+    /// The file system space that snapshots leave free. By default, a core reserves no more than its log may
+    /// use.
     pub space_reserve_bytes: u64,
-    /// Files being written at once.
+    /// The maximum number of concurrent writes.
     pub writes_max: u32,
-    /// Files being received at once.
+    /// The maximum number of concurrent receptions.
     pub receives_max: u32,
-    /// Files being read at once.
+    /// The maximum number of concurrent reads.
     pub reads_max: u32,
-    /// Sets the ids of this process's snapshots apart from those of all others: a random number, another one at each start.
+    /// Makes this process's snapshot ids unique. Use a new random number at each start.
     pub id_seed: u64,
 }
 
@@ -89,99 +90,99 @@ impl Default for SnapshotFileSettings {
 /// What opening found and did.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Opened {
-    /// Snapshots with a good header, of all groups.
+    /// The number of snapshots with a valid header, across all groups.
     pub snapshots: u64,
     /// Files that were being written when the process ended, and are removed.
     pub half_written: Vec<String>,
-    /// Files that were being received, and are gone on with if they are offered again.
+    /// Partly received files, which are resumed if offered again.
     pub half_received: Vec<String>,
-    /// Files that are not used. They stay until a newer snapshot of their group is durable.
+    /// Unusable files. They are kept until a newer snapshot of their group is durable.
     pub damaged: Vec<ReadFailure>,
 }
 
-/// What happened to what was begun.
+/// Progress of a write, reception or read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoreEvent {
-    /// Written or received, verified if received, and durable with its name.
+    /// The file is durable under its final name. A received file has also been verified.
     Durable {
-        /// What was begun.
+        /// The write or reception.
         write: WriteId,
         /// The snapshot.
         snapshot: SnapshotId,
     },
-    /// It failed. Its temporary file is gone, all else is as it was.
+    /// The write failed and its temporary file was removed. Nothing else changed.
     WriteFailed {
-        /// What was begun.
+        /// The write or reception.
         write: WriteId,
-        /// Why.
+        /// The cause.
         failure: WriteFailure,
     },
-    /// A write that took less than it was given, or a reception that took nothing, has room again.
+    /// A write or reception that was full has room again.
     Writable {
-        /// Which.
+        /// The write or reception.
         write: WriteId,
     },
-    /// There is a part to be had, see [`super::SnapshotStore::read_part`].
+    /// A part is ready for [`super::SnapshotStore::read_part`].
     Readable {
-        /// Of which read.
+        /// The read.
         read: ReadId,
     },
-    /// A chunk as it is in the file, checked.
+    /// A verified raw chunk.
     Chunk {
-        /// For which read.
+        /// The read.
         read: ReadId,
         /// Its number.
         number: u64,
-        /// All of it, its head and its padding.
+        /// The whole chunk, including header and padding.
         bytes: Vec<u8>,
     },
-    /// The file cannot be read and is not offered any more. The read is over.
+    /// The file is unreadable and is no longer offered. The read has ended.
     ReadFailed {
-        /// Which read.
+        /// The read.
         read: ReadId,
-        /// Of which snapshot.
+        /// The snapshot.
         snapshot: SnapshotId,
-        /// Why.
+        /// The cause.
         failure: ReadFailure,
     },
 }
 
-/// The next part of what a snapshot holds.
+/// The next part of a snapshot's content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadPart {
-    /// First and once: the sessions.
+    /// The session table, which comes first and only once.
     Sessions(Vec<u8>),
     /// The next bytes of the state.
     State(Vec<u8>),
-    /// That was all, and all of it was as it was written.
+    /// The snapshot is complete and intact.
     End,
 }
 
-/// What became of a chunk.
+/// The outcome of receiving a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Received {
-    /// Taken.
+    /// The chunk was accepted.
     Taken,
-    /// It was there already.
+    /// The chunk had already arrived.
     Duplicate,
-    /// No room now: once more after [`StoreEvent::Writable`].
+    /// There is no room; retry after [`StoreEvent::Writable`].
     Full,
 }
 
-/// How far a reception is.
+/// The progress of a reception.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// Of which snapshot.
+    /// The snapshot.
     pub snapshot: SnapshotId,
-    /// The first chunk that is not here; the number of chunks if all are.
+    /// The first missing chunk, or the chunk count if none is missing.
     pub next: u64,
-    /// Chunks that are here.
+    /// The number of chunks received.
     pub here: u64,
-    /// Chunks of the file.
+    /// The number of chunks in the file.
     pub chunks: u64,
 }
 
-/// Counters since the store was opened, and what is held now.
+/// Counters since the store was opened, and its current usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
     /// Bytes written to disk.
@@ -196,18 +197,18 @@ pub struct StoreStats {
     pub removed: u64,
     /// Files found damaged, at open or while they were read.
     pub damaged: u64,
-    /// Chunks refused: of another snapshot, damaged, or of no file.
+    /// Chunks refused because they were damaged, or belonged to another snapshot or to no file.
     pub chunks_refused: u64,
-    /// Times that `writes_max`, `receives_max` or `reads_max` was hit.
+    /// How often `writes_max`, `receives_max` or `reads_max` was hit.
     pub too_many: u64,
-    /// Times that there was no room for more bytes of a write or reception.
+    /// How often a write or reception had no room for more data.
     pub full: u64,
-    /// Receptions that an earlier process had begun.
+    /// Receptions resumed from an earlier process.
     pub resumed: u64,
     /// Chunks that waited for `snapshot_bytes_per_s`.
     pub paced: u64,
-    /// Snapshots that are offered.
+    /// The number of valid snapshots.
     pub files: u64,
-    /// Bytes of all files.
+    /// The total size of all files.
     pub file_bytes: u64,
 }

@@ -1,22 +1,22 @@
-//! Snapshots of this node's groups, written as the state machine hands them out.
+//! Writing local snapshots as the state machine produces them.
 
 use logdrive_wal::Disk;
 
 use super::content::Encoder;
 use super::error::{BeginError, UnknownId, WriteFailure};
 use super::format::{HEADER_BYTES, MEMBERSHIP_MAX, SESSIONS_MAX, SnapshotHeader};
-use super::io::Io;
+use super::io::DiskQueue;
 use super::names::SnapshotId;
-use super::output::{Output, Source, Stage, Writing};
+use super::output::{LocalWrite, Output, Source, Stage};
 use super::store::SnapshotStore;
 use super::types::{SnapshotMeta, WriteId};
 
 impl<D: Disk> SnapshotStore<D> {
-    /// Begins a file. `state_bytes`: how long the state is about, as far as the caller knows (the last snapshot's length is a
-    /// good guess), to find out now and not later that there is no room.
+    /// Starts a file. `state_bytes` estimates the state's size, so that a lack of space is detected early.
+    /// The previous snapshot's size is a good guess.
     ///
     /// # Errors
-    /// [`BeginError`]; nothing was begun.
+    /// [`BeginError`]; nothing was started.
     pub fn begin_write(&mut self, meta: SnapshotMeta, state_bytes: u64) -> Result<WriteId, BeginError> {
         debug_assert!(
             meta.membership_index <= meta.index,
@@ -54,15 +54,15 @@ impl<D: Disk> SnapshotStore<D> {
         };
         let encoder = Encoder::new(id, header.chunk_bytes, header.compression);
         let key = header.key();
-        let writing = Writing { encoder, sessions: meta.sessions, fed: 0, finished: false, header };
+        let writing = LocalWrite { encoder, sessions: meta.sessions, fed: 0, finished: false, header };
         Ok(self.begin_output(key, Source::Local(Box::new(writing))))
     }
 
-    /// The next bytes of the state. How many were taken, from the front: if not all, [`super::StoreEvent::Writable`] comes when
-    /// there is room for more.
+    /// Appends state and returns how many bytes were accepted. After a partial write,
+    /// [`super::StoreEvent::Writable`] signals more room.
     ///
     /// # Errors
-    /// The write has failed ([`super::StoreEvent::WriteFailed`] comes or came), or was finished.
+    /// The write has failed (see [`super::StoreEvent::WriteFailed`]) or was already finished.
     pub fn write(&mut self, write: WriteId, bytes: &[u8]) -> Result<usize, UnknownId> {
         let unknown = UnknownId(write.0);
         let output = self.outputs.get_mut(&write.0).ok_or(unknown)?;
@@ -85,10 +85,10 @@ impl<D: Disk> SnapshotStore<D> {
         Ok(taken)
     }
 
-    /// That was all of the state. [`super::StoreEvent::Durable`] comes when the file is complete.
+    /// Marks the end of the state. [`super::StoreEvent::Durable`] follows when the file is complete.
     ///
     /// # Errors
-    /// The write has failed, or was finished before.
+    /// The write has failed or was already finished.
     pub fn finish(&mut self, write: WriteId) -> Result<(), UnknownId> {
         let unknown = UnknownId(write.0);
         let output = self.outputs.get_mut(&write.0).filter(|o| o.failure.is_none()).ok_or(unknown)?;
@@ -101,10 +101,10 @@ impl<D: Disk> SnapshotStore<D> {
         Ok(())
     }
 
-    /// Gives up a write or a reception; [`super::StoreEvent::WriteFailed`] comes when its file is gone.
+    /// Aborts a write or reception. [`super::StoreEvent::WriteFailed`] follows once its file is removed.
     ///
     /// # Errors
-    /// It is over.
+    /// It has already ended.
     pub fn abort(&mut self, write: WriteId) -> Result<(), UnknownId> {
         let output = self.outputs.get_mut(&write.0).ok_or(UnknownId(write.0))?;
         output.fail(&mut self.io, WriteFailure::Aborted);
@@ -112,7 +112,7 @@ impl<D: Disk> SnapshotStore<D> {
         Ok(())
     }
 
-    /// An id that no other snapshot has, as far as 64 bits go.
+    /// Generates an id that is unique barring a 64-bit collision.
     fn new_id(&mut self, meta: &SnapshotMeta) -> SnapshotId {
         let parts = [meta.group.0, u64::from(meta.life), meta.index.0, meta.term.0, self.ids];
         self.ids += 1;
@@ -128,8 +128,8 @@ fn mix(number: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Gives a front part of some bytes to the encoder.
-fn feed<D: Disk>(output: &mut Output, io: &mut Io<D>, bytes: &[u8]) -> usize {
+/// Passes as much of `bytes` to the encoder as fits, and returns that length.
+fn feed<D: Disk>(output: &mut Output, io: &mut DiskQueue<D>, bytes: &[u8]) -> usize {
     let Source::Local(writing) = &mut output.source else { return 0 };
     let taken = bytes.len().min(writing.encoder.room());
     let chunk_bytes = writing.header.chunk_bytes as usize;
@@ -137,7 +137,7 @@ fn feed<D: Disk>(output: &mut Output, io: &mut Io<D>, bytes: &[u8]) -> usize {
     taken
 }
 
-fn feed_sessions<D: Disk>(output: &mut Output, io: &mut Io<D>) {
+fn feed_sessions<D: Disk>(output: &mut Output, io: &mut DiskQueue<D>) {
     let Source::Local(writing) = &mut output.source else { return };
     let sessions = std::mem::take(&mut writing.sessions);
     let mut fed = writing.fed;
@@ -149,8 +149,8 @@ fn feed_sessions<D: Disk>(output: &mut Output, io: &mut Io<D>) {
     }
 }
 
-/// The sessions go ahead of the state; the last chunk follows when no more comes.
-pub(super) fn pump<D: Disk>(output: &mut Output, io: &mut Io<D>) {
+/// Encodes the sessions ahead of the state, and flushes the last chunk once the state is finished.
+pub(super) fn pump<D: Disk>(output: &mut Output, io: &mut DiskQueue<D>) {
     if output.failure.is_some() || !matches!(output.stage, Stage::Opening | Stage::Body) {
         return;
     }

@@ -165,6 +165,10 @@ mod tests {
         assert_eq!(read.decode_ends(&mut Reader::new(&bytes)), Some(()));
         assert_eq!(read, known);
         assert_eq!(read.decode_ends(&mut Reader::new(&bytes[..9])), None);
-        assert_eq!(known.begin(BootName(4)).least_end(1), None, "the next boot has not looked yet");
+        assert_eq!(
+            known.begin(BootName(4)).least_end(1),
+            None,
+            "the next boot has not recorded its log end yet"
+        );
     }
 }

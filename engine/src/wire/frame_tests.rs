@@ -357,7 +357,7 @@ fn buffers_are_swapped_and_reused() {
         out.clear();
         builder.finish(1, VERSION_MAX, &mut out);
     }
-    assert_eq!((out.as_ptr(), out.capacity()), before, "two buffers take turns, none is allocated anew");
+    assert_eq!((out.as_ptr(), out.capacity()), before, "two buffers alternate without reallocation");
 }
 
 #[test]

@@ -160,7 +160,7 @@ mod tests {
         let number = ReplicaNumber;
         let words = [(1, 1), (1, 2), (2, 1), (2, 2), (0, 1), (1, 0), (3, 7), (7, 3)];
         let mut words = words.map(|(from, to)| word(0xdead_beef, number(from), number(to)));
-        assert_eq!(words[0], 0xdead_beef, "as between programs that know no numbers");
+        assert_eq!(words[0], 0xdead_beef, "the same as between builds without replica numbers");
         words.sort_unstable();
         assert!(words.windows(2).all(|pair| pair[0] != pair[1]));
     }

@@ -6,21 +6,21 @@ use logdrive::api::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, Replies, S
 use logdrive::kv::{AnyCommandView, KvMachine};
 use logdrive_shard::GroupId;
 
-/// A state machine that keeps all it applied, or the last of it.
+/// A state machine that records all entries, or only the most recent ones.
 pub struct Journal {
     pub entries: Vec<Vec<(u64, Vec<u8>)>>,
-    /// A payload at which it panics, and leaves everything it has in disorder.
+    /// A payload that makes it corrupt its state and panic.
     pub panics_at: Option<Vec<u8>>,
-    /// So many entries of each group are kept.
+    /// How many recent entries the state machine keeps per group.
     pub keeps: usize,
     pub is_broken: bool,
-    /// So many snapshots cannot be loaded.
+    /// How many snapshot loads should fail.
     pub refuses: Cell<u32>,
-    /// States being built from snapshots, and how many there were at the same time at most.
+    /// The current and peak numbers of concurrent loads.
     pub loads: (u32, u32),
-    /// Executes commands that have room for the time, and answers requests other than `all`. It is in no snapshot.
+    /// Handles timestamped commands, and queries other than `all`. Snapshots do not include it.
     pub kv: KvMachine,
-    /// Of the call of `apply` that had the most.
+    /// The most reply bytes produced by one `apply`.
     pub reply_bytes_max: usize,
 }
 
@@ -83,7 +83,7 @@ impl StateMachine for Journal {
         })
     }
 
-    /// The payloads applied, `request` is ignored: their number and the last one.
+    /// Ignores `request`, and replies with the number of payloads applied and the last one.
     fn query(&self, slot: u32, _request: &[u8], reply: &mut Vec<u8>) {
         let journal = &self.entries[slot as usize];
         reply.extend_from_slice(&(journal.len() as u64).to_le_bytes());

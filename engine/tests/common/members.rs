@@ -8,12 +8,12 @@ use logdrive_shard::{LogIndex, MembershipChange};
 use crate::common::{Cluster, ms};
 
 impl Cluster {
-    /// Asks a node for another configuration; the answer comes under the token returned.
+    /// Requests a membership change at a node and returns the request's token.
     pub fn change(&mut self, node: u32, group: u64, change: &MembershipChange) -> u64 {
         self.ask(node, |port, token| Event::Change { port, token, slot: Cluster::slot(group), change })
     }
 
-    /// Asks the leader, again while it says that it is too early; the index.
+    /// Requests a change at the leader, retrying while it is premature. Returns the configuration's index.
     pub fn must_change(&mut self, group: u64, change: &MembershipChange) -> LogIndex {
         loop {
             let leader = self.leader(group);

@@ -20,7 +20,7 @@ use logdrive_wal::{SimDisk, SimOptions, SimPlatter};
 
 pub use journal::Journal;
 
-/// An answer as it came.
+/// A recorded answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
     pub result: Result<LogIndex, Error>,
@@ -29,7 +29,7 @@ pub struct Answer {
 
 pub type TestCore = Core<SimDisk, Journal>;
 
-/// A node: alive, or only its disk.
+/// A node. Only its disks remain while it is down.
 pub struct Node {
     pub core: Option<TestCore>,
     pub platter: SimPlatter,
@@ -40,7 +40,7 @@ pub struct Node {
     /// By token.
     pub answers: BTreeMap<u64, Answer>,
     pub fatal: Option<Fatal>,
-    /// What the last start told of its progress.
+    /// The progress reports from the last start.
     pub told: Vec<(u64, u64)>,
     disk_due: Option<u64>,
     snapshot_due: Option<u64>,
@@ -48,14 +48,14 @@ pub struct Node {
     pub timed: Option<Timed>,
 }
 
-/// Slices of the work on snapshots between turns, and the clock that times them.
+/// The recorded snapshot slices, and the clock that times them.
 pub struct Timed {
     clock: Rc<Cell<u64>>,
     pub slices: Vec<Slice>,
     is_busy: bool,
 }
 
-/// A slice: when it began, how long it took by its clock, and how many frames had left in the turn before it.
+/// A slice's start, its duration, and the number of frames sent in the preceding turn.
 #[derive(Clone, Copy, Debug)]
 pub struct Slice {
     pub at: u64,
@@ -69,11 +69,11 @@ struct Packet {
     bytes: Vec<u8>,
 }
 
-/// What a cluster is made of.
+/// The cluster's parameters.
 #[derive(Clone)]
 pub struct Setup {
     pub nodes: u32,
-    /// The first so many nodes found the groups; 0: all. The others host them and are no members yet.
+    /// How many nodes found the groups; 0 means all. The rest host the groups but are not members yet.
     pub founders: u32,
     pub groups: u64,
     pub seed: u64,
@@ -82,13 +82,13 @@ pub struct Setup {
     pub disk_bytes: u64,
     /// Group `n` should be led by node `n % nodes + 1`.
     pub preferred: bool,
-    /// Nodes that are started from now on take the next but so many for that.
+    /// Rotates the preferred leaders by this much on nodes started from now on.
     pub turn: u64,
-    /// What all programs of the cluster understand.
+    /// The cluster level.
     pub level: u16,
-    /// The program that is started from now on has a state machine that panics at this payload.
+    /// Nodes started from now on panic on this payload.
     pub panics_at: Option<&'static [u8]>,
-    /// The state machine keeps the last so many entries of a group.
+    /// How many recent entries the state machine keeps per group.
     pub keeps: usize,
 }
 
@@ -96,7 +96,7 @@ impl Default for Setup {
     fn default() -> Setup {
         let mut settings = CoreSettings::default();
         TimingPreset::Lan.apply_to(&mut settings.shard);
-        // On order only, unless a test is about them.
+        // Take snapshots only on request, unless a test enables the triggers.
         (settings.snapshots.every_entries, settings.snapshots.every_bytes) = (0, 0);
         settings.wal.segment_bytes = 1 << 20;
         settings.wal.budget_bytes = 64 << 20;
@@ -133,13 +133,13 @@ pub struct Cluster {
     next_token: u64,
     /// Directions whose frames stay with the sender: its socket is full.
     pub stuffed: BTreeSet<(u32, u32)>,
-    /// What becomes of a frame that leaves a node for another one: none, another one, several.
+    /// Drops, replaces or duplicates frames as they are sent.
     pub tamper: Option<Tamper>,
-    /// Nodes that know what time it is, and by how many milliseconds their clocks are ahead.
+    /// The nodes that have a wall clock, and how many milliseconds it is ahead.
     pub clocks: BTreeMap<u32, i64>,
 }
 
-/// The time at which the clusters begin, in milliseconds since 1970.
+/// The initial wall-clock time, in milliseconds since 1970.
 const BEGINNING: u64 = 1_767_225_600_000;
 
 /// Gets the time, the direction and the frame.
@@ -209,7 +209,7 @@ impl Cluster {
         (1..=self.setup.nodes).filter(|&node| self.is_up(node)).collect()
     }
 
-    /// Starts a node on what its disk has, and connects it to all others that run.
+    /// Starts a node from its disks and connects it to all running nodes.
     pub fn start(&mut self, node: u32) {
         self.start_alone(node);
         for other in self.running() {
@@ -275,7 +275,7 @@ impl Cluster {
         }
     }
 
-    /// The power of a node fails: what its disk had not made durable may be gone.
+    /// Cuts a node's power. Anything not yet durable may be lost.
     pub fn power_loss(&mut self, node: u32) {
         self.kill(node);
         self.node(node).platter.power_loss();
@@ -293,26 +293,26 @@ impl Cluster {
         Slot(group as u32 - 1)
     }
 
-    /// Asks a node for something; the answer comes under the token returned.
+    /// Sends a request to a node and returns its token.
     pub fn ask<'e>(&mut self, node: u32, event: impl FnOnce(PortId, u64) -> Event<'e>) -> u64 {
         let token = self.token();
         let (port, now) = (self.node(node).port, Moment(self.now));
-        self.core(node).handle(now, event(port, token)).expect("no frame");
+        self.core(node).handle(now, event(port, token)).expect("only frames are refused");
         self.wake(node);
         token
     }
 
-    /// Proposes at a node; the answer comes under the token returned.
+    /// Proposes at a node and returns the request's token.
     pub fn propose(&mut self, node: u32, group: u64, payload: &[u8]) -> u64 {
         self.ask(node, |port, token| Event::Propose { port, token, slot: Cluster::slot(group), payload })
     }
 
-    /// Asks a session's operation of a node; the answer comes under the token returned.
+    /// Sends a session operation to a node and returns its token.
     pub fn session(&mut self, node: u32, group: u64, op: SessionOp<'_>) -> u64 {
         self.ask(node, |port, token| Event::Session { port, token, slot: Cluster::slot(group), op })
     }
 
-    /// Orders a leader transfer, to the best if `to` is 0; the answer comes under the token returned.
+    /// Requests a leader transfer, to the best voter if `to` is 0, and returns its token.
     pub fn transfer(&mut self, node: u32, group: u64, to: u32) -> u64 {
         let slot = Cluster::slot(group);
         self.ask(node, |port, token| Event::Transfer { port, token, slot, to: NodeId(to) })
@@ -333,12 +333,12 @@ impl Cluster {
         self.ask(node, |port, token| Event::Read { port, token, slot, policy, request: b"all" })
     }
 
-    /// The answer to `token` at `node`, if it came.
+    /// The answer to `token` at `node`, if it has arrived.
     pub fn answer(&mut self, node: u32, token: u64) -> Option<Answer> {
         self.node(node).answers.get(&token).cloned()
     }
 
-    /// Runs until the answer came.
+    /// Runs until the answer arrives.
     pub fn wait(&mut self, node: u32, token: u64) -> Answer {
         self.run_until(ms(20_000), |cluster| cluster.node(node).answers.contains_key(&token));
         self.answer(node, token).expect("it came")
@@ -399,7 +399,7 @@ impl Cluster {
         leaders.into_iter().max_by_key(|&node| term(self, node))
     }
 
-    /// Runs until all running nodes have applied the same in every group, and checks that they did.
+    /// Runs until all running nodes have caught up in every group, and checks that their states match.
     pub fn settle(&mut self) {
         self.run_until(ms(60_000), |cluster| {
             let running = cluster.running();
@@ -420,7 +420,8 @@ impl Cluster {
         }
     }
 
-    /// Everything at the next moment at which anything happens; false if that is after `end` (the clock then stands at it).
+    /// Runs all events of the next instant. If that is after `end`, stops the clock at `end` and returns
+    /// false.
     pub fn advance(&mut self, end: u64) -> bool {
         let at = self.next_event().max(self.now);
         if at > end {
@@ -473,7 +474,7 @@ impl Cluster {
         }
     }
 
-    /// Something happened at a node: it has a turn at once.
+    /// Gives a node an immediate turn.
     pub fn wake(&mut self, node: u32) {
         self.node(node).dirty = true;
     }
@@ -481,7 +482,7 @@ impl Cluster {
     /// Hands a frame to a node as if it read its clock at `now`.
     pub fn receive(&mut self, node: u32, from: u32, bytes: &[u8], now: u64) {
         let link = self.link(node, from);
-        self.core(node).handle(Moment(now), Event::Frame { link, bytes }).expect("a sound frame");
+        self.core(node).handle(Moment(now), Event::Frame { link, bytes }).expect("the frame is valid");
         self.node(node).dirty = true;
     }
 
@@ -516,7 +517,7 @@ impl Cluster {
         self.slice(node, frames);
     }
 
-    /// From now on slices of the work on snapshots are timed at a node, by a clock that goes on by `step` at every look.
+    /// Starts timing a node's snapshot slices with a clock that advances by `step` on every read.
     pub fn time_slices(&mut self, node: u32, step: Duration) {
         let clock = Rc::new(Cell::new(self.now));
         let (reads, step) = (Rc::clone(&clock), step.as_nanos() as u64);
@@ -527,7 +528,7 @@ impl Cluster {
         self.node(node).timed = Some(Timed { clock, slices: Vec::new(), is_busy: false });
     }
 
-    /// As [`Cluster::time_slices`], and whenever a slice may be due there was something else to do a moment before.
+    /// Like [`Cluster::time_slices`], but the core always appears busy.
     pub fn time_slices_when_busy(&mut self, node: u32, step: Duration) {
         self.time_slices(node, step);
         self.node(node).timed.as_mut().expect("it was just made").is_busy = true;
@@ -539,7 +540,7 @@ impl Cluster {
         let this = self.node(node);
         let (Some(core), Some(timed)) = (this.core.as_mut(), this.timed.as_mut()) else { return };
         if timed.is_busy {
-            core.handle(Moment(now), Event::Disk).expect("no frame");
+            core.handle(Moment(now), Event::Disk).expect("only frames are refused");
         }
         if core.wants_slice(Moment(now)) {
             timed.clock.set(now);
@@ -550,7 +551,7 @@ impl Cluster {
         }
     }
 
-    /// Takes a node's frames and answers; how many frames.
+    /// Collects a node's frames and answers. Returns the number of frames.
     fn collect(&mut self, node: u32) -> usize {
         let mut taken = 0;
         let this = self.node(node);

@@ -23,7 +23,7 @@ impl Cluster {
         for (from, to) in [(a, b), (b, a)] {
             let hello = self.core(from).hello();
             let now = Moment(self.now);
-            self.core(to).handle(now, Event::LinkUp { hello: &hello }).expect("no frame");
+            self.core(to).handle(now, Event::LinkUp { hello: &hello }).expect("only frames are refused");
             self.node(to).dirty = true;
         }
     }
@@ -38,13 +38,13 @@ impl Cluster {
             if self.is_up(this) {
                 let now = Moment(self.now);
                 let link = self.link(this, other);
-                self.core(this).handle(now, Event::LinkDown { link }).expect("no frame");
+                self.core(this).handle(now, Event::LinkDown { link }).expect("only frames are refused");
                 self.node(this).dirty = true;
             }
         }
     }
 
-    /// The process of a node ends, and the others hear nothing of it: the network to it fails as well.
+    /// Kills a node without the others noticing, as if its network had failed too.
     pub fn vanish(&mut self, node: u32) {
         drop(self.node(node).core.take());
         self.connections.retain(|&(a, b), _| a != node && b != node);
@@ -55,12 +55,12 @@ impl Cluster {
         self.core(from).link_of(NodeId(to), CoreId(0)).expect("connected before")
     }
 
-    /// Frames from `from` to `to` take so long from now on.
+    /// Sets the delay of frames from `from` to `to`.
     pub fn set_delay(&mut self, from: u32, to: u32, delay: Duration) {
         self.delay.insert((from, to), delay);
     }
 
-    /// Frames from `from` to `to` stay on the way until [`Cluster::unhold`].
+    /// Holds frames from `from` to `to` until [`Cluster::unhold`].
     pub fn hold(&mut self, from: u32, to: u32) {
         self.held.insert((from, to));
     }
@@ -69,7 +69,7 @@ impl Cluster {
         self.held.remove(&(from, to));
     }
 
-    /// From now on snapshots do not travel by themselves: what nodes say about them is lost.
+    /// Drops all snapshot transfer messages from now on.
     pub fn lose_snapshots(&mut self) {
         self.tamper = Some(Box::new(|_, _, frame| {
             let view = FrameView::parse(&frame, VERSION_MAX).expect("a core's own frame");
@@ -78,12 +78,12 @@ impl Cluster {
         }));
     }
 
-    /// Takes away what is on the way from `from` to `to`.
+    /// Drops the frames in flight from `from` to `to`.
     pub fn lose(&mut self, from: u32, to: u32) {
         self.wires.remove(&(from, to));
     }
 
-    /// Nodes of different sides lose their connections.
+    /// Disconnects nodes that are on different sides.
     pub fn partition(&mut self, sides: &[&[u32]]) {
         for (n, side) in sides.iter().enumerate() {
             for other in &sides[n + 1..] {
@@ -96,7 +96,7 @@ impl Cluster {
         }
     }
 
-    /// Everybody who runs is connected to everybody.
+    /// Connects all running nodes to each other.
     pub fn heal(&mut self) {
         for a in self.running() {
             for b in self.running() {

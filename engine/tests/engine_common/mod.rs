@@ -1,6 +1,6 @@
 //! Clusters of real engines in this process: loopback TCP, real directories.
 
-// Every test file is a crate of its own and uses its part.
+// Each test file uses only some of these helpers.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
 use std::net::TcpListener;
@@ -17,7 +17,7 @@ use tempfile::TempDir;
 
 pub const CLUSTER: u64 = 0x10_67;
 
-/// Polls until `done` says something, for a minute at most.
+/// Polls until `done` returns a value, for at most a minute.
 #[track_caller]
 #[allow(clippy::disallowed_methods, reason = "a test waits for the real world")]
 pub fn eventually<T>(what: &str, mut done: impl FnMut() -> Option<T>) -> T {
@@ -26,7 +26,7 @@ pub fn eventually<T>(what: &str, mut done: impl FnMut() -> Option<T>) -> T {
         if let Some(value) = done() {
             return value;
         }
-        assert!(begin.elapsed() < Duration::from_secs(60), "still not: {what}");
+        assert!(begin.elapsed() < Duration::from_secs(60), "timed out waiting for: {what}");
         std::thread::sleep(Duration::from_millis(2));
     }
 }
@@ -66,7 +66,7 @@ impl Cluster {
         Cluster { dir, engines: settings.iter().map(|_| None).collect(), settings }
     }
 
-    /// A running cluster, whose leaders are where they are to stay.
+    /// A running cluster whose leaders have settled.
     pub fn start(nodes: u32, cores: u16, groups: u64) -> Cluster {
         let mut cluster = Cluster::new(nodes, cores, groups);
         for id in 1..=nodes {
@@ -94,8 +94,8 @@ impl Cluster {
     pub fn try_start(&mut self, id: u32, services: Vec<Box<Service>>) -> Result<(), StartError> {
         let at = id as usize - 1;
         let engine = Engine::start(self.settings[at].clone(), |_| KvMachine::new(), services)?;
-        // From now on the directory must be there. The listener stays open while the node is down: another test could take the
-        // port.
+        // From now on, the directory must exist. The listener stays open while the node is down, so that no
+        // other test takes the port.
         self.settings[at].bootstrap = false;
         self.engines[at] = Some(engine);
         Ok(())
@@ -139,8 +139,8 @@ impl Cluster {
         })
     }
 
-    /// Waits until all nodes are connected. Until then one may not have met another in its present boot, and would not refuse
-    /// an earlier one.
+    /// Waits until all nodes are connected. Before that, a node may not have seen a peer's current boot and
+    /// would accept an earlier one.
     #[track_caller]
     pub fn await_links(&self) {
         eventually("all nodes are connected", || {
@@ -157,7 +157,7 @@ impl Cluster {
         }
     }
 
-    /// Proposes at the leader, again after refusals of which nothing was appended.
+    /// Proposes at the leader, retrying refusals that appended nothing.
     #[track_caller]
     pub fn propose(&self, group: u64, payload: &[u8]) -> Vec<u8> {
         eventually("the proposal is taken", || {
@@ -236,7 +236,7 @@ pub fn get(key: &str) -> Vec<u8> {
     out
 }
 
-/// Log lines of the engine on stderr, for `--nocapture`; as RUST_LOG says.
+/// Logs to stderr, filtered by `RUST_LOG`, for use with `--nocapture`.
 pub fn log_to_stderr() {
     let filter = tracing_subscriber::EnvFilter::from_default_env();
     // Another test of this process may have done it.

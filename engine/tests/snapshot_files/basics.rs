@@ -1,4 +1,4 @@
-//! What is written is read, whatever its length; what is kept and what is refused.
+//! Round trips at all lengths, retention and refusals.
 
 use logdrive::snapshot::{BeginError, Compression, SnapshotFileSettings, SnapshotStore};
 use logdrive_shard::{GroupId, LogIndex, Moment, Term};
@@ -12,7 +12,7 @@ fn name_count(bench: &mut Bench<logdrive_wal::SimDisk>) -> usize {
 #[test]
 fn what_is_written_is_read_after_a_reopen_whatever_its_length() {
     for compression in [Compression::Off, Compression::Lz4] {
-        // Around the ends of chunks, which hold 4064 bytes.
+        // Lengths around chunk boundaries. A chunk holds 4064 bytes.
         let first = 4064 - meta(3, 90).sessions.len();
         for len in [0, 1, first - 1, first, first + 1, first + 4063, first + 4064, 70_000, 500_000] {
             let mut bench =

@@ -1,4 +1,4 @@
-//! What the tests share: snapshots whose content is known, and a loop that polls until something happens.
+//! Shared helpers: snapshots with known content, and a polling loop.
 
 use logdrive::snapshot::{
     ReadFailure, ReadId, ReadPart, ReceiveError, Received, SnapshotFileSettings, SnapshotId, SnapshotMeta,
@@ -52,7 +52,7 @@ fn sessions(seed: u64) -> Vec<u8> {
     encoded
 }
 
-/// Bytes that say where they come from.
+/// Bytes that are unique to `seed`.
 pub(crate) fn bytes(seed: u64, len: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let next = |_| {
@@ -69,12 +69,12 @@ pub(crate) fn state(group: u64, index: u64, len: usize) -> Vec<u8> {
     bytes(group * 1_000_003 + index, len)
 }
 
-/// A store, the time and the events that nobody has taken yet.
+/// A store, a clock and the unconsumed events.
 pub(crate) struct Bench<D: Disk> {
     pub(crate) store: SnapshotStore<D>,
     pub(crate) now: u64,
     pub(crate) events: Vec<StoreEvent>,
-    /// What is done when only the disk can go on.
+    /// Called to wait for the disk.
     pub(crate) pause: fn(&D),
 }
 
@@ -133,7 +133,7 @@ impl<D: Disk> Bench<D> {
         panic!("there never was room");
     }
 
-    /// Polls until an event is there for which the function answers something.
+    /// Polls until `wanted` returns a value for some event.
     pub(crate) fn until<T>(&mut self, mut wanted: impl FnMut(&StoreEvent) -> Option<T>) -> T {
         for _ in 0..POLLS_MAX {
             if let Some((at, found)) =
@@ -144,7 +144,7 @@ impl<D: Disk> Bench<D> {
             }
             self.poll();
         }
-        panic!("it never came; what came: {:?}", self.events);
+        panic!("the event never arrived; got: {:?}", self.events);
     }
 
     pub(crate) fn feed(&mut self, write: WriteId, bytes: &[u8]) {
@@ -206,7 +206,7 @@ impl<D: Disk> Bench<D> {
                 return;
             }
         }
-        panic!("it never came to rest");
+        panic!("the store never became idle");
     }
 
     pub(crate) fn newest_index(&self, group: u64) -> Option<u64> {

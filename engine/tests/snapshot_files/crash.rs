@@ -1,5 +1,5 @@
-//! The process is killed or the power goes after any operation: what was said to be durable is there, or something newer; nothing
-//! damaged is; nothing half-written stays.
+//! Kills the process or cuts the power after each operation. The last durable snapshot or a newer one
+//! survives, and no damaged or half-written file remains.
 
 use crate::sweep::sweep;
 use std::collections::BTreeMap;
@@ -32,8 +32,8 @@ fn foreign() -> Vec<Foreign> {
     [5, 12, 23, 34].map(|index| of(&mut other, index)).into()
 }
 
-/// Group 1 writes, group 2 receives, side by side; the highest index of each that was said to be durable. Ends with the last
-/// snapshot, or when the disk does.
+/// Group 1 writes while group 2 receives, until the last snapshot or until the disk halts. Returns each
+/// group's highest durable index.
 fn run(bench: &mut Bench<SimDisk>, platter: &SimPlatter, foreign: &[Foreign]) -> BTreeMap<u64, u64> {
     let mut durable = BTreeMap::new();
     for (at, (index, header, chunks)) in foreign.iter().enumerate() {
@@ -98,7 +98,7 @@ fn check(platter: &SimPlatter, durable: &BTreeMap<u64, u64>, place: &str) {
         let read = bench.read(header.id);
         assert_eq!(read.unwrap(), (meta(group, index).sessions, content(group, index)), "{place}");
     }
-    // And it goes on from there.
+    // The store still works.
     bench.write(meta(1, 100), &content(1, 100)).unwrap();
     bench.settle();
     assert_eq!(bench.newest_index(1), Some(100), "{place}");
@@ -120,7 +120,8 @@ fn a_crash_after_any_operation_leaves_good_snapshots_alone() {
     }
 }
 
-/// A process that dies after so many operations; then its successors find what it left. False if it came to its end before.
+/// Crashes after `operations` operations and checks what later processes find. Returns false if the run
+/// finished first.
 fn crash_at(
     seed: u64,
     settings: &SnapshotFileSettings,
@@ -134,7 +135,7 @@ fn crash_at(
     platter.halt_after(operations);
     let durable = run(&mut bench, &platter, foreign);
     let halted = platter.halted();
-    // The process ends with the halt, and not in order: what it asked for may still happen.
+    // This is not a clean shutdown, so submitted operations may still take effect.
     drop(bench);
     platter.revive();
     if how > 0 {
@@ -142,7 +143,7 @@ fn crash_at(
     }
     check(&platter, &durable, &format!("seed {seed}, operation {operations}, crash {how}"));
     if how > 1 {
-        // Once more: the power goes while the successor that cleaned up and wrote is at rest.
+        // Cut the power again, after the next process has cleaned up, written and gone idle.
         platter.power_loss();
         check(&platter, &BTreeMap::from([(1, 100)]), &format!("seed {seed}, operation {operations}, again"));
     }

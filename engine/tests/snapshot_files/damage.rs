@@ -1,4 +1,4 @@
-//! Damaged files are never loaded: an older good one is offered, or it is said that there is none.
+//! Damaged files are never loaded. The store offers an older valid one or reports that there is none.
 
 use logdrive::snapshot::{Compression, DamageKind, ReadFailure, SnapshotFileSettings, SnapshotStore};
 use logdrive_shard::GroupId;
@@ -19,7 +19,7 @@ fn two(compression: Compression, len: usize) -> (SimPlatter, String) {
     (platter, name)
 }
 
-/// What is loaded of group 1: the newest that can be read.
+/// Loads group 1's newest readable snapshot.
 fn load(platter: &SimPlatter) -> (u64, Vec<u8>) {
     let mut bench = Bench::open(platter.open().unwrap(), settings());
     for _ in 0..3 {
@@ -70,7 +70,7 @@ fn damage_names_file_and_place_and_when_nothing_is_good_that_is_said() {
     assert_eq!(error.damages.len(), 2);
     let text = error.to_string();
     assert!(text.contains(&name) && text.contains(&old) && text.contains("from its leader"), "{text}");
-    // A new one makes the group whole, and the damaged ones go.
+    // A new snapshot replaces the damaged ones.
     bench.write(meta(1, 30), &state(1, 30, 100)).unwrap();
     bench.settle();
     assert_eq!(bench.newest_index(1), Some(30));
@@ -118,7 +118,7 @@ fn files_that_are_cut_swapped_or_of_another_version_are_not_used() {
     exchanged.overwrite(&name, 8192, &bytes[4096..8192]);
     exchanged.overwrite(&name, 4096, &bytes[8192..12288]);
     assert_eq!(load(&exchanged).0, 10);
-    // A version to come, with a good checksum.
+    // A future version with a valid checksum.
     let newer = platter.copy(1);
     let mut header = bytes[..4096].to_vec();
     header[8] = 9;

@@ -1,4 +1,4 @@
-//! The same on a real disk: io_uring in a temporary directory.
+//! The store on a real disk: io_uring in a temporary directory.
 
 use std::os::fd::BorrowedFd;
 
@@ -48,7 +48,7 @@ fn on_io_uring_snapshots_are_written_kept_copied_and_found_again() {
         for (number, chunk) in (0..).zip(&chunks).take(6) {
             copy.give(write, ids[2], number, chunk).unwrap();
         }
-        // It is gone on with after a restart.
+        // The reception resumes after a restart.
         (0..100).for_each(|_| copy.poll());
         drop(copy.store.close());
         let mut copy = Bench { pause, ..Bench::open(ring(&other), settings.clone()) };

@@ -1,11 +1,11 @@
-//! A disk that fails while a snapshot is written: this snapshot is lost, and nothing else.
+//! A disk failure during a write loses only that snapshot.
 
 use logdrive::snapshot::{BeginError, SnapshotFileSettings, WriteFailure};
 use logdrive_wal::{Fault, FaultKind, OpKind};
 
 use super::common::{Bench, meta, settings, sim, state};
 
-/// Every operation of a write fails once, and of a reception as well.
+/// Fails each operation of a write, and of a reception, in turn.
 #[test]
 fn whichever_operation_fails_the_older_snapshot_stays_and_the_next_one_succeeds() {
     let mut source = Bench::open(sim(9), settings());
@@ -65,7 +65,7 @@ fn whichever_operation_fails_the_older_snapshot_stays_and_the_next_one_succeeds(
 
 #[test]
 fn a_disk_that_runs_full_ends_the_write_with_its_name_and_the_space_comes_back() {
-    // With a reserve the store stops before the disk does; without one the disk says so.
+    // With a reserve, the store stops before the disk is full. Without one, the disk reports it.
     for reserve in [0, 40_960] {
         let mut bench =
             Bench::open(sim(1), SnapshotFileSettings { space_reserve_bytes: reserve, ..settings() });

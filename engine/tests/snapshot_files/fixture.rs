@@ -1,5 +1,5 @@
-//! Files written by earlier versions are read for ever. `LOGDRIVE_WRITE_FIXTURE=1 cargo test -p logdrive
-//! snapshot_files::fixture` writes those of this version, into a directory that does not exist yet.
+//! Files from earlier versions must stay readable. To write this version's fixture into a new directory, run
+//! `LOGDRIVE_WRITE_FIXTURE=1 cargo test -p logdrive snapshot_files::fixture`.
 
 use std::path::{Path, PathBuf};
 
@@ -15,7 +15,7 @@ fn path(version: u32) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/snapshot-v{version}"))
 }
 
-/// What is in the fixture: group, and content that does and that does not compress.
+/// A group's content in the fixture, part compressible and part not.
 fn content(group: u64) -> Vec<u8> {
     let mut content = state(group, 33, 9000);
     content[2000..7000].fill(5);
@@ -81,12 +81,12 @@ fn snapshots_of_all_versions_are_read() {
     }
 }
 
-/// A change of what is written is a change of the format, and wants a new version and a new fixture.
+/// Any change in the output is a format change, which needs a new version and a new fixture.
 #[test]
 fn what_is_written_today_is_the_fixture_of_this_version() {
     for (name, bytes) in write() {
         let fixture = std::fs::read(path(VERSION).join(&name)).unwrap();
-        // How well the compressor does may change with its version; what it wrote is read all the same.
+        // Compressed output may vary with the compressor's version, but stays readable.
         if name.starts_with("0000000000000001") {
             assert!(fixture == bytes, "{name} is written differently");
         }
@@ -105,6 +105,6 @@ fn a_reader_in_python_reads_the_fixture() {
         said.push(String::from_utf8(output.stdout).unwrap());
     }
     said.sort();
-    // Group, life, index, term, configuration's index, voters, bytes of the sessions, bytes of the state.
+    // Group, generation, index, term, configuration index, voters, session bytes, state bytes.
     assert_eq!(said, ["1 0 33 7 16 (1, 2, 3) 148 9000\n", "2 0 33 7 16 (1, 2, 3) 148 9000\n"]);
 }

@@ -1,4 +1,4 @@
-//! The files of snapshots, on the simulated disk and on a real one.
+//! Snapshot files, on the simulated disk and on a real one.
 
 #![allow(clippy::unwrap_used, reason = "what fails here fails the test")]
 

@@ -1,4 +1,4 @@
-//! Files at rest: all damage is found, with its place, and nothing is changed.
+//! Offline verification locates all damage and changes nothing.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! Random work on a disk that lies, forgets, mixes up and dies: what is read to its end is what was written, always.
+//! Random work on a disk that corrupts, loses and misdirects writes, and crashes. A read that completes
+//! always returns what was written.
 
 use crate::sweep::sweep;
 use logdrive::snapshot::{Compression, SnapshotFileSettings, SnapshotStore};
@@ -7,7 +8,7 @@ use logdrive_wal::{Fault, FaultKind, OpKind, SimDisk};
 
 use super::common::{Bench, bytes, meta, settings, sim, state};
 
-/// Numbers of a seed.
+/// A seeded random number generator.
 struct Numbers(u64);
 
 impl Numbers {
@@ -36,7 +37,7 @@ fn fault(numbers: &mut Numbers) -> Fault {
     Fault::at(on, numbers.below(12) as u32, what)
 }
 
-/// Loads the newest of a group that can be loaded, and checks it.
+/// Loads and checks a group's newest loadable snapshot.
 fn load(bench: &mut Bench<SimDisk>, group: u64, place: &str) -> bool {
     while let Ok(Some(header)) = bench.store.newest(GroupId(group), 0) {
         let header = header.clone();

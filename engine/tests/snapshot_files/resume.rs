@@ -1,4 +1,4 @@
-//! What was received when the process ended is gone on with by the next one.
+//! A reception interrupted by a restart resumes in the next process.
 
 use logdrive::snapshot::{Received, SnapshotFileSettings, SnapshotId, SnapshotStore, StoreEvent, WriteId};
 use logdrive_shard::{GroupId, Random};
@@ -22,7 +22,7 @@ fn reopen(platter: &SimPlatter) -> (Bench<SimDisk>, Vec<String>) {
     (Bench::of(store), opened.half_received)
 }
 
-/// Offers it again and waits until it is known how far it is.
+/// Offers the snapshot again and waits until its progress is known.
 fn resume(bench: &mut Bench<SimDisk>, header: &[u8]) -> (WriteId, u64) {
     let write = bench.store.begin_receive(header, 0).unwrap();
     if bench.store.is_resuming(write) {
@@ -36,7 +36,7 @@ fn rest(chunks: &[Vec<u8>], next: u64) -> impl Iterator<Item = (u64, &Vec<u8>)> 
     (0..).zip(chunks).skip(next as usize)
 }
 
-/// Takes in the first so many chunks, and lets the disk have them.
+/// Receives the first `count` chunks and lets them reach the disk.
 fn begun(chunks: &[Vec<u8>], header: &[u8], id: SnapshotId, count: u64) -> (Bench<SimDisk>, SimPlatter) {
     let disk = sim(99);
     let platter = disk.platter();
@@ -118,7 +118,7 @@ fn what_was_received_goes_when_another_snapshot_takes_its_place() {
     bench.write(meta(1, 11), b"newer").unwrap();
     bench.settle();
     assert!(!is_there(&platter));
-    // The group begins anew.
+    // The group starts a new generation.
     let (bench, platter) = begun(&chunks, &header, id, 5);
     drop(bench);
     let (mut bench, _) = reopen(&platter);

@@ -1,4 +1,4 @@
-//! From one node to another: chunk by chunk, in any order, with breaks, and never a mixture.
+//! Transfers chunk by chunk, in any order and with interruptions, without ever mixing snapshots.
 
 use logdrive::snapshot::{
     BeginError, Compression, DamageKind, ReceiveError, Received, SnapshotFileSettings, SnapshotHeader,
@@ -14,7 +14,7 @@ fn a_copy_is_the_same_file_but_for_the_life_and_can_be_sent_on() {
         let mut from = Bench::open(sim(1), SnapshotFileSettings { compression, ..settings() });
         let id = from.write(meta(5, 70), &state(5, 70, 60_000)).unwrap();
         let (header, chunks) = from.chunks(id);
-        // The receiver's settings are others: the file says how it is made.
+        // The receiver has different settings; the header determines the layout.
         let mut to = Bench::open(sim(2), SnapshotFileSettings { chunk_bytes: 8192, ..settings() });
         let write = to.store.begin_receive(&header, 3).unwrap();
         for (number, chunk) in (0..).zip(&chunks) {
@@ -26,7 +26,7 @@ fn a_copy_is_the_same_file_but_for_the_life_and_can_be_sent_on() {
         assert_eq!(to.read(id).unwrap(), from.read(id).unwrap());
         let (_, again) = to.chunks(id);
         assert_eq!(again, chunks);
-        // Received twice: the second time is refused, by name.
+        // A second copy is refused by its id.
         assert_eq!(to.store.begin_receive(&header, 3).unwrap_err(), BeginError::Here(id));
     }
 }
@@ -42,7 +42,7 @@ fn chunks_come_in_any_order_twice_and_after_a_reconnect_where_it_stopped() {
         assert_eq!(to.give(write, id, number, &chunks[number as usize]).unwrap(), Received::Taken);
     }
     to.poll();
-    // The connection is gone; another one begins with the same header.
+    // After a reconnect, the sender offers the same header.
     assert_eq!(to.store.begin_receive(&header, 0).unwrap(), write);
     let progress = to.store.progress(write).unwrap();
     assert_eq!((progress.next, progress.here, progress.chunks), (2, 3, chunks.len() as u64));
@@ -57,7 +57,7 @@ fn chunks_come_in_any_order_twice_and_after_a_reconnect_where_it_stopped() {
     assert_eq!(to.read(id).unwrap().1, state(1, 10, 40_000));
 }
 
-/// FIELD 21: two snapshots of one group in quick succession, their chunks interleaved.
+/// Two snapshots of one group in quick succession, with their chunks interleaved.
 #[test]
 fn chunks_of_two_snapshots_never_become_one() {
     let mut from = Bench::open(sim(1), SnapshotFileSettings { snapshots_kept: 3, ..settings() });
@@ -74,13 +74,13 @@ fn chunks_of_two_snapshots_never_become_one() {
         for number in 0..chunks_a.len() {
             let (chunk_a, chunk_b) = (&chunks_a[number], &chunks_b[number]);
             let n = number as u64;
-            // Under the other's name, and under a false one.
+            // Send the other snapshot's chunk with its real id, then with a false one.
             let refused = to.store.receive(write_a, b, n, chunk_b).unwrap_err();
             assert_eq!(refused, ReceiveError::OtherSnapshot { expected: a, found: b });
             let refused = to.store.receive(write_a, a, n, chunk_b).unwrap_err();
             let kind = DamageKind::ChunkOfOther { chunk: n, expected: a.0, found: b.0 };
             assert_eq!(refused, ReceiveError::Damaged(kind));
-            // In another's place.
+            // Send a chunk with the wrong number.
             let other = (number + 1) % (chunks_a.len() - 1);
             let refused = to.store.receive(write_a, a, other as u64, chunk_a);
             assert!(refused.is_err() || refused == Ok(Received::Duplicate), "{refused:?}");
@@ -123,7 +123,7 @@ fn no_byte_of_a_chunk_or_header_may_be_another_one_on_the_way() {
     to.wait(write).unwrap();
 }
 
-/// All chunks are good and of this snapshot, and the header is not theirs: only the check of the whole can see it.
+/// Every chunk is valid, but the header does not match them. Only the overall checksum can detect this.
 #[test]
 fn a_whole_that_is_not_what_its_header_says_is_not_used() {
     let mut from = Bench::open(sim(1), settings());
@@ -189,8 +189,8 @@ fn what_is_received_counts_against_its_own_limit_and_the_space_there_is() {
     assert!(matches!(error, BeginError::TooMany { setting: "receives_max", .. }), "{error}");
 }
 
-/// Whoever received it may find that it is of no use, or cannot be loaded: then the older one must still be there, for the log begins
-/// behind it.
+/// A received snapshot may turn out to be useless or unloadable. The older one must then still exist, because
+/// the log starts after it.
 #[test]
 fn what_was_received_makes_older_files_superfluous_only_when_something_rests_on_it() {
     let mut from = Bench::open(sim(1), settings());
@@ -218,7 +218,7 @@ fn what_was_received_makes_older_files_superfluous_only_when_something_rests_on_
     to.store.accept(id);
     to.settle();
     assert_eq!(indexes(&to), [20]);
-    // One that nothing ever rested on goes when a newer one is written here.
+    // A snapshot that was never accepted is removed when a newer one is written locally.
     to.store.remove(id);
     to.write(meta(1, 7), &state(1, 7, 10_000)).unwrap();
     receive(&mut to);

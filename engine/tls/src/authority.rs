@@ -30,11 +30,11 @@ pub struct Issued {
     pub expires_at: Timestamp,
 }
 
-/// Why no certificate was made.
+/// Why a certificate could not be issued.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AuthorityError {
-    /// A name cannot stand in a certificate.
+    /// The name is not valid in a certificate.
     #[error("{0:?} is neither a DNS name nor an IP address")]
     Name(String),
     /// The lifetime ends after the year 9999.
@@ -46,13 +46,13 @@ pub enum AuthorityError {
 }
 
 impl Authority {
-    /// Makes the self-signed certificate and the key of a new authority, valid for 20 years.
+    /// Generates a new authority's key and self-signed certificate, valid for 20 years.
     pub fn generate(cluster: u64) -> Result<Issued, AuthorityError> {
         let (params, key) = (authority_params(cluster)?, KeyPair::generate()?);
         Ok(issued(&params, &params.self_signed(&key)?, &key))
     }
 
-    /// Opens an authority by the key that [`Authority::generate`] made for the same cluster.
+    /// Opens an authority from the key that [`Authority::generate`] created for the same cluster.
     pub fn open(cluster: u64, key: &str) -> Result<Authority, AuthorityError> {
         Ok(Authority { issuer: Issuer::new(authority_params(cluster)?, KeyPair::from_pem(key)?) })
     }

@@ -63,7 +63,7 @@ pub enum Part {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CredentialsError {
-    /// The input is empty, cut short or of another kind.
+    /// The input is empty, truncated or not a certificate.
     #[error("expected X.509 certificates in PEM format, each starting with -----BEGIN CERTIFICATE-----")]
     NoCertificate(Part),
     /// The key cannot be read.
@@ -98,7 +98,7 @@ fn describe(error: &rustls::Error) -> String {
     }
 }
 
-/// What a node identifies itself with, to peers and to clients.
+/// The credentials that a node presents to peers and clients.
 #[derive(Clone, Debug)]
 pub struct Credentials {
     pub(crate) cluster: u64,
@@ -207,7 +207,7 @@ fn roots(ca: &[u8]) -> Result<RootCertStore, CredentialsError> {
     Ok(roots)
 }
 
-/// At least one.
+/// Parses one or more certificates.
 fn certificates(pem: &[u8], part: Part) -> Result<Vec<CertificateDer<'static>>, CredentialsError> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(without_bom(pem)).collect();
     all.ok().filter(|all| !all.is_empty()).ok_or(CredentialsError::NoCertificate(part))

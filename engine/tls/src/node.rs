@@ -11,7 +11,7 @@ use crate::credentials::{Credentials, node_name, server_name};
 use crate::pool::{Overloaded, Pool};
 use crate::session::{Session, refusal, tls_error};
 
-/// Handshake steps of peers that may wait. Dials beyond that are retried.
+/// The maximum number of queued peer handshake steps. Dials beyond that are retried.
 const PEER_JOBS_MAX: usize = 1_024;
 
 /// The mode and the credentials of a node. Both can be replaced while it runs; established TLS connections stay.

@@ -1,7 +1,7 @@
 //! Hashes.
 
 use crate::kv::decimal::{DECIMAL_BYTES_MAX, Decimal, Digits, decimal, integer};
-use crate::kv::object::{Kind, Named, Value};
+use crate::kv::object::{Kind, NamedItems, Value};
 use crate::kv::read_context::{ReadContext, draw};
 use crate::kv::reply::{Failure, Reply, put_values};
 use crate::kv::table::Table;
@@ -9,15 +9,15 @@ use crate::kv::table::Table;
 use super::options::{SampleOptions, Scan, check_room, choose, is, number};
 use super::outcome::{Outcome, reply_integer, reply_value, reply_values};
 
-/// The hash of a key; nothing if there is none.
-fn hash<'a>(context: &ReadContext<'a>, key: &[u8]) -> Result<Option<&'a Named>, Failure> {
+/// The hash stored at a key, if any.
+fn hash<'a>(context: &ReadContext<'a>, key: &[u8]) -> Result<Option<&'a NamedItems>, Failure> {
     Ok(context.object(key, Kind::Hash)?.and_then(|value| match value {
         Value::Hash(hash) => Some(hash),
         _ => None,
     }))
 }
 
-fn hash_mut(value: &mut Value) -> Result<&mut Named, Failure> {
+fn hash_mut(value: &mut Value) -> Result<&mut NamedItems, Failure> {
     match value {
         Value::Hash(hash) => Ok(hash),
         _ => Err(Failure::WrongType),
@@ -59,16 +59,22 @@ pub(super) fn get_many(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &m
 }
 
 pub(super) fn get_all(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let items = hash(context, arguments[0])?.into_iter().flat_map(Named::iter);
+    let items = hash(context, arguments[0])?.into_iter().flat_map(NamedItems::iter);
     reply_values(reply, items.flat_map(|(field, value)| [field, value]))
 }
 
 pub(super) fn fields(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    reply_values(reply, hash(context, arguments[0])?.into_iter().flat_map(Named::iter).map(|item| item.0))
+    reply_values(
+        reply,
+        hash(context, arguments[0])?.into_iter().flat_map(NamedItems::iter).map(|item| item.0),
+    )
 }
 
 pub(super) fn values(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    reply_values(reply, hash(context, arguments[0])?.into_iter().flat_map(Named::iter).map(|item| item.1))
+    reply_values(
+        reply,
+        hash(context, arguments[0])?.into_iter().flat_map(NamedItems::iter).map(|item| item.1),
+    )
 }
 
 pub(super) fn delete(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
@@ -81,7 +87,7 @@ pub(super) fn delete(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>
 }
 
 pub(super) fn len(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    reply_integer(reply, hash(context, arguments[0])?.map_or(0, Named::len))
+    reply_integer(reply, hash(context, arguments[0])?.map_or(0, NamedItems::len))
 }
 
 pub(super) fn exists(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {

@@ -1,4 +1,4 @@
-//! Lists, but for what takes elements from their ends.
+//! List operations, except for pops.
 
 use crate::kv::object::{Kind, Value, elements};
 use crate::kv::pack::Pack;
@@ -9,7 +9,7 @@ use crate::kv::table::Table;
 use super::options::{check_room, is, number, positions as range_of};
 use super::outcome::{Outcome, reply_integer, reply_value, reply_values};
 
-/// The list of a key; nothing if there is none.
+/// The list stored at a key, if any.
 pub(super) fn list<'a>(context: &ReadContext<'a>, key: &[u8]) -> Result<Option<&'a Pack>, Failure> {
     Ok(context.object(key, Kind::List)?.and_then(|value| match value {
         Value::List(list) => Some(list),
@@ -31,7 +31,7 @@ pub(super) enum Side {
     Last,
 }
 
-/// Adds elements at an end, one after the other.
+/// Adds an element at one end.
 pub(super) fn push(list: &mut Pack, side: Side, element: &[u8]) {
     match side {
         Side::First => list.insert(list.place(0), [&[], &[]], element),
@@ -71,7 +71,7 @@ pub(super) fn len(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Ve
     reply_integer(reply, list(context, arguments[0])?.map_or(0, Pack::len))
 }
 
-/// The position that an index means; negative ones count from the end.
+/// Converts an index to a position. Negative indexes count from the end.
 fn position(index: i64, len: usize) -> Option<usize> {
     let position = if index < 0 { index.saturating_add(len as i64) } else { index };
     usize::try_from(position).ok().filter(|position| *position < len)
@@ -157,7 +157,7 @@ pub(super) fn remove(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>
             }
             *list = rest;
         } else {
-            // From the end, so that the positions of the others stay.
+            // Remove from the end, so that the remaining positions stay valid.
             found.iter().rev().for_each(|position| list.remove(list.place(*position)));
         }
         Ok((count, count > 0))
@@ -165,7 +165,7 @@ pub(super) fn remove(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>
     reply_integer(reply, removed)
 }
 
-/// A list that loses more elements than this in one go is made anew.
+/// A list is rebuilt when one operation removes more elements than this.
 const REBUILT_FROM: usize = 64;
 
 pub(super) fn trim(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {

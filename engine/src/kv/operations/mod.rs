@@ -1,7 +1,7 @@
-//! Operations on hashes, sets, lists and sorted sets: what they are called, how they are numbered, what they do.
+//! The names, numbers and handlers of the operations on hashes, sets, lists and sorted sets.
 //!
-//! An operation takes its arguments as Redis does, from the key on. Its number lives in the log: it is never used for another one, and none ever
-//! changes what it does, mistakes included; what is corrected gets a new number.
+//! An operation takes the same arguments as in Redis, starting with the key. Its number is stored in the log,
+//! so it is never reused and its behaviour never changes, bugs included. A fix gets a new number.
 
 use super::read_context::ReadContext;
 use super::reply::{Failure, Reply};
@@ -26,9 +26,9 @@ use outcome::Outcome;
 pub(super) enum Handler {
     Read(fn(&ReadContext<'_>, &[&[u8]], &mut Vec<u8>) -> Outcome),
     Write(fn(&mut Table, &[&[u8]], &mut Vec<u8>) -> Outcome),
-    /// A write that may answer with much, or remove it.
+    /// A write that may return or remove a lot of data.
     Take(fn(&mut Table, &[&[u8]], &mut Vec<u8>) -> Outcome),
-    /// A write that may look at far more than its own bytes.
+    /// A write that may examine far more data than its arguments.
     LongWrite(fn(&mut Table, &[&[u8]], &mut Vec<u8>) -> Outcome),
 }
 
@@ -36,7 +36,8 @@ macro_rules! operations {
     ($($number:literal $variant:ident $name:literal $arity:literal $act:ident($handler:path) $usage:literal;)*) => {
         /// An operation on a hash, a set, a list or a sorted set, with the semantics of the Redis command of the same name.
         ///
-        /// Replies are those of Redis, but scores are eight bytes: a double, little-endian. A list of pairs is flat.
+        /// Replies match those of Redis, except that a score is a little-endian `f64`. Lists of pairs are
+        /// flattened.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[non_exhaustive]
         #[repr(u8)]
@@ -45,7 +46,7 @@ macro_rules! operations {
         }
 
         impl Operation {
-            /// All of them.
+            /// All operations.
             pub const ALL: &[Operation] = &[$(Operation::$variant),*];
 
             /// The command's name.
@@ -53,7 +54,7 @@ macro_rules! operations {
                 match self { $(Operation::$variant => $name,)* }
             }
 
-            /// Arguments with the name; at least so many if negative.
+            /// The number of arguments, including the command name. A negative value gives a minimum.
             pub const fn arity(self) -> i64 {
                 match self { $(Operation::$variant => $arity,)* }
             }
@@ -162,12 +163,12 @@ impl Operation {
         !matches!(self.handler(), Handler::Read(_))
     }
 
-    /// Whether it may take far more than its own bytes.
+    /// Whether its cost may far exceed the size of its arguments.
     pub(super) fn is_long(self) -> bool {
         matches!(self.handler(), Handler::LongWrite(_) | Handler::Take(_))
     }
 
-    /// Whether it may look at far more than it answers.
+    /// Whether it may examine far more data than it returns.
     pub(super) fn is_long_read(self) -> bool {
         matches!(
             self,
@@ -186,7 +187,7 @@ impl Operation {
         )
     }
 
-    /// Whether so many arguments, the key being the first, are enough and not too many.
+    /// Whether it accepts this number of arguments, counting from the key.
     fn takes(self, arguments: usize) -> bool {
         let (len, arity) = (arguments as i64 + 1, self.arity());
         if arity < 0 { len >= -arity } else { len == arity }
@@ -210,7 +211,7 @@ pub(super) fn execute(group: &mut Table, operation: Operation, arguments: &[&[u8
     end(outcome, start, reply);
 }
 
-/// Answers an operation that changes nothing.
+/// Answers a read-only operation.
 pub(super) fn answer(
     context: &ReadContext<'_>,
     operation: Operation,

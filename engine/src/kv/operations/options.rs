@@ -1,4 +1,4 @@
-//! What operations have in common: how they read numbers, options and positions.
+//! Shared parsing of numbers, options and positions.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -12,35 +12,35 @@ use crate::kv::reply::Failure;
 
 use super::limits::OBJECT_BYTES_MAX;
 
-/// Items that a scan looks at if it does not say how many.
+/// How many items a scan examines by default.
 const SCAN_COUNT: usize = 10;
 
-/// Items that one scan looks at, at most.
+/// The maximum number of items that one scan examines.
 const SCAN_COUNT_MAX: usize = 10_000;
 
-/// Steps of matching that cost as much as a look at a short name, and those that one name may take.
-const STEPS_PER_LOOK: usize = 1 << 10;
+/// How many matching steps cost as much as examining one short name, and the step limit per name.
+const MATCH_STEPS_PER_ITEM: usize = 1 << 10;
 const STEPS_MAX: usize = 1 << 26;
 
-/// Random items of one answer, where they may come more than once.
+/// The maximum size of a random sample with repetition.
 const REPEATED_MAX: usize = 1 << 17;
 
-/// What an item may take beside its bytes.
+/// The maximum overhead per item.
 const ITEM_OVERHEAD_BYTES: usize = 16;
 
 pub(super) fn number(text: &[u8]) -> Result<i64, Failure> {
     integer(text).ok_or(Failure::NotAnInteger)
 }
 
-/// A number from 0 on.
+/// Parses a non-negative count.
 pub(super) fn count(text: &[u8]) -> Result<usize, Failure> {
     usize::try_from(number(text)?).map_err(|_| Failure::NotPositive)
 }
 
-/// A score, infinite ones included.
+/// Parses a score, which may be infinite.
 pub(super) fn score(text: &[u8]) -> Option<f64> {
     let text = std::str::from_utf8(text).ok()?;
-    // What is too large for a double is none.
+    // Reject finite numbers that overflow a double.
     let is_infinite = text.contains(['n', 'N']);
     text.parse().ok().filter(|score: &f64| !score.is_nan() && score.is_infinite() == is_infinite)
 }
@@ -49,7 +49,8 @@ pub(super) fn is(argument: &[u8], word: &str) -> bool {
     argument.eq_ignore_ascii_case(word.as_bytes())
 }
 
-/// The positions that two ends mean in a sequence of `len`. Negative ones count from the end, -1 being the last.
+/// Converts inclusive bounds to a range within `len`. Negative bounds count from the end; -1 is the last
+/// item.
 pub(super) fn positions(start: i64, stop: i64, len: usize) -> Range<usize> {
     let len = len as i64;
     let from_start = |position: i64| if position < 0 { position.saturating_add(len) } else { position };
@@ -60,7 +61,7 @@ pub(super) fn positions(start: i64, stop: i64, len: usize) -> Range<usize> {
 /// Arguments of an operation.
 type Texts<'a, 'b> = &'b [&'a [u8]];
 
-/// The keys behind their number, and the arguments behind them.
+/// Splits `numkeys key... rest...` into the keys and the rest.
 pub(super) fn counted_keys<'a, 'b>(
     arguments: &'b [&'a [u8]],
 ) -> Result<(Texts<'a, 'b>, Texts<'a, 'b>), Failure> {
@@ -71,7 +72,7 @@ pub(super) fn counted_keys<'a, 'b>(
     }
 }
 
-/// Whether there is room for so many items of so many bytes together.
+/// Checks that the collection has room for `items` more items totalling `bytes`.
 pub(super) fn check_room(value: &Value, items: usize, bytes: usize) -> Result<(), Failure> {
     let after = value.pack().bytes() + items * ITEM_OVERHEAD_BYTES + bytes;
     if after > OBJECT_BYTES_MAX { Err(Failure::KeyFull) } else { Ok(()) }
@@ -80,21 +81,21 @@ pub(super) fn check_room(value: &Value, items: usize, bytes: usize) -> Result<()
 /// Names with their values.
 type Found<'v, V> = Vec<(&'v [u8], V)>;
 
-/// What a scan of a key looks for.
+/// The options of a collection scan.
 pub(super) struct Scan<'a> {
-    /// The number at which it goes on.
+    /// The order to resume from.
     pub(super) from: u32,
     pub(super) looks: usize,
     pattern: Option<&'a [u8]>,
 }
 
 impl<'a> Scan<'a> {
-    /// Reads what follows the key.
+    /// Parses the arguments after the key.
     pub(super) fn read(arguments: &[&'a [u8]]) -> Result<Scan<'a>, Failure> {
         let (cursor, options) = arguments.split_first().ok_or(Failure::Syntax)?;
         let cursor = std::str::from_utf8(cursor).ok().and_then(|cursor| cursor.parse::<u64>().ok());
         let cursor = cursor.ok_or(Failure::Cursor)?;
-        // No cursor of ours: everything was seen.
+        // We never issue a cursor this large, so treat the scan as finished.
         let from = u32::try_from(cursor).unwrap_or(u32::MAX);
         let mut scan = Scan { from, looks: SCAN_COUNT, pattern: None };
         for option in options.chunks(2) {
@@ -115,7 +116,8 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// The items that it finds, and where it goes on; 0 at the end. Items of one number stay together.
+    /// Returns the matching items and the next cursor, which is 0 at the end. Items with the same order are
+    /// returned together.
     pub(super) fn find<'v, V>(
         &self,
         items: impl Iterator<Item = (u32, &'v [u8], V)>,
@@ -126,12 +128,12 @@ impl<'a> Scan<'a> {
             if looked >= self.looks && order != last {
                 return Ok((order, found));
             }
-            // Matching may take as many steps as both are long.
+            // Matching may take name length times pattern length steps.
             let steps = name.len().saturating_mul(pattern_len);
             if steps > STEPS_MAX {
                 return Err(Failure::PatternTooLong);
             }
-            (looked, last) = (looked + 1 + steps / STEPS_PER_LOOK, order);
+            (looked, last) = (looked + 1 + steps / MATCH_STEPS_PER_ITEM, order);
             if self.pattern.is_none_or(|pattern| matches(pattern, name)) {
                 found.push((name, value));
             }
@@ -143,9 +145,9 @@ impl<'a> Scan<'a> {
 /// How many random items are wanted.
 #[derive(Clone, Copy)]
 pub(super) enum SampleOptions {
-    /// So many different ones at most.
+    /// Up to this many distinct items.
     Different(usize),
-    /// So many, some perhaps more than once.
+    /// Exactly this many items, possibly with repeats.
     Any(usize),
 }
 
@@ -161,7 +163,7 @@ impl SampleOptions {
     }
 }
 
-/// So many different positions below `len`, in their order.
+/// Picks up to `count` distinct positions below `len`.
 pub(super) fn choose(random: &Cell<u64>, count: usize, len: usize) -> BTreeSet<usize> {
     if count >= len {
         return (0..len).collect();

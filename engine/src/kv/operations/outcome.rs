@@ -2,7 +2,7 @@
 
 use crate::kv::reply::{Failure, Reply, put_values};
 
-/// What an operation answers; a failure has changed nothing.
+/// The result of an operation. A failure changes nothing.
 pub(super) type Outcome = Result<(), Failure>;
 
 pub(super) fn reply_integer(reply: &mut Vec<u8>, number: usize) -> Outcome {
@@ -15,7 +15,7 @@ pub(super) fn reply_value(reply: &mut Vec<u8>, value: Option<&[u8]>) -> Outcome 
     Ok(())
 }
 
-/// All of these are there.
+/// Replies with a list of values, none of them nil.
 pub(super) fn reply_values<'v>(reply: &mut Vec<u8>, values: impl Iterator<Item = &'v [u8]>) -> Outcome {
     put_values(reply, values.map(Some));
     Ok(())

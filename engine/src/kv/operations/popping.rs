@@ -1,4 +1,4 @@
-//! What takes elements from the ends of lists and sorted sets.
+//! Operations that pop from lists and sorted sets.
 
 use crate::kv::object::{Kind, Sorted, elements};
 use crate::kv::pack::Pack;
@@ -19,13 +19,13 @@ fn at_end(side: Side, count: usize, len: usize) -> std::ops::Range<usize> {
     }
 }
 
-/// What is taken must fit into one reply, or it would be lost.
+/// Popped elements must fit in one reply, or they would be lost.
 fn check_reply(bytes: usize, items: usize) -> Result<(), Failure> {
     let reply = bytes + REPLY_ITEM_BYTES * (items + 1);
     if reply > VALUES_BYTES_MAX { Err(Failure::ReplyTooLarge) } else { Ok(()) }
 }
 
-/// What an item of a reply takes beside its bytes.
+/// The encoding overhead per item of a reply.
 const REPLY_ITEM_BYTES: usize = 8;
 
 /// Takes elements from an end of a list, the outermost first.
@@ -138,7 +138,7 @@ fn move_between(
     reply_value(reply, Some(&element))
 }
 
-/// Number of keys, keys, end, and how many are wanted.
+/// Parses the key count, the keys, the side and the element count.
 fn read_many<'a, 'b>(
     arguments: &'b [&'a [u8]],
     words: (&str, &str),

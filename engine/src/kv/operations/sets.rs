@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use crate::kv::object::{Kind, Named, Value};
+use crate::kv::object::{Kind, NamedItems, Value};
 use crate::kv::read_context::{ReadContext, draw};
 use crate::kv::reply::Failure;
 use crate::kv::table::Table;
@@ -11,23 +11,23 @@ use super::limits::{KEYS_BYTES_MAX, LOOKUPS_MAX, OBJECT_BYTES_MAX};
 use super::options::{SampleOptions, Scan, check_room, choose, count, counted_keys, is};
 use super::outcome::{Outcome, reply_integer, reply_value, reply_values};
 
-/// The set of a key; nothing if there is none.
-fn set<'a>(context: &ReadContext<'a>, key: &[u8]) -> Result<Option<&'a Named>, Failure> {
+/// The set stored at a key, if any.
+fn set<'a>(context: &ReadContext<'a>, key: &[u8]) -> Result<Option<&'a NamedItems>, Failure> {
     Ok(context.object(key, Kind::Set)?.and_then(|value| match value {
         Value::Set(set) => Some(set),
         _ => None,
     }))
 }
 
-fn set_mut(value: &mut Value) -> Result<&mut Named, Failure> {
+fn set_mut(value: &mut Value) -> Result<&mut NamedItems, Failure> {
     match value {
         Value::Set(set) => Ok(set),
         _ => Err(Failure::WrongType),
     }
 }
 
-fn names(set: Option<&Named>) -> impl Iterator<Item = &[u8]> {
-    set.into_iter().flat_map(Named::iter).map(|(name, _)| name)
+fn names(set: Option<&NamedItems>) -> impl Iterator<Item = &[u8]> {
+    set.into_iter().flat_map(NamedItems::iter).map(|(name, _)| name)
 }
 
 pub(super) fn add(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
@@ -66,10 +66,10 @@ pub(super) fn are_members(context: &ReadContext<'_>, arguments: &[&[u8]], reply:
 }
 
 pub(super) fn len(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    reply_integer(reply, set(context, arguments[0])?.map_or(0, Named::len))
+    reply_integer(reply, set(context, arguments[0])?.map_or(0, NamedItems::len))
 }
 
-/// The choice follows from the entry, so that all members make the same one.
+/// The choice is derived from the entry, so all replicas pop the same members.
 pub(super) fn pop(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let wanted = match arguments[1..] {
         [] => None,
@@ -127,7 +127,7 @@ pub(super) fn move_member(group: &mut Table, arguments: &[&[u8]], reply: &mut Ve
     reply_integer(reply, usize::from(is_there))
 }
 
-/// What is done with several sets.
+/// How to combine sets.
 #[derive(Clone, Copy)]
 enum Algebra {
     Intersection,
@@ -135,17 +135,17 @@ enum Algebra {
     Difference,
 }
 
-/// Calls `take` for each member of the result until it says that it has enough. The bytes that were looked at.
+/// Calls `take` for each member of the result until it asks to stop. Returns the number of bytes examined.
 fn combine<'a>(
     context: &ReadContext<'a>,
     algebra: Algebra,
     keys: &[&[u8]],
     mut take: impl FnMut(&'a [u8]) -> Result<bool, Failure>,
 ) -> Result<usize, Failure> {
-    // A key that is named again changes nothing, unless it is taken away from itself.
+    // A repeated key has no effect, unless it is subtracted from itself.
     let is_first = |n: usize| n == 0 || !keys[1..n].contains(&keys[n]);
     let distinct = keys.iter().enumerate().filter(|(n, _)| is_first(*n)).map(|(_, key)| key);
-    let sets: Vec<Option<&Named>> = distinct.map(|key| set(context, key)).collect::<Result<_, _>>()?;
+    let sets: Vec<Option<&NamedItems>> = distinct.map(|key| set(context, key)).collect::<Result<_, _>>()?;
     let bytes = sets.iter().flatten().map(|set| set.0.bytes()).fold(0, usize::saturating_add);
     let members: usize = sets.iter().flatten().map(|set| set.len()).sum();
     if bytes > KEYS_BYTES_MAX || members.saturating_mul(sets.len() - 1) > LOOKUPS_MAX {
@@ -164,9 +164,9 @@ fn combine<'a>(
             return Ok(bytes);
         }
         Algebra::Difference => (sets[0], sets[1..].to_vec()),
-        // The shortest one is walked through.
+        // Iterate over the smallest set.
         Algebra::Intersection => {
-            let shortest = sets.iter().min_by_key(|set| set.map_or(0, Named::len));
+            let shortest = sets.iter().min_by_key(|set| set.map_or(0, NamedItems::len));
             (shortest.copied().flatten(), sets)
         }
     };
@@ -192,7 +192,7 @@ fn tell(context: &ReadContext<'_>, algebra: Algebra, keys: &[&[u8]], reply: &mut
 
 fn store(group: &mut Table, algebra: Algebra, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let (destination, keys) = arguments.split_first().ok_or(Failure::Syntax)?;
-    let mut result = Named::default();
+    let mut result = NamedItems::default();
     let looked = combine(&ReadContext::new(group, 0, 0), algebra, keys, |member| {
         result.set(member, &[]);
         if result.0.bytes() > OBJECT_BYTES_MAX { Err(Failure::KeyFull) } else { Ok(true) }

@@ -1,4 +1,4 @@
-//! Sorted sets, but for ranges of them.
+//! Sorted set operations, except for ranges.
 
 use crate::kv::object::{Kind, SCORE_BYTES, Sorted, Value};
 use crate::kv::read_context::{ReadContext, draw};
@@ -8,7 +8,7 @@ use crate::kv::table::Table;
 use super::options::{SampleOptions, Scan, check_room, choose, is, score as read_score};
 use super::outcome::{Outcome, reply_integer, reply_value, reply_values};
 
-/// The sorted set of a key; nothing if there is none.
+/// The sorted set stored at a key, if any.
 pub(super) fn sorted<'a>(context: &ReadContext<'a>, key: &[u8]) -> Result<Option<&'a Sorted>, Failure> {
     Ok(context.object(key, Kind::Sorted)?.and_then(|value| match value {
         Value::Sorted(sorted) => Some(&**sorted),
@@ -23,7 +23,7 @@ pub(super) fn sorted_mut(value: &mut Value) -> Result<&mut Sorted, Failure> {
     }
 }
 
-/// Members, each followed by its score if that is wanted.
+/// Replies with the members, each followed by its score if requested.
 pub(super) fn reply_members<'v>(
     reply: &mut Vec<u8>,
     members: impl Iterator<Item = (&'v [u8], f64)>,
@@ -50,7 +50,7 @@ struct Options {
 }
 
 impl Options {
-    /// Reads options up to the first score; how many there were.
+    /// Parses the options before the first score, and also returns their count.
     fn read(arguments: &[&[u8]]) -> Result<(Options, usize), Failure> {
         let (mut options, mut read) = (Options::default(), 0);
         for argument in arguments {
@@ -75,7 +75,7 @@ impl Options {
         }
     }
 
-    /// The score that a member gets; `None` if it stays as it is.
+    /// The member's new score, or `None` to leave it unchanged.
     fn score(&self, before: Option<f64>, given: f64) -> Result<Option<f64>, Failure> {
         let Some(before) = before else { return Ok((!self.if_present).then_some(given)) };
         let score = if self.increments { before + given } else { given };
@@ -152,7 +152,7 @@ pub(super) fn len(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Ve
     reply_integer(reply, sorted(context, arguments[0])?.map_or(0, Sorted::len))
 }
 
-/// How many members are before a member, seen from an end.
+/// Replies with a member's rank, counted from either end.
 fn rank_from(context: &ReadContext<'_>, arguments: &[&[u8]], from_end: bool, reply: &mut Vec<u8>) -> Outcome {
     let with_score = match arguments[2..] {
         [] => false,

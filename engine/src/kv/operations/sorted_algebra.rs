@@ -1,6 +1,6 @@
 //! Unions, intersections and differences of sorted sets. Sets take part as if each member had the score 1.
 
-use crate::kv::object::{Named, Sorted, Value};
+use crate::kv::object::{NamedItems, Sorted, Value};
 use crate::kv::read_context::ReadContext;
 use crate::kv::reply::Failure;
 use crate::kv::table::Table;
@@ -10,58 +10,58 @@ use super::options::{count, counted_keys, is, score as read_score};
 use super::outcome::{Outcome, reply_integer};
 use super::sorted::reply_members;
 
-/// What takes part.
+/// An input collection.
 #[derive(Clone, Copy)]
-enum Source<'a> {
+enum Operand<'a> {
     Nothing,
-    Set(&'a Named),
+    Set(&'a NamedItems),
     Sorted(&'a Sorted),
 }
 
-impl<'a> Source<'a> {
-    fn of(context: &ReadContext<'a>, key: &[u8]) -> Result<Source<'a>, Failure> {
+impl<'a> Operand<'a> {
+    fn of(context: &ReadContext<'a>, key: &[u8]) -> Result<Operand<'a>, Failure> {
         match context.value(key)? {
-            None => Ok(Source::Nothing),
-            Some(Value::Set(set)) => Ok(Source::Set(set)),
-            Some(Value::Sorted(sorted)) => Ok(Source::Sorted(sorted)),
+            None => Ok(Operand::Nothing),
+            Some(Value::Set(set)) => Ok(Operand::Set(set)),
+            Some(Value::Sorted(sorted)) => Ok(Operand::Sorted(sorted)),
             Some(_) => Err(Failure::WrongType),
         }
     }
 
     fn len(self) -> usize {
         match self {
-            Source::Nothing => 0,
-            Source::Set(set) => set.len(),
-            Source::Sorted(sorted) => sorted.len(),
+            Operand::Nothing => 0,
+            Operand::Set(set) => set.len(),
+            Operand::Sorted(sorted) => sorted.len(),
         }
     }
 
     fn bytes(self) -> usize {
         match self {
-            Source::Nothing => 0,
-            Source::Set(set) => set.0.bytes(),
-            Source::Sorted(sorted) => sorted.bytes(),
+            Operand::Nothing => 0,
+            Operand::Set(set) => set.0.bytes(),
+            Operand::Sorted(sorted) => sorted.bytes(),
         }
     }
 
     fn score(self, member: &[u8]) -> Option<f64> {
         match self {
-            Source::Nothing => None,
-            Source::Set(set) => set.contains(member).then_some(1.0),
-            Source::Sorted(sorted) => sorted.score(member),
+            Operand::Nothing => None,
+            Operand::Set(set) => set.contains(member).then_some(1.0),
+            Operand::Sorted(sorted) => sorted.score(member),
         }
     }
 
     fn iter(self) -> Box<dyn Iterator<Item = (&'a [u8], f64)> + 'a> {
         match self {
-            Source::Nothing => Box::new(std::iter::empty()),
-            Source::Set(set) => Box::new(set.iter().map(|(member, _)| (member, 1.0))),
-            Source::Sorted(sorted) => Box::new(sorted.iter_from(0)),
+            Operand::Nothing => Box::new(std::iter::empty()),
+            Operand::Set(set) => Box::new(set.iter().map(|(member, _)| (member, 1.0))),
+            Operand::Sorted(sorted) => Box::new(sorted.iter_from(0)),
         }
     }
 }
 
-/// How several scores of a member become one.
+/// How to combine a member's scores.
 #[derive(Clone, Copy)]
 enum Aggregate {
     Sum,
@@ -87,9 +87,9 @@ enum Algebra {
     Difference,
 }
 
-/// What a command wants done.
+/// The parsed arguments of a union, intersection or difference.
 struct AlgebraOptions<'a> {
-    sources: Vec<(Source<'a>, f64)>,
+    sources: Vec<(Operand<'a>, f64)>,
     aggregate: Aggregate,
     with_scores: bool,
 }
@@ -101,7 +101,7 @@ impl<'a> AlgebraOptions<'a> {
         arguments: &[&[u8]],
     ) -> Result<AlgebraOptions<'a>, Failure> {
         let (keys, mut options) = counted_keys(arguments)?;
-        let sources = keys.iter().map(|key| Ok((Source::of(context, key)?, 1.0)));
+        let sources = keys.iter().map(|key| Ok((Operand::of(context, key)?, 1.0)));
         let sources = sources.collect::<Result<Vec<_>, Failure>>()?;
         let bytes = sources.iter().map(|(source, _)| source.bytes()).fold(0, usize::saturating_add);
         let members: usize = sources.iter().map(|(source, _)| source.len()).sum();
@@ -139,7 +139,7 @@ impl<'a> AlgebraOptions<'a> {
     }
 
     fn result(&self, algebra: Algebra) -> Result<Sorted, Failure> {
-        // A score times a weight may be no number: infinity times nothing.
+        // Infinity times zero is NaN, which counts as zero.
         let weighted =
             |score: f64, weight: f64| Some(score * weight).filter(|score| !score.is_nan()).unwrap_or(0.0);
         let mut result = Sorted::default();
@@ -159,7 +159,7 @@ impl<'a> AlgebraOptions<'a> {
             Algebra::Intersection => {
                 let shortest =
                     self.sources.iter().map(|(source, _)| *source).min_by_key(|source| source.len());
-                for (member, _) in shortest.into_iter().flat_map(Source::iter) {
+                for (member, _) in shortest.into_iter().flat_map(Operand::iter) {
                     let scores = self
                         .sources
                         .iter()

@@ -11,15 +11,15 @@ use super::options::{number, positions, score as read_score};
 use super::outcome::{Outcome, reply_integer};
 use super::sorted::{reply_members, sorted, sorted_mut};
 
-/// What the ends of a range are.
+/// The type of a range's bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum By {
+enum RangeKind {
     Position,
     Score,
     Name,
 }
 
-/// An end of a range of scores.
+/// A bound of a score range.
 #[derive(Clone, Copy)]
 struct ScoreBound {
     score: f64,
@@ -33,7 +33,7 @@ impl ScoreBound {
     }
 }
 
-/// An end of a range of names.
+/// A bound of a lexicographic range.
 #[derive(Clone, Copy)]
 enum NameBound<'a> {
     Lowest,
@@ -53,7 +53,7 @@ impl<'a> NameBound<'a> {
         }
     }
 
-    /// Whether a range that begins here leaves a name out.
+    /// Whether this lower bound excludes `name`.
     fn is_behind(self, name: &[u8]) -> bool {
         match self {
             NameBound::Lowest => false,
@@ -63,7 +63,7 @@ impl<'a> NameBound<'a> {
         }
     }
 
-    /// Whether a range that ends here has a name, as far as this end is concerned.
+    /// Whether this upper bound includes `name`.
     fn reaches(self, name: &[u8]) -> bool {
         match self {
             NameBound::Lowest => false,
@@ -74,7 +74,7 @@ impl<'a> NameBound<'a> {
     }
 }
 
-/// The two ends of a range.
+/// Both bounds of a range.
 #[derive(Clone, Copy)]
 enum Bounds<'a> {
     Positions(i64, i64),
@@ -83,11 +83,11 @@ enum Bounds<'a> {
 }
 
 impl<'a> Bounds<'a> {
-    fn read(by: By, low: &'a [u8], high: &'a [u8]) -> Result<Bounds<'a>, Failure> {
+    fn read(by: RangeKind, low: &'a [u8], high: &'a [u8]) -> Result<Bounds<'a>, Failure> {
         Ok(match by {
-            By::Position => Bounds::Positions(number(low)?, number(high)?),
-            By::Score => Bounds::Scores(ScoreBound::read(low)?, ScoreBound::read(high)?),
-            By::Name => Bounds::Names(NameBound::read(low)?, NameBound::read(high)?),
+            RangeKind::Position => Bounds::Positions(number(low)?, number(high)?),
+            RangeKind::Score => Bounds::Scores(ScoreBound::read(low)?, ScoreBound::read(high)?),
+            RangeKind::Name => Bounds::Names(NameBound::read(low)?, NameBound::read(high)?),
         })
     }
 
@@ -109,20 +109,21 @@ impl<'a> Bounds<'a> {
     }
 }
 
-/// What a command for a range says.
+/// The parsed arguments of a range command.
 struct RangeOptions<'a> {
     ends: Bounds<'a>,
     from_end: bool,
-    /// Members that are left out, and how many are wanted at most.
+    /// The offset and count of LIMIT.
     limit: Option<(i64, i64)>,
     with_scores: bool,
 }
 
 impl<'a> RangeOptions<'a> {
-    /// Reads the two ends and what follows. Commands of a kind of their own have no options for that kind.
-    fn read(arguments: &[&'a [u8]], kind: Option<(By, bool)>) -> Result<RangeOptions<'a>, Failure> {
+    /// Parses the bounds and options. If the command fixes the range type and direction in `kind`, options
+    /// cannot set them.
+    fn read(arguments: &[&'a [u8]], kind: Option<(RangeKind, bool)>) -> Result<RangeOptions<'a>, Failure> {
         let [start, stop, ref options @ ..] = *arguments else { return Err(Failure::Syntax) };
-        let (mut by, mut from_end) = kind.unwrap_or((By::Position, false));
+        let (mut by, mut from_end) = kind.unwrap_or((RangeKind::Position, false));
         let (mut limit, mut with_scores) = (None, false);
         let mut options = options.iter();
         while let Some(option) = options.next() {
@@ -132,25 +133,25 @@ impl<'a> RangeOptions<'a> {
                     (Some(skipped), Some(count)) => limit = Some((number(skipped)?, number(count)?)),
                     _ => return Err(Failure::Syntax),
                 },
-                b"BYSCORE" if kind.is_none() => by = By::Score,
-                b"BYLEX" if kind.is_none() => by = By::Name,
+                b"BYSCORE" if kind.is_none() => by = RangeKind::Score,
+                b"BYLEX" if kind.is_none() => by = RangeKind::Name,
                 b"REV" if kind.is_none() => from_end = true,
                 _ => return Err(Failure::Syntax),
             }
         }
         match by {
-            // All of them is no limit.
-            By::Position if limit.is_some_and(|(_, count)| count == -1) => limit = None,
-            By::Position if limit.is_some() => return Err(Failure::LimitOfPositions),
-            By::Name if with_scores => return Err(Failure::ScoresOfNames),
+            // A count of -1 means no limit.
+            RangeKind::Position if limit.is_some_and(|(_, count)| count == -1) => limit = None,
+            RangeKind::Position if limit.is_some() => return Err(Failure::LimitOfPositions),
+            RangeKind::Name if with_scores => return Err(Failure::ScoresOfNames),
             _ => {}
         }
-        // Seen from the end, the higher score or name comes first.
-        let (low, high) = if from_end && by != By::Position { (stop, start) } else { (start, stop) };
+        // A reversed range gives the higher score or name first.
+        let (low, high) = if from_end && by != RangeKind::Position { (stop, start) } else { (start, stop) };
         Ok(RangeOptions { ends: Bounds::read(by, low, high)?, from_end, limit, with_scores })
     }
 
-    /// The positions that are wanted; seen from the end, they are told backwards.
+    /// The selected positions. For a reversed range, the caller returns them backwards.
     fn positions(&self, sorted: Option<&Sorted>) -> Range<usize> {
         let Range { start, end } = match (self.ends, self.ends.positions(sorted)) {
             (Bounds::Positions(..), range) if self.from_end && !range.is_empty() => {
@@ -171,7 +172,7 @@ impl<'a> RangeOptions<'a> {
         }
     }
 
-    /// The members that are wanted, in their order.
+    /// The selected members, in reply order.
     fn members<'s>(&self, sorted: Option<&'s Sorted>) -> Vec<(&'s [u8], f64)> {
         let range = self.positions(sorted);
         let members = sorted.into_iter().flat_map(|sorted| sorted.iter_from(range.start)).take(range.len());
@@ -186,7 +187,7 @@ impl<'a> RangeOptions<'a> {
 fn tell(
     context: &ReadContext<'_>,
     arguments: &[&[u8]],
-    kind: Option<(By, bool)>,
+    kind: Option<(RangeKind, bool)>,
     reply: &mut Vec<u8>,
 ) -> Outcome {
     let wanted = RangeOptions::read(&arguments[1..], kind)?;
@@ -199,11 +200,11 @@ pub(super) fn range(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut 
 }
 
 pub(super) fn range_from_end(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    tell(context, arguments, Some((By::Position, true)), reply)
+    tell(context, arguments, Some((RangeKind::Position, true)), reply)
 }
 
 pub(super) fn by_score(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    tell(context, arguments, Some((By::Score, false)), reply)
+    tell(context, arguments, Some((RangeKind::Score, false)), reply)
 }
 
 pub(super) fn by_score_from_end(
@@ -211,11 +212,11 @@ pub(super) fn by_score_from_end(
     arguments: &[&[u8]],
     reply: &mut Vec<u8>,
 ) -> Outcome {
-    tell(context, arguments, Some((By::Score, true)), reply)
+    tell(context, arguments, Some((RangeKind::Score, true)), reply)
 }
 
 pub(super) fn by_name(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    tell(context, arguments, Some((By::Name, false)), reply)
+    tell(context, arguments, Some((RangeKind::Name, false)), reply)
 }
 
 pub(super) fn by_name_from_end(
@@ -223,7 +224,7 @@ pub(super) fn by_name_from_end(
     arguments: &[&[u8]],
     reply: &mut Vec<u8>,
 ) -> Outcome {
-    tell(context, arguments, Some((By::Name, true)), reply)
+    tell(context, arguments, Some((RangeKind::Name, true)), reply)
 }
 
 pub(super) fn store(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
@@ -241,16 +242,16 @@ pub(super) fn store(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>)
 }
 
 pub(super) fn count(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let ends = Bounds::read(By::Score, arguments[1], arguments[2])?;
+    let ends = Bounds::read(RangeKind::Score, arguments[1], arguments[2])?;
     reply_integer(reply, ends.positions(sorted(context, arguments[0])?).len())
 }
 
 pub(super) fn count_names(context: &ReadContext<'_>, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let ends = Bounds::read(By::Name, arguments[1], arguments[2])?;
+    let ends = Bounds::read(RangeKind::Name, arguments[1], arguments[2])?;
     reply_integer(reply, ends.positions(sorted(context, arguments[0])?).len())
 }
 
-fn remove_between(group: &mut Table, arguments: &[&[u8]], by: By, reply: &mut Vec<u8>) -> Outcome {
+fn remove_between(group: &mut Table, arguments: &[&[u8]], by: RangeKind, reply: &mut Vec<u8>) -> Outcome {
     let [key, low, high] = *arguments else { return Err(Failure::Syntax) };
     let ends = Bounds::read(by, low, high)?;
     let removed = group.edit(key, Kind::Sorted, |value| {
@@ -264,13 +265,13 @@ fn remove_between(group: &mut Table, arguments: &[&[u8]], by: By, reply: &mut Ve
 }
 
 pub(super) fn remove(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    remove_between(group, arguments, By::Position, reply)
+    remove_between(group, arguments, RangeKind::Position, reply)
 }
 
 pub(super) fn remove_by_score(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    remove_between(group, arguments, By::Score, reply)
+    remove_between(group, arguments, RangeKind::Score, reply)
 }
 
 pub(super) fn remove_by_name(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    remove_between(group, arguments, By::Name, reply)
+    remove_between(group, arguments, RangeKind::Name, reply)
 }

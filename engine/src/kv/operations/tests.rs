@@ -31,14 +31,14 @@ impl One {
         replies.get(0).to_vec()
     }
 
-    /// A command as it is typed.
+    /// Runs a command line.
     fn call(&mut self, line: &str) -> Vec<u8> {
         let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         let operation = Operation::ALL.iter().find(|known| known.name().as_bytes() == words[0]).unwrap();
         self.apply(AnyCommand::Call { operation: *operation, arguments: &words[1..] })
     }
 
-    /// The reply in words.
+    /// Runs a command line and formats the reply.
     fn tell(&mut self, line: &str) -> String {
         told(&self.call(line))
     }
@@ -112,7 +112,7 @@ fn line() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    /// A view of all types stays what the group was, however it goes on; loaded, it goes on in the same way.
+    /// A view of all types is unaffected by later writes, and the loaded state behaves like the original.
     #[test]
     fn snapshots_have_all_types_as_they_were(before in vec(line(), 1..150), after in vec(line(), 0..80), part in 1..5_000_usize) {
         let mut one = One::new();
@@ -138,7 +138,7 @@ proptest! {
         }
         prop_assert_eq!(other.machine.digest(0), one.machine.digest(0));
         prop_assert!(other.snapshot() == one.snapshot());
-        // Memory that is counted is given back.
+        // All accounted memory is released.
         other.apply(AnyCommand::Clear);
         prop_assert_eq!(other.machine.state_bytes(0), 0);
     }
@@ -151,7 +151,7 @@ proptest! {
         let at = at.index(bytes.len());
         prop_assert!(One::load(&bytes[..at], 100).is_err());
         bytes[at] ^= 1 << bit;
-        // The number of keys is about in this version.
+        // The key count is only an estimate in this version.
         prop_assert!(One::load(&bytes, 100).is_err() || (8..16).contains(&at));
     }
 
@@ -166,7 +166,7 @@ proptest! {
         told(&one.apply(AnyCommand::Call { operation, arguments: &arguments }));
     }
 
-    /// Whoever is there from the beginning to the end of a scan is found, whatever comes and goes meanwhile.
+    /// A member present throughout a scan is found, regardless of other insertions and removals.
     #[test]
     fn scans_of_a_key_miss_nothing(stays in prop::collection::btree_set(0..400_u16, 1..80), comes in vec(401..800_u16, 0..80)) {
         let mut one = One::new();
@@ -325,7 +325,7 @@ fn many_members_are_removed_in_one_go() {
 }
 
 impl One {
-    /// Whether a member of `z` is in both of its orders.
+    /// Whether a member of `z` is in both of its indexes.
     fn machine_has(&self, member: &str) -> bool {
         let (mut request, mut reply) = (Vec::new(), Vec::new());
         AnyQuery::Call { operation: Operation::ZRank, arguments: &[b"z", member.as_bytes()] }

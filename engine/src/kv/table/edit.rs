@@ -1,4 +1,4 @@
-//! Changing keys that hold more than strings.
+//! Modifying collections.
 
 use super::{Table, address, chunk_mut, hash_of, order, place, save, seen};
 use crate::kv::expiry::NEVER;
@@ -7,8 +7,8 @@ use crate::kv::record::Record;
 use crate::kv::reply::Failure;
 
 impl Table {
-    /// Lets `edit` change what a key holds that is no string: something empty of this kind if there is no such key. It returns its result and whether
-    /// anything has changed; an error must have changed nothing. A key that is left empty is removed.
+    /// Runs `edit` on a key's collection, or on an empty one if the key is missing. `edit` returns its result
+    /// and whether it changed anything; on error it must change nothing. A collection left empty is removed.
     pub(in crate::kv) fn edit<R>(
         &mut self,
         key: &[u8],
@@ -20,7 +20,7 @@ impl Table {
         let clock = self.clock;
         let found = chunk_mut(&mut self.first, &mut self.rest, place)
             .find_mut(hash, |record| record.key() == key)
-            .filter(|record| record.is_there(clock));
+            .filter(|record| record.is_live(clock));
         let Some(record) = found else {
             let mut value = Value::new(kind);
             let (result, _) = edit(&mut value)?;
@@ -33,7 +33,7 @@ impl Table {
         let bytes = record.len() as u64;
         if !self.views.is_empty() && seen(&self.views, record) {
             save(&self.views, record.clone());
-            record.set_born(self.epoch);
+            record.set_epoch(self.epoch);
         }
         let object = record.object_mut().expect("the key holds a collection");
         let packed = object.value.pack().bytes();
@@ -43,7 +43,7 @@ impl Table {
             object.changed = self.index;
         }
         let is_empty = object.value.is_empty();
-        // What is taken away takes time, too.
+        // Removing data takes time too.
         self.copied += packed.saturating_sub(object.value.pack().bytes()) as u64;
         self.bytes = self.bytes + record.len() as u64 - bytes;
         if is_empty {
@@ -52,7 +52,7 @@ impl Table {
         Ok(result)
     }
 
-    /// Gives a key something that is no string, in the place of whatever it holds, and no end. Nothing if that is empty.
+    /// Replaces a key's value with a collection and clears its expiry. An empty collection deletes the key.
     pub(in crate::kv) fn put(&mut self, key: &[u8], value: Value) {
         self.remove(key);
         self.charge(value.pack().bytes());
@@ -61,11 +61,11 @@ impl Table {
         }
     }
 
-    /// Adds a key of another table, which shares what it holds unless that is a string.
+    /// Adds a record from another table. A collection is shared; a string is copied.
     pub(in crate::kv) fn insert_copy(&mut self, record: &Record) {
         let hash = hash_of(record.key());
         let mut record = record.clone();
-        record.set_born(self.epoch);
+        record.set_epoch(self.epoch);
         self.insert(hash, place(address(hash), self.mask, self.chunks()), record);
     }
 

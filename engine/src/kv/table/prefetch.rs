@@ -1,7 +1,8 @@
-//! Fetching the records of several commands at once.
+//! Prefetches the records for a batch of commands.
 //!
-//! A lookup is a chain of cache misses: the chunk, its control bytes, the bucket, the key. One command after the other waits for each of them
-//! in turn. Taking one link of the chain for a whole batch lets the misses overlap.
+//! A lookup is a chain of cache misses: the chunk, its control bytes, the bucket and the key. Commands run
+//! one by one would wait for each miss in turn. Following one link at a time for a whole batch overlaps the
+//! misses.
 
 use super::{Table, address, hash_of, place};
 use crate::api::ApplyEntry;
@@ -9,7 +10,7 @@ use crate::kv::basic::CommandView;
 use crate::kv::codec::AnyCommandView;
 use crate::prefetch::prefetch;
 
-/// Commands whose records are fetched together: about the misses that a processor keeps in flight.
+/// The batch size: roughly the number of misses that a processor keeps in flight.
 pub(in crate::kv) const PREFETCH_BATCH: usize = 16;
 
 /// Brings the records that these entries will change into the processor's cache. Changes nothing.
@@ -29,7 +30,7 @@ pub(in crate::kv) fn prefetch_keys(groups: &[Table], entries: &[ApplyEntry<'_>])
     records.into_iter().flatten().for_each(|record| record.prefetch());
 }
 
-/// The key of the commands that are short enough for the lookup to be most of their cost.
+/// The command's key, if the command is cheap enough for the lookup to dominate.
 fn key_of(payload: &[u8]) -> Option<&[u8]> {
     match AnyCommandView::decode_timed(payload).ok()?.1 {
         AnyCommandView::Basic(CommandView::Set { key, .. } | CommandView::Increment { key, .. })
