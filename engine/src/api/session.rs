@@ -29,7 +29,7 @@ pub struct SessionCall {
 /// let first = session.next_call().unwrap();
 /// let second = session.next_call().unwrap();
 /// assert_eq!((first.sequence, second.sequence), (1, 2));
-/// // Both are under way; the second one is answered.
+/// // Both are in flight; the second one is answered.
 /// session.answered(second);
 /// assert_eq!(session.next_call().unwrap().answered_below, 1);
 /// session.answered(first);

@@ -1,12 +1,10 @@
 //! The basic commands and queries. These enums never gain variants, so programs that match them exhaustively
 //! keep compiling.
 
-use super::codec::{AnyCommand, AnyCommandView, Condition};
-use super::encoding::{Malformed, Pairs, Strings};
-use super::query::{AnyQuery, AnyQueryView};
+use super::encoding::{Pairs, Strings};
 
 /// A write to one group, with the semantics of the named Redis command. All keys must belong to that group.
-/// [`AnyCommand`] has more commands.
+/// [`AnyCommand`](super::AnyCommand) has more commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Command<'a> {
     /// `SET key value [NX | XX] [GET]`. Replies `Ok`, or `Nil` if the condition fails. With `get`, replies
@@ -41,20 +39,7 @@ pub enum Command<'a> {
     },
 }
 
-impl<'a> From<Command<'a>> for AnyCommand<'a> {
-    fn from(command: Command<'a>) -> AnyCommand<'a> {
-        AnyCommand::Basic(command)
-    }
-}
-
-impl Command<'_> {
-    /// Appends the encoded command to `out`; see [`AnyCommand::encode`].
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        AnyCommand::Basic(*self).encode(out);
-    }
-}
-
-/// A read of one group. [`AnyQuery`] has more queries.
+/// A read of one group. [`AnyQuery`](super::AnyQuery) has more queries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Query<'a> {
     /// GET key. Replies `Value` or `Nil`.
@@ -79,20 +64,7 @@ pub enum Query<'a> {
     Digest,
 }
 
-impl<'a> From<Query<'a>> for AnyQuery<'a> {
-    fn from(query: Query<'a>) -> AnyQuery<'a> {
-        AnyQuery::Basic(query)
-    }
-}
-
-impl Query<'_> {
-    /// Appends the encoded query to `out`.
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        AnyQuery::Basic(*self).encode(out);
-    }
-}
-
-/// A decoded [`Command`] that borrows from the payload. [`AnyCommandView`] covers all commands.
+/// A decoded [`Command`] that borrows from the payload. [`AnyCommandView`](super::AnyCommandView) covers all commands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandView<'a> {
     /// See [`Command::Set`](super::Command::Set).
@@ -125,17 +97,7 @@ pub enum CommandView<'a> {
     },
 }
 
-impl<'a> CommandView<'a> {
-    /// Decodes a basic command; any other input is an error. The result is the same on every node.
-    pub fn decode(payload: &'a [u8]) -> Result<CommandView<'a>, Malformed> {
-        match AnyCommandView::decode(payload)? {
-            AnyCommandView::Basic(command) => Ok(command),
-            _ => Err(Malformed),
-        }
-    }
-}
-
-/// A decoded [`Query`] that borrows from the request. [`AnyQueryView`] covers all queries.
+/// A decoded [`Query`] that borrows from the request. [`AnyQueryView`](super::AnyQueryView) covers all queries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QueryView<'a> {
     /// See [`Query::Get`](super::Query::Get).
@@ -159,14 +121,16 @@ pub enum QueryView<'a> {
     Digest,
 }
 
-impl<'a> QueryView<'a> {
-    /// Decodes a basic query; any other input is an error.
-    pub fn decode(request: &'a [u8]) -> Result<QueryView<'a>, Malformed> {
-        match AnyQueryView::decode(request)? {
-            AnyQueryView::Basic(query) => Ok(query),
-            _ => Err(Malformed),
-        }
-    }
+/// When a SET takes effect.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Condition {
+    /// Always.
+    #[default]
+    Always,
+    /// NX: only if the key does not exist.
+    IfAbsent,
+    /// XX: only if the key exists.
+    IfPresent,
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@
 //! A transaction is operation 0 of version 3. Its first string holds pairs of strings: each watched key and
 //! its version (u64). Its steps follow as encoded commands and queries, so query numbers are permanent too.
 
-use super::basic::{Command, CommandView};
+use super::basic::{Command, CommandView, Condition};
 use super::encoding::{Malformed, Pairs, Strings, number, put_pairs, put_string};
 use super::expiry::{ExpireIf, Expiry};
 use super::operations::Operation;
@@ -56,18 +56,6 @@ const TRANSACTION: u8 = 0;
 const FLAG_IF_ABSENT: u8 = 1;
 const FLAG_IF_PRESENT: u8 = 2;
 const FLAG_GET: u8 = 4;
-
-/// When a SET takes effect.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Condition {
-    /// Always.
-    #[default]
-    Always,
-    /// NX: only if the key does not exist.
-    IfAbsent,
-    /// XX: only if the key exists.
-    IfPresent,
-}
 
 /// A write to one group, with the semantics of the named Redis command. All keys must belong to that group.
 ///
@@ -429,6 +417,29 @@ fn read_set_flags(flags: u8) -> Result<(Condition, bool), Malformed> {
         _ => return Err(Malformed),
     };
     Ok((condition, flags & FLAG_GET != 0))
+}
+
+impl<'a> From<Command<'a>> for AnyCommand<'a> {
+    fn from(command: Command<'a>) -> AnyCommand<'a> {
+        AnyCommand::Basic(command)
+    }
+}
+
+impl Command<'_> {
+    /// Appends the encoded command to `out`; see [`AnyCommand::encode`].
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        AnyCommand::Basic(*self).encode(out);
+    }
+}
+
+impl<'a> CommandView<'a> {
+    /// Decodes a basic command; any other input is an error. The result is the same on every node.
+    pub fn decode(payload: &'a [u8]) -> Result<CommandView<'a>, Malformed> {
+        match AnyCommandView::decode(payload)? {
+            AnyCommandView::Basic(command) => Ok(command),
+            _ => Err(Malformed),
+        }
+    }
 }
 
 #[cfg(test)]

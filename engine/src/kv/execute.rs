@@ -1,7 +1,7 @@
 //! Command execution.
 
-use super::basic::CommandView;
-use super::codec::{AnyCommandView, Condition};
+use super::basic::{CommandView, Condition};
+use super::codec::AnyCommandView;
 use super::decimal::{DECIMAL_BYTES_MAX, Decimal, Digits, decimal, integer};
 use super::encoding::Pairs;
 use super::expiry::{ExpireIf, Expiry, NEVER};

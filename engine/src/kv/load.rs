@@ -1,15 +1,17 @@
 //! Loading a group from a snapshot.
 
+use crate::api::BadSnapshot;
+
 use super::expiry::NEVER;
 use super::object::{Kind, Object, Value};
+use super::order::order_of;
 use super::pack::{Unpacked, unpack};
 use super::record::ObjectDigest;
-use super::table::{Table, order_of};
+use super::table::Table;
 use super::view::{
     CLOCK_BYTES, END_OF_RECORDS, HAS_EXPIRY, HEADER_BYTES, IS_OBJECT, MAGIC, RECORD_HEADER_BYTES,
     TRAILER_BYTES, VERSION, VERSION_UNTIMED, clock_digest,
 };
-use crate::api::BadSnapshot;
 
 /// The maximum size of a key plus value, equal to the log's payload limit.
 const RECORD_BYTES_MAX: u64 = 1 << 28;

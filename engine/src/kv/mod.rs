@@ -32,6 +32,7 @@ mod load;
 mod machine;
 mod object;
 mod operations;
+mod order;
 mod pack;
 mod query;
 mod read_context;
@@ -42,8 +43,8 @@ mod table;
 mod transaction;
 mod view;
 
-pub use basic::{Command, CommandView, Query, QueryView};
-pub use codec::{AnyCommand, AnyCommandView, Condition};
+pub use basic::{Command, CommandView, Condition, Query, QueryView};
+pub use codec::{AnyCommand, AnyCommandView};
 pub use digest::DigestMachine;
 pub use draft::Draft;
 pub use encoding::{Malformed, Pairs, Strings};

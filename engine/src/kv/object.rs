@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use super::order::order_of;
 use super::pack::{Item, Items, Pack, Place};
-use super::table::order_of;
 
 /// The collection types, numbered as in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

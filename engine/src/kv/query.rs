@@ -212,3 +212,26 @@ impl<'a> AnyQueryView<'a> {
         })
     }
 }
+
+impl<'a> From<Query<'a>> for AnyQuery<'a> {
+    fn from(query: Query<'a>) -> AnyQuery<'a> {
+        AnyQuery::Basic(query)
+    }
+}
+
+impl Query<'_> {
+    /// Appends the encoded query to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        AnyQuery::Basic(*self).encode(out);
+    }
+}
+
+impl<'a> QueryView<'a> {
+    /// Decodes a basic query; any other input is an error.
+    pub fn decode(request: &'a [u8]) -> Result<QueryView<'a>, Malformed> {
+        match AnyQueryView::decode(request)? {
+            AnyQueryView::Basic(query) => Ok(query),
+            _ => Err(Malformed),
+        }
+    }
+}

@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use hashbrown::HashTable;
-use xxhash_rust::xxh3::xxh3_64;
+
+use crate::api::VIEWS_PER_GROUP_MAX;
 
 use super::expiry::NEVER;
+use super::order::{address, hash_of, order};
 use super::record::{Content, Record};
 use super::view::{Overlay, RECORD_HEADER_BYTES, clock_digest};
-use crate::api::VIEWS_PER_GROUP_MAX;
 
 /// The average number of keys per chunk that triggers a split. A split moves one chunk's keys, so smaller
 /// chunks give shorter but more frequent pauses. At 128, a million keys need 8,000 chunks with 256 KiB of
@@ -66,26 +67,6 @@ pub(super) enum Change<'v> {
     /// Overwrites part of the value at an offset.
     Write(usize, &'v [u8]),
     Remove,
-}
-
-/// This must be the same on every machine, because it determines the order in snapshots.
-fn hash_of(key: &[u8]) -> u64 {
-    xxh3_64(key)
-}
-
-/// A key's *order*: its sort position in views and scans.
-///
-/// It uses hash bits that a chunk ignores. A chunk uses the top seven bits, and the low bits for the bucket.
-pub(super) fn order_of(key: &[u8]) -> u32 {
-    order(hash_of(key))
-}
-
-fn order(hash: u64) -> u32 {
-    address(hash).reverse_bits()
-}
-
-fn address(hash: u64) -> u32 {
-    (hash >> 25) as u32
 }
 
 /// A key table made of small hash tables ("chunks") that grows by linear hashing. It splits one chunk at a

@@ -330,7 +330,7 @@ fn start_on_a_full_disk(platter: &SimPlatter, boot: u64) {
     node.save_peers(&peers).unwrap();
     let mut saved_nodes = node.saved_nodes().clone();
     let (peer, client) = (format!("a:{boot}"), "a:1".to_owned());
-    assert!(saved_nodes.add(crate::runtime::PeerAddress { node: NodeId(4), peer, client }));
+    assert!(saved_nodes.add(crate::ids::PeerAddress { node: NodeId(4), peer, client }));
     node.save_nodes(&saved_nodes).unwrap();
     drop(node);
     platter.power_loss();
@@ -368,8 +368,7 @@ fn the_founders_are_those_of_the_first_start_and_added_nodes_stay() {
     let mut node = NodeDirectory::open(platter.open().unwrap(), &others).unwrap();
     assert_eq!(node.saved_nodes().founders, START.founders);
     let mut saved_nodes = node.saved_nodes().clone();
-    let new =
-        crate::runtime::PeerAddress { node: NodeId(4), peer: "a:1".to_owned(), client: "a:2".to_owned() };
+    let new = crate::ids::PeerAddress { node: NodeId(4), peer: "a:1".to_owned(), client: "a:2".to_owned() };
     assert!(saved_nodes.add(new));
     node.save_nodes(&saved_nodes).unwrap();
     drop(node);

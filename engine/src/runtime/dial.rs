@@ -141,7 +141,7 @@ impl<M: StateMachine> Dialler<M> {
         }
     }
 
-    /// Dials again beside a plain link once the mode asks for TLS. The plain link serves until that succeeds, so a wrong
+    /// Dials again alongside a plain link once the mode asks for TLS. The plain link serves until that succeeds, so a wrong
     /// certificate interrupts nothing.
     async fn move_to_tls(&self, core: CoreId, link: &Link, ended: &Notify) -> Option<(Rc<Link>, Greeting)> {
         self.connector.tls_from(TlsMode::Off).filter(|_| link.connection.is_plain())?;

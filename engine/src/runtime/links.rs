@@ -25,7 +25,7 @@ pub(crate) struct Link {
     /// The other end.
     pub(crate) peer: (NodeId, CoreId),
     pub(crate) version: u16,
-    /// Whether the peer understands [`Gossip`] between frames.
+    /// Whether the peer understands gossip between frames.
     pub(crate) accepts_gossip: bool,
     /// The latest unsent gossip. It is sent before any further frames.
     gossip: RefCell<Option<Rc<[u8]>>>,
@@ -69,7 +69,7 @@ impl Link {
         }
     }
 
-    /// Sends encoded [`Gossip`], replacing any that is still unsent.
+    /// Sends encoded gossip, replacing any that is still unsent.
     pub(crate) fn send_gossip(&self, gossip: Rc<[u8]>) {
         *self.gossip.borrow_mut() = Some(gossip);
         if !self.blocked.get() && !self.closed.get() {

@@ -48,6 +48,7 @@
 //! | `io` | in-flight disk operations |
 //! | `output` | one file, from its first chunk to the directory sync |
 //! | `write`, `receive`, `read` | the sources and readers of files |
+//! | `reception` | the chunks received so far |
 //! | `pace`, `time_share` | limits on bytes per second and on CPU time |
 //! | [`offline`] | read-only inspection and verification |
 //!
@@ -67,6 +68,7 @@ mod output;
 pub(crate) mod pace;
 mod read;
 mod receive;
+mod reception;
 mod store;
 mod time_share;
 mod types;

@@ -7,7 +7,6 @@ use logdrive_wal::{Buffer, Completion, Disk, DiskError, Done, FileId, Op, OpenMo
 use super::error::{Damage, DamageKind, ReadFailure, SnapshotOpenError};
 use super::format::{HEADER_BYTES, SnapshotHeader};
 use super::names::{FileKey, is_partial, is_temporary};
-use super::store::{PartialFile, StoredFile};
 use super::types::Opened;
 
 /// How many headers are read concurrently.
@@ -149,4 +148,19 @@ fn run<D: Disk>(disk: &mut D, ops: Vec<Op>) -> Vec<Completion> {
     }
     ended.sort_by_key(|completion| completion.token);
     ended
+}
+
+/// A complete file.
+pub(super) struct StoredFile {
+    pub(super) bytes: u64,
+    /// Its header, or why it is not used.
+    pub(super) header: Result<SnapshotHeader, ReadFailure>,
+    /// Received but not accepted yet. It may still be removed, so it does not supersede older files.
+    pub(super) awaits_accept: bool,
+}
+
+/// A file that an earlier process was receiving.
+pub(super) struct PartialFile {
+    pub(super) bytes: u64,
+    pub(super) header: SnapshotHeader,
 }

@@ -10,7 +10,7 @@ use super::error::{Damage, DamageKind, WriteFailure};
 use super::format::{HEADER_BYTES, SnapshotHeader, open};
 use super::io::{DiskQueue, Purpose, WriteRange};
 use super::names::FileKey;
-use super::receive::Reception;
+use super::reception::Reception;
 
 /// The maximum number of full, unwritten chunks per file. One compressed block may be added on top.
 pub(super) const CHUNKS_QUEUED_MAX: usize = 4;
@@ -368,4 +368,46 @@ fn check(
         rest = &rest[taken..];
     }
     Ok(())
+}
+
+/// Passes as much of `bytes` to the encoder as fits, and returns that length.
+pub(super) fn feed<D: Disk>(output: &mut Output, io: &mut DiskQueue<D>, bytes: &[u8]) -> usize {
+    let Source::Local(writing) = &mut output.source else { return 0 };
+    let taken = bytes.len().min(writing.encoder.room());
+    let chunk_bytes = writing.header.chunk_bytes as usize;
+    writing.encoder.push(&bytes[..taken], &mut || io.disk.buffer(chunk_bytes), &mut output.queue);
+    taken
+}
+
+/// Encodes the sessions ahead of the state, and flushes the last chunk once the state is finished.
+pub(super) fn pump<D: Disk>(output: &mut Output, io: &mut DiskQueue<D>) {
+    if output.failure.is_some() || !matches!(output.stage, Stage::Opening | Stage::Body) {
+        return;
+    }
+    feed_sessions(output, io);
+    let Source::Local(writing) = &mut output.source else { return };
+    if !writing.finished || writing.fed < writing.sessions.len() || output.header.is_some() {
+        return;
+    }
+    let chunk_bytes = writing.header.chunk_bytes as usize;
+    let totals = writing.encoder.finish(&mut || io.disk.buffer(chunk_bytes), &mut output.queue);
+    output.header = Some(SnapshotHeader {
+        content_bytes: totals.content_bytes,
+        content_crc: totals.content_crc,
+        stored_bytes: totals.stored_bytes,
+        chunks_crc: totals.chunks_crc,
+        ..writing.header.clone()
+    });
+}
+
+pub(super) fn feed_sessions<D: Disk>(output: &mut Output, io: &mut DiskQueue<D>) {
+    let Source::Local(writing) = &mut output.source else { return };
+    let sessions = std::mem::take(&mut writing.sessions);
+    let mut fed = writing.fed;
+    while fed < sessions.len() && output.has_room() {
+        fed += feed(output, io, &sessions[fed..]);
+    }
+    if let Source::Local(writing) = &mut output.source {
+        (writing.sessions, writing.fed) = (sessions, fed);
+    }
 }

@@ -8,49 +8,12 @@ use super::error::{BeginError, ReceiveError};
 use super::format::{SnapshotHeader, open};
 use super::names::SnapshotId;
 use super::output::{Output, Source};
+use super::reception::Reception;
 use super::store::SnapshotStore;
 use super::types::{Progress, Received, WriteId};
 
 /// The maximum number of chunks in a received file. Tracking takes one bit per chunk.
 const CHUNKS_MAX: u64 = 1 << 26;
-
-/// The state of a snapshot being received.
-pub(super) struct Reception {
-    /// The header to store, with this node's generation of the group.
-    pub(super) header: SnapshotHeader,
-    here: Vec<u64>,
-    count: u64,
-    /// All chunks below this number have arrived.
-    next: u64,
-    /// An earlier process started this file, and its progress is still being checked.
-    pub(super) resumes: bool,
-}
-
-impl Reception {
-    pub(super) fn is_complete(&self) -> bool {
-        self.count == self.header.chunks()
-    }
-
-    pub(super) fn next_missing(&self) -> u64 {
-        self.next
-    }
-
-    fn has(&self, chunk: u64) -> bool {
-        self.here.get((chunk / 64) as usize).is_some_and(|word| word >> (chunk % 64) & 1 == 1)
-    }
-
-    pub(super) fn set(&mut self, chunk: u64) {
-        let word = (chunk / 64) as usize;
-        if word >= self.here.len() {
-            self.here.resize(word + 1, 0);
-        }
-        self.here[word] |= 1 << (chunk % 64);
-        self.count += 1;
-        while self.has(self.next) {
-            self.next += 1;
-        }
-    }
-}
 
 impl<D: Disk> SnapshotStore<D> {
     /// Starts receiving a snapshot. `header` comes from the sender's [`SnapshotStore::header_of`]. `life` is

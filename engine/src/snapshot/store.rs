@@ -9,29 +9,14 @@ use super::error::{BeginError, NoGoodSnapshot, ReadFailure, SnapshotOpenError, W
 use super::format::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, SnapshotHeader, is_chunk_bytes};
 use super::io::{DiskQueue, Purpose};
 use super::names::{FileKey, SnapshotId};
-use super::output::{Output, Source, Stage};
+use super::open::{PartialFile, StoredFile};
+use super::output::{Output, Source, Stage, pump};
 use super::pace::Pace;
 use super::read::ActiveRead;
 use super::types::{Opened, SnapshotFileSettings, StoreEvent, StoreStats, WriteId};
-use super::write::pump;
 
 /// The maximum number of submit-and-collect rounds per poll.
 const ROUNDS_MAX: u32 = 4;
-
-/// A complete file.
-pub(super) struct StoredFile {
-    pub(super) bytes: u64,
-    /// Its header, or why it is not used.
-    pub(super) header: Result<SnapshotHeader, ReadFailure>,
-    /// Received but not accepted yet. It may still be removed, so it does not supersede older files.
-    pub(super) awaits_accept: bool,
-}
-
-/// A file that an earlier process was receiving.
-pub(super) struct PartialFile {
-    pub(super) bytes: u64,
-    pub(super) header: SnapshotHeader,
-}
 
 /// The snapshots of one core's groups, in their own directory. See the module docs for usage.
 pub struct SnapshotStore<D: Disk> {

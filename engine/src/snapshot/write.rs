@@ -5,9 +5,8 @@ use logdrive_wal::Disk;
 use super::content::Encoder;
 use super::error::{BeginError, UnknownId, WriteFailure};
 use super::format::{HEADER_BYTES, MEMBERSHIP_MAX, SESSIONS_MAX, SnapshotHeader};
-use super::io::DiskQueue;
 use super::names::SnapshotId;
-use super::output::{LocalWrite, Output, Source, Stage};
+use super::output::{LocalWrite, Source, feed, feed_sessions};
 use super::store::SnapshotStore;
 use super::types::{SnapshotMeta, WriteId};
 
@@ -126,46 +125,4 @@ fn mix(number: u64) -> u64 {
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     z ^ (z >> 31)
-}
-
-/// Passes as much of `bytes` to the encoder as fits, and returns that length.
-fn feed<D: Disk>(output: &mut Output, io: &mut DiskQueue<D>, bytes: &[u8]) -> usize {
-    let Source::Local(writing) = &mut output.source else { return 0 };
-    let taken = bytes.len().min(writing.encoder.room());
-    let chunk_bytes = writing.header.chunk_bytes as usize;
-    writing.encoder.push(&bytes[..taken], &mut || io.disk.buffer(chunk_bytes), &mut output.queue);
-    taken
-}
-
-fn feed_sessions<D: Disk>(output: &mut Output, io: &mut DiskQueue<D>) {
-    let Source::Local(writing) = &mut output.source else { return };
-    let sessions = std::mem::take(&mut writing.sessions);
-    let mut fed = writing.fed;
-    while fed < sessions.len() && output.has_room() {
-        fed += feed(output, io, &sessions[fed..]);
-    }
-    if let Source::Local(writing) = &mut output.source {
-        (writing.sessions, writing.fed) = (sessions, fed);
-    }
-}
-
-/// Encodes the sessions ahead of the state, and flushes the last chunk once the state is finished.
-pub(super) fn pump<D: Disk>(output: &mut Output, io: &mut DiskQueue<D>) {
-    if output.failure.is_some() || !matches!(output.stage, Stage::Opening | Stage::Body) {
-        return;
-    }
-    feed_sessions(output, io);
-    let Source::Local(writing) = &mut output.source else { return };
-    if !writing.finished || writing.fed < writing.sessions.len() || output.header.is_some() {
-        return;
-    }
-    let chunk_bytes = writing.header.chunk_bytes as usize;
-    let totals = writing.encoder.finish(&mut || io.disk.buffer(chunk_bytes), &mut output.queue);
-    output.header = Some(SnapshotHeader {
-        content_bytes: totals.content_bytes,
-        content_crc: totals.content_crc,
-        stored_bytes: totals.stored_bytes,
-        chunks_crc: totals.chunks_crc,
-        ..writing.header.clone()
-    });
 }

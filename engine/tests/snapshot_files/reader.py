@@ -1,4 +1,4 @@
-"""A reader of snapshot files made from engine/src/snapshot/FORMAT.md alone: `python3 reader.py FILE` prints one line of what is in it,
+"""A snapshot reader based only on engine/src/snapshot/FORMAT.md. `python3 reader.py FILE` prints a one-line summary
 or fails. The test `a_reader_in_python_reads_the_fixture` runs it."""
 
 import struct

@@ -1,10 +1,12 @@
 //! Modifying collections.
 
-use super::{Table, address, chunk_mut, hash_of, order, place, save, seen};
 use crate::kv::expiry::NEVER;
 use crate::kv::object::{Kind, Object, Value};
+use crate::kv::order::{address, hash_of, order};
 use crate::kv::record::Record;
 use crate::kv::reply::Failure;
+
+use super::{Table, chunk_mut, place, save, seen};
 
 impl Table {
     /// Runs `edit` on a key's collection, or on an empty one if the key is missing. `edit` returns its result

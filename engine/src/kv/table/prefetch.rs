@@ -4,11 +4,13 @@
 //! one by one would wait for each miss in turn. Following one link at a time for a whole batch overlaps the
 //! misses.
 
-use super::{Table, address, hash_of, place};
 use crate::api::ApplyEntry;
 use crate::kv::basic::CommandView;
 use crate::kv::codec::AnyCommandView;
+use crate::kv::order::{address, hash_of};
 use crate::prefetch::prefetch;
+
+use super::{Table, place};
 
 /// The batch size: roughly the number of misses that a processor keeps in flight.
 pub(in crate::kv) const PREFETCH_BATCH: usize = 16;
