@@ -182,8 +182,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         tracing::error!(
             group = self.parts.groups.id(slot).0,
             %error,
-            "the group does not serve on this node until its leader has sent what is missing. If this is its only member: give the \
-             directory of snapshots back what it had (nothing was changed in it, nor in the log), then start again"
+            "the group is unavailable on this node until its leader has sent the missing data. If this is its only member, \
+             restore the missing files in the snapshot directory and restart; neither that directory nor the log was changed"
         );
         start
     }
@@ -195,8 +195,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             tracing::error!(
                 group = id.0,
                 %lost,
-                "the disk lost something that this node had acknowledged for the group; until the other members have made up for \
-                 it, this node neither leads the group nor elects a leader who lacks it. Check the disk"
+                "the disk lost data that this node had acknowledged for the group. Until the other members have restored it, this \
+                 node neither leads the group nor votes for a candidate that lacks it. Check the disk"
             );
         }
         self.parts.log.write_losses(&mut self.parts.groups, slot, state);

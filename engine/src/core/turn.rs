@@ -63,7 +63,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             ("entries to apply", groups.apply_queue_len() > 0),
             ("groups to flush", groups.has_flushes()),
             ("reads", groups.has_reads()),
-            ("news of the log", self.parts.log.has_completions()),
+            ("completions of the log", self.parts.log.has_completions()),
             ("links that drained", self.any_drained()),
             ("the state machine's own work", self.machine_has_work),
         ]
@@ -92,7 +92,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             ("the scrubber", at(self.parts.log.wal().scrub_due_nanos())),
             ("reclaim", at(self.parts.log.wal().reclaim_due_nanos())),
             ("snapshots", self.next_snapshot_work()),
-            ("the end of something in a state machine", self.next_expiry_scan()),
+            ("an expiry in the state machine", self.next_expiry_scan()),
         ]
     }
 

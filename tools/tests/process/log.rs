@@ -117,7 +117,7 @@ fn wal_verify_accepts_a_stopped_node_and_names_damage() {
     let node = &mut cluster.nodes[0];
     node.spawn(false);
     node.wait_ready();
-    assert!(node.stderr().contains("the disk lost something"), "{}", node.stderr());
+    assert!(node.stderr().contains("the disk lost data"), "{}", node.stderr());
     let missing: BTreeSet<u64> = lost.iter().map(|lost| lost["group"].as_u64().unwrap()).collect();
     assert!(missing.len() < 4, "one record was damaged: {report:#}");
     wait_for("the damaged groups in the status", || {
@@ -210,7 +210,7 @@ fn at_the_end_of_the_budget_writes_are_refused_and_reads_go_on() {
         }
     };
     check(&mut client);
-    let held = "KiB of it, and snapshots are taken on order only: `logdrive group snapshot ";
+    let held = "KiB of it, and automatic snapshots are off: run `logdrive group snapshot ";
     wait_for_output(&cluster.nodes[0], &["status"], UNWELL, &["out of space", held]);
 
     // After a restart there are still leaders, reads work, and writes are refused.

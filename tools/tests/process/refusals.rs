@@ -133,7 +133,7 @@ fn refuse_an_unloadable_snapshot() -> Result<(), String> {
     })?;
     assert!(cluster.nodes[0].count("transfers_refused") >= Some(1));
     is_brought_up(&cluster);
-    assert!(cluster.nodes[1].stderr().contains("could not be installed"));
+    assert!(cluster.nodes[1].stderr().contains("could not install"));
     is_replaced(&file);
     Ok(())
 }
@@ -149,7 +149,7 @@ fn a_snapshot_that_rotted_on_the_disk_of_its_sender_is_not_sent_to_its_end_and_a
 
     is_brought_up(&cluster);
     let said = cluster.nodes[0].stderr();
-    assert!(said.contains("a snapshot cannot be sent"), "{said}");
+    assert!(said.contains("cannot send a snapshot"), "{said}");
     is_replaced(&file);
     // The new snapshot is sent from the start, without reusing chunks of the damaged one.
     let sent = cluster.nodes[0].count("transfer_bytes_sent").unwrap();

@@ -21,7 +21,7 @@ pub enum OpenError {
     Snapshots(#[from] crate::snapshot::SnapshotOpenError),
     /// The process ended while installing a snapshot from another node, and the log now has no room to complete the installation.
     #[error(
-        "the log has no room to begin group {group} anew behind its snapshot: {error}. Make room, then start again"
+        "the log has no room to restart group {group} after its snapshot: {error}. Make room, then start again"
     )]
     NoRoom {
         /// The group.

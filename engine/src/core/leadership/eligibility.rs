@@ -156,12 +156,12 @@ impl Eligibility {
             tracing::warn!(
                 core = core.0,
                 ?limit,
-                "the disk of the log has not finished a write for longer than the limit: its groups are led elsewhere, as far as others can"
+                "a write to the log's disk has stalled for longer than the limit; other nodes take over leadership where they can"
             );
         } else {
             self.steady_from = now.after(self.after_stall.length);
             self.after_stall.ends = self.steady_from;
-            tracing::info!(core = core.0, after = ?self.after_stall.length, "the disk of the log writes again: leaders may come back later");
+            tracing::info!(core = core.0, after = ?self.after_stall.length, "the log's disk is writing again; leaders may return after a cooldown");
         }
     }
 }

@@ -82,7 +82,7 @@ impl ColdReads {
     /// Takes a completed read. Returns its range and its outcome.
     pub(super) fn on_read(&mut self, done: ReadDone) -> (ColdRange, Result<(), ReadError>) {
         let at = done.token as usize;
-        let load = self.slab[at].as_mut().expect("a load stays until its read has ended");
+        let load = self.slab[at].as_mut().expect("a cold read keeps its place until it completes");
         let want = load.want;
         match done.result {
             Ok(entries) if !load.void => {

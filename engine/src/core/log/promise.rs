@@ -115,7 +115,9 @@ impl Promises {
             match write(wal, lasts) {
                 Ok(ticket) => (self.written, self.in_doubt) = (Some((lasts, ticket)), false),
                 // Retried with the next pulses. Until then they announce no more than the recorded duration.
-                Err(error) => tracing::debug!(%error, "how long promises last is not written yet"),
+                Err(error) => {
+                    tracing::debug!(%error, "could not record the duration of lease promises; will retry")
+                }
             }
         }
     }

@@ -90,8 +90,8 @@ impl Repairs {
             damage = place,
             disk = log.wal.disk().describe(),
             directory = log.wal.disk().root(),
-            "this disk loses what is written to it, also after it was repaired. Nothing more is repaired, and this core gives its \
-             leaders away. Replace the disk: move the groups to another node, or start this one anew on a sound disk"
+            "this disk lost data again after a repair. Repairs have stopped, and this core is moving its leaders away. Replace \
+             the disk: move the groups to another node, or set this node up again on a healthy disk"
         );
         self.failing = true;
         true
@@ -110,7 +110,7 @@ impl Repairs {
             let Some(slot) = log.slot_of_stream(groups, lost.stream) else { continue };
             tracing::error!(
                 group = %groups.id(slot), first = lost.first, last = lost.last, damage = %lost.place,
-                "the disk lost entries of the group; they are fetched from the other members"
+                "the disk lost entries of the group; fetching them from the other members"
             );
             let repair =
                 self.damaged.entry(slot).or_insert(Repair { fetch_at: now, asked: 0, durable_with: None });

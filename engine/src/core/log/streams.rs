@@ -38,7 +38,7 @@ impl<D: Disk> Log<D> {
         if last > LogIndex(0)
             && let Err(error) = self.wal.compact(old, last.0)
         {
-            tracing::warn!(group = %id, %error, "the log of a group that left this node could not be given up yet");
+            tracing::warn!(group = %id, %error, "could not yet discard the log of a group that left this node");
         }
         self.truncate(groups, slot, LogIndex(1));
         self.switch_stream(groups, slot, generation, new);
@@ -69,7 +69,7 @@ impl<D: Disk> Log<D> {
             if index > 0
                 && let Err(error) = self.wal.compact(stream, index)
             {
-                tracing::warn!(group = id.0, %error, "a log that was replaced could not be given up yet");
+                tracing::warn!(group = id.0, %error, "could not yet discard a replaced log");
             }
         }
         self.switch_stream(groups, slot, generation, new);
@@ -119,7 +119,7 @@ impl<D: Disk> Log<D> {
             && let Err(error) = self.wal.heal(hot.stream)
         {
             // The next start finds the same damage again.
-            tracing::warn!(group = groups.id(slot).0, %error, "the log keeps its verdict");
+            tracing::warn!(group = groups.id(slot).0, %error, "could not clear the damage mark of the group's log");
         }
     }
 
@@ -153,7 +153,7 @@ impl<D: Disk> Log<D> {
         self.wal.put_state(stream, state)?;
         if let Err(error) = self.wal.heal(stream) {
             // The next start asks the other members.
-            tracing::warn!(stream = id.0, %error, "the log goes on suspecting a new stream");
+            tracing::warn!(stream = id.0, %error, "could not clear the damage mark of a new stream");
         }
         Ok(stream)
     }
@@ -168,7 +168,7 @@ impl<D: Disk> Log<D> {
             return;
         }
         if let Err(error) = self.wal.compact(stream, last) {
-            tracing::debug!(%group, ?generation, %error, "what a former life of a group left cannot be given up yet");
+            tracing::debug!(%group, ?generation, %error, "could not yet discard an earlier generation of the group's log");
         }
     }
 }

@@ -54,14 +54,13 @@ impl<M: StateMachine> PanicGuard<M> {
         let (Some(message), Some(make)) = (panicked, &mut self.make) else { return false };
         tracing::error!(
             message,
-            "the state machine panicked while the log was read back; its groups are brought up one entry at a time, to find out which one \
-             it was"
+            "the state machine panicked during recovery; applying entries one at a time to find the cause"
         );
         let mut machine = make();
         machine.open(ids);
         let broken = std::mem::replace(current, machine);
         if contained(|| drop(broken)).is_err() {
-            tracing::warn!("the state machine that panicked did so again when it was dropped");
+            tracing::warn!("the state machine panicked again while being dropped");
         }
         self.one_by_one = true;
         true
@@ -105,7 +104,7 @@ impl<M: StateMachine> PanicGuard<M> {
     ) -> Result<bool, Error> {
         reply.clear();
         self.call_read_only(|| machine.query_at(time, slot, request, reply)).map_err(|message| {
-            tracing::error!(slot, message, "the state machine panicked at a read");
+            tracing::error!(slot, message, "the state machine panicked during a read");
             reply.clear();
             Error::QueryFailed
         })

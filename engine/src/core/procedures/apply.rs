@@ -42,7 +42,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             let (hot, group) = (&parts.groups[slot], parts.groups.id(slot));
             for index in first..=last {
                 let entry = parts.log.entry(hot, slot, ReadPurpose::Apply, index);
-                let (kind, payload) = entry.expect("the ranges were chosen from what is at hand");
+                let (kind, payload) = entry.expect("the chosen entries are in memory");
                 let payload = match kind {
                     EntryKind::Payload => payload,
                     EntryKind::Session => {

@@ -24,7 +24,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// A group pins old segments with about `bytes` of entries. Unless it compacts in time, the log moves them itself.
     fn on_log_pressure(&mut self, slot: u32, bytes: u64) {
         self.parts.counters.log_pressure += 1;
-        tracing::debug!(group = %self.parts.groups.id(slot), bytes, "the log asks for old entries to be given up");
+        tracing::debug!(group = %self.parts.groups.id(slot), bytes, "the log asks the group to discard old entries");
         self.reclaim_log(slot);
     }
 
@@ -51,7 +51,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 core,
                 used_bytes = space.used_bytes,
                 budget_bytes = space.budget_bytes,
-                "the log takes no more entries: its groups are led by nodes with room, as far as there are any"
+                "the log is full; moving leaders to nodes with room, if there are any"
             );
             self.shed_leaders();
         } else {

@@ -43,7 +43,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 tracing::error!(
                     core = self.id.0,
                     message = panicked.message,
-                    "the state machine panicked; its groups are brought back, one entry at a time, to find out which one it was"
+                    "the state machine panicked; rebuilding its groups one entry at a time to find the cause"
                 );
                 self.guard.isolate_entries();
             }
@@ -58,8 +58,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             %group,
             %index,
             message,
-            "the state machine panicked at this entry: the group stops here, all others go on. A program that can apply the entry \
-             continues the group; nothing of its log is lost"
+            "the state machine panicked at this entry; this group stops here and the others continue. Its log is intact, and a \
+             program that can apply the entry will resume the group"
         );
         self.guard.stop(&mut self.parts.groups, slot, ApplyFailure { group, index, message });
         self.parts.requests.on_leadership_lost(
@@ -83,10 +83,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let views = self.abandon_all_states();
         // Free as much of its memory as possible.
         if contained(|| drop((views, broken))).is_err() {
-            tracing::warn!(
-                core = self.id.0,
-                "the state machine that panicked did so again when it was dropped"
-            );
+            tracing::warn!(core = self.id.0, "the state machine panicked again while being dropped");
         }
         self.rebuild_states();
     }
@@ -106,7 +103,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 self.guard.rebuild_until(slot, was);
             }
             if self.raft[at].first_index() > loaded.next() {
-                let message = "the snapshot before it cannot be read: start this node again".to_owned();
+                let message = "the preceding snapshot cannot be read: restart this node".to_owned();
                 self.stop(slot, loaded.next(), message);
             }
             if self.raft[at].applicable() > loaded {

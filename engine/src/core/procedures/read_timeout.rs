@@ -57,7 +57,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.parts.requests.fail_stalled_reads(&mut self.parts.groups, slot, until, leads, not_leader);
         self.parts.counters.reads_given_up += given_up;
         if given_up > 0 {
-            tracing::debug!(group = %self.parts.groups.id(slot), applied = %have, given_up, "reads that got no further are ended");
+            tracing::debug!(group = %self.parts.groups.id(slot), applied = %have, given_up, "reads timed out without progress");
         }
         if !leads && self.parts.requests.reads_waiting(slot) == 0 {
             // No read waits for the leader's answer any more, so stop asking for it.

@@ -249,7 +249,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             match Membership::decode(bytes) {
                 Ok(membership) => self.scratch.memberships.push((first.plus(n as u64), membership)),
                 Err(error) => {
-                    tracing::error!(%error, "a leader sent a configuration that cannot be read: its append is not taken");
+                    tracing::error!(%error, "ignoring an append with an invalid configuration");
                     return false;
                 }
             }

@@ -46,7 +46,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.step(slot, |group, env| group.set_log_readable(env, true));
             self.end_step(slot);
             self.parts.counters.healed += 1;
-            tracing::info!(group = %self.parts.groups.id(slot), "all entries that the disk lost are back");
+            tracing::info!(group = %self.parts.groups.id(slot), "all entries that the disk lost are repaired");
         }
         for slot in self.parts.repairs.due(self.parts.now) {
             self.send_fetch(slot);
@@ -101,7 +101,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             Ok(entries) => entries,
             // The peer will ask another member.
             Err(error) => {
-                return tracing::debug!(group = %self.parts.groups.id(slot), %error, "cannot help with entries");
+                return tracing::debug!(group = %self.parts.groups.id(slot), %error, "cannot read the entries that a peer asked for");
             }
         };
         let known = &self.parts.peers[link];
@@ -141,7 +141,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 Err(AppendError::NotDamaged { .. }) => {}
                 // It is fetched again later, unless the disk is failing.
                 Err(error) => {
-                    tracing::warn!(group = %self.parts.groups.id(slot), %error, "an entry cannot be put back");
+                    tracing::warn!(group = %self.parts.groups.id(slot), %error, "could not repair an entry");
                     return;
                 }
             }

@@ -192,7 +192,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                     Ok(membership) => self.on_members_heard(at, slot, (wanted, term), (index, membership)),
                     Err(error) => {
                         self.parts.counters.ignored += 1;
-                        tracing::warn!(group = %self.parts.groups.id(slot), %error, "a configuration that a peer tells of cannot be read");
+                        tracing::warn!(group = %self.parts.groups.id(slot), %error, "a peer sent an invalid configuration");
                     }
                 }
             }
@@ -392,7 +392,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if self.reset_group(slot, state, replica) {
             self.parts.groups[slot].flags.set(SlotFlags::CREATING);
             self.parts.log.notify_when_durable(slot, LocalNotice::ReplicaCreated);
-            tracing::debug!(group = %self.parts.groups.id(slot), number = number.0, "this node is to be a member of the group");
+            tracing::debug!(group = %self.parts.groups.id(slot), number = number.0, "creating a replica of the group on this node");
         }
     }
 

@@ -157,7 +157,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.retirements.on_retired(slot);
         self.parts.counters.retired += 1;
         let group = self.parts.groups.id(slot);
-        tracing::info!(%group, "this node is no member of the group any more: its log and state are given up");
+        tracing::info!(%group, "this node is no longer a member of the group; discarding its log and state");
         self.announce(slot);
         true
     }

@@ -83,7 +83,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return Ok(usable);
         }
         let mut entry = self.machine.time_entry().to_vec();
-        let place = self.machine.time_at(&entry).expect("an entry for the time has room for it");
+        let place = self.machine.time_at(&entry).expect("a time entry has a field for the time");
         entry[place..place + 8].copy_from_slice(&time.to_le_bytes());
         let (index, term) =
             self.append_if(Slot(slot), (EntryKind::Payload, &entry), Core::admit_for_reads)?;

@@ -94,7 +94,7 @@ pub(super) fn recover<D: Disk, M: StateMachine>(
     if replay.foreign_records > 0 {
         tracing::warn!(
             records = replay.foreign_records,
-            "the log has records of groups that do not live here"
+            "the log has records of groups that this core does not host"
         );
     }
     let Replay { groups: replayed, mut applier, promised, .. } = replay;

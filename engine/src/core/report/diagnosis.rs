@@ -18,9 +18,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(super) fn log_held_by(&self, is_refusing: bool) -> Option<String> {
         let wal = self.parts.log.wal();
         if wal.is_disk_full() {
-            return Some(
-                "its file system is full: make room there, and nothing has to be started again".to_owned(),
-            );
+            return Some("its file system is full: make room there; no restart is needed".to_owned());
         }
         let most = wal.entry_bytes_max();
         if !is_refusing && wal.space().used_bytes < most / 8 * NEARLY_FULL {
@@ -36,7 +34,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let (bytes, slot, why) = match (troubled, sizes.first()) {
             (Some(troubled), _) => troubled,
             (None, Some(&(bytes, slot))) => {
-                let why = "and gives it up with its next snapshot. If this comes back, give the log more: budget_bytes";
+                let why = "and frees it with its next snapshot. If this recurs, raise the log's budget_bytes";
                 (bytes, slot, why.to_owned())
             }
             (None, None) => return None,
@@ -56,7 +54,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if let Some(first) = missing.first().filter(|_| group.last_index() > group.commit()) {
             let nodes: Vec<String> = missing.iter().map(ToString::to_string).collect();
             return Some(format!(
-                "and cannot commit without node {}: start it, or put another one in its place (`logdrive group replace {id} {first} NEW`)",
+                "and cannot commit without node {}: start it, or replace it (`logdrive group replace {id} {first} NEW`)",
                 nodes.join(" or ")
             ));
         }
@@ -64,10 +62,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return Some(format!("and its snapshots fail: {failure}"));
         }
         if self.parts.settings.snapshots.are_on_order_only() {
-            return Some(format!("and snapshots are taken on order only: `logdrive group snapshot {id}`"));
+            return Some(format!("and automatic snapshots are off: run `logdrive group snapshot {id}`"));
         }
         let sent = self.transfer_status(Slot(slot)).into_iter().find(|transfer| transfer.outgoing)?;
-        Some(format!("which node {} needs when it has got its snapshot: that passes", sent.peer))
+        Some(format!("which node {} needs after its snapshot arrives; this is temporary", sent.peer))
     }
 
     /// Voters that are not heard, if the group has no majority without them.

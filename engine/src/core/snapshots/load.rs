@@ -210,7 +210,7 @@ impl<D: Disk, M: StateMachine> Loader<'_, D, M> {
             group = %header.group,
             index = %header.index,
             %why,
-            "a snapshot cannot be loaded; an older one and the log take its place, or the group's leader"
+            "cannot load a snapshot; falling back to an older one and the log, or to the group's leader"
         );
         self.bad.push(header.id);
         self.queue.push_front((slot, header.group, header.life));

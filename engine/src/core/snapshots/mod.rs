@@ -126,16 +126,13 @@ pub(super) fn open_store<D: Disk>(
     };
     let (store, opened) = SnapshotStore::open(disk, files)?;
     for file in &opened.half_written {
-        tracing::info!(file, "a snapshot that was not complete when the process ended is removed");
+        tracing::info!(file, "removing a snapshot that the previous run left incomplete");
     }
     for file in &opened.half_received {
-        tracing::info!(
-            file,
-            "a snapshot that was being received when the process ended is gone on with if it is offered again"
-        );
+        tracing::info!(file, "found a partly received snapshot; the transfer resumes if it is offered again");
     }
     for damage in &opened.damaged {
-        tracing::error!(%damage, "a snapshot is not used; an older one and the log take its place, or the group's leader");
+        tracing::error!(%damage, "ignoring a damaged snapshot; falling back to an older one and the log, or to the group's leader");
     }
     Ok(store)
 }

@@ -217,7 +217,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         assert_eq!(
             self.parts.log.generation(slot).life,
             generation.life,
-            "slot {slot}: a new life gives up what is being built"
+            "slot {slot}: a new life cancels installations"
         );
         if meta.index <= self.parts.groups[slot].applied {
             // The entries that this member could not read have been repaired and applied.
@@ -230,7 +230,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         let last = self.raft[of].last_index();
         let decision = self.step(slot, |group, env| group.on_snapshot(env, from, leader_term, &meta));
-        assert_eq!(decision.installs(), installs, "slot {slot}: what a copy of the group has just decided");
+        assert_eq!(decision.installs(), installs, "slot {slot}: the group decides as its copy did");
         if installs {
             self.move_log(slot, meta.index, last, decision);
             self.swap_state(slot, &header, meta, sessions);
@@ -289,7 +289,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.requests.on_snapshot_installed(&mut self.parts.groups, slot, meta.index);
         self.parts.groups[slot].flags.clear(SlotFlags::LOG_FULL);
         self.raft[at].on_applied(meta.index);
-        tracing::info!(group = %self.parts.groups.id(slot), index = %meta.index, "a snapshot from another node is installed");
+        tracing::info!(group = %self.parts.groups.id(slot), index = %meta.index, "installed a snapshot from another node");
         self.snapshots.counters.installed += 1;
         self.snapshots.store.accept(header.id);
         let state = &mut self.snapshots.groups[at];
@@ -348,8 +348,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         tracing::error!(
             group = %self.parts.groups.id(slot),
             why,
-            "a snapshot from another node could not be installed; the group goes on as it was, and is behind until its leader has sent \
-             another one that can be. If that does not help: does this node run the same version and settings as its leader?"
+            "could not install a snapshot from another node; the group keeps its state and lags until its leader sends a usable \
+             one. If this persists, check that this node runs the same version and settings as the leader"
         );
         self.snapshots.counters.installs_failed += 1;
         let state = &mut self.snapshots.groups[slot as usize];

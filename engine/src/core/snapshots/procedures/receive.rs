@@ -40,7 +40,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             Ok(header) if header.id == offer.snapshot => header,
             Ok(_) => return self.parts.counters.ignored += 1,
             Err(error) => {
-                tracing::warn!(group = %self.parts.groups.id(slot), node = %from, %error, "a snapshot that is offered cannot be read here");
+                tracing::warn!(group = %self.parts.groups.id(slot), node = %from, %error, "cannot read the header of an offered snapshot");
                 return self.answer_stray(link, slot, offer, SnapshotVerdict::NoRoom);
             }
         };
@@ -107,7 +107,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 SnapshotVerdict::Busy
             }
             Err(error) => {
-                tracing::warn!(group = %self.parts.groups.id(slot), node = %from, %error, "a snapshot that is offered is not taken");
+                tracing::warn!(group = %self.parts.groups.id(slot), node = %from, %error, "refusing an offered snapshot");
                 SnapshotVerdict::NoRoom
             }
         };
@@ -191,7 +191,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
             Err(error) => {
                 // The chunk comes again when the sender asks what is missing.
-                tracing::warn!(group = %receiving.header.group, %error, "a part of a snapshot is not taken");
+                tracing::warn!(group = %receiving.header.group, %error, "refusing a part of a snapshot");
                 transfers.counters.parts_refused += 1;
             }
         }
@@ -216,7 +216,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(super) fn on_reception_failed(&mut self, write: WriteId, failure: &WriteFailure) {
         if let Some(at) = self.reception(write) {
             let group = self.snapshots.transfers.receiving[at].header.group;
-            tracing::error!(%group, %failure, "receiving a snapshot came to nothing");
+            tracing::error!(%group, %failure, "receiving a snapshot failed");
         }
         let is_full = failure.is_out_of_space();
         let verdict = if is_full { SnapshotVerdict::NoRoom } else { SnapshotVerdict::Failed };

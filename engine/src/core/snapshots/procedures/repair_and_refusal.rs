@@ -76,7 +76,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             let group = self.parts.groups.id(slot);
             tracing::warn!(
                 %group, node = %to, %index, ?verdict,
-                "a snapshot is not taken by the member that needs it, whose log says why; it is offered again from time to time"
+                "a member refused the snapshot that it needs; see its log for the reason. The offer is repeated periodically"
             );
         }
     }

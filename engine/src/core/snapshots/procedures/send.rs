@@ -157,7 +157,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let Some(at) = outgoing.iter().position(is_of) else { return };
         let slot = outgoing[at].slot;
         let group = self.parts.groups.id(slot);
-        tracing::error!(%group, %failure, "a snapshot cannot be sent; another one is taken if there is none");
+        tracing::error!(%group, %failure, "cannot send a snapshot; a new one is taken if no other is usable");
         self.snapshots.groups[slot as usize].failure =
             Some(format!("it could not be sent: {failure}").into());
         self.fail_outgoing(at, SnapshotStatus::Failed);
@@ -305,7 +305,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 return None;
             }
             Err(error) => {
-                tracing::warn!(group = %self.parts.groups.id(slot), %error, "a snapshot cannot be sent at present");
+                tracing::warn!(group = %self.parts.groups.id(slot), %error, "cannot send a snapshot now");
                 return None;
             }
         };

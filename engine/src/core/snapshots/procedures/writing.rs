@@ -157,7 +157,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let Some(index) = self.raft[at].compactable(upto, trailing) else { return };
         if let Err(error) = self.parts.log.compact(slot, index) {
             if self.snapshots.uncompacted.is_empty() && !self.snapshots.compaction_failure_logged {
-                tracing::warn!(group = %self.parts.groups.id(slot), %error, "logs cannot be cut behind snapshots; it is tried until it works");
+                tracing::warn!(group = %self.parts.groups.id(slot), %error, "cannot compact logs after snapshots; will keep retrying");
                 self.snapshots.compaction_failure_logged = true;
             }
             state.under_pressure = trailing == 0;
@@ -202,8 +202,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         tracing::error!(
             group = %self.parts.groups.id(slot),
             why,
-            "a snapshot could not be written; it is tried again after a pause. The group goes on; its log grows meanwhile, up to \
-             the limit for one group"
+            "could not write a snapshot; will retry after a pause. The group continues, and its log grows up to the per-group \
+             limit"
         );
         self.snapshots.counters.failed += 1;
         self.snapshots.failures.add(self.parts.now);
