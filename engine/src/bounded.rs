@@ -2,7 +2,7 @@
 
 /// The usage of a bounded resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Held {
+pub struct ResourceUsage {
     /// The name of the resource.
     pub what: &'static str,
     /// The amount in use.

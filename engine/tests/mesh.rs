@@ -126,7 +126,7 @@ fn what_is_not_answered_is_bounded_in_number_and_bytes_and_a_refusal_gives_it_ba
     assert!(matches!(ask(&mut here, 8), Err(Error::Busy { why: Busy::Mesh, .. })));
     ask(&mut here, 2).unwrap();
     assert!(ask(&mut here, 0).is_err());
-    for held in here.held() {
+    for held in here.resource_usage() {
         assert!(held.held <= held.at_most, "{held:?}");
     }
 
@@ -159,7 +159,7 @@ fn a_request_larger_than_the_bound_is_let_in_when_no_other_one_waits() {
     assert!(ask(&mut mesh, 1, 1).is_err());
     ask(&mut mesh, 0, 1).unwrap();
     assert!(ask(&mut mesh, 0, 500).is_err(), "not beside another one");
-    for held in mesh.held() {
+    for held in mesh.resource_usage() {
         assert!(held.held <= held.at_most, "{held:?}");
     }
 }
@@ -432,7 +432,7 @@ impl Node {
     }
 
     fn within_bounds(&self) {
-        for held in self.ends.iter().flat_map(|end| end.held()) {
+        for held in self.ends.iter().flat_map(|end| end.resource_usage()) {
             assert!(held.held <= held.at_most, "{held:?}");
         }
         for lane in &self.lanes {

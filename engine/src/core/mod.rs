@@ -66,6 +66,10 @@ pub use self::snapshots::status::{
     SnapshotCounters, SnapshotStatus, TransferCounters, TransferStatus, TransferStep,
 };
 pub use self::state::Core;
-pub use crate::bounded::Held;
+pub use crate::bounded::ResourceUsage;
 pub use crate::event::Event;
 pub use crate::ids::{CoreId, LinkId, PortId, Slot};
+
+/// See [`ResourceUsage`].
+#[deprecated(note = "renamed to `ResourceUsage`")]
+pub type Held = ResourceUsage;

@@ -36,7 +36,7 @@ use pair::{Incoming, Outgoing};
 use ports::Ports;
 
 use crate::api::{Completions, Error};
-use crate::bounded::Held;
+use crate::bounded::ResourceUsage;
 use crate::event::Event;
 use crate::ids::{CoreId, PortId, Slot};
 
@@ -176,10 +176,10 @@ impl<C> Mesh<C> {
     }
 
     /// The usage of each bounded resource, for the pair of cores that uses the most.
-    pub fn held(&self) -> [Held; 3] {
+    pub fn resource_usage(&self) -> [ResourceUsage; 3] {
         let most = |of: fn(&Pair) -> u64| self.pairs.iter().map(of).max().unwrap_or(0);
         let Limits { requests_max, bytes_max } = self.limits;
-        let held = |what, held, at_most| Held { what, held, at_most };
+        let held = |what, held, at_most| ResourceUsage { what, held, at_most };
         let asks = most(|pair| pair.out.unanswered().0.into());
         // One request may be larger than the bound.
         let bytes = most(|pair| match pair.out.unanswered() {
@@ -192,5 +192,11 @@ impl<C> Mesh<C> {
             held("bytes of requests to another core", bytes, bytes_max),
             held("requests of another core", asked, requests_max.into()),
         ]
+    }
+
+    /// See [`Self::resource_usage`].
+    #[deprecated(note = "renamed to `resource_usage`")]
+    pub fn held(&self) -> [ResourceUsage; 3] {
+        self.resource_usage()
     }
 }

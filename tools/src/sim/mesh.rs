@@ -5,7 +5,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use logdrive::api::{Busy, Completions, Error};
-use logdrive::core::{CoreId, Event as CoreEvent, Held, Slot};
+use logdrive::core::{CoreId, Event as CoreEvent, ResourceUsage, Slot};
 use logdrive::mesh::{Batch, Kind, Lane, Owner, PortKey};
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 
@@ -443,8 +443,8 @@ impl World {
     // -- inspection -----------------------------------------------------------------------------------------
 
     /// Usage of each bounded mesh resource at a core.
-    pub fn mesh_held(&self, at: CoreAt) -> Vec<Held> {
-        self.cores[at.0].live.as_ref().map_or_else(Vec::new, |live| live.mesh.held().to_vec())
+    pub fn mesh_held(&self, at: CoreAt) -> Vec<ResourceUsage> {
+        self.cores[at.0].live.as_ref().map_or_else(Vec::new, |live| live.mesh.resource_usage().to_vec())
     }
 
     /// Describes a request that is in transit or unanswered at a node.

@@ -7,7 +7,7 @@ use logdrive_wal::{Disk, Health, Wal};
 
 use super::types::{CoreStatus, GroupDigest, GroupStatus, GroupSummary};
 use crate::api::StateMachine;
-use crate::bounded::Held;
+use crate::bounded::ResourceUsage;
 use crate::core::base::counters::Counters;
 use crate::core::log::cache::CHUNK_BYTES;
 use crate::core::log::space::BACKLOG_FACTOR;
@@ -266,9 +266,9 @@ fn has_member(group: &Group, member: NodeId) -> bool {
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// The usage of every bounded resource. The cost depends only on the number of links.
-    pub fn held(&self) -> [Held; 8] {
+    pub fn resource_usage(&self) -> [ResourceUsage; 8] {
         let (parts, settings) = (&self.parts, &self.parts.settings);
-        let held = |what, held, at_most| Held { what, held, at_most };
+        let held = |what, held, at_most| ResourceUsage { what, held, at_most };
         let payload = u64::from(settings.wal.payload_bytes_max).max(CHUNK_BYTES as u64);
         let (usage, outbox) = (parts.log.usage(), parts.peers.largest_frame_bytes() as u64);
         let room = parts.log.wal().space();
@@ -289,5 +289,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             // A start at the budget adds a segment so that the node can still vote, and reclaiming may use the reserve beyond it.
             held("bytes of the log", room.used_bytes, room.budget_bytes + 3 * settings.wal.segment_bytes),
         ]
+    }
+
+    /// See [`Self::resource_usage`].
+    #[deprecated(note = "renamed to `resource_usage`")]
+    pub fn held(&self) -> [ResourceUsage; 8] {
+        self.resource_usage()
     }
 }

@@ -1,7 +1,7 @@
 //! Every queue and budget of a core and its mesh endpoint stays within its bound. Checked every sixteenth
 //! turn and at the end.
 
-use logdrive::core::Held;
+use logdrive::core::ResourceUsage;
 
 use crate::sim::node::CoreAt;
 use crate::sim::observer::{ChangedSlot, CheckResult, Observer, ensure};
@@ -16,7 +16,7 @@ pub struct Bounds {
     turns: u64,
 }
 
-fn check(held: &[Held]) -> CheckResult {
+fn check(held: &[ResourceUsage]) -> CheckResult {
     held.iter().try_for_each(|held| {
         ensure(held.held <= held.at_most, "queues and budgets are within their bounds", || {
             format!("{}: {} of {}", held.what, held.held, held.at_most)
@@ -27,7 +27,7 @@ fn check(held: &[Held]) -> CheckResult {
 impl Bounds {
     fn look(&self, world: &World, at: CoreAt) -> CheckResult {
         let Some(core) = world.core(at) else { return Ok(()) };
-        check(&core.held())
+        check(&core.resource_usage())
             .and_then(|()| check(&world.mesh_held(at)))
             .map_err(|broken| broken.on_node(world.node_id(at)))
     }
@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn what_passes_its_bound_is_seen() {
-        let held = |held| [Held { what: "requests", held, at_most: 3 }];
+        let held = |held| [ResourceUsage { what: "requests", held, at_most: 3 }];
         check(&held(3)).unwrap();
         assert_eq!(check(&held(4)).unwrap_err().what, "requests: 4 of 3");
     }
