@@ -1,5 +1,5 @@
-//! What a step costs: 1,024 groups of three, one proposal after the other, each in a group that is no longer in the nearest cache.
-//! `cargo run --release -p logdrive-shard --example step_cost`
+//! Measures the cost of a step: 1,024 groups of three, with each proposal going to a group that has left the
+//! L1 cache. Run `cargo run --release -p logdrive-shard --example step_cost`.
 
 #[path = "../tests/steady/mod.rs"]
 mod steady;

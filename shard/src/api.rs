@@ -1,8 +1,8 @@
-//! What goes in and out of a [`crate::Group`] beside messages and effects.
+//! The arguments and results of [`crate::Group`] methods, other than messages and sink effects.
 
 use crate::{BadChange, Config, LogIndex, Lost, MemberKind, Membership, Moment, NodeId, Random, Sink, Term};
 
-/// What every step is given.
+/// The context passed to every step.
 pub struct Env<'a, S: Sink> {
     /// The time, read after the inputs of this turn were collected.
     pub now: Moment,
@@ -14,12 +14,12 @@ pub struct Env<'a, S: Sink> {
     pub sink: &'a mut S,
 }
 
-/// Role of a group's member, as told to others.
+/// The role of a group member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Follows a leader, or waits for one.
     Follower,
-    /// Asks whether it would be elected.
+    /// Runs a pre-vote.
     PreCandidate,
     /// Campaigns.
     Candidate,
@@ -27,18 +27,18 @@ pub enum Role {
     Leader,
 }
 
-/// Entries that a proposal was given.
+/// The log position assigned to a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Proposed {
-    /// Index of the first.
+    /// Index of the first entry.
     pub first: LogIndex,
     /// Their term.
     pub term: Term,
-    /// Of the write, for [`crate::Group::on_durable`].
+    /// The write's epoch, for [`crate::Group::on_durable`].
     pub epoch: u32,
 }
 
-/// Why a proposal, a read, a transfer or a change of the configuration was refused. Nothing was appended.
+/// Why a proposal, read, transfer or membership change was refused. Nothing was appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refused {
@@ -48,7 +48,7 @@ pub enum Refused {
         /// The leader, if known.
         leader: NodeId,
     },
-    /// Too much is uncommitted.
+    /// The limit on uncommitted entries or bytes is reached.
     #[error("{entries} entries of {bytes} bytes are uncommitted")]
     TooMuchUncommitted {
         /// Entries uncommitted.
@@ -56,7 +56,7 @@ pub enum Refused {
         /// Their bytes.
         bytes: u64,
     },
-    /// A leader transfer is under way.
+    /// A leader transfer is in progress.
     #[error("leadership is being transferred to node {to}")]
     Transferring {
         /// The successor.
@@ -68,37 +68,37 @@ pub enum Refused {
         /// The target.
         to: NodeId,
     },
-    /// No other voter is in contact and can be reached.
+    /// No other voter is in contact and reachable.
     #[error("no other voter is in contact that could take over")]
     NobodyToTakeOver,
-    /// The configuration is another one than the change was meant for.
+    /// The current configuration is not the one that the change expected.
     #[error("the configuration is that of index {actual}, not {expected}: read it again and decide anew")]
     MembershipMismatch {
-        /// The index that the request named.
+        /// The index that the request expected.
         expected: LogIndex,
-        /// The index of the configuration in force.
+        /// The index of the current configuration.
         actual: LogIndex,
     },
-    /// The last change is not committed yet: one at a time.
+    /// The previous change is not committed yet. Only one may be pending.
     #[error("the change at index {index} is not committed yet")]
     ChangePending {
         /// Its index.
         index: LogIndex,
     },
-    /// The leader is new: it does not know yet whether an earlier leader's change is committed. It will soon.
+    /// A new leader does not yet know whether its predecessor's change is committed. Retry shortly.
     #[error("the leader has not committed an entry of its term yet: try again")]
     NotCommittedInTerm,
-    /// A node that is to be a voter lacks too much of the log.
+    /// A prospective voter lags too far behind.
     #[error("node {node} lacks {lag} entries, {limit} may be missing: let it catch up as a learner")]
     LearnerBehind {
         /// The node.
         node: NodeId,
-        /// Entries that it is not known to have.
+        /// The number of entries that it has not acknowledged.
         lag: u64,
         /// See [`Config::promotion_lag_max`].
         limit: u64,
     },
-    /// A node that is to be a voter is out of contact, or its log is not known yet.
+    /// A prospective voter is out of contact, or its progress is not known yet.
     #[error("nothing is known of the log of node {node} at present: is it a learner, and in contact?")]
     LearnerUnknown {
         /// The node.
@@ -107,19 +107,20 @@ pub enum Refused {
     /// The voters that are in contact would not be a majority of the new configuration.
     #[error("with the change the group could not commit: too many voters are out of contact")]
     NoQuorum,
-    /// The change does not fit the configuration.
+    /// The change is invalid for the current configuration.
     #[error(transparent)]
     BadChange(BadChange),
 }
 
-/// What of an append the caller has to write and keep.
+/// The part of an append that the caller must write and keep.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Accepted {
-    /// Skip so many entries of the message (present already).
+    /// The number of leading entries to skip, because the log already has them.
     pub skip: u32,
-    /// Then write so many (0: nothing to write). The first of them **replaces** the log from its index on.
+    /// The number of entries to write after those; may be 0. The first **replaces** the log from its index
+    /// on.
     pub take: u32,
-    /// Of the write, for [`crate::Group::on_durable`].
+    /// The write's epoch, for [`crate::Group::on_durable`].
     pub epoch: u32,
 }
 
@@ -128,7 +129,7 @@ pub struct Accepted {
 pub struct PeerReport {
     /// The peer.
     pub node: NodeId,
-    /// Known to be equal up to here.
+    /// The peer's log is known to match up to this index.
     pub matched: LogIndex,
     /// Next index to send.
     pub next: LogIndex,
@@ -140,11 +141,11 @@ pub struct PeerReport {
     pub inflight_bytes: u32,
     /// In contact.
     pub alive: bool,
-    /// What it is in the configuration in force. A leader also lists removed members that it still tells of their removal.
+    /// Its kind in the current configuration. A leader also lists removed members that it has yet to notify.
     pub kind: MemberKind,
 }
 
-/// A group's state, for people.
+/// A group's state, for status output.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     /// Role.
@@ -155,15 +156,15 @@ pub struct Report {
     pub leader: NodeId,
     /// Commit index.
     pub commit: LogIndex,
-    /// Durable here up to.
+    /// The last index that is durable on this node.
     pub durable: LogIndex,
     /// Last index.
     pub last: LogIndex,
-    /// While it campaigns: whose votes it counts, its own among them as soon as that counts.
+    /// The votes that a candidate has counted. Includes its own once that is durable.
     pub votes: Vec<NodeId>,
-    /// What this member's disk lost and is not made up for yet.
+    /// Data that this member's disk lost and that is not recovered yet.
     pub lost: Lost,
-    /// The configuration in force.
+    /// The current configuration.
     pub membership: Membership,
     /// Its index.
     pub membership_index: LogIndex,

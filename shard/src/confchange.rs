@@ -1,94 +1,94 @@
-//! From one configuration to the next: what a requested change makes of the present one (dissertation, 4.1 and 4.3).
+//! Computes the next configuration from a requested change (dissertation, 4.1 and 4.3).
 
 use crate::membership::{MEMBERS_MAX, Members, VOTERS_MAX};
 use crate::{InvalidMembership, LogIndex, MemberKind, Membership, NodeId};
 
-/// One wish of a change.
+/// One step of a membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberStep {
-    /// A new member that gets the log and decides nothing.
+    /// Adds a member that receives the log but does not vote.
     AddLearner(NodeId),
-    /// A new member that decides, or a learner that does from now on.
+    /// Adds a voter, or promotes the node if it is a learner.
     AddVoter(NodeId),
-    /// A learner that decides from now on.
+    /// Makes a learner a voter.
     Promote(NodeId),
-    /// A voter that is a learner from now on.
+    /// Makes a voter a learner.
     Demote(NodeId),
-    /// A member that is none from now on.
+    /// Removes a member.
     Remove(NodeId),
 }
 
 /// How to get from one configuration to the next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Transition {
-    /// In one step if at most one voter comes or goes, else through a joint configuration that the leader leaves by itself.
+    /// Directly if at most one voter is added or removed; otherwise like [`Transition::Joint`].
     #[default]
     Auto,
-    /// Through a joint configuration that the leader leaves by itself.
+    /// Through a joint configuration that the leader leaves automatically.
     Joint,
     /// Into a joint configuration that is left on request ([`MembershipChange::leave`]).
     JointUntilLeft,
 }
 
-/// A change of the configuration that somebody asks for.
+/// A requested membership change.
 ///
-/// All wishes are granted together, or none. Removing a dead voter and adding its replacement in one change never has a
-/// moment with a voter less: that is how a node is replaced. The replacement should be a learner first.
+/// Its steps apply atomically. To replace a node, remove it and add its replacement in one change, so that
+/// the group is never a voter short. Add the replacement as a learner first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MembershipChange {
-    /// The index of the configuration that the change is meant for (0: the founding one); `None`: whatever it is.
+    /// The expected index of the current configuration (0 for the initial one). `None` skips the check.
     pub expected: Option<LogIndex>,
-    /// What to change. None: leave the joint configuration.
+    /// The steps. An empty list leaves the joint configuration.
     pub steps: Vec<MemberStep>,
-    /// How.
+    /// Whether to use a joint configuration.
     pub transition: Transition,
-    /// Voters may be added whose logs are behind, or unknown: the group can lose its ability to commit until they have caught
-    /// up. For repairs.
+    /// Allows new voters whose logs are behind or unknown. The group may be unable to commit until they catch
+    /// up. Meant for repairs.
     pub even_if_behind: bool,
 }
 
 impl MembershipChange {
-    /// These wishes, whatever the present configuration is.
+    /// A change with these steps and no expected configuration.
     pub fn of(steps: &[MemberStep]) -> MembershipChange {
         MembershipChange { steps: steps.to_vec(), ..MembershipChange::default() }
     }
 
-    /// The end of a joint configuration.
+    /// A change that leaves a joint configuration.
     pub fn leave() -> MembershipChange {
         MembershipChange::default()
     }
 
-    /// A voter that is gone for good goes, another node decides in its place.
+    /// A change that replaces the voter `gone` with `by`.
     pub fn replace(gone: NodeId, by: NodeId) -> MembershipChange {
         MembershipChange::of(&[MemberStep::Remove(gone), MemberStep::AddVoter(by)])
     }
 }
 
-/// Why a change cannot be made of a configuration, whatever the state of the group.
+/// Why a change is invalid for a configuration, regardless of the group's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BadChange {
-    /// A step concerns a node that is no member, or not of the kind that the step is for.
+    /// A step does not apply to the node's current kind.
     #[error("node {node} is {}: this step is not for it", kind_name(*kind))]
     WrongKind {
         /// The node.
         node: NodeId,
-        /// What it is.
+        /// Its current kind.
         kind: MemberKind,
     },
-    /// Two steps concern one node, or a step concerns nobody.
+    /// Two steps name the same node, or a step names node 0.
     #[error("node {node} is named twice, or is nobody")]
     NamedTwice {
         /// The node.
         node: NodeId,
     },
-    /// Nobody could decide anything afterwards.
+    /// No voter would remain.
     #[error("no voter would be left")]
     NoVoters,
-    /// Over [`VOTERS_MAX`] or [`MEMBERS_MAX`], the outgoing voters of the way there counted.
+    /// Exceeds [`VOTERS_MAX`] or [`MEMBERS_MAX`], counting the outgoing voters of the transition.
     #[error("{voters} voters and {members} members would be more than {VOTERS_MAX} and {MEMBERS_MAX}")]
     TooMany {
-        /// Voters, or outgoing voters if they are more.
+        /// The number of voters or of outgoing voters, whichever is larger.
         voters: usize,
         /// Members.
         members: usize,
@@ -135,7 +135,7 @@ impl Membership {
         if change.transition == Transition::Auto && comes + goes <= 1 {
             return Ok(Membership::new(next)?.numbered_after(self));
         }
-        // A voter that becomes a learner is a voter until the joint configuration is left.
+        // A demoted voter keeps its vote until the joint configuration is left.
         next.outgoing = self.voters().to_vec();
         (next.learners_next, next.learners) =
             next.learners.iter().partition(|node| next.outgoing.contains(node));
@@ -156,7 +156,7 @@ impl Membership {
 }
 
 impl MemberStep {
-    /// The node it is about.
+    /// The node that the step applies to.
     pub fn node(self) -> NodeId {
         match self {
             MemberStep::AddLearner(node)

@@ -11,26 +11,27 @@ pub struct Config {
     pub election_base: Duration,
     /// The random part.
     pub election_spread: Duration,
-    /// How often a leader repeats what got no answer (probes, unacknowledged appends, open read rounds).
+    /// Sets how often a leader retries unanswered probes, appends and read rounds.
     pub heartbeat_interval: Duration,
-    /// Ask before campaigning.
+    /// Run a pre-vote before campaigning.
     pub pre_vote: bool,
-    /// A leader without contact to a quorum steps down; followers in contact with their leader refuse votes.
+    /// A leader that loses contact with a quorum steps down, and followers in contact with their leader
+    /// refuse votes.
     pub check_quorum: bool,
-    /// The most by which the clocks of two nodes may differ in speed, in thousandths. A lease is so much shorter than the
-    /// election base. At 1000 this node neither relies on leases nor promises any.
+    /// The maximum difference between the clock rates of two nodes, in thousandths. A lease is shorter than
+    /// the election base by this fraction. At 1000 this node neither uses nor promises leases.
     pub clock_drift_permille: u16,
-    /// Payload bytes of one append message (at least one entry is sent whatever its size).
+    /// Maximum payload bytes in one append message. A single entry may exceed it.
     pub append_bytes_max: u32,
-    /// Appends in flight to one peer of one group.
+    /// Maximum appends in flight to one peer of one group.
     pub inflight_messages_max: u16,
-    /// Payload bytes in flight to one peer of one group.
+    /// Maximum payload bytes in flight to one peer of one group.
     pub inflight_bytes_max: u32,
-    /// Entries proposed and not committed, per group; beyond it proposals are `Busy`.
+    /// Maximum uncommitted entries per group. Further proposals are refused.
     pub uncommitted_entries_max: u32,
-    /// Payload bytes proposed and not committed, per group; a proposal is let in while the sum is below.
+    /// Limit on uncommitted payload bytes per group. Proposals are accepted while the total is below it.
     pub uncommitted_bytes_max: u32,
-    /// A node may become a voter when it is known to lack at most so many entries.
+    /// The maximum lag, in entries, at which a node may become a voter.
     pub promotion_lag_max: u32,
 }
 
@@ -53,17 +54,17 @@ impl Default for Config {
     }
 }
 
-/// What must be durable before a message that depends on it leaves (Raft paper, figure 2).
+/// State that must be durable before a message that depends on it is sent (Raft paper, figure 2).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HardState {
     /// Latest term seen.
     pub term: Term,
-    /// Candidate voted for in `term`, or nobody.
+    /// The candidate voted for in `term`, or [`NodeId::NONE`].
     pub vote: NodeId,
-    /// A commit index known at the time of writing; may lag, never ahead.
+    /// The commit index at the time of writing. It may lag, but is never ahead.
     pub commit: LogIndex,
-    /// What the member's disk lost of all this, and is not made up for yet. Set by whoever opens a damaged log, **written before**
-    /// the group takes its first step; the group clears it.
+    /// Data that the member's disk lost and that is not recovered yet. The caller sets it when it opens a
+    /// damaged log, and must **write it before** the group's first step. The group clears it.
     pub lost: Lost,
 }
 
@@ -80,14 +81,14 @@ pub struct LogState {
     pub term_runs: Vec<(LogIndex, Term)>,
 }
 
-/// What a group is created from.
+/// The initial state of a group.
 #[derive(Clone, Debug)]
 pub struct Setup<'a> {
     /// This node.
     pub me: NodeId,
-    /// The configurations, each with its index, ascending: first the one in force where the log begins (of the snapshot, or the
-    /// founding one, whose index is 0), then those that were found in the log. None: this node was told to host the
-    /// group and has not heard of it yet; it waits for a leader that does.
+    /// The configurations with their indexes, ascending. The first is the one in effect at the start of the
+    /// log: the snapshot's, or the initial one at index 0. Those found in the log follow. Empty on a joining
+    /// node, which waits to hear from a leader.
     pub memberships: &'a [(LogIndex, Membership)],
     /// Recovered, or default.
     pub hard_state: HardState,
@@ -95,17 +96,18 @@ pub struct Setup<'a> {
     pub log: &'a LogState,
     /// Entries up to here are applied already. At least `log.first - 1`.
     pub applied: LogIndex,
-    /// The group has never run on this node: no lease granted by an earlier life can still be in force.
+    /// The group has never run on this node, so no lease promise from before a restart can still hold.
     pub fresh: bool,
-    /// The node that should lead when all are equal; it campaigns at once, others give it a head start. `NONE`: no preference.
+    /// The preferred leader. It campaigns at once, and the others give it a head start. `NONE` for no
+    /// preference.
     pub preferred_leader: NodeId,
-    /// How much each node is wanted as the leader; 0 for those not named. A member campaigns one election base later for each
-    /// voter in contact that is wanted more (three at most), so it still does when those fail.
+    /// Election priorities; unlisted nodes have 0. A member delays its campaign by one election base for each
+    /// voter in contact with a higher priority, up to three. It still campaigns if they fail.
     pub priorities: &'a [(NodeId, u8)],
 }
 
 impl Default for Setup<'_> {
-    /// Of nobody, with an empty log.
+    /// No node id and an empty log.
     fn default() -> Self {
         static EMPTY: LogState =
             LogState { first: LogIndex(1), last: LogIndex(0), prev_term: Term(0), term_runs: Vec::new() };

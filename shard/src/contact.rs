@@ -1,28 +1,31 @@
-//! The world around a group: routes, contact, time.
+//! Inputs from a group's environment: routes, contact and time.
 
 use crate::role::{Follower, RoleState};
 use crate::{Env, Group, Moment, NodeId, Route, Sink};
 
 impl Group {
-    /// The way to `peer` changed. With a way known, whatever was in flight on the old one is taken as lost: progress goes
-    /// back to `Probe`, and a leader announces itself. A follower whose leader's way changed waits to hear it again, and
-    /// campaigns if it does not; one that has no vote and is in contact with the leader goes on following it, for it has no
-    /// way to ask who leads, and a leader with nothing to say says nothing. A node that is no member is listened to as well, as
-    /// long as there is a way to it: it may know a configuration that this member has not heard of.
+    /// Reports that the route to `peer` changed.
+    ///
+    /// Messages in flight on the old route count as lost: a leader resets the peer to `Probe` and announces
+    /// itself. A follower whose route to the leader changed waits to hear from it again, and otherwise
+    /// campaigns. A non-voter in contact with the leader keeps following it, because it cannot ask who leads
+    /// and an idle leader is silent.
+    ///
+    /// The group also listens to non-members that have a route, because they may know a newer configuration.
     pub fn on_route<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: NodeId, route: Route) {
         let known = self.peer(peer);
         if route == Route::NONE && !known.is_some_and(|at| self.has_route(at)) {
             return;
         }
         let Some(at) = known.or_else(|| self.add_guest(peer)) else { return };
-        // A new way may bear the old one's name, so equal routes are no reason to do nothing.
+        // A new route may reuse the old value, so an equal route still counts as a change.
         self.set_route(at, route);
         let waits = self.may_campaign() || route == Route::NONE || !self.alive.contains(at);
         match &mut self.role {
             RoleState::Leader(_) => self.forget_progress(env, at),
             RoleState::Follower(follower) if self.leader == peer && waits => {
                 *follower = Follower { heard: false };
-                // Contact was lost before the way was: then the time runs already.
+                // If contact was lost before the route, the timer is already running.
                 let before = if route == Route::NONE { self.deadline } else { Moment::NEVER };
                 self.arm_election(env);
                 self.deadline = self.deadline.min(before);
@@ -34,9 +37,11 @@ impl Group {
         }
     }
 
-    /// Liveness of `peer`, from the one exchange that its core has with ours: in contact means it hears us and we hear it,
-    /// its loop turns and its disk writes. While a follower is in contact with its leader it has no deadline and refuses
-    /// votes; when contact ends it takes a random election deadline. A leader without contact to a quorum steps down.
+    /// Reports the liveness of `peer`, from the pulses between its core and ours. A peer is in contact if
+    /// messages flow both ways, its loop runs and its disk completes writes.
+    ///
+    /// A follower in contact with its leader has no deadline and refuses votes. When contact ends, it draws a
+    /// random election deadline. A leader that loses contact with a quorum steps down.
     pub fn on_contact<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: NodeId, alive: bool) {
         let Some(at) = self.peer(peer) else { return };
         if self.alive.contains(at) == alive {
@@ -53,16 +58,16 @@ impl Group {
         self.save(env);
     }
 
-    /// `is_enough`: there is a quorum in contact since.
+    /// `is_enough` is true if this peer completes a quorum in contact.
     fn contact_began<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize, is_enough: bool) {
         if is_enough {
-            // It could not win before, however often it tried.
+            // Earlier campaigns had no chance, so they do not count towards the backoff.
             self.cold.failed_campaigns = 0;
         }
         let is_leader_peer = self.leader == self.id(peer);
         match &self.role {
             RoleState::Leader(_) => self.reset_progress(env, peer),
-            // Heard while contact was not established yet: now both hold.
+            // The leader was heard before contact began. Now both conditions hold.
             RoleState::Follower(follower) if is_leader_peer && follower.heard => {
                 self.deadline = Moment::NEVER
             }
@@ -74,7 +79,7 @@ impl Group {
             {
                 self.draw_earlier_deadline(env);
             }
-            // Another peer came, the leader is there as before: no reason to wake up.
+            // Another peer connected and the leader is still alive, so no deadline is needed.
             RoleState::Follower(follower) if follower.heard && self.is_leader_alive() => {}
             _ if self.deadline == Moment::NEVER => self.arm_election(env),
             _ => {}
@@ -85,7 +90,7 @@ impl Group {
         self.peer(self.leader).is_some_and(|peer| self.alive.contains(peer))
     }
 
-    /// A leaderless group need not wait for the deadline that it drew while it had no quorum, or for a preferred leader that is gone.
+    /// Shortens a deadline that was drawn without a quorum, or to favour a preferred leader that is now gone.
     fn draw_earlier_deadline<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let before = self.deadline;
         self.arm_first_campaign(env);
@@ -97,20 +102,21 @@ impl Group {
         let may_lead = self.may_lead(env.config);
         let was_waited_for = !self.leader.is_some() && self.cold.preferred == self.id(peer);
         match &mut self.role {
-            // Whoever still hears it need not find out by waiting: its disk may stand still, or one direction be cut.
+            // Tell the peers that still hear this node, to save them a timeout. Its disk may have stalled, or
+            // a link may work in one direction only.
             RoleState::Leader(_) if !may_lead => self.step_down(env),
             RoleState::Leader(_) => self.reset_progress(env, peer),
             RoleState::Follower(follower) if is_leader_peer => {
                 *follower = Follower { heard: false };
                 self.arm_first_campaign(env);
             }
-            // Nobody needs to leave it a head start any more.
+            // The preferred leader is gone and needs no head start.
             RoleState::Follower(_) if was_waited_for => self.draw_earlier_deadline(env),
             _ => {}
         }
     }
 
-    /// The deadline passed. May be called early or late; late calls only delay.
+    /// Handles the deadline. An early call is harmless, and a late one only causes delay.
     pub fn on_deadline<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         self.maybe_ask_again(env);
         if env.now < self.deadline {

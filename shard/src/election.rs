@@ -13,15 +13,15 @@ use crate::{
     VoteReply, VoteRequest,
 };
 
-/// Backoff after so many failed campaigns, in thousandths: times 1.5 each, capped at 8.
+/// Backoff factor by number of failed campaigns, in thousandths: times 1.5 each, capped at 8.
 const BACKOFF_MILLIS: [u64; 7] = [1_000, 1_500, 2_250, 3_375, 5_063, 7_594, 8_000];
 
-/// An election timeout that is made to come early is so many times as short.
+/// Fault injection divides an election timeout by this.
 const EARLY_BY: u64 = 16;
 
 impl Group {
-    /// Campaigns now (with a pre-vote, if the settings say so), as an operator may order. Ignored by a leader, by a member
-    /// that is no voter, and while a lease granted in an earlier life may be in force.
+    /// Campaigns now, with a pre-vote if configured; for example on an operator's request. Does nothing on a
+    /// leader, on a non-voter, or while a lease promise may still hold.
     pub fn campaign<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         if !self.is_leader()
             && env.now >= self.cold.may_vote_from
@@ -34,7 +34,7 @@ impl Group {
         }
     }
 
-    /// Asks whether this node would be elected, or campaigns.
+    /// Starts a pre-vote or an election.
     pub(crate) fn start_campaign<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         self.resolve_transfer(env);
         self.withdraw_lease_support(env);
@@ -49,9 +49,9 @@ impl Group {
         {
             self.become_candidate(env, false);
         } else {
-            // Without contact to a quorum a campaign is futile and would only inflate the term, and while bound to the leader
-            // of before it is not allowed. The question is asked all the same: it tells whoever still believes that this
-            // node leads that it does not.
+            // Without a quorum in contact, an election would only inflate the term, and a lease promise
+            // forbids one. Send the pre-vote anyway: it tells any remaining followers that this node no
+            // longer leads.
             self.become_pre_candidate(env);
         }
     }
@@ -69,7 +69,7 @@ impl Group {
         self.request_votes(env, true, false);
     }
 
-    /// Enters the next term, votes for itself and asks the others to. The own vote counts once it is durable.
+    /// Enters the next term, votes for itself and requests votes. Its own vote counts once it is durable.
     pub(crate) fn become_candidate<S: Sink>(&mut self, env: &mut Env<'_, S>, transfer: bool) {
         if self.term.0 >= NUMBER_MAX {
             return;
@@ -93,7 +93,8 @@ impl Group {
     pub(crate) fn request_votes<S: Sink>(&mut self, env: &mut Env<'_, S>, pre_vote: bool, transfer: bool) {
         let term = if pre_vote { Term(self.term.0 + 1) } else { self.term };
         let (last_index, last_term) = (self.tail.last, self.tail.run_term);
-        // Asked in vain before, perhaps because it was removed and was not told: whoever leads now tells it, if it is asked.
+        // Earlier requests failed, perhaps because this node was removed without being notified. Ask every
+        // known node, so that the current leader can notify it.
         let ask_all = pre_vote && (self.cold.failed_campaigns > 0 || self.cold.members.seeks_leader);
         for peer in 0..self.known_nodes() {
             let route = self.route(peer);
@@ -103,7 +104,7 @@ impl Group {
         }
     }
 
-    /// Answer to [`Sink::own_vote_written`]: the vote for itself in `term` is durable.
+    /// Completes [`Sink::own_vote_written`]: this member's vote for itself in `term` is durable.
     pub fn on_vote_durable<S: Sink>(&mut self, env: &mut Env<'_, S>, term: Term) {
         if let RoleState::Candidate(candidate) = &mut self.role
             && term == self.term
@@ -114,22 +115,23 @@ impl Group {
         }
     }
 
-    /// Answer to [`VoteRequest`].
+    /// Handles the reply to a [`VoteRequest`].
     pub fn on_vote_reply<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId, message: &VoteReply) {
         let Some(peer) = self.sender(from, message.term) else { return };
         if !message.granted && message.pre_vote && message.term == self.term {
             self.on_transfer_declined(env, from);
         }
         if !message.granted {
-            // Refusals need no counting, the deadline ends a campaign that gets no majority. But the term of the one
-            // who refused is real, also in answer to a pre-vote: without it a lagging term could never campaign.
+            // Refusals are not counted; the deadline ends a failed campaign. But a refusal carries the
+            // voter's real term, even for a pre-vote. A member with a stale term needs it in order to
+            // campaign.
             if message.term > self.term {
                 let was_pre_candidate = matches!(self.role, RoleState::PreCandidate(_));
                 self.adopt_term(env, message.term);
                 if was_pre_candidate && !mutant::TERM_BEHIND.on() {
-                    // Asked again at once, in that term. Until the next deadline somebody whose log is too short, or who is no
-                    // member any more, might have raised the terms of the others again, and so on: the one that can win would
-                    // always be one term behind.
+                    // Retry at once in the new term. Before the next deadline, a node that cannot win (short
+                    // log, or removed) could raise the others' terms again, and keep this one a term behind
+                    // forever.
                     self.become_pre_candidate(env);
                 }
             }
@@ -142,7 +144,7 @@ impl Group {
                 let granted = pre.granted;
                 let elected = self.is_quorum(granted);
                 if elected && env.now < self.cold.may_vote_from {
-                    // Bound to the leader of before: asked again as soon as it is not.
+                    // A lease promise to the previous leader still holds. Retry when it expires.
                     self.deadline = self.deadline.min(self.cold.may_vote_from);
                 } else if elected && self.may_lead(env.config) {
                     self.become_candidate(env, false);
@@ -194,7 +196,8 @@ impl Group {
         self.become_follower(env, term, NodeId::NONE);
     }
 
-    /// Follows `leader` (or nobody yet) in `term`, which is at least the present one. Ends a leadership.
+    /// Follows `leader` (or no leader yet) in `term`, which is at least the current term. A leader steps
+    /// down.
     pub(crate) fn become_follower<S: Sink>(&mut self, env: &mut Env<'_, S>, term: Term, leader: NodeId) {
         assert!(term >= self.term, "a term never goes back, not from {} to {term}", self.term);
         let was_leader = self.is_leader();
@@ -229,7 +232,8 @@ impl Group {
         self.report_role(env);
     }
 
-    /// Whoever was believed to lead does not: wait for another, or campaign.
+    /// Becomes a follower without a leader in the same term, and arms the election deadline. The caller
+    /// withdraws lease support first, unless the leader itself has stepped down.
     pub(crate) fn become_leaderless_follower<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         self.fail_forwarded_reads(env);
         self.role = RoleState::Follower(Follower::default());
@@ -238,18 +242,18 @@ impl Group {
         self.report_role(env);
     }
 
-    /// RequestVote or PreVote.
+    /// Handles RequestVote and PreVote.
     pub fn on_vote_request<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId, message: &VoteRequest) {
         let Some(peer) = self.sender_position(env, from, message.term) else { return };
         if self.leader == from && message.term > self.term {
-            // It asks for votes in a later term than the one it led: it leads no more.
+            // Our leader requests votes for a later term, so it has stepped down.
             self.become_leaderless_follower(env);
             self.arm_first_campaign(env);
         }
         let sticks = message.term > self.term && self.sticks_to_leader(env.config) && !message.transfer;
         if !sticks && !message.pre_vote && message.term > self.term {
             if message.transfer {
-                // The leader ordered it, and holds no lease since.
+                // The leader ordered this campaign, and gave up its lease when it did.
                 self.become_follower(env, message.term, NodeId::NONE);
             } else {
                 self.adopt_term(env, message.term);
@@ -291,14 +295,15 @@ impl Group {
             env.sink.vote_reply(route, VoteReply { pre_vote: message.pre_vote, granted, term });
         }
         if self.is_leader() {
-            // It has lost its leader. Here I am; if its term is the higher one, its answer will say so.
+            // The sender has lost track of the leader, so announce ourselves. If its term is higher, its
+            // reply will say so.
             self.announce(env, peer);
             self.notify_removed(env, from);
             self.arm_retry(env);
         }
     }
 
-    /// Leader stickiness: whoever is in contact with a working leader helps nobody to depose it.
+    /// Leader stickiness: a member in contact with a working leader does not help to depose it.
     fn sticks_to_leader(&self, config: &Config) -> bool {
         let in_contact = match self.role {
             RoleState::Leader(_) => self.has_quorum_in_contact(),
@@ -308,17 +313,20 @@ impl Group {
         config.check_quorum && in_contact && !mutant::ELEVATED_TERM.on()
     }
 
-    /// Two members ask for votes at the same time: each would be promised the other's, both would campaign, and neither would win. So one
-    /// of them waits, the same in the eyes of both. Whose log is shorter could not win anyway.
+    /// Breaks the tie between two simultaneous pre-candidates. Otherwise each would grant the other's
+    /// pre-vote, both would campaign, and neither would win. Both agree on which one yields. A shorter log
+    /// could not win anyway.
     fn yields_to(&self, candidate: NodeId, message: &VoteRequest) -> bool {
         let wanted = |node: NodeId| (node == self.cold.preferred, self.priority(node), node);
         (message.last_term, message.last_index) > (self.tail.run_term, self.tail.last)
             || wanted(candidate) > wanted(self.cold.me)
     }
 
-    /// A vote was refused for the sake of the leader, with whose node there is contact. That it lives does not say that it still leads
-    /// this group: it may have handed leadership to somebody that this member cannot hear, may have been removed since, or may not be
-    /// able to lead any more. So it is asked, and from now on there is a deadline, which only its word as the leader removes.
+    /// Checks that the leader still leads, after refusing a vote on its behalf.
+    ///
+    /// Contact only proves that its node is alive. It may have transferred leadership to a node that this
+    /// member cannot hear, been removed, or become unable to lead. So ask it, and arm a deadline that only a
+    /// message from it as the leader cancels.
     fn probe_leader<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let RoleState::Follower(follower) = &mut self.role else { return };
         if self.deadline != Moment::NEVER || mutant::CONTACT_IS_LEADERSHIP.on() {
@@ -326,19 +334,19 @@ impl Group {
         }
         *follower = Follower { heard: false };
         let spread = env.random.below(nanos(env.config.election_spread).saturating_add(1));
-        // It gets a whole timeout to answer, the preferred leader's doubt as well: in most cases it leads.
+        // It usually still leads, so even the preferred leader gives it a full timeout to reply.
         self.deadline = env.now.after(env.config.election_base + Duration::from_nanos(spread));
         let route = self.peer(self.leader).map_or(Route::NONE, |peer| self.route(peer));
         if route != Route::NONE {
-            // A leader answers whoever asks for votes with its announcement, and a rehearsal binds nobody.
+            // A leader answers every vote request with an announcement, and a pre-vote changes no state.
             let (term, last_index, last_term) = (Term(self.term.0 + 1), self.tail.last, self.tail.run_term);
             let question = VoteRequest { pre_vote: true, transfer: false, term, last_index, last_term };
             env.sink.vote_request(route, question);
         }
     }
 
-    /// Why the candidate may not be voted for, if so: the votes of the term, and the logs as they are in memory. (Our answer and
-    /// the candidate's question both wait until the logs they speak of are durable.)
+    /// The reason to refuse the candidate, if any, based on this term's vote and the in-memory logs. Both the
+    /// request and our reply are held until the logs that they describe are durable.
     fn vote_refusal(&self, now: Moment, candidate: NodeId, message: &VoteRequest) -> Option<VoteRefusal> {
         let nobody = self.cold.vote == NodeId::NONE && self.leader == NodeId::NONE;
         let in_time = if message.pre_vote { message.term > self.term } else { message.term == self.term };
@@ -361,12 +369,12 @@ impl Group {
         (now < self.cold.may_vote_from).then_some(VoteRefusal::Bound)
     }
 
-    /// How much a node is wanted as the leader.
+    /// A node's election priority.
     pub(crate) fn priority(&self, node: NodeId) -> u8 {
         self.cold.priorities.iter().find(|(named, _)| *named == node).map_or(0, |(_, priority)| *priority)
     }
 
-    /// How many voters in contact are wanted more as the leader than this node, three at most.
+    /// The number of voters in contact with a higher priority than this node, capped at three.
     fn voters_before(&self) -> u64 {
         if self.cold.priorities.is_empty() {
             return 0;
@@ -380,12 +388,12 @@ impl Group {
 
     // -- the election deadline ------------------------------------------------------------------------------------
 
-    /// Draws a new election deadline. Without a single peer in contact there is none: contact will wake the group.
+    /// Draws a new election deadline. An isolated member gets none, because new contact wakes the group.
     pub(crate) fn arm_election<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         // An isolated node that still believes in a leader needs the deadline to forget it.
         let may_campaign = self.may_campaign() || self.cold.members.seeks_leader;
         if (self.is_isolated(env.config) || !may_campaign) && !self.leader.is_some() {
-            // It may never hear who leads.
+            // This member may never learn who leads.
             self.resolve_transfer(env);
             self.deadline = Moment::NEVER;
             return;
@@ -399,7 +407,7 @@ impl Group {
         } else if preferred == self.cold.me {
             delay /= 2;
         } else if self.peer(preferred).is_some_and(|peer| self.alive.contains(peer) && self.is_voter(peer)) {
-            // A head start for the one that should lead, as long as it is there to use it.
+            // Give the preferred leader a head start while it is in contact.
             delay = delay.saturating_add(base);
         }
         let failed = usize::from(self.cold.failed_campaigns).min(BACKOFF_MILLIS.len() - 1);
@@ -410,8 +418,9 @@ impl Group {
         self.deadline = env.now.after(Duration::from_nanos(delay)).max(self.cold.may_vote_from);
     }
 
-    /// Draws the deadline of a group that has just lost its leader, or has just come into contact. Nobody was heard for an election
-    /// base already, so that only the random part is left to wait for; the preferred leader campaigns almost at once.
+    /// Draws the deadline for a group that has just lost its leader or regained contact. An election base has
+    /// already passed in silence, so only the random part remains. The preferred leader campaigns almost at
+    /// once.
     pub(crate) fn arm_first_campaign<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let preferred = self.cold.preferred;
         let waits_for_preferred = preferred != self.cold.me
@@ -425,8 +434,8 @@ impl Group {
         {
             return self.arm_election(env);
         }
-        // The preferred leader's many groups should not all campaign in one turn, and the others may have started a little later
-        // and may not vote yet.
+        // Spread the preferred leader's many campaigns over several turns. The other nodes may also have
+        // started later and be unable to vote yet.
         let spread = if preferred == self.cold.me {
             nanos(env.config.election_base) / 8
         } else {
@@ -437,12 +446,12 @@ impl Group {
         self.deadline = env.now.max(bound).after(Duration::from_nanos(delay));
     }
 
-    /// Whether the rehearsal would have led to a campaign, but for a promise to the leader of before.
+    /// Whether the pre-vote succeeded and only a lease promise prevented the campaign.
     fn was_bound(&self) -> bool {
         matches!(self.role, RoleState::PreCandidate(pre) if self.is_quorum(pre.granted))
     }
 
-    /// Whether nobody is in contact who could vote for this node or hear that it leads no more.
+    /// Whether no peer is in contact that could vote for this node or learn that it stepped down.
     fn is_isolated(&self, config: &Config) -> bool {
         let is_alone = self.alive.first(self.peers()).is_empty();
         is_alone && config.check_quorum && !self.is_quorum(PeerSet::EMPTY)
@@ -458,7 +467,7 @@ impl Group {
             return;
         }
         if self.is_log_unreadable() {
-            // Somebody else has to lead; the next deadline comes when that has changed.
+            // Another member must lead. The next deadline checks whether that has changed.
             self.withdraw_lease_support(env);
             self.become_leaderless_follower(env);
             if self.cold.members.seeks_leader {
@@ -472,7 +481,7 @@ impl Group {
         }
         let before = self.voters_before();
         if before > 0 && self.role() == Role::Follower && !self.cold.deferred {
-            // Once: if those that are wanted more cannot win, this one must.
+            // Defer only once: if the higher-priority voters cannot win, this one must.
             self.cold.deferred = true;
             let delay = nanos(env.config.election_base).saturating_mul(before);
             self.deadline = env.now.after(Duration::from_nanos(delay));
@@ -485,7 +494,7 @@ impl Group {
             self.withdraw_lease_support(env);
             self.become_leaderless_follower(env);
             if self.cold.members.seeks_leader {
-                // More and more rarely, if nobody answers.
+                // Back off while nobody answers.
                 self.cold.failed_campaigns = self.cold.failed_campaigns.saturating_add(1);
                 self.seek_leader(env);
             } else if !self.may_campaign() && self.is_member() {

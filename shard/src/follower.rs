@@ -1,4 +1,4 @@
-//! The follower's side: appends and heartbeats of the leader.
+//! The follower's side: handling the leader's appends and heartbeats.
 
 use crate::group::NUMBER_MAX;
 use crate::mutant;
@@ -9,11 +9,12 @@ use crate::{
 };
 
 impl Group {
-    /// AppendEntries. What is returned must be written (and kept for sending and applying) before any other call.
+    /// Handles AppendEntries. Before any other call, the caller must write the accepted entries and keep them
+    /// for sending and applying.
     ///
-    /// `memberships` are the configurations among the entries carried, each with its index, ascending: the caller decodes
-    /// them, and passes over an append with one that cannot be decoded. They are in force when this returns, if they are
-    /// among the entries taken.
+    /// `memberships` lists the configurations among the message's entries, with their indexes, ascending. The
+    /// caller decodes them, and drops the whole append if one is invalid. Accepted configurations take effect
+    /// before this returns.
     pub fn on_append<S: Sink>(
         &mut self,
         env: &mut Env<'_, S>,
@@ -28,7 +29,7 @@ impl Group {
             return nothing;
         }
         if message.term < self.term {
-            // A leader of the past. The term in the answer tells it.
+            // A stale leader. It learns the new term from the reply.
             let outcome = self.rejection(message);
             self.reply_append(env, peer, outcome);
             return nothing;
@@ -53,8 +54,8 @@ impl Group {
         memberships: &[(LogIndex, Membership)],
     ) -> Result<Accepted, Conflict> {
         let end = message.prev_index.plus(u64::from(message.count));
-        // Up to the base everything is committed and gone, so it matches. The last run begins at the base or behind it: the
-        // steady path need not look at the cold base.
+        // Everything up to the base is committed and compacted, so it matches. The last run starts at or
+        // after the base, so the hot path need not read the base from cold state.
         let base =
             if message.prev_index >= self.tail.run_first { LogIndex(0) } else { self.cold.older_runs.base };
         if message.prev_index >= base && self.term_at(message.prev_index) != Some(message.prev_term) {
@@ -67,7 +68,7 @@ impl Group {
         }
         let present = self.present_until(message.prev_index.max(base.min(end)), end, message.entry_term);
         if present < end {
-            // Below the commit index nothing is replaced, and terms never fall along a log.
+            // Committed entries are never replaced, and terms never decrease along a log.
             if present < self.commit || self.term_at(present) > Some(message.entry_term) {
                 return Err(Conflict);
             }
@@ -95,7 +96,7 @@ impl Group {
         Ok(Accepted { skip, take: message.count - skip, epoch: self.epoch() })
     }
 
-    /// The last index up to which the entries after `from`, at most to `end`, are in the log with `term`.
+    /// The last index, from `from` to `end`, up to which the log already has entries of `term`.
     fn present_until(&self, from: LogIndex, end: LogIndex, term: Term) -> LogIndex {
         let older = &self.cold.older_runs;
         if from >= self.tail.last || from == end || self.tail.term_at(older, from.next()) != Some(term) {
@@ -104,8 +105,8 @@ impl Group {
         self.tail.run_end(older, from.next()).min(end)
     }
 
-    /// Appends entries of `term` behind `keep` up to `end`, and cuts off what was there. Completions of the writes of what
-    /// was cut must not vouch for what replaces it: a new epoch begins.
+    /// Replaces everything after `keep` with entries of `term` up to `end`. A truncation starts a new epoch,
+    /// so that late completions of the old writes do not mark the new entries durable.
     fn replace_from(&mut self, keep: LogIndex, end: LogIndex, term: Term) {
         if keep < self.tail.last {
             assert!(keep >= self.commit, "truncation to {keep} below the commit index {}", self.commit);
@@ -122,7 +123,7 @@ impl Group {
 
     fn rejection(&self, message: &Append) -> AppendOutcome {
         let older = &self.cold.older_runs;
-        // At most what was refused, minus one: asking for the same again would lead nowhere.
+        // The hint must be below the rejected index, or the leader would repeat the same probe.
         let below = LogIndex(message.prev_index.0.saturating_sub(1));
         let hint_index = self.tail.last_at_most(older, below, message.prev_term);
         let hint_term = self.tail.term_at(older, hint_index).unwrap_or_default();
@@ -136,7 +137,7 @@ impl Group {
         }
     }
 
-    /// "I lead this term", perhaps with a commit index and a round to confirm.
+    /// Handles the leader's heartbeat, which may carry a commit index and a read round to confirm.
     pub fn on_heartbeat<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId, message: &Heartbeat) {
         let Some(peer) = self.sender_position(env, from, message.term) else { return };
         if self.is_in_doubt() {
@@ -151,7 +152,7 @@ impl Group {
             if message.commit <= self.tail.last {
                 self.commit_to(env, message.commit);
             } else {
-                // It names what we acknowledged, and we do not have it.
+                // The leader believes that we acknowledged entries that we do not have.
                 self.refuse_message();
             }
         }
@@ -161,8 +162,8 @@ impl Group {
         }
     }
 
-    /// A message of the leader of `term`, which is at least the own one, came from `peer`: follow it. Returns false if
-    /// that cannot be, because the term has another leader.
+    /// Follows `peer` as the leader of `term`, which is at least the current term. Returns false if that term
+    /// already has another leader.
     pub(crate) fn follow<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize, term: Term) -> bool {
         let from = self.id(peer);
         if term > self.term {
@@ -200,10 +201,10 @@ impl Group {
     }
 }
 
-/// An append contradicts what is committed here.
+/// An append contradicts this member's committed entries.
 struct Conflict;
 
-/// Whether an append makes sense in itself.
+/// Whether an append is internally consistent.
 fn is_sane(message: &Append, memberships: &[(LogIndex, Membership)]) -> bool {
     let end = message.prev_index.0.checked_add(u64::from(message.count));
     let entry_term = if message.count == 0 { message.term } else { message.entry_term };

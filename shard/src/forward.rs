@@ -1,26 +1,27 @@
-//! Linearizable reads on a follower: it asks its leader for an index that a round has confirmed, and waits until that is applied.
+//! Linearizable reads on a follower: it requests a confirmed index from the leader and waits until that index
+//! is applied.
 //!
-//! One question is out at a time; reads that come meanwhile share the next one. The leader answers all questions that came
-//! while a round was out with the next round, as it does with reads of its own. A question that is repeated bears a new number,
-//! never an old one: an answer to the old one may have been confirmed before the read came. Reads and rounds of one member
-//! are counted by one counter whatever its role, so a ticket stays valid when the follower comes to lead.
+//! One request is in flight at a time, and reads that arrive meanwhile share the next one. The leader adds
+//! requests to its next round, just like its own reads. A retry always gets a new id, because the reply to
+//! the old id may have been confirmed before a waiting read arrived. A member numbers requests and rounds
+//! with the same counter in every role, so a ticket stays valid if the follower becomes the leader.
 
 use crate::role::{Flags, RoleState};
 use crate::{Env, Group, Moment, NodeId, ReadIndexReply, ReadIndexRequest, Refused, Route, Sink};
 
-/// A follower repeats a question that got no answer after so many heartbeat intervals.
+/// Heartbeat intervals before a follower retries an unanswered request.
 const REPEAT_AFTER_INTERVALS: u32 = 3;
 
-/// The questions of a follower.
+/// A follower's read index requests.
 #[derive(Clone, Copy, Debug, Hash)]
 pub(crate) struct Forward {
-    /// Upper half of the questions' numbers: tells the questions of this life from those of earlier ones. 0: not drawn yet.
+    /// The upper half of each request id, which distinguishes requests across restarts. 0 until it is drawn.
     nonce: u32,
-    /// Reads wait for the next question.
+    /// Reads are waiting for the next request.
     waiting: bool,
-    /// The ticket of the question that is out; 0 if none is.
+    /// The ticket of the request in flight, or 0.
     in_flight: u64,
-    /// When to ask again.
+    /// When to retry.
     pub(crate) retry_at: Moment,
 }
 
@@ -29,20 +30,21 @@ impl Forward {
         Forward { nonce: 0, waiting: false, in_flight: 0, retry_at: Moment::NEVER }
     }
 
-    /// The number on the wire.
+    /// The request id on the wire.
     fn id(&self, ticket: u64) -> u64 {
         u64::from(self.nonce) << 32 | (ticket & 0xffff_ffff)
     }
 }
 
 impl Group {
-    /// Registers a linearizable read on a follower and returns its ticket: it may be served when [`Sink::reads_confirmed`] names
-    /// this ticket or a later one, and what it names is applied. Call [`Group::flush`] before the turn ends.
-    /// [`Sink::forwarded_reads_lost`] ends all such reads that wait, when the leader is lost. On a leader it is
-    /// [`Group::read_index`].
+    /// Registers a linearizable read on a follower and returns its ticket. Serve the read once
+    /// [`Sink::reads_confirmed`] reports this ticket or a later one and the reported index is applied. Call
+    /// [`Group::flush`] before the turn ends. If the leader is lost, [`Sink::forwarded_reads_lost`] fails all
+    /// waiting reads. On a leader this is the same as [`Group::read_index`].
     ///
     /// # Errors
-    /// [`Refused::NotLeader`] if no leader is known, or if this node is no member: its leader would not listen to it.
+    /// [`Refused::NotLeader`] if no leader is known, or if this node is not a member and the leader would
+    /// ignore it.
     pub fn forward_read<S: Sink>(&mut self, env: &mut Env<'_, S>) -> Result<u64, Refused> {
         if self.is_leader() {
             return self.read_index(env);
@@ -58,7 +60,7 @@ impl Group {
         Ok(self.cold.leader.reads.collecting)
     }
 
-    /// Asks the leader, if reads wait and no question is out.
+    /// Sends a request if reads are waiting and none is in flight.
     pub(crate) fn maybe_ask_leader<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let forward = &self.cold.forward;
         if self.flags.has(Flags::FORWARD) && forward.waiting && forward.in_flight == 0 {
@@ -66,7 +68,7 @@ impl Group {
         }
     }
 
-    /// Asks the leader, under a new number, for all reads that wait.
+    /// Sends a request with a new id, covering all waiting reads.
     fn ask_leader<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let reads = &mut self.cold.leader.reads;
         let forward = &mut self.cold.forward;
@@ -84,26 +86,26 @@ impl Group {
         }
     }
 
-    /// The leader is another one, or the way to it: whatever was asked is asked anew.
+    /// Resends the request, because the leader or its route changed.
     pub(crate) fn ask_again<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         if self.flags.has(Flags::FORWARD) && !self.is_leader() {
             self.ask_leader(env);
         }
     }
 
-    /// The deadline for an answer, if it passed.
+    /// Retries the request if its deadline has passed.
     pub(crate) fn maybe_ask_again<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         if self.cold.forward.in_flight == 0 || env.now < self.cold.forward.retry_at {
             return;
         }
         match self.is_member() {
             true => self.ask_again(env),
-            // Removed since: the leader does not listen any more.
+            // This member has been removed, so the leader ignores it.
             false => self.fail_forwarded_reads(env),
         }
     }
 
-    /// This member leads now: reads that it forwarded take part in its next round.
+    /// Moves forwarded reads into this new leader's next round.
     pub(crate) fn adopt_forwarded(&mut self) {
         if self.flags.has(Flags::FORWARD) {
             self.flags.set(Flags::READS_WAIT);
@@ -111,7 +113,7 @@ impl Group {
         }
     }
 
-    /// The leader is lost, and nobody knows who will be the next one.
+    /// Fails the forwarded reads, because no leader is known.
     pub(crate) fn fail_forwarded_reads<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         if self.flags.has(Flags::FORWARD) {
             self.clear_forwarded();
@@ -119,7 +121,7 @@ impl Group {
         }
     }
 
-    /// Nobody waits any more for reads that were forwarded: the question that is out is not repeated, and its answer is ignored.
+    /// Abandons the forwarded reads. The request in flight is not retried, and its reply is ignored.
     pub fn forget_forwarded_reads(&mut self) {
         if self.flags.has(Flags::FORWARD) && !self.is_leader() {
             self.clear_forwarded();
@@ -134,7 +136,7 @@ impl Group {
         forward.retry_at = Moment::NEVER;
     }
 
-    /// A follower asks for an index that is confirmed after its question came.
+    /// Handles a follower's request for a read index, which a later round must confirm.
     pub fn on_read_index_request<S: Sink>(
         &mut self,
         env: &mut Env<'_, S>,
@@ -143,7 +145,8 @@ impl Group {
     ) {
         let Some(peer) = self.sender(from, message.term) else { return };
         if message.term > self.term {
-            // Whom it takes for its leader has entered that term, durably: unless its disk has forgotten it since.
+            // A follower's leader has durably entered the follower's term, unless its disk has lost that
+            // state.
             if !self.is_in_doubt() {
                 self.refuse_message();
             }
@@ -162,7 +165,7 @@ impl Group {
         self.maybe_start_round(env);
     }
 
-    /// Answer to [`ReadIndexRequest`].
+    /// Handles the reply to a [`ReadIndexRequest`].
     pub fn on_read_index_reply<S: Sink>(
         &mut self,
         env: &mut Env<'_, S>,
@@ -175,7 +178,7 @@ impl Group {
         if !is_mine || self.is_leader() || self.leader != self.id(peer) {
             return;
         }
-        // A refusal: it does not lead (yet, or any more). The question is repeated in time, or ends with the leader.
+        // The sender is not the leader. The request is retried later, or fails when the leader is lost.
         let Some(index) = message.index else { return };
         let forward = &mut self.cold.forward;
         let ticket = std::mem::take(&mut forward.in_flight);
@@ -187,7 +190,7 @@ impl Group {
         self.maybe_ask_leader(env);
     }
 
-    /// Answers the questions that took part in the round that is confirmed.
+    /// Replies to the requests in the round that was just confirmed.
     pub(crate) fn answer_forwarded<S: Sink>(&mut self, env: &mut Env<'_, S>, index: crate::LogIndex) {
         debug_assert!(matches!(self.role, RoleState::Leader(_)));
         let mut questions = std::mem::take(&mut self.cold.leader.reads.in_round);
@@ -197,7 +200,7 @@ impl Group {
                 env.sink.read_index_reply(route, ReadIndexReply { term: self.term, id, index: Some(index) });
             }
         }
-        // Given back for its memory.
+        // Reuse the allocation.
         self.cold.leader.reads.in_round = questions;
     }
 }

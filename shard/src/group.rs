@@ -1,4 +1,4 @@
-//! The state of one member of one group, where it starts from, and the questions it answers.
+//! The state of one group member, its constructors and its accessors.
 
 use crate::forward::Forward;
 use crate::history::RecentEvents;
@@ -14,16 +14,16 @@ use crate::{
     Setup, Sink, Term,
 };
 
-/// Terms and indexes above are taken for garbage when a peer names them, so that arithmetic on them cannot overflow.
+/// Larger terms and indexes from peers are rejected, so that arithmetic cannot overflow.
 pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
 /// One member of one Raft group.
 ///
-/// Four cache lines, of which the steady path of a group of three touches three, and a cold part that it does not
-/// touch. Callers keep groups in a dense array.
+/// It takes four cache lines plus a boxed cold part. With three members, the hot path touches three of the
+/// lines and none of the cold part. Callers keep groups in a dense array.
 ///
-/// A clone is the same member twice: for models that explore what may happen next, never for a running system. Equal states
-/// have equal hashes, so that a model recognises a state it has been in.
+/// `Clone` and `Hash` exist for model checkers, which branch on states and recognise visited ones. Never run
+/// a clone in a real system: it would be the same member twice.
 #[derive(Clone, Hash)]
 #[repr(C, align(64))]
 pub struct Group {
@@ -32,30 +32,30 @@ pub struct Group {
     pub(crate) term: Term,
     /// The log's end.
     pub(crate) tail: Tail,
-    /// Committed up to here. Never goes back. Invariant: `commit <= tail.last`.
+    /// The commit index. It never decreases. Invariant: `commit <= tail.last`.
     pub(crate) commit: LogIndex,
     /// Durable on this node up to here. Invariant: `durable <= tail.last`.
     pub(crate) durable: LogIndex,
-    /// When to be called.
+    /// When [`Group::on_deadline`] is due.
     pub(crate) deadline: Moment,
-    /// What the steady path does not need.
+    /// State that the hot path does not need.
     pub(crate) cold: Box<Cold>,
-    // -- second line: who is who --
+    // -- second line: the peers --
     /// Payload bytes proposed in this leadership and not committed, rounded up: see `uncommitted.rs`.
     pub(crate) uncommitted_bytes: u32,
     /// The leader, if known.
     pub(crate) leader: NodeId,
-    /// Counts the truncations of the log: completions of writes before the last one are stale.
-    /// In 16 bits: a completion is never 65,536 truncations late, because each of them is a write of its own.
+    /// Counts log truncations; completions of writes from an earlier epoch are stale. 16 bits suffice: each
+    /// truncation is itself a write, so no completion is 65,536 truncations late.
     pub(crate) epoch: u16,
-    /// Peers in contact, guests too.
+    /// Peers in contact, including guests.
     pub(crate) alive: PeerSet,
-    /// Leader: peers that were sent the present commit index with something that lets them reach it.
+    /// On a leader: peers that were sent the current commit index in a message that lets them reach it.
     pub(crate) commit_sent: PeerSet,
-    /// Peers that get the log: members, and removed ones that a leader still tells of their removal. Guests lie behind them.
+    /// The number of peers that receive the log: members and departing peers. Guests come after them.
     pub(crate) peer_count: u8,
     pub(crate) flags: Flags,
-    /// The first peers, and the ways to them.
+    /// The ids and routes of the first peers.
     pub(crate) ids: [NodeId; INLINE_PEERS],
     pub(crate) routes: [Route; INLINE_PEERS],
     // -- third and fourth line: the role --
@@ -70,48 +70,50 @@ pub(crate) struct Cold {
     pub(crate) me: NodeId,
     /// Which replica of this node it is.
     pub(crate) number: ReplicaNumber,
-    /// Candidate voted for in the present term.
+    /// The candidate voted for in the current term.
     pub(crate) vote: NodeId,
-    /// The node that should lead when all are equal.
+    /// The preferred leader.
     pub(crate) preferred: NodeId,
     pub(crate) more_ids: [NodeId; PEERS_MAX - INLINE_PEERS],
     pub(crate) more_routes: [Route; PEERS_MAX - INLINE_PEERS],
     /// The configurations, and the voters by position.
     pub(crate) members: MembersState,
-    /// No vote is given and no campaign begins before: a lease granted in an earlier life, or to a leader that this member
-    /// has left, may be in force.
+    /// This member neither votes nor campaigns before this time. A lease promise to its previous leader, or
+    /// one from before a restart, may still hold.
     pub(crate) may_vote_from: Moment,
-    /// Campaigns that ended without a leader since one was heard last.
+    /// Failed campaigns since a leader was last heard.
     pub(crate) failed_campaigns: u8,
-    /// This member has let its election deadline pass once for those that are wanted more, since a leader was heard last.
+    /// This member has deferred to higher-priority voters once since a leader was last heard.
     pub(crate) deferred: bool,
     /// Messages that no correct member would have sent.
     pub(crate) refused_messages: u64,
     pub(crate) older_runs: OlderRuns,
     pub(crate) forward: Forward,
     pub(crate) history: RecentEvents,
-    /// Priorities of the voters that have one above 0, this node's too: see [`Setup::priorities`].
+    /// Nonzero election priorities, including this node's. See [`Setup::priorities`].
     pub(crate) priorities: Vec<(NodeId, u8)>,
-    /// Leadership was lost while it was being handed to this node: how that ends shows itself with the next leader.
+    /// The target of a transfer that was in progress when leadership ended. The next leader reveals the
+    /// outcome.
     pub(crate) handed_to: NodeId,
     pub(crate) leader: LeaderCold,
     /// Meaningful with [`Flags::LOST`].
     pub(crate) recovering: Recovering,
-    /// The caller cannot read all of the log: what had been vouched for when it said so. See [`Group::set_log_readable`].
+    /// Set while part of the log is unreadable: the durable index when the caller reported that. See
+    /// [`Group::set_log_readable`].
     pub(crate) acked_before_damage: Option<LogIndex>,
 }
 
 impl Group {
-    /// A group as recovery found it. Routes are unknown and nobody is in contact: the caller reports both.
+    /// Creates a group from recovered state. It has no routes and no contact until the caller reports them.
     ///
     /// # Panics
-    /// If `setup` contradicts itself (a commit index or an applied index outside the log, configurations that are not in
-    /// order): nothing may be built on such a recovery.
+    /// If `setup` is inconsistent: the commit or applied index is outside the log, or the configurations are
+    /// out of order.
     pub fn new(now: Moment, config: &Config, random: &mut Random, setup: &Setup<'_>) -> Group {
         Group::of_replica(now, config, random, setup, ReplicaNumber::FIRST)
     }
 
-    /// The same of a later replica of this node: see [`crate::Membership`].
+    /// Like [`Group::new`], for the given replica of this node. See [`crate::Membership`].
     ///
     /// # Panics
     /// As [`Group::new`].
@@ -176,9 +178,9 @@ impl Group {
         };
         group.assign_positions();
         if group.is_quorum(PeerSet::EMPTY) && group.may_campaign() {
-            // Nobody to ask.
+            // A sole voter needs no votes.
             if group.cold.members.is_settled() {
-                // And nobody who could hold a lease but an earlier self.
+                // Only this node could have held a lease.
                 group.cold.may_vote_from = now;
             }
             group.deadline = group.cold.may_vote_from;
@@ -190,14 +192,14 @@ impl Group {
         group
     }
 
-    /// Another node should lead when all are equal, from the next election on.
+    /// Sets the preferred leader, starting with the next election.
     pub fn prefer(&mut self, leader: NodeId) {
         self.cold.preferred = leader;
     }
 
-    // -- questions ------------------------------------------------------------------------------------------------
+    // -- accessors ------------------------------------------------------------------------------------------------
 
-    /// When [`Group::on_deadline`] wants to be called; [`Moment::NEVER`] for a quiet group.
+    /// When to call [`Group::on_deadline`]; [`Moment::NEVER`] for an idle group.
     pub fn next_deadline(&self) -> Moment {
         if self.flags.has(Flags::FORWARD) {
             self.deadline.min(self.cold.forward.retry_at)
@@ -206,13 +208,13 @@ impl Group {
         }
     }
 
-    /// The last index that may be applied: `min(commit, durable here)`. It moves with [`Sink::committed`] and with
-    /// [`Group::on_durable`]: ask after either.
+    /// The last index that may be applied: `min(commit, durable)`. Check it after [`Sink::committed`] and
+    /// after [`Group::on_durable`].
     pub fn applicable(&self) -> LogIndex {
         self.commit.min(self.durable)
     }
 
-    /// What this member is at present.
+    /// This member's current role.
     pub fn role(&self) -> Role {
         self.role.name()
     }
@@ -247,17 +249,17 @@ impl Group {
         self.tail.last
     }
 
-    /// Durable here up to this index.
+    /// The last index that is durable on this node.
     pub fn durable(&self) -> LogIndex {
         self.durable
     }
 
-    /// The epoch that writes of entries belong to at present: see [`Group::on_durable`].
+    /// The current epoch of entry writes. See [`Group::on_durable`].
     pub fn epoch(&self) -> u32 {
         u32::from(self.epoch)
     }
 
-    /// Writes that were asked for up to this epoch were another log's: their completions say nothing about this one.
+    /// Starts an epoch after `epoch`, so that completions of a previous log's writes are ignored.
     pub fn begin_epoch_after(&mut self, epoch: u32) {
         self.epoch = (epoch as u16).wrapping_add(1);
     }
@@ -272,14 +274,14 @@ impl Group {
         self.tail.term_at(&self.cold.older_runs, index)
     }
 
-    /// What has to be durable of term and vote; the commit index rides along as far as the log is durable here, so that
-    /// it never leads beyond the log that is recovered with it.
+    /// The state to persist. Its commit index is capped at the durable index, so it never points past the
+    /// recovered log.
     pub fn hard_state(&self) -> HardState {
         HardState { term: self.term, vote: self.cold.vote, commit: self.applicable(), lost: self.lost() }
     }
 
-    /// Lowest index that some member is not known to have, for the caller's entry cache. A member that does not lead
-    /// sends nothing: the index after its last.
+    /// The lowest index that a member may still need, for the caller's entry cache. A non-leader sends
+    /// nothing, and returns the index after its last.
     pub fn needed_from(&self) -> LogIndex {
         if !self.is_leader() {
             return self.tail.last.next();
@@ -289,8 +291,8 @@ impl Group {
         matched.min().unwrap_or(self.tail.last).next()
     }
 
-    /// Whether this node leads, is in contact with `peer` and knows its log to be equal up to the commit index at least: it
-    /// could take over at once. For balancing leaders; cheap.
+    /// Whether this node leads and `peer` could take over at once: it is a voter in contact that has all
+    /// committed entries. Cheap enough for leader balancing.
     pub fn peer_caught_up(&self, peer: NodeId) -> bool {
         let Some(peer) = self.peer(peer) else { return false };
         self.alive.contains(peer)
@@ -298,14 +300,13 @@ impl Group {
             && self.progress(peer).is_some_and(|progress| progress.matched >= self.commit)
     }
 
-    /// Messages ignored because no correct member of the group would have sent them: a second leader in one term, a
-    /// conflict below the commit index, numbers out of range, a sender that this
-    /// node has no way to.
+    /// The number of messages ignored as invalid: a second leader in one term, a conflict below the commit
+    /// index, numbers out of range, or a sender without a route.
     pub fn refused_messages(&self) -> u64 {
         self.cold.refused_messages
     }
 
-    /// The group's state, for people.
+    /// The group's state, for status output.
     pub fn report(&self) -> Report {
         let peers = (0..self.peers()).map(|peer| {
             let progress = self.progress(peer);
@@ -342,7 +343,7 @@ impl Group {
         })
     }
 
-    /// Whose votes count in the campaign that this member is in, if it is in one.
+    /// The votes counted in the current campaign, if any.
     fn counted_votes(&self) -> Vec<NodeId> {
         let RoleState::Candidate(candidate) = self.role else { return Vec::new() };
         let own = candidate.own_vote.then_some(self.cold.me);
@@ -360,7 +361,7 @@ impl Group {
         if !node.is_some() {
             return None;
         }
-        // Unused places hold nobody.
+        // Unused positions hold `NodeId::NONE`.
         let inline = self.ids.iter().position(|&id| id == node);
         inline.or_else(|| {
             let spilled = self.cold.more_ids.iter().position(|&id| id == node)?;
@@ -389,12 +390,12 @@ impl Group {
         }
     }
 
-    /// Whether sending to the peer makes sense: a way is known, and it is in contact where contact is what counts.
+    /// Whether the peer has a route and, with `check_quorum`, is in contact.
     pub(crate) fn is_reachable(&self, config: &Config, peer: usize) -> bool {
         self.route(peer) != Route::NONE && (self.alive.contains(peer) || !config.check_quorum)
     }
 
-    /// Whether these peers, and this node itself if it is a voter, can decide.
+    /// Whether these peers form a quorum, together with this node if it is a voter.
     #[inline]
     pub(crate) fn is_quorum(&self, agreed: PeerSet) -> bool {
         if self.flags.has(Flags::SLOW_PATH) {
@@ -404,7 +405,7 @@ impl Group {
         }
     }
 
-    /// Whether these peers can decide without this node.
+    /// Whether these peers form a quorum without this node.
     pub(crate) fn is_quorum_without_self(&self, agreed: PeerSet) -> bool {
         if self.flags.has(Flags::SLOW_PATH) {
             self.cold.members.voters.is_quorum(agreed)
@@ -413,7 +414,7 @@ impl Group {
         }
     }
 
-    /// Whether this node and the peers in contact can decide.
+    /// Whether this node and the peers in contact form a quorum.
     pub(crate) fn has_quorum_in_contact(&self) -> bool {
         self.is_quorum(self.alive)
     }
@@ -429,12 +430,12 @@ impl Group {
 
     // -- effects --------------------------------------------------------------------------------------------------
 
-    /// A message was ignored that no correct member would have sent.
+    /// Counts an ignored message that no correct member would have sent.
     pub(crate) fn refuse_message(&mut self) {
         self.cold.refused_messages = self.cold.refused_messages.saturating_add(1);
     }
 
-    /// Hands a changed term or vote to the log. Every step that may have changed them ends with this, or calls it before.
+    /// Passes a changed term or vote to the sink. Every step that may change them must call this.
     pub(crate) fn save<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         if self.flags.has(Flags::UNSAVED) {
             self.flags.clear(Flags::UNSAVED);
@@ -442,7 +443,7 @@ impl Group {
         }
     }
 
-    /// Tells the caller who this member is now.
+    /// Reports the current role, leader and term to the sink.
     pub(crate) fn report_role<S: Sink>(&self, env: &mut Env<'_, S>) {
         env.sink.role_changed(self.role(), self.leader, self.term);
     }

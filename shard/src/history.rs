@@ -1,34 +1,34 @@
-//! What happened to a member lately: campaigns, votes refused, leaderships lost, transfers. For whoever has to explain an
-//! election at night.
+//! A member's recent events: campaigns, votes, step-downs and transfers. They help an operator explain an
+//! election.
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 
 use crate::{Env, Group, LogIndex, Moment, NodeId, Sink, Term};
 
-/// Entries kept, at most; the oldest go first.
+/// The maximum number of events kept. The oldest are dropped first.
 pub const HISTORY_MAX: usize = 32;
 
-/// Why a vote, or the promise of one, was refused.
+/// Why a vote or pre-vote was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum VoteRefusal {
     /// This member is in contact with a working leader, which may be itself.
     HasLeader(NodeId),
-    /// A leader that it followed may hold a lease by its promise, or it has just restarted and may have promised before.
+    /// A lease promise may still hold: one made to its previous leader, or one from before a recent restart.
     Bound,
     /// The candidate's term is not later than its own.
     OldTerm,
-    /// It voted for another one in this term, or knows the leader of it.
+    /// It voted for another node in this term, or knows the term's leader.
     VotedFor(NodeId),
-    /// Its log goes further than the candidate's.
+    /// Its log is more up to date than the candidate's.
     LogBehind {
-        /// The last index here.
+        /// This member's last index.
         mine: LogIndex,
-        /// The candidate's.
+        /// The candidate's last index.
         theirs: LogIndex,
     },
-    /// Its own term and vote may be lost: it votes again when all others have told their terms.
+    /// Its term and vote may be lost. It votes again once all other voters have reported their terms.
     StateInDoubt,
 }
 
@@ -36,11 +36,11 @@ pub enum VoteRefusal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StepDown {
-    /// A later term was heard of.
+    /// It saw a later term.
     LaterTerm,
     /// Too few voters in contact, or this member was removed, or its log is damaged.
     NoQuorum,
-    /// It could not read what the others wait for, and they can do without it: see `lost.rs`.
+    /// It could not read entries that its followers needed, and they form a quorum without it. See `lost.rs`.
     Unreadable,
 }
 
@@ -50,87 +50,90 @@ pub enum StepDown {
 pub enum TransferEnd {
     /// The target leads.
     Done,
-    /// The target did not take over in time. This member leads on, and the target may still win if it was told to campaign.
+    /// The target did not take over in time. This member keeps leading, but a target that was told to
+    /// campaign may still win.
     TimedOut,
-    /// The caller called it off, or the target is no voter any more. This member leads on; see [`TransferEnd::TimedOut`].
+    /// The caller cancelled it, or the target is no longer a voter. This member keeps leading; see
+    /// [`TransferEnd::TimedOut`].
     Cancelled,
-    /// The target does not lead at present: it has just started, cannot read its log, or does not want to. This member leads on.
+    /// The target declined: it has just started, cannot read its log, or its caller refused. This member
+    /// keeps leading.
     Declined,
-    /// Leadership was lost, and not to the target (`NONE`: nobody is known to lead).
+    /// A node other than the target became the leader (`NONE` if no leader is known).
     Elsewhere(NodeId),
 }
 
-/// Something that happened.
+/// An event recorded by a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum HistoryEvent {
-    /// It asked whether it would be elected.
+    /// It started a pre-vote.
     Rehearsed,
     /// It campaigned.
     Campaigned {
-        /// By order of the leader.
+        /// The leader ordered the campaign as part of a transfer.
         by_order: bool,
     },
     /// It was elected.
     Elected,
-    /// It gave its vote.
+    /// It granted its vote.
     Voted {
-        /// To whom.
+        /// The candidate.
         candidate: NodeId,
     },
-    /// It refused its vote, or the promise of one.
+    /// It refused a vote or pre-vote.
     Refused {
-        /// To whom.
+        /// The candidate.
         candidate: NodeId,
-        /// It was only asked whether it would.
+        /// The request was a pre-vote.
         pre_vote: bool,
-        /// Why.
+        /// The reason.
         why: VoteRefusal,
     },
-    /// It leads no more.
+    /// It stepped down.
     SteppedDown {
-        /// Why.
+        /// The reason.
         why: StepDown,
     },
-    /// It began to hand over leadership.
+    /// It started a leader transfer.
     TransferBegan {
-        /// To whom.
+        /// The target.
         to: NodeId,
     },
-    /// That ended.
+    /// A leader transfer ended.
     TransferEnded {
-        /// To whom it should have gone.
+        /// The target.
         to: NodeId,
-        /// How.
+        /// The outcome.
         end: TransferEnd,
     },
-    /// A snapshot took the place of its log.
+    /// It installed a snapshot.
     SnapshotInstalled {
         /// Where the snapshot ends.
         index: LogIndex,
     },
 }
 
-/// An entry: an event, or the same event several times in a row.
+/// An event, or several identical events in a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryEntry {
-    /// When it happened last.
+    /// When it last happened.
     pub at: Moment,
-    /// In which term of this member.
+    /// This member's term at the time.
     pub term: Term,
-    /// How often, one after the other.
+    /// The number of consecutive occurrences.
     pub count: u32,
-    /// What.
+    /// The event.
     pub event: HistoryEvent,
 }
 
 const _: () = assert!(size_of::<HistoryEntry>() <= 56);
 
-/// The ring. Empty, it holds no memory.
+/// A ring of events. It allocates nothing while empty.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RecentEvents(VecDeque<HistoryEntry>);
 
-/// What happened does not matter for what may happen next: models need not tell states apart by it.
+/// Past events do not affect behaviour, so model checkers need not distinguish states by them.
 impl Hash for RecentEvents {
     fn hash<H: Hasher>(&self, _state: &mut H) {}
 }
@@ -152,7 +155,7 @@ impl RecentEvents {
 }
 
 impl Group {
-    /// The last campaigns, votes, refusals, losses of leadership and transfers, oldest first; at most [`HISTORY_MAX`].
+    /// Recent campaigns, votes, refusals, step-downs and transfers, oldest first; at most [`HISTORY_MAX`].
     pub fn history(&self) -> impl Iterator<Item = HistoryEntry> + '_ {
         self.cold.history.0.iter().copied()
     }

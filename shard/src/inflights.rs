@@ -1,19 +1,18 @@
-//! The window of one peer: which appends are in flight, by last index and bytes.
+//! One peer's window: the last index and size of each append in flight.
 //!
-//! With one or two messages in flight, the usual case, everything is inline: the newest always ends at `next - 1`, so
-//! only the oldest of two has to be written down. From three on, all but the oldest lie in a [`Ring`] among the cold
-//! state, which is kept and reused.
+//! The usual one or two messages are tracked inline. The newest always ends at `next - 1`, so only the older
+//! one needs storing. With three or more, all but the oldest go into a reusable [`Ring`] in the cold state.
 
 use std::collections::VecDeque;
 
 use crate::progress::Progress;
 use crate::{Config, LogIndex};
 
-/// Entries of one append message, at most. Together with the at most 65,535 messages of a window it keeps all indexes in
-/// flight within 2^31 of each other, so that the lower 32 bits name them.
+/// Maximum entries in one append. A window has at most 65,535 messages, so all indexes in flight are within
+/// 2^31 of each other and their low 32 bits identify them.
 pub(crate) const APPEND_ENTRIES_MAX: u64 = 32_768;
 
-/// Messages in flight behind the oldest, while there are three or more: last index (lower half) and bytes.
+/// With three or more messages in flight, all but the oldest: the low half of the last index, and the bytes.
 pub(crate) type Ring = VecDeque<(u32, u32)>;
 
 impl Progress {
@@ -24,7 +23,7 @@ impl Progress {
                 && self.inflight_bytes < config.inflight_bytes_max)
     }
 
-    /// An append with the `count` entries from `next` on was sent: it is in flight, and `next` moves behind it.
+    /// Records an append of `count` entries starting at `next`, and advances `next`.
     pub(crate) fn sent(&mut self, ring: &mut Ring, count: u64, bytes: u32) {
         let newest = low(self.next.0 - 1);
         let last = self.next.0 + count - 1;
@@ -42,7 +41,7 @@ impl Progress {
         self.next = LogIndex(last + 1);
     }
 
-    /// Everything up to `index` arrived: messages that end there or before are in flight no more.
+    /// Removes the messages that end at or before the acknowledged `index`.
     pub(crate) fn arrived(&mut self, ring: &mut Ring, index: LogIndex) {
         while self.inflight_count > 0 && self.oldest_inflight() <= index {
             self.inflight_count -= 1;
@@ -62,14 +61,14 @@ impl Progress {
         }
     }
 
-    /// Nothing is in flight.
+    /// Empties the window.
     pub(crate) fn forget_inflights(&mut self, ring: &mut Ring) {
         self.inflight_count = 0;
         self.inflight_bytes = 0;
         ring.clear();
     }
 
-    /// Last index of the oldest message in flight; there is one.
+    /// The last index of the oldest message in flight. The window must not be empty.
     fn oldest_inflight(&self) -> LogIndex {
         let newest = self.next.0 - 1;
         if self.inflight_count == 1 {
@@ -88,7 +87,7 @@ fn low(index: u64) -> u32 {
 mod tests {
     use super::*;
 
-    /// Sends and acknowledges in every mixture and compares with a plain list.
+    /// Compares a random mix of sends and acknowledgements with a plain list.
     #[test]
     fn the_window_agrees_with_a_plain_list() {
         let mut random = crate::Random::new(7);

@@ -1,4 +1,4 @@
-//! Decisions of one set of voters or of two (dissertation, 4.3).
+//! Quorums of simple and joint configurations (dissertation, 4.3).
 
 use crate::LogIndex;
 use crate::quorum::{PEERS_MAX, PeerSet, quorum, reached_by_quorum};
@@ -6,14 +6,14 @@ use crate::quorum::{PEERS_MAX, PeerSet, quorum, reached_by_quorum};
 /// The voters of any configuration, joint or not, by position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct JointConfig {
-    /// The voters. Empty in a node that knows no configuration: then nothing is ever a quorum.
+    /// The voters. Empty if no configuration is known, in which case no set is a quorum.
     pub(crate) incoming: PeerSet,
     /// The outgoing voters of a joint configuration.
     pub(crate) outgoing: PeerSet,
 }
 
 impl JointConfig {
-    /// Whether `peer` takes part in decisions.
+    /// Whether `peer` is an incoming or outgoing voter.
     pub(crate) fn decides(self, peer: usize) -> bool {
         self.incoming.union(self.outgoing).contains(peer)
     }

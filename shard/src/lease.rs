@@ -1,40 +1,48 @@
-//! Leader leases: reads without a round, while no other leader can exist.
+//! Leader leases: reads that need no round, because no other leader can exist.
 //!
 //! # What a follower promises
 //!
-//! Liveness is one exchange per pair of cores ([`Group::on_contact`]), so the promise is made there, too, and holds for all
-//! groups of the pair: *a group that follows a leader on your core when I answer your pulse helps nobody else to be elected
-//! until my election base after I heard that pulse.* The caller answers pulses; the group keeps the promise:
+//! Each pair of cores exchanges liveness pulses ([`Group::on_contact`]). The reply to a pulse carries a
+//! promise for all groups of the pair: *any group here that follows a leader on your core will not help elect
+//! another leader until one election base after I received this pulse.* The caller replies to pulses, and the
+//! group keeps the promise:
 //!
-//! - A follower that leaves its leader asks [`Sink::promised`] until when it is bound, and neither votes nor campaigns
-//!   before. In the same step it calls [`Sink::withdraw_support`]: every pulse that the caller sends to that node from then on
-//!   carries a later *epoch* of support. Until it leaves, it votes for nobody, for a vote in a later term is a way to leave.
-//! - A member that restarts gives no vote within one election base: whatever it promised before has ended by then.
-//! - It leaves freely, unbound and without withdrawal, when the leader itself says that it leads no more (asks for votes, or
-//!   ordered the campaign that makes the follower leave), and when it meets the leader of a later term: see below.
+//! - A follower that leaves its leader asks [`Sink::promised`] when the promise expires, and neither votes
+//!   nor campaigns until then. In the same step it calls [`Sink::withdraw_support`], so all later pulses to
+//!   that node carry a new support *epoch*. It cannot vote without leaving first.
+//! - A restarted member does not vote for one election base, which outlasts any earlier promise.
+//! - A follower leaves without waiting or withdrawing in two cases: its leader has given up (it requests
+//!   votes, or it ordered the campaign), or the follower hears from the leader of a later term.
 //!
-//! # What a leader believes
+//! # What a leader relies on
 //!
-//! A round of ReadIndex that this group's member on a peer answered in the leader's term proves that it followed then. The
-//! epoch of the peer's support as it was known when that round was **sent** is noted. As long as the caller reports the same
-//! epoch ([`Sink::support`]), the member has not withdrawn since, so each later answer of its core to a pulse speaks for this
-//! group, too. The lease runs from the **sending** of the youngest pulse that a quorum has answered under these epochs, for
-//! `min(own base, promised base) x (1 - drift)`.
+//! A reply to a ReadIndex round in the leader's term proves that the peer was following at that time. The
+//! leader records the peer's support epoch as of when it **sent** the round. While the caller reports the
+//! same epoch ([`Sink::support`]), the member has not withdrawn, so every later pulse reply from its core
+//! covers this group too. The lease starts at the **send** time of the latest pulse that a quorum has
+//! answered under these epochs. It lasts for `min(own base, promised base) x (1 - drift)`.
 //!
-//! # Why no other leader exists while the lease lasts
+//! # Why no other leader exists during the lease
 //!
-//! Suppose M is the first to be elected in a later term. Its voters and the lease's quorum share a member V. V followed this
-//! leader when it answered the pulse, for its epoch had not changed; so it left after that and before it voted. If it left
-//! bound, its vote came a whole base, on its clock, after it heard the pulse, hence after the pulse was sent: the lease had
-//! ended. If it left because the leader asked for votes itself, this leadership had ended. If it left by the leader's order,
-//! the lease was off: a leader that has ordered a campaign has none for the rest of its term. It cannot have left because it
-//! met M or a later leader, for it voted before M was elected. A restart of V is covered by its first election base.
-//! Members that leave without withdrawing because they met M cannot revive the lease either: V is still missing.
+//! Let M be the first leader elected in a later term. M's voters and the lease's quorum share a member V. V's
+//! epoch had not changed, so it still followed this leader when it answered the pulse. It left afterwards,
+//! before it voted:
 //!
-//! During a change of the configuration there is no lease, and no evidence from before it counts after it.
+//! - If V left bound by its promise, it voted a full base (on its clock) after it received the pulse. By then
+//!   the lease had expired.
+//! - If V left because the leader requested votes, the leader had already stepped down.
+//! - If V left on the leader's order, there was no lease. A leader that orders a campaign gives up leases for
+//!   the rest of its term.
+//! - V cannot have left for M or a later leader, because it voted before M was elected.
+//! - If V restarted, it waited one election base.
 //!
-//! `now` must have been read after the read arrived, on a clock that counts the time of a pause: otherwise a lease that ended
-//! during the pause would serve a read that came after it.
+//! Members that leave for M without withdrawing cannot revive the lease, because V is still missing from the
+//! quorum.
+//!
+//! There is no lease during a membership change, and evidence from before the change is discarded.
+//!
+//! `now` must be read after the read arrives, from a clock that keeps running while the process is paused.
+//! Otherwise a lease that expired during a pause could serve a later read.
 
 use std::time::Duration;
 
@@ -43,19 +51,19 @@ use crate::quorum::{PEERS_MAX, PeerSet};
 use crate::role::Flags;
 use crate::{Config, Env, Group, LogIndex, Moment, NodeId, Sink};
 
-/// The youngest answer of a peer's core to a pulse of ours, and what it promises with its answers.
+/// A peer core's latest reply to one of our pulses, and the promise that it carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Support {
-    /// Of the peer's support: another one whenever a group there has withdrawn, or the connection or the peer is a new one.
+    /// The support epoch. It changes when a group on the peer withdraws, on a reconnect and on a restart.
     /// Never 0.
     pub epoch: u64,
-    /// When the pulse that it answered was sent, by the clock of this node.
+    /// When this node sent the pulse, by its own clock.
     pub sent_at: Moment,
-    /// How long after it heard the pulse it stands by its promise: its election base.
+    /// How long the promise holds after the peer received the pulse: the peer's election base.
     pub promised: Duration,
 }
 
-/// Why there is no lease to read under.
+/// Why a lease read was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LeaseRefused {
@@ -65,8 +73,7 @@ pub enum LeaseRefused {
         /// The leader, if known.
         leader: NodeId,
     },
-    /// The leader has no lease at present: [`Group::read_index`] serves the read, and its round brings a lease if there can
-    /// be one.
+    /// The leader holds no lease. Use [`Group::read_index`], whose round also acquires a lease if possible.
     #[error("no lease at present")]
     NoLease,
 }
@@ -74,11 +81,11 @@ pub enum LeaseRefused {
 /// The leader's evidence.
 #[derive(Clone, Copy, Debug, Hash)]
 pub(crate) struct Lease {
-    /// By peer: the epoch of its support when the round that is out was sent. 0: none.
+    /// Per peer: its support epoch when the current round was sent, or 0.
     asked: [u64; PEERS_MAX],
-    /// By peer: the epoch under which it is known to follow in this term. 0: unknown.
+    /// Per peer: the epoch under which it is known to follow in this term, or 0.
     confirmed: [u64; PEERS_MAX],
-    /// Another member was ordered to campaign in this term: no lease any more.
+    /// This leader has ordered a campaign, which disables leases for the rest of the term.
     off: bool,
 }
 
@@ -87,13 +94,13 @@ impl Lease {
         Lease { asked: [0; PEERS_MAX], confirmed: [0; PEERS_MAX], off: false }
     }
 
-    /// A leadership begins.
+    /// Resets the lease for a new term.
     pub(crate) fn begin(&mut self) {
         self.off = false;
         self.forget();
     }
 
-    /// The peer answered the round that is out.
+    /// Records the peer's reply to the current round.
     pub(crate) fn on_answer(&mut self, peer: usize) {
         self.confirmed[peer] = self.asked[peer];
     }
@@ -103,7 +110,7 @@ impl Lease {
         self.off = true;
     }
 
-    /// What is known of the peers no longer holds: the configuration changed, or a leadership begins.
+    /// Discards all evidence, after a membership change or an election.
     pub(crate) fn forget(&mut self) {
         self.asked = [0; PEERS_MAX];
         self.confirmed = [0; PEERS_MAX];
@@ -111,8 +118,8 @@ impl Lease {
 }
 
 impl Group {
-    /// Whether a linearizable read that has arrived may be served now, once the returned index is applied. `env.now` must have
-    /// been read **after** the read arrived. Without a lease, take [`Group::read_index`].
+    /// Checks the lease for a linearizable read. Serve the read once the returned index is applied. `env.now`
+    /// must have been read **after** the read arrived. Without a lease, use [`Group::read_index`].
     ///
     /// # Errors
     /// [`LeaseRefused`].
@@ -139,7 +146,7 @@ impl Group {
         Ok(self.commit)
     }
 
-    /// Whether the peer's promise holds for this leadership at present.
+    /// Whether the peer's promise currently covers this leader.
     fn supports_now<S: Sink>(&self, env: &mut Env<'_, S>, peer: usize) -> bool {
         let confirmed = self.cold.leader.lease.confirmed[peer];
         let support = env.sink.support(self.route(peer));
@@ -150,7 +157,7 @@ impl Group {
         })
     }
 
-    /// A round is sent: notes the support under which its answers will count.
+    /// Records the support epochs under which replies to the new round will count.
     pub(crate) fn note_support<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         for peer in 0..self.peers() {
             let epoch = env.sink.support(self.route(peer)).map_or(0, |support| support.epoch);
@@ -158,7 +165,7 @@ impl Group {
         }
     }
 
-    /// This member leaves the leader that it follows, if it follows one, and keeps what it promised: see the module.
+    /// Stops following the leader, if any, and blocks voting until the lease promise expires.
     pub(crate) fn withdraw_lease_support<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         if !self.leader.is_some() || self.leader == self.cold.me {
             return;
@@ -171,7 +178,7 @@ impl Group {
         self.leader = NodeId::NONE;
     }
 
-    /// Until when this member is bound to the leader it follows, were it to leave now.
+    /// When the promise to the current leader would expire if this member left now.
     pub(crate) fn bound_until<S: Sink>(&self, env: &mut Env<'_, S>) -> Moment {
         if !self.leader.is_some() || self.leader == self.cold.me || mutant::PROMISE_BROKEN.on() {
             return Moment(0);
@@ -181,7 +188,7 @@ impl Group {
 }
 
 impl Config {
-    /// How long a lease lasts from the sending of a pulse whose answer promises `promised`.
+    /// The lease duration, from the send time of a pulse whose reply promises `promised`.
     fn lease_of(&self, promised: Duration) -> Duration {
         let left = 1_000u32.saturating_sub(u32::from(self.clock_drift_permille));
         promised.min(self.election_base) / 1_000 * left

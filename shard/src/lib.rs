@@ -1,80 +1,163 @@
-//! One Raft group, pure: no I/O, clock, thread, async, entropy or payload bytes.
+//! One Raft group as a pure state machine: no I/O, clock, threads, async, entropy or payload bytes.
 //!
-//! A [`Group`] is one member of one Raft group (Ongaro and Ousterhout, "In Search of an Understandable Consensus
-//! Algorithm", ATC 2014, called the Raft paper here; Ongaro, "Consensus: Bridging Theory and Practice", Stanford 2014,
-//! called the dissertation). It is made to be one of many thousands: 256 bytes of hot state, no allocation in the steady
-//! state, no tick. The caller feeds it messages, completions, contact and time; it answers through a [`Sink`].
+//! A [`Group`] is one member of one Raft group. It is built to be one of many thousands: it has 256 bytes of
+//! hot state, allocates nothing in the steady state and needs no tick. The caller feeds it messages, write
+//! completions, contact and time, and receives its outputs through a [`Sink`].
 //!
-//! # What the caller does, in order
+//! "The Raft paper" is Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm" (ATC 2014).
+//! "The dissertation" is Ongaro, "Consensus: Bridging Theory and Practice" (Stanford, 2014).
 //!
-//! 1. [`Group::new`] from what recovery found, the configurations in the log among it; with a snapshot, from what [`Start::join`]
-//!    makes of it and the log. Then [`Group::on_route`] and
-//!    [`Group::on_contact`], in this order, for every node that hosts the group too, when and whenever they change, and for
-//!    the members again after [`Sink::members_changed`]. A new group has no routes and no contact, and does nothing without. A
-//!    node need not be a member to be reported: a member that lags behind has to listen to a leader that it does not
-//!    know yet, and a new node, which starts without any configuration, to the leader that adds it.
-//! 2. In each turn: collect inputs, **then** read the clock, and step the groups that the inputs concern, each step with
-//!    an [`Env`]. With an append of a peer, the configurations among its entries are handed in, decoded. After each step do what it asked of the sink:
-//!    - *write* hard states ([`Sink::save_hard_state`]), no-ops ([`Sink::append_empty`]), configurations
-//!      ([`Sink::append_membership`]), the entries of an accepted proposal ([`Proposed`]) and of an
-//!      accepted append ([`Accepted`]), in the order of the steps, into one log. The first entry of a write replaces the log
-//!      from its index on. Keep the payloads where [`Sink::fit`] finds them.
-//!    - *send* immediate messages when it likes; *park* the others until everything written up to and including their step
-//!      is durable ([`Sink`] says which is which).
-//! 3. [`Group::flush`] once per turn for each group that was proposed to, read from or given another configuration
-//!    ([`Group::change_membership`]).
-//! 4. When writes are durable: [`Group::on_durable`] with the epoch and last index of the group's latest durable write of
-//!    entries, [`Group::on_vote_durable`] if [`Sink::own_vote_written`] asked for it, and release what was parked on them.
-//! 5. Apply entries up to [`Group::applicable`], which may have moved after [`Sink::committed`] and after
-//!    [`Group::on_durable`]; report with [`Group::on_applied`]. The configuration that a snapshot needs is the last one that was
-//!    *applied*, with its index: the caller keeps it, and hands it to [`Start::join`] with a log that begins behind it.
-//! 6. Some milliseconds after [`Sink::committed`] on a leader: [`Group::flush_commit`].
-//! 7. Keep a timer for [`Group::next_deadline`], which may have changed with any step, and call [`Group::on_deadline`].
-//!    [`Moment::NEVER`] is the usual answer of a quiet group.
-//! 8. Snapshots, if the log is not to grow for ever: take one of what is applied, with its configuration; when it is durable, write to
-//!    the log that it is cut up to [`Group::compactable`] and call [`Group::compacted`]. Send one where [`Sink::snapshot_wanted`] says,
-//!    tell [`Group::on_snapshot_report`] how that goes, and on the other side install what arrived with [`Group::on_snapshot`], in
-//!    the order that `snapshot.rs` gives: **snapshot durable, log moved, state swapped, acknowledged**.
+//! # The caller's loop
 //!
-//! # The house
+//! A sole voter elects itself and commits one command. The numbers refer to the duties below.
 //!
-//! | file | what |
+//! ```
+//! # use logdrive_shard::*;
+//! #[derive(Default)]
+//! struct Host {
+//!     log: Vec<&'static str>,
+//!     hard_state: HardState,
+//!     unsynced_entries: Option<(u32, LogIndex)>,
+//!     unsynced_vote: Option<Term>,
+//! }
+//!
+//! impl Host {
+//!     fn write(&mut self, index: LogIndex, epoch: u32, payload: &'static str) {
+//!         self.log.truncate(index.0 as usize - 1);
+//!         self.log.push(payload);
+//!         self.unsynced_entries = Some((epoch, index));
+//!     }
+//! }
+//!
+//! impl Sink for Host {
+//!     fn save_hard_state(&mut self, state: HardState) { self.hard_state = state }
+//!     fn own_vote_written(&mut self, term: Term) { self.unsynced_vote = Some(term) }
+//!     fn append_empty(&mut self, index: LogIndex, _: Term, epoch: u32) { self.write(index, epoch, "") }
+//!     // The other methods are omitted: a sole voter sends no messages.
+//! #   fn append(&mut self, _: Route, _: Append) {}
+//! #   fn heartbeat(&mut self, _: Route, _: Heartbeat) {}
+//! #   fn heartbeat_reply(&mut self, _: Route, _: HeartbeatReply) {}
+//! #   fn append_reply(&mut self, _: Route, _: AppendReply) {}
+//! #   fn vote_request(&mut self, _: Route, _: VoteRequest) {}
+//! #   fn vote_reply(&mut self, _: Route, _: VoteReply) {}
+//! #   fn timeout_now(&mut self, _: Route, _: TimeoutNow) {}
+//! #   fn append_membership(&mut self, _: LogIndex, _: Term, _: u32, _: &Membership) {}
+//! #   fn committed(&mut self, _: LogIndex) {}
+//! #   fn reads_confirmed(&mut self, _: u64, _: LogIndex) {}
+//! #   fn leadership_lost(&mut self, _: Term) {}
+//! #   fn role_changed(&mut self, _: Role, _: NodeId, _: Term) {}
+//! #   fn fit(&mut self, _: Route, _: LogIndex, _: LogIndex, _: u32) -> Fit { Fit::Loading }
+//! }
+//!
+//! // 1. Create the group. With peers, also call `on_route` and `on_contact`.
+//! let (config, mut random, mut host) = (Config::default(), Random::new(1), Host::default());
+//! let memberships = [(LogIndex(0), Membership::founding(&[NodeId(1)])?)];
+//! let setup = Setup { me: NodeId(1), memberships: &memberships, fresh: true, ..Setup::default() };
+//! let mut group = Group::new(Moment(0), &config, &mut random, &setup);
+//! let (mut commands, mut applied) = (vec!["x = 1"], Vec::new());
+//!
+//! for turn in 0..3 {
+//!     // 2. Step the group with its inputs. Messages go to `on_append`, `on_vote_request` and so on.
+//!     let now = Moment(turn * 5_000_000);
+//!     let env = &mut Env { now, config: &config, random: &mut random, sink: &mut host };
+//!     if group.is_leader() && let Some(command) = commands.pop() {
+//!         let proposed = group.propose(env, 1, command.len() as u32)?;
+//!         env.sink.write(proposed.first, proposed.epoch, command);
+//!     }
+//!     // 3. Flush.
+//!     group.flush(env);
+//!     // 4. Once the writes are durable, report them and send the parked messages.
+//!     if let Some((epoch, last)) = env.sink.unsynced_entries.take() {
+//!         group.on_durable(env, epoch, last);
+//!     }
+//!     if let Some(term) = env.sink.unsynced_vote.take() {
+//!         group.on_vote_durable(env, term);
+//!     }
+//!     // 5. Apply.
+//!     applied.extend_from_slice(&env.sink.log[applied.len()..group.applicable().0 as usize]);
+//!     group.on_applied(group.applicable());
+//!     // 6. Announce the commit index.
+//!     group.flush_commit(env);
+//!     // 7. Run the timer.
+//!     if now >= group.next_deadline() {
+//!         group.on_deadline(env);
+//!     }
+//! }
+//! assert_eq!(applied, ["", "x = 1"]); // The leader's no-op, then the command.
+//! assert_eq!(host.hard_state.vote, NodeId(1));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # The caller's duties
+//!
+//! 1. **Create** the group with [`Group::new`] from the recovered state, including the configurations in the
+//!    log. With a snapshot, call [`Start::join`] first. Then call [`Group::on_route`] and [`Group::on_contact`],
+//!    in that order, for every other node that hosts the group. Repeat them on every change, and for all
+//!    members after [`Sink::members_changed`]. Without them the group cannot reach its peers. Report
+//!    non-members too: a lagging or joining node must listen to a leader that it does not know yet.
+//! 2. **Step.** In each turn, collect the inputs, **then** read the clock, and step the affected groups with an
+//!    [`Env`]. With each append, pass in the decoded configurations among its entries. After each step:
+//!    - *Write* hard states ([`Sink::save_hard_state`]), no-ops ([`Sink::append_empty`]), configurations
+//!      ([`Sink::append_membership`]) and accepted entries ([`Proposed`], [`Accepted`]) to one log, in step
+//!      order. The first entry of a write replaces the log from its index on. Keep the payloads where
+//!      [`Sink::fit`] can find them.
+//!    - *Send* immediate messages at any time. *Park* the others until all writes up to and including their
+//!      step are durable. [`Sink`] says which are which.
+//! 3. **Flush.** Call [`Group::flush`] once per turn for each group that received a proposal, a read or a
+//!    membership change ([`Group::change_membership`]).
+//! 4. **Report durable writes.** Call [`Group::on_durable`] with the epoch and last index of the latest durable
+//!    entries, and [`Group::on_vote_durable`] if [`Sink::own_vote_written`] asked for it. Send the messages that
+//!    were parked on those writes.
+//! 5. **Apply** entries up to [`Group::applicable`], which may advance after [`Sink::committed`] and
+//!    [`Group::on_durable`]. Then call [`Group::on_applied`]. Remember the last *applied* configuration and its
+//!    index: a snapshot must carry them for [`Start::join`].
+//! 6. **Announce commits.** On a leader, call [`Group::flush_commit`] a few milliseconds after
+//!    [`Sink::committed`].
+//! 7. **Run a timer** for [`Group::next_deadline`], which any step may change, and call [`Group::on_deadline`].
+//!    An idle group usually returns [`Moment::NEVER`].
+//! 8. **Take snapshots** of the applied state to bound the log. Once one is durable, compact the stored log up
+//!    to [`Group::compactable`] and call [`Group::compacted`]. Send a snapshot on [`Sink::snapshot_wanted`], and
+//!    report progress with [`Group::on_snapshot_report`]. Install a received one with [`Group::on_snapshot`], in
+//!    the order given in `snapshot.rs`: **snapshot durable, log updated, state swapped, reply sent**.
+//!
+//! # Module map
+//!
+//! | file | contents |
 //! |---|---|
-//! | `group.rs` | the state, hot and cold; where it starts from; questions |
-//! | `role.rs` | follower, candidate, leader: the data that only they have |
-//! | `election.rs` | campaigns, votes, changes of role, the election deadline |
+//! | `group.rs`, `role.rs` | hot and cold state, and the state of each role |
+//! | `election.rs` | campaigns, votes, role changes, the election deadline |
 //! | `replication.rs` | the leader: proposals, appends, acknowledgements, commit |
 //! | `follower.rs` | the follower: appends and heartbeats |
-//! | `progress.rs`, `inflights.rs` | how far a peer is, and the window of what is in flight to it |
-//! | `term_runs.rs` | which entry has which term |
-//! | `snapshot.rs` | compaction; a peer that needs a snapshot; installing one |
-//! | `start.rs` | from a snapshot and a log, whichever of them is ahead |
-//! | `read_index.rs`, `forward.rs` | linearizable reads in rounds; those of followers |
-//! | `lease.rs` | reads under a lease, and why they are safe |
-//! | `transfer.rs` | handing leadership over |
-//! | `history.rs` | what happened lately, for people |
-//! | `lost.rs` | a member whose disk lost what it had vouched for |
-//! | `uncommitted.rs` | the limits on what is proposed and not committed |
+//! | `progress.rs`, `inflights.rs` | each peer's progress and window |
+//! | `term_runs.rs` | the term of each entry |
+//! | `snapshot.rs`, `start.rs` | compaction; sending, installing and starting from a snapshot |
+//! | `read_index.rs`, `forward.rs` | linearizable reads on the leader and on followers |
+//! | `lease.rs` | lease reads, and why they are safe |
+//! | `transfer.rs` | leader transfer |
+//! | `history.rs` | recent events, for operators |
+//! | `lost.rs` | recovery after the disk loses acknowledged data |
+//! | `uncommitted.rs` | limits on uncommitted proposals |
 //! | `contact.rs` | routes, contact, deadlines |
-//! | `quorum.rs`, `joint.rs` | majorities, of one set of voters and of two |
-//! | `membership.rs` | a configuration and its bytes |
-//! | `confchange.rs` | from one configuration to the next |
-//! | `members.rs` | the configuration in force, positions of peers, removed members |
-//! | `sessions.rs` | exactly-once commands of clients: replicated state that the caller feeds |
-//! | `mutant.rs` | known bugs that a test build can turn on, for the tests to catch |
+//! | `quorum.rs`, `joint.rs` | simple and joint quorums |
+//! | `membership.rs`, `confchange.rs` | a configuration, its encoding and its successor |
+//! | `members.rs`, `members/` | the current configuration; changes, removals and peer positions |
+//! | `sessions.rs` | exactly-once client commands: replicated state that the caller feeds |
+//! | `mutant.rs` | known bugs that a test build can enable |
 //! | `message.rs`, `sink.rs`, `api.rs`, `config.rs`, `types.rs` | the interface |
 //!
 //! # What is deliberately absent
 //!
-//! - **Payloads.** The group knows indexes, terms and sizes. Entries lie in the caller's log and cache.
-//! - **Heartbeats on a timer.** Whether a peer is there is one fact per pair of cores, not one per group: it comes in with
-//!   [`Group::on_contact`]. A group's own heartbeats carry a read round, a commit index or an announcement, when there is
-//!   one. (Tens of thousands of groups that heartbeat each for itself saturate a core.)
-//! - **A tick.** The group names its next deadline.
-//! - **Snapshots' bytes.** Files, parts and transfers are the caller's, as are the limits on them; the group knows what a snapshot
-//!   says of the log: index, term, configuration.
-//! - **Trust in peers.** What no correct member would send is ignored and counted ([`Group::refused_messages`]); it
-//!   never trips an assertion. Assertions guard this crate's invariants and the caller's duties, and stay on in release.
+//! - **Payloads.** The group knows indexes, terms and sizes. The entries live in the caller's log and cache.
+//! - **Periodic heartbeats.** Tens of thousands of groups that each sent their own would saturate a core.
+//!   Liveness is tracked per pair of cores and reported with [`Group::on_contact`]. A group sends a heartbeat
+//!   only to carry a read round, a commit index or a leader announcement.
+//! - **A tick.** The group reports its next deadline.
+//! - **Snapshot bytes.** The caller handles files, transfers and their limits. The group knows only a snapshot's
+//!   index, term and configuration.
+//! - **Trust in peers.** A message that no correct member would send is ignored and counted
+//!   ([`Group::refused_messages`]); it never trips an assertion. Assertions guard this crate's invariants and
+//!   the caller's duties, and stay on in release builds.
+
 #![forbid(unsafe_code)]
 
 mod api;

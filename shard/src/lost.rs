@@ -1,88 +1,98 @@
-//! A member whose disk lost something that it had vouched for.
+//! Recovery of a member whose disk lost acknowledged data.
 //!
-//! Raft's safety rests on two promises that a member keeps across restarts: entries it acknowledged stay, and it votes once per term. A
-//! damaged disk breaks them, so the member must not go on as if nothing had happened, nor start over as if it were new.
-//! It comes back with [`HardState::lost`](crate::HardState::lost) set, which is itself durable, so that another restart does not forget it.
+//! Raft's safety rests on two promises that survive restarts: a member keeps the entries that it
+//! acknowledged, and it votes once per term. Disk damage breaks them, so the member can neither carry on nor
+//! start over as a new member. It restarts with [`HardState::lost`](crate::HardState::lost) set. That field
+//! is durable, so it survives further restarts.
 //!
 //! # The log is incomplete
 //!
-//! The caller cuts the log before the damage and names a *floor*: nothing that was ever acknowledged is further than it, in the
-//! order that votes compare, `(term, index)`. Until the log is whole again the member
+//! The caller truncates the log before the damage and supplies a *floor*: a `(term, index)` at or beyond
+//! everything that the member ever acknowledged. Until its log is complete again, the member
 //!
-//! - does not campaign: as a leader it would lack what it acknowledged;
-//! - votes only for candidates whose log reaches the floor. It is then as if the log were undamaged: whoever the undamaged
-//!   member would have refused is refused;
-//! - follows and acknowledges what it gets: its rejection of an append behind its end asks the leader for the missing range, and
-//!   what it acknowledges anew is durable anew.
+//! - does not campaign, because as the leader it would lack acknowledged entries;
+//! - votes only for candidates whose logs reach the floor, so it refuses every candidate that it would have
+//!   refused without the damage;
+//! - follows and acknowledges as usual. It rejects appends past its end, which makes the leader resend the
+//!   missing range, and it acknowledges those entries once they are durable again.
 //!
-//! The log is whole when it is durable up to the floor. Everything in it came from leaders of terms at or above all that the member
-//! ever acknowledged in; such leaders have all entries `e` that this member helped to commit, at their indexes. If the last
-//! entry has a later term than the floor, `e` lies before it because terms never fall along a log; if it has the floor's term
-//! and reaches its index, so does every `e`.
+//! The log is complete once it is durable up to the floor. Its entries came from leaders whose terms are at
+//! least as high as any in which the member acknowledged. Such leaders hold every entry `e` that the member
+//! helped to commit. If the last entry's term is above the floor's, `e` precedes it, because terms never
+//! decrease along a log. If the last entry has the floor's term and reaches its index, the log covers every
+//! `e` too.
 //!
-//! The floor may be unknown in its index: a leader that stays for long might never get past its term. So the log is whole, too, when
-//! it holds the commit index that its leader announced **after this member came back**, in the leader's own term: that leader has
-//! counted everything that the member acknowledged before. It must not count that later: a leader forgets what a peer matched
-//! when the way to it changes ([`Group::on_route`]).
+//! The floor's index may be unknown, and a long-lived leader may never leave the floor's term. So the log is
+//! also complete once it holds a commit index that the leader announced **after this member restarted**, and
+//! that is in the leader's own term. By then the leader has counted all of the member's earlier
+//! acknowledgements. It cannot count them later, because it forgets a peer's match index when the route
+//! changes ([`Group::on_route`]).
 //!
 //! # Term and vote are in doubt
 //!
-//! The newest hard state may be lost, and with it a vote. Until it is settled the member neither votes, campaigns nor acknowledges. It
-//! asks every other voter for its term. Whoever it may have voted for had that vote's term then and has at least it now;
-//! so the highest of the answers is at least the term of any vote that was given to another. (A vote for itself in a campaign that
-//! nobody heard of ended with that campaign.) The member enters the highest term with its vote spent. A member
-//! that is itself in doubt does not answer, because its own term may have gone back. If a voter never answers, the member has
-//! to be replaced. One that was removed meanwhile still answers: its node keeps the term.
+//! The newest hard state may be lost, and a vote with it. Until the doubt is resolved, the member does not
+//! vote, campaign or acknowledge. It asks every other voter for its term. Any candidate that it voted for
+//! still has at least the term of that vote, so the highest reply bounds every vote given to another node. (A
+//! vote for itself that no other node saw ended with that campaign.) The member then enters the highest term
+//! with its vote spent.
 //!
-//! The same damage may have taken entries. They were acknowledged in that vote's term at the latest, so the floor is raised to the
-//! term that is settled on; before that no log is whole.
+//! A member in doubt does not reply, because its own term may have gone back. A removed voter does, because
+//! its node keeps the term. If a voter never replies, the member in doubt must be replaced.
 //!
-//! The voters it knows may be those of an older configuration: the same damage may have taken a newer one, or it may have voted for a
-//! candidate of one that it never had. So every report names the voters of its sender's configuration, and all who are
-//! named are asked as well. That finds whoever could have been elected with the vote: its configuration was appended by a leader that
-//! is a voter of the one before, which goes back, configuration by configuration, to the one that this member has. That leader's
-//! log still has it, and its report names the candidate, or its log has something newer instead, which somebody in the
-//! candidate's majority had to have as well, and did not vote. Therefore a member whose log is incomplete does not report before it is whole: its
-//! newer configurations may be what it lost.
+//! The same damage may have destroyed entries. They were acknowledged no later than the resolved term, so the
+//! floor is raised to that term. Until then the log cannot count as complete.
 //!
-//! A member that knows no configuration at all (it lost all of them, or it is a new replica on a node that was in doubt) starts from that of
-//! the first leader that sends to it. This is as good as one from its own log: a candidate that lacks the configuration before it, which is
-//! committed, can have won only in an earlier term than the voters report.
+//! The member's configuration may be stale: the damage may have destroyed a newer one, or the member may have
+//! voted for a candidate from a configuration that it never received. So each report lists the voters of the
+//! sender's configuration, and the member asks those too. This reaches every node that the lost vote could
+//! have elected. Such a candidate's configuration was appended by a voter of the previous configuration, and
+//! so on back to the one that this member has. Either that leader still holds the configuration and reports
+//! the candidate, or it holds something newer, which a node in the candidate's majority must also have held,
+//! and that node would have refused its vote. For this reason a member with an incomplete log does not
+//! report: it may have lost its newer configurations.
 //!
-//! # The log is known and cannot be read everywhere
+//! A member may know no configuration at all, because it lost them or is a new replica on a node that was in
+//! doubt. It starts from the configuration of the first leader that contacts it. That is as safe as one from
+//! its own log: a candidate that lacks the preceding, committed configuration can only have won in an earlier
+//! term than the voters report.
 //!
-//! A disk may lose entries while the member runs ([`Group::set_log_readable`]). Indexes and terms are in memory, so the member keeps both
-//! promises as if nothing had happened: it refuses whom it would have refused, and what it acknowledged stays acknowledged, for after a
-//! restart the range counts as lost and the floor of above holds. What it cannot do is to hand on what it cannot read. So it does not
-//! campaign, is not handed leadership, and as a leader hands over.
+//! # Part of the log is unreadable
 //!
-//! Nor does any further commit rest on a disk that has just shown what it is: until the range is back it takes entries, as a follower
-//! and as a leader, but does not acknowledge them before others have committed them. (To acknowledge would break no promise, but a
-//! commit that rests on it has a copy less than it seems to have as soon as the node restarts.) A leader notices nothing but a peer whose
-//! answers lag behind. Where a quorum needs this member, writes wait for the repair.
+//! A disk may lose entries while the member runs ([`Group::set_log_readable`]). Indexes and terms are in
+//! memory, so both promises still hold. The member refuses the same candidates as before, and after a restart
+//! the range counts as lost and the floor applies. But it cannot send entries that it cannot read. So it does
+//! not campaign or accept a transfer, and if it leads, it transfers leadership.
 //!
-//! As long as handing over does not succeed it leads on. To step down at once would save no commit, since leadership commits nothing
-//! that a quorum does not hold. And it would cost: reads need a leader and not the missing range; writes go on if a quorum of others is
-//! there (only who is far behind has to wait); and if all others are unfit as well, nobody would lead in its place although every
-//! state machine is complete, and the snapshot that makes the range superfluous could not be sent.
+//! No further commit may depend on that disk. Until the range is repaired, the member accepts entries in
+//! either role, but acknowledges them only after the others have committed them. Acknowledging earlier would
+//! break no promise, but a restart would leave the commit with one copy fewer than it appears to have. To the
+//! leader, the member merely looks slow. If the quorum needs this member, writes wait for the repair.
 //!
-//! One leader must go: the one whose followers wait for the very entries that it cannot read. Nobody may have them (they were not
-//! committed, and its disk was the only one), so nothing will ever bring them back; it cannot hand over, for its successor would have to
-//! have them; and its followers stick to it. Hence a leader steps down ([`Group::blocks_commits`]) when during a whole transfer
+//! A leader keeps leading until a transfer succeeds. Stepping down at once would protect nothing, because it
+//! commits only what a quorum holds. It would also cost availability. Reads need a leader but not the missing
+//! range. Writes continue if the others form a quorum, and only peers that are far behind must wait. If every
+//! member's log is damaged, no member could lead or send the snapshot that replaces the range, although every
+//! state machine is complete.
 //!
-//! - nothing was committed although something was to be,
-//! - a voter in contact waited for entries that could not be read, and
-//! - the voters in contact are a quorum **without** it.
+//! The exception is a leader whose followers are waiting for the unreadable entries. If those are
+//! uncommitted, its disk may have held the only copy. It cannot transfer leadership, because the target would
+//! need them, and its followers stick to it. So a leader steps down ([`Group::blocks_commits`]) if, for a
+//! whole transfer timeout,
 //!
-//! By the last of these they can elect one of them, who goes on from what they have: if that lacks an entry, no quorum had
-//! it, and it was not committed. Where they need this member's vote they would not get it, because its log goes further than theirs
-//! and may be what was committed; then its leadership is worth more than none, and the group waits for whoever is missing.
+//! - entries were pending but none was committed,
+//! - a voter in contact was waiting for unreadable entries, and
+//! - the voters in contact form a quorum **without** it.
 //!
-//! Contact does not end with a leadership. So the member says that it leads no more, as one does that was removed, until somebody
-//! else leads.
+//! The last condition lets the others elect a leader. Any entry that the new leader lacks never reached a
+//! quorum and was not committed. If they needed this member's vote, it would refuse, because its log is
+//! longer and may hold committed entries. In that case a damaged leader is better than none, and the group
+//! waits for the missing voters.
 //!
-//! Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018), for the problem and for never
-//! treating damage as a crash.
+//! Stepping down does not end contact. So, like a removed leader, the member keeps announcing that it no
+//! longer leads until another member does.
+//!
+//! Source for the problem, and for never treating damage as a crash: Alagappan et al., "Protocol-Aware
+//! Recovery for Consensus-Based Storage" (FAST 2018).
 
 use std::fmt;
 
@@ -92,11 +102,11 @@ use crate::quorum::PeerSet;
 use crate::role::{Flags, RoleState};
 use crate::{Env, Group, LogIndex, Moment, NodeId, Route, Sink, Term, TermQuery, TermReport, VoteRequest};
 
-/// Nodes that report, or are named in reports, at most: more than any history of configurations has that is worth waiting for. A member that
-/// would have to ask more of them stays in doubt, and is replaced.
+/// The maximum number of nodes that report or are listed in reports. It exceeds any realistic sequence of
+/// configurations. A member that would have to ask more stays in doubt and must be replaced.
 const NAMED_MAX: usize = 64;
 
-/// The end of a log, in the order that votes compare.
+/// The end of a log, ordered as elections compare logs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogEnd {
     /// Term of the last entry.
@@ -105,11 +115,11 @@ pub struct LogEnd {
     pub index: LogIndex,
 }
 
-/// What a member's disk lost. See the module's file for what follows from it.
+/// Data that a member's disk lost. `lost.rs` describes the consequences.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Lost {
-    /// Entries that were acknowledged may be missing behind the end of the log; nothing that was acknowledged is further than
-    /// this. Index `u64::MAX`: not known how far.
+    /// Acknowledged entries may be missing from the end of the log, but none beyond this floor. An index of
+    /// `u64::MAX` means that the extent is unknown.
     pub log: Option<LogEnd>,
     /// The newest term and vote may be missing.
     pub state: bool,
@@ -130,25 +140,25 @@ impl fmt::Display for Lost {
 }
 
 impl Lost {
-    /// Nothing.
+    /// Nothing is lost.
     pub const NOTHING: Lost = Lost { log: None, state: false };
 
-    /// Whether something is.
+    /// Whether anything is lost.
     pub fn is_any(self) -> bool {
         self != Lost::NOTHING
     }
 }
 
-/// How far a member with losses is on its way back.
+/// The recovery progress of a member that lost data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Recovering {
     pub(crate) lost: Lost,
-    /// The log is whole when it is durable up to here.
+    /// The log is complete once it is durable up to this index.
     complete_at: Option<LogIndex>,
-    /// Who reported a term, and the highest of the terms.
+    /// The nodes that reported a term, and the highest term reported.
     reported: Vec<NodeId>,
     reported_term: Term,
-    /// Who decides by the configurations of those that reported.
+    /// The voters listed in those reports.
     named: Vec<NodeId>,
 }
 
@@ -159,22 +169,24 @@ impl Recovering {
 }
 
 impl Group {
-    /// What this member's disk lost and is not made up for yet.
+    /// Data that this member's disk lost and that is not recovered yet.
     pub fn lost(&self) -> Lost {
         if self.has_losses() { self.cold.recovering.lost } else { Lost::NOTHING }
     }
 
-    /// Whether the caller can read all entries that this member has. One that cannot (a disk lost them while it ran, and they are
-    /// being fetched from the others) knows its log as well as before: it votes and follows as it would. But no commit rests on it
-    /// any more, and it does not campaign, for it could not send what it lacks; as a leader the caller has it hand over. Alone it has
-    /// no choice. The module's file has the argument.
+    /// Reports whether the caller can read all of this member's entries. Pass false while entries that the
+    /// disk lost are being fetched from peers.
+    ///
+    /// The member still knows its indexes and terms, so it votes and follows as usual. But no new commit
+    /// depends on it, and it does not campaign. If it leads, the caller should transfer leadership. A sole
+    /// voter carries on regardless. `lost.rs` gives the reasons.
     pub fn set_log_readable<S: Sink>(&mut self, env: &mut Env<'_, S>, readable: bool) {
         if readable == self.cold.acked_before_damage.is_none() {
             return;
         }
         self.cold.acked_before_damage = if readable { None } else { Some(self.durable) };
         self.update_slow_path();
-        // What waited for the own copy. (The others' leader asks again for what it got no answer to.)
+        // Commit entries that were waiting for the local copy. A follower need not act: its leader retries.
         if readable {
             self.maybe_commit(env);
         }
@@ -191,8 +203,8 @@ impl Group {
         self.cold.acked_before_damage.is_some() && !self.is_quorum(PeerSet::EMPTY)
     }
 
-    /// How much of its log up to `end` this member vouches for. Behind what it vouched for before it could not read all of it, that is
-    /// what others have committed: then nothing rests on its word.
+    /// The highest index, up to `end`, that this member may acknowledge. While its log is unreadable, that
+    /// covers only entries that it had before the damage or that the others have committed.
     #[inline]
     pub(crate) fn ack_limit(&self, end: LogIndex) -> LogIndex {
         if self.flags.has(Flags::SLOW_PATH) { self.ack_limit_if_unreadable(end) } else { end }
@@ -208,8 +220,8 @@ impl Group {
         }
     }
 
-    /// Whether this leader keeps the others from committing what they could commit without it; see the module. `commit` is what it
-    /// was when the transfer began that comes to nothing now.
+    /// Whether this leader prevents commits that the others could make without it; see the module docs.
+    /// `commit` is the commit index at the start of the transfer that just timed out.
     pub(crate) fn blocks_commits(&self, commit: LogIndex) -> bool {
         let has_stalled = self.is_log_unreadable() && self.commit == commit && commit < self.tail.last;
         let waits = |peer: usize| self.progress(peer).is_some_and(|progress| progress.is_loading());
@@ -219,31 +231,33 @@ impl Group {
             && self.is_quorum_without_self(self.alive)
     }
 
-    /// Leads no more, and says so.
+    /// Steps down and notifies the peers.
     pub(crate) fn step_down<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         self.become_follower(env, self.term, NodeId::NONE);
         self.seek_leader(env);
     }
 
-    /// Whether its disk lost something that is not made up for yet. Such a member never leads.
+    /// Whether the disk lost data that is not recovered yet. Such a member never leads.
     #[inline]
     pub(crate) fn has_losses(&self) -> bool {
         self.flags.has(Flags::LOST) && !self.is_leader()
     }
 
-    /// Whether this member's term and vote are in doubt: it vouches for nothing.
+    /// Whether this member's term and vote are in doubt. If so, it acknowledges nothing.
     #[inline]
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.has_losses() && self.cold.recovering.lost.state && !mutant::DOUBT_IGNORED.on()
     }
 
-    /// The floor, if the candidate's log does not reach it: the undamaged member could have refused it.
+    /// The floor, if the candidate's log does not reach it. Without the damage, this member might have
+    /// refused the candidate.
     pub(crate) fn floor_above(&self, message: &VoteRequest) -> Option<LogEnd> {
         let candidate = LogEnd { term: message.last_term, index: message.last_index };
         self.lost().log.filter(|floor| candidate < *floor && !mutant::FLOOR_IGNORED.on())
     }
 
-    /// Instead of an election: a member with losses does not campaign. One in doubt asks again.
+    /// Handles the election deadline of a member with losses. It does not campaign; if in doubt, it repeats
+    /// its term queries.
     pub(crate) fn on_lost_deadline<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         if self.leader.is_some() {
             self.withdraw_lease_support(env);
@@ -276,14 +290,14 @@ impl Group {
         }
     }
 
-    /// A configuration came: whoever is in doubt may have others to ask.
+    /// Schedules term queries after a configuration change, which may have added voters to ask.
     pub(crate) fn schedule_term_queries<S: Sink>(&mut self, env: &Env<'_, S>) {
         if self.is_in_doubt() {
             self.deadline = env.now;
         }
     }
 
-    /// Nodes that no replica lives on any more keep its term all the same.
+    /// Queries voters that have no route. A node keeps the term even after its replica is removed.
     fn query_removed_nodes<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let named = self.cold.recovering.named.iter().copied();
         let nodes: Vec<NodeId> = self.membership().members().chain(named).collect();
@@ -295,7 +309,8 @@ impl Group {
         }
     }
 
-    /// Whether a node's term must be known: it decides by this member's configuration, or by that of somebody who reported.
+    /// Whether this node's term is still needed: it is a voter in this member's configuration or in a
+    /// reported one.
     fn must_report(&self, node: NodeId) -> bool {
         let recovering = &self.cold.recovering;
         let is_voter = self.membership().is_voter(node) || recovering.named.contains(&node);
@@ -325,11 +340,11 @@ impl Group {
         }
     }
 
-    /// A peer whose hard state is in doubt asks for the term.
+    /// Handles a term query from a peer whose hard state is in doubt.
     pub fn on_term_query<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId, message: &TermQuery) {
         let Some(peer) = self.sender_position(env, from, message.term.max(self.term)) else { return };
         let route = self.route(peer);
-        // Who was removed, and has forgotten its log with all configurations, still has its term.
+        // A removed member has discarded its log and configurations, but still knows its term.
         let is_over = self.membership().is_empty() && !self.is_in_doubt();
         let is_sound = !self.has_losses() || is_over || mutant::DOUBT_IGNORED.on();
         if is_sound && route != Route::NONE {
@@ -339,7 +354,7 @@ impl Group {
         }
     }
 
-    /// Answer to [`TermQuery`].
+    /// Handles the reply to a [`TermQuery`].
     pub fn on_term_report<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId, message: &TermReport) {
         let is_awaited = self.is_in_doubt() && self.must_report(from) && message.term.0 <= NUMBER_MAX;
         if !is_awaited && (self.sender(from, message.term).is_none() || !self.is_in_doubt()) {
@@ -381,7 +396,7 @@ impl Group {
         if reported_term > self.term {
             self.adopt_term(env, reported_term);
         }
-        // The terms of lost entries were judged by a state that may have been older than they were.
+        // The floor's term came from a hard state that may be older than the lost entries.
         let term = if mutant::FLOOR_BY_OLD_TERM.on() { Term(0) } else { self.term };
         if let Some(floor) = &mut self.cold.recovering.lost.log {
             floor.term = floor.term.max(term);
@@ -392,7 +407,7 @@ impl Group {
         self.maybe_log_recovered(env);
     }
 
-    /// The leader of the present term announced `commit` with an append that matched up to `end`.
+    /// The current leader announced `commit` in an append that matched up to `end`.
     pub(crate) fn on_leader_commit<S: Sink>(
         &mut self,
         env: &mut Env<'_, S>,
@@ -405,7 +420,7 @@ impl Group {
         self.maybe_log_recovered(env);
     }
 
-    /// Ends the state of an incomplete log, if it is complete.
+    /// Clears the floor if the log is complete again.
     pub(crate) fn maybe_log_recovered<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let Recovering { lost, complete_at, .. } = &self.cold.recovering;
         let Some(floor) = lost.log else { return };
@@ -417,7 +432,7 @@ impl Group {
         }
     }
 
-    /// Something lost is made up for: that is saved, and the member has an election deadline again if it has lost nothing else.
+    /// Saves the hard state after a loss is recovered, and rearms the election deadline if needed.
     fn on_loss_recovered<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         self.flags.set(Flags::UNSAVED);
         if !self.cold.recovering.lost.is_any() {

@@ -1,13 +1,8 @@
-//! The configuration of a group: which one is in force, who is at which position, and how it changes (dissertation,
-//! chapter 4).
+//! Tracks a group's current configuration (dissertation, chapter 4).
 //!
-//! A configuration is in force from the moment its entry is appended, and is undone when its entry is cut off. Because a leader
-//! appends one only when the one before is committed, no more than the last one of a log can be cut off; a few more
-//! are kept, for members that learn of commits late.
-//!
-//! Peers have positions, which sets and arrays are indexed by: members first, then **parting** ones (removed, and the leader
-//! sees to it that they learn of it), then **guests**: nodes that this one has a way to and that are no members as far as it
-//! knows. A leader may be a guest to a node that lags behind, and so may a candidate: their messages count all the same.
+//! A configuration takes effect when its entry is appended, and is undone if that entry is truncated. A
+//! leader appends one only after the previous one commits, so only the last in a log can be truncated. A few
+//! more are kept for members that learn of commits late.
 
 mod change;
 mod positions;
@@ -21,30 +16,29 @@ use crate::quorum::{PEERS_MAX, PeerSet};
 use crate::role::Flags;
 use crate::{Env, Group, LogIndex, LogState, MemberKind, Membership, ReplicaNumber, Sink, SnapshotMeta};
 
-/// Configurations kept, at most: the committed one and what came after it. A log holds one uncommitted configuration at most
-/// (see above), so what is dropped is committed, whether it is known here or not.
+/// The maximum number of configurations kept. A log holds at most one uncommitted configuration, so any that
+/// is dropped is committed, whether or not this member knows it.
 const KEPT_MAX: usize = 4;
 
 /// What a group knows of its configurations.
 #[derive(Clone, Debug, Hash)]
 pub(crate) struct MembersState {
-    /// Ascending, never empty. Invariant: the first is committed, and cannot be cut off.
+    /// Ascending and never empty. Invariant: the first is committed and cannot be truncated.
     kept: Vec<(LogIndex, Membership)>,
-    /// The voters of the one in force, by position.
+    /// The voters of the current configuration, by position.
     pub(crate) voters: JointConfig,
     /// Removed members that this leader still sends to.
     departing: PeerSet,
-    /// Guests, behind the peers.
+    /// The number of guests. Their positions follow the peers'.
     guests: usize,
-    /// By position: which replica of the node is meant; none for guests.
+    /// The replica number at each position; `NONE` for guests.
     numbers: [ReplicaNumber; PEERS_MAX],
-    /// Configurations are written with numbers.
+    /// New configurations carry replica numbers.
     pub(crate) numbers_enabled: bool,
-    /// The highest number that a node has told of: it may come from a configuration that was cut off.
+    /// The highest replica number that a node has reported. It may come from a truncated configuration.
     highest_number: ReplicaNumber,
-    /// This node may not campaign, does not know of a leader, and asks the others for votes now and then all the same: it led, and
-    /// others may still take it for their leader; or it is a learner that lost its leader, which does not know that and is silent
-    /// while it has nothing to say.
+    /// This node cannot campaign and knows no leader, but sends periodic pre-votes anyway. Either it used to
+    /// lead and others may still follow it, or it is a learner that has lost track of an idle, silent leader.
     pub(crate) seeks_leader: bool,
 }
 
@@ -52,7 +46,7 @@ impl MembersState {
     /// The configurations of a recovered log.
     ///
     /// # Panics
-    /// If they are not in order, or behind the log's end: recovery is broken.
+    /// If they are out of order or past the end of the log, which is a bug in recovery.
     pub(crate) fn recovered(
         found: &[(LogIndex, Membership)],
         log: &LogState,
@@ -63,7 +57,8 @@ impl MembersState {
         }
         let end = found.last().map_or(LogIndex(0), |newest| newest.0);
         assert!(end <= log.last, "a configuration of index {end} behind the log's last {}", log.last);
-        // A node that joined was never told the founding configuration; what it has may all be cut off.
+        // A node that joined later never received the initial configuration, so all that it has may be
+        // truncated.
         let begins_unknown = found.first().is_none_or(|oldest| oldest.0 >= log.first);
         let unknown = begins_unknown.then(|| (LogIndex(0), Membership::default()));
         let mut kept: Vec<_> = unknown.into_iter().chain(found.iter().cloned()).collect();
@@ -82,7 +77,7 @@ impl MembersState {
         state
     }
 
-    /// Forgets what is older than the newest committed one.
+    /// Drops the configurations before the newest committed one.
     fn drop_superseded(&mut self, commit: LogIndex) {
         let committed = self.kept.iter().rposition(|&(index, _)| index <= commit).unwrap_or(0);
         self.kept.drain(..committed);
@@ -102,17 +97,18 @@ impl MembersState {
 }
 
 impl Group {
-    /// The configuration in force: the last one in the log, committed or not.
+    /// The current configuration: the last one in the log, committed or not.
     pub fn membership(&self) -> &Membership {
         &self.cold.members.in_force(self.commit).1
     }
 
-    /// The index of the configuration in force: what a change names as expected. 0 for the founding one.
+    /// The index of the current configuration, for [`crate::MembershipChange::expected`]. 0 for the initial
+    /// one.
     pub fn membership_index(&self) -> LogIndex {
         self.cold.members.in_force(self.commit).0
     }
 
-    /// What this replica is in a configuration: no member where that names another replica of this node.
+    /// This replica's kind in a configuration. It is not a member if that lists another replica of this node.
     pub(crate) fn kind_in(&self, membership: &Membership) -> MemberKind {
         match membership.number_of(self.cold.me) == self.cold.number || mutant::NUMBERS_IGNORED.on() {
             true => membership.kind(self.cold.me),
@@ -120,7 +116,7 @@ impl Group {
         }
     }
 
-    /// Whether this replica is a member by the configuration in force.
+    /// Whether this replica is a member of the current configuration.
     pub fn is_member(&self) -> bool {
         self.kind_in(self.membership()) != MemberKind::Stranger
     }
@@ -132,9 +128,11 @@ impl Group {
         (newest.0, &newest.1)
     }
 
-    /// From now on configurations that this member appends as a leader number the replicas they name. One that is in force without numbers
-    /// is appended once more with them, unless it is the founding one, which nobody was removed before. To be called when
-    /// every program of the cluster understands such configurations; a leader needs a call of [`Group::flush`] to begin.
+    /// Makes this member, when it leads, add replica numbers to new configurations. It appends an unnumbered
+    /// current configuration again with numbers, except the initial one, which no removal precedes.
+    ///
+    /// Call this once every node in the cluster understands numbered configurations. On a leader, follow it
+    /// with [`Group::flush`].
     pub fn enable_replica_numbers<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         if !self.cold.members.numbers_enabled {
             self.cold.members.numbers_enabled = true;
@@ -143,23 +141,23 @@ impl Group {
         }
     }
 
-    /// A replica of this number lives somewhere, or did: the next ones get higher numbers.
+    /// Reports that a replica with this number exists or existed, so that new replicas get higher numbers.
     pub fn on_number_heard(&mut self, number: ReplicaNumber) {
         let highest = &mut self.cold.members.highest_number;
-        // Nobody counts that far.
+        // Ignore implausibly large numbers.
         if number.0 < u32::MAX / 2 {
             *highest = number.max(*highest);
         }
     }
 
-    /// Whether the configuration in force has to be appended with numbers.
+    /// Whether the current configuration must be appended again with replica numbers.
     fn lacks_numbers(&self) -> bool {
         let members = &self.cold.members;
         let (index, membership) = members.in_force(self.commit);
         members.numbers_enabled && index.0 > 0 && !membership.is_empty() && !membership.is_numbered()
     }
 
-    /// Whether the configuration in force is known to be committed, and no joint one.
+    /// Whether the current configuration is known to be committed and is not joint.
     pub fn membership_is_settled(&self) -> bool {
         !self.flags.has(Flags::SLOW_PATH) || (self.cold.members.is_settled() && !self.membership().is_joint())
     }
@@ -173,12 +171,13 @@ impl Group {
         kept.push((index, membership));
     }
 
-    /// Whether the log may be cut behind `keep` as far as configurations are concerned.
+    /// Whether truncating the log after `keep` preserves the committed configuration.
     pub(crate) fn may_truncate_members(&self, keep: LogIndex) -> bool {
         mutant::MEMBERS_NOT_UNDONE.on() || self.cold.members.kept[0].0 <= keep
     }
 
-    /// A follower's log was cut behind `keep`, and these entries of what was appended instead are configurations.
+    /// Updates the configurations after a follower replaced its log after `keep`. `appended` lists those in
+    /// the append.
     pub(crate) fn members_replaced<S: Sink>(
         &mut self,
         env: &mut Env<'_, S>,
@@ -202,12 +201,12 @@ impl Group {
         }
     }
 
-    /// The index of the configuration in force at `index`. Below the commit index it may be forgotten.
+    /// The index of the configuration in effect at `index`. Below the commit index it may no longer be known.
     pub(crate) fn membership_index_at(&self, index: LogIndex) -> Option<LogIndex> {
         self.cold.members.kept.iter().rfind(|kept| kept.0 <= index).map(|kept| kept.0)
     }
 
-    /// A snapshot took the place of the log up to its index, and of what is behind it unless that is kept.
+    /// Adopts a snapshot's configuration. Later configurations stay only if `keeps_newer` is set.
     pub(crate) fn members_installed<S: Sink>(
         &mut self,
         env: &mut Env<'_, S>,
@@ -228,15 +227,16 @@ impl Group {
         }
     }
 
-    /// The commit index moved, and the configuration is not the plainest: it may be settled now.
+    /// Called on the slow path when the commit index advances, which may have committed the configuration.
     #[cold]
     pub(crate) fn on_members_committed(&mut self) {
         self.cold.members.drop_superseded(self.commit);
         self.update_slow_path();
     }
 
-    /// Whether this member may campaign: it is a voter of the configuration in force, or that one is not known to be committed and
-    /// it was a voter before. (A leader may have removed itself, and hold the only log that can win; dissertation, 4.2.2.)
+    /// Whether this member may campaign: it is a voter, or it was one before a configuration that is not
+    /// known to be committed. A leader that removed itself may hold the only log that can win (dissertation,
+    /// 4.2.2).
     pub(crate) fn may_campaign(&self) -> bool {
         !self.flags.has(Flags::SLOW_PATH)
             || self.cold.members.kept.iter().any(|(_, membership)| {
@@ -244,7 +244,7 @@ impl Group {
             })
     }
 
-    /// Whether a peer takes part in decisions.
+    /// Whether a peer is an incoming or outgoing voter.
     pub(crate) fn is_voter(&self, peer: usize) -> bool {
         if self.flags.has(Flags::SLOW_PATH) {
             self.cold.members.voters.decides(peer)
@@ -253,7 +253,7 @@ impl Group {
         }
     }
 
-    /// Another configuration is in force.
+    /// Applies a new current configuration and reports it.
     fn members_changed<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         if self.is_leader() {
             for peer in 0..self.peers() {

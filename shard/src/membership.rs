@@ -1,41 +1,42 @@
-//! Who belongs to a group: the content of a configuration entry (dissertation, chapter 4), and its bytes.
+//! A group's configuration (dissertation, chapter 4) and its encoding.
 //!
-//! A configuration is **joint** while it has outgoing voters: then every decision takes a majority of the voters *and* a
-//! majority of the outgoing voters (dissertation, 4.3). Learners get the log and decide nothing.
+//! A configuration is **joint** while it has outgoing voters. Every decision then needs a majority of the
+//! voters *and* a majority of the outgoing voters (dissertation, 4.3). Learners receive the log but do not
+//! vote.
 //!
 //! # Replicas
 //!
-//! A configuration names replicas: each member has a number, which the configuration that adds it counts up. Who stays keeps its
-//! number. A node that is removed and added again is another replica, so that nothing that the first one said is taken for the word of the
-//! second, and the second may begin with an empty log ([`Membership::retires`]).
+//! Each member gets the next replica number when it is added, and keeps it while it stays. A node that is
+//! removed and added again is a new replica. Messages from the old replica are therefore never attributed to
+//! the new one, which may start with an empty log ([`Membership::retires`]).
 //!
-//! Configurations stored without numbers mean number 1 for every member, and bury nobody: programs that wrote them let removed members
-//! vote. New numbers begin at 2.
+//! In a configuration stored without numbers, every member has number 1 and no replica is retired, because
+//! the versions that wrote it let removed members vote. New numbers start at 2.
 
 use crate::{NodeId, ReplicaNumber};
 
-/// Voters of a configuration, at most; the outgoing voters of a joint one are as many at most.
+/// The maximum number of voters. The same limit applies to outgoing voters.
 pub const VOTERS_MAX: usize = 9;
 
-/// Members of a configuration, at most: voters, outgoing voters and learners together.
+/// The maximum number of members: voters, outgoing voters and learners together.
 pub const MEMBERS_MAX: usize = 14;
 
-/// Bytes of an encoded configuration, at most.
+/// The maximum size of an encoded configuration.
 pub const MEMBERSHIP_BYTES_MAX: usize =
     HEAD_BYTES + 4 * (2 * VOTERS_MAX + 2 * MEMBERS_MAX) + 4 * (1 + MEMBERS_MAX);
 
-/// The version of the bytes, then flags, then how many of each kind.
+/// The header: version, flags and the length of each list.
 const HEAD_BYTES: usize = 6;
 /// Without numbers. First written by commit 251487c, the first release.
 const VERSION_PLAIN: u8 = 1;
 /// With numbers. First written by commit 1a3a87b.
 const VERSION: u8 = 2;
 const AUTO_LEAVE: u8 = 1;
-/// Numbers are below, so that counting on cannot overflow.
+/// Replica numbers stay below this, so that incrementing cannot overflow.
 const NUMBER_LIMIT: u32 = 1 << 31;
 
-/// A configuration. Every value of this type is valid, or empty (`Membership::default()`): the configuration of a node that
-/// was told to host a group and has not heard of it yet.
+/// A configuration. Every value is either valid or empty. The empty one (`Membership::default()`) belongs to
+/// a joining node that has not yet heard from the group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Membership {
     voters: Vec<NodeId>,
@@ -45,78 +46,78 @@ pub struct Membership {
     auto_leave: bool,
     /// Members that are not their node's first replica.
     numbers: Vec<(NodeId, ReplicaNumber)>,
-    /// The number of the next replica; none in a configuration without numbers.
+    /// The next replica number; `NONE` in an unnumbered configuration.
     next_number: ReplicaNumber,
 }
 
-/// The lists of a [`Membership`] that is to be, in any order.
+/// The unvalidated lists from which a [`Membership`] is built, in any order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
-    /// Who decides.
+    /// The voters.
     pub voters: Vec<NodeId>,
-    /// Who decides as well, until the joint configuration is left. Empty if it is not joint.
+    /// The old voters, which also vote until the joint configuration is left. Empty if it is not joint.
     pub outgoing: Vec<NodeId>,
-    /// Who gets the log and decides nothing.
+    /// Members that receive the log but do not vote.
     pub learners: Vec<NodeId>,
     /// Outgoing voters that become learners when the joint configuration is left.
     pub learners_next: Vec<NodeId>,
-    /// The leader leaves the joint configuration by itself, as soon as it is committed.
+    /// The leader leaves the joint configuration automatically once it commits.
     pub auto_leave: bool,
 }
 
-/// Why some lists, or some bytes, are no configuration.
+/// Why lists or bytes do not form a valid configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidMembership {
-    /// Nobody could ever decide anything again.
+    /// There are no voters.
     #[error("a configuration without voters")]
     NoVoters,
     /// Over [`VOTERS_MAX`] or [`MEMBERS_MAX`].
     #[error("{voters} voters and {members} members, at most {VOTERS_MAX} and {MEMBERS_MAX} are possible")]
     TooMany {
-        /// Voters, or outgoing voters if they are more.
+        /// The number of voters or of outgoing voters, whichever is larger.
         voters: usize,
         /// Members.
         members: usize,
     },
-    /// A node is named twice in one list, in two lists that exclude each other, or is nobody.
+    /// A node appears twice in one list, appears in two exclusive lists, or has id 0.
     #[error("node {node} is named twice, or is nobody")]
     Contradiction {
         /// The node.
         node: NodeId,
     },
-    /// Learners to be that are no outgoing voters, or an automatic end of what is not joint.
+    /// A future learner is not an outgoing voter, or `auto_leave` is set without a joint configuration.
     #[error("learners to be, or leaving by itself, in a configuration that is not joint for them")]
     NotJoint,
-    /// Bytes of a version that this program does not know.
+    /// The encoding has an unknown version.
     #[error("a configuration of version {version}, this program knows {VERSION}: a newer program wrote it")]
     Version {
         /// The version found.
         version: u8,
     },
-    /// Bytes that no program wrote.
+    /// The encoding is malformed.
     #[error("{len} bytes are no configuration")]
     Garbage {
-        /// How many bytes.
+        /// Its length in bytes.
         len: usize,
     },
 }
 
-/// What a node is in a configuration.
+/// A node's kind in a configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberKind {
-    /// Decides.
+    /// Votes.
     Voter,
-    /// Decides until the joint configuration is left; then it is a learner, or no member.
+    /// Votes until the joint configuration is left, then becomes a learner or is removed.
     Outgoing,
-    /// Gets the log.
+    /// Receives the log but does not vote.
     Learner,
-    /// No member.
+    /// Not a member.
     Stranger,
 }
 
 impl Membership {
-    /// The configuration that a group is founded with: these voters.
+    /// The initial configuration of a group with these voters.
     ///
     /// # Errors
     /// [`InvalidMembership`].
@@ -166,23 +167,23 @@ impl Membership {
         Ok(())
     }
 
-    /// The lists, to make another configuration of.
+    /// The lists, for building another configuration.
     pub fn to_members(&self) -> Members {
         let Membership { voters, outgoing, learners, learners_next, auto_leave, .. } = self.clone();
         Members { voters, outgoing, learners, learners_next, auto_leave }
     }
 
-    /// Who decides; ascending.
+    /// The voters, ascending.
     pub fn voters(&self) -> &[NodeId] {
         &self.voters
     }
 
-    /// Who decides as well while the configuration is joint; ascending.
+    /// The outgoing voters of a joint configuration, ascending.
     pub fn outgoing(&self) -> &[NodeId] {
         &self.outgoing
     }
 
-    /// Who gets the log and decides nothing; ascending.
+    /// The learners, ascending.
     pub fn learners(&self) -> &[NodeId] {
         &self.learners
     }
@@ -192,12 +193,12 @@ impl Membership {
         &self.learners_next
     }
 
-    /// Whether the leader leaves the joint configuration by itself.
+    /// Whether the leader leaves the joint configuration automatically.
     pub fn auto_leave(&self) -> bool {
         self.auto_leave
     }
 
-    /// Whether decisions take two majorities.
+    /// Whether decisions need two majorities.
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
@@ -207,7 +208,7 @@ impl Membership {
         self.voters.is_empty()
     }
 
-    /// What `node` is.
+    /// The kind of `node`.
     pub fn kind(&self, node: NodeId) -> MemberKind {
         if self.voters.contains(&node) {
             MemberKind::Voter
@@ -220,17 +221,17 @@ impl Membership {
         }
     }
 
-    /// Whether `node` takes part in decisions.
+    /// Whether `node` is a voter or an outgoing voter.
     pub fn is_voter(&self, node: NodeId) -> bool {
         matches!(self.kind(node), MemberKind::Voter | MemberKind::Outgoing)
     }
 
-    /// Whether `node` gets the log.
+    /// Whether `node` is a member of any kind.
     pub fn contains(&self, node: NodeId) -> bool {
         self.kind(node) != MemberKind::Stranger
     }
 
-    /// Every member once: voters, then who is only outgoing, then learners.
+    /// Every member once: voters, then the remaining outgoing voters, then learners.
     pub fn members(&self) -> impl Iterator<Item = NodeId> + '_ {
         let only_outgoing = self.outgoing.iter().filter(|node| !self.voters.contains(node));
         self.voters.iter().chain(only_outgoing).chain(&self.learners).copied()
@@ -238,7 +239,7 @@ impl Membership {
 
     // -- replicas -------------------------------------------------------------------------------------------------
 
-    /// Which replica of `node` is a member; none if the node is not.
+    /// The replica number of `node`; `NONE` if it is not a member.
     pub fn number_of(&self, node: NodeId) -> ReplicaNumber {
         let numbered = self.numbers.iter().find(|known| known.0 == node);
         match numbered {
@@ -258,14 +259,14 @@ impl Membership {
         self.next_number.is_some()
     }
 
-    /// Whether a replica is gone for good once this configuration is **committed**: it is not named, and its number was given before. (A
-    /// replica with a later number is to be added by a configuration that is still to come.)
+    /// Whether this configuration, once **committed**, permanently removes a replica: its number has been
+    /// assigned, but it is not listed. A replica with a higher number belongs to a future configuration.
     pub fn retires(&self, node: NodeId, number: ReplicaNumber) -> bool {
         number.is_some() && number < self.next_number && self.number_of(node) != number
     }
 
-    /// The lowest number that a replica of `node` has once this configuration is committed: its own if the node is named, that of the next
-    /// replica if it is not.
+    /// The lowest valid replica number for `node` once this configuration commits: its own if it is a member,
+    /// otherwise the next to be assigned.
     pub fn lowest_number(&self, node: NodeId) -> ReplicaNumber {
         let number = self.number_of(node);
         if number.is_some() { number } else { self.next_number() }
@@ -280,7 +281,8 @@ impl Membership {
         Membership { next_number: self.next_number(), ..self.clone() }
     }
 
-    /// Gives the members their numbers, if `before` has any: who was a member keeps its number, others get the next ones.
+    /// Assigns replica numbers if `before` is numbered. Existing members keep theirs, and new ones get the
+    /// next.
     pub(crate) fn numbered_after(mut self, before: &Membership) -> Membership {
         if !before.is_numbered() {
             return self;
@@ -300,7 +302,7 @@ impl Membership {
         self
     }
 
-    /// The same; whoever is added gets a higher number than this.
+    /// Ensures that members added later get numbers above `number`.
     pub(crate) fn numbered_above(mut self, number: ReplicaNumber) -> Membership {
         self.next_number = self.next_number.max(ReplicaNumber(number.0.saturating_add(1)));
         self
@@ -308,9 +310,11 @@ impl Membership {
 
     // -- bytes ----------------------------------------------------------------------------------------------------
 
-    /// The bytes: version, flags, the number of voters, outgoing voters, learners and learners to be (a byte each), then
-    /// their ids in this order. Version 2 goes on with the number of the next replica, and that of each of
-    /// [`Membership::members`]. All are 32 bits, little-endian. At most [`MEMBERSHIP_BYTES_MAX`].
+    /// Encodes the configuration in at most [`MEMBERSHIP_BYTES_MAX`] bytes.
+    ///
+    /// The version, the flags and the counts of voters, outgoing voters, learners and future learners take
+    /// one byte each. The ids follow in that order. Version 2 adds the next replica number, then the number
+    /// of each of [`Membership::members`]. Ids and numbers are 32 bits, little-endian.
     pub fn encode(&self) -> Vec<u8> {
         let lists = [&self.voters, &self.outgoing, &self.learners, &self.learners_next];
         let version = if self.is_numbered() { VERSION } else { VERSION_PLAIN };
@@ -324,10 +328,10 @@ impl Membership {
         bytes
     }
 
-    /// The configuration of some bytes: all of them, exactly as [`Membership::encode`] writes them.
+    /// Decodes exactly what [`Membership::encode`] writes, with no trailing bytes.
     ///
     /// # Errors
-    /// [`InvalidMembership`], whatever the bytes are.
+    /// [`InvalidMembership`] for any other input. It never panics.
     pub fn decode(bytes: &[u8]) -> Result<Membership, InvalidMembership> {
         let garbage = InvalidMembership::Garbage { len: bytes.len() };
         let is_numbered = bytes.first() == Some(&VERSION);
@@ -358,7 +362,7 @@ impl Membership {
         Ok(membership)
     }
 
-    /// The numbers behind the lists of version 2; `None` if they are none.
+    /// Reads the replica numbers that follow the lists in version 2; `None` if they are invalid.
     fn take_numbers(&mut self, bytes: &[u8]) -> Option<()> {
         let (numbers, rest) = bytes.as_chunks::<4>();
         let mut numbers = numbers.iter().map(|number| u32::from_le_bytes(*number));

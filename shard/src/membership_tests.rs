@@ -47,7 +47,7 @@ fn what_contradicts_itself_is_no_configuration() {
     assert_eq!(refused(joint), TooMany { voters: 8, members: 16 });
 }
 
-/// The bytes lie in logs and snapshots: they stay readable.
+/// This encoding is stored in logs and snapshots, so it must stay readable.
 #[test]
 fn the_bytes_of_version_one() {
     let joint = Members { auto_leave: true, ..lists(&[1, 300], &[1, 2], &[5], &[2]) };
@@ -61,7 +61,7 @@ fn the_bytes_of_version_one() {
     }
 }
 
-/// What `node` is named with.
+/// The replica number of `node`.
 fn number(membership: &Membership, node: u32) -> u32 {
     membership.number_of(NodeId(node)).0
 }
@@ -70,7 +70,7 @@ fn changed(membership: &Membership, steps: &[MemberStep]) -> Membership {
     membership.changed(&MembershipChange::of(steps)).unwrap()
 }
 
-/// The bytes lie in logs and snapshots: they stay readable.
+/// This encoding is stored in logs and snapshots, so it must stay readable.
 #[test]
 fn the_bytes_of_version_two() {
     let founding = Membership::founding(&nodes(&[1, 2, 3])).unwrap().with_numbers();
@@ -114,7 +114,7 @@ fn who_stays_keeps_its_number_and_who_comes_back_gets_another() {
     assert_eq!([1, 2, 3, 4].map(|node| number(&demoted, node)), [1, 3, 1, 2]);
 }
 
-/// A new member reads the configurations from before it was added, and is none the worse for it.
+/// A new member replays configurations from before it was added. They must not retire it.
 #[test]
 fn a_configuration_buries_only_numbers_that_were_given_before() {
     let first = Membership::founding(&nodes(&[1, 2, 3])).unwrap().with_numbers();
@@ -125,8 +125,8 @@ fn a_configuration_buries_only_numbers_that_were_given_before() {
     assert!(changed(&added, &[MemberStep::Remove(NodeId(4))]).retires(NodeId(4), ReplicaNumber(2)));
 }
 
-/// Programs that wrote them let removed members vote. And numbers by place would bury who never left: node 3 would be third among 1, 2
-/// and 3, and second among 1, 3 and 4.
+/// The versions that wrote them let removed members vote. Numbering by position would also retire a member
+/// that never left: node 3 is third among 1, 2 and 3, but second among 1, 3 and 4.
 #[test]
 fn a_configuration_without_numbers_means_first_replicas_and_buries_nobody() {
     let old = Membership::founding(&nodes(&[1, 3, 4])).unwrap();
@@ -143,7 +143,7 @@ fn a_configuration_without_numbers_means_first_replicas_and_buries_nobody() {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever the bytes say: an error, or a configuration that has exactly these bytes.
+    /// Any input gives either an error or a configuration that encodes to the same bytes.
     #[test]
     fn garbage_is_an_error(
         version in 1..=VERSION,

@@ -1,7 +1,7 @@
-//! What members of a group say to each other: one type per message, no payloads.
+//! The messages between group members: one type each, without payloads.
 //!
-//! The caller adds the addressing (the receiver's slot, the group's history id) and, for [`Append`], the
-//! payloads of the entries. `from` is handed to the receiving group beside the message.
+//! The caller adds the addressing (the receiver's slot and the group's creation id) and, for [`Append`], the
+//! entry payloads. It passes `from` to the receiving group alongside the message.
 
 use crate::{LogIndex, NodeId, Term};
 
@@ -20,24 +20,25 @@ pub struct Append {
     pub entry_term: Term,
     /// How many entries follow; 0 asks only whether `prev_index` matches (a probe).
     pub count: u32,
-    /// The leader's commit index. The receiver commits to `min(commit, prev_index + count)`: what it matched here.
+    /// The leader's commit index. The receiver commits only what this message matched:
+    /// `min(commit, prev_index + count)`.
     pub commit: LogIndex,
 }
 
-/// The answer to [`Append`]. Sent only when everything it vouches for is durable.
+/// The reply to [`Append`]. Sent only when everything that it acknowledges is durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct AppendReply {
     /// The follower's term.
     pub term: Term,
-    /// What became of it.
+    /// The outcome.
     pub outcome: AppendOutcome,
 }
 
-/// What became of an [`Append`].
+/// The outcome of an [`Append`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AppendOutcome {
-    /// The log equals the leader's up to here, durably: `prev_index + count` of the append that is answered, never the
-    /// follower's own last index.
+    /// The log is durable and matches the leader's up to this index. It is the append's `prev_index + count`,
+    /// never the follower's own last index.
     Matched(LogIndex),
     /// `prev_index` did not match.
     Rejected {
@@ -50,15 +51,15 @@ pub enum AppendOutcome {
     },
 }
 
-/// Leader to follower: "I lead this term", a commit index, and a round of ReadIndex to confirm (0: none).
+/// From leader to follower: asserts leadership, and carries a commit index and an optional ReadIndex round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Heartbeat {
     /// The leader's term.
     pub term: Term,
     /// `min(commit, matched of this follower)`: safe to commit to without a log check.
     pub commit: LogIndex,
-    /// Round of leadership confirmation, returned in the reply. 0 if none is wanted: then no reply is sent unless
-    /// the follower's term is higher.
+    /// The round to confirm, echoed in the reply. If it is 0, the follower replies only if its term is
+    /// higher.
     pub round: u64,
 }
 
@@ -71,12 +72,12 @@ pub struct HeartbeatReply {
     pub round: u64,
 }
 
-/// Follower to leader: which index is confirmed from now on? (Dissertation, 6.4: reads on followers.)
+/// From follower to leader: requests a confirmed read index (dissertation, 6.4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ReadIndexRequest {
     /// The follower's term.
     pub term: Term,
-    /// Returned with the answer. Never used twice by one member, not even after a restart.
+    /// Echoed in the reply. A member never reuses an id, even after a restart.
     pub id: u64,
 }
 
@@ -85,14 +86,14 @@ pub struct ReadIndexRequest {
 pub struct ReadIndexReply {
     /// The sender's term.
     pub term: Term,
-    /// Of the question.
+    /// The id of the request.
     pub id: u64,
-    /// The leader's commit index at the start of a round that began after the question came, and was confirmed. `None`: the
-    /// sender does not lead.
+    /// The leader's commit index at the start of a confirmed round that began after the request arrived.
+    /// `None` if the sender is not the leader.
     pub index: Option<LogIndex>,
 }
 
-/// RequestVote, or its rehearsal: PreVote (dissertation, 9.6).
+/// RequestVote or PreVote (dissertation, 9.6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct VoteRequest {
     /// Whether this only asks if a vote would be given. Then `term` is the term the candidate *would* campaign in.
@@ -130,7 +131,7 @@ pub struct TermQuery {
 pub struct TermReport {
     /// The sender's term.
     pub term: Term,
-    /// Who takes part in decisions by the sender's configuration in force: they are to be asked as well.
+    /// The voters of the sender's current configuration. The receiver must query them too.
     pub voters: Vec<NodeId>,
 }
 

@@ -1,4 +1,4 @@
-//! How far a peer's log is, as its leader sees it (the states of etcd-io/raft).
+//! A peer's replication progress, as the leader sees it (the states of etcd-io/raft).
 
 use std::time::Duration;
 
@@ -8,29 +8,29 @@ use crate::{LogIndex, Moment};
 /// How the leader sends to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum State {
-    /// Where the logs part is not known: one append at a time until one matches.
+    /// The point of divergence is unknown. Send one append at a time until one matches.
     Probe,
     /// Appends are pipelined within the window, `next` runs ahead of `matched`.
     Replicate,
-    /// The peer needs entries that the log no longer has: nothing is sent until a snapshot brought it to `next - 1`.
+    /// The peer needs compacted entries. Send nothing until a snapshot brings it to `next - 1`.
     Snapshot,
 }
 
-/// One peer. Four of them lie inline in a leader, so every byte counts.
+/// One peer's progress. A leader stores four inline, so every byte counts.
 #[derive(Clone, Copy, Debug, Hash)]
 pub(crate) struct Progress {
-    /// The peer's log is durable and equal up to here. Invariant: `matched < next`.
+    /// The peer's log is durable and matches up to this index. Invariant: `matched < next`.
     pub(crate) matched: LogIndex,
     /// Next index to send.
     pub(crate) next: LogIndex,
-    /// Lower half of the last index of the oldest message in flight, while there are two or more. In `Snapshot`: when a word of
-    /// the attempt came last, see [`coarse`].
+    /// With two or more messages in flight, the low half of the oldest one's last index. In `Snapshot`: the
+    /// [`coarse`] time of the last progress report.
     pub(crate) oldest_last: u32,
-    /// Its bytes. In `Snapshot`: when the peer was asked last.
+    /// That message's bytes. In `Snapshot`: the time of the last probe.
     pub(crate) oldest_bytes: u32,
     /// Bytes of all messages in flight.
     pub(crate) inflight_bytes: u32,
-    /// Messages in flight. Only `Replicate` counts.
+    /// Messages in flight. Counted only in `Replicate`.
     pub(crate) inflight_count: u16,
     /// How to send.
     pub(crate) state: State,
@@ -40,23 +40,23 @@ pub(crate) struct Progress {
 
 const _: () = assert!(size_of::<Progress>() == 32);
 
-/// In `Probe`: a probe is out, wait for its answer.
+/// In `Probe`: a probe is in flight.
 const PROBE_SENT: u8 = 1;
 /// The next entries are being read from disk.
 const LOADING: u8 = 2;
-/// The peer answered since the leader's deadline last passed: nothing has to be repeated.
+/// The peer has replied since the leader's last deadline, so no retry is needed.
 const ANSWERED: u8 = 4;
 
 /// About a millisecond.
 const COARSE_SHIFT: u32 = 20;
 
-/// A moment in about milliseconds, which wraps after fifty days.
+/// A time in units of about a millisecond. It wraps after fifty days.
 fn coarse(at: Moment) -> u32 {
     (at.0 >> COARSE_SHIFT) as u32
 }
 
 impl Progress {
-    /// A peer of which nothing is known; `next` is tried first.
+    /// A peer with unknown progress; the first probe is at `next`.
     pub(crate) fn probe(next: LogIndex) -> Progress {
         Progress {
             matched: LogIndex(0),
@@ -70,14 +70,15 @@ impl Progress {
         }
     }
 
-    /// What was in flight is lost, or may be: ask where the peer is.
+    /// Returns to probing, because the messages in flight may be lost.
     pub(crate) fn become_probe(&mut self, ring: &mut Ring) {
-        // From `Replicate`, `next` was a hope, `matched` is certain. Otherwise `next` is the best guess there is.
+        // In `Replicate`, `next` is optimistic and only `matched` is certain. Otherwise `next` is the best
+        // guess.
         let next = if self.state == State::Replicate { self.matched.next() } else { self.next };
         self.become_probe_at(ring, next);
     }
 
-    /// Probe at `next`, or behind what matched.
+    /// Probes at `next`, or just after `matched` if that is later.
     pub(crate) fn become_probe_at(&mut self, ring: &mut Ring, next: LogIndex) {
         self.state = State::Probe;
         self.flags &= !(PROBE_SENT | LOADING);
@@ -85,7 +86,7 @@ impl Progress {
         self.forget_inflights(ring);
     }
 
-    /// The peer's log is known to be equal up to `matched`: send from there.
+    /// Starts pipelining after `matched`.
     pub(crate) fn become_replicate(&mut self, ring: &mut Ring) {
         self.state = State::Replicate;
         self.flags &= !(PROBE_SENT | LOADING);
@@ -93,7 +94,7 @@ impl Progress {
         self.forget_inflights(ring);
     }
 
-    /// The peer waits for a snapshot that contains `base` at least.
+    /// Waits for a snapshot that reaches at least `base`.
     pub(crate) fn become_snapshot(&mut self, ring: &mut Ring, base: LogIndex, now: Moment) {
         self.state = State::Snapshot;
         self.flags &= !(PROBE_SENT | LOADING);
@@ -102,19 +103,19 @@ impl Progress {
         (self.oldest_last, self.oldest_bytes) = (coarse(now), coarse(now));
     }
 
-    /// In `Snapshot`: a word of the attempt came.
+    /// In `Snapshot`: records a progress report.
     pub(crate) fn snapshot_moved(&mut self, now: Moment) {
         if self.state == State::Snapshot {
             self.oldest_last = coarse(now);
         }
     }
 
-    /// In `Snapshot`: the peer is asked whether it needs it still.
+    /// In `Snapshot`: records a probe of whether the peer still needs the snapshot.
     pub(crate) fn snapshot_asked(&mut self, now: Moment) {
         self.oldest_bytes = coarse(now);
     }
 
-    /// In `Snapshot`: the attempt is as if nothing had been heard of it for so long.
+    /// In `Snapshot`: backdates the last progress report by `silence`, so that the attempt expires sooner.
     pub(crate) fn snapshot_refused(&mut self, now: Moment, silence: Duration) {
         if self.state == State::Snapshot {
             let silence = coarse(Moment(0).after(silence));
@@ -122,7 +123,7 @@ impl Progress {
         }
     }
 
-    /// In `Snapshot`: how long ago a word of the attempt came, and the peer was asked.
+    /// In `Snapshot`: the time since the last progress report, and since the last probe.
     pub(crate) fn snapshot_since(&self, now: Moment) -> (Duration, Duration) {
         let since =
             |then: u32| Duration::from_nanos(u64::from(coarse(now).wrapping_sub(then)) << COARSE_SHIFT);
@@ -149,14 +150,14 @@ impl Progress {
         self.flags |= ANSWERED;
     }
 
-    /// Whether the peer answered since this was asked last.
+    /// Whether the peer has replied since the previous call.
     pub(crate) fn take_answered(&mut self) -> bool {
         let answered = self.flags & ANSWERED != 0;
         self.flags &= !ANSWERED;
         answered
     }
 
-    /// Whether the leader waits for an answer, and has to ask again if none comes.
+    /// Whether the leader awaits a reply and must retry if none arrives.
     pub(crate) fn awaits_answer(&self) -> bool {
         match self.state {
             State::Probe => true,

@@ -2,14 +2,14 @@
 
 use crate::LogIndex;
 
-/// Other nodes that a group knows, at most: members, and guests that are none.
+/// The maximum number of other nodes that a group tracks, including guests.
 pub(crate) const PEERS_MAX: usize = 15;
 
-/// A set of peers, by position in the group's list of peers, and perhaps this node itself.
+/// A set of peer positions, which may include this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct PeerSet(u16);
 
-/// Where this node itself is in a set.
+/// This node's own position in a set.
 pub(crate) const SELF: usize = PEERS_MAX;
 
 const _: () = assert!(SELF < u16::BITS as usize && PEERS_MAX > crate::membership::MEMBERS_MAX);
@@ -34,7 +34,7 @@ impl PeerSet {
         self.0 == 0
     }
 
-    /// Those of the first `count` positions.
+    /// The subset in the first `count` positions.
     pub(crate) fn first(self, count: usize) -> PeerSet {
         PeerSet(self.0 & ((1 << count) - 1))
     }
@@ -52,7 +52,7 @@ impl PeerSet {
         (0..u16::BITS as usize).filter(move |&peer| self.contains(peer))
     }
 
-    /// Those that are in both.
+    /// The peers in both sets.
     pub(crate) fn intersection(self, other: PeerSet) -> PeerSet {
         PeerSet(self.0 & other.0)
     }
@@ -61,13 +61,12 @@ impl PeerSet {
         self.0.count_ones() as usize
     }
 
-    /// Whether these peers, of which only the first `peer_count` count, plus this node itself, are a majority of
-    /// `peer_count + 1` voters.
+    /// Whether this node and the set's peers below `peer_count` are a majority of `peer_count + 1` voters.
     pub(crate) fn is_quorum_with_self(self, peer_count: usize) -> bool {
         self.first(peer_count).count() + 1 >= quorum(peer_count + 1)
     }
 
-    /// Whether these of `peer_count` peers are a majority of the group without this node.
+    /// Whether the set's peers below `peer_count` are a majority without this node.
     pub(crate) fn is_quorum_of_others(self, peer_count: usize) -> bool {
         self.first(peer_count).count() >= quorum(peer_count + 1)
     }
@@ -78,8 +77,7 @@ pub(crate) fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// The highest index that a majority of `indexes` has reached: the upper median's lower neighbour, so to speak.
-/// `indexes` holds one index per voter and is reordered.
+/// The highest index that a majority has reached. `indexes` holds one index per voter and is reordered.
 pub(crate) fn reached_by_quorum(indexes: &mut [LogIndex]) -> LogIndex {
     match *indexes {
         [] => LogIndex(0),

@@ -1,9 +1,9 @@
 //! Linearizable reads without log entries: ReadIndex (dissertation, 6.4), in rounds.
 //!
-//! A round asks every peer whether this node still leads. One round is out at a time; reads that come meanwhile share
-//! the next one. What a round confirms is the commit index at the moment the round *started*, after all its reads were
-//! registered; and no round starts before the leader has committed an entry of its own term, because until then its
-//! commit index may be behind what earlier leaders acknowledged.
+//! A round asks every peer whether this node still leads. One round is in flight at a time, and reads that
+//! arrive meanwhile share the next one. A round confirms the commit index at its *start*, after all its reads
+//! were registered. No round starts until the leader has committed an entry of its own term, because until
+//! then its commit index may lag what earlier leaders acknowledged.
 
 use crate::members::PositionMap;
 use crate::mutant;
@@ -11,20 +11,20 @@ use crate::quorum::PeerSet;
 use crate::role::{Flags, RoleState};
 use crate::{Env, Group, Heartbeat, HeartbeatReply, LogIndex, NodeId, Refused, Route, Sink};
 
-/// The rounds of a leader. Numbers are never used twice in a group's life, so replies to old rounds are recognised.
+/// A leader's read rounds. A member never reuses a round number, so it recognises stale replies.
 #[derive(Clone, Debug, Hash)]
 pub(crate) struct Reads {
-    /// The round that reads registered now belong to: the one after the round that is out, or after the last one.
+    /// The next round, which newly registered reads join.
     pub(crate) collecting: u64,
-    /// The commit index when the round that is out started.
+    /// The commit index at the start of the current round.
     index: LogIndex,
     /// Peers that confirmed it.
     confirmed: PeerSet,
-    /// An answer came since the leader's deadline last passed.
+    /// A reply has arrived since the leader's last deadline.
     answered: bool,
-    /// Questions of followers for the next round, one per peer at most: position and number.
+    /// Follower requests for the next round, at most one per peer: position and id.
     asked: Vec<(u8, u64)>,
-    /// Those that take part in the round that is out.
+    /// Follower requests in the current round.
     pub(crate) in_round: Vec<(u8, u64)>,
 }
 
@@ -41,7 +41,7 @@ impl Reads {
         }
     }
 
-    /// A follower's question takes part in the next round. A later one of the same follower stands for its earlier ones.
+    /// Adds a follower's request to the next round, superseding its earlier one.
     pub(crate) fn ask(&mut self, peer: usize, id: u64) {
         match self.asked.iter_mut().find(|question| usize::from(question.0) == peer) {
             Some(question) => question.1 = id,
@@ -49,13 +49,13 @@ impl Reads {
         }
     }
 
-    /// Leadership begins or ends: questions to it get no answer.
+    /// Drops all follower requests when leadership begins or ends.
     pub(crate) fn clear_forwarded_requests(&mut self) {
         self.asked.clear();
         self.in_round.clear();
     }
 
-    /// Peers have other positions now.
+    /// Remaps the peer positions.
     pub(crate) fn move_peers(&mut self, moves: &PositionMap) {
         self.confirmed = moves.set(self.confirmed);
         for questions in [&mut self.asked, &mut self.in_round] {
@@ -64,7 +64,7 @@ impl Reads {
         }
     }
 
-    /// The round that is out, if one is.
+    /// The round in flight, if there is one.
     fn open_round(&self) -> u64 {
         self.collecting - 1
     }
@@ -84,7 +84,7 @@ impl Group {
         Ok(self.cold.leader.reads.collecting)
     }
 
-    /// Answer to [`Heartbeat`].
+    /// Handles the reply to a [`Heartbeat`].
     pub fn on_heartbeat_reply<S: Sink>(
         &mut self,
         env: &mut Env<'_, S>,
@@ -108,7 +108,7 @@ impl Group {
         self.maybe_confirm_reads(env);
     }
 
-    /// Starts a round if reads wait, none is out, and an entry of this term is committed.
+    /// Starts a round if reads are waiting, none is in flight, and an entry of this term is committed.
     pub(crate) fn maybe_start_round<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let may_start = self.flags.has(Flags::READS_WAIT) && !self.flags.has(Flags::ROUND_OPEN);
         if !may_start || !self.has_committed_in_term() {
@@ -148,11 +148,12 @@ impl Group {
         let (round, index) = (reads.open_round(), reads.index);
         env.sink.reads_confirmed(round, index);
         self.answer_forwarded(env, index);
-        // Reads came while the round was out: theirs starts now. A single voter's ended at once, so this ends too.
+        // Start the round for reads that arrived meanwhile. A sole voter confirms at once and has none
+        // waiting, so the recursion ends.
         self.maybe_start_round(env);
     }
 
-    /// At the leader's deadline: asks those again that have not confirmed the round that is out.
+    /// At the leader's deadline, resends the current round to peers that have not confirmed it.
     pub(crate) fn repeat_round<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         if !self.flags.has(Flags::ROUND_OPEN) || std::mem::take(&mut self.cold.leader.reads.answered) {
             return;
@@ -164,15 +165,15 @@ impl Group {
         }
     }
 
-    /// "I lead this term", to one peer in contact, with the commit index as far as the peer's log is known to match, and
-    /// with the round that is out.
+    /// Sends a reachable peer a heartbeat with the current round and the commit index, capped at its match
+    /// index.
     pub(crate) fn send_heartbeat<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize) {
         if self.is_reachable(env.config, peer) {
             self.announce(env, peer);
         }
     }
 
-    /// The same, to whoever asks, in contact or not.
+    /// Sends a heartbeat even if the peer is not in contact.
     pub(crate) fn announce<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize) {
         debug_assert!(matches!(self.role, RoleState::Leader(_)));
         let route = self.route(peer);
@@ -218,7 +219,7 @@ mod tests {
         assert!(led.outputs.heartbeats.is_empty(), "with the end of the turn");
         led.flush();
         assert_eq!(led.outputs.heartbeats.iter().filter(|(_, beat)| beat.round == round).count(), 2);
-        // What is committed while the round is out does not belong to it.
+        // Commits during the round do not change its index.
         led.propose().expect("it leads");
         led.durable(2);
         led.matched(2, 2);

@@ -12,15 +12,16 @@ use crate::{
     Term, VOTERS_MAX,
 };
 
-/// A leader repeats what got no answer after so many heartbeat intervals.
+/// Heartbeat intervals before a leader retries an unanswered message.
 const REPEAT_AFTER_INTERVALS: u32 = 3;
 
 impl Group {
-    /// Appends `count` entries of `bytes` payload bytes together, if this node leads. The caller writes them, then calls
-    /// [`Group::flush`] once per turn and group.
+    /// On a leader, appends `count` entries with a total payload of `bytes`. The caller writes them, then
+    /// calls [`Group::flush`] once per turn.
     ///
     /// # Errors
-    /// [`Refused::NotLeader`], [`Refused::Transferring`], [`Refused::TooMuchUncommitted`]: nothing was appended.
+    /// [`Refused::NotLeader`], [`Refused::Transferring`], [`Refused::TooMuchUncommitted`]: nothing was
+    /// appended.
     pub fn propose<S: Sink>(
         &mut self,
         env: &mut Env<'_, S>,
@@ -36,13 +37,13 @@ impl Group {
         self.check_uncommitted(env.config, count)?;
         let proposed = Proposed { first: self.tail.last.next(), term: self.term, epoch: self.epoch() };
         self.uncommitted_bytes = self.uncommitted_bytes.saturating_add(bytes);
-        // The last run is this term's since its no-op.
+        // The leader's no-op has already started a run for this term.
         self.tail.last = self.tail.last.plus(u64::from(count));
         Ok(proposed)
     }
 
-    /// Sends what the turn left to send: appends to every peer whose window is open, the next read round or question to the
-    /// leader. Once per turn for each group that was proposed to or read from.
+    /// Sends pending appends to every peer with an open window, and the next read round or read index
+    /// request. Call it once per turn for each group that received proposals or reads.
     pub fn flush<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         if !self.is_leader() {
             return self.maybe_ask_leader(env);
@@ -53,7 +54,7 @@ impl Group {
         self.maybe_start_round(env);
     }
 
-    /// Tells followers the commit index if no append has told them since it moved. The caller calls it ~5 ms after
+    /// Sends the commit index to followers that have not received it with an append. Call it about 5 ms after
     /// [`Sink::committed`] on a leader.
     pub fn flush_commit<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         if !self.is_leader() {
@@ -61,7 +62,7 @@ impl Group {
         }
         self.flags.set(Flags::COMMIT_FLUSHED);
         for peer in 0..self.peers() {
-            // Who has not acknowledged so far is told when it does.
+            // A peer that lags gets the commit index when it acknowledges.
             let has_it = self.progress(peer).is_some_and(|progress| progress.matched >= self.commit);
             if has_it && !self.commit_sent.contains(peer) {
                 self.send_heartbeat(env, peer);
@@ -69,7 +70,7 @@ impl Group {
         }
     }
 
-    /// Entries that [`Sink::fit`] reported as loading are in memory.
+    /// Resumes sending once the entries that [`Sink::fit`] reported as loading are in memory.
     pub fn on_entries_loaded<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         for peer in 0..self.peers() {
             let RoleState::Leader(leader) = &mut self.role else { return };
@@ -88,7 +89,7 @@ impl Group {
         while self.send_append(env, peer) {}
     }
 
-    /// Sends one append, if it may. Returns whether another may follow.
+    /// Sends one append if allowed. Returns whether another may follow.
     fn send_append<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize) -> bool {
         let route = self.route(peer);
         let RoleState::Leader(leader) = &mut self.role else { return false };
@@ -108,7 +109,7 @@ impl Group {
         };
         let older = &self.cold.older_runs;
         let prev_index = LogIndex(progress.next.0 - 1);
-        // The last run begins at the base or behind it: the steady path need not look at the cold base.
+        // The last run starts at or after the base, so the hot path need not read the base from cold state.
         if prev_index < self.tail.run_first && prev_index < older.base {
             self.begin_snapshot(env, peer);
             return false;
@@ -147,8 +148,7 @@ impl Group {
         !is_probe
     }
 
-    /// Asks a peer again that has not answered, without entries: do you have what was sent? The answer frees the window or
-    /// shows what got lost.
+    /// Sends an empty append to a silent peer. The reply either frees the window or shows what was lost.
     fn repeat_append<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize) {
         let Some(progress) = self.progress(peer) else { return };
         let prev_index = LogIndex(progress.next.0 - 1);
@@ -177,8 +177,8 @@ impl Group {
         }
     }
 
-    /// Starts over with a peer that may be in another life: what it acknowledged in the life before is not counted any more. (Its
-    /// disk may have lost it, see `lost.rs`.) It is asked where it is, beginning where it was.
+    /// Resets a peer that may have restarted. Its earlier acknowledgements no longer count, because its disk
+    /// may have lost them (see `lost.rs`). Probing starts from its last known position.
     pub(crate) fn forget_progress<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let (progress, ring) = leader.progress(&mut self.cold.leader, peer);
@@ -189,14 +189,15 @@ impl Group {
         self.reset_progress(env, peer);
     }
 
-    /// Sees to it that the leader's deadline comes while there is something that may have to be repeated. It is not moved
-    /// with every append: it comes, finds that answers came, and moves on.
+    /// Arms the leader's retry deadline. Appends do not push it back: it fires, sees whether replies have
+    /// arrived, and rearms.
     pub(crate) fn arm_retry<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let at = env.now.after(env.config.heartbeat_interval * REPEAT_AFTER_INTERVALS);
         self.deadline = self.deadline.min(at);
     }
 
-    /// The leader's deadline: repeats what got no answer since the last one, and stays armed while answers are awaited.
+    /// Retries messages that have gone unanswered since the last deadline, and rearms while replies are
+    /// outstanding.
     pub(crate) fn on_leader_deadline<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         self.deadline = crate::Moment::NEVER;
         let (mut is_waiting, mut awaits_snapshot) = (self.flags.has(Flags::ROUND_OPEN), false);
@@ -233,7 +234,7 @@ impl Group {
 
     // -- acknowledgements -----------------------------------------------------------------------------------------
 
-    /// Answer to [`Append`].
+    /// Handles the reply to an [`Append`].
     pub fn on_append_reply<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId, message: &AppendReply) {
         let Some(peer) = self.sender(from, message.term) else { return };
         if message.term > self.term {
@@ -260,14 +261,15 @@ impl Group {
         }
     }
 
-    /// The same, and then what a leader does about the configuration; last, because positions may change.
+    /// Handles the outcome, then advances any membership change. That comes last because positions may
+    /// change.
     #[cold]
     fn on_outcome_slow_path<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize, outcome: AppendOutcome) {
         self.on_outcome(env, peer, outcome);
         self.advance_membership(env);
     }
 
-    /// Inlined: the plain way of [`Group::on_append_reply`] is the hottest there is, and the other one is rare.
+    /// Inlined, because the fast path of [`Group::on_append_reply`] is the hottest code in the crate.
     #[inline(always)]
     fn on_matched<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize, index: LogIndex) {
         if index > self.tail.last {
@@ -279,14 +281,14 @@ impl Group {
         progress.set_answered();
         match progress.state {
             State::Replicate => progress.arrived(ring, index),
-            // A late answer from before the probe says nothing about the way as it is now, unless it is news.
+            // A stale reply from before the probe says nothing about the current route.
             State::Probe if !advanced && index < progress.matched => return,
             State::Probe => {
                 progress.matched = index;
                 progress.become_replicate(ring);
             }
             State::Snapshot if index < self.cold.older_runs.base => {
-                // It has what it was to get, and the log was cut further meanwhile.
+                // The peer installed the snapshot, but the log has been compacted further since.
                 let is_outrun = index.next() >= progress.next;
                 return if is_outrun {
                     self.begin_snapshot(env, peer)
@@ -329,7 +331,7 @@ impl Group {
             State::Replicate => prev_index < progress.next,
             State::Snapshot => false,
         };
-        // Matched once is matched for good in one term: a refusal of that came late (or the peer lost its log).
+        // A match holds for the whole term, so a rejection below it is stale (or the peer lost its log).
         if !is_current || prev_index <= progress.matched {
             return;
         }
@@ -337,8 +339,8 @@ impl Group {
             return self.refuse_message();
         }
         progress.set_answered();
-        // Whole terms are skipped: nothing of a term above the hint's can match at or before the hint. A hint before the
-        // log's start stays as it is, and calls for a snapshot.
+        // Skip whole terms: no entry with a term above the hint's can match at or before the hint. A hint
+        // before the start of the log is kept, and leads to a snapshot.
         let jump = self.tail.last_at_most(&self.cold.older_runs, hint_index, hint_term);
         let next =
             if hint_index < self.cold.older_runs.base { hint_index } else { jump }.next().min(prev_index);
@@ -349,7 +351,8 @@ impl Group {
 
     // -- commit ---------------------------------------------------------------------------------------------------
 
-    /// Commits what is durable on a majority, if it is of this term (Raft paper, 5.4.2). The own copy counts by `durable`.
+    /// Commits entries of this term that are durable on a majority (Raft paper, 5.4.2). The leader's own copy
+    /// counts only up to `durable`.
     pub(crate) fn maybe_commit<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let RoleState::Leader(leader) = &self.role else { return };
         let own = if mutant::OWN_COPY_EARLY.on() { self.tail.last } else { self.durable };
@@ -374,7 +377,7 @@ impl Group {
         }
     }
 
-    /// The index that a quorum has reached, if not every peer is a voter, or more than one majority decides.
+    /// The index that a quorum has reached, for configurations that are joint or have non-voters.
     #[cold]
     fn reached_by_voters(&self, own: LogIndex) -> LogIndex {
         let matched = |peer: usize| self.progress(peer).map_or(LogIndex(0), |progress| progress.matched);
@@ -390,12 +393,12 @@ impl Group {
         env.sink.committed(index);
     }
 
-    /// Everything this group wrote up to the write of `epoch` that ended at `last` is durable. Completions of an epoch that
-    /// ended (the log was truncated since) are ignored: the truncating write's own completion covers what stayed. On any
-    /// member [`Group::applicable`] may have moved afterwards.
+    /// Reports that this group's writes are durable up to the one in `epoch` that ends at `last`. A
+    /// completion from before the latest truncation is ignored, because the truncating write's completion
+    /// covers the surviving entries. [`Group::applicable`] may advance in any role.
     ///
     /// # Panics
-    /// If `last` is beyond the log: the caller reports a write that the group never asked for.
+    /// If `last` is past the end of the log: the group never requested that write.
     pub fn on_durable<S: Sink>(&mut self, env: &mut Env<'_, S>, epoch: u32, last: LogIndex) {
         let last = if mutant::ABA.on() { last.min(self.tail.last) } else { last };
         if (epoch != self.epoch() && !mutant::ABA.on()) || last <= self.durable {
@@ -422,7 +425,8 @@ impl Group {
         assert!(index <= self.applicable(), "applied {index}, applicable is {}", self.applicable());
     }
 
-    /// The position of a message's sender, if there is a way to it and the term is sane; otherwise the message is counted.
+    /// The sender's position. Counts the message as refused if the sender is unknown or the term is out of
+    /// range.
     #[inline]
     pub(crate) fn sender(&mut self, from: NodeId, term: Term) -> Option<usize> {
         let peer = self.peer(from).filter(|_| term.0 <= NUMBER_MAX);
@@ -432,7 +436,7 @@ impl Group {
         peer
     }
 
-    /// Whether the way to a peer is known.
+    /// Whether the peer has a route.
     pub(crate) fn has_route(&self, peer: usize) -> bool {
         self.route(peer) != Route::NONE
     }

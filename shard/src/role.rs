@@ -1,4 +1,4 @@
-//! The roles of a member, each with the data that only it has.
+//! The roles of a member, each with its own state.
 
 use crate::LogIndex;
 use crate::Role;
@@ -12,10 +12,10 @@ use crate::transfer::Transfer;
 /// Peers whose progress is part of the hot state. A group of more than five voters keeps the rest in the cold part.
 pub(crate) const INLINE_PEERS: usize = 4;
 
-/// What this member is, with the data that goes with it.
+/// A member's role and that role's state.
 ///
-/// The tag hides in a spare value of the first peer's [`crate::progress::State`], or the group would not fit into four
-/// cache lines; the assertion on its size guards that.
+/// The discriminant uses a niche in the first peer's [`crate::progress::State`]. Otherwise the group would
+/// not fit in four cache lines, which a size assertion checks.
 #[derive(Clone, Hash)]
 pub(crate) enum RoleState {
     Follower(Follower),
@@ -27,15 +27,15 @@ pub(crate) enum RoleState {
 /// Follows a leader, or waits for one.
 #[derive(Clone, Copy, Debug, Default, Hash)]
 pub(crate) struct Follower {
-    /// The leader was heard on its present route and since contact with it began. While that holds and contact lasts,
-    /// there is no deadline.
+    /// The leader has been heard on its current route since contact began. While this holds and contact
+    /// lasts, there is no deadline.
     pub(crate) heard: bool,
 }
 
-/// Asks whether it would be elected.
+/// Runs a pre-vote.
 #[derive(Clone, Copy, Debug, Default, Hash)]
 pub(crate) struct PreCandidate {
-    /// Peers that would.
+    /// Peers that granted the pre-vote.
     pub(crate) granted: PeerSet,
 }
 
@@ -44,18 +44,19 @@ pub(crate) struct PreCandidate {
 pub(crate) struct Candidate {
     /// Peers that voted for this node.
     pub(crate) granted: PeerSet,
-    /// The own vote is durable; before that it does not count.
+    /// This node's own vote is durable, and therefore counts.
     pub(crate) own_vote: bool,
 }
 
-/// Leads: the part that every proposal touches.
+/// The leader state that every proposal touches.
 #[derive(Clone, Hash)]
 pub(crate) struct Leader {
-    /// Of the first peers; the rest is in [`LeaderCold`].
+    /// Progress of the first peers. The rest is in [`LeaderCold`].
     pub(crate) progress: [Progress; INLINE_PEERS],
 }
 
-/// Leads: the part that the steady path does not need. Kept between leaderships for its buffers; cleared at the start.
+/// The leader state that the hot path does not need. Its buffers are reused across terms; an election resets
+/// it.
 #[derive(Clone, Hash)]
 pub(crate) struct LeaderCold {
     /// Progress of the peers that are not inline.
@@ -64,11 +65,11 @@ pub(crate) struct LeaderCold {
     pub(crate) rings: [Ring; PEERS_MAX],
     /// Rounds of ReadIndex.
     pub(crate) reads: Reads,
-    /// What its lease rests on.
+    /// The evidence for the lease.
     pub(crate) lease: Lease,
-    /// The leader transfer under way.
+    /// The leader transfer in progress.
     pub(crate) transfer: Option<Transfer>,
-    /// Payload bytes of the older part of what is uncommitted, and where that part ends: see `uncommitted.rs`.
+    /// The payload bytes and last index of the older uncommitted entries. See `uncommitted.rs`.
     pub(crate) older_bytes: u32,
     pub(crate) older_end: LogIndex,
 }
@@ -113,7 +114,7 @@ impl RoleState {
     }
 }
 
-/// One-bit facts of the hot state, so that the steady path need not look at the cold one.
+/// Flags in the hot state that spare the hot path from reading the cold state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Flags(u8);
 
@@ -122,23 +123,24 @@ impl Flags {
     pub(crate) const UNSAVED: Flags = Flags(1);
     /// Reads wait for the next round.
     pub(crate) const READS_WAIT: Flags = Flags(2);
-    /// A round is out.
+    /// A read round is in flight.
     pub(crate) const ROUND_OPEN: Flags = Flags(4);
-    /// A leader transfer is under way.
+    /// A leader transfer is in progress.
     pub(crate) const TRANSFER: Flags = Flags(8);
     /// `LeaderCold::older_bytes` and `older_end` are valid.
     pub(crate) const OLDER_BYTES: Flags = Flags(16);
-    /// The caller asked for the commit index to be told since it moved: who matches late is told at once.
+    /// The caller has flushed the current commit index, so a peer that catches up gets it at once.
     pub(crate) const COMMIT_FLUSHED: Flags = Flags(32);
-    /// Follower: reads wait for the leader's answer, or for the next question to it.
+    /// On a follower: forwarded reads are waiting.
     pub(crate) const FORWARD: Flags = Flags(64);
-    /// Decisions cannot be taken by counting peers: the configuration is joint, has learners, is without this node or not
-    /// committed yet, or there are peers that are no members (see `members.rs`); or this node cannot read its log (`lost.rs`).
+    /// A quorum cannot be found by simply counting peers. The configuration is joint, is uncommitted, has
+    /// learners or excludes this node; or some peers are departing (`members.rs`); or the log is unreadable
+    /// (`lost.rs`).
     pub(crate) const SLOW_PATH: Flags = Flags(128);
-    /// The disk lost something that this member had vouched for: see `lost.rs`. It has the bit of [`Flags::ROUND_OPEN`], because such a
-    /// member never leads and no bit was left: ask [`crate::Group::has_losses`].
+    /// The disk lost acknowledged data; see `lost.rs`. No bit was free, so this shares the bit of
+    /// [`Flags::ROUND_OPEN`]: such a member never leads. Test it with [`crate::Group::has_losses`].
     pub(crate) const LOST: Flags = Flags(4);
-    /// All that end with leadership.
+    /// The flags that are cleared when a leader steps down.
     pub(crate) const LEADERSHIP: Flags = Flags(2 | 4 | 8 | 16 | 32);
 
     pub(crate) fn has(self, flag: Flags) -> bool {

@@ -1,21 +1,24 @@
-//! Client sessions: each command is executed exactly once, however often it is proposed (dissertation, 6.3).
+//! Client sessions: each command executes exactly once, however often it is proposed (dissertation, 6.3).
 //!
-//! A [`SessionTable`] is part of the replicated state of a group: every member feeds it the same [`SessionEntry`]s in log
-//! order, and it answers the same everywhere. It reads no clock. An entry carries the time its leader stamped it with, and the
-//! table's time is the highest one it has seen; so a session ends at the same entry on every member.
+//! A [`SessionTable`] is part of a group's replicated state. Every member feeds it the same [`SessionEntry`]s
+//! in log order and gets the same results. It reads no clock: the leader timestamps each entry, and the table
+//! uses the highest timestamp so far. A session therefore expires at the same entry on every member.
 //!
-//! A client opens a session, numbers its commands 1, 2, 3, ... and repeats a command under **the same number** until it is
-//! answered. With each command it says below which number it has all answers ([`SessionOp::Command::answered_below`]); replies below
-//! are forgotten, and at most [`SESSION_WINDOW`] numbers are open at once. Sessions end when they are closed, when they were not
-//! used for the time the leader's entries name, and, least recently used first, when a group has more than [`SESSIONS_MAX`]
-//! of them or they keep more than [`SESSION_REPLY_BYTES_MAX`] of replies. A command in a session that is not there is refused: whether
-//! an earlier copy was executed is not known any more, and a second execution is what sessions exist to prevent.
+//! A client opens a session, numbers its commands 1, 2, 3, ... and retries a command with **the same number**
+//! until it gets a reply. Each command also acknowledges earlier replies
+//! ([`SessionOp::Command::answered_below`]), which the table then drops. At most [`SESSION_WINDOW`] numbers
+//! may be outstanding.
+//!
+//! A session ends when it is closed or stays idle longer than the leader's entries allow. The least recently
+//! used session is also evicted when a group exceeds [`SESSIONS_MAX`] sessions or [`SESSION_REPLY_BYTES_MAX`]
+//! of replies. A command in an unknown session is refused, because the table can no longer tell whether it
+//! has already executed.
 //!
 //! # Order of calls
 //!
-//! [`SessionTable::admit`] for each entry, in log order. If it answers [`Admitted::Execute`], the caller executes the command and
-//! hands the reply over with [`SessionTable::executed`], at the latest before it encodes the table. Several entries may be
-//! admitted before the first is executed, as when a batch is applied in one call.
+//! Call [`SessionTable::admit`] for each entry, in log order. On [`Admitted::Execute`], execute the command
+//! and pass its reply to [`SessionTable::executed`] before encoding the table. Several entries may be
+//! admitted before the first executes, for example to apply a batch in one call.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -26,86 +29,86 @@ mod tests;
 
 pub use codec::{SESSION_HEADER_MAX, SessionEntry, SessionFormatError, SessionOp};
 
-/// Sessions of one group.
+/// The maximum number of sessions in one group.
 pub const SESSIONS_MAX: usize = 1024;
-/// Numbers that a client may use beyond the lowest it has no answer for.
+/// How many sequence numbers a client may use, starting at its lowest unanswered one.
 pub const SESSION_WINDOW: u64 = 64;
-/// Bytes of replies kept for all sessions of one group.
+/// The maximum bytes of stored replies across all sessions of one group.
 pub const SESSION_REPLY_BYTES_MAX: u64 = 1 << 20;
-/// What a kept reply counts beside its bytes.
+/// The overhead charged for each stored reply.
 const REPLY_COST_BYTES: u64 = 64;
 
-/// Why a command in a session was not executed. It was not executed by this entry; earlier ones are another matter.
+/// Why this entry did not execute its command. An earlier entry may have executed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SessionRefused {
-    /// It was closed, it expired, it was pushed out by newer ones, or it never was.
+    /// The session was closed, expired, was evicted or never existed.
     #[error("session {session} is not open: it was closed, expired, pushed out by others, or never opened")]
     Unknown {
         /// The session.
         session: u64,
     },
-    /// The number is below what the client has all answers for, or too far above.
+    /// The sequence number is outside the session's window.
     #[error("number {sequence} is outside of what session {session} may use now ({from} to {to})")]
     Sequence {
         /// The session.
         session: u64,
-        /// The number.
+        /// The sequence number.
         sequence: u64,
-        /// The lowest that would do.
+        /// The lowest valid number.
         from: u64,
-        /// The highest that would do.
+        /// The highest valid number.
         to: u64,
     },
-    /// The entry cannot be read.
+    /// The entry cannot be decoded.
     #[error("the entry is not one of a session: {0}")]
     Malformed(SessionFormatError),
 }
 
-/// What becomes of an entry.
+/// The result of admitting an entry.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Admitted<'t, 'e> {
     /// A session was opened; its number is the index of the entry.
     Opened(u64),
     /// The session was closed.
     Closed,
-    /// The session was used.
+    /// The session was kept alive.
     KeptAlive,
-    /// To be executed now, for the first time; then [`SessionTable::executed`] with this key.
+    /// A new command. Execute it, then call [`SessionTable::executed`] with this key.
     Execute {
-        /// Of the command.
+        /// Identifies the command.
         key: SessionKey,
         /// The command, as the client gave it.
         command: &'e [u8],
     },
-    /// Executed before: its index then, and its reply.
+    /// A duplicate of an executed command.
     Again {
-        /// Where it was executed.
+        /// The index at which it executed.
         index: u64,
         /// The reply.
         reply: &'t [u8],
     },
-    /// A copy of a command that was admitted and whose reply was not handed over yet.
+    /// A duplicate of an admitted command whose reply is not stored yet.
     Awaits(SessionKey),
     /// Not executed.
     Refused(SessionRefused),
 }
 
-/// Names a command of a group.
+/// Identifies a command within a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionKey {
     /// The session.
     pub session: u64,
-    /// The number.
+    /// The sequence number.
     pub sequence: u64,
-    /// Where it is executed.
+    /// The index at which it executes.
     pub index: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Kept {
     index: u64,
-    /// `None` until it is handed over.
+    /// `None` until the caller supplies it.
     reply: Option<Box<[u8]>>,
 }
 
@@ -120,7 +123,7 @@ struct Session {
     /// Index of the last entry that used it: the key of `by_use`.
     used_at: u64,
     used_millis: u64,
-    /// The client has all answers below.
+    /// The client has all replies below this sequence number.
     answered_below: u64,
     kept: BTreeMap<u64, Kept>,
 }
@@ -139,17 +142,17 @@ pub struct SessionTable {
     sessions: BTreeMap<u64, Session>,
     /// Sessions by the index of their last use, least recently used first.
     by_use: BTreeMap<u64, u64>,
-    /// Sum of what is kept.
+    /// The total cost of the stored replies.
     bytes: u64,
 }
 
 impl SessionTable {
-    /// The table's time: what the leader stamps the next entry with is at or after it.
+    /// The table's time. The leader's next timestamp must not be earlier.
     pub fn now_millis(&self) -> u64 {
         self.now_millis
     }
 
-    /// Sessions open.
+    /// The number of open sessions.
     pub fn len(&self) -> usize {
         self.sessions.len()
     }
@@ -159,12 +162,12 @@ impl SessionTable {
         self.sessions.is_empty()
     }
 
-    /// Bytes kept for replies, their cost beside the bytes included.
+    /// Bytes of stored replies, including their overhead.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Takes the entry at `index`.
+    /// Processes the entry at `index`.
     pub fn admit<'t, 'e>(&'t mut self, index: u64, entry: &'e [u8]) -> Admitted<'t, 'e> {
         let entry = match SessionEntry::decode(entry) {
             Ok(entry) => entry,
@@ -205,7 +208,7 @@ impl SessionTable {
         let Some(session) = self.sessions.get_mut(&id) else {
             return Admitted::Refused(SessionRefused::Unknown { session: id });
         };
-        // A client cannot have answers to what it never sent: a floor above the number is not believed.
+        // A client cannot have replies to commands that it has not sent, so cap the floor at this command.
         let floor = answered_below.min(sequence);
         while session.answered_below < floor {
             match session.kept.first_entry() {
@@ -231,7 +234,7 @@ impl SessionTable {
         }
     }
 
-    /// Keeps the reply of a command that was executed, if its session is still there.
+    /// Stores the reply of an executed command, if its session is still open.
     pub fn executed(&mut self, key: SessionKey, reply: &[u8]) {
         let kept =
             self.sessions.get_mut(&key.session).and_then(|session| session.kept.get_mut(&key.sequence));
@@ -244,8 +247,8 @@ impl SessionTable {
         self.make_room();
     }
 
-    /// Ends sessions, least recently used first, until what is kept is within the bound. A single reply beyond the bound ends its
-    /// own session: a copy of that command is refused then, not executed again.
+    /// Evicts the least recently used sessions until the replies fit the limit. A single oversized reply
+    /// evicts its own session, so a retry of that command is refused, not executed again.
     fn make_room(&mut self) {
         while self.bytes > SESSION_REPLY_BYTES_MAX {
             let Some((_, &oldest)) = self.by_use.first_key_value() else { break };
@@ -253,7 +256,7 @@ impl SessionTable {
         }
     }
 
-    /// The reply to a command that was handed over, if it is still kept.
+    /// The stored reply to a command, if any.
     pub fn reply_to(&self, key: SessionKey) -> Option<&[u8]> {
         let kept = self.sessions.get(&key.session)?.kept.get(&key.sequence)?;
         if kept.index == key.index { kept.reply.as_deref() } else { None }
@@ -283,7 +286,7 @@ impl SessionTable {
         self.by_use.insert(index, index);
     }
 
-    /// The session is used by the entry at `index`; false if it is not there.
+    /// Marks the session as used at `index`. Returns false if it does not exist.
     fn used(&mut self, id: u64, index: u64) -> bool {
         let Some(session) = self.sessions.get_mut(&id) else { return false };
         self.by_use.remove(&session.used_at);
@@ -293,7 +296,7 @@ impl SessionTable {
         true
     }
 
-    /// Ends a session; false if it is not there.
+    /// Ends a session. Returns false if it does not exist.
     fn end(&mut self, id: u64) -> bool {
         let Some(session) = self.sessions.remove(&id) else { return false };
         self.by_use.remove(&session.used_at);
@@ -301,8 +304,8 @@ impl SessionTable {
         true
     }
 
-    /// Ends what was not used for so long. The order of last use is the order of time, because the table's time never goes
-    /// back.
+    /// Ends sessions idle for longer than `after_millis`. The table's time never decreases, so `by_use` is
+    /// also in time order.
     fn expire(&mut self, after_millis: u64) {
         while let Some((_, &oldest)) = self.by_use.first_key_value() {
             let used = self.sessions.get(&oldest).map_or(0, |session| session.used_millis);

@@ -1,35 +1,40 @@
-//! Snapshots and compaction: what they mean to the protocol (Raft paper, section 7; dissertation, chapter 5).
+//! The protocol side of snapshots and compaction (Raft paper, section 7; dissertation, chapter 5).
 //!
-//! A snapshot stands for the committed log up to an index. The group knows of one what a log would tell at that index: the term, and
-//! the configuration in force. Bytes, files and transfers are the caller's.
+//! A snapshot represents the committed log up to an index. The group knows only that index, its term and the
+//! configuration in effect there. The caller handles bytes, files and transfers.
 //!
 //! # On the leader
 //!
-//! A peer that needs entries which the log no longer has is sent nothing but a snapshot: [`Sink::snapshot_wanted`] asks for it, once
-//! per attempt. An attempt ends when the peer is found to have what it needs ([`Sink::snapshot_unneeded`]: it acknowledges the
-//! start of the log or more, however it got there), when it acknowledges what this attempt was for and the log was cut further meanwhile,
-//! when the caller reports its end ([`Group::on_snapshot_report`]), when the way
-//! to the peer or contact with it changes, with the leadership, or when nothing was heard of it for [`SNAPSHOT_SILENCE_INTERVALS`]; if
-//! the peer still needs a snapshot then, that is the next attempt. Now and then the peer is asked whether it has the start of the
-//! log by now, so no lost word leaves it waiting for ever.
+//! A peer that needs compacted entries gets a snapshot instead. [`Sink::snapshot_wanted`] requests one per
+//! attempt. An attempt ends when
+//!
+//! - the peer acknowledges at least the start of the log, however it got there ([`Sink::snapshot_unneeded`]);
+//! - the peer acknowledges this attempt's index, but the log has been compacted further;
+//! - the caller reports the end ([`Group::on_snapshot_report`]);
+//! - the peer's route or contact changes, or the leader steps down; or
+//! - no progress is reported for [`SNAPSHOT_SILENCE_INTERVALS`].
+//!
+//! If the peer still needs a snapshot, a new attempt starts. The leader also probes the peer periodically, so
+//! a lost message cannot leave it waiting forever.
 //!
 //! # On the receiver
 //!
-//! Whatever the process is doing when it ends, it must come back consistent, so the caller goes in this order:
+//! To stay consistent after a crash at any point, the caller follows this order:
 //!
-//! 1. The snapshot is **complete and durable** under its final name, and its state has been built beside the one in use.
-//!    ([`Group::needs_snapshot`] says at its first byte whether it is worth the effort.)
-//! 2. [`Group::on_snapshot`] decides, and moves the group's log. The caller moves its own accordingly, in the log's writing order:
-//!    [`SnapshotDecision::FastForward`] forgets the entries up to the index, [`SnapshotDecision::Replace`] all of them, also those
-//!    behind the index: the next entry is `index + 1`, and what was behind must not come back with a restart.
-//! 3. State, sessions and the last applied configuration are swapped before anything else is applied.
-//! 4. The answer that step 2 gave to the sink is **parked** like any other, so it leaves when the log is durable.
+//! 1. Make the snapshot **complete and durable** under its final name, and build its state alongside the
+//!    current one. [`Group::needs_snapshot`] tells in advance whether that is worthwhile.
+//! 2. Call [`Group::on_snapshot`], which updates the group's log, and write the same change to the stored
+//!    log. [`SnapshotDecision::FastForward`] discards the entries up to the index.
+//!    [`SnapshotDecision::Replace`] discards all entries, including later ones: the next is `index + 1`, and
+//!    a restart must not bring the old ones back.
+//! 3. Swap the state, the sessions and the last applied configuration before applying anything else.
+//! 4. The reply from step 2 is **parked** as usual, so send it once the log is durable.
 //!
-//! A process that ended in between finds with [`Start::join`] where it was: a snapshot ahead of its log, or beside a log that parted
-//! from it, is the end of step 1; the log is moved then as step 2 would have.
+//! After a crash, [`Start::join`] works out how far this got. If the snapshot is ahead of the log or
+//! conflicts with it, step 1 completed, and the log is updated as in step 2.
 //!
-//! A snapshot is sent, or kept to start from, only with the configuration that was **applied** last at its index; a member that
-//! has not applied any yet takes none.
+//! A snapshot must carry the last configuration **applied** at its index. A member that has not applied one
+//! takes no snapshot.
 
 use crate::group::NUMBER_MAX;
 use crate::history::HistoryEvent;
@@ -43,59 +48,59 @@ use crate::{
 #[cfg(doc)]
 use crate::Start;
 
-/// The leader asks a peer so often, in heartbeat intervals, whether it has the start of the log by now.
+/// Heartbeat intervals between probes of a peer that is waiting for a snapshot.
 const ASK_AFTER_INTERVALS: u32 = 30;
 
-/// An attempt of which nothing was heard for so many heartbeat intervals is over, and the peer is looked at anew. Callers that make
-/// transfers wait for their turn report [`SnapshotStatus::Moving`] more often.
+/// Heartbeat intervals without a progress report after which an attempt ends and the peer is probed again.
+/// Callers that queue transfers must report [`SnapshotStatus::Moving`] more often than this.
 pub const SNAPSHOT_SILENCE_INTERVALS: u32 = 300;
 
-/// What the group has to know of a snapshot.
+/// The snapshot metadata that the group needs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SnapshotMeta {
-    /// The last entry that it stands for.
+    /// The last entry that the snapshot covers.
     pub index: LogIndex,
     /// The term of that entry.
     pub term: Term,
-    /// The configuration in force at `index`: the last one applied.
+    /// The last configuration applied at `index`.
     pub membership: Membership,
-    /// The index of its entry; 0 for the founding one.
+    /// The index of that configuration; 0 for the initial one.
     pub membership_index: LogIndex,
 }
 
 /// What a peer needs: see [`Sink::snapshot_wanted`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotWanted {
-    /// The leader's term: it goes along with every part of the snapshot, and to [`Group::on_snapshot`] with the whole.
+    /// The leader's term. Send it with every part of the snapshot, and pass it to [`Group::on_snapshot`].
     pub term: Term,
-    /// A snapshot of this index or a later one is of use; with an earlier one entries would be missing behind it.
+    /// The lowest usable snapshot index. An older snapshot would leave a gap before the log.
     pub at_least: LogIndex,
 }
 
-/// How it goes with a snapshot for a peer.
+/// The status of a snapshot transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotStatus {
-    /// The transfer waits for its turn or goes on: the peer answers.
+    /// The transfer is queued or making progress.
     Moving,
-    /// The peer said that it has installed a snapshot up to here. (Its [`AppendReply`] says the same and suffices.)
+    /// The peer has installed a snapshot up to this index. Its [`AppendReply`] alone would also suffice.
     Installed(LogIndex),
-    /// The transfer broke off: no connection, the file is gone. Tried again soon.
+    /// The transfer failed, for example on a lost connection or a missing file. It is retried soon.
     Failed,
-    /// The peer does not take it: its disk is full, its own state is in doubt, it cannot read the format. Tried again later.
+    /// The peer refused: its disk is full, its state is in doubt, or it cannot read the format. The transfer
+    /// is retried later.
     Refused,
 }
 
 /// What a receiver does with a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotDecision {
-    /// Nothing: it comes from a leader of the past, contradicts what is committed here, or this member vouches for nothing at
-    /// present. The caller forgets it.
+    /// Discard it: the leader is stale, it contradicts committed entries, or this member's state is in doubt.
     Refused,
-    /// Nothing: what it stands for is committed here. The leader was told how far the log is. The caller forgets it.
+    /// Discard it: its entries are already committed here. The leader is sent the commit index.
     AlreadyHave,
-    /// The log has the entry that the snapshot ends with. It begins behind it now, and keeps what follows.
+    /// The log contains the snapshot's last entry, and keeps only the entries after it.
     FastForward,
-    /// The log is empty now and continues behind the snapshot; entries are written in this epoch from here on.
+    /// The log is now empty and continues after the snapshot, in a new epoch.
     Replace {
         /// For [`Group::on_durable`].
         epoch: u32,
@@ -103,14 +108,14 @@ pub enum SnapshotDecision {
 }
 
 impl SnapshotDecision {
-    /// Whether the caller's log and state have to be moved.
+    /// Whether the caller must update its log and state.
     pub fn installs(self) -> bool {
         matches!(self, SnapshotDecision::FastForward | SnapshotDecision::Replace { .. })
     }
 }
 
 impl SnapshotMeta {
-    /// Whether it makes sense in itself.
+    /// Whether the metadata is internally consistent.
     pub(crate) fn is_sane(&self) -> bool {
         (1..=NUMBER_MAX).contains(&self.index.0)
             && (1..=NUMBER_MAX).contains(&self.term.0)
@@ -122,19 +127,19 @@ impl SnapshotMeta {
 // -- the log's start --------------------------------------------------------------------------------------------------
 
 impl Group {
-    /// Up to where the log may be forgotten when a snapshot up to `snapshot` is durable and `keep_trailing` of the entries that it
-    /// stands for stay for peers that are a little behind. `None`: there is nothing to forget. A leader's caller that wants
-    /// to wait for a peer compares with [`Group::needed_from`].
+    /// The index up to which the log may be compacted, given a durable snapshot at `snapshot`. It leaves
+    /// `keep_trailing` covered entries for peers that lag slightly. `None` if there is nothing to compact. To
+    /// wait for a slow peer, compare the result with [`Group::needed_from`].
     pub fn compactable(&self, snapshot: LogIndex, keep_trailing: u64) -> Option<LogIndex> {
         let index = LogIndex(snapshot.min(self.applicable()).0.saturating_sub(keep_trailing));
         (index > self.cold.older_runs.base).then_some(index)
     }
 
-    /// The log was compacted: entries up to `index`, which are applied and part of a durable snapshot, are gone. Nothing happens if
-    /// they were gone before.
+    /// Reports that the log was compacted up to `index`, which must be applied and covered by a durable
+    /// snapshot. Repeated calls do nothing.
     ///
     /// # Panics
-    /// If `index` is not applicable: something uncommitted, or not durable here, would be forgotten.
+    /// If `index` is uncommitted or not durable on this node.
     pub fn compacted(&mut self, index: LogIndex) {
         assert!(index <= self.applicable(), "compacted to {index}, applicable is {}", self.applicable());
         if index > self.cold.older_runs.base {
@@ -146,7 +151,8 @@ impl Group {
 // -- the leader -------------------------------------------------------------------------------------------------------
 
 impl Group {
-    /// How it goes with the snapshot that [`Sink::snapshot_wanted`] asked for. Reports that come late, or twice, change nothing.
+    /// Reports the status of the transfer that [`Sink::snapshot_wanted`] requested. Late and duplicate
+    /// reports are ignored.
     pub fn on_snapshot_report<S: Sink>(
         &mut self,
         env: &mut Env<'_, S>,
@@ -166,7 +172,7 @@ impl Group {
                 self.send_appends(env, peer);
             }
             SnapshotStatus::Failed => {
-                // Not again at once: the repeat deadline probes, and asks for another snapshot if it must.
+                // Do not retry at once. The retry deadline probes, and requests another snapshot if needed.
                 let next = progress.next;
                 progress.become_probe_at(ring, next);
                 progress.set_probe_sent(true);
@@ -212,7 +218,7 @@ impl Group {
         }
     }
 
-    /// Sees to it that the leader's deadline comes for a peer that waits for a snapshot.
+    /// Arms the leader's deadline for a peer that is waiting for a snapshot.
     pub(crate) fn arm_snapshot<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let at = env.now.after(env.config.heartbeat_interval * ASK_AFTER_INTERVALS);
         self.deadline = self.deadline.min(at);
@@ -222,11 +228,13 @@ impl Group {
 // -- the receiver -----------------------------------------------------------------------------------------------------
 
 impl Group {
-    /// Whether a snapshot up to `index` that a leader of `leader_term` offers would be installed as things are now: for the first
-    /// part of it. If not, [`Group::on_snapshot`] with what was announced says so to the leader; nothing is installed then.
+    /// Whether this member would currently install a snapshot at `index` from a leader of `leader_term`. Call
+    /// it when the first part arrives. If it returns false, pass the announced metadata to
+    /// [`Group::on_snapshot`], which replies to the leader and installs nothing.
     ///
-    /// A member that cannot read all of its log ([`Group::set_log_readable`]) takes one of what is committed here, too: the entries that it
-    /// cannot apply may be in no log any more. Its caller offers it none that is not ahead of what it has applied.
+    /// A member with an unreadable log ([`Group::set_log_readable`]) also accepts a snapshot below its commit
+    /// index, because no log may still hold the entries that it cannot apply. The caller must only offer it
+    /// snapshots ahead of the applied index.
     pub fn needs_snapshot(&self, leader_term: Term, index: LogIndex) -> bool {
         let is_news = index > self.commit || self.cannot_read(index);
         leader_term >= self.term && is_news && !self.is_in_doubt()
@@ -237,9 +245,9 @@ impl Group {
         self.cold.acked_before_damage.is_some() && (self.first_index()..=self.tail.last).contains(&index)
     }
 
-    /// A snapshot that the leader `from` of `leader_term` offered, wherever its bytes came from, is complete and durable. What the
-    /// caller does in which order is told at the top of this module's file; the decision is to be carried out before any
-    /// other call.
+    /// Handles a complete, durable snapshot offered by `from`, the leader of `leader_term`. The bytes may
+    /// have come from another node. Carry out the decision before any other call, in the order given at the
+    /// top of `snapshot.rs`.
     pub fn on_snapshot<S: Sink>(
         &mut self,
         env: &mut Env<'_, S>,
@@ -255,7 +263,7 @@ impl Group {
             return SnapshotDecision::Refused;
         }
         if leader_term < self.term {
-            // A leader of the past. The term in the answer tells it.
+            // A stale leader. It learns the new term from the reply.
             let hint_index = self.commit.min(LogIndex(snapshot.index.0.saturating_sub(1)));
             let hint_term = self.term_at(hint_index).unwrap_or_default();
             let prev_index = snapshot.index;
@@ -271,7 +279,7 @@ impl Group {
         self.save(env);
         let known = self.term_at(snapshot.index);
         let has_it = known == Some(snapshot.term);
-        // What is committed here and cannot be read is of use once more.
+        // A snapshot of committed entries is useful if they are unreadable here.
         let is_news = snapshot.index > self.commit || (has_it && self.cannot_read(snapshot.index));
         let contradicts =
             if is_news { has_it && self.is_stale(snapshot) } else { known.is_some() && !has_it };
@@ -280,7 +288,7 @@ impl Group {
             return SnapshotDecision::Refused;
         }
         if !is_news {
-            // What is committed here is in the log of every later leader, so the logs are equal up to there.
+            // Every later leader has our committed entries, so the logs match up to the commit index.
             self.answer_snapshot(env, peer, AppendOutcome::Matched(self.commit));
             return SnapshotDecision::AlreadyHave;
         }
@@ -302,9 +310,9 @@ impl Group {
         decision
     }
 
-    /// Whether a snapshot comes with another configuration than the one in force at its index in this log, which has its last entry
-    /// and hence all before it. What was in force before the newest committed configuration is not remembered: of a snapshot from
-    /// there, which only a member wants that cannot read its log, nothing says so.
+    /// Whether the snapshot's configuration differs from this log's at the same index. The log must contain
+    /// the snapshot's last entry. Configurations before the newest committed one are not kept, so an older
+    /// snapshot passes unchecked. Only a member with an unreadable log accepts one that old.
     fn is_stale(&self, snapshot: &SnapshotMeta) -> bool {
         let known = self.membership_index_at(snapshot.index);
         known.map_or(snapshot.index >= self.commit, |known| known != snapshot.membership_index)
@@ -316,7 +324,7 @@ impl Group {
         self.tail.compact(&mut self.cold.older_runs, snapshot.index);
     }
 
-    /// Completions of the writes of what is gone must not vouch for what follows: a new epoch begins.
+    /// Starts a new epoch, so that late completions of old writes do not mark new entries durable.
     fn replace_log(&mut self, snapshot: &SnapshotMeta, leader_term: Term) {
         let term = if mutant::SNAPSHOT_WRONG_TERM.on() { leader_term } else { snapshot.term };
         self.tail.replace(&mut self.cold.older_runs, snapshot.index, term);

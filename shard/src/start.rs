@@ -1,30 +1,31 @@
-//! Where a member starts from when it has a snapshot and a log, whichever of them is ahead.
+//! Reconciles a snapshot and a log at startup, whichever is ahead.
 
 use crate::mutant;
 use crate::snapshot::SnapshotMeta;
 use crate::{HardState, LogEnd, LogIndex, LogState, Membership, NodeId, Setup, Term};
 
-/// A snapshot and a log that belong together: see [`Start::join`].
+/// A reconciled snapshot and log. See [`Start::join`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Start {
-    /// What is left of the log. It may begin one entry later than it was handed in.
+    /// The remaining log. It may start one entry later than the log passed in.
     pub log: LogState,
     /// The hard state to start with.
     pub hard_state: HardState,
-    /// The snapshot's index: what is behind it has to be applied again.
+    /// The snapshot's index. Later entries must be applied again.
     pub applied: LogIndex,
     /// For [`Setup::memberships`].
     pub memberships: Vec<(LogIndex, Membership)>,
-    /// The log that was handed in is void: the process ended after the snapshot was durable and before the log was moved. The caller
-    /// forgets all entries, also those behind `applied`, **before** it writes anything else to this log.
+    /// The log passed in is obsolete: the process stopped after the snapshot became durable but before the
+    /// log was updated. The caller must discard all entries, including those after `applied`, **before** it
+    /// writes anything else to this log.
     pub log_is_void: bool,
 }
 
-/// A snapshot and a log do not belong together. Nothing may be built on them: another snapshot is needed, or the member is replaced.
+/// The snapshot and the log are inconsistent. The member needs another snapshot or must be replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// The state would be older than the start of the log.
+    /// Entries are missing between the snapshot and the log.
     #[error(
         "the log begins at {first} and the newest good snapshot ends at {snapshot}: entries {} to {} are nowhere; \
          fetch a newer snapshot from the leader, or replace this member", .snapshot.next(), .first.0 - 1
@@ -44,10 +45,10 @@ pub enum StartError {
         index: LogIndex,
         /// Its term.
         snapshot: Term,
-        /// The log's.
+        /// The log's term at that index.
         log: Term,
     },
-    /// The snapshot has not the configuration that was in force at its index.
+    /// The snapshot's configuration is not the one in effect at its index.
     #[error(
         "the snapshot of {index} has the configuration of {snapshot}, the log has one of {log} before it"
     )]
@@ -56,10 +57,10 @@ pub enum StartError {
         index: LogIndex,
         /// Its configuration's index.
         snapshot: LogIndex,
-        /// That of the log.
+        /// The index of the log's configuration.
         log: LogIndex,
     },
-    /// The snapshot has no configuration, or numbers that no snapshot has.
+    /// The snapshot has no configuration, or its numbers are invalid.
     #[error(
         "the snapshot of index {index} and term {term} makes no sense: it needs both, and a configuration not later than itself"
     )]
@@ -72,16 +73,17 @@ pub enum StartError {
 }
 
 impl Start {
-    /// Joins the newest good snapshot and what was found in the log: the entries, the hard state, and the configurations (the founding
-    /// one first, if this node was told it; then those in the log).
+    /// Reconciles the newest intact snapshot with the recovered entries, hard state and configurations.
+    /// `memberships` starts with the initial configuration, if this node has it, followed by those in the
+    /// log.
     ///
-    /// Every state that a crash can leave is taken for what it is: a snapshot taken here, with a log that begins before, at or behind its
-    /// end; one that was received and is ahead of the whole log, or parted from it.
+    /// It handles every state that a crash can leave. A local snapshot may have a log that starts before, at
+    /// or just after its end. A received snapshot may be ahead of the whole log or conflict with it.
     ///
-    /// In `log`, a `prev_term` of 0 says that it is not known (unless the log begins at 1).
+    /// A `log.prev_term` of 0 means unknown, unless the log starts at 1.
     ///
     /// # Errors
-    /// [`StartError`]: they do not belong together.
+    /// [`StartError`] if they are inconsistent.
     pub fn join(
         snapshot: Option<&SnapshotMeta>,
         log: LogState,
@@ -127,23 +129,24 @@ impl Start {
         Ok(start)
     }
 
-    /// A leader of the snapshot's term has been, and this member may not have written that down: a snapshot is durable before anything
-    /// that its arrival changes. Its vote in that term was not given, or it would have been written.
+    /// Raises the hard state to the snapshot's term and index. A snapshot becomes durable before the changes
+    /// that it causes, so the stored term may be older. The member cannot have voted in the new term, or it
+    /// would have stored it.
     fn join_hard_state(&mut self, index: LogIndex, term: Term) {
         let state = &mut self.hard_state;
         if term > state.term {
             (state.term, state.vote) = (term, NodeId::NONE);
         }
         state.commit = state.commit.min(self.log.last).max(index);
-        // What was acknowledged and lost is part of what the snapshot stands for: `lost.rs` says why.
-        // (In doubt, the floor is not known yet.)
+        // A snapshot at or past the floor covers the lost entries; see `lost.rs`. While the state is in
+        // doubt, the floor is not final.
         let may_be_whole = !state.lost.state || mutant::FLOOR_BY_OLD_TERM.on();
         if may_be_whole && state.lost.log.is_some_and(|floor| LogEnd { term, index } >= floor) {
             state.lost.log = None;
         }
     }
 
-    /// For [`crate::Group::new`], of this node; the rest as by default.
+    /// The setup for [`crate::Group::new`] on node `me`, with defaults for the other fields.
     pub fn setup(&self, me: NodeId) -> Setup<'_> {
         Setup {
             me,
@@ -157,8 +160,8 @@ impl Start {
 }
 
 impl LogState {
-    /// The log begins at or before the entry behind a snapshot of `index` and `term`: the term before its first entry must be
-    /// known. If it is not, the first entry takes that place.
+    /// Sets the term before the first entry, for a log that overlaps or directly follows a snapshot at
+    /// `index` and `term`. If that term is unknown, the first entry is dropped and supplies it.
     fn know_prev_term(&mut self, index: LogIndex, term: Term) {
         if self.first == index.next() {
             self.prev_term = term;
@@ -175,7 +178,7 @@ impl LogState {
     }
 }
 
-/// The term at `index`, if the log tells.
+/// The term at `index`, if the log knows it.
 fn term_in(log: &LogState, index: LogIndex) -> Option<Term> {
     if index > log.last {
         return None;

@@ -30,7 +30,7 @@ fn join(snapshot: &SnapshotMeta, log: LogState, state: HardState) -> Result<Star
     Start::join(Some(snapshot), log, state, vec![(LogIndex(0), members(&[9]))])
 }
 
-/// What a group makes of it: where it begins, its terms from there on, its commit index and its term.
+/// The resulting group's first index, entry terms, commit index and term.
 fn group(start: &Start) -> (u64, Vec<u64>, u64, u64) {
     let (config, mut random) = (crate::Config::default(), crate::Random::new(1));
     let group = crate::Group::new(crate::Moment(0), &config, &mut random, &start.setup(NodeId(1)));
@@ -83,7 +83,7 @@ fn a_committed_log_that_parted_from_the_snapshot_is_of_another_group() {
 
 #[test]
 fn what_follows_the_snapshot_is_kept_and_so_is_what_trails() {
-    // Cut exactly behind the snapshot, whose term tells what the log does not.
+    // The log starts just after the snapshot, which supplies the previous term.
     for prev_term in [0, 2] {
         let start = join(&snapshot(4, 2), log(5, prev_term, &[2, 3]), state(3, 4)).unwrap();
         assert_eq!((group(&start), start.log_is_void), ((5, vec![2, 2, 3], 4, 3), false));
@@ -92,7 +92,7 @@ fn what_follows_the_snapshot_is_kept_and_so_is_what_trails() {
     let start = join(&snapshot(4, 2), log(3, 1, &[2, 2, 2, 3]), state(3, 5)).unwrap();
     assert_eq!(group(&start), (3, vec![1, 2, 2, 2, 3], 5, 3));
     assert_eq!(start.applied, LogIndex(4));
-    // It is not known: the first of them stands for it.
+    // The previous term is unknown, so the first entry supplies it.
     let start = join(&snapshot(4, 2), log(3, 0, &[1, 2, 2, 3]), state(3, 5)).unwrap();
     assert_eq!(group(&start), (4, vec![1, 2, 2, 3], 5, 3));
     let start = join(&snapshot(4, 2), log(3, 0, &[2, 2]), state(3, 4)).unwrap();
@@ -117,7 +117,7 @@ fn field_9_a_configuration_is_recovered_from_snapshot_and_log() {
     let expected =
         StartError::OtherConfiguration { index: LogIndex(4), snapshot: LogIndex(2), log: LogIndex(3) };
     assert_eq!(error, expected);
-    // A snapshot ahead of the log has the last word: what is in the log may never have been committed.
+    // A snapshot ahead of the log wins, because the log's entries may never have committed.
     let start = Start::join(Some(&snapshot(9, 4)), log(1, 0, &[1]), state(1, 0), in_log(&[1])).unwrap();
     assert_eq!(start.memberships.len(), 1);
 }
@@ -147,7 +147,7 @@ fn a_snapshot_that_reaches_what_was_lost_makes_up_for_it() {
     {
         let start = join(&snapshot(9, 4), log(1, 0, &[1]), damaged(floor, false)).unwrap();
         assert_eq!(start.hard_state.lost.log.is_none(), is_whole, "{floor:?}");
-        // Who does not know its term does not know how far the log went.
+        // A member whose term is in doubt does not know how far its log went.
         let start = join(&snapshot(9, 4), log(1, 0, &[1]), damaged(floor, true)).unwrap();
         assert!(start.hard_state.lost.log.is_some(), "{floor:?}");
         assert!(start.hard_state.lost.state, "a snapshot says nothing of votes");

@@ -30,7 +30,7 @@ impl Tail {
     /// The runs of a recovered log.
     ///
     /// # Panics
-    /// If the log state contradicts itself: recovery is broken, and nothing may be built on it.
+    /// If the log state is inconsistent, which is a bug in recovery.
     pub(crate) fn recovered(log: &LogState) -> (Tail, OlderRuns) {
         assert!(log.first.0 >= 1, "the first index of a log is at least 1, not {}", log.first);
         let base = LogIndex(log.first.0 - 1);
@@ -92,7 +92,7 @@ impl Tail {
         self.last = self.last.plus(count);
     }
 
-    /// Cuts the log behind `keep`, which is in it.
+    /// Truncates the log after `keep`, which must be in the log.
     pub(crate) fn truncate(&mut self, older: &mut OlderRuns, keep: LogIndex) {
         assert!(
             keep >= older.base && keep <= self.last,
@@ -109,7 +109,7 @@ impl Tail {
         self.last = keep;
     }
 
-    /// Forgets everything: the log is empty and continues behind `index`, whose term is `term`.
+    /// Empties the log. It continues after `index`, whose term is `term`.
     pub(crate) fn replace(&mut self, older: &mut OlderRuns, index: LogIndex, term: Term) {
         older.base = index;
         older.runs.clear();

@@ -1,4 +1,4 @@
-//! The smallest groups for unit tests beside the code: a single voter, and a leader of three whose peers say what they are told to say.
+//! Minimal groups for unit tests: a single voter, and a leader of three with scripted peers.
 
 use crate::{
     Append, AppendOutcome, AppendReply, Config, Env, Fit, Group, HardState, Heartbeat, HeartbeatReply,
@@ -35,7 +35,7 @@ pub(crate) struct SingleVoter {
     random: Random,
 }
 
-/// The first of these voters, new.
+/// A new member: the first of these voters.
 fn founded(voters: &[NodeId]) -> (Group, Random) {
     let mut random = Random::new(1);
     let setup = Setup {
@@ -84,11 +84,11 @@ impl SingleVoter {
     }
 }
 
-/// What a group said, as far as somebody asks.
+/// The outputs of a group that tests inspect.
 #[derive(Default)]
 pub(crate) struct Outputs {
     pub(crate) heartbeats: Vec<(Route, Heartbeat)>,
-    /// Whom it told to campaign.
+    /// The peers that it told to campaign.
     pub(crate) orders: Vec<Route>,
     pub(crate) confirmed: Vec<(u64, LogIndex)>,
     pub(crate) ended: Vec<(NodeId, TransferEnd)>,
@@ -125,7 +125,7 @@ impl Sink for Outputs {
     }
 }
 
-/// The leader of term 1 among three, with its no-op at index 1 committed; node `n` is behind route `n`.
+/// The leader of three in term 1, with its no-op committed at index 1. Node `n` has route `n`.
 pub(crate) struct LeaderOfThree {
     pub(crate) group: Group,
     pub(crate) outputs: Outputs,

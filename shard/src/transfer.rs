@@ -1,4 +1,4 @@
-//! Handing leadership over (dissertation, 3.10): the target catches up, then is told to campaign at once.
+//! Leader transfer (dissertation, 3.10): the target catches up, then is told to campaign at once.
 
 use crate::role::Flags;
 use crate::{
@@ -6,25 +6,25 @@ use crate::{
     VoteReply,
 };
 
-/// A transfer under way.
+/// A transfer in progress.
 #[derive(Clone, Copy, Debug, Hash)]
 pub(crate) struct Transfer {
     /// Position of the target among the peers.
     peer: usize,
     to: NodeId,
-    /// When to give up and go on leading.
+    /// When to give up and keep leading.
     until: Moment,
     /// The commit index when it began.
     commit: LogIndex,
 }
 
 impl Group {
-    /// Hands leadership to `to` as soon as it has caught up; gives up after one election timeout. Meanwhile proposals are
-    /// refused, reads go on. [`Sink::transfer_ended`] tells how it ended.
+    /// Transfers leadership to `to` once it has caught up, or gives up after one election timeout. Meanwhile
+    /// proposals are refused and reads continue. [`Sink::transfer_ended`] reports the outcome. Repeating the
+    /// call with the same target does nothing.
     ///
     /// # Errors
-    /// [`Refused::NotLeader`], [`Refused::BadTransferee`], or [`Refused::Transferring`] to another node. Asking for the
-    /// same target again changes nothing.
+    /// [`Refused::NotLeader`], [`Refused::BadTransferee`], or [`Refused::Transferring`] to another node.
     pub fn transfer_leadership<S: Sink>(&mut self, env: &mut Env<'_, S>, to: NodeId) -> Result<(), Refused> {
         if !self.is_leader() {
             return Err(Refused::NotLeader { leader: self.leader });
@@ -48,8 +48,9 @@ impl Group {
         Ok(())
     }
 
-    /// Hands leadership to the voter in contact that suits best: whose log goes as far as what is committed, then the one most
-    /// wanted ([`crate::Setup::priorities`], the preferred leader), then the one whose log goes furthest. Returns who it is.
+    /// Transfers leadership to the best voter in contact, and returns it. Voters with all committed entries
+    /// rank first. Ties go to the highest priority ([`crate::Setup::priorities`]), then the preferred leader,
+    /// then the longest log.
     ///
     /// # Errors
     /// As [`Group::transfer_leadership`], and [`Refused::NobodyToTakeOver`].
@@ -73,13 +74,13 @@ impl Group {
         Ok(to)
     }
 
-    /// Calls the leader transfer under way off. Whether there was one. If the target has been told to campaign, it may take over
-    /// all the same.
+    /// Cancels the transfer in progress, and returns whether there was one. A target that was already told to
+    /// campaign may still take over.
     pub fn cancel_transfer<S: Sink>(&mut self, env: &mut Env<'_, S>) -> bool {
         self.finish_transfer(env, TransferEnd::Cancelled)
     }
 
-    /// The target of the leader transfer under way, if one is.
+    /// The target of the transfer in progress, if any.
     pub fn transferring(&self) -> Option<NodeId> {
         if !self.flags.has(Flags::TRANSFER) {
             return None;
@@ -87,7 +88,7 @@ impl Group {
         self.cold.leader.transfer.map(|transfer| self.id(transfer.peer))
     }
 
-    /// The leader's order to campaign now.
+    /// Handles the leader's order to campaign now.
     pub fn on_timeout_now<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId, message: &TimeoutNow) {
         let Some(peer) = self.sender(from, message.term) else { return };
         if message.term < self.term {
@@ -108,15 +109,14 @@ impl Group {
         self.save(env);
     }
 
-    /// The leader ordered this member to campaign, and its caller does not want it to lead. Told at once, the leader goes on taking
-    /// proposals.
+    /// Declines the leader's order to campaign, so that the leader can resume taking proposals at once.
     pub fn decline_leadership<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId, message: &TimeoutNow) {
         if let Some(peer) = self.sender(from, message.term).filter(|_| message.term == self.term) {
             self.decline(env, peer);
         }
     }
 
-    /// The answer is a refusal that nobody asked for: who does not know what it means passes over it.
+    /// Sends an unsolicited pre-vote refusal, which versions that do not understand it ignore.
     fn decline<S: Sink>(&self, env: &mut Env<'_, S>, peer: usize) {
         let route = self.route(peer);
         if route != Route::NONE {
@@ -124,8 +124,8 @@ impl Group {
         }
     }
 
-    /// `from` does not want, or is not able, to lead: if it was to take over, nothing waits for that any more. (A leader that cannot read
-    /// its log has nothing to go on with, and makes way when the time is over.)
+    /// Ends the transfer if `from` is its target. A leader with an unreadable log waits for the timeout
+    /// instead, when it may have to step down.
     pub(crate) fn on_transfer_declined<S: Sink>(&mut self, env: &mut Env<'_, S>, from: NodeId) {
         if self.is_leader() && self.transferring() == Some(from) && !self.is_log_unreadable() {
             self.finish_transfer(env, TransferEnd::Declined);
@@ -143,7 +143,7 @@ impl Group {
         }
     }
 
-    /// At the leader's deadline: gives up in time, or repeats an order that may have been lost.
+    /// At the leader's deadline, times out the transfer or resends an order that may have been lost.
     pub(crate) fn repeat_transfer<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let gone = std::mem::replace(&mut self.cold.handed_to, NodeId::NONE);
         if gone.is_some() {
@@ -161,12 +161,12 @@ impl Group {
         }
     }
 
-    /// Peers have other positions now. A target that is a peer no longer cannot take over.
+    /// Remaps the target's position. The transfer ends if the target is no longer a peer.
     pub(crate) fn move_transfer(&mut self, moved: impl Fn(usize) -> Option<usize>) {
         if let Some(transfer) = &mut self.cold.leader.transfer {
             match moved(transfer.peer) {
                 Some(peer) => transfer.peer = peer,
-                // It is told at the leader's deadline, which is armed while a transfer is under way.
+                // Reported at the leader's deadline, which is always armed during a transfer.
                 None => {
                     self.cold.handed_to = transfer.to;
                     self.end_transfer();
@@ -188,7 +188,7 @@ impl Group {
         env.sink.transfer_ended(to, end);
     }
 
-    /// Leadership ends while it may be being handed over: the next leader shows how that ended.
+    /// On stepping down during a transfer, remembers the target. The next leader reveals the outcome.
     pub(crate) fn defer_transfer_result(&mut self) {
         if let Some(to) = self.transferring() {
             self.cold.handed_to = to;
@@ -196,7 +196,7 @@ impl Group {
         self.end_transfer();
     }
 
-    /// A leader is known after leadership was lost while it was being handed over, or this member gives up waiting for one.
+    /// Reports a deferred outcome, once a leader is known or this member stops waiting for one.
     pub(crate) fn resolve_transfer<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let to = std::mem::replace(&mut self.cold.handed_to, NodeId::NONE);
         if to.is_some() {

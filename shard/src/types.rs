@@ -1,4 +1,4 @@
-//! The numbers of the protocol, each with a type of its own.
+//! Newtypes for the protocol's numbers.
 
 use std::fmt;
 use std::time::Duration;
@@ -23,7 +23,8 @@ number! {
     GroupId(u64)
 }
 number! {
-    /// A node of the cluster. Never reused: a node that lost its disk returns under a new one. 0 is nobody.
+    /// A node of the cluster. Ids are never reused: a node that lost its disk rejoins with a new one. 0 means
+    /// no node.
     NodeId(u32)
 }
 number! {
@@ -35,17 +36,17 @@ number! {
     LogIndex(u64)
 }
 number! {
-    /// Which replica of a group a node has had: the configuration that adds a member gives it the next number of the group. A node that
-    /// leaves and comes back is another replica, which knows nothing of what the one before it said. 0 is none.
+    /// Distinguishes a node's successive replicas of a group. Each added member gets the group's next number,
+    /// so a node that is removed and added again is a new replica that inherits nothing. 0 means no replica.
     ReplicaNumber(u32)
 }
 number! {
-    /// The caller's name for the way to a peer of a group (link and remote slot, packed). Opaque here.
+    /// The caller's opaque address of a group's peer, such as a packed link and remote slot.
     Route(u64)
 }
 
 impl NodeId {
-    /// Nobody: no vote cast, no leader known.
+    /// No node: no vote cast, or no leader known.
     pub const NONE: NodeId = NodeId(0);
 
     /// Whether this names a node at all.
@@ -57,7 +58,7 @@ impl NodeId {
 impl ReplicaNumber {
     /// No replica.
     pub const NONE: ReplicaNumber = ReplicaNumber(0);
-    /// That of every founder, and of every member of a configuration that was stored without numbers.
+    /// The number of every initial member, and of every member of an unnumbered configuration.
     pub const FIRST: ReplicaNumber = ReplicaNumber(1);
 
     /// Whether this is the number of a replica.
@@ -79,7 +80,7 @@ impl LogIndex {
 }
 
 impl Route {
-    /// No way to the peer is known (not connected, or it does not host the group).
+    /// No route: the peer is disconnected or does not host the group.
     pub const NONE: Route = Route(u64::MAX);
 }
 

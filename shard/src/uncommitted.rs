@@ -1,15 +1,15 @@
-//! What a leader has proposed and not committed: entries are counted by index, bytes in two parts.
+//! Limits a leader's uncommitted proposals. Entries are counted by index, and bytes in two parts.
 //!
-//! Sizes are not kept per entry. The bytes of the older part (up to `older_end`) are let go when all of it is committed;
-//! then what came since becomes the older part. The sum is never too low, and too high by no more than what was
-//! proposed during two commits. When everything is committed, the usual case, it is exactly zero without a look at
-//! the cold state.
+//! Sizes are not stored per entry. The older part's bytes (up to `older_end`) are released once all of it
+//! commits, and the newer part then becomes the older one. The total never undercounts, and overcounts by at
+//! most the bytes proposed during two commits. In the usual case everything is committed, and it resets to
+//! zero without touching cold state.
 
 use crate::role::Flags;
 use crate::{Config, Group, Refused};
 
 impl Group {
-    /// Payload bytes that were proposed in this leadership and are not committed; never too low.
+    /// An upper bound on the uncommitted payload bytes that this leader has proposed.
     pub fn uncommitted_bytes(&self) -> u32 {
         self.uncommitted_bytes
     }
@@ -24,7 +24,7 @@ impl Group {
         Ok(())
     }
 
-    /// The commit index moved.
+    /// Releases bytes after the commit index advances.
     pub(crate) fn release_uncommitted(&mut self) {
         if self.commit == self.tail.last {
             self.uncommitted_bytes = 0;
@@ -49,7 +49,7 @@ mod tests {
     use crate::testing::SingleVoter;
     use crate::{Config, Random, Refused};
 
-    /// What is counted is never below the truth, and zero when everything is committed.
+    /// The count is never too low, and is zero when everything is committed.
     #[test]
     fn the_count_of_uncommitted_bytes_is_never_too_low() {
         let mut random = Random::new(3);

@@ -5,9 +5,11 @@ use crate::progress::State;
 use crate::{Env, Group, MemberKind, Membership, MembershipChange, NodeId, Proposed, Refused, Sink};
 
 impl Group {
-    /// Asks for another configuration. It is in force at once, and permanent when the entry that is returned is committed; a
-    /// joint one is left by itself then, if the change says so. The entry goes to [`Sink::append_membership`]: the
-    /// caller writes it, and calls [`Group::flush`] before the turn ends, as after a proposal.
+    /// Proposes a membership change. It takes effect at once, and is permanent when the returned entry
+    /// commits. The leader then leaves a joint configuration automatically if the change asks for that.
+    ///
+    /// The entry goes to [`Sink::append_membership`]. As with a proposal, the caller writes it and calls
+    /// [`Group::flush`] before the turn ends.
     ///
     /// # Errors
     /// [`Refused`]: nothing was appended.
@@ -49,8 +51,8 @@ impl Group {
         Ok(self.append_membership(env, next))
     }
 
-    /// Refuses voters that would keep the group from committing: those whose logs are behind (by what they have acknowledged
-    /// to this leader; dissertation, 4.2.1), and so many that are out of contact that the rest is no majority.
+    /// Refuses a change that would stall commits: a new voter's acknowledged log lags too far (dissertation,
+    /// 4.2.1), or the voters in contact would not be a majority.
     fn check_new_voters<S: Sink>(&self, env: &Env<'_, S>, next: &Membership) -> Result<(), Refused> {
         let new = next.voters().iter().filter(|&&node| !self.membership().is_voter(node));
         for &node in new {
@@ -81,7 +83,7 @@ impl Group {
 
     fn append_membership<S: Sink>(&mut self, env: &mut Env<'_, S>, next: Membership) -> Proposed {
         let index = self.tail.last.next();
-        // The last run is this term's since its no-op.
+        // The leader's no-op has already started a run for this term.
         self.tail.last = index;
         env.sink.append_membership(index, self.term, self.epoch(), &next);
         let proposed = Proposed { first: index, term: self.term, epoch: self.epoch() };
@@ -90,8 +92,8 @@ impl Group {
         proposed
     }
 
-    /// What a leader does about the configuration when something was committed: it leaves a joint one, steps down if it is a
-    /// voter no longer, and lets removed members go that know of it. Positions may change.
+    /// The leader's next step after a commit: leave a joint configuration, step down if it is no longer a
+    /// voter, or release removed members that have been notified. Positions may change.
     #[cold]
     pub(crate) fn advance_membership<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         if mutant::MEMBERS_AT_COMMIT.on() {

@@ -13,19 +13,20 @@ use crate::role::{INLINE_PEERS, RoleState};
 use crate::{Env, Group, LogIndex, NodeId, ReplicaNumber, Route, Sink, Term};
 
 impl Group {
-    /// Somebody tells that a node is a member by a configuration that this member has not heard of: it is asked for votes, too, and listened to.
+    /// Reports that `node` belongs to a configuration that this member has not seen. The member then listens
+    /// to it and includes it in vote requests.
     pub fn on_member_heard<S: Sink>(&mut self, env: &mut Env<'_, S>, node: NodeId) {
         if self.peer(node).is_none() {
             self.place_sender(env, node, self.term);
         }
     }
 
-    /// Peers and guests have the positions below.
+    /// The number of positions used by peers and guests.
     pub(crate) fn known_nodes(&self) -> usize {
         self.peers() + self.cold.members.guests
     }
 
-    /// The way to a node that is no peer became known: it is a guest from now on, if there is room.
+    /// Gives a non-member a guest position, if there is room.
     pub(crate) fn add_guest(&mut self, node: NodeId) -> Option<usize> {
         let (first, guests) = (self.peers(), self.cold.members.guests);
         if !node.is_some() || node == self.cold.me {
@@ -36,7 +37,7 @@ impl Group {
             self.set_id(first + guests, node);
             return Some(first + guests);
         }
-        // One that is gone makes room, never the leader that is followed.
+        // Reuse the position of a disconnected guest, but never the current leader's.
         let is_gone = |&guest: &usize| {
             !self.has_route(guest) && !self.alive.contains(guest) && self.id(guest) != self.leader
         };
@@ -45,8 +46,8 @@ impl Group {
         Some(guest)
     }
 
-    /// The position of a sender whose message must not be lost: a leader, or a candidate. However many nodes this group has met, it gets a
-    /// place, if need be that of a guest who has said nothing of the kind.
+    /// The position of a leader or candidate, whose message must not be dropped. If all positions are taken,
+    /// it displaces another guest.
     #[inline]
     pub(crate) fn sender_position<S: Sink>(
         &mut self,
@@ -70,7 +71,8 @@ impl Group {
         let (first, guests) = (self.peers(), self.cold.members.guests);
         let place = self.add_guest(from).or_else(|| {
             let is_free = |&guest: &usize| ![self.leader, self.cold.vote].contains(&self.id(guest));
-            // The last one: those in front came with a message of their own, or are heard since long.
+            // Displace the last guest. Earlier ones have sent messages themselves or have been known for
+            // longer.
             let guest = (first..first + guests).rfind(is_free).filter(|_| !mutant::SENDER_UNPLACED.on())?;
             self.set_id(guest, from);
             Some(guest)
@@ -87,7 +89,8 @@ impl Group {
         Some(peer)
     }
 
-    /// Gives every peer its position by the configuration in force. **Everything that is kept by position moves along, here.**
+    /// Assigns positions from the current configuration. **All state indexed by position must be remapped
+    /// here.**
     pub(crate) fn assign_positions(&mut self) {
         let old: Vec<NodeId> = (0..self.known_nodes()).map(|at| self.id(at)).collect();
         let old_numbers = self.cold.members.numbers;
@@ -103,7 +106,7 @@ impl Group {
             .map(|at| old[at])
             .filter(|node| !is_member(node) && !departing.contains(node))
             .collect();
-        // There is always room for the leader that is followed.
+        // The current leader always keeps a position.
         guests.sort_by_key(|&node| node != leader);
         let new: Vec<NodeId> =
             members.iter().chain(&departing).chain(&guests).copied().take(PEERS_MAX).collect();
@@ -130,7 +133,8 @@ impl Group {
             if !number.is_some() && from.len() < peers {
                 *number = known;
             }
-            // Another replica of a node knows nothing of what the one before it said. The caller tells of its way when there is one.
+            // A new replica on the same node inherits nothing from the old one. The caller reports its route
+            // later.
             let is_other = known.is_some() && number.is_some() && known != *number;
             from.push(before.filter(|_| !is_other || mutant::NUMBERS_IGNORED.on()));
         }
@@ -142,7 +146,7 @@ impl Group {
         self.update_slow_path();
     }
 
-    /// Moves what is kept by position. `old_peers` of the old positions had progress that means something.
+    /// Remaps all state indexed by position. Only the first `old_peers` old positions had valid progress.
     fn move_peers(&mut self, new: &[NodeId], moves: &PositionMap, old_peers: usize) {
         let routes: Vec<Route> =
             moves.from.iter().map(|from| from.map_or(Route::NONE, |old| self.route(old))).collect();
@@ -184,7 +188,7 @@ impl Group {
     }
 }
 
-/// Where each new position's peer was before.
+/// Maps each new position to the peer's old position.
 pub(crate) struct PositionMap {
     from: Vec<Option<usize>>,
 }

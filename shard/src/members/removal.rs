@@ -6,8 +6,8 @@ use crate::role::Flags;
 use crate::{Env, Group, NodeId, Sink};
 
 impl Group {
-    /// A committed configuration that this replica does not have has buried it: it leads and follows no more. Its caller gives it up as soon as nothing
-    /// of it is on its way.
+    /// Reports that a committed configuration, which is not in this log, has retired this replica. It stops
+    /// leading and following. The caller drops it once it has no operations in flight.
     pub fn on_removed<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         self.withdraw_lease_support(env);
         self.become_follower(env, self.term, NodeId::NONE);
@@ -15,7 +15,8 @@ impl Group {
         self.save(env);
     }
 
-    /// A leader that was removed has committed that: whoever has the whole log may campaign at once, and this node leads no more.
+    /// Steps down after committing this leader's own removal. A voter with the whole log is told to campaign
+    /// at once.
     pub(super) fn resign<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         for peer in 0..self.peers() {
             self.send_heartbeat(env, peer);
@@ -33,14 +34,14 @@ impl Group {
         self.save(env);
     }
 
-    /// Who asks for votes in a later term does not lead the one it led: so the others learn it. And whoever leads answers that it
-    /// does.
+    /// Sends a pre-vote that cannot win. It shows former followers that this node has stepped down, and
+    /// prompts the current leader to announce itself.
     pub(crate) fn seek_leader<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         self.request_votes(env, true, false);
         self.arm_election(env);
     }
 
-    /// Lets removed members go that know of it, or cannot be told.
+    /// Stops replicating to removed members that know of their removal or cannot be notified.
     pub(super) fn release_departing<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         let index = self.membership_index();
         let before = self.cold.members.departing;
@@ -60,7 +61,7 @@ impl Group {
         }
     }
 
-    /// A node that is no member asks for votes: it does not know that it was removed, so it is sent the log until it does.
+    /// A non-member that requests votes has missed its removal. Send it the log until it finds out.
     pub(crate) fn notify_removed<S: Sink>(&mut self, env: &mut Env<'_, S>, node: NodeId) {
         if let Some(peer) = self.peer(node).filter(|&peer| peer >= self.peers()) {
             self.cold.members.departing.insert(peer);
@@ -71,12 +72,12 @@ impl Group {
         }
     }
 
-    /// Whether a peer is no member, and still sent to.
+    /// Whether a peer has been removed but still receives the log.
     pub(crate) fn is_departing(&self, peer: usize) -> bool {
         self.flags.has(Flags::SLOW_PATH) && self.cold.members.departing.contains(peer)
     }
 
-    /// A new leadership begins: nobody parts from it yet.
+    /// Clears the departing peers when this member becomes the leader.
     pub(crate) fn clear_departing(&mut self) {
         if !self.cold.members.departing.is_empty() {
             self.cold.members.departing = PeerSet::EMPTY;

@@ -17,49 +17,49 @@ use std::collections::BTreeMap;
 use super::{Kept, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SESSIONS_MAX, Session, SessionTable};
 
 const VERSION: u8 = 1;
-/// Bytes of an entry in front of the command, at most.
+/// The maximum size of the header before an entry's command.
 pub const SESSION_HEADER_MAX: usize = 48;
 
 /// An entry of a session, as it is in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionEntry<'e> {
-    /// The leader's time: milliseconds on a clock that the leaders of the group hand on to each other.
+    /// The leader's timestamp, in milliseconds on a clock that each leader continues from its predecessor.
     pub time_millis: u64,
-    /// Sessions that were not used for so long end with this entry.
+    /// This entry expires sessions that have been idle for longer than this.
     pub expires_after_millis: u64,
-    /// What is to be done.
+    /// The operation.
     pub op: SessionOp<'e>,
 }
 
-/// What a client asks of its session.
+/// A client's session operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SessionOp<'e> {
     /// A new session; its number is the index of the entry.
     Open,
-    /// It is not needed any more.
+    /// Closes the session.
     Close {
-        /// Which.
+        /// The session.
         session: u64,
     },
-    /// It is still needed.
+    /// Keeps the session alive.
     KeepAlive {
-        /// Which.
+        /// The session.
         session: u64,
     },
-    /// To be executed exactly once.
+    /// A command to execute exactly once.
     Command {
-        /// In which session.
+        /// The session.
         session: u64,
-        /// The client's number of the command, from 1.
+        /// The command's sequence number, starting at 1.
         sequence: u64,
-        /// The client has the answers to all numbers below.
+        /// The client has all replies below this sequence number.
         answered_below: u64,
         /// For the state machine.
         command: &'e [u8],
     },
 }
 
-/// Bytes that are not what they should be.
+/// Why a session entry or table cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SessionFormatError {
@@ -81,7 +81,7 @@ pub enum SessionFormatError {
         /// The length found.
         bytes: u64,
     },
-    /// Numbers that no table has.
+    /// The table is inconsistent or exceeds its limits.
     #[error("session {session} contradicts the others or the limits")]
     Contradiction {
         /// The session.
@@ -89,7 +89,7 @@ pub enum SessionFormatError {
     },
 }
 
-/// Takes numbers off the front of bytes.
+/// Reads numbers from the front of a byte slice.
 struct Reader<'b> {
     rest: &'b [u8],
     bytes: u64,
@@ -117,7 +117,7 @@ impl<'b> Reader<'b> {
         Ok(taken)
     }
 
-    /// The version, and the byte behind it.
+    /// Checks the version and returns the byte after it.
     fn head(&mut self) -> Result<u8, SessionFormatError> {
         let [version, op, ..] = self.u64()?.to_le_bytes();
         if version != VERSION {
@@ -151,10 +151,10 @@ impl<'e> SessionEntry<'e> {
         to.extend_from_slice(command);
     }
 
-    /// Reads an entry.
+    /// Decodes an entry.
     ///
     /// # Errors
-    /// Bytes that are not one.
+    /// If the bytes are not a valid entry.
     pub fn decode(bytes: &'e [u8]) -> Result<SessionEntry<'e>, SessionFormatError> {
         let mut reader = Reader::new(bytes);
         let op = reader.head()?;
@@ -198,10 +198,10 @@ impl SessionTable {
         }
     }
 
-    /// Reads a table.
+    /// Decodes a table.
     ///
     /// # Errors
-    /// Bytes that are not one.
+    /// If the bytes are not a valid table.
     pub fn decode(bytes: &[u8]) -> Result<SessionTable, SessionFormatError> {
         let mut reader = Reader::new(bytes);
         reader.head()?;

@@ -125,11 +125,11 @@ fn sessions_expire_by_the_time_of_the_log_alone() {
     let (idle, busy) = (log.open(1_000), log.open(1_000));
     assert!(matches!(log.command(idle, 1, b"a"), Outcome::Reply(_)));
     assert_eq!(log.put(1_900, SessionOp::KeepAlive { session: busy }), Outcome::KeptAlive);
-    // A leader whose clock is behind does not turn the table's back.
+    // A leader with a slow clock does not turn the table's time back.
     assert_eq!(log.put(3, SessionOp::KeepAlive { session: busy }), Outcome::KeptAlive);
     assert_eq!(log.table.now_millis(), 1_900);
     assert_eq!(log.table.len(), 2);
-    // The last moment at which it is still there, and the first at which it is not.
+    // Just before the session expires, and just after.
     assert_eq!(log.put(2_000, SessionOp::KeepAlive { session: busy }), Outcome::KeptAlive);
     assert_eq!(log.table.len(), 2);
     assert_eq!(log.put(2_001, SessionOp::KeepAlive { session: busy }), Outcome::KeptAlive);
@@ -166,7 +166,7 @@ fn replies_are_bounded_in_bytes() {
     assert!(log.table.bytes() <= SESSION_REPLY_BYTES_MAX);
     assert_eq!(log.command(first, 1, b"x"), Outcome::Refused(SessionRefused::Unknown { session: first }));
     assert_eq!(log.executed.len(), 6);
-    // One that is larger than all that may be kept ends its own session.
+    // A reply larger than the whole limit evicts its own session.
     let third = log.open(5);
     log.command(third, 1, &vec![b'y'; 2 << 20]);
     assert_eq!(log.command(third, 1, b"y"), Outcome::Refused(SessionRefused::Unknown { session: third }));
@@ -184,7 +184,7 @@ fn a_copy_in_the_same_batch_waits_for_the_first() {
     assert_eq!(log.table.admit(3, &entry), Admitted::Awaits(key));
     log.table.executed(key, b"done");
     assert_eq!(log.table.admit(4, &entry), Admitted::Again { index: 2, reply: b"done" });
-    // The reply of a session that ended in between is nobody's.
+    // A reply for a session that has since ended is dropped.
     let late = SessionKey { session: 99, ..key };
     log.table.executed(late, b"lost");
     assert_eq!(log.table.len(), 1);
@@ -216,7 +216,7 @@ fn entries_read_back_and_garbage_is_an_error() {
     assert_eq!(log.put_bytes(&bytes), Outcome::Refused(refused));
 }
 
-/// A random operation of a few clients, some of whose sessions never were.
+/// A random operation from one of a few clients. Some use sessions that never existed.
 fn random_entry(random: &mut Random, index: u64) -> Vec<u8> {
     let session = random.below(index) + 1;
     let command = vec![b'c'; random.below(2000) as usize];
