@@ -47,3 +47,19 @@ pub(crate) const PRESSURE_SILENT: Mutant = Mutant("pressure_silent");
 pub(crate) const LARGE_UNMOVED: Mutant = Mutant("large_unmoved");
 /// The record of a damaged stream stays where it is, and holds its segment.
 pub(crate) const VERDICT_PINS: Mutant = Mutant("verdict_pins");
+/// Both records of a state may share a batch, so one damaged block can destroy both.
+pub(crate) const STATE_COPIES_TOGETHER: Mutant = Mutant("state_copies_together");
+/// A damaged state copy goes unreported, even if it was the last record of the state.
+pub(crate) const LOST_COPY_UNREPORTED: Mutant = Mutant("lost_copy_unreported");
+/// An unknown link is compared like a checksum, so a batch that becomes readable again breaks the chain.
+pub(crate) const UNKNOWN_LINK_REJECTED: Mutant = Mutant("unknown_link_rejected");
+/// Recovery rereads the unattested tail and writes it back without checking it.
+pub(crate) const WRITE_BACK_UNCHECKED: Mutant = Mutant("write_back_unchecked");
+/// Marks alternate between the slots even after a torn write, and overwrite the last intact mark.
+pub(crate) const LAST_MARK_OVERWRITTEN: Mutant = Mutant("last_mark_overwritten");
+/// A short write counts as a complete repair of a header or seal.
+pub(crate) const SHORT_REPAIR_ACCEPTED: Mutant = Mutant("short_repair_accepted");
+/// A torn mark next to the mark of a clean close counts as damage, even if the log was reopened since.
+pub(crate) const TORN_MARK_IS_DAMAGE: Mutant = Mutant("torn_mark_is_damage");
+/// Recovery leaves a torn seal in place, and the scrubber reports it as damage.
+pub(crate) const TORN_SEAL_IS_DAMAGE: Mutant = Mutant("torn_seal_is_damage");

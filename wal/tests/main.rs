@@ -1,4 +1,4 @@
-//! All integration tests of the crate, in one program: each program links everything once more.
+//! All integration tests in one binary, because each extra binary would link everything again.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 mod brim;
@@ -13,6 +13,7 @@ mod fixture;
 mod full_disk;
 mod full_open;
 mod fuzz;
+mod holes;
 mod kill;
 mod log;
 mod losses;
@@ -22,6 +23,7 @@ mod news;
 mod offline;
 mod open;
 mod parts;
+mod random_faults;
 mod read;
 mod reclaim;
 mod reclaim_crash;

@@ -6,6 +6,7 @@ use super::writer::RETRY_NANOS;
 use super::{CLASS_MARK, Damage, DamageKind, Health, OpenError, Wal, token};
 use crate::disk::{Completion, Disk, DiskError, Done, FileId, Op, OpenMode};
 use crate::format::{FORMAT_VERSION, Lsn, MARK_SLOT_BYTES, MARKS_FILE, Mark, MarkSlot, SegmentId};
+use crate::mutant;
 
 /// Without writes for so long the log is at rest.
 const REST_NANOS: u64 = 2_000_000;
@@ -52,7 +53,10 @@ impl FoundMarks {
     /// Slots that are damaged for certain: a crash tears one of them at most, and none if the log was closed and not opened since. Then
     /// it ends where the mark says, in the same segment.
     pub(super) fn certain_damage(&self, end: Lsn, newest: SegmentId) -> impl Iterator<Item = Damage> {
-        let ends_there = |mark: &Mark| mark.closed && (mark.durable_end, mark.segment_id) == (end, newest);
+        let ends_there = |mark: &Mark| {
+            mark.closed
+                && ((mark.durable_end, mark.segment_id) == (end, newest) || mutant::TORN_MARK_IS_DAMAGE.on())
+        };
         let certain = self.damaged == [true; 2] || self.newest.as_ref().is_some_and(ends_there);
         let slots = (0..2).filter(move |&slot| certain && self.damaged[slot as usize]);
         slots.map(|slot| mark_damage(slot, (0, 0)))
@@ -100,7 +104,7 @@ impl Marks {
         let newest = self.slots.iter().flatten().max();
         let slot = newest.map_or(self.sequence.max(1) & 1, |newest| !newest & 1);
         let next = self.sequence + 1;
-        if next & 1 == slot { next } else { next + 1 }
+        if next & 1 == slot || mutant::LAST_MARK_OVERWRITTEN.on() { next } else { next + 1 }
     }
 
     /// Marks wait for the first batch. Without one nothing would tell that the log was opened after it was closed, and a mark torn by

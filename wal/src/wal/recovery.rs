@@ -3,6 +3,7 @@
 mod chain;
 mod flush_recovered;
 mod hole;
+mod lost_header;
 mod move_tail;
 mod replay_index;
 mod resume;
@@ -12,8 +13,9 @@ mod scattered;
 
 use std::collections::VecDeque;
 
-use self::chain::{Replay, rebuild_header};
+use self::chain::Replay;
 use self::flush_recovered::flush_recovered;
+use self::lost_header::{forget_copies, is_recycled, reads_elsewhere, rebuild};
 use self::move_tail::move_tail;
 use self::replay_index::ReplayIndex;
 use self::resume::resume_last;
@@ -28,14 +30,11 @@ use super::space::{SEGMENTS_MIN, Segments, Spare, capacity, directory_bytes_max}
 use super::{Health, OpenError, Options, Recovered, Recovery, Stats, StreamSlot, Ticket, Wal};
 use crate::disk::{Disk, DiskError, Done, FileId, Op, OpenMode};
 use crate::format::{
-    BATCH_HEADER_BYTES, BLOCK, Directory, FORMAT_VERSION, FileName, HeaderBlock, LINK_UNKNOWN, Lsn,
-    MARKS_FILE, PAYLOAD_MAX, RECORD_OVERHEAD_MAX, SegmentHeader, SegmentId, parse_file_name,
-    unfinished_serial,
+    BATCH_HEADER_BYTES, BLOCK, Directory, FORMAT_VERSION, FileName, HeaderBlock, LINK_UNKNOWN, MARKS_FILE,
+    PAYLOAD_MAX, RECORD_OVERHEAD_MAX, SegmentHeader, SegmentId, parse_file_name, unfinished_serial,
 };
 use crate::mutant;
 
-/// Bytes of a segment without a header that are looked through for batches.
-const UNUSED_BYTES: u64 = 64 << 10;
 /// Largest budget that is taken by default.
 const BUDGET_BYTES_MAX: u64 = 64 << 30;
 
@@ -209,7 +208,9 @@ fn list<D: Disk>(disk: &mut D) -> Result<Listing, OpenError> {
                     // Nothing in the file is known: the device may be gone as a whole.
                     return Err(error.into());
                 }
-                if let (HeaderBlock::Foreign, None) = (&head, &found.rebuilt) {
+                if let (HeaderBlock::Foreign, None) = (&head, &found.rebuilt)
+                    && !is_recycled(disk, &found)?
+                {
                     return Err(OpenError::ForeignFile {
                         name,
                         why: "it does not begin like a segment".to_owned(),
@@ -223,7 +224,7 @@ fn list<D: Disk>(disk: &mut D) -> Result<Listing, OpenError> {
         }
     }
     listing.segments.sort_by_key(|f| f.segment_id);
-    forget_copies(&mut listing.segments);
+    forget_copies(disk, &mut listing.segments, &listing.marks)?;
     Ok(listing)
 }
 
@@ -245,46 +246,6 @@ fn read_head<D: Disk>(disk: &mut D, file: FileId) -> Result<(HeaderBlock, Option
             Ok((SegmentHeader::decode(&block), None))
         }
         Err(error) => Err(error),
-    }
-}
-
-/// Whether the device reads anything behind the first block of a file. Then that block alone is bad; and if no batch of the segment is in
-/// the file either, it was recycled, and the process ended before it wrote the new header. Whether something that was acknowledged should
-/// be there tell the others, as with a header that is damaged.
-fn reads_elsewhere<D: Disk>(disk: &mut D, found: &SegmentFile) -> Result<bool, DiskError> {
-    let blocks = found.bytes / BLOCK;
-    for block in
-        [1, blocks / 2, blocks.saturating_sub(1)].into_iter().filter(|block| (1..blocks).contains(block))
-    {
-        if !is_unreadable(&read_past_errors(disk, found.file, block * BLOCK, BLOCK)?) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-/// The header of a segment in use that has lost its own: a damaged one is looked for in the whole file, one that was never
-/// written, as far as can be told, only where a batch would be at once.
-fn rebuild<D: Disk>(disk: &mut D, found: &SegmentFile) -> Result<Option<SegmentHeader>, DiskError> {
-    match &found.head {
-        HeaderBlock::Header(header) if header.segment_id == found.segment_id => Ok(None),
-        HeaderBlock::Damaged { .. } | HeaderBlock::Foreign => rebuild_header(disk, found, found.bytes),
-        HeaderBlock::Header(_) | HeaderBlock::Zeros => rebuild_header(disk, found, UNUSED_BYTES),
-        HeaderBlock::Version(_) => Ok(None),
-    }
-}
-
-/// Batches without a header may also be those of a last segment that was being moved when its process died: then the one that
-/// has its header counts, and begins at the same position.
-fn forget_copies(segments: &mut [SegmentFile]) {
-    let mut highest: Option<Lsn> = None;
-    for found in segments {
-        let Some(start) = found.header().map(|h| h.start) else { continue };
-        if found.rebuilt.is_some() && highest.is_some_and(|highest| highest >= start) {
-            found.rebuilt = None;
-        } else {
-            highest = highest.max(Some(start));
-        }
     }
 }
 

@@ -5,6 +5,7 @@
 use super::{StreamSlot, Wal};
 use crate::disk::Disk;
 use crate::format::{Kind, Lsn, RECORD_OVERHEAD_MAX, RecordHeader};
+use crate::mutant;
 
 /// Streams that are looked at in one turn at most.
 const STREAMS_PER_TURN: u32 = 1024;
@@ -41,7 +42,7 @@ impl<D: Disk> Wal<D> {
     pub(super) fn copy_state(&mut self, slot: StreamSlot) -> Lsn {
         let stream = self.index.stream(slot);
         let is_in_open = |at: Lsn| self.open.as_ref().is_some_and(|batch| at >= batch.lsn);
-        if stream.state_at.is_some_and(is_in_open) {
+        if stream.state_at.is_some_and(is_in_open) && !mutant::STATE_COPIES_TOGETHER.on() {
             self.cut_batch(stream.state.len());
         }
         let state = std::mem::take(&mut self.index.stream_mut(slot).state);

@@ -12,6 +12,7 @@ use crate::format::{
     BATCH_HEADER_BYTES, BLOCK, BatchHeader, HeaderBlock, Kind, Lsn, MARK_SLOT_BYTES, Mark, MarkSlot,
     SegmentHeader, SegmentId, decode_record,
 };
+use crate::mutant;
 use crate::wal::marks::mark_damage;
 use crate::wal::space::{Seal, seal_bytes};
 use crate::wal::writer::put_seal;
@@ -177,6 +178,9 @@ impl<D: Disk> Wal<D> {
         match task.phase {
             RepairPhase::Check | RepairPhase::Recheck => self.on_checked(task, &completion),
             RepairPhase::ReadSource => self.on_source(task, &completion),
+            RepairPhase::Write if mutant::SHORT_REPAIR_ACCEPTED.on() => {
+                self.on_repaired(task.part, completion.result.map(drop))
+            }
             RepairPhase::Write => self.on_repaired(task.part, completion.written(0, len as u32)),
         }
         if let Some(buffer) = completion.buffer {

@@ -2,15 +2,15 @@
 //! is named and passed over.
 
 use super::hole::{DamageSite, HoleDirectory};
+use super::lost_header::original_id;
 use super::replay_index::ReplayIndex;
 use super::rewrite_recovery::RewriteRecovery;
 use super::scan::{Chain, ChainBreak, SegmentFile, attested, scan_segment};
-use crate::disk::{Disk, DiskError};
+use crate::disk::Disk;
 use crate::format::{
     BLOCK, BatchHeader, HeaderBlock, Kind, LINK_UNKNOWN, Lsn, Records, SegmentHeader, SegmentId,
 };
 use crate::mutant;
-use crate::wal::blocking_io::read_pieces;
 use crate::wal::marks::FoundMarks;
 use crate::wal::space::Segment;
 use crate::wal::{Damage, DamageKind, OpenError, Recovered, Recovery};
@@ -72,7 +72,7 @@ impl Replay {
         recovery: &mut dyn Recovery,
     ) -> Result<(), OpenError> {
         let (mut chain, missing) = chain_of(segments);
-        let oldest = chain.first().map_or(SegmentId::NONE, |f| f.segment_id);
+        let oldest = chain.first().map_or(SegmentId::NONE, |first| original_id(segments, first));
         self.durable_end = marks.durable_end;
         for header in chain.iter().filter_map(|f| f.header()) {
             self.durable_end = self.durable_end.max(header.durable_end);
@@ -152,7 +152,7 @@ impl Replay {
     ) -> Result<bool, OpenError> {
         let rebuilt = found.rebuilt.is_some();
         let links = rebuilt
-            || header.previous_crc == LINK_UNKNOWN
+            || (header.previous_crc == LINK_UNKNOWN && !mutant::UNKNOWN_LINK_REJECTED.on())
             || self.chain.crc.is_none_or(|crc| crc == header.previous_crc);
         if header.start == self.chain.lsn && links && !rebuilt {
             self.chain.crc = Some(header.crc);
@@ -376,7 +376,8 @@ fn chain_of(segments: &[SegmentFile]) -> (Vec<&SegmentFile>, SegmentId) {
             }
             // A header that was lost cannot name its predecessor: it is the one that ends where this one starts.
             _ => {
-                let before = (0..below).rev().find(|&n| segments[n].header().is_some());
+                let is_earlier = |other: &SegmentHeader| at.rebuilt.is_none_or(|own| other.start < own.start);
+                let before = (0..below).rev().find(|&n| segments[n].header().is_some_and(is_earlier));
                 before.ok_or(SegmentId(at.segment_id.0 - 1))
             }
         };
@@ -389,42 +390,4 @@ fn chain_of(segments: &[SegmentFile]) -> (Vec<&SegmentFile>, SegmentId) {
             Err(missing) => break (chain.into_iter().rev().collect(), missing),
         }
     }
-}
-
-/// Makes a header out of the batches of a segment that has lost its own: they name their position. `bytes` from the beginning
-/// of the file are looked through.
-pub(super) fn rebuild_header<D: Disk>(
-    disk: &mut D,
-    found: &SegmentFile,
-    bytes: u64,
-) -> Result<Option<SegmentHeader>, DiskError> {
-    let mut rebuilt = None;
-    read_pieces(disk, found.file, BLOCK, bytes.min(found.bytes), &mut |at, piece| {
-        for block in (0..piece.len()).step_by(BLOCK as usize) {
-            let Some(batch) = BatchHeader::decode(&piece[block..]) else { continue };
-            let offset = at + block as u64 - BLOCK;
-            if batch.segment_id != found.segment_id
-                || batch.seal
-                || batch.lsn.0 < offset
-                || batch.check_header(&piece[block..]).is_err()
-            {
-                continue;
-            }
-            rebuilt = Some(SegmentHeader {
-                log_id: 0,
-                segment_id: found.segment_id,
-                segment_bytes: found.bytes,
-                start: Lsn(batch.lsn.0 - offset),
-                predecessor: SegmentId::NONE,
-                previous_crc: 0,
-                durable_end: Lsn(0),
-                first_live: SegmentId::NONE,
-                trim: Lsn(0),
-                crc: 0,
-            });
-            return false;
-        }
-        true
-    })?;
-    Ok(rebuilt)
 }

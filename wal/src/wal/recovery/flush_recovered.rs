@@ -11,6 +11,7 @@ use super::move_tail::PIECE_BYTES;
 use super::scan::{Chain, SegmentFile, scan_segment};
 use crate::disk::{Disk, DiskError, Op};
 use crate::format::{BLOCK, BatchHeader, Lsn, SegmentHeader};
+use crate::mutant;
 use crate::wal::blocking_io::{perform, read_past_errors, write_piece};
 use crate::wal::damage::is_torn_seal;
 use crate::wal::space::{Segment, seal_bytes};
@@ -45,10 +46,9 @@ pub(super) fn flush_recovered<D: Disk>(
             other => other?,
         }
     }
-    match replay.kept.iter().rfind(|segment| segment.start < segment.end) {
-        Some(last) => erase_torn_seal(disk, last),
-        None => Ok(()),
-    }
+    // A seal is attested only by a later batch, so the last segment's is not the only one that may be torn.
+    let mut unattested = replay.kept.iter().filter(|s| s.start < s.end && s.end >= replay.durable_end);
+    unattested.try_for_each(|segment| erase_torn_seal(disk, segment))
 }
 
 /// Writes the part of a segment that nothing attests to be durable once more in its place, its header included.
@@ -65,6 +65,11 @@ fn write_again<D: Disk>(
         write_piece(disk, segment.file, 0, &block)?;
     }
     let mut chain = Chain { lsn: attested.max(segment.start), crc: None };
+    if mutant::WRITE_BACK_UNCHECKED.on() {
+        let offset = segment.offset(chain.lsn);
+        let bytes = read_past_errors(disk, segment.file, offset, segment.end.since(chain.lsn))?;
+        return write_piece(disk, segment.file, offset, &bytes);
+    }
     let mut tries = 0;
     while chain.lsn < segment.end {
         let from = chain.lsn;
@@ -107,17 +112,17 @@ fn intact_from<D: Disk>(
 }
 
 /// The last segment may end with a seal that a crash tore. Nobody misses it, but it would look like damage one day.
-fn erase_torn_seal<D: Disk>(disk: &mut D, last: &Segment) -> Result<(), DiskError> {
-    let offset = last.offset(last.end);
-    if offset >= last.bytes {
+fn erase_torn_seal<D: Disk>(disk: &mut D, segment: &Segment) -> Result<(), DiskError> {
+    let offset = segment.offset(segment.end);
+    if offset >= segment.bytes || mutant::TORN_SEAL_IS_DAMAGE.on() {
         return Ok(());
     }
-    let len = seal_bytes(last.bytes).min(last.bytes - offset);
-    let bytes = read_past_errors(disk, last.file, offset, len)?;
-    if !is_torn_seal(&bytes, last.segment_id, last.end) {
+    let len = seal_bytes(segment.bytes).min(segment.bytes - offset);
+    let bytes = read_past_errors(disk, segment.file, offset, len)?;
+    if !is_torn_seal(&bytes, segment.segment_id, segment.end) {
         return Ok(());
     }
-    match write_piece(disk, last.file, offset, &[0; BLOCK as usize]) {
+    match write_piece(disk, segment.file, offset, &[0; BLOCK as usize]) {
         Err(error) if error.is_out_of_space() => Ok(()),
         other => other,
     }

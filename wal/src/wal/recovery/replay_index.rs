@@ -8,6 +8,7 @@ use crate::format::{
     BatchHeader, Directory, Effect, Effects, Kind, Lsn, MARK_SLOT_BYTES, Record, RecordHeader, SegmentId,
 };
 use crate::index::Index;
+use crate::mutant;
 use crate::wal::damage::{Losses, VERDICT_STATE, VERDICT_TAINTED, Verdict};
 use crate::wal::reclaim::LastRewrite;
 use crate::wal::{Damage, EntryHeader, Recovery, StreamId, StreamSlot};
@@ -34,6 +35,9 @@ pub(super) struct ReplayIndex {
     pub(super) last_batch: Option<Lsn>,
     /// Streams whose state was in a damaged place and was not written since.
     states_in_doubt: BTreeSet<u32>,
+    /// Per stream, a range of entries that may have existed but has no record. Unless it turns out to be
+    /// compacted or replaced, it taints the stream.
+    unaccounted: BTreeMap<u32, (u64, u64)>,
     /// A damaged place of which nothing tells what it held.
     unknown: Option<OpaqueHole>,
     /// There was such a place: streams may have gaps.
@@ -71,6 +75,7 @@ impl ReplayIndex {
             directory: Directory::new(MARK_SLOT_BYTES as usize / 2),
             last_batch: None,
             states_in_doubt: BTreeSet::new(),
+            unaccounted: BTreeMap::new(),
             unknown: None,
             gaps: false,
             unknown_until: Lsn(0),
@@ -162,6 +167,7 @@ impl ReplayIndex {
             Kind::Healed => {
                 let slot = self.index.slot(id);
                 self.losses.heal(slot);
+                self.unaccounted.remove(&slot.0);
                 self.states_in_doubt.remove(&slot.0);
                 if let Some(unknown) = &mut self.unknown {
                     unknown.begun.remove(&slot.0);
@@ -233,6 +239,11 @@ impl ReplayIndex {
         if let Some(unknown) = &mut self.unknown {
             unknown.entries_after.insert(slot.0);
         }
+    }
+
+    pub(super) fn note_unaccounted(&mut self, slot: StreamSlot, first: u64, last: u64) {
+        let range = self.unaccounted.entry(slot.0).or_insert((first, last));
+        *range = (range.0.min(first), range.1.max(last));
     }
 
     fn repair(
@@ -318,7 +329,13 @@ impl ReplayIndex {
             for (lsn, record) in saved.by_ref() {
                 let _ = self.take(recovery, lsn, &record);
             }
+            // They lie inside the hole, so newer records of their streams may still be lost.
+            if let Some(unknown) = &mut self.unknown {
+                unknown.entries_after.clear();
+                unknown.states_after.clear();
+            }
         }
+        let salvaged_states = std::mem::replace(&mut self.states, counted.0).wrapping_sub(counted.0);
         for effect in effects {
             let mut lost: Option<(u64, u64)> = None;
             for index in effect.first..=effect.last {
@@ -335,6 +352,8 @@ impl ReplayIndex {
             self.lose(recovery, hole, damage, &effect, lost);
         }
         if !whole {
+            // A state may be both salvaged and listed. Counting it twice would hide the loss of another.
+            self.states = counted.0.wrapping_add(self.states.wrapping_sub(counted.0).max(salvaged_states));
             return;
         }
         if saved.peek().is_some() {
@@ -399,6 +418,10 @@ impl ReplayIndex {
             Kind::Entry => {
                 let slot = self.index.slot(id);
                 damage.entries.push((id.0, first, last));
+                if self.unknown.is_some() && self.index.stream(slot).is_empty() && first > 1 {
+                    // The stream's earlier entries may have been in the opaque hole.
+                    self.note_unaccounted(slot, 1, first - 1);
+                }
                 self.lose_entries(recovery, slot, hole.start, first, last);
             }
             Kind::State => {
@@ -410,7 +433,7 @@ impl ReplayIndex {
             // What it was a copy of is there as a rule. If not, both may have been in this place.
             Kind::StateCopy => {
                 let slot = self.index.slot(id);
-                if self.index.stream(slot).state_at.is_none() {
+                if self.index.stream(slot).state_at.is_none() && !mutant::LOST_COPY_UNREPORTED.on() {
                     damage.states.push(id.0);
                     self.states_in_doubt.insert(slot.0);
                 }
@@ -431,10 +454,13 @@ impl ReplayIndex {
                 let verdict = Verdict { tainted_from: Some(first), state: true, at: Some(hole.start) };
                 self.losses.add_verdict(slot, verdict);
             }
-            // What it was before is there.
+            // The original normally exists. It may be gone if the trim record that listed the stream is lost too.
             Kind::Moved => {
                 let slot = self.index.slot(id);
                 self.newest_moved.insert(slot.0, hole.start);
+                if self.index.stream(slot).lsn(first).is_none() {
+                    self.note_unaccounted(slot, first, last);
+                }
             }
             // The verdict stands.
             Kind::Healed | Kind::Judged | Kind::Directory => {}
@@ -447,6 +473,13 @@ impl ReplayIndex {
         let mut new: Vec<(StreamSlot, Verdict)> = Vec::new();
         for &slot in &self.states_in_doubt {
             new.push((StreamSlot(slot), Verdict { tainted_from: None, state: true, at: None }));
+        }
+        for (&slot, &(first, last)) in &self.unaccounted {
+            let stream = self.index.stream(StreamSlot(slot));
+            let first = first.max(stream.compacted + 1);
+            if first <= last && (stream.is_empty() || first < stream.first) {
+                new.push((StreamSlot(slot), Verdict { tainted_from: Some(first), state: false, at: None }));
+            }
         }
         let judged = self.unknown.take().map(|unknown| {
             for &slot in &unknown.begun {

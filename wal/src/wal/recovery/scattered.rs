@@ -106,6 +106,8 @@ impl ReplayIndex {
             if was_lost {
                 self.newest_moved.insert(slot.0, lsn);
                 self.entry(recovery, id, lsn, record)?;
+            } else {
+                self.note_unaccounted(slot, index, index);
             }
             return Ok(());
         }

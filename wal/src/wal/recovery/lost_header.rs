@@ -1,0 +1,158 @@
+//! Segment files without a valid header: telling damaged segments from unused files and abandoned copies.
+
+use super::scan::SegmentFile;
+use crate::disk::{Disk, DiskError};
+use crate::format::{BLOCK, BatchHeader, HeaderBlock, Lsn, SegmentHeader, SegmentId};
+use crate::wal::blocking_io::{is_unreadable, read_past_errors, read_pieces};
+use crate::wal::marks::FoundMarks;
+
+/// Bytes of a segment without a header that are looked through for batches.
+const UNUSED_BYTES: u64 = 64 << 10;
+
+/// Whether the device reads anything behind the first block of a file. Then that block alone is bad; and if no batch of the segment is in
+/// the file either, it was recycled, and the process ended before it wrote the new header. Whether something that was acknowledged should
+/// be there tell the others, as with a header that is damaged.
+pub(super) fn reads_elsewhere<D: Disk>(disk: &mut D, found: &SegmentFile) -> Result<bool, DiskError> {
+    let blocks = found.bytes / BLOCK;
+    for block in
+        [1, blocks / 2, blocks.saturating_sub(1)].into_iter().filter(|block| (1..blocks).contains(block))
+    {
+        if !is_unreadable(&read_past_errors(disk, found.file, block * BLOCK, BLOCK)?) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The header of a segment in use that has lost its own: a damaged one is looked for in the whole file, one that was never
+/// written, as far as can be told, only where a batch would be at once.
+pub(super) fn rebuild<D: Disk>(
+    disk: &mut D,
+    found: &SegmentFile,
+) -> Result<Option<SegmentHeader>, DiskError> {
+    match &found.head {
+        HeaderBlock::Header(header) if header.segment_id == found.segment_id => Ok(None),
+        HeaderBlock::Damaged { .. } | HeaderBlock::Foreign => rebuild_header(disk, found, found.bytes),
+        HeaderBlock::Header(_) | HeaderBlock::Zeros => rebuild_header(disk, found, UNUSED_BYTES),
+        HeaderBlock::Version(_) => Ok(None),
+    }
+}
+
+/// The lowest id by which trim records may know a segment. Moving the tail gives it a new id, and only its
+/// header says so. Without the header, look for the original. Nothing can precede position 0.
+pub(super) fn original_id(segments: &[SegmentFile], found: &SegmentFile) -> SegmentId {
+    let Some(SegmentHeader { start, .. }) = found.rebuilt else { return found.segment_id };
+    if start == Lsn(0) {
+        return SegmentId::NONE;
+    }
+    // A recycled file keeps its old header until it is used again.
+    let ids = segments.iter().filter_map(|other| match other.head {
+        HeaderBlock::Header(header) if header.start == start => Some(header.segment_id),
+        _ => None,
+    });
+    ids.fold(found.segment_id, SegmentId::min)
+}
+
+/// Makes a header out of the batches of a segment that has lost its own: they name their position. `bytes` from the beginning
+/// of the file are looked through.
+fn rebuild_header<D: Disk>(
+    disk: &mut D,
+    found: &SegmentFile,
+    bytes: u64,
+) -> Result<Option<SegmentHeader>, DiskError> {
+    let mut rebuilt = None;
+    read_pieces(disk, found.file, BLOCK, bytes.min(found.bytes), &mut |at, piece| {
+        for block in (0..piece.len()).step_by(BLOCK as usize) {
+            let Some(batch) = BatchHeader::decode(&piece[block..]) else { continue };
+            let offset = at + block as u64 - BLOCK;
+            if batch.segment_id != found.segment_id
+                || batch.seal
+                || batch.lsn.0 < offset
+                || batch.check_header(&piece[block..]).is_err()
+            {
+                continue;
+            }
+            rebuilt = Some(SegmentHeader {
+                log_id: 0,
+                segment_id: found.segment_id,
+                segment_bytes: found.bytes,
+                start: Lsn(batch.lsn.0 - offset),
+                predecessor: SegmentId::NONE,
+                previous_crc: 0,
+                durable_end: Lsn(0),
+                first_live: SegmentId::NONE,
+                trim: Lsn(0),
+                crc: 0,
+            });
+            return false;
+        }
+        true
+    })?;
+    Ok(rebuilt)
+}
+
+/// Whether a file holds batches of an earlier segment. Recycling keeps a damaged header, and that does not
+/// make the file foreign.
+pub(super) fn is_recycled<D: Disk>(disk: &mut D, found: &SegmentFile) -> Result<bool, DiskError> {
+    Ok(last_batch(disk, found, |_, batch| batch.segment_id < found.segment_id)?.is_some())
+}
+
+/// Ignores the copies left by an interrupted tail move: batches without a header that start no later than an
+/// earlier segment. But if the log went on to use a copy, the move completed and the header was damaged
+/// afterwards. Then the copy counts, and the original is stale.
+pub(super) fn forget_copies<D: Disk>(
+    disk: &mut D,
+    segments: &mut [SegmentFile],
+    marks: &FoundMarks,
+) -> Result<(), DiskError> {
+    let successors = segments.iter().filter_map(SegmentFile::header).map(|h| (h.predecessor, h.durable_end));
+    let mark = marks.newest.as_ref().map(|mark| (mark.segment_id, mark.durable_end));
+    let in_use: Vec<(SegmentId, Lsn)> = successors.chain(mark).collect();
+    for number in 0..segments.len() {
+        let (earlier, copy) = (&segments[..number], &segments[number]);
+        let Some(SegmentHeader { start, .. }) = copy.rebuilt else { continue };
+        let Some(original) = earlier.iter().rfind(|other| other.header().is_some_and(|h| h.start >= start))
+        else {
+            continue;
+        };
+        let is_named = in_use.iter().any(|&(id, durable_end)| id == copy.segment_id && durable_end > start);
+        if !is_named && !has_new_batch(disk, copy, start, original)? {
+            segments[number].rebuilt = None;
+        }
+    }
+    Ok(())
+}
+
+/// Whether `copy` ends with a batch that was written after its header became durable and that `original` lacks.
+fn has_new_batch<D: Disk>(
+    disk: &mut D,
+    copy: &SegmentFile,
+    start: Lsn,
+    original: &SegmentFile,
+) -> Result<bool, DiskError> {
+    let is_own = |offset: u64, batch: &BatchHeader| {
+        batch.segment_id == copy.segment_id && batch.lsn == start.plus(offset - BLOCK)
+    };
+    let Some(last) = last_batch(disk, copy, is_own)? else { return Ok(false) };
+    if last.durable_end <= start || original.header().is_none_or(|header| header.start != start) {
+        return Ok(false);
+    }
+    Ok(last_batch(disk, original, |_, batch| (batch.lsn, batch.digest) == (last.lsn, last.digest))?.is_none())
+}
+
+/// The last valid batch header in a file that `wanted` accepts, given its offset.
+fn last_batch<D: Disk>(
+    disk: &mut D,
+    found: &SegmentFile,
+    wanted: impl Fn(u64, &BatchHeader) -> bool,
+) -> Result<Option<BatchHeader>, DiskError> {
+    let mut last = None;
+    read_pieces(disk, found.file, BLOCK, found.bytes, &mut |at, piece| {
+        for (offset, block) in (at..).step_by(BLOCK as usize).zip(piece.chunks(BLOCK as usize)) {
+            let batch = BatchHeader::decode(block).filter(|batch| batch.check_header(block).is_ok());
+            last = batch.filter(|batch| wanted(offset, batch)).or(last);
+        }
+        true
+    })?;
+    Ok(last)
+}
