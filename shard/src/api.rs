@@ -69,10 +69,10 @@ pub enum Refused {
         to: NodeId,
     },
     /// No other voter is in contact and reachable.
-    #[error("no other voter is in contact that could take over")]
+    #[error("no other voter is available to take over")]
     NobodyToTakeOver,
     /// The current configuration is not the one that the change expected.
-    #[error("the configuration is that of index {actual}, not {expected}: read it again and decide anew")]
+    #[error("the current configuration has index {actual}, not {expected}: read it again before retrying")]
     MembershipMismatch {
         /// The index that the request expected.
         expected: LogIndex,
@@ -89,7 +89,7 @@ pub enum Refused {
     #[error("the leader has not committed an entry of its term yet: try again")]
     NotCommittedInTerm,
     /// A prospective voter lags too far behind.
-    #[error("node {node} lacks {lag} entries, {limit} may be missing: let it catch up as a learner")]
+    #[error("node {node} is {lag} entries behind (the limit is {limit}): let it catch up as a learner")]
     LearnerBehind {
         /// The node.
         node: NodeId,
@@ -99,13 +99,13 @@ pub enum Refused {
         limit: u64,
     },
     /// A prospective voter is out of contact, or its progress is not known yet.
-    #[error("nothing is known of the log of node {node} at present: is it a learner, and in contact?")]
+    #[error("the progress of node {node} is unknown: check that it is a learner and in contact")]
     LearnerUnknown {
         /// The node.
         node: NodeId,
     },
     /// The voters that are in contact would not be a majority of the new configuration.
-    #[error("with the change the group could not commit: too many voters are out of contact")]
+    #[error("the change would leave the group unable to commit: too many voters are out of contact")]
     NoQuorum,
     /// The change is invalid for the current configuration.
     #[error(transparent)]

@@ -69,7 +69,7 @@ impl MembershipChange {
 #[non_exhaustive]
 pub enum BadChange {
     /// A step does not apply to the node's current kind.
-    #[error("node {node} is {}: this step is not for it", kind_name(*kind))]
+    #[error("node {node} is {}: this step does not apply to it", kind_name(*kind))]
     WrongKind {
         /// The node.
         node: NodeId,
@@ -77,7 +77,7 @@ pub enum BadChange {
         kind: MemberKind,
     },
     /// Two steps name the same node, or a step names node 0.
-    #[error("node {node} is named twice, or is nobody")]
+    #[error("node {node} is listed twice or is not a valid node id")]
     NamedTwice {
         /// The node.
         node: NodeId,
@@ -86,7 +86,7 @@ pub enum BadChange {
     #[error("no voter would be left")]
     NoVoters,
     /// Exceeds [`VOTERS_MAX`] or [`MEMBERS_MAX`], counting the outgoing voters of the transition.
-    #[error("{voters} voters and {members} members would be more than {VOTERS_MAX} and {MEMBERS_MAX}")]
+    #[error("{voters} voters and {members} members exceed the limits of {VOTERS_MAX} and {MEMBERS_MAX}")]
     TooMany {
         /// The number of voters or of outgoing voters, whichever is larger.
         voters: usize,
@@ -94,7 +94,7 @@ pub enum BadChange {
         members: usize,
     },
     /// The configuration is joint: it has to be left first.
-    #[error("the configuration is joint: it has to be left first")]
+    #[error("the configuration is joint: leave it first")]
     Joint,
     /// Asked to leave a configuration that is not joint.
     #[error("the configuration is not joint: there is nothing to leave")]
@@ -104,9 +104,9 @@ pub enum BadChange {
 fn kind_name(kind: MemberKind) -> &'static str {
     match kind {
         MemberKind::Voter => "a voter",
-        MemberKind::Outgoing => "a voter on its way out",
+        MemberKind::Outgoing => "an outgoing voter",
         MemberKind::Learner => "a learner",
-        MemberKind::Stranger => "no member",
+        MemberKind::Stranger => "not a member",
     }
 }
 

@@ -7,7 +7,8 @@ use crate::{LogIndex, Lost, Membership, NodeId, Term};
 /// Timing and limits. One per core, borrowed by every step.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Election timeout: `election_base + random(0, election_spread)`, times 1.5 for each failed campaign, capped at 8 x.
+    /// Election timeout: `election_base + random(0, election_spread)`, times 1.5 for each failed campaign,
+    /// capped at 8 x.
     pub election_base: Duration,
     /// The random part.
     pub election_spread: Duration,
@@ -75,7 +76,8 @@ pub struct LogState {
     pub first: LogIndex,
     /// Last index in the log; `first - 1` if empty.
     pub last: LogIndex,
-    /// Term of the entry at `first - 1` (from the snapshot; 0 for a new group; see [`crate::Start::join`] for when it is not known).
+    /// Term of the entry at `first - 1` (from the snapshot; 0 for a new group; see [`crate::Start::join`] for
+    /// when it is not known).
     pub prev_term: Term,
     /// `(first index of the run, term)`, ascending in both; covers `first ..= last`.
     pub term_runs: Vec<(LogIndex, Term)>,

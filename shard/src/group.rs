@@ -132,7 +132,7 @@ impl Group {
             setup.applied,
             setup.log.first
         );
-        assert!(commit <= tail.last, "commit {commit} behind the log's last {}", tail.last);
+        assert!(commit <= tail.last, "commit {commit} is past the log's last index {}", tail.last);
         assert!(setup.hard_state.term >= tail.run_term, "term {} below the log's", setup.hard_state.term);
         let mut group = Group {
             term: setup.hard_state.term,

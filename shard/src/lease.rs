@@ -74,7 +74,7 @@ pub enum LeaseRefused {
         leader: NodeId,
     },
     /// The leader holds no lease. Use [`Group::read_index`], whose round also acquires a lease if possible.
-    #[error("no lease at present")]
+    #[error("the leader holds no lease")]
     NoLease,
 }
 

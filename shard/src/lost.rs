@@ -129,7 +129,7 @@ impl fmt::Display for Lost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.log {
             None => {}
-            Some(LogEnd { index: LogIndex(u64::MAX), .. }) => write!(f, "entries behind the end of the log")?,
+            Some(LogEnd { index: LogIndex(u64::MAX), .. }) => write!(f, "entries past the end of the log")?,
             Some(LogEnd { index, term }) => write!(f, "entries up to {index} of term {term} at most")?,
         }
         if self.state {
@@ -281,7 +281,8 @@ impl Group {
         !self.membership().is_empty() || !self.cold.recovering.named.is_empty()
     }
 
-    /// A member in doubt takes no entries, so it cannot learn its first configuration from the log. It asks the leader that sends to it.
+    /// A member in doubt takes no entries, so it cannot learn its first configuration from the log. It asks
+    /// the leader that sends to it.
     #[cold]
     pub(crate) fn ask_for_voters<S: Sink>(&mut self, env: &mut Env<'_, S>, leader: usize) {
         let route = self.route(leader);

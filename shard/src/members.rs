@@ -56,7 +56,7 @@ impl MembersState {
             assert!(pair[0].0 < pair[1].0, "a configuration of {} before one of {}", pair[0].0, pair[1].0);
         }
         let end = found.last().map_or(LogIndex(0), |newest| newest.0);
-        assert!(end <= log.last, "a configuration of index {end} behind the log's last {}", log.last);
+        assert!(end <= log.last, "a configuration of index {end} is past the log's last index {}", log.last);
         // A node that joined later never received the initial configuration, so all that it has may be
         // truncated.
         let begins_unknown = found.first().is_none_or(|oldest| oldest.0 >= log.first);

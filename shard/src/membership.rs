@@ -70,10 +70,10 @@ pub struct Members {
 #[non_exhaustive]
 pub enum InvalidMembership {
     /// There are no voters.
-    #[error("a configuration without voters")]
+    #[error("the configuration has no voters")]
     NoVoters,
     /// Over [`VOTERS_MAX`] or [`MEMBERS_MAX`].
-    #[error("{voters} voters and {members} members, at most {VOTERS_MAX} and {MEMBERS_MAX} are possible")]
+    #[error("{voters} voters and {members} members exceed the limits of {VOTERS_MAX} and {MEMBERS_MAX}")]
     TooMany {
         /// The number of voters or of outgoing voters, whichever is larger.
         voters: usize,
@@ -81,22 +81,26 @@ pub enum InvalidMembership {
         members: usize,
     },
     /// A node appears twice in one list, appears in two exclusive lists, or has id 0.
-    #[error("node {node} is named twice, or is nobody")]
+    #[error("node {node} is listed twice or is not a valid node id")]
     Contradiction {
         /// The node.
         node: NodeId,
     },
     /// A future learner is not an outgoing voter, or `auto_leave` is set without a joint configuration.
-    #[error("learners to be, or leaving by itself, in a configuration that is not joint for them")]
+    #[error(
+        "future learners must be outgoing voters, and only a joint configuration can be left automatically"
+    )]
     NotJoint,
     /// The encoding has an unknown version.
-    #[error("a configuration of version {version}, this program knows {VERSION}: a newer program wrote it")]
+    #[error(
+        "the configuration has version {version}, but this program supports up to {VERSION}: a newer program wrote it"
+    )]
     Version {
         /// The version found.
         version: u8,
     },
     /// The encoding is malformed.
-    #[error("{len} bytes are no configuration")]
+    #[error("invalid configuration ({len} bytes)")]
     Garbage {
         /// Its length in bytes.
         len: usize,

@@ -93,7 +93,7 @@ fn the_bytes_of_version_two() {
     };
     assert!(with(22, 1).is_err(), "the next number is one that was given");
     assert!(with(38, 3).is_err() && with(38, 0).is_err(), "a number that was not given");
-    assert!(with(25, 0x80).is_err(), "so many were never given");
+    assert!(with(25, 0x80).is_err(), "above the limit for replica numbers");
 }
 
 #[test]

@@ -44,7 +44,8 @@ pub enum AppendOutcome {
     Rejected {
         /// The `prev_index` that was refused.
         prev_index: LogIndex,
-        /// The follower's best guess: the last index, at most `prev_index`, whose term is at most the leader's `prev_term`.
+        /// The follower's best guess: the last index, at most `prev_index`, whose term is at most the
+        /// leader's `prev_term`.
         hint_index: LogIndex,
         /// The follower's term at `hint_index`.
         hint_term: Term,
@@ -96,7 +97,8 @@ pub struct ReadIndexReply {
 /// RequestVote or PreVote (dissertation, 9.6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct VoteRequest {
-    /// Whether this only asks if a vote would be given. Then `term` is the term the candidate *would* campaign in.
+    /// Whether this only asks if a vote would be given. Then `term` is the term the candidate *would*
+    /// campaign in.
     pub pre_vote: bool,
     /// The campaign was ordered by the leader (TimeoutNow): stickiness does not apply.
     pub transfer: bool,

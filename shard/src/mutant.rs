@@ -52,7 +52,8 @@ pub(crate) const NUMBERS_IGNORED: Mutant = Mutant("numbers_ignored");
 pub(crate) const MEMBERS_NOT_UNDONE: Mutant = Mutant("members_not_undone");
 /// A change is appended while the one before is not committed.
 pub(crate) const TWO_CHANGES: Mutant = Mutant("two_changes");
-/// A leader changes the configuration before it has committed in its term (the bug of single-server changes of 2015).
+/// A leader changes the configuration before it has committed in its term (the bug of single-server changes
+/// of 2015).
 pub(crate) const CHANGE_BEFORE_COMMIT: Mutant = Mutant("change_before_commit");
 /// A vote is not saved if its term was already saved (tikv#8381).
 pub(crate) const VOTE_UNSAVED: Mutant = Mutant("vote_unsaved");

@@ -71,8 +71,9 @@ impl Reads {
 }
 
 impl Group {
-    /// Registers a linearizable read and returns its round. All reads registered while a round is in flight share the
-    /// next one. Confirmed through [`Sink::reads_confirmed`]. Call [`Group::flush`] before the turn ends.
+    /// Registers a linearizable read and returns its round. All reads registered while a round is in flight
+    /// share the next one. Confirmed through [`Sink::reads_confirmed`]. Call [`Group::flush`] before the turn
+    /// ends.
     ///
     /// # Errors
     /// [`Refused::NotLeader`].

@@ -1,4 +1,5 @@
-//! The leader's side of log replication: proposals, appends, acknowledgements, commit (Raft paper, 5.3 and 5.4).
+//! The leader's side of log replication: proposals, appends, acknowledgements, commit (Raft paper, 5.3 and
+//! 5.4).
 
 use crate::group::NUMBER_MAX;
 use crate::inflights::APPEND_ENTRIES_MAX;
@@ -161,8 +162,8 @@ impl Group {
         env.sink.append(self.route(peer), message);
     }
 
-    /// Starts over with a peer: what was in flight may be lost. A peer in contact is probed at once, which also tells it
-    /// who leads.
+    /// Starts over with a peer: what was in flight may be lost. A peer in contact is probed at once, which
+    /// also tells it who leads.
     pub(crate) fn reset_progress<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize) {
         if peer >= self.peers() {
             return;

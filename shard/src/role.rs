@@ -9,7 +9,8 @@ use crate::quorum::{PEERS_MAX, PeerSet};
 use crate::read_index::Reads;
 use crate::transfer::Transfer;
 
-/// Peers whose progress is part of the hot state. A group of more than five voters keeps the rest in the cold part.
+/// Peers whose progress is part of the hot state. A group of more than five voters keeps the rest in the cold
+/// part.
 pub(crate) const INLINE_PEERS: usize = 4;
 
 /// A member's role and that role's state.

@@ -43,13 +43,13 @@ const REPLY_COST_BYTES: u64 = 64;
 #[non_exhaustive]
 pub enum SessionRefused {
     /// The session was closed, expired, was evicted or never existed.
-    #[error("session {session} is not open: it was closed, expired, pushed out by others, or never opened")]
+    #[error("session {session} is not open: it was closed, expired, evicted or never opened")]
     Unknown {
         /// The session.
         session: u64,
     },
     /// The sequence number is outside the session's window.
-    #[error("number {sequence} is outside of what session {session} may use now ({from} to {to})")]
+    #[error("sequence number {sequence} is outside the window of session {session} ({from} to {to})")]
     Sequence {
         /// The session.
         session: u64,
@@ -61,7 +61,7 @@ pub enum SessionRefused {
         to: u64,
     },
     /// The entry cannot be decoded.
-    #[error("the entry is not one of a session: {0}")]
+    #[error("invalid session entry: {0}")]
     Malformed(SessionFormatError),
 }
 
@@ -262,7 +262,8 @@ impl SessionTable {
         if kept.index == key.index { kept.reply.as_deref() } else { None }
     }
 
-    /// A digest that equal tables share: FNV-1a (Fowler, Noll, Vo) of what [`SessionTable::encode`] writes. Not for secrets.
+    /// A digest that equal tables share: FNV-1a (Fowler, Noll, Vo) of what [`SessionTable::encode`] writes.
+    /// Not for secrets.
     pub fn digest(&self) -> u64 {
         let mut bytes = Vec::new();
         self.encode(&mut bytes);

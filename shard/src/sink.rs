@@ -1,4 +1,5 @@
-//! What a step produces. The sink is owned by the caller and shared by all its groups; a step allocates nothing.
+//! What a step produces. The sink is owned by the caller and shared by all its groups; a step allocates
+//! nothing.
 
 use crate::{
     Append, AppendReply, HardState, Heartbeat, HeartbeatReply, HistoryEvent, LogIndex, Membership, Moment,
@@ -44,7 +45,8 @@ pub trait Sink {
     fn append(&mut self, to: Route, message: Append);
     /// Immediate.
     fn heartbeat(&mut self, to: Route, message: Heartbeat);
-    /// Parked if the group changed its hard state in a write that is not durable yet; the caller may simply park it always.
+    /// Parked if the group changed its hard state in a write that is not durable yet; the caller may simply
+    /// park it always.
     fn heartbeat_reply(&mut self, to: Route, message: HeartbeatReply);
     /// Parked.
     fn append_reply(&mut self, to: Route, message: AppendReply);
@@ -86,10 +88,11 @@ pub trait Sink {
     /// its own vote.
     fn own_vote_written(&mut self, term: Term);
 
-    /// The commit index moved to `commit`. Apply up to `min(commit, durable here)`; see [`crate::Group::applicable`].
+    /// The commit index moved to `commit`. Apply up to `min(commit, durable here)`; see
+    /// [`crate::Group::applicable`].
     fn committed(&mut self, commit: LogIndex);
-    /// Reads that got a round at or below `round` from [`crate::Group::read_index`] or [`crate::Group::forward_read`] may be
-    /// served once `index` is applied.
+    /// Reads that got a round at or below `round` from [`crate::Group::read_index`] or
+    /// [`crate::Group::forward_read`] may be served once `index` is applied.
     fn reads_confirmed(&mut self, round: u64, index: LogIndex);
     /// Leadership was lost. Reads waiting for a round fail with `NotLeader`. The outcome of uncommitted
     /// proposals is unknown.
@@ -110,7 +113,8 @@ pub trait Sink {
     }
     /// The role or the known leader changed.
     fn role_changed(&mut self, role: Role, leader: NodeId, term: Term);
-    /// An event was added to [`crate::Group::history`]: for callers that count them. By default nothing happens.
+    /// An event was added to [`crate::Group::history`]: for callers that count them. By default nothing
+    /// happens.
     fn history_event(&mut self, event: HistoryEvent) {
         let _ = event;
     }

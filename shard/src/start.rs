@@ -27,7 +27,7 @@ pub struct Start {
 pub enum StartError {
     /// Entries are missing between the snapshot and the log.
     #[error(
-        "the log begins at {first} and the newest good snapshot ends at {snapshot}: entries {} to {} are nowhere; \
+        "the log begins at {first} and the newest good snapshot ends at {snapshot}: entries {} to {} are missing; \
          fetch a newer snapshot from the leader, or replace this member", .snapshot.next(), .first.0 - 1
     )]
     Gap {
@@ -38,7 +38,7 @@ pub enum StartError {
     },
     /// The snapshot and the committed log differ.
     #[error(
-        "the snapshot's entry {index} is of term {snapshot}, the committed one in the log of term {log}: one of them is not of this group"
+        "entry {index} has term {snapshot} in the snapshot but term {log} in the committed log: one of them belongs to another group"
     )]
     Differs {
         /// Where the snapshot ends.
@@ -50,7 +50,7 @@ pub enum StartError {
     },
     /// The snapshot's configuration is not the one in effect at its index.
     #[error(
-        "the snapshot of {index} has the configuration of {snapshot}, the log has one of {log} before it"
+        "the snapshot at index {index} has the configuration from index {snapshot}, but the log has a newer one at index {log}"
     )]
     OtherConfiguration {
         /// Where the snapshot ends.
@@ -62,7 +62,7 @@ pub enum StartError {
     },
     /// The snapshot has no configuration, or its numbers are invalid.
     #[error(
-        "the snapshot of index {index} and term {term} makes no sense: it needs both, and a configuration not later than itself"
+        "invalid snapshot at index {index}, term {term}: it needs a valid index and term, and a configuration from at or before that index"
     )]
     Senseless {
         /// Where it ends.

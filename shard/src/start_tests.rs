@@ -54,7 +54,7 @@ fn field_30_a_state_older_than_the_start_of_the_log_is_detected() {
     assert_eq!(error, StartError::Gap { snapshot: LogIndex(0), first: LogIndex(8) });
     let error = join(&snapshot(5, 1), log(8, 1, &[1]), state(1, 7)).unwrap_err();
     assert_eq!(error, StartError::Gap { snapshot: LogIndex(5), first: LogIndex(8) });
-    assert!(error.to_string().contains("entries 6 to 7 are nowhere"), "{error}");
+    assert!(error.to_string().contains("entries 6 to 7 are missing"), "{error}");
 }
 
 #[test]

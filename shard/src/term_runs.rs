@@ -1,8 +1,8 @@
 //! The terms of a log, as runs of entries with the same term.
 //!
-//! The log's end and its last run are hot ([`Tail`]: a step that appends or checks the newest entries reads only
-//! these); older runs are cold ([`OlderRuns`]). The position before the first entry (the snapshot's, or 0) is kept as
-//! the start of the first run, so that its term is known like that of an entry.
+//! The log's end and its last run are hot ([`Tail`]: a step that appends or checks the newest entries reads
+//! only these); older runs are cold ([`OlderRuns`]). The position before the first entry (the snapshot's, or
+//! 0) is kept as the start of the first run, so that its term is known like that of an entry.
 
 use crate::{LogIndex, LogState, Term};
 
@@ -69,7 +69,8 @@ impl Tail {
         LogIndex(next_first.0 - 1)
     }
 
-    /// The last index, at most `index` and at most the log's last, whose term is at most `term`; the log's base if there is none.
+    /// The last index, at most `index` and at most the log's last, whose term is at most `term`; the log's
+    /// base if there is none.
     pub(crate) fn last_at_most(&self, older: &OlderRuns, index: LogIndex, term: Term) -> LogIndex {
         let index = index.min(self.last);
         if index >= self.run_first && self.run_term <= term {

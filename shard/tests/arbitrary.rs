@@ -1,4 +1,4 @@
-//! Peers' bytes are the outside: whatever a message says, in whatever state, no assertion trips.
+//! Messages from peers are untrusted: no message may trip an assertion, in any state.
 
 use crate::sweep::sweep;
 use logdrive_shard::{
@@ -49,7 +49,7 @@ enum Input {
     VoteRequest(u32, VoteRequest),
     VoteReply(u32, VoteReply),
     TimeoutNow(u32, TimeoutNow),
-    // What an honest world does in between, so that all states are reached.
+    // Valid inputs in between, so that all states are reached.
     Campaign,
     VotesAndDisk,
     Propose(u32),

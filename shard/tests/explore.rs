@@ -8,7 +8,8 @@ use crate::explorer::search::{explore, report};
 use crate::sweep::{is_full, sweep};
 use logdrive_shard::{MemberStep, MembershipChange, NodeId};
 
-/// Explores a model. It must have at least so many states: a model in which nothing happens proves nothing.
+/// Explores a model. It must reach `at_least` states, because a model in which nothing happens proves
+/// nothing.
 #[allow(clippy::disallowed_methods, reason = "the duration is printed, nothing depends on it")]
 fn visit(mut model: Model, large: Budget, at_least: u64) {
     let begin = std::time::Instant::now();
@@ -29,7 +30,7 @@ fn visit(mut model: Model, large: Budget, at_least: u64) {
     assert!(may_stop || seen.complete, "{} is too large to be explored by default", model.name);
 }
 
-// Of two campaigns the first is member 0's, and for the second it makes no difference whether 1 or 2 is the other member.
+// By symmetry, member 0 campaigns first and member 1 second.
 
 /// Two campaigns against each other, with a crash that loses what was not durable.
 #[test]
@@ -67,7 +68,7 @@ fn explore_figure_8() {
     visit(model, large, 20_000);
 }
 
-/// Three logs that went apart, and whoever is elected brings them together.
+/// Three diverged logs, which any elected leader must reconcile.
 #[test]
 fn explore_logs_that_diverged() {
     let logs = vec![vec![1, 2, 2], vec![1, 1, 1, 1], vec![1]];
@@ -164,8 +165,8 @@ fn explore_a_damaged_log() {
     visit(model, large, 500);
 }
 
-/// Member 0 was given the vote of member 2, which is on its way. The disk of member 2 loses its newest hard state, perhaps, and
-/// member 1 campaigns.
+/// Member 2's vote for member 0 is in flight. Member 2 may lose its newest hard state, and member 1
+/// campaigns.
 #[test]
 fn explore_a_lost_vote() {
     let budget = Budget { deadlines: 1, damages: 1, ..Budget::default() };
@@ -216,8 +217,8 @@ fn explore_a_joint_change() {
     visit(model, large, 50_000);
 }
 
-/// A log that is cut at once behind what is committed: snapshots are taken, sent, received and started from, while anybody crashes and
-/// another one campaigns.
+/// The log is compacted up to the commit index. Snapshots are taken, sent, installed and recovered while one
+/// member crashes and another campaigns.
 #[test]
 fn explore_snapshots() {
     let logs = vec![vec![1, 1], vec![1, 1], vec![]];
@@ -228,7 +229,7 @@ fn explore_snapshots() {
     visit(model, large, 10_000);
 }
 
-/// A member whose log parted from what is committed gets a snapshot instead, perhaps twice.
+/// A member whose log diverged gets a snapshot, possibly twice.
 #[test]
 fn explore_snapshots_of_what_diverged() {
     let logs = vec![vec![1, 3], vec![1, 3], vec![1, 2, 2]];
@@ -264,7 +265,7 @@ fn explore_a_learner() {
 fn explore_a_removal_and_a_damaged_log() {
     let changes = vec![MembershipChange::of(&[MemberStep::Remove(NodeId(3))])];
     let budget = Budget { deadlines: 1, changes: 1, damages: 1, ..Budget::default() };
-    // All of it are a million states: with LOGDRIVE_EXPLORE.
+    // The full model has a million states; use LOGDRIVE_EXPLORE.
     let model = Model {
         led: true,
         changes,
@@ -295,7 +296,7 @@ fn explore_a_joint_change_and_a_damaged_log() {
     visit(model, large, 100_000);
 }
 
-/// Four members, two leaders, each of which removes one: what single changes went wrong with in 2015.
+/// Four members and two leaders that each remove one: the single-server change bug of 2015.
 #[test]
 fn explore_changes_of_two_leaders() {
     let changes = vec![

@@ -1,4 +1,4 @@
-//! What others have paid for: bugs that Raft implementations shipped, each by a test that says its name. The numbers are those of
+//! Bugs that other Raft implementations shipped, one test each. The numbers are those of
 //! the project's list; the sources are public issue trackers.
 //!
 //! The items that concern the protocol, the tests beside those named `field_NN`, and the mutants that put the bug back:
@@ -123,7 +123,7 @@ fn field_02_no_reply_and_no_vote_leaves_before_its_bytes_are_durable() {
     cluster.complete_writes(2);
     assert_eq!(last_reply(&cluster, 2).outcome, AppendOutcome::Matched(LogIndex(2)));
 
-    // A vote that was given and lost in a crash never left, so the other vote in the same term is no second one.
+    // A vote lost in a crash was never sent, so voting again in the same term is safe.
     let mut cluster = with_logs(&[&[1], &[1], &[1]], 0);
     let request = |transfer| {
         Message::VoteRequest(VoteRequest {
@@ -153,7 +153,7 @@ fn field_02_a_candidate_counts_its_own_vote_only_when_durable() {
     cluster.deliver(|e| e.to.0 == 2);
     cluster.deliver(|e| e.from.0 == 2);
     assert_eq!(cluster.group(1).role(), Role::Candidate);
-    // However it came about: a vote arrives before the own one is durable.
+    // A peer's vote arrives before the candidate's own is durable.
     let vote = Message::VoteReply(VoteReply { pre_vote: false, granted: true, term: Term(2) });
     cluster.hand_over(from(2, 1, vote));
     assert_eq!(cluster.group(1).role(), Role::Candidate);
@@ -262,7 +262,7 @@ fn field_08_a_late_answer_to_an_earlier_round_confirms_no_read() {
 #[test]
 fn field_08_a_deposed_leader_that_was_paused_confirms_no_read() {
     let mut cluster = led_by_one();
-    // Node 1 is stopped: it handles nothing, and its own judgement of contact stands still. The others replace it.
+    // Node 1 is paused, so its view of contact is frozen. The others replace it.
     for other in [2, 3] {
         cluster.set_contact_one_way(other, 1, false);
     }
@@ -333,7 +333,7 @@ fn field_11_what_stayed_before_a_truncation_becomes_durable_with_the_write_that_
 }
 
 #[test]
-#[should_panic(expected = "commit 5 behind the log's last 3")]
+#[should_panic(expected = "commit 5 is past the log's last index 3")]
 fn field_14_a_log_that_ends_before_what_was_committed_is_not_built_upon() {
     with_logs(&[&[1, 1, 1]], 5);
 }
@@ -416,7 +416,7 @@ fn field_18_a_lasting_broken_link_to_the_leader_does_not_livelock_elections() {
         }
         assert_eq!(cluster.group(1).term(), Term(1), "with {cut:?}");
     }
-    // The leader loses so many that it is none any more: one of those who see a majority takes over, and stays.
+    // The leader loses its quorum. A node that sees a majority takes over and stays.
     let mut cluster = Cluster::led(5);
     for other in [3, 4, 5] {
         cluster.cut(1, other);
@@ -449,7 +449,7 @@ fn field_18_messages_one_way_only_do_not_livelock_elections() {
 
 #[test]
 fn field_19_a_leader_whose_disk_stands_still_is_replaced() {
-    // Contact says "my disk has written lately": without it, it ends, though messages still go both ways.
+    // Contact requires recent disk writes, so it ends although messages still flow.
     let mut cluster = led_by_one();
     cluster.propose(1, 1, 1).unwrap();
     for other in [2, 3] {

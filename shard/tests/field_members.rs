@@ -1,4 +1,4 @@
-//! What others have paid for in changes of the configuration, continued from `field.rs`: each bug by a test that says its name.
+//! Membership bugs that other Raft implementations shipped, one test each. Continues `field.rs`.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use crate::common::{Cluster, ms};
@@ -33,8 +33,8 @@ fn field_09_a_configuration_that_is_cut_off_is_undone_also_after_a_restart() {
 #[test]
 fn field_12_a_change_during_a_partition_loses_no_update() {
     let mut cluster = Cluster::led(5);
-    // The leader and one follower, cut off, shrink the group to themselves: the configuration is in force at once, but the
-    // majority that has to commit it is one of the new configuration and not enough alone for a joint one.
+    // The leader and one follower are cut off and try to shrink the group to themselves. They are a majority
+    // of the new voters, but not of the joint configuration.
     let shrink = MembershipChange::of(&[3, 4, 5].map(|node| MemberStep::Remove(NodeId(node))));
     cluster.config.check_quorum = false;
     cluster.partition(&[&[1, 2], &[3, 4, 5]]);
@@ -125,7 +125,7 @@ fn an_idle_learner_that_is_told_its_ways_again_goes_on_following_its_leader() {
     assert_eq!(cluster.group(3).leader(), NodeId(leader), "it has no way to ask who leads");
     cluster.run_for(ms(60_000));
     assert_eq!(cluster.group(3).leader(), NodeId(leader));
-    // It does wait to hear the leader of a way that is new.
+    // After a route change, it does wait to hear from the leader.
     cluster.cut(3, leader);
     cluster.run_for(ms(60_000));
     assert_ne!(cluster.group(3).leader(), NodeId(leader));

@@ -140,7 +140,7 @@ fn a_follower_is_bound_to_the_leader_it_left() {
     assert!(cluster.now >= promised.after(ms(1_000)));
 }
 
-/// A member whose core goes on answering pulses is led by another: the answers must not count.
+/// A member follows another leader while its core keeps answering pulses. Those replies must not count.
 #[test]
 fn answers_of_a_core_whose_member_has_left_are_no_lease() {
     let mut cluster = leased(3);
@@ -260,7 +260,7 @@ fn field_44_a_pause_longer_than_the_lease_ends_it() {
     let mut cluster = leased(3);
     cluster.pulse_all();
     assert!(cluster.lease_read(1).is_ok());
-    // The process stands still for a second. Its first look at the clock afterwards says so.
+    // The process pauses for a second, which its next clock reading shows.
     cluster.now = cluster.now.after(ms(1_000));
     assert_eq!(cluster.lease_read(1), NO_LEASE);
 }

@@ -1,8 +1,7 @@
-//! Linearizability, judged by a checker of others (`todc-utils`: Wing and Gong's algorithm as extended by Lowe): clients write,
-//! add and read during random runs, by all policies, some in sessions and with retries, and what they saw must be explained
-//! by one order of all operations that respects time.
+//! Linearizability, checked with `todc-utils` (Wing and Gong's algorithm, as extended by Lowe). During random
+//! runs, clients write, add and read with every read policy, some in sessions with retries.
 //!
-//! `LOGDRIVE_SEED=n` runs one seed with its trace, `LOGDRIVE_SEEDS=n` so many.
+//! `LOGDRIVE_SEED=n` runs one seed with its trace, and `LOGDRIVE_SEEDS=n` runs n seeds.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use crate::clients::history::Expected;

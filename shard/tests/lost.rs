@@ -1,4 +1,5 @@
-//! Members whose disk lost what they had vouched for: what they refuse until it is made up for, and that they make up for it by themselves.
+//! Members whose disks lost acknowledged data: what they refuse meanwhile, and how they recover
+//! automatically.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use crate::common::node::Start;
@@ -259,7 +260,7 @@ fn a_member_that_cannot_read_all_of_its_log_follows_and_votes_and_does_not_campa
     assert_eq!(cluster.group(3).commit(), last, "node 2 answers for all that it has");
 }
 
-/// What node 2 took while it could not read all of its log is replaced by the next leader before the range is back.
+/// The next leader replaces the entries that node 2 accepted while its log was unreadable, before the repair.
 #[test]
 fn what_an_unreadable_member_took_is_acknowledged_to_whoever_leads_when_it_is_repaired() {
     let mut cluster = led_by_one(4);
@@ -272,7 +273,7 @@ fn what_an_unreadable_member_took_is_acknowledged_to_whoever_leads_when_it_is_re
     cluster.plain(3, |group, env| group.campaign(env));
     cluster.run_for(ms(20_000));
     assert!(!cluster.group(3).is_leader(), "node 2 has more, and may not be the only one");
-    // Back without what was not durable there: node 3 leads, with node 1 alone to rest on.
+    // Node 1 restarts without its unsynced writes. Node 3 leads and can count only on node 1.
     cluster.restart(1);
     cluster.run_for(ms(20_000));
     let leader = cluster.leader().expect("two of three are sound");
@@ -411,7 +412,8 @@ fn where_a_majority_cannot_read_its_logs_reads_are_served_and_writes_wait_for_th
     assert_eq!(cluster.group(1).commit(), cluster.group(1).last_index());
 }
 
-/// One of five that cannot read all of its log leads, and loses contact with all but one, who does not notice that it leads no more.
+/// A leader of five with an unreadable log loses contact with all but one follower, which would not notice it
+/// stepping down.
 #[test]
 fn a_leader_that_cannot_read_all_of_its_log_and_steps_down_tells_who_still_follows_it() {
     let mut cluster = Cluster::led(5);

@@ -1,4 +1,4 @@
-//! All integration tests of the crate, in one program: each program links everything once more.
+//! All integration tests in one binary, because each extra binary would link everything again.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 mod allocation;

@@ -1,8 +1,8 @@
-//! Random changes of the configuration under random faults: nodes come and go, are learners, voters and again nobody, while
-//! messages get lost and nodes crash. After every step the safety properties are checked (`common/checks.rs`, which counts
-//! copies by the configuration in force); at the end all faults are lifted, and the members must come together.
+//! Random membership changes under message loss and crashes. The safety properties are checked after every
+//! step (`common/checks.rs` counts copies by the current configuration). Once the faults end, the members
+//! must converge.
 //!
-//! `LOGDRIVE_SEED=n` runs one seed with its trace, `LOGDRIVE_SEEDS=n` so many.
+//! `LOGDRIVE_SEED=n` runs one seed with its trace, and `LOGDRIVE_SEEDS=n` runs n seeds.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use crate::common::Cluster;
@@ -82,12 +82,12 @@ fn the_configuration_of_a_snapshot_is_in_force_until_the_log_has_another() {
 }
 
 #[test]
-#[should_panic(expected = "a configuration of index 10 behind the log's last 9")]
+#[should_panic(expected = "a configuration of index 10 is past the log's last index 9")]
 fn a_configuration_behind_the_log_is_not_built_upon() {
     recovered(&[(LogIndex(10), voters(&[1]))], 5);
 }
 
-/// The founding configuration of nine, the most there can be; nine more cannot join it.
+/// Nine initial voters, the maximum. No more can join.
 #[test]
 fn nine_voters_elect_commit_and_are_the_most_there_can_be() {
     let mut cluster = Cluster::new(9, Config::default(), 1);
@@ -101,7 +101,7 @@ fn nine_voters_elect_commit_and_are_the_most_there_can_be() {
     assert_eq!(cluster.group(leader).commit(), proposed.first, "by five of nine");
     let tenth = MembershipChange::of(&[MemberStep::AddVoter(NodeId(10))]);
     let refused = cluster.change(leader, &tenth).unwrap_err();
-    assert_eq!(refused.to_string(), "10 voters and 10 members would be more than 9 and 14");
+    assert_eq!(refused.to_string(), "10 voters and 10 members exceed the limits of 9 and 14");
     cluster.crash(others[4], 0);
     assert_eq!(cluster.group(leader).role(), Role::Follower, "four of nine lead nothing");
     let nine: Vec<NodeId> = (1..=9).map(NodeId).collect();

@@ -1,7 +1,7 @@
-//! Random runs: everything that can happen to a cluster, in any order, from a seed. After every step the safety
-//! properties are checked (`common/checks.rs`); at the end all faults are lifted and the cluster must come together.
+//! Seeded random runs with every kind of fault. The safety properties are checked after every step
+//! (`common/checks.rs`). Once the faults end, the cluster must converge.
 //!
-//! `LOGDRIVE_SEED=n` runs one seed with its trace, `LOGDRIVE_SEEDS=n` so many.
+//! `LOGDRIVE_SEED=n` runs one seed with its trace, and `LOGDRIVE_SEEDS=n` runs n seeds.
 
 use crate::common::chaos::{Chaos, for_seeds, for_seeds_of};
 use crate::common::ms;
@@ -80,8 +80,8 @@ fn random_runs_with_everything_at_once_keep_the_safety_properties_and_heal() {
     assert!(runs < 10 || enough, "too little happens to prove anything");
 }
 
-/// A leader is cut off from what goes on, as by a pause or a slow link, while the others are made to elect another one: whoever
-/// believes that it leads is asked again and again.
+/// Isolates a leader, as a pause or slow link would, while the others elect a new one. Every node that
+/// believes it leads gets repeated lease reads.
 fn against_leases(chaos: &mut Chaos, served: &mut u64) {
     let leader = chaos.cluster.elect();
     chaos.cluster.pulse_all();

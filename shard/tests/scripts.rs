@@ -1,4 +1,4 @@
-//! Stories: `tests/testdata/*.txt`, commands and what they cause. `REWRITE=1` writes down what happens now; read the
+//! Stories: `tests/testdata/*.txt`, commands and what they cause. `REWRITE=1` records the current output; read the
 //! difference before you keep it.
 //!
 //! | command | |
@@ -12,15 +12,15 @@
 //! | `settings 3 pre-vote=off check-quorum=off` | of one node |
 //! | `stabilize` | writes and delivers until nothing is left; time stands still |
 //! | `deadline 1`, `elapse ms=9`, `run ms=9` | to a node's deadline; time alone; time with everything that happens in it |
-//! | `crash 1 keep=1 unnoticed`, `boot 1`, `restart 1` | loses memory, and all writes in flight but so many; contact need not end |
+//! | `crash 1 keep=1 unnoticed`, `boot 1`, `restart 1` | loses memory, and all writes in flight except the first `keep`; contact need not end |
 //! | `cut a=1 b=2`, `connect a=1 b=2`, `reroute a=1 b=2`, `contact 1 peer=2 alive`, `partition side=(1,2)`, `heal` | the network |
 //! | `cold 1 below=5`, `load 1`, `compact 1 index=5`, `snapshot 1 peer=2 index=5` | entries out of memory, back, gone, sent otherwise |
 //! | `take 1 index=5 keep=2`, `send-snapshots`, `receive 3` | a snapshot is taken and the log cut; leaders send what they were asked for; one on its way is durable with its receiver and nothing more |
 //! | `transfer-to-best 1`, `cancel-transfer 1`, `forward-read 2`, `lease-read 1`, `pulse` | more inputs; `pulse`: among all in contact |
 //! | `unreadable 1 below=5` | the disk of a node that runs has lost its entries below; 1: all are back |
-//! | `damage 1 keep=2 back=0 vague` | of a node that is down: its log behind so many entries is unreadable, its newest hard states are lost |
+//! | `damage 1 keep=2 back=0 vague` | of a node that is down: its log after `keep` entries is unreadable, its newest hard states are lost |
 //! | `session open time=5 expires=9`, `session command of=1 number=1 answered-below=1`, `session keep of=1`, `session close of=1`, `session opens=9`, `session snapshot`, `session show` | entries of sessions, as one member's table takes them; needs no cluster |
-//! | `status 1`, `logs`, `network`, `history 1` | what is, and what was |
+//! | `status 1`, `logs`, `network`, `history 1` | current state and recent events |
 //!
 //! Any of them with `quiet` says only `ok`.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
@@ -45,9 +45,8 @@ fn scripts() {
     });
 }
 
-/// What of the dissertation, the paper's figures and the list of other people's bugs concerns the protocol, and the story that tells it. (Of
-/// chapter 5, 5.2 to 5.4 are about other kinds of snapshots than are taken here, and 5.1.2 and 5.1.3 about when and how its caller
-/// writes one.)
+/// Maps dissertation sections, the paper's figures and known bugs to the scripts that cover them. Sections
+/// 5.2 to 5.4 describe other kinds of snapshots, and 5.1.2 and 5.1.3 concern the caller.
 const INDEX: &[(&str, &str)] = &[
     ("dissertation, 3.3", "figure_4"),
     ("dissertation, 3.4", "election"),
@@ -410,7 +409,7 @@ fn world(cluster: &mut Cluster, case: &mut TestCase, command: &str) -> Option<St
     Some(String::new())
 }
 
-/// What the receiver's rules are shown with: messages that nobody sent just now, and nodes set up otherwise than the rest.
+/// Commands that test a receiver's rules: forged messages and per-node settings.
 fn forged(cluster: &mut Cluster, case: &mut TestCase, command: &str) -> Option<String> {
     match command {
         "settings" => {

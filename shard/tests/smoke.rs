@@ -1,4 +1,4 @@
-//! The shortest stories.
+//! Smoke tests.
 
 use crate::common::{Cluster, config, ms};
 use logdrive_shard::{LogIndex, Moment, NodeId, Role};
@@ -39,7 +39,7 @@ fn a_single_voter_elects_itself() {
     assert_eq!(cluster.group(1).next_deadline(), Moment::NEVER);
 }
 
-/// It once named the dead leader for ever, so that clients were sent there instead of being told that nobody leads.
+/// Otherwise clients would be redirected to the dead leader forever.
 #[test]
 fn the_last_node_in_contact_with_nobody_forgets_its_leader() {
     for first in 1..=3 {

@@ -1,4 +1,4 @@
-//! Snapshots: who asks for them, what a receiver makes of them, and where it starts from when its process ended in between.
+//! Snapshots: requests, installation, and recovery from a crash during installation.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use crate::common::node::Start;
@@ -316,7 +316,7 @@ fn a_member_that_cannot_read_its_log_takes_a_snapshot_from_before_its_configurat
 #[test]
 fn nothing_waits_for_ever() {
     let wanted = |cluster: &Cluster| cluster.requests.len();
-    // The word that it is installed is lost; the leader asks.
+    // The acknowledgement of the installation is lost, so the leader probes.
     let mut cluster = one_is_behind();
     let request = reconnect(&mut cluster);
     assert!(cluster.send_snapshot(1, request));
@@ -326,7 +326,7 @@ fn nothing_waits_for_ever() {
     cluster.run_for(ms(3_500));
     assert_eq!((state_of(&cluster, 1, 3).0, wanted(&cluster)), ("replicate", 0));
 
-    // Nothing is heard of the attempt: another one, but not while it is said to go on.
+    // A silent attempt is retried, but one that reports progress is not.
     let mut cluster = one_is_behind();
     reconnect(&mut cluster);
     for _ in 0..5 {
@@ -338,7 +338,7 @@ fn nothing_waits_for_ever() {
     cluster.run_for(ms(35_000));
     assert_eq!((state_of(&cluster, 1, 3).0, wanted(&cluster)), ("snapshot", 1));
 
-    // It broke off: again soon. It was refused: again later.
+    // A failed transfer is retried soon, and a refused one later.
     for (status, early, late) in
         [(SnapshotStatus::Failed, 100, 1_000), (SnapshotStatus::Refused, 2_500, 5_000)]
     {
@@ -351,7 +351,7 @@ fn nothing_waits_for_ever() {
         assert_eq!(wanted(&cluster), 1, "{status:?}");
     }
 
-    // The receiver starts anew in the middle.
+    // The receiver restarts during the transfer.
     let mut cluster = one_is_behind();
     reconnect(&mut cluster);
     cluster.crash_unnoticed(3, 9);

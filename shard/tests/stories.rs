@@ -1,6 +1,6 @@
-//! What users ask about, each by its name: partitions, divergence, slow members, long links, retries. Stories that are best read
-//! message by message are scripts (`testdata/*.txt`): figures 2 to 13 of the Raft paper, split votes, late heartbeats,
-//! stale pre-votes, joint changes during partitions.
+//! Common scenarios: partitions, divergence, slow members, long links and retries. Those best read message by
+//! message are scripts in `testdata/*.txt`: figures 2 to 13 of the Raft paper, split votes, late heartbeats,
+//! stale pre-votes and joint changes during partitions.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use std::collections::BTreeMap;
@@ -145,7 +145,7 @@ fn messages_to_catch_up(leaders: &[u64], theirs: &[u64], per_append: u32) -> usi
     let leader = cluster.leader().unwrap();
     let mut messages = 0;
     while cluster.terms(3) != cluster.terms(leader) {
-        // What is under way when node 3 answers is under way to node 3: nothing is sent before its answers come.
+        // The leader sends nothing more until node 3 replies, so this counts everything in flight to it.
         let to_three = cluster.network.iter().filter(|e| e.to.0 == 3 && e.from.0 == leader).count();
         assert!(to_three <= 8, "{to_three} messages at once");
         messages += to_three;
@@ -158,8 +158,8 @@ fn messages_to_catch_up(leaders: &[u64], theirs: &[u64], per_append: u32) -> usi
     messages
 }
 
-/// A new one, one that is far behind, and one whose log parted from the leader's, term by term: each is asked where it is a few
-/// times, and gets each entry once. An entry is a byte here, an append takes a hundred, and the terms are runs of ten.
+/// A new, a lagging and a diverged follower each need a few probes and receive each entry once. Here an entry
+/// is one byte, an append holds a hundred, and each term has ten.
 #[test]
 fn a_new_a_far_behind_and_a_diverged_follower_are_caught_up_without_storms() {
     let leaders: Vec<u64> = (0..1_000).map(|n| 2 + n / 10 * 2).collect();
@@ -216,9 +216,8 @@ fn nine_nodes_answering_in_10_50_100_30_ms_with_one_dead_commit_at_the_speed_of_
     assert_eq!(commit_latency(&answers), ms(100));
 }
 
-/// Elections in so many simulated minutes with seven nodes, 200 ms from each to each, 1 % of all messages lost, and outages of a
-/// second: every minute a node is cut off from all others, and each fourth
-/// time it is the leader.
+/// Counts elections over `minutes` simulated minutes with seven nodes, 200 ms latency and 1% message loss.
+/// Every minute one node is isolated for a second; every fourth time it is the leader.
 fn elections_far_apart(config: Config, seed: u64, minutes: u64) -> u64 {
     let mut cluster = Cluster::new(7, config, seed);
     cluster.elect();

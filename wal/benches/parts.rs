@@ -25,13 +25,13 @@ fn main() {
 const ROUNDS: usize = 15;
 const ROUND: Duration = Duration::from_millis(200);
 
-/// Shows the time of one call, and how many of `what` are done per second when a call does `count`.
+/// Prints the time per call and the rate of `what`, given that each call handles `count`.
 fn measure(name: &str, count: u64, what: &str, mut call: impl FnMut()) {
     let mut times: Vec<f64> = (0..ROUNDS)
         .map(|_| {
             let (start, mut calls) = (Instant::now(), 0);
             while start.elapsed() < ROUND {
-                // The clock is read seldom: some calls take a few nanoseconds.
+                // Read the clock rarely, because some calls take only a few nanoseconds.
                 (0..64).for_each(|_| call());
                 calls += 64;
             }

@@ -1,4 +1,4 @@
-//! A log in a directory: append, see it durable, close, open again and get it back.
+//! Appends to a log in a directory, waits for durability, then reopens it and recovers the entries.
 //!
 //! `cargo run -p logdrive-wal --example append_and_recover [DIRECTORY]`
 

@@ -1,5 +1,4 @@
-//! Ten thousand streams on one simulated disk, a power loss in the middle of the writes, and what is left: everything that was
-//! acknowledged, for every stream.
+//! Ten thousand streams on a simulated disk that loses power mid-write. Every acknowledged entry survives.
 //!
 //! `cargo run -p logdrive-wal --example many_streams`
 
@@ -47,7 +46,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         stats.writes,
         wal.index_bytes() as f64 / stats.records as f64
     );
-    // One more round, which is not waited for: it is with the disk, and half in its cache, when the power goes.
+    // One more round is still in flight, partly in the disk's cache, when the power fails.
     for slot in &slots {
         wal.append(*slot, EntryHeader { index: 21, tag: 1, note: 0 }, b"never acknowledged")?;
     }

@@ -6,12 +6,11 @@ use std::ptr::NonNull;
 
 use crate::disk::ALIGNMENT;
 
-/// An owned block of memory, aligned to [`ALIGNMENT`], its capacity a multiple of it. It starts zeroed; when a disk hands it
-/// out again it holds what its last use left.
+/// Owned memory whose address and capacity are multiples of [`ALIGNMENT`]. It starts zeroed, but a reused
+/// buffer keeps its old contents.
 ///
-/// A buffer may be registered with a ring, which makes its pages known to the kernel once instead of at every operation.
-/// It owns its memory all the same: the ring's table of registered buffers only remembers the pages, and the kernel holds
-/// its own reference to them.
+/// Registering a buffer with a ring maps its pages once instead of for every operation. The buffer still owns
+/// its memory; the kernel holds a separate reference to the pages.
 pub struct Buffer {
     memory: NonNull<u8>,
     capacity: usize,
@@ -29,16 +28,16 @@ impl Buffer {
         Buffer { memory, capacity, registered: None }
     }
 
-    /// The bytes, all of the capacity.
+    /// The whole buffer.
     pub fn as_slice(&self) -> &[u8] {
         // SAFETY: the memory is `capacity` bytes, initialised since its allocation and owned by this value.
         unsafe { std::slice::from_raw_parts(self.memory.as_ptr(), self.capacity) }
     }
 
-    /// The bytes, all of the capacity.
+    /// The whole buffer.
     pub fn as_mut_slice(&mut self) -> &mut [u8] {
-        // SAFETY: as in `as_slice`, and `&mut self` makes the access exclusive. While the kernel reads or writes the memory,
-        // the disk owns the buffer and nobody can call this.
+        // SAFETY: as in `as_slice`, and `&mut self` makes the access exclusive. While the kernel reads or
+        // writes the memory, the disk owns the buffer and nobody can call this.
         unsafe { std::slice::from_raw_parts_mut(self.memory.as_ptr(), self.capacity) }
     }
 
@@ -81,15 +80,15 @@ impl fmt::Debug for Buffer {
     }
 }
 
-/// Heap buffers kept for reuse, so that the steady state allocates none: at most so many, of one size.
+/// A bounded pool of heap buffers, so that the steady state allocates none.
 #[derive(Debug, Default)]
 pub(crate) struct Spares {
     free: Vec<Buffer>,
 }
 
-/// Spare buffers of a disk at most; what comes back beyond that is freed.
+/// The maximum number of spare buffers per disk. Any more are freed.
 const SPARE_BUFFERS_MAX: usize = 64;
-/// Bytes of one spare buffer at most: larger ones (of one large record) are freed.
+/// The maximum size of a spare buffer. Larger ones, made for a single large record, are freed.
 const SPARE_BYTES_MAX: usize = 1 << 20;
 
 impl Spares {

@@ -1,17 +1,17 @@
-//! Places where code may be made to do less at a time than it could, or to do it sooner than it would: what is allowed, and hardly ever
-//! happens. A simulator says when; outside of it nothing ever strikes, and the question is gone from the compiled code.
+//! Fault injection points, where a simulator can make code do less at once or act early. Such behaviour is
+//! legal but rare. Outside a simulator the points never fire and are compiled out.
 
-/// A place, by what is done there.
+/// An injection point, named after its effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Point(pub &'static str);
 
 /// A batch of the log is closed before it is full.
 pub const CUT_BATCH: Point = Point("log batches cut short");
 
-/// Who decides. It comes with the [`Disk`](crate::Disk), because everything that has such places is handed one: the default is never, known at
-/// compile time.
+/// Decides whether injection points fire. It is part of [`Disk`](crate::Disk), because all code with such
+/// points has a disk. The default is a compile-time `false`.
 pub trait Buggify {
-    /// Whether the place is to do its worst this time. May be asked on any path: for real disks the answer is a constant.
+    /// Whether the point fires this time. It is a constant for real disks, so hot paths may call it.
     #[inline(always)]
     fn strikes(&mut self, point: Point) -> bool {
         let _ = point;

@@ -1,18 +1,19 @@
-//! CRC-32C of what lies in the log.
+//! CRC-32C for the log.
 //!
-//! Most records are short, and for those the ceremony of a general implementation (finding the aligned middle, choosing among
-//! kernels) costs more than the sum: here they take one instruction per eight bytes. Long pieces go to the `crc32c` crate,
-//! which runs three sums at a time.
+//! Most records are short, and for them a general implementation spends more on setup (alignment, choosing a
+//! kernel) than on the checksum. Here they take one instruction per eight bytes. Long inputs go to the
+//! `crc32c` crate, which interleaves three streams.
 
-/// From so many bytes on three sums at a time are worth their overhead.
+/// The length from which interleaving three streams pays off.
 const LONG_BYTES: usize = 1536;
 
-/// Continues the CRC-32C `crc`, which is 0 at the beginning. Faster than a general implementation for short inputs.
+/// Continues the CRC-32C `crc`, which is 0 at the beginning. Faster than a general implementation for short
+/// inputs.
 #[inline]
 pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
     #[cfg(target_arch = "x86_64")]
     if bytes.len() < LONG_BYTES && std::arch::is_x86_feature_detected!("sse4.2") {
-        // SAFETY: the processor has the instructions that the function is compiled for, as was just asked.
+        // SAFETY: the check above confirmed that the processor supports the required instructions.
         return unsafe { short(crc, bytes) };
     }
     crc32c::crc32c_append(crc, bytes)

@@ -1,6 +1,6 @@
-//! What the log needs of a disk: a flat directory of files and completions.
+//! The log's disk interface: a flat directory of files with asynchronous operations.
 //!
-//! Two implementations pass the same conformance suite: the io_uring ring and the simulated disk.
+//! Two implementations, io_uring and the simulated disk, pass the same conformance suite.
 
 use crate::buffer::Buffer;
 use crate::buggify::Buggify;
@@ -34,16 +34,16 @@ pub enum Op {
     Open {
         /// File name.
         name: String,
-        /// How.
+        /// The open mode.
         mode: OpenMode,
     },
     /// Closes; the id is not used again.
     Close {
-        /// Which.
+        /// The file.
         file: FileId,
     },
-    /// Writes `buffer[..len]` at `offset`. Completes with the bytes written, which may be fewer than asked: a failure that the
-    /// caller must see. `durable`: as with O_DSYNC, on stable storage when it completes.
+    /// Writes `buffer[..len]` at `offset`, and completes with the number of bytes written. The caller must
+    /// treat a short write as a failure. `durable` works like O_DSYNC.
     Write {
         /// Which file.
         file: FileId,
@@ -72,7 +72,7 @@ pub enum Op {
         /// Which file.
         file: FileId,
     },
-    /// Atomically gives a file another name, replacing what had it. Durable only after [`Op::SyncDir`].
+    /// Atomically renames a file, replacing any existing target. Durable only after [`Op::SyncDir`].
     Rename {
         /// Old name.
         from: String,
@@ -81,7 +81,7 @@ pub enum Op {
     },
     /// Removes a name. Durable only after [`Op::SyncDir`].
     Unlink {
-        /// Which.
+        /// File name.
         name: String,
     },
     /// The directory's entries are on stable storage when this completes.
@@ -90,7 +90,7 @@ pub enum Op {
     List,
 }
 
-/// How an operation ended well.
+/// The result of a successful operation.
 #[derive(Debug)]
 pub enum Done {
     /// Open.
@@ -128,32 +128,32 @@ impl DiskError {
         self.errno == libc::ENOSPC || self.errno == libc::EDQUOT
     }
 
-    /// The process or the machine lacks descriptors or memory at the moment: nothing is wrong with the disk.
+    /// Descriptors or memory are temporarily exhausted. The disk itself is fine.
     pub fn is_postponed(&self) -> bool {
         [libc::EMFILE, libc::ENFILE, libc::ENOMEM].contains(&self.errno)
     }
 
-    /// A read found a place that the device cannot give back: damage there, and no reason to distrust the rest.
+    /// A read hit a media error. That range is damaged, but the rest of the disk is still usable.
     pub fn is_unreadable(&self) -> bool {
         let medium = [libc::EIO, libc::EILSEQ, libc::ENODATA, libc::EBADMSG, libc::EREMOTEIO];
         self.op == "read" && medium.contains(&self.errno)
     }
 }
 
-/// An operation that ended.
+/// A completed operation.
 #[derive(Debug)]
 pub struct Completion {
     /// As given to [`Disk::submit`].
     pub token: Token,
-    /// How it ended.
+    /// Its result.
     pub result: Result<Done, DiskError>,
     /// The buffer of a read or write.
     pub buffer: Option<Buffer>,
 }
 
 impl Completion {
-    /// Whether a write of `len` bytes at `offset` was written whole. One that is short found no room: some file systems say so
-    /// in this way only.
+    /// Checks that a write of `len` bytes at `offset` was complete. A short write counts as ENOSPC, because
+    /// some file systems report a full disk only that way.
     pub(crate) fn written(&self, offset: u64, len: u32) -> Result<(), DiskError> {
         match &self.result {
             Ok(Done::Transferred(bytes)) if *bytes == len => Ok(()),
@@ -166,16 +166,17 @@ impl Completion {
     }
 }
 
-/// A directory of files, all operations by completion, in any order unless said.
+/// A directory of files with asynchronous operations, which are unordered unless documented otherwise.
 pub trait Disk: Buggify {
-    /// Queues an operation. Operations under way at once may complete in any order.
+    /// Queues an operation. Concurrent operations may complete in any order.
     fn submit(&mut self, token: Token, op: Op);
-    /// Hands queued operations to the device (one system call for all) and collects what completed, without waiting.
+    /// Submits all queued operations in one system call and collects completions, without blocking.
     fn poll(&mut self, completions: &mut Vec<Completion>);
-    /// As `poll`, but waits for at least one completion if any operation is under way. For opening, closing and offline
-    /// tools; never from a running core.
+    /// Like `poll`, but blocks for at least one completion if any operation is in flight. For opening,
+    /// closing and offline tools; never call it from a running core.
     fn wait(&mut self, completions: &mut Vec<Completion>);
-    /// A buffer of at least `len` bytes, zeroed or not, aligned to [`ALIGNMENT`]; registered with the device if one is free.
+    /// A buffer of at least `len` bytes, zeroed or not, aligned to [`ALIGNMENT`]; registered with the device
+    /// if one is free.
     fn buffer(&mut self, len: usize) -> Buffer;
     /// Takes a buffer back for reuse.
     fn recycle(&mut self, buffer: Buffer);
@@ -187,8 +188,9 @@ pub trait Disk: Buggify {
     fn describe(&self) -> String;
     /// The directory, for messages.
     fn root(&self) -> String;
-    /// Atomically gives two files each other's names. Durable only after [`Op::SyncDir`]. Blocks, and nothing may be under way: for
-    /// opening, and for threads that may wait. Not every disk can: `EOPNOTSUPP` or `EINVAL` then, and nothing has changed.
+    /// Atomically swaps the names of two files. Durable only after [`Op::SyncDir`]. It blocks, and no
+    /// operation may be in flight, so use it at startup or on a thread that may block. A disk without support
+    /// returns `EOPNOTSUPP` or `EINVAL` and changes nothing.
     fn exchange(&mut self, first: &str, second: &str) -> Result<(), DiskError> {
         let name = format!("{first} with {second}");
         Err(DiskError { op: "exchange", name, offset: None, errno: libc::EOPNOTSUPP })

@@ -1,6 +1,6 @@
-//! The bytes on disk, as FORMAT.md describes them: segment headers, batches, records. Hand-written, little endian.
+//! The little-endian on-disk format described in FORMAT.md: segment headers, batches and records.
 //!
-//! Everything here takes bytes from outside and answers with values or errors; nothing panics on them.
+//! All decoders treat their input as untrusted and never panic.
 
 mod directory;
 mod kind;
@@ -14,7 +14,7 @@ pub(crate) use self::moves::{MOVE_BYTES, SCATTERED, decode_moves, encode_moves};
 
 /// Version of the format, in every segment header.
 pub(crate) const FORMAT_VERSION: u32 = 2;
-/// Blocks of this many bytes are written; batches are padded to them.
+/// The unit of writes. Batches are padded to a multiple of it.
 pub(crate) const BLOCK: u64 = 4096;
 /// First bytes of a segment.
 pub(crate) const SEGMENT_MAGIC: [u8; 8] = *b"LDSEGMNT";
@@ -28,14 +28,13 @@ pub(crate) const SEGMENT_HEADER_BYTES: usize = 128;
 pub(crate) const BATCH_HEADER_BYTES: usize = 64;
 /// Bytes of a record's fixed part: crc, length and kind, widths.
 pub(crate) const RECORD_FIXED_BYTES: usize = 9;
-/// Bytes a record takes beside its payload at most, alignment included, and the slack that the encoder scribbles over.
+/// The maximum overhead of a record, including alignment and the slack that the encoder overwrites.
 pub(crate) const RECORD_OVERHEAD_MAX: usize = 64;
 /// Records start at multiples of this.
 pub(crate) const RECORD_ALIGN: usize = 8;
-/// A payload is copied and checksummed in pieces of this many bytes, so that the checksum finds them in the first cache.
+/// Payloads are copied and checksummed in pieces of this size, so that each piece is still in the L1 cache.
 const COPY_PIECE_BYTES: usize = 6 << 10;
-/// The checksum that a segment's header names where that of its predecessor's last batch is not known: it could not be read. Whatever
-/// stands there may come before the segment.
+/// Stored in a segment header when the predecessor's last batch was unreadable. It matches any checksum.
 pub(crate) const LINK_UNKNOWN: u32 = 0;
 /// Largest payload that the format can express.
 pub(crate) const PAYLOAD_MAX: u32 = (1 << 28) - 1;
@@ -60,7 +59,7 @@ impl std::fmt::Display for Lsn {
     }
 }
 
-/// One use of a segment file. Each use has a number of its own, ascending.
+/// Identifies a segment. A recycled file gets a new, higher id for each use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SegmentId(pub u64);
 
@@ -70,7 +69,7 @@ impl SegmentId {
     pub(crate) fn next(self) -> SegmentId {
         SegmentId(self.0 + 1)
     }
-    /// The file's name while it is used as this.
+    /// The segment's file name.
     pub(crate) fn file_name(self) -> String {
         format!("wal-{:016x}.seg", self.0)
     }
@@ -85,7 +84,7 @@ pub(crate) enum FileName {
     Unfinished,
 }
 
-/// What a file name says; `None` for files that are not the log's.
+/// Parses a file name; `None` if the file is not a segment.
 pub(crate) fn parse_file_name(name: &str) -> Option<FileName> {
     if name.starts_with("wal-") && name.ends_with(".new") {
         return Some(FileName::Unfinished);
@@ -124,14 +123,14 @@ pub(crate) struct SegmentHeader {
     /// Position of the first batch, which is where the predecessor ends, whatever else it contains.
     pub(crate) start: Lsn,
     pub(crate) predecessor: SegmentId,
-    /// Link of the chain at the predecessor's end.
+    /// The predecessor's last checksum.
     pub(crate) previous_crc: u32,
     pub(crate) durable_end: Lsn,
     /// The oldest segment that was still needed.
     pub(crate) first_live: SegmentId,
     /// Position of the newest trim record that was durable when the header was submitted; 0 if there was none.
     pub(crate) trim: Lsn,
-    /// Of these bytes: the link that the first batch names.
+    /// This header's checksum, which the first batch links to.
     pub(crate) crc: u32,
 }
 
@@ -146,7 +145,7 @@ pub(crate) enum HeaderBlock {
     Version(u32),
     /// Neither zeros nor a segment's first bytes.
     Foreign,
-    /// A segment's first bytes, and a wrong checksum: the stored one and the one computed.
+    /// The right magic but a wrong checksum.
     Damaged { stored: u32, computed: u32 },
 }
 
@@ -183,7 +182,7 @@ impl SegmentHeader {
         };
         let computed = segment_crc(block);
         if block[0..8] == [0; 8] {
-            // Was prepared, and has lost some zeros since.
+            // A prepared block whose zeros have been damaged.
             return HeaderBlock::Damaged { stored, computed };
         }
         if block[0..8] != SEGMENT_MAGIC {
@@ -229,15 +228,15 @@ pub(crate) struct BatchHeader {
     /// Checksum of the predecessor: a batch, or the header of the segment.
     pub(crate) previous_crc: u32,
     pub(crate) records: u32,
-    /// States put since the log began, before this batch; it wraps.
+    /// A wrapping count of the states written before this batch.
     pub(crate) states: u32,
-    /// Entries that replaced others since the log began, before this batch; it wraps.
+    /// A wrapping count of the replacing entries written before this batch.
     pub(crate) replaced: u32,
-    /// Over the checksums of the records, which cover the records: see [`digest_append`].
+    /// The digest of the record checksums; see [`digest_append`].
     pub(crate) digest: u32,
-    /// Not a batch but the seal of a segment: only a directory, outside of the chain.
+    /// This is a segment's seal, which holds only a directory and is not part of the chain.
     pub(crate) seal: bool,
-    /// Of the header. Through the digest it stands for every byte of the batch.
+    /// The header's checksum. Through the digest it covers the whole batch.
     pub(crate) crc: u32,
 }
 
@@ -246,9 +245,9 @@ pub(crate) struct BatchHeader {
 pub(crate) enum BatchFault {
     /// The header's checksum is wrong.
     Header { stored: u32, computed: u32 },
-    /// A record, `at` bytes from the beginning of the batch, is wrong by itself.
+    /// The record at offset `at` in the batch is invalid.
     Record { at: u32, fault: RecordFault },
-    /// Every record is right, and together they are not those that the header names.
+    /// Each record is valid, but together they do not match the header's digest.
     Digest { stored: u32, computed: u32 },
 }
 
@@ -264,16 +263,16 @@ impl BatchFault {
     }
 }
 
-/// Continues the digest of a batch, which begins with 0, by the checksum of its next record. Every step is one to one in both, so
-/// that one record in the place of another is always noticed; several are with the certainty of 32 bits. Which bytes a
-/// record has is the business of its own checksum.
+/// Adds a record's checksum to a batch's digest, which starts at 0. Each step is a bijection in both
+/// arguments, so a single changed checksum is always detected, and several are missed with probability 2^-32.
+/// The record's own checksum covers its bytes.
 #[inline]
 pub(crate) fn digest_append(digest: u32, record_crc: u32) -> u32 {
     (digest.rotate_left(5) ^ record_crc).wrapping_mul(0x9E37_79B1)
 }
 
 impl BatchHeader {
-    /// Writes the header in front of records that are in place, and returns its checksum.
+    /// Writes the header in front of the already encoded records, and returns its checksum.
     pub(crate) fn seal(&self, batch: &mut [u8]) -> u32 {
         let head = &mut batch[..BATCH_HEADER_BYTES];
         head.fill(0);
@@ -320,7 +319,8 @@ impl BatchHeader {
         u64::from(self.length).next_multiple_of(BLOCK)
     }
 
-    /// Checks the header alone, at the beginning of `bytes`: what it says was submitted, whatever became of the records.
+    /// Checks only the header at the start of `bytes`. A valid header is trustworthy even if its records are
+    /// not.
     pub(crate) fn check_header(&self, bytes: &[u8]) -> Result<(), BatchFault> {
         let head = bytes.get(..BATCH_HEADER_BYTES).unwrap_or(&[]);
         let computed = if head.is_empty() { !self.crc } else { batch_header_crc(head) };
@@ -353,7 +353,7 @@ fn batch_header_crc(head: &[u8]) -> u32 {
     crate::crc::crc32c_append(crc, &head[40..BATCH_HEADER_BYTES])
 }
 
-/// The fields of a record beside its payload.
+/// A record's fields other than its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordHeader {
     pub(crate) kind: Kind,
@@ -366,16 +366,16 @@ pub(crate) struct RecordHeader {
 /// Why bytes are not a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RecordFault {
-    /// The record goes on behind the bytes at hand; it has so many in all, as far as can be told.
+    /// The record extends past the input. It needs at least `bytes` in total.
     Short { bytes: usize },
-    /// Another checksum than the stored one.
+    /// The checksum does not match.
     Crc { stored: u32, computed: u32 },
     /// A kind that this version does not know.
     Kind(u32),
 }
 
-/// What stands in the place of a record's checksum while it is computed: it binds the record to its position, so that it is
-/// valid nowhere else.
+/// The value in the checksum field while the checksum is computed. It makes a record valid only at its own
+/// position.
 fn record_seed(lsn: Lsn) -> u32 {
     (lsn.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) as u32
 }
@@ -396,8 +396,8 @@ fn width_code(value: u64) -> u8 {
     CODES[(71 - (value | 1).leading_zeros()) as usize / 8]
 }
 
-/// Writes a record at the beginning of `out` and returns its bytes, alignment included, and its checksum. The payload is
-/// copied once, and the checksum computed while it is in the cache. `out` must have room for the payload and
+/// Encodes a record at the start of `out`, and returns its aligned size and checksum. The payload is copied
+/// once and checksummed while it is in the cache. `out` needs room for the payload plus
 /// [`RECORD_OVERHEAD_MAX`].
 #[inline]
 pub(crate) fn encode_record(out: &mut [u8], lsn: Lsn, header: &RecordHeader, payload: &[u8]) -> (usize, u32) {
@@ -431,17 +431,17 @@ pub(crate) fn encode_record(out: &mut [u8], lsn: Lsn, header: &RecordHeader, pay
 /// Copies a large payload to `at` and returns the checksum of `out` up to the aligned end.
 fn copy_in_pieces(out: &mut [u8], at: usize, payload: &[u8]) -> u32 {
     let padded = (at + payload.len()).next_multiple_of(RECORD_ALIGN);
-    let (mut at, mut crc, mut summed) = (at, 0, 0);
+    let (mut at, mut crc, mut checksummed) = (at, 0, 0);
     for piece in payload.chunks(COPY_PIECE_BYTES) {
         out[at..at + piece.len()].copy_from_slice(piece);
         at += piece.len();
         // Whole words only: the rest of a word goes with the next piece.
         let end = at / RECORD_ALIGN * RECORD_ALIGN;
-        crc = crate::crc::crc32c_append(crc, &out[summed..end]);
-        summed = end;
+        crc = crate::crc::crc32c_append(crc, &out[checksummed..end]);
+        checksummed = end;
     }
     out[at..at + RECORD_ALIGN].fill(0);
-    crate::crc::crc32c_append(crc, &out[summed..padded])
+    crate::crc::crc32c_append(crc, &out[checksummed..padded])
 }
 
 /// A record as read.
@@ -479,7 +479,7 @@ fn layout(bytes: &[u8]) -> Result<Layout, RecordFault> {
     Ok(Layout { starts, end, padded })
 }
 
-/// Checks the record at the beginning of `bytes` and returns its checksum and its bytes, alignment included.
+/// Checks the record at the start of `bytes`, and returns its checksum and aligned size.
 #[inline]
 pub(crate) fn check_record(bytes: &[u8], lsn: Lsn) -> Result<(u32, usize), RecordFault> {
     let padded = layout(bytes)?.padded;
@@ -488,8 +488,8 @@ pub(crate) fn check_record(bytes: &[u8], lsn: Lsn) -> Result<(u32, usize), Recor
     if computed == stored { Ok((stored, padded)) } else { Err(RecordFault::Crc { stored, computed }) }
 }
 
-/// Reads the record at the beginning of `bytes`. With `lsn` its checksum is checked too; inside a batch that was checked
-/// as a whole this is not needed.
+/// Reads the record at the beginning of `bytes`. With `lsn` its checksum is checked too; inside a batch that
+/// was checked as a whole this is not needed.
 pub(crate) fn decode_record(bytes: &[u8], lsn: Option<Lsn>) -> Result<Record<'_>, RecordFault> {
     let Layout { starts, end, padded } = layout(bytes)?;
     if let Some(lsn) = lsn {

@@ -1,7 +1,8 @@
-//! The parsers as fuzzers see them: bytes go in, and whatever they are, nothing panics, and what was understood can be written and
-//! understood again. For `fuzz/` and `tests/fuzz.rs`; no part of the crate's interface.
+//! Fuzz targets for the parsers: no input may panic, and anything that decodes must round-trip. Used by
+//! `fuzz/` and `tests/fuzz.rs`; not part of the crate's API.
 //!
-//! The first byte of an input says whether checksums are put right first: random bytes would never get past them.
+//! An input's first byte selects whether checksums are fixed up first, because random bytes would never pass
+//! them.
 
 use crate::disk::ALIGNMENT;
 use crate::format::{
@@ -11,7 +12,7 @@ use crate::format::{
 use crate::sim::{SimDisk, SimOptions, SimPlatter};
 use crate::wal::{EntryHeader, Options, Recovery, StreamId, Wal};
 
-/// Checksums of one input that are put right at most.
+/// The maximum number of checksums fixed up in one input.
 const REPAIRS_MAX: u32 = 64;
 
 fn split(input: &[u8]) -> (bool, &[u8]) {
@@ -26,7 +27,7 @@ fn patch(bytes: &mut [u8], at: usize, crc: u32) -> bool {
     })
 }
 
-/// A block as a segment's first, as a file's name and as the beginning of a batch.
+/// Parses the input as a segment header, a file name and a batch.
 pub fn block(input: &[u8]) {
     let (repair, bytes) = split(input);
     let _ = parse_file_name(&String::from_utf8_lossy(bytes));
@@ -68,7 +69,7 @@ fn batch(bytes: &mut [u8], repair: bool) {
     }
 }
 
-/// What passed all checks: its records lie in it, one behind the other.
+/// Checks that the records of a valid batch are contiguous and within its bounds.
 fn sound_batch(header: &BatchHeader, bytes: &[u8]) {
     let mut end = header.lsn.plus(BATCH_HEADER_BYTES as u64);
     for record in Records::new(header, bytes) {
@@ -86,7 +87,7 @@ fn sound_batch(header: &BatchHeader, bytes: &[u8]) {
     assert_eq!(end, header.lsn.plus(u64::from(header.length)));
 }
 
-/// Bytes as a record at the position that the first eight of them say.
+/// Parses the input as a record, at the position given by its first eight bytes.
 pub fn record(input: &[u8]) {
     let (repair, bytes) = split(input);
     let Some((position, bytes)) = bytes.split_at_checked(8) else { return };
@@ -161,8 +162,8 @@ thread_local! {
     static SAMPLE: Option<(SimPlatter, Found)> = sample();
 }
 
-/// Edits of a small log (five bytes each: file, place, what, value), which then opens or does not: every entry that it gives back is
-/// one that was written, unless checksums were put right.
+/// Applies edits (five bytes each: file, offset, kind, value) to a small log and tries to open it. Unless
+/// checksums were fixed up, every recovered entry must be one that was written.
 pub fn log(input: &[u8]) {
     let (repair, edits) = split(input);
     SAMPLE.with(|sample| {
@@ -192,7 +193,7 @@ pub fn log(input: &[u8]) {
     });
 }
 
-/// Puts the checksums of one block right, as a segment's first or as a batch.
+/// Fixes up the checksums of a segment header or batch.
 fn repair_block(platter: &SimPlatter, name: &str, offset: u64) {
     let Some(file) = platter.read_file(name) else { return };
     let Some(from) = usize::try_from(offset).ok().filter(|from| *from < file.len()) else { return };

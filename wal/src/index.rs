@@ -1,9 +1,9 @@
-//! Where the entries of every stream are: about four bytes each, 48 for a range of evenly spaced ones.
+//! The position of every entry: about four bytes each, or 48 bytes for an evenly spaced range.
 //!
-//! The worst case is the usual one, one entry per stream and batch, scattered. A stream keeps chunks of consecutive entries. A
-//! chunk is the position of its first record and, per entry, the distance from it in units of eight bytes; or, as long as
-//! the records lie at even distances (entries of one size written one behind the other, or one per batch in a steady
-//! rhythm), that one distance, however many they are. The chunk that grows is inside the stream's own struct.
+//! The usual case is also the worst: one entry per stream per batch, scattered through the log. Each stream
+//! keeps chunks of consecutive entries. A chunk stores its first record's position and each entry's distance
+//! from it, in units of eight bytes. If the records are evenly spaced, it stores only the stride, for any
+//! number of entries. The growing chunk is inline in the stream's struct.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -11,10 +11,10 @@ use std::ops::Range;
 use crate::format::Lsn;
 use crate::wal::{StreamId, StreamSlot};
 
-/// Distances of a chunk at most.
+/// The maximum number of distances in a chunk.
 const CHUNK_ENTRIES: usize = 256;
-/// Evenly spaced entries that are worth a chunk of their own when the next one breaks the rhythm: their distances would take
-/// more than the chunk.
+/// An evenly spaced run of at least this length keeps its own chunk when the spacing changes. Its distances
+/// would take more memory than a chunk.
 const EVEN_ENTRIES_MIN: u32 = 16;
 /// log2 of the unit of distances: records are aligned to it.
 const UNIT: u32 = crate::format::RECORD_ALIGN.trailing_zeros();
@@ -28,7 +28,7 @@ struct Chunk {
     base: Lsn,
     /// Entries; the length of `distances` where it is not empty.
     count: u32,
-    /// Distance from one evenly spaced entry to the next, in units; nothing for a single one.
+    /// The distance between evenly spaced entries, in units. Unused for a single entry.
     stride: u32,
     distances: Vec<u32>,
 }
@@ -52,13 +52,13 @@ impl Chunk {
         Some(self.base.plus(distance << UNIT))
     }
 
-    /// Where its oldest entry from `first` on is.
+    /// The position of its oldest entry from `first` on.
     fn oldest(&self, first: u64) -> Option<Lsn> {
         self.lsn(first.max(self.first))
     }
 
-    /// The first of the entries `first .. end` whose record does not lie before a position; `end` if there is none.
-    fn behind(&self, first: u64, end: u64, position: Lsn) -> u64 {
+    /// The first entry in `first .. end` at or after `position`, or `end` if there is none.
+    fn first_at_or_after(&self, first: u64, end: u64, position: Lsn) -> u64 {
         // Positions ascend with the indexes.
         let (mut low, mut high) = (first, end.max(first));
         while low < high {
@@ -71,7 +71,7 @@ impl Chunk {
         low
     }
 
-    /// Takes the first entry out.
+    /// Removes the first entry.
     fn pop_front(&mut self) {
         if self.distances.is_empty() {
             self.base = self.base.plus(u64::from(self.stride) << UNIT);
@@ -82,7 +82,7 @@ impl Chunk {
         self.count -= 1;
     }
 
-    /// Takes the entries from `index` on, one of those in the middle, into a chunk of their own.
+    /// Splits the chunk at an interior `index` and returns the second part.
     fn split_off(&mut self, index: u64) -> Chunk {
         let place = (index - self.first) as usize;
         let (count, stride) = (self.count - place as u32, self.stride);
@@ -94,7 +94,7 @@ impl Chunk {
         Chunk { first: index, base, count, stride, distances }
     }
 
-    /// Begins anew with one entry.
+    /// Resets the chunk to one entry.
     fn restart(&mut self, first: u64, base: Lsn) {
         self.distances.clear();
         (self.first, self.base, self.count, self.stride) = (first, base, 1, 0);
@@ -106,7 +106,7 @@ impl Chunk {
         self.count = self.count.min(count as u32);
     }
 
-    /// Takes one more entry if it needs no memory for that.
+    /// Appends an entry if that needs no allocation.
     #[inline]
     fn extend(&mut self, lsn: Lsn) -> bool {
         let Some(distance) = lsn.0.checked_sub(self.base.0).map(|bytes| bytes >> UNIT) else { return false };
@@ -124,7 +124,7 @@ impl Chunk {
         true
     }
 
-    /// Takes one more entry, behind the last one, if there is a way.
+    /// Appends an entry if the chunk can represent it.
     fn take_next(&mut self, lsn: Lsn) -> bool {
         if self.lsn(self.end() - 1).is_none_or(|last| last >= lsn) {
             return false;
@@ -140,7 +140,7 @@ impl Chunk {
         self.extend(lsn)
     }
 
-    /// Turns a few evenly spaced entries into distances, so that others can follow them.
+    /// Converts a short evenly spaced run to explicit distances, so that uneven entries can follow.
     fn expand(&mut self, distances: Vec<u32>) {
         self.distances = distances;
         self.distances.extend((0..self.count).map(|place| place * self.stride));
@@ -158,10 +158,11 @@ pub(crate) struct Stream {
     pub(crate) next: u64,
     /// Entries up to here are not needed. Invariant: `compacted < first`, or no entry was ever written.
     pub(crate) compacted: u64,
-    /// Invariant: the entries of `full`, then `tail` are consecutive and end at `next`; they may start before `first`.
+    /// Invariant: the entries of `full`, then `tail` are consecutive and end at `next`; they may start before
+    /// `first`.
     tail: Chunk,
     full: VecDeque<Chunk>,
-    /// Bytes that the records of its entries take. What is given up counts as if all were of one size.
+    /// The size of its entry records. Removed entries are assumed to have the mean size.
     pub(crate) bytes: u64,
     /// The newest state and where its record is.
     pub(crate) state: Vec<u8>,
@@ -172,7 +173,7 @@ pub(crate) struct Stream {
     pub(crate) compacted_at: Option<Lsn>,
 }
 
-// Three lines of the cache; were it not aligned it would lie in four, of which the last was never asked for ahead.
+// Three cache lines. Unaligned it would span four, and the last would not be prefetched.
 const _: () = assert!(size_of::<Stream>() == 192);
 
 impl Stream {
@@ -192,7 +193,7 @@ impl Stream {
         }
     }
 
-    /// The oldest record of the newest state that is counted on.
+    /// The older of the two records of the newest state.
     pub(crate) fn state_low(&self) -> Option<Lsn> {
         self.state_copy_at.or(self.state_at)
     }
@@ -202,7 +203,7 @@ impl Stream {
         self.first == self.next
     }
 
-    /// Whether an entry may be written at `index`: right behind the others, or in place of one of them.
+    /// Whether `index` directly follows the last entry or replaces an existing one.
     pub(crate) fn accepts(&self, index: u64) -> bool {
         index > self.compacted && (self.is_empty() || index <= self.next)
     }
@@ -219,7 +220,7 @@ impl Stream {
         self.full.get(chunk)?.lsn(index)
     }
 
-    /// Hands out where the records of entries `first .. end` are, as far as the stream has them.
+    /// Calls `each` with the position of every existing entry in `first .. end`.
     pub(crate) fn each_lsn(&self, first: u64, end: u64, each: &mut dyn FnMut(Lsn)) {
         let (first, end) = (first.max(self.first), end.min(self.next));
         let from = self.full.partition_point(|chunk| chunk.end() <= first);
@@ -235,40 +236,43 @@ impl Stream {
         self.bytes / (self.next - self.first).max(1)
     }
 
-    /// Of `before` entries those are left that there are now.
+    /// Scales `bytes` after the entry count has dropped from `before`.
     fn scale_bytes(&mut self, before: u64) {
         let left = self.next - self.first;
         self.bytes = if left == 0 { 0 } else { self.bytes - self.bytes / before.max(1) * (before - left) };
     }
 
-    /// The oldest record of any entry. The first entry's, unless some were moved by themselves.
+    /// The oldest record of any entry. That is the first entry's, unless the stream was relocated.
     pub(crate) fn oldest_at(&self) -> Option<Lsn> {
         let from = self.full.partition_point(|chunk| chunk.end() <= self.first);
         let chunks = self.full.iter().skip(from).chain([&self.tail]);
         chunks.filter(|chunk| chunk.count > 0).filter_map(|chunk| chunk.oldest(self.first)).min()
     }
 
-    /// Entries in a row whose records lie between two positions, the next such ones from `index` on: the first and the last.
+    /// The first and last index of the next run of entries, from `index` on, whose records lie in `place`.
     pub(crate) fn run_within(&self, index: u64, place: Range<Lsn>) -> Option<(u64, u64)> {
         let from = self.full.partition_point(|chunk| chunk.end() <= index.max(self.first));
         self.full.iter().skip(from).chain([&self.tail]).find_map(|chunk| {
             let (first, end) = (index.max(self.first).max(chunk.first), chunk.end().min(self.next));
-            let (first, next) = (chunk.behind(first, end, place.start), chunk.behind(first, end, place.end));
+            let (first, next) = (
+                chunk.first_at_or_after(first, end, place.start),
+                chunk.first_at_or_after(first, end, place.end),
+            );
             (first < next).then(|| (first, next - 1))
         })
     }
 
-    /// The end of what is written for each entry, if something is.
+    /// The last stored distance, if any; used for prefetching.
     pub(crate) fn end_of_index(&self) -> Option<&u32> {
         self.tail.distances.last()
     }
 
-    /// Takes the entry behind the tail, which has no room for it as it is.
+    /// Appends an entry that does not fit in the tail chunk.
     fn grow(&mut self, spare: &mut Vec<Vec<u32>>, index: u64, lsn: Lsn) {
         let tail = &mut self.tail;
         let near = lsn.0.checked_sub(tail.base.0).is_some_and(|bytes| bytes >> UNIT <= u64::from(u32::MAX));
         if tail.distances.is_empty() && tail.count < EVEN_ENTRIES_MIN && near {
-            // A stream of a few entries takes no more than they need; one that has grown has full chunks before long.
+            // A short stream allocates only what it needs. A long one will soon fill a whole chunk.
             let room = if self.full.is_empty() { 0 } else { CHUNK_ENTRIES };
             let distances = match std::mem::take(&mut tail.distances) {
                 kept if kept.capacity() > 0 => kept,
@@ -281,7 +285,7 @@ impl Stream {
         }
         let mut chunk = Chunk::default();
         if tail.distances.is_empty() {
-            // Evenly spaced entries need no memory; what was kept for distances goes on to the next chunk.
+            // Evenly spaced entries need no distances, so pass the buffer on to the next chunk.
             chunk.distances = std::mem::take(&mut tail.distances);
         }
         chunk.restart(index, lsn);
@@ -294,13 +298,13 @@ impl Stream {
     }
 }
 
-/// Asks the processor for all cache lines of `value`.
+/// Prefetches all cache lines of `value`.
 #[inline(always)]
 pub(crate) fn prefetch<T>(value: &T) {
     #[cfg(target_arch = "x86_64")]
     for offset in (0..size_of::<T>()).step_by(64) {
         let line = std::ptr::from_ref(value).cast::<i8>().wrapping_add(offset);
-        // SAFETY: a prefetch reads nothing and faults on no address; this one lies within `value` besides.
+        // SAFETY: a prefetch never faults, and this address lies within `value` anyway.
         unsafe { std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(line) };
     }
     #[cfg(not(target_arch = "x86_64"))]
@@ -316,7 +320,7 @@ pub(crate) struct Index {
 
 impl Index {
     pub(crate) fn new() -> Index {
-        // Fixed seeds: nothing reads the map in hash order, and runs stay equal all the same.
+        // Fixed seeds keep runs deterministic, although nothing iterates in hash order.
         let hasher = ahash::RandomState::with_seeds(0x6c6f_6764, 0x7269_7665, 0x7761_6c00, 1);
         Index { streams: Vec::new(), slots: ahash::AHashMap::with_hasher(hasher), spare: Vec::new() }
     }
@@ -340,7 +344,7 @@ impl Index {
         &mut self.streams[slot.0 as usize]
     }
 
-    /// Notes an entry, replacing the stream from its index on. [`Stream::accepts`] was asked.
+    /// Adds an entry, replacing the stream from its index on. The caller has checked [`Stream::accepts`].
     #[inline]
     pub(crate) fn push(&mut self, slot: StreamSlot, index: u64, lsn: Lsn) {
         let stream = &mut self.streams[slot.0 as usize];
@@ -409,8 +413,8 @@ impl Index {
         true
     }
 
-    /// The record of an entry is at `lsn` from now on, behind all others. The entry may be a new one anywhere; the stream may have
-    /// gaps then, which have to be filled.
+    /// Sets an entry's position to `lsn`, which is after all others. A new index may leave gaps, which the
+    /// caller must fill.
     pub(crate) fn place(&mut self, slot: StreamSlot, index: u64, lsn: Lsn) {
         let stream = &mut self.streams[slot.0 as usize];
         if stream.is_empty() {
@@ -420,12 +424,12 @@ impl Index {
         chunks.push_back(std::mem::take(&mut stream.tail));
         let mut at = chunks.partition_point(|chunk| chunk.end() <= index);
         if let Some(chunk) = chunks.get_mut(at).filter(|chunk| chunk.first <= index) {
-            // It is somewhere else already.
+            // The entry already has another position.
             if chunk.first < index {
-                let mut behind = chunk.split_off(index);
-                behind.pop_front();
+                let mut after = chunk.split_off(index);
+                after.pop_front();
                 at += 1;
-                chunks.insert(at, behind);
+                chunks.insert(at, after);
             } else {
                 chunk.pop_front();
             }
@@ -444,7 +448,7 @@ impl Index {
         stream.full = chunks;
     }
 
-    /// Forgets the entries of a stream from `index` on, wherever it has gaps.
+    /// Removes a stream's entries from `index` on. The stream may have gaps.
     pub(crate) fn cut(&mut self, slot: StreamSlot, index: u64) {
         let stream = &mut self.streams[slot.0 as usize];
         if index >= stream.next {

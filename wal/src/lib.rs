@@ -1,22 +1,22 @@
-//! One log on one disk, shared by thousands of streams: group commit with several durable writes in flight, acknowledged in
-//! order; recovery that tells a torn tail from damage. It knows bytes, not Raft.
+//! A write-ahead log that thousands of streams share on one disk. It does group commit with several durable
+//! writes in flight and acknowledges them in order. Recovery distinguishes a torn tail from damage.
 //!
 //! # Order of calls
 //!
-//! Open a [`Disk`] ([`RingDisk`] on a directory, [`SimDisk`] in tests), then a [`Wal`] on it: everything that was
-//! acknowledged comes back through [`Recovery`], in order. From then on, once per turn of the owner's loop:
+//! Open a [`Disk`] ([`RingDisk`] on a directory, [`SimDisk`] in tests), then a [`Wal`] on it. Opening replays
+//! all acknowledged records through [`Recovery`], in order. Then, in each turn of the owner's loop:
 //!
-//! 1. [`Wal::poll`] takes the disk's completions: [`Wal::durable`] may have moved, [`Wal::poll_read`] may have reads. What is
-//!    full and waits for a free write goes to the disk.
-//! 2. [`Wal::append`], [`Wal::put_state`], [`Wal::compact`] copy records into the open batch and name the [`Ticket`] that
-//!    they become durable with. [`Wal::read`] asks for entries. [`Wal::poll_pressure`] names streams that the owner had
-//!    better compact, for they hold old segments.
-//! 3. [`Wal::submit`] sends batches off while fewer than [`Options::writes_in_flight`] are under way; otherwise the open
-//!    batch goes on growing. No timer is involved. In the middle of a long turn [`Wal::wants_submit`] says when to
-//!    call it. If it answers `true` there is something to poll for at once; otherwise wait for the ring's eventfd
-//!    ([`RingDisk::event_fd`]), or 100 ms while [`Wal::health`] is `OutOfSpace`.
+//! 1. [`Wal::poll`] collects disk completions and submits full batches. Check [`Wal::durable`] and
+//!    [`Wal::poll_read`] afterwards.
+//! 2. [`Wal::append`], [`Wal::put_state`] and [`Wal::compact`] copy records into the open batch and return its
+//!    [`Ticket`]. [`Wal::read`] starts a read. [`Wal::poll_pressure`] returns streams that pin old segments and
+//!    should be compacted.
+//! 3. [`Wal::submit`] submits batches while fewer than [`Options::writes_in_flight`] are in flight; otherwise
+//!    the open batch keeps growing. If it returns true, poll again at once. Otherwise wait for
+//!    [`RingDisk::event_fd`], but at most 100 ms while [`Wal::health`] is `OutOfSpace`. During a long turn,
+//!    [`Wal::wants_submit`] says when to submit early.
 //!
-//! Time is an argument everywhere; there is no clock, thread or lock inside.
+//! Time is always an argument; the log has no clock, thread or lock.
 //!
 //! ```
 //! use logdrive_wal::{EntryHeader, Options, Recovery, SimDisk, SimOptions, StreamId, Wal};
@@ -59,27 +59,42 @@
 //! # }
 //! ```
 //!
-//! # What is where
+//! # Terms
 //!
-//! | module | what |
+//! | term | meaning |
 //! |---|---|
-//! | `disk` | the [`Disk`] trait: a flat directory and completions |
-//! | `buffer` | aligned memory, on the heap or registered with the ring |
-//! | `buggify` | places that a simulator may make do their worst |
+//! | owner | the program that drives the log |
+//! | state | one small value per stream, such as a Raft hard state; the newest wins |
+//! | directory | a summary of a batch, stored in the next batch |
+//! | seal | the last directory of a full segment, stored at its end |
+//! | mark | the durable end, stored outside the segments |
+//! | attested | proven durable by a later header or a mark |
+//! | hole | a damaged range; *opaque* if no directory describes it |
+//! | verdict | a record that a stream may have lost an unknown amount of data |
+//! | trim | a record that frees the oldest segments |
+//!
+//! # Module map
+//!
+//! | module | contents |
+//! |---|---|
+//! | `wal` | the log: batches, group commit, reads, marks and state copies |
+//! | `wal::space` | segment files and the budget |
+//! | `wal::recovery` | opening: replay, torn tails and holes |
+//! | `wal::reclaim` | freeing old segments |
+//! | `wal::damage` | the scrubber, known losses and repairs |
+//! | `format`, `crc` | the on-disk format; see FORMAT.md |
+//! | `index` | the position of each entry, in about four bytes |
+//! | `disk`, `buffer` | the [`Disk`] trait and aligned memory |
 //! | `ring` | [`RingDisk`]: io_uring, O_DIRECT, registered buffers and files |
-//! | `sim` | [`SimDisk`]: memory that fails like a disk |
-//! | `format` | the bytes, see FORMAT.md |
-//! | `fuzzing` | the parsers as fuzzers see them |
-//! | `histogram` | latencies of durable writes |
-//! | `index` | where the entries are, about four bytes each |
-//! | `mutant` | known bugs that a test build can turn on, for the tests to catch |
-//! | `wal` | the log: batches, group commit, segments and budget, reads, recovery |
-//! | [`offline`] | a log at rest: list, survey and verify, never write |
+//! | `sim` | [`SimDisk`]: an in-memory disk with fault injection |
+//! | [`offline`] | read-only inspection of a closed log |
+//! | `histogram` | write latencies |
+//! | `buggify`, `mutant`, `fuzzing`, `parts` | hooks for simulators, tests, fuzzers and benchmarks |
 //!
 //! # What is deliberately absent
 //!
-//! Terms, votes, commit indexes (`tag` and `note` are the owner's), a cache of entries, threads, clocks, callbacks, retries
-//! of failed syncs, and any way to open a damaged log without being told what is missing.
+//! Raft (`tag` and `note` are opaque), an entry cache, threads, clocks, callbacks, retries of failed syncs, and
+//! any way to open a damaged log without learning what is missing.
 
 mod buffer;
 mod buggify;

@@ -1,12 +1,12 @@
-//! Bugs that others have shipped: with any of them the tests must fail, which `.ci/mutants` shows. A test build has
-//! the one that `LOGDRIVE_MUTANT` names. A release build has none: there each of them is the constant `false`.
+//! Known bugs that the tests must catch; `.ci/mutants` checks that they do. In a test build,
+//! `LOGDRIVE_MUTANT` enables one by name. In a release build, each is the constant `false`.
 
 use std::sync::OnceLock;
 
 pub(crate) struct Mutant(&'static str);
 
 impl Mutant {
-    /// Whether the code is to behave as if it had this bug.
+    /// Whether this bug is enabled.
     #[inline(always)]
     pub(crate) fn on(&self) -> bool {
         cfg!(debug_assertions) && chosen() == self.0
@@ -18,34 +18,36 @@ fn chosen() -> &'static str {
     CHOSEN.get_or_init(|| std::env::var("LOGDRIVE_MUTANT").unwrap_or_default())
 }
 
-/// A write or sync that failed is tried again, and what it says then is believed (cockroach#37102).
+/// A failed write or sync is retried, and the retry's result is trusted (cockroach#37102).
 pub(crate) const FAILED_WRITE_REPEATED: Mutant = Mutant("failed_write_repeated");
-/// What is complete in a new segment is acknowledged while writes to the old one are under way (raft-engine#219).
+/// Writes to a new segment are acknowledged while writes to the old one are in flight (raft-engine#219).
 pub(crate) const OLD_SEGMENT_UNSYNCED: Mutant = Mutant("old_segment_unsynced");
 /// A segment is used before its name in the directory is durable (etcd#6368).
 pub(crate) const DIRECTORY_UNSYNCED: Mutant = Mutant("directory_unsynced");
-/// A damaged batch is taken for the end of the log, whatever attests that it was durable (FAST'18).
+/// A damaged batch counts as the end of the log, even if it is attested as durable (FAST'18).
 pub(crate) const CUT_ACKNOWLEDGED: Mutant = Mutant("cut_acknowledged");
-/// Batches do not name their predecessors. (Only where a segment is gone on with can one follow another than it was written behind, and what
-/// is left there is erased: that is left out as well.)
+/// Batches are not checked against their predecessors. That matters only in a resumed segment, so its stale
+/// tail is not erased either.
 pub(crate) const UNCHAINED: Mutant = Mutant("unchained");
 /// What recovery read is not flushed before it is used.
 pub(crate) const RECOVERY_UNFLUSHED: Mutant = Mutant("recovery_unflushed");
-/// The file of an empty last segment is used again before the next one's header is durable: a tail that was cut comes back.
+/// The file of an empty last segment is used again before the next one's header is durable: a tail that was
+/// cut comes back.
 pub(crate) const EMPTY_SEGMENT_RECYCLED: Mutant = Mutant("empty_segment_recycled");
-/// Copies of a stream that is rewritten count one by one, and not all together with the end record (raft-engine#288).
+/// A rewrite's copies take effect one by one instead of atomically with the end record (raft-engine#288).
 pub(crate) const REWRITE_NOT_ATOMIC: Mutant = Mutant("rewrite_not_atomic");
-/// Segments are given up although the compaction of a stream is said only there: what it buried comes back.
+/// A segment with a stream's only compaction record is freed, so compacted entries come back.
 pub(crate) const TOMBSTONES_LOST: Mutant = Mutant("tombstones_lost");
-/// What a trim record relies on may still be on its way when it is written.
+/// A trim record is written before the copies that it relies on are durable.
 pub(crate) const TRIM_UNSETTLED: Mutant = Mutant("trim_unsettled");
-/// A part of a segment that the budget leaves counts as room for entries, so that a full log does not know that it is full.
+/// A partial segment left in the budget counts as room, so a full log does not notice that it is full.
 pub(crate) const PART_IS_ROOM: Mutant = Mutant("part_is_room");
-/// Owners are asked for old entries only when a whole segment is dead. The engine has the other half of this bug.
+/// Owners are asked for old entries only when a whole segment is dead. The engine has the other half of this
+/// bug.
 pub(crate) const PRESSURE_SILENT: Mutant = Mutant("pressure_silent");
 /// A stream that is too large to be rewritten as a whole is never moved.
 pub(crate) const LARGE_UNMOVED: Mutant = Mutant("large_unmoved");
-/// The record of a damaged stream stays where it is, and holds its segment.
+/// A verdict record is never moved, and pins its segment.
 pub(crate) const VERDICT_PINS: Mutant = Mutant("verdict_pins");
 /// Both records of a state may share a batch, so one damaged block can destroy both.
 pub(crate) const STATE_COPIES_TOGETHER: Mutant = Mutant("state_copies_together");

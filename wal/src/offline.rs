@@ -1,8 +1,9 @@
-//! Reading a log that no node has open: what is in it, and whether it is sound. Never writes.
+//! Read-only inspection and verification of a log that no node has open.
 //!
-//! [`Log::open`] maps the segment files. [`Log::segments`] lists them, [`Segment::batches`] and [`Batch::records`] walk through
-//! what is in them, and [`Log::verify`] judges the log exactly as opening it would, and checks every record besides. A file
-//! that is cut short while it is mapped raises SIGBUS: use this on logs at rest, or on copies.
+//! [`Log::open`] maps the segment files, and [`Log::segments`] lists them. [`Segment::batches`] and
+//! [`Batch::records`] iterate over their contents. [`Log::verify`] runs the same checks as opening the log,
+//! and also checks every record. Truncating a mapped file raises SIGBUS, so use this only on closed logs or
+//! copies.
 
 mod map;
 mod survey;
@@ -25,9 +26,9 @@ pub enum OfflineError {
     /// The directory or a file could not be read.
     #[error("{op} {}: {source}", path.display())]
     Io {
-        /// What was tried.
+        /// The operation.
         op: &'static str,
-        /// On what.
+        /// The path.
         path: PathBuf,
         /// How it failed.
         source: std::io::Error,
@@ -47,15 +48,15 @@ pub enum SegmentUse {
     Prepared,
     /// In use.
     Started {
-        /// Number of this use of the file.
+        /// The segment's id.
         incarnation: u64,
         /// Position of its first batch.
         start: u64,
-        /// Number of the segment before it; 0 for none.
+        /// The previous segment's id, or 0.
         predecessor: u64,
-        /// What was known durable when it was started.
+        /// The durable end when the segment was started.
         durable_end: u64,
-        /// The log's number.
+        /// The log's id.
         log_id: u64,
     },
     /// The header is damaged.
@@ -97,7 +98,7 @@ impl Segment {
         self.state
     }
 
-    /// Its batches, as far as one follows the other.
+    /// Its batches, up to the first break in the chain.
     pub fn batches(&self) -> Batches<'_> {
         let (lsn, crc) = self.header.map_or((Lsn(0), 0), |h| (h.start, h.crc));
         let done = self.header.is_none();
@@ -105,7 +106,8 @@ impl Segment {
     }
 }
 
-/// The batches of a segment, in order. Ends at the first place where no batch follows: look at [`Batches::offset`].
+/// Iterates over a segment's batches up to the first break in the chain. [`Batches::offset`] says where that
+/// is.
 pub struct Batches<'a> {
     segment: &'a Segment,
     lsn: Lsn,
@@ -115,7 +117,7 @@ pub struct Batches<'a> {
 }
 
 impl Batches<'_> {
-    /// Byte offset of the next batch, or of the place where none followed.
+    /// The byte offset of the next batch, or of the break.
     pub fn offset(&self) -> u64 {
         self.offset
     }
@@ -149,7 +151,7 @@ impl<'a> Iterator for Batches<'a> {
     }
 }
 
-/// A batch whose checksum is right.
+/// A batch with a valid checksum.
 #[derive(Clone, Copy)]
 pub struct Batch<'a> {
     header: BatchHeader,
@@ -179,7 +181,7 @@ impl<'a> Batch<'a> {
     pub fn padded_bytes(&self) -> u64 {
         self.header.padded()
     }
-    /// What was known durable when it was submitted.
+    /// The durable end when it was submitted.
     pub fn durable_end(&self) -> u64 {
         self.header.durable_end.0
     }
@@ -191,7 +193,7 @@ impl<'a> Batch<'a> {
     pub fn record_count(&self) -> u32 {
         self.header.records
     }
-    /// The records. One that cannot be understood ends the iteration as an error.
+    /// Its records. An invalid one ends the iteration with an error.
     pub fn records(&self) -> Records<'a> {
         Records { batch: *self, at: crate::format::BATCH_HEADER_BYTES, left: self.header.records }
     }
@@ -209,25 +211,25 @@ pub enum RecordKind {
     Compacted,
     /// Segments before number `index` are not needed any more.
     Trim,
-    /// Entry `index` of the stream, whose own record is damaged.
+    /// Restores the stream's damaged entry `index`.
     Repair,
-    /// The state of the stream once more, in another segment.
+    /// A second copy of the stream's state, in another segment.
     StateCopy,
     /// The stream may have lost entries from `index` on (bit 0 of `note`) or its newest state (bit 1).
     Verdict,
-    /// The owner has dealt with that.
+    /// The owner has resolved the stream's verdicts.
     Healed,
-    /// Damage from position `index` to `tag` was judged.
+    /// All verdicts for the damage from position `index` to `tag` have been written.
     Judged,
-    /// What the batch did that begins `index` bytes before this one.
+    /// A summary of the batch that starts `index` bytes before this one.
     Directory,
-    /// The entries of the stream are written again from here on.
+    /// Starts a rewrite of the stream.
     RewriteBegin,
-    /// Entry `index` of the stream, written again.
+    /// A rewrite's copy of entry `index`.
     Copy,
-    /// Entries `index ..= tag` of the stream were written again: the copies count.
+    /// Ends a rewrite of `index ..= tag`; the copies take effect.
     RewriteEnd,
-    /// Entry `index` of the stream, written again by itself: it counts at once.
+    /// Entry `index`, moved individually. It takes effect at once.
     Moved,
 }
 
@@ -240,17 +242,17 @@ pub struct Record<'a> {
     pub kind: RecordKind,
     /// Its stream.
     pub stream: u64,
-    /// Index of an entry, or up to which was compacted.
+    /// The entry's index, or the compaction index.
     pub index: u64,
-    /// The owner's.
+    /// Defined by the owner.
     pub tag: u64,
-    /// The owner's.
+    /// Defined by the owner.
     pub note: u64,
     /// Payload or state.
     pub payload: &'a [u8],
 }
 
-/// Why the bytes at a place of an intact batch are not a record.
+/// An invalid record inside an intact batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("record at {lsn} cannot be read: {why}")]
 pub struct BadRecord {
@@ -260,7 +262,7 @@ pub struct BadRecord {
     pub why: &'static str,
 }
 
-/// The records of a batch, their own checksums checked.
+/// Iterates over a batch's records and verifies their checksums.
 pub struct Records<'a> {
     batch: Batch<'a>,
     at: usize,
@@ -309,7 +311,7 @@ impl<'a> Iterator for Records<'a> {
             Err(fault) => {
                 self.left = 0;
                 let why = match fault {
-                    RecordFault::Short { .. } => "it goes on behind the batch",
+                    RecordFault::Short { .. } => "it extends past the end of the batch",
                     RecordFault::Crc { .. } => "its checksum is wrong",
                     RecordFault::Kind(_) => "its kind is unknown",
                 };
@@ -332,18 +334,20 @@ pub struct Summary {
     pub streams: u64,
     /// Bytes of batches.
     pub bytes: u64,
-    /// Where a torn tail begins that opening would cut: file and byte offset. Nothing of it was acknowledged, and every log
-    /// has such a place: where its last batch ends.
+    /// The file and byte offset where the last batch ends. Opening would cut off anything after it, none of
+    /// which was acknowledged.
     pub end: Option<(String, u64)>,
-    /// What keeps the log from being opened: a missing or foreign file, another version, damage that cannot be attributed.
+    /// What keeps the log from being opened: a missing or foreign file, another version, damage that cannot
+    /// be attributed.
     pub damage: Option<OpenError>,
-    /// Damage to acknowledged data that the log opens with: places, streams and indexes.
+    /// Damage to acknowledged data that does not prevent opening.
     pub damaged: Vec<crate::wal::Damage>,
-    /// Entries that are damaged or may be lost (to `u64::MAX`) and were not repaired or healed: stream, first and last index.
+    /// Entries that are damaged or may be lost (to `u64::MAX`) and were not repaired or healed: stream, first
+    /// and last index.
     pub missing: Vec<(u64, u64, u64)>,
     /// Streams whose newest state may be lost.
     pub in_doubt: Vec<u64>,
-    /// Records that are wrong inside batches that are intact: segment and what is wrong.
+    /// Invalid records inside intact batches, each with its segment.
     pub bad_records: Vec<(String, BadRecord)>,
 }
 
@@ -355,7 +359,7 @@ impl Summary {
     }
 }
 
-/// A log at rest.
+/// A log opened for inspection.
 pub struct Log {
     directory: PathBuf,
     segments: Vec<Segment>,
@@ -436,7 +440,7 @@ impl Log {
     }
 }
 
-/// What verifying wants to know of the records.
+/// The record statistics that verification collects.
 #[derive(Default)]
 struct Count {
     streams: BTreeSet<u64>,

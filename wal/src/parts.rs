@@ -1,4 +1,4 @@
-//! Parts of the log by themselves, for the benchmarks of this crate. Not an interface: nothing here is promised to stay.
+//! Internals exposed for this crate's benchmarks. Not a stable API.
 
 use crate::buffer::Buffer;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, Kind, Lsn, RecordHeader, SegmentId, check_record};
@@ -6,7 +6,7 @@ use crate::index::Index;
 use crate::wal::batch::Batch;
 use crate::wal::{EntryHeader, StreamId, StreamSlot, Ticket};
 
-/// Where streams' entries are.
+/// The entry index.
 pub struct Positions {
     index: Index,
     slots: Vec<StreamSlot>,
@@ -14,14 +14,14 @@ pub struct Positions {
 }
 
 impl Positions {
-    /// Of so many streams without entries.
+    /// An index of `streams` empty streams.
     pub fn new(streams: u64) -> Positions {
         let mut index = Index::new();
         let slots = (0..streams).map(|id| index.slot(StreamId(id))).collect();
         Positions { index, slots, at: Lsn(BATCH_HEADER_BYTES as u64) }
     }
 
-    /// The next entry of a stream, `bytes` behind the last of any stream.
+    /// Appends an entry to a stream, `bytes` after the previous entry of any stream.
     pub fn push(&mut self, stream: usize, bytes: u64) {
         let slot = self.slots[stream];
         let next = self.index.stream(slot).next.max(1);
@@ -29,7 +29,7 @@ impl Positions {
         self.at = self.at.plus(bytes);
     }
 
-    /// Gives up all but the last `kept` entries of a stream.
+    /// Compacts all but the last `kept` entries of a stream.
     pub fn compact(&mut self, stream: usize, kept: u64) {
         let slot = self.slots[stream];
         let next = self.index.stream(slot).next;
@@ -49,12 +49,12 @@ pub struct Batches {
 }
 
 impl Batches {
-    /// Of so many bytes at most.
+    /// A batch of at most `limit` bytes.
     pub fn new(limit: usize) -> Batches {
         Batches { batch: Batch::new(Buffer::heap(limit), limit, Lsn(0), Ticket(1)), limit }
     }
 
-    /// Puts an entry in; false if it does not fit, and then the batch is begun anew.
+    /// Appends an entry. If it does not fit, resets the batch and returns false.
     pub fn put(&mut self, stream: StreamId, entry: EntryHeader, payload: &[u8]) -> bool {
         if !self.batch.fits(payload.len()) {
             let empty = Batch::new(Buffer::heap(0), 0, Lsn(0), Ticket(1));
@@ -68,7 +68,7 @@ impl Batches {
         true
     }
 
-    /// Writes the header in front of what is in.
+    /// Writes the batch header.
     pub fn seal(&mut self) -> Sealed {
         let header = BatchHeader {
             length: self.batch.len as u32,

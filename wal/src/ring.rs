@@ -1,7 +1,7 @@
-//! The disk behind io_uring: one directory, one ring, completions announced on an eventfd.
+//! The io_uring disk: one directory and one ring, with completions signalled on an eventfd.
 //!
-//! A ring belongs to the thread that built it (`SINGLE_ISSUER`); it is not `Send`. Writes and reads of segments, syncs,
-//! opens, renames and removals run through the ring. Only closing a file and listing the directory are direct calls.
+//! A ring belongs to the thread that built it (`SINGLE_ISSUER`) and is not `Send`. Reads, writes, syncs,
+//! opens, renames and unlinks go through the ring. Closing a file and listing the directory are direct calls.
 
 mod container;
 mod entry;
@@ -53,7 +53,7 @@ impl Kind {
     }
 }
 
-/// An operation under way. It owns all memory that the kernel may touch on its behalf.
+/// An operation in flight. It owns all memory that the kernel may access for it.
 struct Slot {
     kind: Kind,
     token: Token,
@@ -61,18 +61,18 @@ struct Slot {
     offset: u64,
     len: u32,
     durable: bool,
-    /// Of a write with an fdatasync linked behind it: how the one of the two ended that ended first.
+    /// For a write with a linked fdatasync, the result of whichever completed first.
     half: Option<i32>,
     buffer: Option<Buffer>,
     names: Option<Box<(CString, CString)>>,
-    /// How often it was submitted again.
+    /// The number of resubmissions.
     repeats: u32,
 }
 
 struct OpenFile {
     file: File,
     name: String,
-    /// Without direct I/O: a write or sync of the file is under way, and others wait for its end.
+    /// Without direct I/O: a write or sync of this file is in flight, and others must wait.
     busy: bool,
     held: VecDeque<u32>,
 }
@@ -83,7 +83,7 @@ impl OpenFile {
     }
 }
 
-/// A directory behind io_uring.
+/// A directory accessed through io_uring.
 pub struct RingDisk {
     /// Taken out only when a drop cannot wait for the kernel.
     ring: IoUring,
@@ -91,12 +91,12 @@ pub struct RingDisk {
     free: Vec<u32>,
     /// Slots that found no room in the submission queue.
     waiting: VecDeque<u32>,
-    /// Ended without the kernel.
+    /// Operations that completed without reaching the kernel.
     ready: VecDeque<Completion>,
     /// In the submission queue or in the kernel.
     in_flight: u32,
     files: Vec<Option<OpenFile>>,
-    /// Files below this id are in the ring's table; those beyond it work too, at the price of a reference per operation.
+    /// Files below this id are registered with the ring. The others cost one file reference per operation.
     registered_files: u32,
     pool: Vec<Buffer>,
     spares: Spares,
@@ -107,12 +107,12 @@ pub struct RingDisk {
     lock: File,
     facts: DiskFacts,
     background: bool,
-    /// Set when io_uring_enter failed for good: every later operation ends with this error.
+    /// Set when io_uring_enter has failed permanently. All later operations fail with this errno.
     broken: Option<i32>,
 }
 
 impl RingDisk {
-    /// Opens a directory (which must exist) for this process alone, on a ring of its own. Blocks: a start-up operation.
+    /// Locks an existing directory and opens it with its own ring. This blocks, so call it only at startup.
     pub fn open(root: &Path, options: RingOptions) -> Result<RingDisk, RingError> {
         let io = |op: &'static str| move |source| RingError::Io { op, path: root.to_owned(), source };
         let directory = File::open(root).map_err(io("open"))?;
@@ -163,18 +163,18 @@ impl RingDisk {
         Ok(disk)
     }
 
-    /// The eventfd that becomes readable when completions are waiting. It counts; read it to clear it. Completions that a
-    /// [`Disk::poll`] collects itself do not wake it.
+    /// An eventfd that becomes readable when completions are waiting; read it to reset it. Completions that
+    /// [`Disk::poll`] collects itself do not signal it.
     pub fn event_fd(&self) -> RawFd {
         self.event.as_raw_fd()
     }
 
-    /// What was found out about the disk.
+    /// The detected properties of the disk.
     pub fn facts(&self) -> &DiskFacts {
         &self.facts
     }
 
-    /// Operations that the device has and that have not been collected. A write with a sync linked behind it is one.
+    /// The number of submitted operations not yet collected. A write and its linked sync count as one.
     pub fn in_flight(&self) -> u32 {
         (self.slots.len() - self.free.len()) as u32
     }
@@ -216,8 +216,8 @@ impl RingDisk {
         }
     }
 
-    /// Begins a slot's operation. Where writes go through the page cache, those of one file go one after the other: the kernel tells
-    /// of a failed write-back once, and a later sync would take the news from the write that it is about.
+    /// Starts a slot's operation. Buffered writes to one file run one at a time: the kernel reports a failed
+    /// write-back only once, so another sync could consume the error.
     fn start(&mut self, index: u32) {
         let Slot { kind, file, .. } = self.slots[index as usize];
         if !self.facts.direct
@@ -232,7 +232,7 @@ impl RingDisk {
         self.queue(index);
     }
 
-    /// An operation of a file has ended: the next one that waited for it begins.
+    /// Starts the next operation that was waiting for this file.
     fn start_held(&mut self, file: FileId) {
         let Some(Some(open)) = self.files.get_mut(file.0 as usize).filter(|_| !self.facts.direct) else {
             return;
@@ -243,7 +243,7 @@ impl RingDisk {
         }
     }
 
-    /// Queues a slot's operation, behind those that wait already.
+    /// Queues a slot's operation after those already waiting.
     fn queue(&mut self, index: u32) {
         if !self.waiting.is_empty() || !self.push(index) {
             self.waiting.push_back(index);
@@ -263,14 +263,14 @@ impl RingDisk {
         };
         let (pushed, operations) = match sync {
             None => {
-                // SAFETY: buffer and names that the entry points to are owned by the slot, which is not touched until the
-                // completion is taken, and file descriptors stay open until `Close`, which is a promise of the caller that
-                // nothing is under way.
+                // SAFETY: the slot owns the buffer and names that the entry points to, and is untouched until
+                // the completion is collected. Descriptors stay open until `Close`, which the caller issues
+                // only with nothing in flight.
                 (unsafe { self.ring.submission().push(&entry) }.is_ok(), 1)
             }
             Some(sync) => {
-                // SAFETY: as above; the sync names the file alone. Both or none are queued, so that nothing comes between
-                // the links.
+                // SAFETY: as above; the sync refers only to the file. Both are queued or neither, so the link
+                // stays intact.
                 (unsafe { self.ring.submission().push_multiple(&[entry, sync]) }.is_ok(), 2)
             }
         };
@@ -417,7 +417,7 @@ impl Disk for RingDisk {
 
 impl Drop for RingDisk {
     fn drop(&mut self) {
-        // The kernel may still write into buffers of operations under way: they must end before the memory is freed.
+        // The kernel may still write to the buffers of operations in flight, so wait before freeing them.
         let mut ended = Vec::new();
         while self.in_flight > 0 && self.broken.is_none() {
             self.enter(1);
@@ -426,8 +426,8 @@ impl Drop for RingDisk {
         if self.broken.is_some() {
             return;
         }
-        // Nothing is under way, so the next process need not wait for the kernel to tear the ring down. If this fails the
-        // lock goes with the ring.
+        // Nothing is in flight, so the next process need not wait for the ring's teardown. If this fails, the
+        // teardown releases the lock.
         let _ = rustix::fs::flock(&self.lock, rustix::fs::FlockOperation::Unlock);
     }
 }

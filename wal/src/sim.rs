@@ -1,16 +1,17 @@
-//! A disk in memory that fails like a real one: deterministic from a seed and from what is asked of it.
+//! An in-memory disk that fails like a real one. It is deterministic for a given seed and sequence of
+//! operations.
 //!
-//! [`SimDisk`] is a handle of one process to a platter that outlives it. Writes that are complete and not durable sit in
-//! the device's cache: they survive [`SimDisk::crash_kill`] (the process dies) and are kept, lost or torn, each by itself and
-//! sector by sector, at [`SimDisk::power_loss`]. Operations under way when a process dies may happen, never happen, or
-//! happen *later*, until the file is flushed next. Directory changes that were not synced survive as a prefix.
+//! A [`SimDisk`] is one process's handle to a platter that outlives it. Completed writes that are not durable
+//! sit in the device cache. They survive [`SimDisk::crash_kill`], but [`SimDisk::power_loss`] keeps or loses
+//! each of their sectors independently. A write in flight when its process dies may land at once, never, or
+//! at any time until the file's next flush. A prefix of the unsynced directory changes survives.
 //!
-//! By default every operation completes at the next poll, in random order. [`SimDisk::hold`] leaves that to the test,
-//! [`SimDisk::set_latency`] to a simulated clock.
+//! By default all operations complete at the next poll, in random order. [`SimDisk::hold`] gives the test
+//! control, and [`SimDisk::set_latency`] uses a simulated clock.
 //!
-//! Faults are values ([`Fault`]). What chance decides is made of the same values: [`SimPlatter::record`] writes it down,
-//! [`SimPlatter::calm`] turns chance off, and what was recorded, injected into a calm disk, makes the same things happen again, so
-//! that [`minimise`] can leave out what does not matter.
+//! Faults are values ([`Fault`]), and so are random decisions. [`SimPlatter::record`] records both, and
+//! [`SimPlatter::calm`] disables randomness. Injecting a recording into a calm disk replays the run, so
+//! [`minimise()`] can drop the faults that do not matter.
 
 mod durable_log;
 mod fault;
@@ -62,9 +63,9 @@ struct Pending {
     op: Op,
     /// Nanoseconds of the simulated clock; 0 without one.
     due: u64,
-    /// Polls in which it is left out, without a clock.
+    /// Without a clock, the number of polls that skip it.
     stalled: u32,
-    /// What goes wrong with it, decided when it was submitted.
+    /// Its fault, chosen at submission.
     fault: Option<FaultKind>,
 }
 
@@ -114,20 +115,21 @@ impl SimDisk {
         }
     }
 
-    /// What is left of the disk when its process is gone; opens again with [`SimPlatter::open`]. Keep one aside to crash a disk
+    /// The storage that outlives this process; reopen it with [`SimPlatter::open`]. Keep one to crash a disk
     /// that something else owns.
     pub fn platter(&self) -> SimPlatter {
         SimPlatter { platter: self.platter.clone() }
     }
 
-    /// The process dies. What is complete stays in the device's cache, what is under way may land until the next flush.
+    /// Kills the process. Completed writes stay in the device cache, and writes in flight may land until the
+    /// next flush.
     pub fn crash_kill(mut self) -> SimPlatter {
         self.leave();
         self.platter.borrow_mut().land_some();
         self.platter()
     }
 
-    /// The power goes, for the process and the device.
+    /// Cuts power to the process and the device.
     pub fn power_loss(mut self) -> SimPlatter {
         self.leave();
         self.platter.borrow_mut().power_loss();
@@ -150,12 +152,12 @@ impl SimDisk {
         self.mode = CompletionMode::Poll;
     }
 
-    /// Performs everything under way, in random order; completions come with the next poll.
+    /// Performs all operations in flight, in random order. The next poll returns their completions.
     pub fn run(&mut self) {
         self.run_some(usize::MAX);
     }
 
-    /// Performs at most so many operations, chosen at random.
+    /// Performs at most `count` randomly chosen operations.
     pub fn run_some(&mut self, count: usize) {
         for _ in 0..count {
             let Some(pending) = self.take_next() else { return };
@@ -163,7 +165,7 @@ impl SimDisk {
         }
     }
 
-    /// One of the operations under way that are not stalled: the oldest, or one that overtakes it.
+    /// Picks an operation that is not stalled: the oldest, or one that overtakes it.
     fn take_next(&mut self) -> Option<Pending> {
         let free = self.pending.iter().filter(|p| p.stalled == 0).count();
         let mut place = 0;
@@ -183,7 +185,7 @@ impl SimDisk {
         Some(self.pending.remove(place))
     }
 
-    /// Performs the operation under way that was submitted at this place (0 is the oldest); false if there is none.
+    /// Performs the operation at this queue position (0 is the oldest). Returns false if there is none.
     pub fn run_at(&mut self, place: usize) -> bool {
         if place >= self.pending.len() {
             return false;
@@ -193,7 +195,7 @@ impl SimDisk {
         true
     }
 
-    /// What is under way, oldest first: kind, file, offset of reads and writes.
+    /// The operations in flight, oldest first: kind, file, and offset for reads and writes.
     pub fn under_way(&self) -> Vec<(OpKind, String, Option<u64>)> {
         let describe = |p: &Pending| {
             let offset = match &p.op {
@@ -205,14 +207,14 @@ impl SimDisk {
         self.pending.iter().map(describe).collect()
     }
 
-    /// Operations under way.
+    /// The number of operations in flight.
     pub fn in_flight(&self) -> usize {
         self.pending.len()
     }
 
-    /// From now on each operation takes a random time between two bounds, in nanoseconds of the clock that
-    /// [`SimDisk::advance`] moves. Those under way end within these bounds as well, unless they have a fault of their own: a disk
-    /// that is well again does what it was asked for.
+    /// Gives each operation a random latency in this range, on the clock that [`SimDisk::advance`] moves.
+    /// Operations in flight without a fault also finish within the new bound, as on a disk that has
+    /// recovered.
     pub fn set_latency(&mut self, nanos: std::ops::Range<u64>) {
         let latest = nanos.end.max(nanos.start + 1);
         self.mode = CompletionMode::Timed(nanos.start, latest);
@@ -221,8 +223,7 @@ impl SimDisk {
         }
     }
 
-    /// Operations under way that met a fault take no longer than others from now on, be it that the fault delays them, or that the disk was
-    /// slow when they began.
+    /// Caps operations in flight that have a fault at the normal latency, whatever delayed them.
     pub fn end_delays(&mut self) {
         let CompletionMode::Timed(_, latest) = self.mode else { return };
         for pending in self.pending.iter_mut().filter(|pending| pending.fault.is_some()) {
@@ -248,7 +249,7 @@ impl SimDisk {
         self.pending.iter().map(|p| p.due).min()
     }
 
-    /// When the last of the operations under way is due, with a latency set.
+    /// When the last operation in flight is due, with a latency set.
     pub fn last_due(&self) -> Option<u64> {
         self.pending.iter().map(|p| p.due).max()
     }
@@ -258,7 +259,7 @@ impl SimDisk {
         self.platter.borrow_mut().injector.faults.push(fault);
     }
 
-    /// What an operation takes beyond the least, below a bound.
+    /// An operation's latency above the minimum; less than `bound`.
     fn latency(&self, bound: u64) -> u64 {
         let draw = |random: &mut injector::Random| Some(FaultKind::Delay(random.below(bound)));
         match self.platter.borrow_mut().injector.decide(OpKind::Latency, "", false, draw) {
@@ -331,7 +332,7 @@ impl Disk for SimDisk {
     fn wait(&mut self, completions: &mut Vec<Completion>) {
         self.poll(completions);
         if completions.is_empty() && !self.pending.is_empty() {
-            // Whoever waits has no clock to move: what is due first is performed, what was held is let go.
+            // A blocked caller cannot move the clock, so perform the next operation even if it is held.
             match self.mode {
                 CompletionMode::Timed(..) => {
                     let first = (0..self.pending.len()).min_by_key(|&i| self.pending[i].due);
@@ -365,7 +366,7 @@ impl Disk for SimDisk {
     }
 
     fn describe(&self) -> String {
-        "simulated disk in memory: loses what is not durable when told to".to_owned()
+        "simulated disk in memory: loses unsynced data on a simulated power loss".to_owned()
     }
 
     fn root(&self) -> String {
@@ -379,7 +380,7 @@ impl Disk for SimDisk {
 
 impl Drop for SimDisk {
     fn drop(&mut self) {
-        // A process that ends in order has waited for its operations; one that did not is as good as killed.
+        // A clean shutdown has no operations in flight. Any other drop counts as a kill.
         self.leave();
         let mut platter = self.platter.borrow_mut();
         if platter.owner == Some(self.generation) {

@@ -32,7 +32,7 @@ use crate::disk::{Completion, Disk, DiskError, Token};
 use crate::format::{Directory, Kind, Lsn, RECORD_OVERHEAD_MAX, RecordHeader};
 use crate::index::Index;
 
-/// Tokens of the log have this bit; tokens of the owner of the disk have not.
+/// Set in the log's tokens, and clear in those of the owner's own disk operations.
 const TOKEN_WAL: u64 = 1 << 63;
 /// Which part of the log an operation belongs to.
 const TOKEN_CLASS_SHIFT: u32 = 56;
@@ -64,44 +64,45 @@ pub struct Wal<D: Disk> {
     options: Options,
     log_id: u64,
     index: Index,
-    /// What opening found damaged.
+    /// Damage that is known and not yet resolved.
     losses: Losses,
     /// The batch that takes records.
     open: Option<Batch>,
-    /// Full batches that found no free write, oldest first.
+    /// Full batches waiting for a write slot, oldest first.
     closed: VecDeque<Batch>,
     /// Payload, header and padding bytes in `open` and `closed`.
     closed_bytes: u64,
-    /// Bytes that the owner may let in, see [`Wal::admit`].
+    /// Bytes that the owner may still admit; see [`Wal::admit`].
     entry_room: u64,
-    /// Bytes that entries may still take: more than `entry_room`, so that what was let in is not refused.
+    /// Bytes that entries may still use. Larger than `entry_room`, so that admitted entries are never
+    /// refused.
     append_room: u64,
-    /// Bytes that states and compactions may still take; the reserve included.
+    /// Bytes that states and compactions may still use, including the reserve.
     reserve_room: u64,
     /// Where the next batch goes.
     next_lsn: Lsn,
     next_ticket: Ticket,
-    /// Headers and batches under way, in the order of the log.
+    /// Submitted writes that are not yet acknowledged, in log order.
     writes: VecDeque<PendingWrite>,
-    /// Number of the first of `writes`.
+    /// The number of the first of `writes`.
     first_write_number: u64,
-    /// Batches among `writes` that are not complete.
+    /// The number of incomplete batches in `writes`.
     batches_in_flight: u32,
-    /// Bytes of these.
+    /// Their total size.
     bytes_in_flight: u64,
     pace: Pacing,
-    /// Set while a flight waits to be repeated.
+    /// Set while a write waits to be retried.
     retry_at: Option<u64>,
-    /// Checksum of the last batch or segment header: the link that the next one names.
+    /// The checksum of the last batch or segment header, which the next one links to.
     chain: u32,
-    /// What the newest batch does, for the one behind it.
+    /// The newest batch's directory, which the next batch stores.
     directory: Directory,
-    /// Where the newest batch begins; `None` if `directory` is not known to be its.
+    /// The start of the newest batch; `None` if `directory` may not describe it.
     previous_batch: Option<Lsn>,
-    /// States put, and entries replaced, since the log began; they wrap.
+    /// Wrapping counts of the states written and entries replaced since the log was created.
     states: u32,
     replaced: u32,
-    /// The stream from which on states wait for their second copy.
+    /// The next stream to check for a state that needs its second copy.
     copy_from: Option<StreamSlot>,
     marks: Marks,
     durable: Ticket,
@@ -112,7 +113,7 @@ pub struct Wal<D: Disk> {
     scrub: Scrub,
     damage: FoundDamage,
     health: Health,
-    /// Something happened that the owner has not been told by `poll`.
+    /// `poll` has something to report.
     news: bool,
     stats: Stats,
     write_latency: crate::Histogram,
@@ -126,9 +127,11 @@ pub struct Wal<D: Disk> {
 }
 
 impl<D: Disk> Wal<D> {
-    /// Opens (or creates, if the directory has no log) the log of a disk: reads everything back into `recovery`, flushes what
-    /// was read, prepares a fresh segment. Blocks on [`Disk::wait`]; a start-up operation. On an error nothing was changed,
-    /// except that a failed disk may have been left in the middle of preparing a segment, which the next open clears away.
+    /// Opens the log on a disk, or creates it if there is none. Replays everything into `recovery`, makes it
+    /// durable and prepares a fresh segment. This blocks on [`Disk::wait`], so call it only at startup.
+    ///
+    /// An error leaves the log unchanged. A disk failure may leave a half-prepared segment, which the next
+    /// open removes.
     pub fn open(
         disk: D,
         options: Options,
@@ -138,7 +141,7 @@ impl<D: Disk> Wal<D> {
         recovery::open(disk, options, now_nanos, recovery)
     }
 
-    /// The handle of a stream, made if it is new. Hashes; once per stream.
+    /// Returns a stream's handle, creating the stream if needed. This is a hash lookup, so keep the handle.
     pub fn stream(&mut self, id: StreamId) -> StreamSlot {
         let known = self.index.streams.len();
         let slot = self.index.slot(id);
@@ -155,11 +158,11 @@ impl<D: Disk> Wal<D> {
 
     // -- writing: into the open batch ---------------------------------------------------------------------------------
 
-    /// Copies an entry into the open batch. The index follows the stream's last one, or replaces the stream from there on;
-    /// the first entry of an empty stream may have any index that was not compacted.
+    /// Copies an entry into the open batch. Its index either follows the stream's last entry or replaces the
+    /// stream from that index on. An empty stream accepts any index that has not been compacted.
     ///
-    /// An entry without payload is vital, as a state is (the no-op of a new leader: reads go on when space is used up): the
-    /// reserve may be used. What [`Wal::admit`] let in is not refused.
+    /// An entry without payload may use the reserve, so a new leader can write its no-op and serve reads on a
+    /// full log. Entries accepted by [`Wal::admit`] are not refused.
     #[inline]
     pub fn append(
         &mut self,
@@ -200,14 +203,14 @@ impl<D: Disk> Wal<D> {
         Ok(ticket)
     }
 
-    /// A hint that an append to this stream comes soon, a few others before it: asks the processor for its cache lines.
+    /// Prefetches a stream's cache lines. Call it a few appends before appending to this stream.
     #[inline]
     pub fn prefetch(&self, stream: StreamSlot) {
         crate::index::prefetch(self.index.stream(stream));
     }
 
-    /// The second half of the hint, some appends later: asks for the end of the stream's index, which the lines asked for by
-    /// [`Wal::prefetch`] name.
+    /// Prefetches the end of the stream's index. Call it a few appends after [`Wal::prefetch`], which loads
+    /// the pointer to it.
     #[inline]
     pub fn prefetch_end(&self, stream: StreamSlot) {
         if let Some(end) = self.index.stream(stream).end_of_index() {
@@ -215,8 +218,8 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Copies the stream's state into the open batch (vital: the reserve may be used). The log keeps a copy in memory, so
-    /// states are meant to be small.
+    /// Copies the stream's state into the open batch. It may use the reserve. The log keeps each state in
+    /// memory, so states should be small.
     pub fn put_state(&mut self, stream: StreamSlot, state: &[u8]) -> Result<Ticket, AppendError> {
         self.admit_to_reserve(stream, state.len())?;
         let id = self.index.stream(stream).id;
@@ -230,7 +233,7 @@ impl<D: Disk> Wal<D> {
         Ok(ticket)
     }
 
-    /// Entries up to `index` are not needed any more. Their segments are reclaimed when no stream needs a byte of them.
+    /// Discards the stream's entries up to `index`. A segment is reclaimed once no stream needs it.
     pub fn compact(&mut self, stream: StreamSlot, index: u64) -> Result<Ticket, AppendError> {
         if self.reclaim.room < self.segments.segment_bytes / 2 {
             self.admit_to_reserve(stream, 0)?;
@@ -285,7 +288,7 @@ impl<D: Disk> Wal<D> {
 
     fn no_space(&self, entry: bool) -> AppendError {
         let Space { used_bytes, budget_bytes: budget } = self.space();
-        // What the reserve keeps back counts as used for entries.
+        // For entries, the reserve counts as used.
         let reserve = if entry { self.segments.reserve_bytes() } else { 0 };
         AppendError::OutOfSpace { used: (used_bytes + reserve).min(budget), budget }
     }
@@ -309,7 +312,7 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Ticket of the last record appended: what is parked now waits for this. `Ticket(0)` is durable from the start.
+    /// The ticket of the last record appended. `Ticket(0)` is always durable.
     pub fn last_ticket(&self) -> Ticket {
         Ticket(self.next_ticket.0 - 1)
     }
@@ -319,13 +322,14 @@ impl<D: Disk> Wal<D> {
         self.durable
     }
 
-    /// Bytes waiting in batches that are not submitted: the owner stops taking input above a bound of its own.
+    /// Bytes in batches that are not submitted yet. The owner should stop taking input when this grows too
+    /// large.
     pub fn backlog_bytes(&self) -> u64 {
         self.closed_bytes + self.open.as_ref().map_or(0, |b| b.len as u64)
     }
 
-    /// Whether entries of `bytes` together (payloads plus 64 for each entry's header) would be taken now; the owner asks
-    /// before it lets a proposal in.
+    /// Checks that there is room for entries totalling `bytes` (payloads plus 64 per entry). Call it before
+    /// accepting a proposal.
     pub fn admit(&self, bytes: u64) -> Result<(), AppendError> {
         match &self.health {
             Health::Poisoned(error) => Err(AppendError::Poisoned(error.clone())),
@@ -334,8 +338,8 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Whether states, compactions and entries without payload of `bytes` together (payloads plus 64 for each) would be taken
-    /// now: they may use the reserve, but a disk that is really full has none.
+    /// Whether there is room for states, compactions and empty entries totalling `bytes` (payloads plus 64
+    /// each). These may use the reserve, but a completely full disk has none.
     pub fn has_reserve_room(&self, bytes: u64) -> bool {
         bytes <= self.reserve_room
     }
@@ -348,20 +352,20 @@ impl<D: Disk> Wal<D> {
 
     // -- reading ------------------------------------------------------------------------------------------------------
 
-    /// Begins to read entries `first ..= last` of a stream (written ones, durable or not), at most `bytes_max` but at least
-    /// one. The reads go to the disk with the next [`Wal::submit`].
+    /// Starts reading entries `first ..= last` of a stream, durable or not. The read returns at most
+    /// `bytes_max` bytes, but at least one entry. It reaches the disk with the next [`Wal::submit`].
     pub fn read(&mut self, token: u64, stream: StreamSlot, first: u64, last: u64, bytes_max: u32) {
         self.reader.begin(token, stream, first, last, bytes_max);
     }
 
-    /// A read that ended.
+    /// Takes a completed read.
     pub fn poll_read(&mut self) -> Option<ReadDone> {
         self.reader.take_done()
     }
 
-    // -- questions ----------------------------------------------------------------------------------------------------
+    // -- accessors ----------------------------------------------------------------------------------------------------
 
-    /// How the log is.
+    /// The log's health.
     pub fn health(&self) -> &Health {
         &self.health
     }
@@ -371,12 +375,12 @@ impl<D: Disk> Wal<D> {
         Space { used_bytes: self.segments.used_bytes(), budget_bytes: self.segments.budget_bytes }
     }
 
-    /// What entries may use of the budget: the rest is kept for votes, states and what has to be moved before anything becomes free.
+    /// The part of the budget that entries may use. The rest is reserved for votes, states and reclaim.
     pub fn entry_bytes_max(&self) -> u64 {
         self.segments.budget_bytes - self.segments.reserve_bytes()
     }
 
-    /// Whether the disk, and not the budget, keeps the log from having another segment or from writing.
+    /// Whether a full disk, rather than the budget, blocks a write or a new segment.
     pub fn is_disk_full(&self) -> bool {
         self.retry_at.is_some() || self.segments.blocked_until.is_some()
     }
@@ -391,7 +395,7 @@ impl<D: Disk> Wal<D> {
         &self.write_latency
     }
 
-    /// Bytes of memory that the positions of entries take. Counts them: not for every turn.
+    /// The memory used by the entry index. This walks the index, so do not call it every turn.
     pub fn index_bytes(&self) -> u64 {
         self.index.position_bytes()
     }
@@ -401,19 +405,19 @@ impl<D: Disk> Wal<D> {
         self.durable_end.0
     }
 
-    /// When the oldest write under way was submitted (nanoseconds of the caller's clock): the disk's part of liveness.
+    /// When the oldest write in flight was submitted, on the caller's clock. Use it to detect a stalled disk.
     pub fn oldest_write_nanos(&self) -> Option<u64> {
         let batch = self.writes.iter().find(|f| !f.is_done()).map(|f| f.first_submitted_nanos);
         batch.into_iter().chain(self.marks.in_flight_since()).min()
     }
 
-    /// When the last durable write completed, marks included: a log that has nothing to write is heard of once a second, if
-    /// [`Wal::submit`] is called at [`Wal::mark_due_nanos`]. `None` before the first.
+    /// When the last durable write completed; `None` before the first. Marks count, so an idle log updates
+    /// this once a second if [`Wal::submit`] is called at [`Wal::mark_due_nanos`].
     pub fn last_write_nanos(&self) -> Option<u64> {
         self.last_write_nanos
     }
 
-    /// What opening found.
+    /// What recovery found.
     pub fn recovered(&self) -> &Recovered {
         &self.recovered
     }
@@ -424,18 +428,18 @@ impl<D: Disk> Wal<D> {
         (!stream.is_empty()).then(|| (stream.first, stream.next - 1))
     }
 
-    /// About how many bytes a stream's entries take in the log.
+    /// The approximate size of a stream's entries in the log.
     pub fn entry_bytes(&self, stream: StreamSlot) -> u64 {
         self.index.stream(stream).bytes
     }
 
-    /// Entries of a stream up to here were given up; 0 if none were.
+    /// The index up to which a stream is compacted, or 0.
     pub fn compacted(&self, stream: StreamSlot) -> u64 {
         self.index.stream(stream).compacted
     }
 
-    /// The disk, for the owner's own files and for its eventfd. Tokens of the owner's operations must be below 2^63; their
-    /// completions come through [`Wal::poll_completion`].
+    /// The disk, for the owner's own files and for its eventfd. Tokens of the owner's operations must be
+    /// below 2^63; their completions come through [`Wal::poll_completion`].
     pub fn disk(&mut self) -> &mut D {
         &mut self.disk
     }
@@ -452,7 +456,7 @@ impl<D: Disk> Wal<D> {
         any
     }
 
-    /// Waits for the disk and keeps what completed.
+    /// Waits for the disk and stores the completions.
     fn wait_for_disk(&mut self) -> bool {
         let mut completions = std::mem::take(&mut self.completions);
         self.disk.wait(&mut completions);
@@ -460,12 +464,13 @@ impl<D: Disk> Wal<D> {
         !self.completions.is_empty()
     }
 
-    /// Gives the disk back as it is, with operations under way: for simulations of a crash.
+    /// Returns the disk with its operations still in flight, to simulate a crash.
     pub fn into_disk(self) -> D {
         self.disk
     }
 
-    /// Writes what is open, waits until all is durable, syncs, and closes. Blocks; for a clean shutdown.
+    /// Shuts down cleanly: writes the open batch, blocks until everything is durable and marks the log
+    /// closed.
     pub fn close(mut self, now_nanos: u64) -> Result<(), DiskError> {
         while self.durable < self.last_ticket() {
             let before = self.durable;

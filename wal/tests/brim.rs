@@ -1,5 +1,5 @@
-//! Full disks and full budgets: nobody waits, votes and compactions are written all the same, the log opens on what there is, and
-//! what it compacts is enough to go on.
+//! Full disks and full budgets: nothing blocks, votes and compactions still succeed, the log still opens, and
+//! compaction alone frees enough space.
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{Streams, header, payload, settle};
@@ -35,12 +35,12 @@ fn turn(wal: &mut Log, now: &mut u64) {
     while wal.poll_pressure().is_some() {}
 }
 
-/// Appends until it is refused, at most so often; the next index.
+/// Appends up to `most` entries, stopping at a refusal. Returns the next index.
 fn fill(wal: &mut Log, first: u64, most: u64, now: &mut u64) -> u64 {
     let slot = wal.stream(StreamId(1));
     for index in first..first + most {
         let bytes = payload(1, index, 3900);
-        // As an owner does: what was let in is taken.
+        // Like an owner, ask first. An admitted entry must be accepted.
         match wal.admit(bytes.len() as u64 + 64) {
             Ok(()) => {
                 wal.append(slot, header(index), &bytes).unwrap();
@@ -90,7 +90,7 @@ fn end(wal: Log, how: End, now: u64) {
     }
 }
 
-/// The sum of all files: nothing more fits.
+/// Shrinks the disk to the size of its files.
 fn is_full(platter: &SimPlatter) {
     platter.set_capacity(platter.list().iter().map(|(_, len)| len).sum());
 }
@@ -129,7 +129,7 @@ fn field_28_a_log_opens_on_a_full_disk_without_a_spare_segment_again_and_again()
             assert!(wal.durable() >= ticket, "{what}: the vote is not written, {:?}", wal.health());
             end(wal, how, now);
         }
-        // No space returns from outside: what the owner gives up is enough.
+        // No space is freed externally; compaction must be enough.
         let (mut wal, found) = reopen(&platter, options(), "the last time");
         assert_eq!(found.states[&1], 19u64.to_le_bytes());
         read_all(&mut wal, 1, next - 1);
@@ -152,7 +152,7 @@ fn field_28_a_log_opens_on_a_full_disk_without_a_spare_segment_again_and_again()
 fn field_28_a_log_whose_last_segment_is_full_to_its_end_opens_and_goes_on_when_there_is_space() {
     let (mut wal, platter, mut next, mut now) = full_disk(4);
     let slot = wal.stream(StreamId(1));
-    // With the owner's votes and compactions, which do not give up a segment, the reserve goes, too.
+    // Use up the reserve too, with votes and compactions that free no segment.
     let mut compacted = 0;
     loop {
         let vote = wal.put_state(slot, &[7; 4000]);
@@ -233,7 +233,7 @@ fn a_writer_at_the_budget_is_refused_at_once_and_everything_taken_is_written() {
     let mut wal = Wal::open(disk, small, 0, &mut Streams::default()).unwrap();
     let (mut now, mut next, mut refusals) = (0, 1, 0);
     let slot = wal.stream(StreamId(1));
-    // The owner compacts late, each time after it was refused: no turn is longer for it, nothing taken waits.
+    // The owner compacts only after a refusal. That must not lengthen a turn or delay accepted entries.
     while refusals < 40 {
         next = fill(&mut wal, next, 10_000, &mut now);
         refusals += 1;

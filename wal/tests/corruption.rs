@@ -1,6 +1,6 @@
-//! Every byte of a small log flipped in turn, every sector garbled, every block lost or replaced by another, and random bits of
-//! larger logs: each outcome is a tail cut that nothing attested, damage that is named, or nothing at all where nothing was
-//! used. Never a wrong entry, never silence.
+//! Flips every byte, garbles every sector and loses or replaces every block of a small log, and flips random
+//! bits of larger ones. The result must be an unattested tail cut off, reported damage, or no effect on
+//! unused bytes. It must never be a wrong entry or a silent loss.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,7 +72,7 @@ struct Log {
     written: BTreeMap<(u64, u64), Vec<Entry>>,
     /// The bytes that mean something: file, first and one past the last. Batches without their padding, headers of segments in use.
     used: Vec<(String, u64, u64)>,
-    /// Where it ends if nothing is damaged: a log that was not closed always ends in a cut, of nothing.
+    /// Where the undamaged log ends. A log that was not closed always reports a cut there.
     end: Option<(String, u64)>,
 }
 
@@ -88,7 +88,7 @@ impl Random {
     }
 }
 
-/// A log of so many batches: entries, some of them overwritten, states, compactions. The power goes at its end.
+/// A log of `batches` batches with entries, overwrites, states and compactions, ended by a power loss.
 fn log(options: Options, batches: u64, streams: u64, bytes: u64) -> Log {
     let disk = SimDisk::new(SimOptions::default());
     let platter = disk.platter();
@@ -154,9 +154,9 @@ impl Log {
         self.used.iter().any(|(file, first, end)| file == name && (*first..*end).contains(&at))
     }
 
-    /// Opens a damaged copy, of which these bytes were hit: so many batches at the end may have lost what attested them. Each byte
-    /// that means something is in a place that is named, or behind the place where the tail was cut; where none does, all
-    /// is as it was and nothing is said.
+    /// Opens a copy with the bytes in `hits` damaged. Each hit may cost one trailing batch its attestation.
+    /// Every used byte that was hit must be in a reported range or past the cut. If none was used, nothing
+    /// may change or be reported.
     fn outcome(&self, copy: &SimPlatter, hits: &[Place<'_>]) -> Outcome {
         let damages = hits.len();
         let used: Vec<&Place<'_>> = hits.iter().filter(|place| self.is_used(**place)).collect();
@@ -210,7 +210,7 @@ impl Log {
             });
             let cut =
                 recovered.cut.as_ref().is_some_and(|(file, offset)| file.as_str() == name && at >= *offset);
-            // A segment behind the end of the log is none of it.
+            // A segment past the end is not part of the log.
             let behind = recovered.cut.as_ref().is_some_and(|(file, _)| name > file.as_str());
             assert!(named || cut || behind, "byte {at} of {name} was hit and nothing says so: {recovered:?}");
         }
@@ -227,7 +227,7 @@ impl Log {
         outcome
     }
 
-    /// A log that opened reads what it gave back; what is damaged is an error of the read.
+    /// Checks that recovered entries can be read and that damaged ones fail.
     fn read_back(&self, wal: &mut Wal<SimDisk>, found: &Found) {
         for (stream, entries) in &found.streams.entries {
             let slot = wal.stream(StreamId(*stream));
@@ -254,7 +254,7 @@ impl Log {
     }
 }
 
-/// The first difference from what was acknowledged that nothing names.
+/// The first unreported difference from the acknowledged data.
 fn unexplained(model: &Streams, found: &Found) -> Option<String> {
     let none = BTreeMap::new();
     let streams: BTreeSet<u64> =

@@ -19,7 +19,7 @@ fn options() -> Options {
     }
 }
 
-/// What one life of the log wrote, and how much of it was acknowledged.
+/// What one process wrote, and how much of it was acknowledged.
 struct Life {
     base: Streams,
     journal: Vec<(Ticket, Op)>,
@@ -129,7 +129,8 @@ fn reopen(platter: &SimPlatter, what: &str) -> (Wal<SimDisk>, Streams) {
     (wal.unwrap_or_else(|e| panic!("{what}: {e}")), found)
 }
 
-/// Lives, crashes after `at` operations of the disk or at the end, and returns what was written and whether it came that far.
+/// Runs and crashes after `at` disk operations, or at the end. Returns what was written and whether `at` was
+/// reached.
 fn live_until(platter: &SimPlatter, base: &Streams, seed: u64, at: u64, how: Crash) -> (Life, bool) {
     let empty = || Life { base: base.clone(), journal: Vec::new(), acknowledged: Ticket(0) };
     platter.halt_after(at);
@@ -166,7 +167,7 @@ fn crash_everywhere(how: Crash, seeds: std::ops::Range<u64>) {
                 break;
             }
             crashes += 1;
-            // A second life from what the first left, with a crash of the other kind somewhere in it.
+            // Reopen, run again and crash the other way.
             let (wal, found) = reopen(&platter, &what);
             check(&life, &found, &what);
             drop(wal);

@@ -46,7 +46,7 @@ fn ring() -> Ring {
     Ring(tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(), RingOptions::default())
 }
 
-/// As where RLIMIT_MEMLOCK allows nothing, with a queue that is soon full, and in the background.
+/// A background ring with a tiny queue and no registered buffers, as under a zero RLIMIT_MEMLOCK.
 fn bare_ring() -> Ring {
     let options = RingOptions { buffers: 0, queue_entries: 8, background: true, ..RingOptions::default() };
     Ring(tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(), options)

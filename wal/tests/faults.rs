@@ -1,4 +1,5 @@
-//! The faults of the simulated disk: each does what it says, what chance decided can be replayed, and a failure can be made small.
+//! The simulated disk's faults: each has its documented effect, random decisions can be replayed, and
+//! failures can be minimised.
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{Streams, header, payload, settle, small};
@@ -266,7 +267,7 @@ fn the_text_of_a_fault_makes_it_again() {
     assert_eq!(list_faults(std::slice::from_ref(&plain)), format!("[\n    {plain},\n]"));
 }
 
-/// Two lives of a log, with a kill and a power loss.
+/// Runs a log twice, with a kill and a power loss.
 fn two_lives(platter: &SimPlatter) {
     let mut now = 0;
     for life in 0..2u64 {

@@ -178,7 +178,7 @@ fn append_one(wal: &mut Log, stream: u64, index: u64, now: &mut u64) {
     settle(wal, now);
 }
 
-/// Opens and keeps what is told.
+/// Opens the log and keeps its reports.
 fn told(platter: &SimPlatter, options: Options) -> (Log, Told) {
     let mut told = Told::default();
     let wal = Wal::open(platter.open().unwrap(), options, 0, &mut told).unwrap();
@@ -378,7 +378,7 @@ fn field_39_a_stale_batch_behind_a_cut_tail_is_not_replayed() {
 
 #[test]
 fn field_39_a_batch_that_followed_another_predecessor_ends_the_log() {
-    // Two lives that differ in one batch: the same place, the same size, the same segment.
+    // Two runs that differ in one batch with the same segment, offset and size.
     let life = |text: &[u8]| {
         let (mut wal, platter) = new_log(small());
         let slot = wal.stream(StreamId(1));
@@ -493,7 +493,7 @@ fn a_long_turn_is_divided_so_that_the_disk_works_meanwhile() {
     let (mut wal, _) = new_log(options);
     let slot = wal.stream(StreamId(1));
     let (mut index, mut now) = (0, 0);
-    // What was asked for in the middle of a turn, and how many writes are under way at its end.
+    // Returns the number of early submits in a turn, and the writes in flight at its end.
     let mut turn = |wal: &mut Wal<SimDisk>, entries: u64| {
         let mut asked = 0;
         wal.disk().hold();
@@ -520,9 +520,9 @@ fn a_long_turn_is_divided_so_that_the_disk_works_meanwhile() {
         assert_eq!(turn(&mut wal, 40), (1, 2));
     }
     assert_eq!(turn(&mut wal, 5), (0, 1), "a small one is no two writes");
-    // A part of that would be less than a write is worth.
+    // A share of that would be too small for a write.
     assert_eq!(turn(&mut wal, 7), (0, 1));
-    // Of a long one as much goes to the idle disk; then one write at a time keeps up.
+    // A long turn submits early to the idle disk; after that, one write at a time keeps up.
     turn(&mut wal, 250);
     assert_eq!(turn(&mut wal, 250), (1, 2));
 }
@@ -533,7 +533,7 @@ fn where_the_disk_is_waited_for_another_write_goes_while_others_are_under_way() 
     let (mut wal, _) = new_log(options);
     let slot = wal.stream(StreamId(1));
     let (mut index, mut now) = (0, 0);
-    // A write takes twice as long as what comes meanwhile: two are always under way.
+    // A write takes two turns, so two are always in flight.
     wal.disk().set_latency(190_000..190_001);
     for _ in 0..300 {
         for _ in 0..20 {

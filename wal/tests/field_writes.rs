@@ -43,7 +43,7 @@ fn field_04_a_truncation_that_overlaps_a_write_leaves_one_history_or_the_other()
         put(&mut wal, 2, 1);
         settle(&mut wal, &mut now);
         wal.disk().hold();
-        // Entries 3 to 6 are under way when 4 is replaced, which is under way when 5 is appended to it.
+        // Entries 3 to 6 are in flight when 4 is replaced, and the new 4 is in flight when 5 is appended.
         let histories = [vec![(3, 1), (4, 1), (5, 1), (6, 1)], vec![(4, 2)], vec![(5, 2)]];
         let mut model: BTreeMap<u64, u64> = [(1, 1), (2, 1)].into();
         let mut allowed = vec![model.clone()];

@@ -1,5 +1,6 @@
-//! A real file system of 64 MiB, filled to the brim: writes stop, reads go on, the log opens, and when space returns it goes on.
-//! Needs root for the loop-back mount; without it the test says so and passes. `LOGDRIVE_LOOPBACK=required` makes that a failure.
+//! A real, completely full 64 MiB file system: writes stop, reads continue, the log opens, and it resumes
+//! when space returns. The loop mount needs root; without it the test says so and passes, unless
+//! `LOGDRIVE_LOOPBACK=required`.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
@@ -36,7 +37,8 @@ impl Mounted {
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        // Lazily: the kernel ends a ring's hold on its files at its leisure. Not mounted if `new` failed: nothing to undo then.
+        // Unmount lazily, because the kernel releases a ring's files asynchronously. If `new` failed, nothing
+        // is mounted.
         let _ = run("umount", &["-l".as_ref(), &self.root()]);
     }
 }
@@ -84,7 +86,7 @@ fn fill(wal: &mut Log, slot: StreamSlot, tickets: &mut Vec<Ticket>, now: &mut u6
     }
 }
 
-/// Gives the disk time to make durable what it has room for; the last index that is.
+/// Lets the disk write what fits. Returns the last durable index.
 fn settle(wal: &mut Log, tickets: &[Ticket], now: &mut u64) -> u64 {
     for _ in 0..200 {
         if wal.durable() == wal.last_ticket() {
@@ -116,7 +118,7 @@ fn brim(durable_writes: DurableWrites) {
         Err(why) if std::env::var("LOGDRIVE_LOOPBACK").is_err() => return eprintln!("skipped: {why}"),
         Err(why) => panic!("{why}"),
     };
-    // What somebody else has on the disk, and later takes away.
+    // Another program's file, removed later.
     let filler = mounted.root().join("filler");
     std::fs::write(&filler, vec![7; 24 << 20]).unwrap();
     let log = mounted.root().join("log");
@@ -130,7 +132,7 @@ fn brim(durable_writes: DurableWrites) {
     let mut rest = std::fs::File::create(mounted.root().join("rest")).unwrap();
     while std::io::Write::write_all(&mut rest, &[1; 4096]).is_ok() {}
     drop(rest);
-    // What found no segment any more waits, and was not acknowledged.
+    // Entries with no segment to go to are waiting and unacknowledged.
     let acknowledged = settle(&mut wal, &tickets, &mut now);
     assert!(acknowledged > 500, "{acknowledged}");
     for index in [1, acknowledged / 2, acknowledged] {
@@ -143,11 +145,11 @@ fn brim(durable_writes: DurableWrites) {
     assert!(recovered >= acknowledged, "{recovered} of {acknowledged}");
     let slot = wal.stream(StreamId(1));
     read(&mut wal, slot, recovered);
-    // Tickets begin anew; what came back is durable.
+    // Tickets restart, and all recovered entries are durable.
     let mut tickets = vec![Ticket(0); recovered as usize];
     fill(&mut wal, slot, &mut tickets, &mut now);
     let before = tickets.len() as u64;
-    // Space returns, and the log goes on by itself, with what waited first.
+    // Space returns, and the log resumes with the waiting entries.
     std::fs::remove_file(&filler).unwrap();
     for _ in 0..1000 {
         now += 100_000_000;

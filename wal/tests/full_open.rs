@@ -24,7 +24,7 @@ fn refuse(platter: &SimPlatter, on: OpKind, name: &str, skip: u32, times: u32, w
     platter.inject(Fault { on, name_contains: name.to_owned(), durable: None, skip, times, what });
 }
 
-/// A log of so many entries, and how its process ended. An unfinished file is left over.
+/// A log of `entries` entries whose process ended as given, leaving an unfinished file.
 fn log(seed: u64, entries: u64, end: End) -> SimPlatter {
     let disk = SimDisk::new(SimOptions { seed, ..SimOptions::default() });
     let platter = disk.platter();
@@ -58,7 +58,7 @@ fn open(platter: &SimPlatter, what: &str) -> (Log, u64) {
     (wal, entries)
 }
 
-/// Space returns: the log goes on by itself, and is whole afterwards.
+/// Checks that the log resumes when space returns, and is intact afterwards.
 fn recovers(mut wal: Log, platter: &SimPlatter, entries: u64, what: &str) {
     platter.clear_faults();
     let mut now = 0;

@@ -1,5 +1,5 @@
-//! The fuzz targets on a stable compiler: the corpus, and mutations of it from a seed. `LOGDRIVE_FUZZ_SECONDS` runs them for longer,
-//! `LOGDRIVE_SEED` differently, `LOGDRIVE_WRITE_CORPUS=1` writes the seeds of the corpus anew.
+//! Runs the fuzz targets on a stable compiler, with the corpus and seeded mutations. `LOGDRIVE_FUZZ_SECONDS`
+//! sets a duration, `LOGDRIVE_SEED` sets the seed, and `LOGDRIVE_WRITE_CORPUS=1` regenerates the corpus.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use logdrive_wal::{SimDisk, SimOptions, StreamId, Wal, fuzzing};
 
 /// Mutations of each target unless a time is given.
 const ROUNDS: u64 = 3000;
-/// Inputs are not longer.
+/// The maximum input length.
 const INPUT_MAX: usize = 16 << 10;
 
 fn corpus(target: &str) -> PathBuf {
@@ -72,7 +72,7 @@ fn mutate(random: &mut Random, input: &mut Vec<u8>, others: &[Vec<u8>]) {
 }
 
 /// The corpus, then mutations; returns how many inputs were run.
-#[expect(clippy::disallowed_methods, reason = "a run of so many seconds needs a clock")]
+#[expect(clippy::disallowed_methods, reason = "a timed run needs a clock")]
 fn fuzz(target: &str, run: fn(&[u8])) -> u64 {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seed = number("LOGDRIVE_SEED").unwrap_or(1);

@@ -1,5 +1,5 @@
-//! `kill -9` while a process appends to a real disk, fifty times, some of them while it was stopped: nothing it was told to be
-//! durable is lost. `LOGDRIVE_KILLS` kills it more often.
+//! Sends `kill -9` to a process appending to a real disk, fifty times, sometimes while it is stopped. No
+//! acknowledged entry may be lost. `LOGDRIVE_KILLS` sets the count.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::VecDeque;
@@ -105,7 +105,7 @@ impl Writer {
         true
     }
 
-    /// Until it has told of so many rounds.
+    /// Waits until it has reported `rounds` rounds.
     fn progress(&mut self, rounds: u64) {
         let mut told = 0;
         while told < rounds {
@@ -176,7 +176,7 @@ fn killed_fifty_times_while_appending_nothing_acknowledged_is_lost() {
         let mut writer = Writer::start(directory.path(), round % 2 == 1);
         writer.progress(2 + round * 7 % 19);
         match round % 5 {
-            // Stopped in the middle of its writes, which the kernel ends without it; then it goes on as if nothing were.
+            // Stop it mid-write. The kernel completes the writes, and the process then continues normally.
             1 => {
                 writer.stop();
                 assert!(

@@ -1,4 +1,5 @@
-//! What opening tells of damage, stream by stream; told again until it is dealt with; repaired, given up or healed.
+//! Per-stream damage reports at open, repeated until the entries are repaired or discarded, or the verdict is
+//! healed.
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{Streams, Told, batches, header, payload, settle, small};
@@ -52,8 +53,8 @@ fn read(wal: &mut Log, stream: u64, index: u64) -> Result<(EntryHeader, Vec<u8>)
     }
 }
 
-/// Three streams with so many entries each, in turn; then an entry of stream 2, its last, and a state of it; then stream 1 goes on.
-/// The batch of that entry has the number `3 * each`, counted from 0, the one of the state comes next.
+/// Writes `each` entries to three streams in turn, then stream 2's last entry (batch `3 * each`, from 0) and
+/// its state (the next batch), then more entries of stream 1.
 fn log_of(each: u64, behind: u64) -> (SimPlatter, Streams) {
     let (mut wal, platter) = new_log();
     let (mut model, mut now) = (Streams::default(), 0);
@@ -87,7 +88,7 @@ fn field_43_the_damaged_last_record_of_a_stream_is_told_by_what_stands_behind_it
         assert!(told.in_doubt.is_empty() && !told.unknown && told.before_unknown.is_empty());
         assert!(wal.recovered().damage[0].is_exact);
 
-        // A state is written once more as soon as the next segment has begun: until then the directory tells of it.
+        // A state is copied once the next segment starts. Until then only the directory reveals its loss.
         let is_copied = places.iter().filter(|place| place.0 != places[4].0).count() >= 2;
         let copy = platter.copy(1);
         destroy(&copy, &places[4]);
@@ -113,17 +114,17 @@ fn field_43_where_a_batch_and_the_copy_of_its_directory_are_lost_every_stream_wi
  {
     let (platter, model) = log(6);
     let places = batches(&platter);
-    // Stream 2's last entry, and the batch behind it, which says so (and holds its state).
+    // Stream 2's last entry, and the next batch, which holds that entry's directory and the stream's state.
     for number in [3, 4] {
         destroy(&platter, &places[number]);
     }
     let (mut wal, told) = open(&platter);
-    // Stream 1 goes on without a gap behind it: it lost nothing. Nobody knows that of the others.
+    // Stream 1 continues without a gap, so it lost nothing. The others may have.
     assert_eq!(told.damaged, [(2, 2, u64::MAX), (3, 2, u64::MAX)]);
-    // Of the second batch the directory is there: the state was stream 2's, and the only one.
+    // The second batch's directory survives, and shows that the only lost state was stream 2's.
     assert_eq!(told.in_doubt, [2]);
     assert!(told.unknown, "a stream may have had its only record there");
-    // That is said in its place: what comes behind it may speak of entries that replaced those before it.
+    // The hole is reported in log order, because later records may refer to replacements inside it.
     assert_eq!(told.before_unknown, [3]);
     assert_eq!(told.missing(&model, "two batches"), 1);
     assert!(!wal.recovered().damage[0].is_exact);
@@ -142,7 +143,7 @@ fn an_entry_that_replaced_nothing_is_not_taken_for_the_replacement_that_was_lost
     }
     append(&mut wal, &mut model, 1, 1, &mut now);
     wal.close(now).unwrap();
-    // All three, so that it is known of the last one alone what it was.
+    // Damage all three, so that only the last one's directory survives.
     for place in &batches(&platter)[5..8] {
         destroy(&platter, place);
     }
@@ -240,7 +241,7 @@ fn verdicts_outlive_the_segments_they_are_written_in() {
     assert!(wal.stats().segments_recycled > 0);
     drop(wal.into_disk().power_loss());
     let (_, told) = open(&platter);
-    // Stream 9 was a stranger to a log that had lost strangers' records.
+    // Stream 9 first appeared after an opaque hole, so it may have lost records too.
     assert_eq!(told.in_doubt.iter().collect::<std::collections::BTreeSet<_>>(), [2, 9].iter().collect());
     assert!(told.damaged.iter().any(|lost| (lost.0, lost.2) == (2, u64::MAX)), "{:?}", told.damaged);
 }
@@ -257,7 +258,7 @@ fn damaged_entries_are_repaired_in_any_order_and_stay_repaired() {
     for (round, done) in (0..=lost.len()).enumerate() {
         let (mut wal, told) = open(&platter);
         assert_eq!(told.repaired.len(), done, "round {round}");
-        // The damaged place is told for as long as it is there, and what is back in it as well.
+        // The damage and its repairs are reported as long as the segment exists.
         assert!(lost.iter().all(|&(stream, index)| {
             told.damaged.iter().any(|&(s, first, last)| s == stream && (first..=last).contains(&index))
         }));
@@ -344,7 +345,7 @@ fn a_place_that_was_judged_accuses_nobody_when_what_came_before_it_is_recycled()
     for &stream in &streams {
         wal.heal(stream).unwrap();
     }
-    // What stream 1 had before the place is given up, which is noted behind what it has since.
+    // Compact stream 1's entries before the hole. The compaction record follows its later entries.
     append(&mut wal, &mut model, 1, index + 2, &mut now);
     wal.compact(streams[0], index).unwrap();
     let filler = wal.stream(StreamId(5));

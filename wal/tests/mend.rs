@@ -1,4 +1,4 @@
-//! Damage to what holds no records: headers and seals of segments, and marks. The scrubber names it and writes it again, once.
+//! Damage to segment headers, seals and marks. The scrubber reports it and repairs it once.
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{Told, batches, header, payload, settle, small};
@@ -46,7 +46,7 @@ fn turn(wal: &mut Log, now: &mut u64) {
     wal.poll(*now);
 }
 
-/// Runs until the scrubber has gone over everything twice, and so once from beginning to end; what it named.
+/// Runs two scrubber passes, so that one is complete. Returns the reported damage.
 fn pass(wal: &mut Log, now: &mut u64) -> Vec<Damage> {
     let passes = wal.stats().scrub_passes + 2;
     while wal.stats().scrub_passes < passes {
@@ -61,7 +61,7 @@ fn file(platter: &SimPlatter, name: &str) -> Vec<u8> {
     platter.read_file(name).unwrap()
 }
 
-/// Segments, by number, and where the seal of each stands: behind its last batch, if another segment follows.
+/// The segments in order, each with the offset of its seal.
 fn segments(platter: &SimPlatter) -> Vec<(String, u64)> {
     let mut found: Vec<(String, u64)> = Vec::new();
     for (name, offset, bytes) in batches(platter) {
@@ -88,7 +88,7 @@ fn a_damaged_header_is_named_and_written_again_as_it_was() {
         assert_eq!((&named[0].segment, named[0].offset, named[0].kind), (name, 0, DamageKind::Header));
         assert_eq!(file(&platter, name)[..4096], before[..4096]);
         if spoil == 3 {
-            // What comes back after that is not mended a second time.
+            // Recurring damage is not repaired a second time.
             platter.flip(name, spoil, 2);
             assert_eq!(pass(&mut wal, &mut now).len(), 1);
             assert_eq!(pass(&mut wal, &mut now), []);
@@ -134,7 +134,7 @@ fn a_damaged_seal_is_named_and_written_again() {
             (wal, _) = open(&platter);
         }
         assert_eq!(&file(&platter, &name)[offset as usize..][..4], b"LDS2", "a seal");
-        // Of a magic, a length, a position, a directory.
+        // Hit the magic, the length, the position and the directory.
         for at in [1, 5, 17, 78] {
             platter.flip(&name, offset + at, 8);
             let named = pass(&mut wal, &mut now);
@@ -148,7 +148,7 @@ fn a_damaged_seal_is_named_and_written_again() {
             drop(wal.into_disk().crash_kill());
             (wal, _) = open(&platter);
         }
-        // It does what a seal is for: the batch in front of it and the next segment's first one go.
+        // The repaired seal must work: damage the batch before it and the next segment's first.
         drop(wal.into_disk().crash_kill());
         let places = batches(&platter);
         let last = places.iter().rposition(|(other, ..)| *other == name).unwrap();

@@ -1,8 +1,8 @@
-//! A log beside a trivial model. Random operations, a crash at every operation of the disk that they lead to, and what comes back
-//! is what was acknowledged, then some of what was not, in order, and nothing else. A failure is made small and printed as
-//! something to be pasted.
+//! Compares the log with a trivial model under random operations, with a crash at every disk operation.
+//! Recovery must return everything acknowledged, plus at most a prefix of the rest. A failure is minimised
+//! and printed as code.
 //!
-//! `LOGDRIVE_SEEDS` seeds (20 by default) from `LOGDRIVE_SEED` (1) on.
+//! It runs `LOGDRIVE_SEEDS` seeds (20 in a full sweep), starting at `LOGDRIVE_SEED` (1).
 #![allow(clippy::unwrap_used)]
 
 use std::fmt;
@@ -24,13 +24,13 @@ enum LogAction {
         stream: u64,
         len: usize,
     },
-    /// An entry again, so many behind the first, which replaces what follows it.
+    /// Replaces the stream from an offset after its first entry.
     Overwrite {
         stream: u64,
         behind: u64,
         len: usize,
     },
-    /// Forgets entries, all but so many.
+    /// Compacts all but a number of trailing entries.
     Compact {
         stream: u64,
         keep: u64,
@@ -43,7 +43,7 @@ enum LogAction {
         stream: u64,
         len: usize,
     },
-    /// Has a stream written again at the head of the log. Nobody may notice.
+    /// Requests a rewrite, which must have no visible effect.
     Rewrite {
         stream: u64,
     },
@@ -51,7 +51,7 @@ enum LogAction {
     Read {
         stream: u64,
     },
-    /// Submits, performs so many operations of the disk, polls.
+    /// Submits, performs a number of disk operations, and polls.
     Turn {
         operations: usize,
     },
@@ -59,7 +59,7 @@ enum LogAction {
     Pause,
     /// Everything becomes durable.
     Settle,
-    /// Closes the log in order and opens it again.
+    /// Closes the log cleanly and reopens it.
     Reopen,
     /// The process dies, or the power goes; the log opens again.
     Crash {
@@ -402,7 +402,7 @@ fn run(platter: &SimPlatter, steps: &[LogAction], stop: Option<Stop>) -> Result<
         }
         let performed = platter.performed();
         platter.revive();
-        // What comes back is durable from then on: a power loss that loses all that is not changes nothing.
+        // Recovered data must be durable, so a power loss now changes nothing.
         let Some(again) = Life::open(platter, now, &expect)? else { unreachable!("nothing halts") };
         expect = vec![again.model.clone()];
         platter.calm();
@@ -416,7 +416,7 @@ fn run(platter: &SimPlatter, steps: &[LogAction], stop: Option<Stop>) -> Result<
     })
 }
 
-/// A wild disk, unless there are faults: then a calm one with these.
+/// A random disk or, if `faults` is given, a calm disk with exactly those.
 fn disk(seed: u64, faults: Option<&[Fault]>) -> SimPlatter {
     let platter = SimDisk::new(SimOptions { seed, ..SimOptions::default() }).platter();
     match faults {
@@ -440,7 +440,7 @@ struct Found {
 
 impl fmt::Display for Found {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let steps: Vec<String> = self.steps.iter().map(|s| format!("    Step::{s:?},\n")).collect();
+        let steps: Vec<String> = self.steps.iter().map(|s| format!("    LogAction::{s:?},\n")).collect();
         write!(
             f,
             "{}\nsteps: [\n{}]\nstop: {:?}\nfaults: {}",
@@ -475,7 +475,7 @@ fn smaller(seed: u64, found: Found) -> Found {
     let steps = minimise(&found.steps, |steps| crashes_of(seed, steps).is_err());
     let Err(found) = crashes_of(seed, &steps) else { return found };
     let fails = |faults: &[Fault]| run(&disk(0, Some(faults)), &found.steps, found.stop).is_err();
-    // The wild disk's seed is in no way part of the replay: the faults are all that happened.
+    // The replay does not depend on the seed; the faults describe everything.
     let faults = minimise(&found.faults, fails);
     Found { faults, ..found }
 }

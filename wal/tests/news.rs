@@ -1,5 +1,5 @@
-//! Whoever sleeps after [`Wal::submit`] said that there is no news must have nothing that the disk was not told of: nobody would
-//! wake it.
+//! When [`Wal::submit`] returns false, no operation may still be queued for the disk. The owner would sleep
+//! and never be woken.
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{Streams, header, payload, small};

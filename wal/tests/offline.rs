@@ -1,4 +1,4 @@
-//! Looking at a log at rest.
+//! Offline inspection of a closed log.
 #![allow(clippy::unwrap_used)]
 
 use std::os::unix::fs::FileExt;

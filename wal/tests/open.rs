@@ -272,8 +272,8 @@ fn every_flipped_byte_is_a_cut_named_damage_or_harmless_and_never_a_wrong_entry(
     }
 }
 
-/// A log whose last open cut off a batch that landed afterwards, and wrote nothing: only the header of its empty segment tells
-/// that the batch does not count. Returns what counts.
+/// A log whose last open cut off a batch that landed later, and then wrote nothing. Only the empty segment's
+/// header excludes that batch. Also returns the expected contents.
 fn cut_and_landed_late() -> (SimPlatter, Streams) {
     let disk = SimDisk::new(SimOptions::default());
     let platter = disk.platter();
@@ -292,7 +292,8 @@ fn cut_and_landed_late() -> (SimPlatter, Streams) {
     drop(wal);
     let (name, offset, _) = batches(&platter).pop().unwrap();
     let late = platter.read_file(&name).unwrap()[offset as usize..][..4096].to_vec();
-    // The write was under way when the process died, was not there when the next one looked, and landed before it flushed.
+    // The write was in flight when its process died. It landed after the next process read the log, but
+    // before the flush.
     platter.overwrite(&name, offset, &[0; 4096]);
     let (wal, found) = open(&platter, small()).unwrap();
     assert_eq!(wal.recovered().cut, Some((name.clone(), offset)));

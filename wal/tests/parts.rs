@@ -1,5 +1,5 @@
-//! The oldest segment becomes free whoever holds it: owners are asked before writers are refused, streams are moved in parts, and what
-//! was repaired or judged once holds nothing.
+//! The oldest segment is freed whatever pins it: the owner is asked before writes are refused, streams are
+//! moved in parts, and repairs and verdicts pin nothing.
 #![allow(clippy::unwrap_used)]
 
 use crate::common::ordered::{HOT, Ordered, same, summary};
@@ -37,7 +37,7 @@ fn turn(wal: &mut Log, now: &mut u64) {
     }
 }
 
-/// A writer whose stream is compacted as far as its owner can, and who tries again when it is refused, for a while.
+/// Writes and compacts one stream, retrying for a while after a refusal.
 fn overwrite(wal: &mut Log, model: &mut Streams, bytes: u64, now: &mut u64) {
     let slot = wal.stream(StreamId(HOT));
     let start = wal.entries(slot).map_or(1, |(_, last)| last + 1);
@@ -66,7 +66,7 @@ fn reopen(wal: Log, platter: &SimPlatter, options: &Options, model: &Streams) ->
     wal
 }
 
-/// A few small entries that nobody can give up lie among large ones that are soon overwritten.
+/// A few small, long-lived entries lie among large, short-lived ones.
 #[test]
 fn small_entries_that_stay_do_not_stop_a_log_of_the_smallest_budget() {
     // Budgets need not be whole segments.
@@ -90,8 +90,8 @@ fn small_entries_that_stay_do_not_stop_a_log_of_the_smallest_budget() {
     }
 }
 
-/// Programs of the first release know no streams that were moved in parts: what stays is rewritten as a whole for them. That must not wait until
-/// there is more to be freed than the only sealed segment holds, for nothing else is written while writers are refused.
+/// In the first release's format, streams can only be rewritten as a whole. That must not wait for more
+/// garbage than the only sealed segment holds, because no more appears while writes are refused.
 #[test]
 fn small_entries_that_stay_do_not_fill_a_log_that_the_first_release_opens() {
     for more in [0, 6 * SEGMENT / 8] {
@@ -138,7 +138,7 @@ fn a_large_stream_is_moved_in_parts_and_read_back_in_order() {
         let one = wal.stream(StreamId(LARGE));
         overwrite(&mut wal, &mut model, 5 * options.budget_bytes, &mut now);
         assert!(wal.moved_entries() > 50, "{:?}", wal.stats());
-        // It goes on meanwhile, is overwritten near its end, and gives up some of its beginning.
+        // Meanwhile the stream grows, is overwritten near its end and is partly compacted.
         let (first, last) = wal.entries(one).unwrap();
         for index in last - 2..last + 4 {
             let mut tries = 0;
@@ -202,7 +202,7 @@ fn what_was_repaired_or_judged_holds_no_segment() {
         settle(&mut wal, &mut now);
     }
     drop(wal.into_disk().power_loss());
-    // The directory of the first of these is in the second: what it held is judged, and named in verdicts.
+    // The second batch holds the first one's directory, so this makes an opaque hole and leads to verdicts.
     for (name, offset, len) in &batches(&platter)[4..6] {
         platter.overwrite(name, *offset, &vec![0x55; (*len as usize).next_multiple_of(4096)]);
     }
@@ -344,7 +344,7 @@ impl Busy {
                 }
                 return;
             }
-            // What was moved in parts before becomes whole.
+            // Rewrite a stream that may have been moved in parts.
             6 if last > first => {
                 wal.rewrite(stream);
                 return self.write_hot(wal, SEGMENT);
@@ -364,7 +364,7 @@ impl Busy {
         }
     }
 
-    /// The log after some of that, settled, as a power loss leaves it.
+    /// Runs `steps` steps, waits for durability and cuts the power.
     fn live(&mut self, mut wal: Log, steps: u64) -> u64 {
         for _ in 0..steps {
             self.step(&mut wal);
@@ -411,7 +411,8 @@ fn whatever_is_done_to_streams_that_move_they_come_back_as_they_were() {
     assert!(moved > 1000, "{moved} entries were moved by themselves");
 }
 
-/// What a damaged block took is told when the log opens. The log goes on, gives up segments, and nothing else is missing later.
+/// Open reports the losses from a damaged block. Nothing more may go missing as the log continues and frees
+/// segments.
 #[test]
 fn a_damaged_block_takes_nothing_with_it_later() {
     // Each history with damage in many places.
@@ -458,8 +459,8 @@ fn a_damaged_block_takes_nothing_with_it_later() {
     }
 }
 
-/// Owners leave some room to others and stop before the log refuses them. It is as good as full for them, and they are asked, also where the
-/// budget has room for a part of a segment.
+/// An owner may stop short of the limit to leave room for others. It must still be asked to compact, even if
+/// the budget includes a partial segment.
 #[test]
 fn owners_that_stop_a_little_before_the_end_are_asked_in_time() {
     for eighths in [0, 5, 6, 7, 8, 12] {

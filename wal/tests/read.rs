@@ -294,7 +294,7 @@ fn a_lagging_reader_of_one_stream_never_blocks_the_writer() {
     let reads =
         |wal: &mut Log| wal.disk().under_way().iter().filter(|(kind, ..)| *kind == OpKind::Read).count();
     assert!(reads(&mut wal) > 1, "the reads are with the disk");
-    // Not one of them ends, and the writer goes on through several times as many segments as the readers hold.
+    // No read completes, yet the writer fills several times as many segments as the readers pin.
     let recycled = wal.stats().segments_recycled + wal.stats().segments_created;
     for index in 1..=600 {
         put(&mut wal, other, index, 4000);

@@ -194,13 +194,13 @@ fn a_log_full_of_live_entries_refuses_writers_and_is_not_rewritten_in_circles() 
         turn(&mut wal, &mut now);
     }
     assert!(wal.stats().write_bytes <= written + (64 << 10), "{:?}", wal.stats());
-    // Votes go on.
+    // Votes still succeed.
     let slot = wal.stream(StreamId(1));
     let ticket = wal.put_state(slot, b"vote").unwrap();
     turn(&mut wal, &mut now);
     turn(&mut wal, &mut now);
     assert!(wal.durable() >= ticket);
-    // The owner compacts, and writers go on.
+    // The owner compacts, and writes resume.
     for stream in 1..=9 {
         let slot = wal.stream(StreamId(stream));
         let (_, last) = wal.entries(slot).unwrap();
@@ -377,7 +377,7 @@ fn writers_are_refused_only_when_the_budget_is_used_and_not_for_what_is_to_be_re
                 wal.compact(slot, index - 4).unwrap();
                 model.compact(HOT, index - 4);
             }
-            // Votes always go.
+            // Votes always succeed.
             if index % 50 == 0 {
                 wal.put_state(slot, &index.to_le_bytes()).unwrap();
                 model.states.insert(HOT, index.to_le_bytes().to_vec());

@@ -76,7 +76,7 @@ fn live(wal: &mut Log, base: &Streams, seed: u64, turns: u64) -> Life {
                     wal.compact(slot, *index)
                 }
             };
-            // A full log refuses, and goes on.
+            // A full log refuses the write but keeps running.
             let Ok(ticket) = ticket else { continue };
             op.apply(&mut model);
             life.journal.push((ticket, op));
@@ -130,7 +130,7 @@ enum Crash {
     Power,
 }
 
-/// Lives until `at` operations of the disk were performed; whether it came that far.
+/// Runs for `at` disk operations, and returns whether it got that far.
 fn live_until(
     platter: &SimPlatter,
     options: &Options,
@@ -171,7 +171,7 @@ fn seeds() -> u64 {
 fn sweep(how: Crash, options: &Options) {
     let turns = 400;
     for seed in 1..=seeds() {
-        // The whole life once, to know how many operations it takes and that it rewrites at all.
+        // A full run first, to count its operations and confirm that it rewrites.
         let fresh = |disk_seed| {
             let disk = SimDisk::new(SimOptions { seed: disk_seed, ..SimOptions::default() });
             disk.platter()
@@ -180,7 +180,7 @@ fn sweep(how: Crash, options: &Options) {
         let (whole, _) = live_until(&platter, options, &Streams::default(), seed, u64::MAX / 2, turns, how);
         assert!(whole.rewrites > 5 && whole.recycled > 5, "seed {seed}: {} rewrites", whole.rewrites);
         let mut crashes = 0;
-        // Every operation of the later part of the life, when the log turns; the beginning is another test's.
+        // Crash at every operation once the log is recycling segments. Another test covers the start.
         for at in 100.. {
             let platter = fresh(seed * 1000 + at);
             let what = format!("{how:?}, seed {seed}, operation {at}");
@@ -192,7 +192,7 @@ fn sweep(how: Crash, options: &Options) {
             let (wal, found) = reopen(&platter, options, &what);
             check(&life, &found, &what);
             drop(wal);
-            // A second life that ends with a crash of the other kind somewhere, and a third.
+            // Run again, crash the other way and reopen.
             let other = if how == Crash::Kill { Crash::Power } else { Crash::Kill };
             let (second, _) = live_until(&platter, options, &found, seed + 77, at * 7 % 300, turns, other);
             let (wal, found) = reopen(&platter, options, &format!("{what}, second life"));

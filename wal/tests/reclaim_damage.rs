@@ -1,5 +1,5 @@
-//! Damage in logs whose streams were rewritten: in copies, in what they are copies of, in the begin and end of a rewrite, in
-//! trim records and headers. Nothing is wrong, nothing is missing in silence, and the log opens (FIELD 24, 26).
+//! Damage in logs with rewritten streams: to copies, originals, begin and end records, trim records and
+//! headers. The log must open with no wrong entry and no silent loss (FIELD 24, 26).
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ fn options() -> Options {
     }
 }
 
-/// A log whose cold streams were rewritten `rewrites` times in all and more, as a power loss leaves it, and what it holds.
+/// A log with at least `rewrites` rewrites of cold streams, after a power loss, and its contents.
 fn rewritten(rewrites: u64, options: &Options) -> (SimPlatter, Streams) {
     let disk = SimDisk::new(SimOptions::default());
     let platter = disk.platter();
@@ -68,7 +68,7 @@ fn rewritten(rewrites: u64, options: &Options) -> (SimPlatter, Streams) {
     (platter, model)
 }
 
-/// Entries of the model that are missing from what was told, every one of them in the open.
+/// The model's entries that were not recovered. Each must have been reported.
 fn missing(told: &Told, model: &Streams, what: &str) -> BTreeSet<(u64, u64)> {
     told.missing(model, what);
     let mut missing = BTreeSet::new();
@@ -80,9 +80,8 @@ fn missing(told: &Told, model: &Streams, what: &str) -> BTreeSet<(u64, u64)> {
     missing
 }
 
-/// Opens a damaged copy: it opens, and nothing is wrong or missing in silence. Writes on, lets it run, and opens what that left,
-/// three times over: what was found at first is found again, for nothing was damaged since. Returns how many entries are
-/// missing.
+/// Checks that a damaged copy opens with no wrong entry or silent loss. Then writes and reopens three times,
+/// which must lose nothing more. Returns the number of missing entries.
 fn check(copy: &SimPlatter, options: &Options, model: &Streams, what: &str) -> usize {
     let (mut model, mut first, mut now) = (model.clone(), None, 1);
     for round in 1..=3 {
@@ -152,7 +151,7 @@ fn two_damaged_batches_of_a_log_with_streams_moved_in_parts_are_named_or_harmles
 fn damage_two_batches(options: &Options) {
     let (platter, model) = rewritten(COLD_STREAMS + 3, options);
     let places = batches(&platter);
-    // With headers that are right, or wrong, too: then nothing tells where a batch ends.
+    // With and without intact headers. Without them, the batch boundaries are unknown.
     for (number, pair) in places.windows(2).enumerate() {
         for headers in [false, true] {
             let copy = platter.copy(number as u64);

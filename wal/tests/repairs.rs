@@ -1,4 +1,4 @@
-//! Repairs, marks and copies on a disk that fails at a bad moment: none of them loses what it is there to keep.
+//! Repairs, marks and state copies on a disk that fails at the worst moment. None of them may lose data.
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{Told, batches, contents, header, payload, settle, small};
@@ -35,7 +35,7 @@ fn append(wal: &mut Log, indexes: std::ops::RangeInclusive<u64>, now: &mut u64) 
     }
 }
 
-/// An owner without work, which comes when the log asks for it.
+/// One turn of an idle owner, at the log's next deadline.
 fn idle(wal: &mut Log, now: &mut u64) {
     let due = [wal.scrub_due_nanos(), wal.mark_due_nanos()].into_iter().flatten().min();
     *now = due.unwrap_or(*now).max(*now + 1);
@@ -59,7 +59,7 @@ fn scrubbed() -> Options {
     }
 }
 
-/// One entry for each of many streams, in an order that no directory can say in a few words.
+/// One entry for each of many streams, in an order that makes the directory large.
 fn append_to_all(wal: &mut Log, index: u64, now: &mut u64) {
     let step = [3, 7, 11, 13, 17, 19, 21][index as usize % 7];
     for stream in (0..STREAMS).map(|n| n * step % STREAMS + 1) {
@@ -80,7 +80,7 @@ fn pass(wal: &mut Log, now: &mut u64) {
 
 const VOTE: &[u8] = b"voted for 2 in term 9";
 
-/// The blocks in which the vote stands.
+/// The blocks that contain the vote.
 fn blocks_with_vote(platter: &SimPlatter) -> Vec<(String, u64)> {
     let mut found = Vec::new();
     for (name, bytes) in contents(platter).into_iter().filter(|(name, _)| name.ends_with(".seg")) {
@@ -91,7 +91,8 @@ fn blocks_with_vote(platter: &SimPlatter) -> Vec<(String, u64)> {
     found
 }
 
-/// The state's second copy waits in the open batch, for the disk takes its time, when reclaim gives up the segment with the first.
+/// The disk is slow, so the state's second copy is still in the open batch when reclaim frees the segment
+/// with the first.
 #[test]
 fn a_state_outlives_the_loss_of_any_block() {
     let (mut wal, platter) = new_log(&small());
@@ -133,7 +134,7 @@ fn a_state_outlives_the_loss_of_any_block() {
     }
 }
 
-/// Logs exist in which both records of a state are in one batch. When that is lost, the state is in doubt.
+/// Older logs may have both records of a state in one batch. Losing it must put the state in doubt.
 #[test]
 fn a_copy_that_is_lost_without_what_it_was_a_copy_of_is_told() {
     let (mut wal, platter) = new_log(&small());
@@ -161,7 +162,8 @@ fn a_copy_that_is_lost_without_what_it_was_a_copy_of_is_told() {
     assert!(told.in_doubt.contains(&7) || told.unknown, "the vote is lost in silence");
 }
 
-/// The last batch cannot be read when the log is opened, and can be the next time: the batches behind it do not know what it was.
+/// The last batch is unreadable at one open and readable at the next, so later batches do not know its
+/// checksum.
 #[test]
 fn a_batch_that_reads_again_is_a_batch_like_any_other() {
     for behind in [1, 10, 40] {
@@ -187,7 +189,8 @@ fn a_batch_that_reads_again_is_a_batch_like_any_other() {
     }
 }
 
-/// The disk has no room to flush, so that what nothing attests is read and written back; and one bit of a read is wrong.
+/// The disk is too full to flush, so recovery rereads the unattested tail and writes it back. One read has a
+/// flipped bit.
 #[test]
 fn what_is_written_back_while_opening_was_checked() {
     let (mut wal, platter) = new_log(&small());
@@ -217,8 +220,8 @@ fn what_is_written_back_while_opening_was_checked() {
     assert!(opened > 30, "{opened}");
 }
 
-/// A flush fails and takes for clean what it did not write: readers see it, the next flush succeeds, and the next loss of power shows
-/// that it was never durable.
+/// A failed flush marks unwritten pages clean. Reads see them and the next flush succeeds, but a power loss
+/// discards them.
 #[test]
 fn what_a_failed_flush_forgot_is_written_once_more() {
     for seed in 0..40 {
@@ -254,7 +257,7 @@ fn a_mark_never_takes_the_place_of_the_last_good_one() {
     let crashed = platter.copy(1);
     let (log, _) = open(&crashed, &scrubbed());
     assert_eq!(log.recovered().damage, [], "one mark is whole");
-    // What could not be said is said as soon as the disk takes it, and attests the last batch.
+    // The mark is retried once the disk has room, and attests the last batch.
     (0..20).for_each(|_| idle(&mut wal, &mut now));
     assert_eq!(wal.health(), &Health::Running);
     drop(wal.into_disk().power_loss());
@@ -264,7 +267,7 @@ fn a_mark_never_takes_the_place_of_the_last_good_one() {
     assert_eq!(told.damaged.len() as u64, STREAMS);
 }
 
-/// No mark was ever whole, and the next one is torn as well: that is no damage.
+/// No mark was ever intact, and the next one is torn too. That is not damage.
 #[test]
 fn the_first_marks_may_all_be_torn() {
     let (mut wal, platter) = new_log(&scrubbed());
@@ -293,7 +296,7 @@ fn a_mark_torn_by_a_crash_is_no_damage_though_the_log_was_closed_before() {
     let (wal, _) = open(&platter, &scrubbed());
     assert_eq!(wal.recovered().damage, []);
     wal.close(now).unwrap();
-    // A block that is damaged while the log is closed still is.
+    // Damage to a closed log's mark is still reported.
     let marks = platter.read_file("wal.marks").unwrap();
     let number = |slot: usize| u64::from_le_bytes(marks[slot + 24..slot + 32].try_into().unwrap());
     let older = if number(0) < number(SLOT) { 0 } else { SLOT as u64 };
@@ -305,7 +308,7 @@ fn a_mark_torn_by_a_crash_is_no_damage_though_the_log_was_closed_before() {
     );
 }
 
-/// The power goes while a segment gets its seal: what is left of it is no damage.
+/// The power fails while a seal is being written. Its remains are not damage.
 #[test]
 fn a_seal_torn_by_a_crash_is_no_damage() {
     let (mut wal, platter) = new_log(&scrubbed());

@@ -1,5 +1,5 @@
-//! Damage that a running log finds, by reads and by the scrubber: named exactly, told once, repaired without a restart; and the end
-//! of repairing where the disk does not keep what is written to it.
+//! Damage found by reads and the scrubber: located exactly, reported once and repaired without a restart.
+//! Repairs stop on a disk that keeps losing data.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -60,7 +60,7 @@ fn pass(wal: &mut Log, now: &mut u64) -> Vec<LostEntries> {
     while wal.stats().scrub_passes == passes {
         turn(wal, now);
     }
-    // What it came upon is looked at entry by entry.
+    // Leave time to check the affected entries.
     (0..100).for_each(|_| turn(wal, now));
     std::iter::from_fn(|| wal.poll_damage()).collect()
 }
@@ -77,7 +77,7 @@ fn read(wal: &mut Log, stream: u64, index: u64) -> Result<Vec<u8>, ReadError> {
     }
 }
 
-/// What was told: stream, first, last.
+/// The reported ranges: stream, first and last index.
 fn ranges(wal: &mut Log, lost: &[LostEntries]) -> BTreeSet<(u64, u64, u64)> {
     let streams: Vec<_> = (1..=3).map(|stream| (wal.stream(StreamId(stream)), stream)).collect();
     let name = |lost: &LostEntries| streams.iter().find(|(slot, _)| *slot == lost.stream).unwrap().1;
@@ -159,7 +159,7 @@ fn what_stands_in_a_damaged_place_is_told_apart() {
             }
             let lost = pass(&mut wal, &mut now);
             if kind == DamageKind::Recycled {
-                // Only the header is another one: it is named, and nothing is lost.
+                // Only the header differs, so the damage is reported but nothing is lost.
                 assert_eq!((lost.len(), wal.stats().scrub_damage), (0, 1));
                 continue;
             }
@@ -363,7 +363,7 @@ fn a_segment_that_is_scrubbed_is_not_given_away_meanwhile() {
     assert_eq!(wal.damaged_entries(), 0);
 }
 
-/// The repair outlives what it repaired: the entry was let go, and its segment is another one by now.
+/// The repair record outlives its entry, which was compacted and whose segment was recycled.
 #[test]
 fn a_repair_of_an_entry_that_was_let_go_since_keeps_no_log_from_opening() {
     let (mut wal, platter, mut model, mut now) = log(40, 1500);

@@ -1,4 +1,4 @@
-//! The end of space, and its return.
+//! Running out of space, and recovering from it.
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{Streams, Told, batches, header, payload, settle, small};
@@ -48,7 +48,7 @@ fn fill(wal: &mut Log, stream: u64, first: u64, now: &mut u64) -> u64 {
     let slot = wal.stream(StreamId(stream));
     for index in first.. {
         let bytes = payload(stream, index, 3900);
-        // As an owner does: ask first, and what was let in is taken.
+        // Like an owner, ask first. An admitted entry must be accepted.
         match wal.admit(bytes.len() as u64 + 64) {
             Ok(()) => {
                 wal.append(slot, header(index), &bytes).unwrap();
@@ -91,7 +91,7 @@ fn at_the_budget_entries_are_refused_and_the_reserve_is_for_states_and_compactio
     assert_eq!(wal.durable(), wal.last_ticket());
     let files = segment_bytes(&platter);
     assert!(files <= wal.space().budget_bytes, "{files} bytes of files");
-    // Votes, no-ops and truncations go on; reads, too.
+    // Votes, no-ops, truncations and reads still succeed.
     let slot = wal.stream(StreamId(1));
     for number in 0..20u64 {
         wal.put_state(slot, &number.to_le_bytes()).unwrap();
@@ -424,8 +424,8 @@ fn cold_states_do_not_pin_segments_and_survive() {
     assert_eq!(found.entries[&1].keys().copied().collect::<Vec<_>>(), (2396..=2400).collect::<Vec<_>>());
 }
 
-/// Small segments have few blocks, each vote by itself takes one, and each segment holds the state of another stream that stays as it is. A process that starts
-/// on a full log takes one more segment for its votes, so that the budget may be used up to the last blocks.
+/// Small segments have few blocks, each vote takes one, and each segment holds some idle stream's state. A
+/// restart on a full log adds a segment for votes, so the budget can be used to the last block.
 #[test]
 fn a_log_whose_budget_is_used_up_to_the_last_blocks_makes_room_again() {
     const HOT: u64 = 1_000;
@@ -444,7 +444,7 @@ fn a_log_whose_budget_is_used_up_to_the_last_blocks_makes_room_again() {
                 drop(wal.into_disk().power_loss());
                 wal = reopen(&platter, options.clone()).0;
             }
-            // Time stands still: nothing is looked for that could be freed.
+            // The clock is stopped, so reclaim does not run.
             loop {
                 let stream = if votes % 5 == 0 { 1 + votes / 5 } else { HOT };
                 let slot = wal.stream(StreamId(stream));
@@ -462,8 +462,8 @@ fn a_log_whose_budget_is_used_up_to_the_last_blocks_makes_room_again() {
     }
 }
 
-/// What a disk lost is told again at the head of the log before the segment that tells it goes. Where votes have used their room up, that takes the room of what
-/// frees segments: one would wait for the other for ever.
+/// Verdicts are copied before their segment is freed. If votes have used up their room, the copies must use
+/// reclaim's, or the two would deadlock.
 #[test]
 fn verdicts_of_a_full_log_are_written_before_there_is_room_for_votes() {
     for lives in 1..=8 {
@@ -489,7 +489,7 @@ fn verdicts_of_a_full_log_are_written_before_there_is_room_for_votes() {
         // The owner of this one never comes back to it.
         let stranger = wal.stream(StreamId(3));
         assert!(wal.is_tainted(stranger).is_some());
-        // Time stands still: nothing is looked for that could be freed.
+        // The clock is stopped, so reclaim does not run.
         for life in 0..lives {
             if life > 0 {
                 drop(wal.into_disk().power_loss());
@@ -507,8 +507,8 @@ fn verdicts_of_a_full_log_are_written_before_there_is_room_for_votes() {
     }
 }
 
-/// A lost entry cannot be moved. Where it holds the oldest segment and votes have used their room up, its owner still learns a new term, and
-/// takes the entry from a leader: nothing else would make room.
+/// A lost entry cannot be moved. If it pins the oldest segment and votes have used up their room, the owner
+/// must still be able to store a new term and the leader's copy. Nothing else would free space.
 #[test]
 fn a_lost_entry_in_the_oldest_segment_of_a_full_log_can_be_replaced() {
     for (lives, keeps_format) in (1..=8).flat_map(|lives| [(lives, false), (lives, true)]) {
@@ -530,7 +530,7 @@ fn a_lost_entry_in_the_oldest_segment_of_a_full_log_can_be_replaced() {
         let mut told = Told::default();
         let mut wal = Wal::open(platter.open().unwrap(), options.clone(), 0, &mut told).unwrap();
         assert_eq!(told.damaged, [(1, 3, 3)]);
-        // Time stands still: nothing is looked for that could be freed.
+        // The clock is stopped, so reclaim does not run.
         for life in 0..lives {
             if life > 0 {
                 drop(wal.into_disk().power_loss());

@@ -1,5 +1,5 @@
-//! A disk that stands still, from a millisecond to half a minute: nothing is acknowledged meanwhile, the owner can tell, also while
-//! there is nothing to write, and afterwards all goes on in order.
+//! A disk that stalls for 1 ms to 30 s. Nothing is acknowledged meanwhile, the owner can detect the stall
+//! even when idle, and writes resume in order.
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{Streams, header, payload, small};
@@ -18,7 +18,7 @@ fn timed(now: u64) -> Wal<SimDisk> {
     wal
 }
 
-/// One turn at the next moment at which the disk ends something or the log wants one; not beyond `end`.
+/// Runs one turn at the next disk completion or log deadline, but no later than `end`.
 fn turn(wal: &mut Wal<SimDisk>, now: &mut u64, end: u64) {
     let due = [wal.disk().next_due(), wal.mark_due_nanos()].into_iter().flatten().min().unwrap_or(end);
     *now = due.clamp(*now + 1, end);
@@ -65,7 +65,7 @@ fn a_log_that_has_nothing_to_write_tells_all_the_same_that_its_disk_stands_still
     for stall in STALLS_MS {
         let mut now = 5 * MS;
         let mut wal = timed(now);
-        // It rests; each second it writes a mark.
+        // The log is idle, and writes a mark every second.
         let rested = now + 2_500 * MS;
         while now < rested {
             turn(&mut wal, &mut now, rested);

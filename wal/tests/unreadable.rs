@@ -1,4 +1,4 @@
-//! Places that the device cannot read, met while the log opens: damage there, named, and no reason to refuse the rest.
+//! Unreadable blocks at open are reported as damage and do not prevent opening.
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{Streams, Told, batches, header, payload, settle, small};
@@ -6,7 +6,7 @@ use logdrive_wal::{
     DamageKind, Fault, FaultKind, OpKind, OpenError, SimDisk, SimOptions, SimPlatter, StreamId, Wal,
 };
 
-/// A closed log of so many entries, each in a batch of its own.
+/// A closed log of `entries` entries, one per batch.
 fn log(entries: u64, len: usize) -> (SimPlatter, Streams) {
     let disk = SimDisk::new(SimOptions::default());
     let platter = disk.platter();
@@ -60,7 +60,7 @@ fn a_segment_header_that_cannot_be_read_costs_nothing_and_is_named() {
     assert_eq!(wal.recovered().damage[0].segment, name);
 }
 
-/// It was renamed for its next use, and the process ended before it wrote its header: block 0 is what the device cannot read.
+/// The file was renamed for reuse, its process stopped before writing the header, and block 0 is unreadable.
 #[test]
 fn an_unused_segment_whose_first_block_cannot_be_read_keeps_no_log_from_opening() {
     let (platter, model) = log(30, 3900);
@@ -103,7 +103,7 @@ fn a_device_that_reads_nothing_is_no_empty_log() {
     assert_eq!((error.op, error.errno), ("read", libc::EIO));
     platter.clear_faults();
     assert_eq!(open(&platter).unwrap().1.streams, model);
-    // Nor is one whose failure is no matter of the medium.
+    // An error that is not a media error is not damage either.
     platter.inject(Fault::at(OpKind::Read, 4, FaultKind::Errno(libc::ENOMEM)));
     let Err(OpenError::Disk(error)) = open(&platter).map(|_| ()) else { panic!("it opened") };
     assert_eq!(error.errno, libc::ENOMEM);

@@ -64,7 +64,7 @@ pub enum SessionOp<'e> {
 #[non_exhaustive]
 pub enum SessionFormatError {
     /// Written by another version.
-    #[error("version {found}, this software reads version {VERSION}")]
+    #[error("version {found}, but this software reads version {VERSION}")]
     Version {
         /// The version found.
         found: u8,
@@ -76,13 +76,13 @@ pub enum SessionFormatError {
         found: u8,
     },
     /// Too short or too long.
-    #[error("{bytes} bytes do not fit what is in them")]
+    #[error("the length of {bytes} bytes does not match the contents")]
     Length {
         /// The length found.
         bytes: u64,
     },
     /// The table is inconsistent or exceeds its limits.
-    #[error("session {session} contradicts the others or the limits")]
+    #[error("session {session} conflicts with another session or exceeds a limit")]
     Contradiction {
         /// The session.
         session: u64,

@@ -1,4 +1,4 @@
-//! What clients saw, and the question whether it can be explained.
+//! The history that clients observed, and its linearizability check.
 
 use todc_utils::linearizability::WGLChecker;
 use todc_utils::linearizability::history::{Action, History};
@@ -88,13 +88,13 @@ impl Recorded {
         self.actions.push((process, Action::Response(op)));
     }
 
-    /// Nobody will know what became of the client's operation: it may take effect at any time, or never.
+    /// Leaves the client's operation unresolved: it may take effect at any time, or never.
     pub fn abandon(&mut self, client: usize) {
         self.now[client] = self.running.len();
         self.running.push(None);
     }
 
-    /// With what is still under way answered at the very end, where it can do no harm.
+    /// Completes pending operations at the very end, where they constrain nothing.
     fn history(&mut self) -> History<Op> {
         for (process, running) in self.running.iter_mut().enumerate() {
             if let Some(op) = running.take() {

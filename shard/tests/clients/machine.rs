@@ -29,7 +29,7 @@ pub enum Reply {
     Opened(u64),
     Done {
         op: Op,
-        /// By the session, without a second execution.
+        /// Answered from the session, without a second execution.
         again: bool,
     },
 }
@@ -54,7 +54,7 @@ impl Machine {
         self.value
     }
 
-    /// What became of the entry with this data.
+    /// The reply to the entry with this data.
     pub fn reply(&self, data: u64) -> Option<Reply> {
         self.replies.get(&data).copied()
     }

@@ -75,7 +75,7 @@ struct Client {
     session: Option<u64>,
     wants_session: bool,
     sequence: u64,
-    /// The operation under way: its number in the record, and what is proposed for it (nothing for a read).
+    /// The pending operation: its number in the history, and its command (`None` for a read).
     running: Option<(usize, Option<Command>)>,
     waits: Waits,
     /// The highest index it has seen the effect of, for local reads.
@@ -86,7 +86,7 @@ pub struct Clients {
     clients: Vec<Client>,
     /// What the data of an entry stands for.
     work: BTreeMap<u64, Work>,
-    /// The machine of each node, and the life of the node that it belongs to.
+    /// Each node's state machine.
     machines: BTreeMap<u32, Machine>,
     recorded: Recorded,
     next_value: u32,
@@ -122,7 +122,7 @@ impl Clients {
             }
             (None, _) if self.recorded.len() < OPERATIONS_MAX => self.begin(chaos, at),
             (Some((_, Some(command))), Waits::Retry) => self.propose(chaos, at, command),
-            // It has lost its patience. In a session it may ask again; a read has no effect.
+            // The client times out. It may retry a read, or a command in a session.
             (Some((_, Some(command))), Waits::Entry { .. })
                 if self.clients[at].session.is_some() && chaos.dice.below(8) == 0 =>
             {
@@ -180,7 +180,7 @@ impl Clients {
         Some(())
     }
 
-    /// Applies what may be applied, and answers whoever waited for it.
+    /// Applies committed entries and answers the waiting clients.
     pub fn watch(&mut self, chaos: &mut Chaos) {
         for id in 1..=chaos.nodes {
             let Some(group) = &chaos.cluster.nodes[&id].group else {
@@ -211,7 +211,7 @@ impl Clients {
                     self.clients[at].waits = Waits::Applied { node, index };
                     self.watch_client(chaos, at);
                 } else if !state.reads_waiting.iter().any(|waiting| waiting.0 == round) {
-                    // The node has lost it. It was a question, so it may be asked again.
+                    // The node lost the read, which is safe to retry.
                     self.clients[at].waits = Waits::Retry;
                 }
             }
@@ -229,7 +229,7 @@ impl Clients {
         }
     }
 
-    /// An entry that was proposed is applied, or gone, or nobody will ever tell.
+    /// Checks whether a proposed entry was applied, was replaced or has an unknown outcome.
     fn watch_entry(&mut self, chaos: &Chaos, at: usize, entry: (u32, u64, Term, u64)) {
         let (node, index, term, data) = entry;
         let group = chaos.cluster.nodes[&node].group.as_ref();
@@ -241,7 +241,7 @@ impl Clients {
         if leads_still {
             return;
         }
-        // The leader is no more: the entry may be committed by the next one, or not.
+        // The leader is gone. Its successor may or may not commit the entry.
         let client = &mut self.clients[at];
         client.waits = Waits::Retry;
         match client.running {
@@ -273,8 +273,8 @@ impl Clients {
         }
     }
 
-    /// `Local { min_index }` on every node: older than what is committed, but never older than what the client has seen, and
-    /// always a state that there was.
+    /// Reads `Local { min_index }` on every node. The result may be stale, but must be a real past state no
+    /// older than the client has seen.
     fn read_locally(&mut self, chaos: &Chaos) {
         let client = &mut self.clients[chaos.cluster.network.len() % 4];
         for machine in self.machines.values() {

@@ -1,5 +1,4 @@
-//! Membership in random runs: changes of the configuration, who may lose what while they go on, and how a cluster whose members
-//! have changed comes together.
+//! Membership in random runs: random changes, when disk damage is allowed, and convergence afterwards.
 
 use logdrive_shard::{
     LogIndex, MemberKind, MemberStep, Membership, MembershipChange, Moment, NodeId, Random, Refused,
@@ -10,7 +9,7 @@ use super::chaos::Chaos;
 use super::node::{Entry, Node};
 use super::{Cluster, ms};
 
-/// Something that may be possible, or anything at all.
+/// A plausible change, or an arbitrary one.
 pub fn any_change(
     dice: &mut Random,
     nodes: u32,
@@ -52,8 +51,8 @@ fn is_lost(node: &Node) -> bool {
     node.disk.hard_state.lost.is_any() || node.group.as_ref().is_some_and(|group| group.lost().is_any())
 }
 
-/// Whether the disk of `id` may lose what it had made durable, and nothing is lost for good by it: one disk at a time, three voters at
-/// least, and no change under way, so that a majority of the same voters has it all the time.
+/// Whether the disk of `id` can lose durable data without the group losing it. That needs at least three
+/// voters, no other damaged disk and no change in progress.
 pub fn may_be_damaged(cluster: &Cluster, id: u32) -> bool {
     if cluster.nodes.values().any(is_lost) {
         return false;
@@ -74,7 +73,8 @@ pub fn may_be_damaged(cluster: &Cluster, id: u32) -> bool {
 }
 
 impl Chaos {
-    /// Another configuration is asked for. Not while a disk is damaged: nobody could tell any more who has to have what it lost.
+    /// Requests a membership change, unless a disk is damaged: it would then be unclear which nodes must hold
+    /// the lost data.
     pub fn change(&mut self) -> Option<()> {
         let id = self.addressee()?;
         if self.cluster.nodes.values().any(is_lost) {
@@ -87,7 +87,7 @@ impl Chaos {
         Some(())
     }
 
-    /// All faults end, and whoever is no member is switched off. The members come together and are silent.
+    /// Ends all faults and stops the non-members. The members must converge and go idle.
     pub fn heal_members(&mut self) {
         self.mend();
         self.cluster.elect();
@@ -97,7 +97,7 @@ impl Chaos {
         for id in (1..=self.nodes).filter(|&id| !membership.contains(NodeId(id))) {
             self.cluster.crash(id, usize::MAX);
         }
-        // Terms into which those had drawn members without check-quorum show themselves with the first proposal.
+        // Without check-quorum, non-members may have raised some terms. The first proposal reveals that.
         for _ in 0..2 {
             self.cluster.run_for(ms(60_000));
             let leader = self.cluster.leader().unwrap_or_else(|| self.cluster.elect());
@@ -108,8 +108,8 @@ impl Chaos {
         self.come_together(leader);
     }
 
-    /// All faults end, and whoever is no member stays and disturbs nobody; unless it was never told, and the members have switched off
-    /// what would keep it from that.
+    /// Ends all faults and leaves the non-members running. They must not disrupt the group, unless they were
+    /// never notified and the members have disabled the protection.
     pub fn heal_with_strangers(&mut self) {
         self.mend();
         self.cluster.elect();
@@ -127,7 +127,7 @@ impl Chaos {
         assert!(matches!(refused, Err(Refused::MembershipMismatch { .. })));
     }
 
-    /// The members have everything that `leader` has, know who they are, and are silent.
+    /// Checks that all members have the leader's log and configuration, and are idle.
     fn come_together(&mut self, leader: u32) {
         let term = self.cluster.group(leader).term();
         self.cluster.propose(leader, 1, 1).expect("a healthy leader accepts proposals");

@@ -28,7 +28,7 @@ pub struct Chaos {
     /// The test's own dice, so that its choices do not depend on how many numbers the groups draw.
     pub dice: Random,
     pub nodes: u32,
-    /// One fault in so many occasions for one.
+    /// One in this many opportunities becomes a fault.
     calm: u64,
     /// Changes of the configuration that a leader accepted.
     pub changes: u64,
@@ -57,8 +57,8 @@ impl Chaos {
         Chaos { cluster, dice, nodes, calm, changes: 0, damages: 0, leases: 0, taken: 0 }
     }
 
-    /// Three to seven nodes with everything at once: a few of them found the group, some are wanted more as the leader, clocks go
-    /// as differently as they may, and they disagree whether pre-vote and check-quorum are on.
+    /// Three to seven nodes with all features: a few initial voters, priorities, maximum clock drift, and
+    /// mixed pre-vote and check-quorum settings.
     pub fn with_everything(seed: u64) -> Chaos {
         let mut dice = Random::new(seed ^ 0xa11);
         let nodes = 3 + dice.below(5) as u32;
@@ -252,7 +252,7 @@ impl Chaos {
         Some(())
     }
 
-    /// Now and then a disk has lost what it had made durable. One at a time: with two, what both of three had is nowhere any more.
+    /// Occasionally loses durable data on one disk. Damage to two of three could destroy every copy.
     fn maybe_damage(&mut self, id: u32) {
         if self.dice.below(3) > 0 {
             return;
@@ -281,7 +281,7 @@ impl Chaos {
         Some(())
     }
 
-    /// A better hour: everybody is up and connected, for now.
+    /// Temporarily restarts and reconnects all nodes.
     fn repair(&mut self) {
         for id in 1..=self.nodes {
             if !self.cluster.is_up(id) {
@@ -347,7 +347,7 @@ impl Chaos {
         self.cluster.connect_all();
     }
 
-    /// All faults end. Everything proposed and still in a leader's log is committed everywhere, and silence returns.
+    /// Ends all faults. Everything in the leader's log must commit everywhere, and the group must go idle.
     pub fn heal(&mut self) {
         self.mend();
         let leader = self.cluster.elect();
@@ -383,10 +383,10 @@ pub fn for_seeds(name: &str, default: u64, test: impl FnMut(&mut Chaos)) {
     for_seeds_of(Chaos::new, name, default, test);
 }
 
-/// The same for runs that begin otherwise.
+/// The same with a custom constructor.
 ///
 /// # Panics
-/// If the test does, after the seed was printed.
+/// If the test does, after printing the seed.
 pub fn for_seeds_of(new: fn(u64) -> Chaos, name: &str, default: u64, mut test: impl FnMut(&mut Chaos)) {
     if let Ok(seed) = std::env::var("LOGDRIVE_SEED") {
         let mut chaos = new(seed.parse().expect("LOGDRIVE_SEED is a number"));

@@ -16,8 +16,8 @@ pub struct Checks {
     committed: Vec<Entry>,
     /// Votes that left a node: one candidate per node and term, through all crashes.
     votes: BTreeMap<(NodeId, Term), NodeId>,
-    /// How far each node's log was seen, in which state, and where its last configuration is (0: not in the log), so that only what
-    /// is new is looked at.
+    /// Per node: the log length and last entry already checked, and its last configuration (0 if none), so
+    /// that only new entries are checked.
     seen: BTreeMap<u32, (usize, Option<Entry>, usize)>,
 }
 
@@ -137,7 +137,7 @@ impl Checks {
         self.committed.last().is_none_or(|entry| entry.term <= term)
     }
 
-    /// A message left a node for good.
+    /// Records a message that a node has sent.
     pub fn sent(&mut self, envelope: &Envelope) {
         if let Message::VoteReply(reply) = &envelope.message
             && reply.granted
@@ -152,8 +152,8 @@ impl Checks {
         }
     }
 
-    /// A node's disk lost its hard state. That it voted for itself in a campaign which nobody heard of is known to nobody any more, and
-    /// need not be: that campaign is over. What it won is not forgotten.
+    /// Forgets a node's votes for itself in campaigns that no other node saw, after it lost its hard state.
+    /// Elections that it won still count.
     pub fn forget_own_votes(&mut self, id: u32) {
         let leaders = &self.leaders;
         self.votes.retain(|&(voter, term), &mut candidate| {
@@ -166,7 +166,7 @@ impl Checks {
         assert_eq!(voted, candidate, "node {voter} voted twice in term {term}");
     }
 
-    /// A read may be served at `index`: everything that was committed anywhere when it was registered is in.
+    /// Checks that `index` covers everything committed when the read was registered.
     pub fn reads_confirmed(&self, node: &Node, round: u64, index: LogIndex) {
         for &(waiting, committed) in &node.reads_waiting {
             if waiting <= round {

@@ -1,8 +1,8 @@
-//! A cluster of groups in one thread: every message, every completed write and every moment is the test's to order.
+//! A single-threaded cluster in which the test orders every message, write completion and clock tick.
 //!
-//! It plays the caller's part as the crate asks for it: what a step writes and what it parks become one batch of the node's
-//! journal; parked messages leave when their batch and all before it are durable; a crash loses the batches that are not.
-//! And it checks: each step is followed by the safety properties of the Raft paper (figure 3), from the outside.
+//! It performs the caller's duties. Each step's writes and parked messages form one batch in the node's
+//! journal. The messages are sent once that batch and all earlier ones are durable, and a crash loses the
+//! other batches. After each step it checks the safety properties of the Raft paper (figure 3).
 #![allow(dead_code, unreachable_pub)]
 
 pub mod changes;
@@ -69,7 +69,7 @@ pub struct Cluster {
     pub tracing: bool,
     /// Snapshots that leaders want to be sent, oldest first.
     pub requests: Vec<snapshots::Request>,
-    /// They are sent at once whenever everything else is.
+    /// Requested snapshots are sent automatically.
     pub serving: bool,
     /// Snapshots that were installed.
     pub installed: u64,
@@ -216,7 +216,7 @@ impl Cluster {
         }
     }
 
-    /// Sends what is parked behind nothing that still has to be written.
+    /// Sends parked messages that no longer wait for a write.
     fn release(&mut self, id: u32) {
         let node = self.nodes.get_mut(&id).expect("a node of the cluster");
         while node.journal.front().is_some_and(|batch| batch.writes.is_empty()) {
@@ -295,7 +295,7 @@ impl Cluster {
         self.plain(id, |group, env| group.transfer_leadership(env, NodeId(to)))
     }
 
-    /// Hands a message to its receiver, if it is up and knows the way (which stands for: the connection exists).
+    /// Delivers a message if the receiver is up and has a route to the sender.
     pub fn hand_over(&mut self, envelope: Envelope) {
         if !self.is_up(envelope.to.0) {
             return;
@@ -352,7 +352,7 @@ impl Cluster {
         if node.group.is_none() {
             return true;
         }
-        // Completion first, then what was parked on it: either order must do.
+        // Report the completion before releasing the messages. Either order must work.
         for (epoch, last) in durable {
             self.plain(id, |group, env| group.on_durable(env, epoch, last));
         }
@@ -448,7 +448,7 @@ impl Cluster {
         }
     }
 
-    /// The same, so quickly restarted (it must be) that nobody's contact to it ended.
+    /// The same, but the peers keep contact. The test must restart the node at once.
     pub fn crash_unnoticed(&mut self, id: u32, keep: usize) {
         let node = self.nodes.get_mut(&id).expect("a node of the cluster");
         node.group = None;
@@ -470,7 +470,7 @@ impl Cluster {
         }
     }
 
-    /// Starts a node anew that has done nothing yet, with settings and a clock of its own.
+    /// Restarts an unused node with its own settings and clock.
     pub fn replace(&mut self, id: u32, settings: Config, clock: Clock, fresh: bool) {
         let node = self.nodes.get_mut(&id).expect("a node of the cluster");
         (node.group, node.settings, node.clock) = (None, Some(settings), clock);
@@ -568,7 +568,7 @@ impl Cluster {
         assert_eq!(self.group(id).role(), Role::Leader, "node {id} was not elected");
     }
 
-    /// So many nodes, led by node 1, and all is quiet.
+    /// An idle cluster of `nodes` nodes, led by node 1.
     pub fn led(nodes: u32) -> Cluster {
         let start = node::Start { fresh: true, ..node::Start::default() };
         let mut cluster = Cluster::dark(nodes, config(), 7, &start);

@@ -69,22 +69,21 @@ pub struct Disk {
     pub hard_state: HardState,
     /// Hard states that were durable before, oldest first.
     pub older_states: Vec<HardState>,
-    /// The log begins behind so many entries.
+    /// The number of compacted entries.
     pub base: usize,
     pub snapshot: Option<Snapshot>,
 }
 
 impl Disk {
-    /// The disk turns out to be damaged: of the log only the first `keep` entries can be read, and if `back` is given, the newest
-    /// hard state that can be is so many writes old. What it says of that is what a caller would find: the floor exactly, or
-    /// (`vague`) only that there may have been more.
+    /// Damages the disk. Only the first `keep` entries stay readable, and the hard state reverts by `back`
+    /// writes. It records the loss as a caller would: with an exact floor, or an unbounded one if `vague`.
     pub fn damage(&mut self, keep: usize, vague: bool, back: Option<usize>) {
         let mut lost = self.hard_state.lost;
         let keep = keep.max(self.base);
         if let Some(back) = back
             && let Some(&older) = self.older_states.iter().rev().nth(back)
         {
-            // What was written down of losses is as old as the rest; the caller finds the same damage again.
+            // The stored losses revert too; the caller would find the same damage again.
             self.hard_state = older;
             lost.state = true;
         }
@@ -129,7 +128,7 @@ impl Disk {
     }
 }
 
-/// A node's clock: it starts somewhere, and its seconds are not quite as long as others'.
+/// A node's clock, with its own offset and drift.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     pub permille: u64,
@@ -160,7 +159,7 @@ pub struct Node {
     pub group: Option<Group>,
     /// In memory: entry `i` at `i - 1`.
     pub log: Vec<Entry>,
-    /// The group does not know of so many entries any more.
+    /// The number of entries that the group has compacted.
     pub base: usize,
     pub disk: Disk,
     pub journal: VecDeque<Batch>,
@@ -179,9 +178,9 @@ pub struct Node {
     pub pulses: Pulses,
     preferred: NodeId,
     priorities: Vec<(NodeId, u8)>,
-    /// The founding configuration, if this node was told it.
+    /// The initial configuration, if this node has it.
     pub founding: Option<Membership>,
-    /// Where this node is set up otherwise than the cluster.
+    /// Overrides the cluster's settings.
     pub settings: Option<Config>,
     pub clock: Clock,
 }
@@ -287,7 +286,7 @@ pub struct Effects {
 /// The sink.
 pub struct Recorder<'a> {
     log: &'a mut Vec<Entry>,
-    /// The log begins behind so many entries.
+    /// The number of compacted entries.
     base: &'a mut usize,
     routes: &'a BTreeMap<u64, NodeId>,
     cold_below: u64,
@@ -324,7 +323,7 @@ impl<'a> Recorder<'a> {
         self.effects.writes.push(Write::Replace(entries.to_vec()));
     }
 
-    /// Cuts the log in memory behind `keep`.
+    /// Truncates the in-memory log after `keep`.
     pub fn truncate(&mut self, keep: u64) {
         self.log.truncate(keep as usize);
     }

@@ -1,5 +1,4 @@
-//! Pulses between nodes, as cores of different nodes exchange them, for leases: a node that hears a pulse promises, and its
-//! answer carries the epoch of its support.
+//! Pulses for leases. A node that receives a pulse makes a promise, and its reply carries the support epoch.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +15,7 @@ pub struct Pulses {
     pub epochs: BTreeMap<u32, u64>,
     /// The youngest answer of each peer on the present connection.
     pub support: BTreeMap<u32, Support>,
-    /// Renews epochs; unique over all nodes and lives.
+    /// The source of epochs, unique across nodes and restarts.
     next_epoch: u64,
 }
 
@@ -29,12 +28,12 @@ pub struct Answer {
 }
 
 impl Pulses {
-    /// Of a new life that begins at `now`.
+    /// The state of a node that starts at `now`.
     pub fn new(id: u32, now: Moment) -> Pulses {
         Pulses { next_epoch: now.0 << 8 | u64::from(id) << 4, ..Pulses::default() }
     }
 
-    /// The epoch of the support for `peer` is a new one.
+    /// Starts a new support epoch for `peer`.
     pub fn renew(&mut self, peer: u32) {
         self.next_epoch += 1;
         self.epochs.insert(peer, self.next_epoch);

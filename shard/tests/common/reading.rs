@@ -14,7 +14,7 @@ impl Cluster {
         }
     }
 
-    /// The disk of a node that runs has lost its entries before `below`; with 1 all are back. Its caller tells the group.
+    /// Makes a running node's entries before `below` unreadable, and tells the group. 1 restores them all.
     pub fn set_unreadable(&mut self, id: u32, below: u64) {
         self.nodes.get_mut(&id).expect("a node").lost_below = below;
         self.plain(id, |group, env| {

@@ -1,4 +1,4 @@
-//! Which messages may leave at once and which vouch for something written: the same for every sink of the tests that has `now` and `park`.
+//! Which messages are immediate and which are parked, shared by all test sinks that have `now` and `park`.
 
 macro_rules! says {
     () => {

@@ -57,7 +57,7 @@ impl fmt::Display for Message {
                 if *round > 0 { write!(f, ", round {round}") } else { Ok(()) }
             }
             Message::HeartbeatReply(reply) => write!(f, " term {}, round {}", reply.term, reply.round),
-            // The upper half differs from life to life.
+            // The upper half changes with each restart.
             Message::ReadIndexRequest(request) => {
                 write!(f, " term {}, question {}", request.term, request.id as u32)
             }
@@ -161,7 +161,7 @@ pub fn status(node: &Node) -> String {
     text
 }
 
-/// A log as its terms; in brackets what only a snapshot has any more.
+/// A log's terms, with compacted entries in brackets.
 pub fn log(node: &Node) -> String {
     let term = |entry: &Entry| format!("{}{}", entry.term, if entry.members.is_some() { "c" } else { "" });
     let terms = |entries: &[Entry]| entries.iter().map(term).collect::<Vec<_>>().join(" ");

@@ -38,7 +38,7 @@ impl Chaos {
         Some(())
     }
 
-    /// What some leader asked for, lately or long ago. It may be answered again.
+    /// A recent or old snapshot request. It may be served more than once.
     fn request(&mut self) -> Option<Request> {
         let waiting = self.cluster.requests.len() as u64;
         let at = if waiting == 0 { return None } else { self.dice.below(waiting) as usize };
@@ -49,7 +49,7 @@ impl Chaos {
         })
     }
 
-    /// Somebody is told how a transfer goes; what it is told may be old. A report of success is true.
+    /// Reports a transfer's status, possibly late. A report of success is always true.
     fn report(&mut self) -> Option<()> {
         let Request { leader, to, wanted } = self.request()?;
         let statuses = [SnapshotStatus::Moving, SnapshotStatus::Failed, SnapshotStatus::Refused];
@@ -64,7 +64,7 @@ impl Chaos {
         Some(())
     }
 
-    /// A snapshot on its way is durable with its receiver, whose process ends before it can do anything with it, or soon after.
+    /// Makes a snapshot durable on its receiver, which crashes before or soon after installing it.
     fn receive_and_end(&mut self) -> Option<()> {
         let is_snapshot = |envelope: &Envelope| matches!(envelope.message, Message::Snapshot(..));
         let at = self.cluster.network.iter().position(is_snapshot)?;

@@ -113,7 +113,7 @@ impl Cluster {
         });
     }
 
-    /// Sends the snapshot that `source` has on its disk to whom a leader wants to have one, if it is of use.
+    /// Sends the snapshot on the disk of `source` to the request's target, if it is recent enough.
     pub fn send_snapshot(&mut self, source: u32, request: Request) -> bool {
         let Some(snapshot) = self.nodes[&source].disk.snapshot.clone() else { return false };
         let is_enough = snapshot.meta.index >= request.wanted.at_least;

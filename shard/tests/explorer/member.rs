@@ -19,7 +19,7 @@ use super::snapshots::Snapshot;
 pub struct Entry {
     pub term: Term,
     pub data: u32,
-    /// Of a configuration entry. There are few, and they are kept for good, so that an entry can be copied.
+    /// Set for a configuration entry. Leaked, so that entries can be copied.
     pub members: Option<&'static Membership>,
 }
 
@@ -69,7 +69,7 @@ pub struct Batch {
 pub struct Disk {
     pub log: Vec<Entry>,
     pub hard_state: HardState,
-    /// The log begins behind so many entries.
+    /// The number of compacted entries.
     pub base: usize,
     pub snapshot: Option<Snapshot>,
     /// The hard state before, in models whose disks may lose the newest one.
@@ -101,7 +101,8 @@ impl Disk {
         }
     }
 
-    /// The log behind `keep` is unreadable, and if `state` the newest hard state as well. What a caller would find is written down.
+    /// Loses the log after `keep` and, if `state` is set, the newest hard state. Records the loss as a caller
+    /// would.
     pub fn damage(&mut self, keep: usize, state: bool) {
         let term_of = |log: &[Entry]| log.last().map_or(Term(0), |entry| entry.term);
         let lost = self.hard_state.lost;
@@ -183,7 +184,7 @@ impl Recorder<'_> {
         self.effects.writes.push(Write::Replace(entries.to_vec()));
     }
 
-    /// Appends entries behind the log, and writes them.
+    /// Appends entries to the log and writes them.
     pub fn write_entries(&mut self, entries: Vec<Entry>, epoch: u32) {
         let first = self.log.len() as u64 + 1;
         self.log.extend_from_slice(&entries);
@@ -257,7 +258,7 @@ impl Sink for Recorder<'_> {
     }
 }
 
-/// The configuration, kept for good, once however often it is asked for.
+/// Interns a configuration.
 pub fn kept(membership: &Membership) -> &'static Membership {
     thread_local! {
         static KEPT: RefCell<Vec<&'static Membership>> = const { RefCell::new(Vec::new()) };
@@ -277,7 +278,7 @@ pub fn memberships(first: u64, entries: &[Entry]) -> Vec<(LogIndex, Membership)>
     indexed.filter_map(|(entry, index)| Some((LogIndex(index), entry.members?.clone()))).collect()
 }
 
-/// The position of a member stands for its way, one more for its identity.
+/// A member's route is its position, and its id is one more.
 pub fn id(member: usize) -> NodeId {
     NodeId(member as u32 + 1)
 }

@@ -6,7 +6,7 @@ use logdrive_shard::{Config, MembershipChange};
 
 use super::pulses;
 
-/// What may still happen. Each use takes one away; what is zero does not happen.
+/// How many times each event may still happen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Budget {
     /// Deadlines that pass: campaigns, and repetitions of a leader.
@@ -26,13 +26,13 @@ pub struct Budget {
     pub transfers: u8,
     /// Changes of the configuration, out of those that the model names.
     pub changes: u8,
-    /// Snapshots taken, each with the log cut behind it. Who needs one is sent it.
+    /// Snapshots, each followed by compaction. A member that needs one is sent it.
     pub snapshots: u8,
     /// Disks that lose what they had made durable: some of the log's end, the newest hard state, or both.
     pub damages: u8,
     /// Ticks of the clock, in models that have one.
     pub ticks: u8,
-    /// Pulses that are sent, and heard at once; their answers arrive when they like.
+    /// Pulses. They arrive at once, but their replies may be delayed.
     pub pulses: u8,
 }
 
@@ -41,7 +41,7 @@ pub struct Budget {
 pub struct Model {
     pub name: &'static str,
     pub members: usize,
-    /// The first so many found the group; the others know nothing of it.
+    /// The number of initial voters. The other members start without a configuration.
     pub founders: usize,
     /// What a leader may be asked to change.
     pub changes: Vec<MembershipChange>,
@@ -69,7 +69,7 @@ pub struct Model {
     /// Entries of one append, at most.
     pub append_entries_max: u32,
     pub budget: Budget,
-    /// By default only the first so many states are visited: there are too many.
+    /// The default limit on visited states, for models that are too large.
     pub first_states: Option<u64>,
 }
 
@@ -142,10 +142,10 @@ pub enum Action {
         member: usize,
         which: usize,
     },
-    /// A snapshot is taken, and the log begins behind it.
+    /// Takes a snapshot and compacts the log.
     Snapshot(usize),
-    /// Memory is lost, and all writes under way but the first so many. What was sent to the member is lost, and so is what it
-    /// sent, unless that arrives `late`, on a connection that outlives the sender.
+    /// Loses memory and all but a prefix of the pending writes. Messages to the member are lost, and so are
+    /// those from it unless the model allows `late` ones.
     Crash {
         member: usize,
         writes: usize,
@@ -156,7 +156,7 @@ pub enum Action {
         peer: usize,
         alive: bool,
     },
-    /// A member that may have been running crashes, and its disk has lost the log behind so many entries, perhaps the newest hard state.
+    /// Crashes a member and loses a suffix of its log, and possibly its newest hard state.
     Damage {
         member: usize,
         keep: usize,

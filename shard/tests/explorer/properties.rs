@@ -1,4 +1,4 @@
-//! What must hold in every state. A property that fails panics; the search shows the way there.
+//! The properties that must hold in every state. A violation panics, and the search prints the path to it.
 
 use std::rc::Rc;
 
@@ -6,8 +6,7 @@ use logdrive_shard::{Group, LogIndex, NodeId, Term};
 
 use super::member::{Entry, Member};
 
-/// What happened that the members themselves may have forgotten. Part of the state: two situations with different pasts are
-/// different.
+/// Past facts that the members may have forgotten. They are part of the explored state.
 #[derive(Clone, Debug, Default, Hash)]
 pub struct Observed {
     /// Who was seen to lead which term.

@@ -16,12 +16,12 @@ pub struct Pulses {
     withdrawn: Vec<usize>,
     /// By peer: the youngest answer, as epoch and time of the pulse.
     answers: Vec<(usize, u64, Moment)>,
-    /// Which life of the core it is, from 1. 0: nobody has a clock here, nothing is kept.
+    /// The core's start count, from 1. It is 0 in models without a clock, which track no pulses.
     pub life: u64,
 }
 
 impl Pulses {
-    /// Of a core's next life.
+    /// The state after a restart.
     pub fn next(&self) -> Pulses {
         Pulses { life: self.life + u64::from(self.life > 0), ..Pulses::default() }
     }

@@ -1,5 +1,5 @@
-//! Snapshots of a model: the state is the list of the entries, so a snapshot is the beginning of a log. It is durable at once, with whoever
-//! takes or receives it; the log is cut when the write that says so is.
+//! Snapshots in a model. The state is the list of entries, so a snapshot is a log prefix. It is durable at
+//! once; the log is compacted when the corresponding write completes.
 
 use logdrive_shard::{Config, LogIndex, Membership, NodeId, SnapshotDecision, SnapshotMeta, Start, Term};
 

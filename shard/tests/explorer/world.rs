@@ -145,7 +145,7 @@ impl World {
         }
     }
 
-    /// Tells a member that has just started the ways and the contact it has.
+    /// Reports routes and contact to a member that has just started.
     fn connect(&mut self, config: &Config, at: usize) {
         for peer in (0..self.members.len()).filter(|&peer| peer != at) {
             self.step(config, at, |group, env| group.on_route(env, id(peer), Route(peer as u64)));
@@ -170,7 +170,7 @@ impl World {
         };
     }
 
-    /// Equal worlds have equal keys, and (with a probability that is known) no others do.
+    /// A hash of the world. Collisions are possible but unlikely.
     pub fn key(&self) -> u64 {
         let clock = (self.now, &self.answers);
         HASHER.hash_one((&self.hashes, &*self.history, &self.budget, self.contact, clock))
@@ -267,8 +267,7 @@ impl World {
         }
     }
 
-    /// While nothing has happened and all members are alike, the first to campaign may be called number 0: what follows if
-    /// another one does is the same under other names.
+    /// While all members are identical, symmetry lets member 0 campaign first.
     fn is_untouched(&self, model: &Model) -> bool {
         let logs = &model.logs;
         !model.led && self.budget == model.budget && logs.iter().all(|log| *log == logs[0])
@@ -551,7 +550,7 @@ impl World {
         properties::check(&before, at, &self.members, &mut self.history);
     }
 
-    /// The oldest messages, logs and roles, for whoever reads a path.
+    /// Describes an action for a printed path.
     pub fn describe(&self, action: Action) -> String {
         let count = self.members.len();
         match action {

@@ -1,5 +1,5 @@
-//! Three groups and the leanest caller there can be: messages in fixed arrays, no payloads, a disk that is always done.
-//! For the proof that a step allocates nothing, and for what a step costs (`examples/step_cost.rs`).
+//! Three members with a minimal caller: fixed message arrays, no payloads and an instant disk. Used to prove
+//! that a step allocates nothing, and to measure its cost (`examples/step_cost.rs`).
 #![allow(dead_code, unreachable_pub)]
 
 use logdrive_shard::{
@@ -210,7 +210,7 @@ impl Trio {
         self.settle();
     }
 
-    /// So many proposals, each sent before the one before is answered.
+    /// Commits `count` proposals, each sent before the previous one is acknowledged.
     pub fn commit_pipelined(&mut self, count: u32) {
         for _ in 0..count {
             self.propose();

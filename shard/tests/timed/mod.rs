@@ -1,5 +1,5 @@
-//! A cluster on a network with distances: a discrete-event simulation. Messages take their time, some are lost; contact comes
-//! from pulses that take the same ways. Disks need no time.
+//! A discrete-event simulation of a cluster with network latency and loss. Contact comes from pulses on the
+//! same links. Disks are instant.
 #![allow(dead_code, unreachable_pub)]
 
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ struct Peer {
 
 pub struct Timed {
     pub cluster: Cluster,
-    /// Of messages and pulses, so many thousandths.
+    /// The loss rate of messages and pulses, in thousandths.
     pub lose_permille: u64,
     delay: Box<dyn Fn(u32, u32) -> Duration>,
     due: BTreeMap<(Moment, u64), Due>,
@@ -82,7 +82,7 @@ impl Timed {
         self.due.insert((when, self.next), due);
     }
 
-    /// Puts something on its way, unless it is lost.
+    /// Schedules a delivery, unless it is lost.
     fn send(&mut self, from: u32, to: u32, due: Due) {
         let now = self.cluster.now;
         let is_out = self.out.is_some_and(|(id, until)| (id == from || id == to) && now < until);
@@ -93,7 +93,7 @@ impl Timed {
         self.at(when, due);
     }
 
-    /// What the last step caused goes on its way.
+    /// Sends the last step's messages.
     fn pump(&mut self) {
         for id in self.cluster.ids() {
             self.cluster.complete_writes(id);

@@ -1,17 +1,17 @@
-//! Directories: what a batch did to which stream, said once more by the batch behind it, so that a batch that was damaged is
-//! known by its effects. Three to four bytes for an entry in the usual case.
+//! A directory summarises a batch's effect on each stream. The next batch stores it, so that recovery knows
+//! what a damaged batch held. It usually takes three to four bytes per entry.
 
 use super::Kind;
 
-/// One effect takes so many bytes at most.
+/// The maximum encoded size of one effect.
 const EFFECT_BYTES_MAX: usize = 10 + 10 + 10 + 1;
 
-/// What records of one kind did to one stream.
+/// A run of records of one kind in one stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Effect {
     pub(crate) kind: Kind,
     pub(crate) stream: u64,
-    /// Indexes of the records, one for each; both 0 for states.
+    /// The range of the records' indexes; both 0 for states.
     pub(crate) first: u64,
     pub(crate) last: u64,
 }
@@ -22,13 +22,13 @@ const WHAT_ENTRY: u8 = 0;
 const WHAT_ENTRIES: u8 = 1;
 /// A state.
 const WHAT_STATE: u8 = 2;
-/// Another kind, named behind.
+/// Another kind, given in the next byte.
 const WHAT_OTHER: u8 = 3;
 
-/// The directory of the batch that is being filled. Its memory is taken once.
+/// The directory of the open batch. Its buffer is allocated once.
 #[derive(Debug)]
 pub(crate) struct Directory {
-    /// The directory, and room behind it that one more effect fits into.
+    /// The encoded directory, with room for one more effect.
     bytes: Vec<u8>,
     len: usize,
     max: usize,
@@ -74,7 +74,7 @@ impl Directory {
         &self.bytes[..self.len]
     }
 
-    /// Takes the content of another one; false if it is larger than this one may be.
+    /// Copies another directory. Returns false if it exceeds this one's limit.
     pub(crate) fn take_over(&mut self, mut other: Directory) -> bool {
         other.finish();
         self.clear();
@@ -93,7 +93,7 @@ impl Directory {
         self.len = finished.len();
     }
 
-    /// Room for so many bytes more and one effect. A directory that is read may be longer than one that is written.
+    /// Reserves `bytes` plus one effect. A recovered directory may exceed the limit for new ones.
     fn make_room(&mut self, bytes: usize) {
         let wanted = self.len + bytes + EFFECT_BYTES_MAX;
         if self.bytes.len() < wanted {
@@ -146,7 +146,7 @@ fn unzigzag(value: u64) -> u64 {
     (value >> 1) ^ (value & 1).wrapping_neg()
 }
 
-/// Writes a number at `at` and returns where it ends. One or two bytes are the rule.
+/// Writes a varint at `at` and returns its end. Most take one or two bytes.
 #[inline]
 fn put_varint(out: &mut [u8], at: usize, mut value: u64) -> usize {
     if value < 0x80 {
@@ -166,7 +166,7 @@ fn put_varint(out: &mut [u8], at: usize, mut value: u64) -> usize {
     at + 1
 }
 
-/// The first number of an effect, where it has more than 64 bits: the lowest seven by themselves, then the rest.
+/// Writes an effect's first number when it exceeds 64 bits: the low seven bits, then the rest.
 #[cold]
 fn put_wide_head(out: &mut [u8], stream: u64, what: u8) -> usize {
     out[0] = (stream << 2) as u8 & 0x7f | what | 0x80;
@@ -186,7 +186,7 @@ fn take_varint(bytes: &mut &[u8]) -> Option<u128> {
     None
 }
 
-/// The effects in a directory, in the order of the records. Ends early if the bytes make no sense.
+/// Iterates over a directory's effects in record order. Stops early at invalid bytes.
 pub(crate) struct Effects<'a> {
     bytes: &'a [u8],
     previous_stream: u64,
@@ -278,7 +278,8 @@ mod tests {
 
     #[test]
     fn an_entry_takes_few_bytes_in_the_usual_shape() {
-        // One entry each of 390 of 1,024 streams, in no order, at indexes that are near each other and not small.
+        // One entry each of 390 of 1,024 streams, in no order, at indexes that are near each other and not
+        // small.
         let records: Vec<(Kind, u64, u64)> =
             (0..390).map(|n| (Kind::Entry, n * 619 % 1024, 1_000_000 + n * 37 % 100)).collect();
         let bytes = effects(&records).len() as f64 / 390.0;

@@ -9,29 +9,29 @@ pub(crate) enum Kind {
     State,
     /// Entries of the stream up to `index` are not needed any more.
     Compacted,
-    /// Segments before incarnation `index` are not needed any more. Of the log itself; `stream` is 0. The payload names the
-    /// streams that were rewritten and have old records behind them, see [`super::encode_moves`].
+    /// Segments with ids below `index` are no longer needed. `stream` is 0. The payload lists rewritten
+    /// streams that still have superseded records; see [`super::encode_moves`].
     Trim,
-    /// Entry `index` of a stream, whose own record is damaged. It replaces nothing behind it.
+    /// Restores the damaged entry `index`, without replacing later entries.
     Repair,
-    /// The state of a stream once more, in another segment.
+    /// A second copy of a stream's state, in another segment.
     StateCopy,
-    /// A stream may have lost bytes and nothing tells which; see [`crate::wal::damage`].
+    /// A stream may have lost data of unknown extent.
     Verdict,
-    /// The owner has dealt with what an earlier verdict said of a stream.
+    /// The owner has resolved the stream's earlier verdicts.
     Healed,
-    /// A damaged place was judged: verdicts for its streams were written before. Of the log itself.
+    /// All verdicts for a hole have been written. Belongs to no stream.
     Judged,
-    /// What an earlier batch did, the last one with records: it begins `index` bytes before this record's batch (0: unknown).
-    /// Of the log itself; the first record of each batch.
+    /// The directory of the previous batch, which starts `index` bytes before this one (0 if unknown). It is
+    /// the first record of every batch and belongs to no stream.
     Directory,
-    /// Entries `index ..= tag` of the stream or more, all that it has, are written again from here on.
+    /// Starts a rewrite of all of a stream's entries: `index ..= tag`, plus any appended meanwhile.
     RewriteBegin,
-    /// One of them.
+    /// One entry of a rewrite.
     Copy,
-    /// Entry `index` of the stream, written again by itself: its earlier record does not count any more, and may be gone.
+    /// Entry `index`, moved individually. It supersedes the earlier record, which may be gone.
     Moved,
-    /// That were all: `index ..= tag`. From here on the copies count, and what the stream had before does not.
+    /// Ends a rewrite of `index ..= tag`. The copies now supersede the stream's earlier entries.
     RewriteEnd,
 }
 

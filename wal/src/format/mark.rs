@@ -1,26 +1,26 @@
-//! Marks: what is durable, said outside of the segments, in two slots that are written in turn.
+//! The format of marks, which record the durable end in two alternating slots outside the segments.
 
 use super::{BLOCK, FORMAT_VERSION, Lsn, SegmentId, u32_at, u64_at};
 
 /// Name of the file with the marks.
 pub(crate) const MARKS_FILE: &str = "wal.marks";
-/// Bytes of a slot. There are two, one behind the other.
+/// The size of each of the two adjacent slots.
 pub(crate) const MARK_SLOT_BYTES: u64 = 64 << 10;
 /// First bytes of a mark.
 const MARK_MAGIC: [u8; 8] = *b"LDMARKS2";
 /// Bytes in front of a mark's directory.
 const MARK_HEADER_BYTES: usize = 80;
 
-/// What a mark says.
+/// The contents of a mark.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub(crate) log_id: u64,
     /// Marks are numbered; the number's lowest bit is the slot.
     pub(crate) sequence: u64,
     pub(crate) durable_end: Lsn,
-    /// The segment that was written.
+    /// The active segment.
     pub(crate) segment_id: SegmentId,
-    /// The log was closed in order: nothing follows `durable_end`.
+    /// The log was closed cleanly, so nothing follows `durable_end`.
     pub(crate) closed: bool,
     /// If the directory is known: bytes from the beginning of the last batch to `durable_end`. Else 0.
     pub(crate) back: u64,
@@ -34,7 +34,7 @@ pub(crate) enum MarkSlot {
     Mark(Mark),
     /// Nothing was ever written there.
     Empty,
-    /// A mark that is damaged or stands in the wrong slot, or something else.
+    /// A damaged mark, a mark in the wrong slot, or other data.
     Damaged,
     /// A mark of another version.
     Version(u32),
@@ -46,7 +46,7 @@ impl Mark {
         (self.sequence & 1) * MARK_SLOT_BYTES
     }
 
-    /// Writes the mark to the beginning of `out`, which has a slot's size, and returns its bytes, in whole blocks.
+    /// Encodes the mark into `out`, which has the size of a slot. Returns its length, padded to whole blocks.
     pub(crate) fn encode(&self, directory: &[u8], out: &mut [u8]) -> u32 {
         let length = MARK_HEADER_BYTES + directory.len();
         let padded = (length as u64).next_multiple_of(BLOCK) as usize;

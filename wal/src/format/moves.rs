@@ -1,14 +1,15 @@
-//! The payload of a trim record: which streams were rewritten and have old records behind it.
+//! The payload of a trim record: the rewritten streams that still have superseded records in the log.
 
 use super::{Lsn, u64_at};
 
 /// Bytes of one pair in the payload of a trim record.
 pub(crate) const MOVE_BYTES: usize = 16;
 
-/// In the place of a position: entries of the stream were moved one by one, and its records may come in any order.
+/// Used instead of a position for a relocated stream, whose records may appear in any order.
 pub(crate) const SCATTERED: Lsn = Lsn(u64::MAX);
 
-/// The payload of a trim record: streams, each with the position where its last complete rewrite begins, or [`SCATTERED`].
+/// The payload of a trim record: streams, each with the position where its last complete rewrite begins, or
+/// [`SCATTERED`].
 pub(crate) fn encode_moves(moves: impl Iterator<Item = (u64, Lsn)>) -> Vec<u8> {
     let pair = |(stream, begin): (u64, Lsn)| [stream.to_le_bytes(), begin.0.to_le_bytes()].concat();
     moves.flat_map(pair).collect()

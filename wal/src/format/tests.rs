@@ -1,4 +1,5 @@
-//! Codecs with right, arbitrary and mutated bytes: what was written is read, anything else is an error, nothing panics.
+//! Tests the codecs with valid, arbitrary and mutated bytes. Valid input round-trips, other input is an
+//! error, and nothing panics.
 
 use proptest::prelude::*;
 
@@ -70,7 +71,7 @@ proptest! {
         prop_assert!(bytes <= payload.len() + RECORD_OVERHEAD_MAX);
         let record = decode_record(&out[..bytes], Some(lsn));
         prop_assert_eq!(record, Ok(Record { header, payload: &payload, bytes }));
-        // The same bytes are no record of another place.
+        // The same bytes are invalid at another position.
         let elsewhere = decode_record(&out[..bytes], Some(lsn.plus(8)));
         prop_assert!(matches!(elsewhere, Err(RecordFault::Crc { .. })), "{:?}", elsewhere);
     }
@@ -110,7 +111,7 @@ proptest! {
         }
         if let Some(header) = BatchHeader::decode(&bytes) {
             let _ = (header.check(&bytes), header.check_header(&bytes));
-            // Even if the checksum were right, by chance or malice: the records are walked without a panic.
+            // Iterating must not panic, even if the checksum happened to match.
             for record in Records::new(&header, &bytes) {
                 let _ = record;
             }
@@ -222,7 +223,7 @@ fn records_that_were_written_for_another_batch_are_noticed() {
     let other = (header(Kind::Entry, [1, 2, 3, 4]), vec![6; 40]);
     let (header, mut bytes) = batch(lsn, &[one.clone(), one.clone()]);
     let (_, stale) = batch(lsn, &[other, one]);
-    // Every record is right where it stands; only the digest knows that it is not the one that was written.
+    // Each record is valid at its position. Only the digest reveals the substitution.
     bytes[BATCH_HEADER_BYTES..].copy_from_slice(&stale[BATCH_HEADER_BYTES..]);
     assert!(matches!(header.check(&bytes), Err(BatchFault::Digest { .. })), "{:?}", header.check(&bytes));
     assert_eq!(header.check_header(&bytes), Ok(()));

@@ -1,4 +1,4 @@
-//! The index against a map, and the memory it takes.
+//! Tests the index against a map, and measures its memory.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -11,7 +11,7 @@ use super::*;
 #[derive(Clone, Debug)]
 enum IndexOp {
     Append(u8, u16),
-    /// As many, at uneven distances.
+    /// Appends entries at uneven distances.
     Scatter(u8, u16),
     Replace(u8, u16),
     Compact(u8, u16),
@@ -89,7 +89,7 @@ proptest! {
 }
 
 proptest! {
-    /// Entries are moved by themselves, come in any order, and leave gaps that are filled later.
+    /// Relocated entries arrive in any order and leave gaps that are filled later.
     #[test]
     fn entries_may_be_placed_in_any_order(steps in prop::collection::vec((0u8..12, 1u64..400, 1u64..60), 1..80)) {
         let mut index = Index::new();
@@ -159,7 +159,7 @@ thread_local! {
 }
 
 fn count(bytes: i64) {
-    // Not while the thread ends: nothing is measured then.
+    // This fails during thread exit, when nothing is being measured.
     let _ = BYTES.try_with(|n| n.set(n.get() + bytes));
 }
 
@@ -203,7 +203,7 @@ fn ten_million_scattered_entries_take_less_than_64_mib() {
         let slots: Vec<StreamSlot> = (0..STREAMS).map(|id| index.slot(StreamId(id))).collect();
         let mut lsn = Lsn(64);
         for number in 0..ENTRIES {
-            // One entry per stream and batch; records of uneven size, so that no rhythm helps.
+            // One entry per stream per batch, with uneven sizes so that no stride applies.
             let size = number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 60;
             index.push(slots[(number % STREAMS) as usize], number / STREAMS + 1, lsn);
             lsn = lsn.plus(24 + 8 * size);
@@ -217,7 +217,7 @@ fn ten_million_scattered_entries_take_less_than_64_mib() {
 #[test]
 fn a_range_of_entries_of_one_size_takes_48_bytes() {
     const STREAMS: u64 = 1024;
-    // Every stream gets ranges of 100 entries, each range one behind the other in a batch of its own.
+    // Each stream gets contiguous ranges of 100 entries, one per batch.
     const RANGES: u64 = 64;
     let empty = allocated(|index| (0..STREAMS).for_each(|id| _ = index.slot(StreamId(id))));
     let bytes = allocated(|index| {
@@ -235,7 +235,7 @@ fn a_range_of_entries_of_one_size_takes_48_bytes() {
     });
     let per_range = (bytes - empty) / (STREAMS * RANGES) as f64;
     println!("{per_range:.1} bytes per range");
-    // The newest range of each stream is inside its struct; the others lie in a queue without slack at this number.
+    // Each stream's newest range is inline. At this count, the queue that holds the others has no slack.
     assert!(per_range <= 48.0, "{per_range} bytes per range of 100 entries");
 }
 

@@ -1,4 +1,4 @@
-//! Files mapped for reading, and a disk made of them that refuses every change.
+//! Memory-mapped files, and a read-only disk built on them.
 
 use std::fs::File;
 use std::io;
@@ -13,7 +13,7 @@ use crate::disk::{Completion, Disk, DiskError, Done, FileId, Op, Token};
 /// A file mapped for reading.
 #[derive(Clone)]
 pub(super) struct MappedFile {
-    /// Nothing for empty files, which cannot be mapped.
+    /// `None` for an empty file, which cannot be mapped.
     map: Option<Arc<Mmap>>,
 }
 
@@ -23,8 +23,8 @@ impl MappedFile {
         if file.metadata()?.len() == 0 {
             return Ok(MappedFile { map: None });
         }
-        // SAFETY: the map is read-only and the bytes are only ever parsed. Somebody who changes the file meanwhile makes the
-        // parse fail, and one who cuts it short kills this process, which the module's documentation says.
+        // SAFETY: the map is read-only and its bytes are only parsed. A concurrent change makes parsing fail.
+        // A concurrent truncation kills this process, as the module documents.
         let map = unsafe { Mmap::map(&file)? };
         Ok(MappedFile { map: Some(Arc::new(map)) })
     }

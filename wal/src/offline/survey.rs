@@ -1,28 +1,29 @@
-//! A walk through a whole log at rest, past every damage: what is live where, and what each damage hit.
+//! Surveys a closed log, continuing past damage: where the live data is, and what each damaged range affects.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::{Batch, Log, Record, RecordKind, Segment};
 use crate::format::{BATCH_HEADER_BYTES, BLOCK, BatchFault, BatchHeader, Lsn, check_record, decode_record};
 
-/// Streams and indexes that one damage names at most; the missing ranges of the streams name them all.
+/// The maximum number of records listed for one damaged range. The streams' missing ranges are always
+/// complete.
 const CLAIMS_MAX: usize = 1024;
 
-/// A place of a segment that cannot be read.
+/// A damaged range of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
     /// File name of the segment.
     pub segment: String,
     /// Byte offset of the damaged batch (0: the segment's header).
     pub offset: u64,
-    /// Bytes up to the next place that can be read.
+    /// Bytes up to the next intact batch.
     pub bytes: u64,
     /// What is wrong, in words.
     pub what: String,
-    /// Whether the place was known durable; if not, it is a torn tail, which nobody was told of.
+    /// Whether the range was known to be durable. If not, it is an unacknowledged torn tail.
     pub acknowledged: bool,
-    /// Records that are wrong themselves, by what their own bytes claim: byte offset, stream, index. Damage may have hit the
-    /// claim.
+    /// The invalid records: byte offset, stream and index. The last two come from the damaged bytes and may
+    /// be wrong.
     pub claims: Vec<(u64, u64, u64)>,
 }
 
@@ -37,9 +38,10 @@ pub struct SegmentSurvey {
     pub records: u64,
     /// Bytes of batches, padding included.
     pub written_bytes: u64,
-    /// Of them, bytes behind the last record of each batch.
+    /// How many of those bytes are padding.
     pub padding_bytes: u64,
-    /// Bytes of records that are still needed: entries that were neither replaced nor compacted, newest states and marks.
+    /// Bytes of records that are still needed: entries that were neither replaced nor compacted, newest
+    /// states and marks.
     pub live_bytes: u64,
 }
 
@@ -48,13 +50,13 @@ pub struct SegmentSurvey {
 pub struct StreamSurvey {
     /// First and last entry, if there are any.
     pub entries: Option<(u64, u64)>,
-    /// Up to which entries were given up.
+    /// The index up to which it is compacted.
     pub compacted: u64,
     /// Bytes of its live entries, payloads and headers.
     pub entry_bytes: u64,
     /// Bytes of its newest state, payload and header; 0 if it has none.
     pub state_bytes: u64,
-    /// Entries between others that are nowhere in the log.
+    /// Gaps in the stream's entries.
     pub missing: Vec<(u64, u64)>,
 }
 
@@ -63,7 +65,7 @@ pub struct StreamSurvey {
 pub struct Survey {
     /// In the order of [`Log::segments`].
     pub segments: Vec<SegmentSurvey>,
-    /// By number.
+    /// By stream id.
     pub streams: BTreeMap<u64, StreamSurvey>,
     /// In the order of the log.
     pub damages: Vec<Damage>,
@@ -71,24 +73,24 @@ pub struct Survey {
     pub durable_end: u64,
 }
 
-/// Where a live record is: segment, and bytes. No bytes: the entry is missing.
+/// A live record's segment and size. Size 0 means that the entry is missing.
 type Place = (u32, u32);
 
 #[derive(Default)]
 struct Stream {
     /// Live entries, from `first` on.
     entries: VecDeque<Place>,
-    /// Copies of a rewrite whose end has not come.
+    /// The copies of an unfinished rewrite.
     copies: Vec<Place>,
     first: u64,
     compacted: u64,
     state: Option<Place>,
-    /// The state once more, in another segment.
+    /// The state's second copy.
     copy: Option<Place>,
     mark: Option<Place>,
 }
 
-/// The survey while it is made.
+/// A survey in progress.
 #[derive(Default)]
 struct Surveyor {
     survey: Survey,
@@ -98,10 +100,11 @@ struct Surveyor {
 }
 
 impl Log {
-    /// Walks through the whole log, going on behind every damage. Takes about ten bytes of memory per live entry.
+    /// Surveys the whole log, continuing past damage. Uses about ten bytes of memory per live entry.
     pub fn survey(&self) -> Survey {
         let mut surveyor = Surveyor::default();
-        // First what is attested anywhere: it tells damage from a torn tail, and behind a torn tail nothing counts.
+        // Find the attested durable end first. It distinguishes damage from a torn tail, after which nothing
+        // counts.
         self.segments().iter().for_each(|segment| surveyor.attest_all(segment));
         for segment in self.segments() {
             surveyor.segment(segment);
@@ -130,7 +133,8 @@ impl Surveyor {
                     offset += batch.padded_bytes();
                 }
                 Err(fault) => {
-                    // Without a successor the log may simply end here; only what can be read further on shows that it does not.
+                    // Without a successor, the log may simply end here. Only a later intact batch shows
+                    // otherwise.
                     let next = next_intact(segment, offset + BLOCK, end);
                     let Some(next) = next.or(segment.limit.map(|_| end).filter(|end| *end > offset)) else {
                         break;
@@ -166,7 +170,8 @@ impl Surveyor {
         self.damaged_at.push(lsn);
     }
 
-    /// Takes what the headers of a segment and of its batches attest; a batch's header counts by itself.
+    /// Collects the durable ends in a segment's header and batch headers. A batch header counts even without
+    /// its records.
     fn attest_all(&mut self, segment: &Segment) {
         let Some(header) = segment.header else { return };
         let mut best = header.durable_end;
@@ -223,7 +228,7 @@ impl Surveyor {
                 let end = stream.first + stream.entries.len() as u64;
                 if stream.entries.is_empty() || record.index < stream.first {
                     stream.entries.drain(..).for_each(|old| live(segments, Some(old), None));
-                    // Where nothing was given up an index above the mark is the stream's own choice of a beginning.
+                    // A stream that was never compacted may start at any index.
                     stream.first = record.index;
                 } else if record.index < end {
                     let kept = (record.index - stream.first) as usize;
@@ -252,7 +257,7 @@ impl Surveyor {
                 }
             }
             RecordKind::Moved if record.index > stream.compacted => {
-                // What was moved in parts may come in any order.
+                // Relocated entries may appear in any order.
                 if stream.entries.is_empty() {
                     stream.first = record.index;
                 }
@@ -320,7 +325,7 @@ impl Stream {
 }
 
 impl Segment {
-    /// Where its batches end at most: where its successor begins, or the end of the file.
+    /// The limit of its batches: the successor's start, or the end of the file.
     fn end(&self) -> u64 {
         let start = self.header.map_or(Lsn(0), |h| h.start);
         self.limit.map_or(self.bytes(), |limit| (BLOCK + limit.since(start)).min(self.bytes()))
@@ -338,7 +343,7 @@ enum NoBatch {
     Fault(BatchHeader, BatchFault),
 }
 
-/// The batch at a place, if it is one of this use of the segment, whole, and inside it.
+/// The batch at `offset`, if it is intact, belongs to this segment and ends within it.
 fn batch_at(segment: &Segment, offset: u64, end: u64) -> Result<Batch<'_>, NoBatch> {
     let header = segment.header.ok_or(NoBatch::None)?;
     let bytes = segment.bytes_at(offset);
@@ -355,10 +360,10 @@ fn next_intact(segment: &Segment, from: u64, end: u64) -> Option<u64> {
     (from..end).step_by(BLOCK as usize).find(|offset| batch_at(segment, *offset, end).is_ok())
 }
 
-/// What is wrong with the batch at a place, and which of its records are.
+/// Describes a damaged batch and lists its invalid records.
 fn describe(segment: &Segment, offset: u64, lsn: Lsn, fault: NoBatch) -> (String, Vec<(u64, u64, u64)>) {
     let NoBatch::Fault(header, fault) = fault else {
-        return ("there is no batch of this segment where one was written".to_owned(), Vec::new());
+        return ("a batch that was written here is missing".to_owned(), Vec::new());
     };
     let (stored, computed) = fault.checksums();
     let what = match fault {
@@ -369,7 +374,7 @@ fn describe(segment: &Segment, offset: u64, lsn: Lsn, fault: NoBatch) -> (String
             format!("the record {at} bytes into the batch has crc {computed:#010x} instead of {stored:#010x}")
         }
         BatchFault::Digest { .. } => {
-            "every record is right, and they are not those that the batch was written with".to_owned()
+            "every record is valid, but the batch's digest does not match".to_owned()
         }
     };
     if let BatchFault::Header { .. } = fault {
@@ -380,7 +385,7 @@ fn describe(segment: &Segment, offset: u64, lsn: Lsn, fault: NoBatch) -> (String
     let (mut at, mut claims) = (BATCH_HEADER_BYTES, Vec::new());
     for _ in 0..header.records {
         let bytes = batch.get(at..).unwrap_or(&[]);
-        // A record whose length was hit leads nowhere; what follows it cannot be told.
+        // The records after a damaged length field cannot be located.
         let Ok(record) = decode_record(bytes, None) else { break };
         if check_record(bytes, lsn.plus(at as u64)).is_err() && claims.len() < CLAIMS_MAX {
             claims.push((offset + at as u64, record.header.stream, record.header.index));

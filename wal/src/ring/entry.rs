@@ -7,10 +7,10 @@ use io_uring::{opcode, squeue, types};
 use super::{Kind, RingDisk};
 use crate::disk::{FileId, OpenMode};
 
-/// In the user data of an fdatasync that is linked behind the write of the same slot.
+/// Set in the user data of an fdatasync that is linked to its slot's write.
 pub(super) const LINKED_SYNC: u64 = 1 << 32;
 
-/// Of the class "best effort" the last level: see ioprio_set(2).
+/// The lowest best-effort priority; see ioprio_set(2).
 const BACKGROUND_PRIORITY: u16 = 2 << 13 | 7;
 
 /// A file as the ring knows it.
@@ -28,7 +28,7 @@ impl RingDisk {
         Some(Target::Plain(types::Fd(open.file.as_raw_fd())))
     }
 
-    /// The submission of a slot, or nothing if it names a file that is not open.
+    /// A slot's submission entry; `None` if its file is not open.
     pub(super) fn entry(&mut self, index: u32) -> Option<squeue::Entry> {
         let target = match self.slots[index as usize].kind {
             Kind::Write | Kind::Read | Kind::Sync => Some(self.descriptor(self.slots[index as usize].file)?),
@@ -97,14 +97,14 @@ impl RingDisk {
             Kind::Unlink => opcode::UnlinkAt::new(directory, names?.0.as_ptr()).build(),
             Kind::SyncDir => opcode::Fsync::new(directory).build(),
         };
-        // What was not begun is begun by a thread of the kernel that may wait.
+        // An operation that could not start is handed to a kernel worker, which may block.
         let is_started_elsewhere =
             slot.repeats > 0 || self.background && matches!(slot.kind, Kind::Read | Kind::Write);
         let flags = if is_started_elsewhere { squeue::Flags::ASYNC } else { squeue::Flags::empty() };
         Some(entry.flags(flags).user_data(u64::from(index)))
     }
 
-    /// The submissions of a slot: two, linked, for a write that an fdatasync makes durable.
+    /// A slot's submission entries. A write made durable by fdatasync has two, linked.
     pub(super) fn entries(&mut self, index: u32) -> Option<(squeue::Entry, Option<squeue::Entry>)> {
         let entry = self.entry(index)?;
         let slot = &self.slots[index as usize];

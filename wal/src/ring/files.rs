@@ -1,4 +1,4 @@
-//! Opened, closed, listed.
+//! Opening, closing and listing files.
 
 use std::fs::File;
 use std::io;
@@ -36,7 +36,8 @@ impl RingDisk {
             || DiskError { op: "close", name: format!("file {}", file.0), offset: None, errno: libc::EBADF };
         let open = self.files.get_mut(file.0 as usize).and_then(Option::take).ok_or_else(missing)?;
         if file.0 < self.registered_files {
-            // If this fails the kernel keeps a reference to a file that is not used again; nothing depends on it.
+            // If this fails the kernel keeps a reference to a file that is not used again; nothing depends on
+            // it.
             let _ = self.ring.submitter().register_files_update(file.0, &[-1]);
         }
         drop(open);

@@ -11,11 +11,11 @@ use super::setup::RingError;
 
 /// Name of the lock file.
 pub(crate) const LOCK_FILE: &str = "LOCK";
-/// Between two tries.
+/// The delay between attempts.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// Takes the lock of the directory, with retries: a process that was killed holds it until the kernel has ended its
-/// operations. The holder's pid is in the file, for the message to the next one.
+/// Locks the directory, with retries, because a killed process holds the lock until the kernel finishes its
+/// operations. The file stores the holder's pid for error messages.
 pub(super) fn lock(root: &Path, wait_ms: u32) -> Result<File, RingError> {
     let path = root.join(LOCK_FILE);
     let io = |op: &'static str| {
@@ -36,7 +36,7 @@ pub(super) fn lock(root: &Path, wait_ms: u32) -> Result<File, RingError> {
             Err(rustix::io::Errno::WOULDBLOCK) if attempt < tries => std::thread::sleep(RETRY),
             Err(rustix::io::Errno::WOULDBLOCK) => {
                 let mut text = String::new();
-                // The file says who; if it cannot be read, the message goes without.
+                // If the pid cannot be read, the message omits it.
                 let _ = file.read_to_string(&mut text);
                 return Err(RingError::Locked { path, pid: text.trim().parse().ok() });
             }

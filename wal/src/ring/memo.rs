@@ -1,7 +1,8 @@
 //! The result of a disk's probe, shared between the processes of a user through a small locked file.
 //!
-//! Nodes that start together would otherwise disturb each other's probes and choose differently. Both choices are durable, so a memo
-//! that is missing or wrong costs only speed, and every failure here just means probing again.
+//! Nodes that start together would otherwise disturb each other's probes and choose differently. Both choices
+//! are durable, so a memo that is missing or wrong costs only speed, and every failure here just means
+//! probing again.
 
 use std::fs::{File, TryLockError};
 use std::io::Read;
@@ -11,13 +12,14 @@ use std::time::Duration;
 
 /// An older result is measured again.
 const AGE_MAX: Duration = Duration::from_secs(3600);
-/// Another process's probe is awaited for two seconds.
+/// Wait up to two seconds for another process's probe.
 const LOCK_TRIES: u32 = 400;
 const LOCK_PAUSE: Duration = Duration::from_millis(5);
 const TEXT_BYTES_MAX: u64 = 64;
 
-/// The microseconds of a write with RWF_DSYNC and with fdatasync: as remembered in `directory`, or else from `probe`, which runs in
-/// one process at a time. `file_system` tells apart the disks that had the same device number.
+/// The write latencies with RWF_DSYNC and with fdatasync, in microseconds. They come from the memo in
+/// `directory`, or else from `probe`, which runs in one process at a time. `file_system` distinguishes disks
+/// that reuse a device number.
 pub(super) fn remembered(
     directory: &Path,
     device: u64,

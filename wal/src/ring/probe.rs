@@ -1,4 +1,4 @@
-//! Which way of making writes durable is faster here, found out with a few writes of each into a scratch file.
+//! Finds the faster way to make writes durable, by timing a few of each in a scratch file.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -9,20 +9,21 @@ use super::setup::{DurableChoice, DurableWrites, open_probe};
 use super::{OpenFile, RingDisk, memo};
 use crate::disk::{ALIGNMENT, Completion, Disk, DiskError, Done, FileId, Op, Token};
 
-/// Writes of each kind that are timed at most.
+/// The maximum number of timed writes of each kind.
 const ROUNDS: u64 = 32;
-/// After this time the probe ends with what it has.
+/// The probe's time limit.
 const TIME_MAX: Duration = Duration::from_millis(200);
-/// An fdatasync is another operation of the kernel's, which a worker thread waits for: it must be faster by an eighth.
+/// An fdatasync is an extra operation that ties up a kernel worker, so it must be an eighth faster to win.
 const MARGIN: u32 = 8;
-/// What was found out about each device, for the life of the process: one probe is quick and does not disturb another one, and all
-/// logs of a disk do the same.
+/// The result for each device, cached for the life of the process. Probing once is quicker, avoids
+/// interference and gives all logs on a disk the same answer.
 static PROBED: Mutex<BTreeMap<u64, DurableChoice>> = Mutex::new(BTreeMap::new());
-/// Tokens of the probe; nothing else is under way.
+/// The probe's token. No other operation is in flight.
 const TOKEN: Token = Token(0);
 
 impl RingDisk {
-    /// What was asked for, or what a probe says. Without a probe (no room for the file, a file system in memory) RWF_DSYNC.
+    /// The requested method, or the probe's choice. Falls back to RWF_DSYNC on a full disk or an in-memory
+    /// file system.
     pub(super) fn choose_durable_writes(&mut self, wanted: DurableWrites) -> DurableChoice {
         if wanted != DurableWrites::Auto {
             return DurableChoice::Set(wanted);
@@ -30,7 +31,7 @@ impl RingDisk {
         if !self.facts.durable {
             return DurableChoice::Unprobed;
         }
-        // The other logs of this disk may be opened at the same time: they wait, and take the answer.
+        // Other logs on this disk may be opening concurrently. They wait and reuse the result.
         let device = rustix::fs::fstat(&self.directory).map_or(0, |stat| stat.st_dev);
         let mut known = PROBED.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(choice) = known.get(&device) {
@@ -64,8 +65,8 @@ impl RingDisk {
         measured.ok()
     }
 
-    /// Median times in microseconds of one block's write, with RWF_DSYNC and with fdatasync. They take turns, so that a
-    /// disturbance hits both.
+    /// The median latency of a one-block write with RWF_DSYNC and with fdatasync, in microseconds. The two
+    /// alternate, so that noise affects both.
     #[expect(
         clippy::disallowed_methods,
         reason = "opening a ring is a start-up operation that measures the device"

@@ -1,4 +1,4 @@
-//! Building a ring: what the kernel and the file system can do, found out once.
+//! Builds a ring and detects the features of the kernel and the file system.
 
 use std::ffi::CStr;
 use std::fs::File;
@@ -13,7 +13,7 @@ use super::container::seccomp_hint;
 use crate::buffer::Buffer;
 use crate::disk::ALIGNMENT;
 
-/// Places in the ring's table of files at most.
+/// The maximum size of the ring's file table.
 const REGISTERED_FILES: u32 = 1024;
 
 /// Settings of a ring.
@@ -25,26 +25,26 @@ pub struct RingOptions {
     pub buffer_bytes: u32,
     /// Length of the submission queue, a power of two. Operations beyond it wait in memory.
     pub queue_entries: u32,
-    /// How long to retry the lock of the directory: the kernel may need a moment to end the operations of a process that
-    /// was just killed, and holds the lock until then.
+    /// How long to retry the lock of the directory: the kernel may need a moment to end the operations of a
+    /// process that was just killed, and holds the lock until then.
     pub lock_wait_ms: u32,
     /// How writes are made durable.
     pub durable_writes: DurableWrites,
-    /// Reads and writes are started by threads of the kernel, with the lowest priority that is sure to get on: what that costs (memory
-    /// to be pinned, blocks to be allocated, the device to be told) is not taken from the caller's time. For large operations that
-    /// nobody waits for; each of them takes longer.
+    /// Starts reads and writes on kernel workers, at the lowest priority that cannot starve. The caller's
+    /// thread then does not pay for pinning memory, allocating blocks or notifying the device. Each operation
+    /// takes longer, so use this for large background transfers.
     pub background: bool,
 }
 
-/// How a durable write is made durable. Both are submitted with one system call for all that is queued.
+/// How writes are made durable. Either way, one system call submits the whole queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DurableWrites {
-    /// The one that a short probe finds faster when the disk is opened: a few writes of each into a scratch file.
+    /// Use whichever is faster in a short probe when the disk is opened.
     #[default]
     Auto,
     /// Writes with RWF_DSYNC: the device is told to write through where it can.
     Dsync,
-    /// A write and an fdatasync linked behind it: the device's cache is flushed.
+    /// A write with a linked fdatasync, which flushes the device cache.
     Fsync,
 }
 
@@ -74,7 +74,7 @@ pub enum RingError {
         /// The error of io_uring_setup.
         source: io::Error,
     },
-    /// io_uring is there and not allowed.
+    /// io_uring exists but is not permitted.
     #[error("io_uring is forbidden here (io_uring_setup: {source}). {hint}")]
     Forbidden {
         /// What to do.
@@ -93,19 +93,19 @@ pub enum RingError {
         /// The error of io_uring_setup.
         source: io::Error,
     },
-    /// Another process works on the directory.
-    #[error("{} is in use by another process{}: stop it first, or name another directory",
+    /// Another process has locked the directory.
+    #[error("{} is in use by another process{}: stop it first, or use another directory",
             path.display(), pid.map(|p| format!(" (pid {p})")).unwrap_or_default())]
     Locked {
         /// The lock file.
         path: PathBuf,
-        /// Who holds it, if it is known.
+        /// The holder's pid, if known.
         pid: Option<u32>,
     },
-    /// Something about the directory failed.
+    /// An operation on the directory failed.
     #[error("{op} {}: {source}", path.display())]
     Io {
-        /// What was tried.
+        /// The operation.
         op: &'static str,
         /// Which file.
         path: PathBuf,
@@ -114,14 +114,15 @@ pub enum RingError {
     },
 }
 
-/// What was found out about a directory's disk.
+/// The detected properties of a directory's disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskFacts {
     /// Name of the file system.
     pub file_system: &'static str,
     /// Files are opened with O_DIRECT.
     pub direct: bool,
-    /// What is reported durable survives a power loss, as far as the device tells the truth: false for memory file systems.
+    /// Durable writes survive a power loss, provided that the device is honest. False for in-memory file
+    /// systems.
     pub durable: bool,
     /// Buffers registered with the kernel.
     pub registered_buffers: u32,
@@ -129,16 +130,16 @@ pub struct DiskFacts {
     pub buffer_bytes: u32,
     /// Completions are taken only when asked for (DEFER_TASKRUN).
     pub deferred: bool,
-    /// How writes are made durable, and why so.
+    /// How writes are made durable, and why.
     pub durable_writes: DurableChoice,
 }
 
-/// How the ring makes writes durable, and what made it choose so.
+/// How the ring makes writes durable, and how that was chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DurableChoice {
-    /// It was told to.
+    /// Set in the options.
     Set(DurableWrites),
-    /// It measured: the median times of one write, in microseconds.
+    /// Chosen by a probe. The times are median write latencies in microseconds.
     Probed {
         /// What was chosen.
         chosen: DurableWrites,
@@ -147,7 +148,7 @@ pub enum DurableChoice {
         /// With a linked fdatasync.
         fsync_us: u32,
     },
-    /// There was nothing to measure (a file system in memory) or no room for it: RWF_DSYNC.
+    /// RWF_DSYNC without a probe, because the file system is in memory or full.
     Unprobed,
 }
 
@@ -180,7 +181,7 @@ pub(super) struct Built {
     pub(super) deferred: bool,
 }
 
-/// A ring with the best flags this kernel knows.
+/// Builds a ring with the best flags that this kernel supports.
 pub(super) fn build_ring(options: &RingOptions) -> Result<Built, RingError> {
     let entries = options.queue_entries.next_power_of_two().clamp(8, 4096);
     let best = IoUring::builder()
@@ -244,10 +245,10 @@ fn setup_error(source: io::Error) -> RingError {
     }
 }
 
-/// Makes the ring's table of files, as large as the limits of the process allow, and returns how many it has room for.
+/// Registers the largest file table that the process limits allow, and returns its capacity.
 ///
-/// The last place is the lock's: the kernel ends the operations of a killed process at its leisure, and with the lock file in the ring's
-/// own table the lock is held until the last of them has ended. Without that a log must not be opened.
+/// The last slot holds the lock file. The kernel finishes a killed process's operations asynchronously, and
+/// this reference keeps the lock until they are done. A log must not open without it.
 pub(super) fn register_files(ring: &IoUring, lock: &File) -> io::Result<u32> {
     let mut places = vec![-1; REGISTERED_FILES as usize];
     loop {
@@ -267,7 +268,8 @@ pub(super) fn memlock_limit() -> u64 {
     rustix::process::getrlimit(rustix::process::Resource::Memlock).current.unwrap_or(u64::MAX)
 }
 
-/// Registers the pool of buffers; an empty pool, with a warning that says what to do, if the limits do not allow it.
+/// Registers the buffer pool. If the limits forbid that, logs a warning with the remedy and returns an empty
+/// pool.
 pub(super) fn register_buffers(ring: &IoUring, options: &RingOptions) -> Vec<Buffer> {
     let mut count = options.buffers.min(1024);
     while count > 0 {
@@ -276,8 +278,9 @@ pub(super) fn register_buffers(ring: &IoUring, options: &RingOptions) -> Vec<Buf
             .iter_mut()
             .map(|b| libc::iovec { iov_base: b.as_mut_ptr().cast(), iov_len: b.capacity() })
             .collect();
-        // SAFETY: every iovec names memory that a `Buffer` owns. The kernel takes references to the pages, and an operation
-        // names them only through a `Buffer` that carries the index and that the ring owns while the operation runs.
+        // SAFETY: every iovec names memory that a `Buffer` owns. The kernel takes references to the pages,
+        // and an operation names them only through a `Buffer` that carries the index and that the ring owns
+        // while the operation runs.
         match unsafe { ring.submitter().register_buffers(&iovecs) } {
             Ok(()) => {
                 for (index, buffer) in pool.iter_mut().enumerate() {
@@ -312,7 +315,7 @@ fn warn_buffers(options: &RingOptions, registered: u32, what: &str) {
     );
 }
 
-/// Finds out whether files of the directory take direct I/O at our alignment.
+/// Checks whether the directory's files support direct I/O at our alignment.
 pub(super) fn probe_direct(root: &Path) -> Result<bool, RingError> {
     let io = |op: &'static str| move |source| RingError::Io { op, path: root.to_owned(), source };
     let file = match open_probe(root, libc::O_DIRECT) {
@@ -320,7 +323,7 @@ pub(super) fn probe_direct(root: &Path) -> Result<bool, RingError> {
         Err(error) if matches!(error.raw_os_error(), Some(libc::EINVAL) | Some(libc::EOPNOTSUPP)) => {
             return Ok(false);
         }
-        // A full disk has no room for the probe. Direct I/O is the rule; opening the files will tell.
+        // A full disk has no room for the probe. Assume direct I/O; opening the files will confirm it.
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENOSPC) | Some(libc::EDQUOT)) => {
             return Ok(true);
         }
@@ -331,7 +334,7 @@ pub(super) fn probe_direct(root: &Path) -> Result<bool, RingError> {
         let fits = |align: u32| align != 0 && (align as usize) <= ALIGNMENT;
         return Ok(fits(stat.stx_dio_mem_align) && fits(stat.stx_dio_offset_align));
     }
-    // Kernels before 6.1 do not say: try it.
+    // Kernels before 6.1 do not report this, so try it.
     let buffer = Buffer::heap(ALIGNMENT);
     match rustix::io::pwrite(&file, buffer.as_slice(), 0) {
         Ok(_) => Ok(true),
@@ -339,7 +342,7 @@ pub(super) fn probe_direct(root: &Path) -> Result<bool, RingError> {
     }
 }
 
-/// A nameless file; where the file system has none, one with a name that is removed at once.
+/// Opens an anonymous file, or falls back to a named one that is unlinked at once.
 pub(super) fn open_probe(root: &Path, flags: i32) -> io::Result<File> {
     use std::os::unix::fs::OpenOptionsExt;
     let mut options = std::fs::OpenOptions::new();
@@ -357,7 +360,8 @@ pub(super) fn open_probe(root: &Path, flags: i32) -> io::Result<File> {
 fn statx_dio(file: &File) -> io::Result<libc::statx> {
     let mut stat = MaybeUninit::<libc::statx>::zeroed();
     let empty: &CStr = c"";
-    // SAFETY: the file descriptor is open, the path is a terminated string and the result has room for one statx.
+    // SAFETY: the file descriptor is open, the path is a terminated string and the result has room for one
+    // statx.
     let result = unsafe {
         libc::statx(
             file.as_raw_fd(),
@@ -374,7 +378,7 @@ fn statx_dio(file: &File) -> io::Result<libc::statx> {
     Ok(unsafe { stat.assume_init() })
 }
 
-/// Name of the directory's file system, and whether it keeps anything over a power loss.
+/// The name of the directory's file system, and whether its data survives a power loss.
 pub(super) fn file_system(root: &File) -> (&'static str, bool) {
     let kind = rustix::fs::fstatfs(root).map(|s| s.f_type as u64).unwrap_or(0);
     match kind {

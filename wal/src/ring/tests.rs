@@ -1,4 +1,4 @@
-//! What the kernel does to a ring now and then: operations that are interrupted, a ring that breaks, limits of the process.
+//! Rare kernel behaviour: interrupted operations, a broken ring and process limits.
 
 use std::fs::File;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -38,7 +38,7 @@ impl Recovery for Nothing {
     fn compacted(&mut self, _: StreamId, _: u64) {}
 }
 
-/// As older kernels do, which leave the rest to the program.
+/// Older kernels leave the resubmission to the program.
 #[test]
 fn what_the_kernel_did_not_begin_or_finish_is_submitted_again() {
     let (_directory, mut disk) = disk();
@@ -56,10 +56,10 @@ fn what_the_kernel_did_not_begin_or_finish_is_submitted_again() {
     }
 }
 
-/// Puts another file in the place of the ring: every io_uring_enter fails from now on.
+/// Replaces the ring's descriptor with another file, so that every io_uring_enter fails.
 fn break_ring(disk: &RingDisk) {
     let null = OwnedFd::from(File::open("/dev/null").unwrap());
-    // SAFETY: both descriptors are open, and the ring's goes on to be one that the ring closes.
+    // SAFETY: both descriptors are open, and the ring still owns and closes its own.
     assert!(unsafe { libc::dup2(null.as_raw_fd(), disk.ring.as_raw_fd()) } >= 0);
 }
 
@@ -86,7 +86,7 @@ fn a_log_does_not_wait_for_ever_for_a_ring_that_breaks_while_it_opens() {
     assert!(matches!(opened.err(), Some(OpenError::Disk(_))));
 }
 
-/// The kernel tells of a failed write-back once, to whoever syncs the file next.
+/// The kernel reports a failed write-back only once, to the next sync of the file.
 #[test]
 fn without_direct_io_a_file_has_one_write_under_way() {
     let (_directory, mut disk) = disk();

@@ -1,4 +1,4 @@
-//! Entering the kernel, and what comes back: completions, operations that have to be submitted once more, and a ring that is broken.
+//! Enters the kernel and handles the results: completions, resubmissions and a broken ring.
 
 use std::fs::File;
 use std::os::fd::FromRawFd;
@@ -8,15 +8,15 @@ use super::entry::LINKED_SYNC;
 use super::{Kind, RingDisk};
 use crate::disk::{Completion, DiskError, Done};
 
-/// Rounds of one poll at most, while the kernel reports more completions.
+/// The maximum rounds in one poll while the kernel keeps reporting completions.
 const ROUNDS_MAX: u32 = 8;
-/// Of io_uring_enter: take completions.
+/// The io_uring_enter flag that collects completions.
 const ENTER_GETEVENTS: u32 = 1;
-/// So often an operation that was interrupted is submitted again.
+/// The maximum resubmissions of an interrupted operation.
 const REPEATS_MAX: u32 = 1000;
 
 impl RingDisk {
-    /// One system call that submits what is queued and takes what is complete.
+    /// Submits the queue and collects completions in one system call.
     pub(super) fn enter(&mut self, wait_for: u32) {
         let queued = self.ring.submission().len() as u32;
         // SAFETY: the arguments are those of io_uring_enter without a signal mask; no memory is passed.
@@ -26,13 +26,13 @@ impl RingDisk {
         match error.raw_os_error() {
             Some(libc::EINTR) | Some(libc::EAGAIN) | Some(libc::EBUSY) => {}
             errno => {
-                tracing::error!(%error, "io_uring_enter failed: the disk is given up");
+                tracing::error!(%error, "io_uring_enter failed: all further disk operations will fail");
                 self.give_up(errno.unwrap_or(libc::EIO));
             }
         }
     }
 
-    /// Nobody will hear any more how the operations under way end: each of them ends with this error.
+    /// Fails all operations in flight with `errno`, because their completions will never arrive.
     fn give_up(&mut self, errno: i32) {
         self.broken = Some(errno);
         let slots = std::mem::take(&mut self.slots);
@@ -41,7 +41,7 @@ impl RingDisk {
                 DiskError { op: slot.kind.name(), name: self.name_of(slot.file), offset: None, errno };
             self.ready.push_back(Completion { token: slot.token, result: Err(error), buffer: None });
         }
-        // The kernel may still read and write their memory: it is never used again.
+        // The kernel may still access their memory, so leak it.
         std::mem::forget(slots);
         self.free.clear();
         self.waiting.clear();
@@ -68,12 +68,13 @@ impl RingDisk {
                 wait && out.len() == before && self.in_flight > 0 && self.ring.completion().is_empty();
             let queued = !self.ring.submission().is_empty();
             if self.broken.is_none() && (queued || must_wait || self.taskrun()) {
-                // What this call collects needs no wake.
+                // Completions that this call collects need no wakeup.
                 self.ring.completion().disable_eventfd();
                 self.enter(u32::from(must_wait));
                 self.reap(out);
                 self.ring.completion().enable_eventfd();
-                // The kernel looks at the flag after it announced a completion; we look for completions after setting it.
+                // The kernel checks the flag after posting a completion, and we check for completions after
+                // setting it.
                 fence(Ordering::SeqCst);
             } else {
                 self.reap(out);
@@ -85,7 +86,8 @@ impl RingDisk {
             }
         }
         if self.broken.is_none() && !self.ring.submission().is_empty() {
-            // Operations that the last completions let go. The owner is woken when they end.
+            // Submit the operations that the last completions unblocked. They wake the owner when they
+            // finish.
             self.enter(0);
         }
         out.extend(self.ready.drain(..));
@@ -99,7 +101,7 @@ impl RingDisk {
         }
     }
 
-    /// Takes what the kernel says of a submission.
+    /// Handles one completion queue entry.
     pub(super) fn take(&mut self, user_data: u64, result: i32) -> Option<Completion> {
         let index = user_data as u32;
         let result = self.join(user_data, result)?;
@@ -112,7 +114,7 @@ impl RingDisk {
         Some(completion)
     }
 
-    /// Submits an operation again that was not begun or was interrupted: older kernels leave that to the program.
+    /// Resubmits an operation after EAGAIN or EINTR. Older kernels leave that to the program.
     fn repeats(&mut self, index: u32, result: i32) -> bool {
         let slot = &mut self.slots[index as usize];
         if !matches!(-result, libc::EAGAIN | libc::EINTR) || slot.repeats == REPEATS_MAX {
@@ -123,8 +125,9 @@ impl RingDisk {
         true
     }
 
-    /// The result of an operation whose last part has ended. A write that fails or is short takes the sync linked behind it
-    /// along (ECANCELED), and is what went wrong; if the sync alone fails nothing is known about the bytes.
+    /// An operation's result, once all its parts are complete. A failed or short write cancels its linked
+    /// sync (ECANCELED), and the write's result is reported. If only the sync fails, the data's state is
+    /// unknown.
     fn join(&mut self, user_data: u64, result: i32) -> Option<i32> {
         let slot = &mut self.slots[user_data as u32 as usize];
         if slot.kind != Kind::Write || !slot.durable || !self.facts.durable_writes.is_linked() {
@@ -158,7 +161,8 @@ impl RingDisk {
             match kind {
                 Kind::Write | Kind::Read => Ok(Done::Transferred(result as u32)),
                 Kind::Open(_) => {
-                    // SAFETY: the kernel just returned this descriptor as the result of an open; it belongs to nobody else.
+                    // SAFETY: the kernel just returned this descriptor as the result of an open; it belongs
+                    // to nobody else.
                     let opened = unsafe { File::from_raw_fd(result) };
                     let name = name(self);
                     self.opened(opened, name)

@@ -1,5 +1,5 @@
-//! What a loss of power would leave of a log at this moment, read batch by batch while the log grows: the independent witness of what the
-//! log says is durable.
+//! An independent check of a log's durability claims. As the log grows, it reads the batches that would
+//! survive a power loss.
 
 use super::SimPlatter;
 use crate::disk::ALIGNMENT;
@@ -7,41 +7,41 @@ use crate::format::{BATCH_HEADER_BYTES, BLOCK, BatchHeader, FileName, HeaderBloc
 use crate::format::{SegmentHeader, parse_file_name};
 use crate::offline::{Batch, Record};
 
-/// What a log says of itself is not so.
+/// A claim by the log that the medium contradicts.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Untrue {
-    /// The log says that something is durable, and it is not on the medium.
-    #[error("the log is durable up to {said} by what it says; on the medium no batch follows at {at}")]
+    /// The log reports data as durable that is not on the medium.
+    #[error("the log claims to be durable up to {said}, but the medium has no batch at {at}")]
     NotDurable {
         /// Where the next batch is missing.
         at: u64,
-        /// Up to where the log says that it is durable.
+        /// The durable end that the log reports.
         said: u64,
     },
-    /// A batch that follows another one than that before it counts.
+    /// The log includes a batch that does not link to its predecessor.
     #[error(
-        "the log counts the batch at {at}, which follows one of checksum {follows:#x}; before it is one of {before:#x}"
+        "the log counts the batch at {at}, which links to checksum {follows:#x}, but its predecessor has {before:#x}"
     )]
     Unchained {
-        /// Where it is.
+        /// The batch's position.
         at: u64,
-        /// What it names.
+        /// The checksum that it links to.
         follows: u32,
-        /// What is there.
+        /// The predecessor's actual checksum.
         before: u32,
     },
-    /// What an open cut off counts again.
+    /// The log includes a batch that an earlier open cut off.
     #[error(
-        "the log counts the batch at {at} in {segment}; an open had found the end of the log at {end}, and began {begun}"
+        "the log counts the batch at {at} in {segment}; an earlier open ended the log at {end} and started {begun}"
     )]
     CameBack {
-        /// Where it is.
+        /// The batch's position.
         at: u64,
-        /// In this file.
+        /// Its file.
         segment: String,
         /// The end that was found.
         end: u64,
-        /// The file in which the log went on there.
+        /// The file in which the log continued from that end.
         begun: String,
     },
 }
@@ -56,16 +56,17 @@ struct Place {
     crc: u32,
 }
 
-/// Reads what is durable of a log on a simulated disk, from one position to the next. Only bytes count that are on the medium, in files
-/// whose names are durable.
+/// Incrementally reads the durable part of a log on a simulated disk. It sees only bytes on the medium, in
+/// files with durable names.
 #[derive(Clone, Debug, Default)]
 pub struct DurableLog {
     lsn: u64,
     place: Option<Place>,
-    /// Checksum of the batch before the position, or of the header of the segment that begins there, if it is known.
+    /// Checksum of the batch before the position, or of the header of the segment that begins there, if it is
+    /// known.
     chain: Option<u32>,
-    /// The end that an open found, and the segment in which the log went on there: the end is final, in older segments nothing that is
-    /// behind it counts any more.
+    /// The end that an open found, and the segment that continued from it. Data past that end in older
+    /// segments is void.
     found: Option<(u64, SegmentId)>,
     bytes: Vec<u8>,
 }
@@ -76,8 +77,8 @@ impl DurableLog {
         self.lsn
     }
 
-    /// Another process has the log open now: where it goes on is looked for anew. What was cut off may still lie behind the position in
-    /// the old segment.
+    /// Locates the next batch afresh after another process opens the log. A cut-off tail may remain in the
+    /// old segment.
     pub fn reopened(&mut self) {
         (self.place, self.chain) = (None, None);
     }
@@ -93,7 +94,8 @@ impl DurableLog {
         segments(platter).map(|place| place.start.0).min()
     }
 
-    /// Reads on up to `end`, the [`Wal::durable_end`](crate::Wal::durable_end) of the log. True if a segment was left behind on the way.
+    /// Reads up to `end`, the log's [`Wal::durable_end`](crate::Wal::durable_end). Returns true if it crossed
+    /// into another segment.
     pub fn follow(
         &mut self,
         platter: &SimPlatter,
@@ -120,7 +122,7 @@ impl DurableLog {
         Ok(moved_on)
     }
 
-    /// Whether what a segment has at the position was behind the end that an open found.
+    /// Whether this segment's data at the current position was cut off by an open.
     fn is_cut(&self, segment_id: SegmentId) -> bool {
         self.found.is_some_and(|(end, newest)| self.lsn >= end && segment_id < newest)
     }
@@ -168,8 +170,8 @@ impl DurableLog {
         }
         let candidates = segments(platter).filter(|place| place.start.0 <= self.lsn);
         let mut candidates: Vec<Place> = candidates.collect();
-        // The one that begins last has it, if it is there at all; of an empty segment and its successor, which begin at the same
-        // place, the successor. What an open cut off may begin later than where the log went on, and has it only if the log is wrong.
+        // Prefer the segment that starts last, and a successor over an empty segment with the same start. A
+        // cut-off segment may start later still, but is the right one only if the log is wrong.
         candidates.sort_by_key(|place| (!self.is_cut(place.segment_id), place.start.0, place.segment_id.0));
         while let Some(place) = candidates.pop() {
             self.place = Some(place);
@@ -181,7 +183,7 @@ impl DurableLog {
         (self.place, self.chain) = (None, None);
     }
 
-    /// The checksum that the batch at the position has to name, read from the beginning of its segment.
+    /// The checksum that the next batch must link to, found by reading its segment from the start.
     fn chain_before(&mut self, platter: &SimPlatter) -> Option<u32> {
         let end = self.lsn;
         let Place { start, crc, .. } = *self.place.as_ref()?;

@@ -1,8 +1,8 @@
-//! Faults as values: they can be listed, written down as source text, replayed and left out one by one.
+//! Faults as values, so that they can be printed as source code, replayed and minimised.
 
 use std::fmt;
 
-/// Kinds of operations, to say which one a fault hits; and the moments at which a disk decides something by itself.
+/// What a fault applies to: a kind of operation, or one of the disk's own decisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OpKind {
     /// [`crate::Op::Open`]
@@ -23,17 +23,17 @@ pub enum OpKind {
     SyncDir,
     /// [`crate::Op::List`]
     List,
-    /// Which of the operations under way is performed next: [`FaultKind::Overtakes`].
+    /// Which operation in flight is performed next: [`FaultKind::Overtakes`].
     Turn,
-    /// How long an operation takes, with a latency: [`FaultKind::Delay`] beyond the least.
+    /// An operation's latency above the minimum: [`FaultKind::Delay`].
     Latency,
-    /// A write that was under way when its process died: [`FaultKind::Lands`].
+    /// A write in flight when its process died: [`FaultKind::Lands`].
     Orphan,
-    /// A block that was written and not durable when the power went: [`FaultKind::Keeps`].
+    /// A block that was not durable at a power loss: [`FaultKind::Keeps`].
     CachedBlock,
-    /// A file whose length was not durable when the power went: [`FaultKind::KeepsLength`].
+    /// A file length that was not durable at a power loss: [`FaultKind::KeepsLength`].
     CachedLength,
-    /// The directory when the power went: [`FaultKind::KeepsNames`].
+    /// The directory at a power loss: [`FaultKind::KeepsNames`].
     CachedNames,
 }
 
@@ -58,40 +58,38 @@ impl OpKind {
     }
 }
 
-/// What goes wrong. Offsets and sectors that lie outside of the operation are taken modulo its size, so that every value means
-/// something for every operation.
+/// The effect of a fault. Offsets and sectors wrap at the operation's size, so every value is valid for every
+/// operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultKind {
     /// The operation fails with this errno and changes nothing.
     Errno(i32),
-    /// A sync fails with this errno, and the device's cache takes for clean what it had not written: the next sync succeeds,
-    /// readers see the bytes, and the next power loss shows that they were never durable.
+    /// A sync fails with this errno and marks the unwritten pages clean. The next sync succeeds and reads see
+    /// the bytes, but a power loss discards them.
     Forgets(i32),
-    /// A write or read transfers only so many bytes (a multiple of the sector size is usual).
+    /// A read or write transfers only this many bytes, usually a multiple of the sector size.
     Short(u32),
-    /// The operation takes so many nanoseconds longer (only with a latency, see [`crate::SimDisk::set_latency`]).
+    /// The operation takes this many extra nanoseconds. Needs [`crate::SimDisk::set_latency`].
     Delay(u64),
-    /// The operation is left out of so many polls (without a latency).
+    /// The operation skips this many polls. Applies only without a latency.
     Stall(u32),
-    /// A write is reported as done and never reaches the platter, not even its cache: what was there before stays, the blocks
-    /// of a recycled file among them.
+    /// A write reports success but reaches neither the cache nor the platter. The old contents remain.
     Lost,
-    /// A write of which only some sectors reach the platter: sector `n` if bit `n % 64` is set. It ends with the errno, or as if
-    /// all were well if that is 0.
+    /// Only some sectors of a write reach the platter: sector `n` if bit `n % 64` is set.
     Torn {
         /// The sectors.
         sectors: u64,
-        /// How it ends.
+        /// The error to report; 0 reports success.
         errno: i32,
     },
-    /// One bit, or several of one byte, of a write or read are flipped on the way.
+    /// Bits of one byte of a read or write are flipped in transit.
     Flip {
         /// Byte of the transfer.
         at: u32,
         /// Bits.
         mask: u8,
     },
-    /// A sector of a write or read is replaced by garbage on the way.
+    /// One sector of a read or write is replaced with garbage in transit.
     Garbage {
         /// Sector of the transfer.
         sector: u32,
@@ -105,24 +103,24 @@ pub enum FaultKind {
     },
     /// A read finds the blocks as they were before they were last written.
     Stale,
-    /// The operation that is so many places behind the oldest is performed first.
+    /// The operation at this queue position is performed first.
     Overtakes(u32),
-    /// A dead process's write lands after so many polls of its successors, at the latest when its file is flushed. Without
-    /// this it never lands.
+    /// A dead process's write lands after this many polls, or when its file is flushed. Without this fault it
+    /// never lands.
     Lands(u32),
-    /// Of a block in the cache these sectors reach the medium. Without this none does.
+    /// These sectors of a cached block reach the medium. Without this fault none does.
     Keeps {
         /// A bit for each sector.
         sectors: u8,
     },
-    /// The length of a file in the cache reaches the medium. Without this the file is as long as it durably was.
+    /// A file's cached length reaches the medium. Without this fault it reverts to its durable length.
     KeepsLength,
-    /// The first so many changes of the directory that were not synced reach the medium. Without this none does.
+    /// This many unsynced directory changes reach the medium, oldest first. Without this fault none does.
     KeepsNames(u32),
 }
 
-/// One fault: it hits matching operations after `skip` of them, `times` times. Its text (`Display`) is an expression of the language
-/// that makes it again.
+/// A fault that skips `skip` matching operations and then hits the next `times`. `Display` prints it as a
+/// Rust expression.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
     /// Which kind of operation.
@@ -140,17 +138,18 @@ pub struct Fault {
 }
 
 impl Fault {
-    /// A fault of the next operation of a kind.
+    /// A fault that hits the next operation of a kind.
     pub fn next(on: OpKind, what: FaultKind) -> Fault {
         Fault { on, name_contains: String::new(), durable: None, skip: 0, times: 1, what }
     }
 
-    /// A fault of the operation of a kind that comes after so many others of that kind.
+    /// A fault that hits one operation of a kind, after skipping `skip` of them.
     pub fn at(on: OpKind, skip: u32, what: FaultKind) -> Fault {
         Fault { skip, ..Fault::next(on, what) }
     }
 
-    /// Whether an operation is hit; counts. One that another fault has hit already only counts.
+    /// Counts an operation and returns whether this fault hits it. One already `taken` by another fault is
+    /// only counted.
     pub(super) fn hits(&mut self, on: OpKind, name: &str, durable: bool, taken: bool) -> bool {
         let matches = self.on == on
             && (self.name_contains.is_empty() || name.contains(&self.name_contains))

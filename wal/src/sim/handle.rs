@@ -1,4 +1,4 @@
-//! The simulated disk from outside: crashes, damage, what is on it.
+//! External control of the simulated disk: crashes, damage and inspection.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -9,7 +9,7 @@ use super::perform::corrupt;
 use super::platter::{DirChange, Platter, SECTOR};
 use crate::disk::{ALIGNMENT, DiskError};
 
-/// What outlives the processes that work on a simulated disk.
+/// The storage of a simulated disk, which outlives its processes.
 #[derive(Clone)]
 pub struct SimPlatter {
     pub(super) platter: Rc<RefCell<Platter>>,
@@ -27,8 +27,8 @@ impl SimPlatter {
         Ok(SimDisk::attach(self.platter.clone()))
     }
 
-    /// After so many more operations nothing is performed any more: every further one ends with ESHUTDOWN, as if the
-    /// process had died there. [`SimPlatter::revive`] lifts it.
+    /// Halts the disk after this many more operations. Later ones fail with ESHUTDOWN, as if the process had
+    /// died. [`SimPlatter::revive`] undoes it.
     pub fn halt_after(&self, operations: u64) {
         let mut platter = self.platter.borrow_mut();
         platter.halt_after = Some(platter.performed + operations);
@@ -49,7 +49,7 @@ impl SimPlatter {
         self.platter.borrow().performed
     }
 
-    /// The power goes while no process has the disk open, or after it was dropped.
+    /// Cuts the power while no process has the disk open.
     pub fn power_loss(&self) {
         self.platter.borrow_mut().power_loss();
     }
@@ -59,24 +59,25 @@ impl SimPlatter {
         self.platter.borrow_mut().injector.faults.push(fault);
     }
 
-    /// Nothing happens by chance any more: operations are performed in the order in which they came, and at a crash what was not
-    /// durable is lost. Only faults make a difference.
+    /// Disables randomness. Unless a fault says otherwise, operations run in order and a crash loses
+    /// everything that is not durable.
     pub fn calm(&self) {
         self.platter.borrow_mut().injector.calm = true;
     }
 
-    /// From now on every fault that strikes and every decision that chance takes is recorded, as a fault.
+    /// Starts recording every fault that fires and every random decision, as faults.
     pub fn record(&self) {
         self.platter.borrow_mut().injector.record();
     }
 
-    /// What was recorded: injected into a calm disk at the place where the recording began, before the same operations, it makes
-    /// the same things happen.
+    /// The recording. Inject it into a calm disk at the point where recording began to replay the same
+    /// operations exactly.
     pub fn recorded(&self) -> Vec<Fault> {
         self.platter.borrow().injector.recorded()
     }
 
-    /// The injected faults that operations met since this was asked last, in order, each with the kind of the operation.
+    /// The injected faults that have fired since the last call, in order, with the kind of operation that
+    /// each hit.
     pub fn take_struck(&self) -> Vec<(OpKind, FaultKind)> {
         self.platter.borrow_mut().injector.take_struck()
     }
@@ -86,7 +87,7 @@ impl SimPlatter {
         self.platter.borrow_mut().injector.faults.extend_from_slice(faults);
     }
 
-    /// The faults, as far as they are not used up.
+    /// The injected faults, with their remaining counts.
     pub fn faults(&self) -> Vec<Fault> {
         self.platter.borrow().injector.faults.clone()
     }
@@ -106,7 +107,7 @@ impl SimPlatter {
         self.platter.borrow().list()
     }
 
-    /// The bytes of a file, as a reader would see them; nothing if there is no such file.
+    /// A file's bytes as a reader would see them; `None` if it does not exist.
     pub fn read_file(&self, name: &str) -> Option<Vec<u8>> {
         let platter = self.platter.borrow();
         let file = platter.inodes.get(platter.names.get(name)?)?;
@@ -115,13 +116,13 @@ impl SimPlatter {
         Some(bytes)
     }
 
-    /// The names of files that a loss of power would leave, whatever else it would.
+    /// The file names that are certain to survive a power loss.
     pub fn durable_names(&self) -> Vec<String> {
         self.platter.borrow().durable_names().cloned().collect()
     }
 
-    /// Reads from `offset` on what a loss of power would leave of a file for certain. Returns how many bytes there are; none if
-    /// the name is not durable.
+    /// Reads a file's durable bytes from `offset`. Returns how many were read, or 0 if its name is not
+    /// durable.
     pub fn read_durable(&self, name: &str, offset: u64, out: &mut [u8]) -> usize {
         self.platter.borrow().read_durable(name, offset, out)
     }
@@ -135,8 +136,8 @@ impl SimPlatter {
         known
     }
 
-    /// Replaces bytes of a file, in the cache and on the medium: misdirected writes, stale blocks, garbage. Bytes beyond its
-    /// end are dropped. False if there is no such file.
+    /// Replaces bytes of a file, in the cache and on the medium: misdirected writes, stale blocks, garbage.
+    /// Bytes beyond its end are dropped. False if there is no such file.
     pub fn overwrite(&self, name: &str, offset: u64, bytes: &[u8]) -> bool {
         let mut platter = self.platter.borrow_mut();
         let Some(&inode) = platter.names.get(name) else { return false };
@@ -145,7 +146,7 @@ impl SimPlatter {
         true
     }
 
-    /// Makes a file shorter, durably: what was behind is gone. False if there is no such file.
+    /// Durably truncates a file. False if there is no such file.
     pub fn truncate(&self, name: &str, bytes: u64) -> bool {
         let mut platter = self.platter.borrow_mut();
         let Some(&inode) = platter.names.get(name) else { return false };
@@ -154,11 +155,17 @@ impl SimPlatter {
         true
     }
 
-    /// Damages the bytes at rest from `offset` on, in the cache and on the medium: [`FaultKind::Flip`] of a byte,
-    /// [`FaultKind::Garbage`] in a sector, [`FaultKind::Lost`] (zeros in a block), [`FaultKind::Misdirected`] (the block there is
-    /// replaced by another one), [`FaultKind::Stale`] (the block is as it was before it was last written), [`FaultKind::Torn`] (only these of
-    /// its sectors are as they were last written), [`FaultKind::Errno`] (the block cannot be read until it is written again). Others do nothing.
-    /// False if there is no such place.
+    /// Damages the stored block at `offset`, in the cache and on the medium. Returns false if it does not
+    /// exist.
+    ///
+    /// - [`FaultKind::Flip`] changes a byte, and [`FaultKind::Garbage`] a sector.
+    /// - [`FaultKind::Lost`] zeroes the block.
+    /// - [`FaultKind::Misdirected`] replaces it with another block.
+    /// - [`FaultKind::Stale`] undoes its last write, and [`FaultKind::Torn`] keeps only the given sectors of
+    ///   that write.
+    /// - [`FaultKind::Errno`] makes it unreadable until it is written again.
+    ///
+    /// Other kinds do nothing.
     pub fn damage(&self, name: &str, offset: u64, what: FaultKind) -> bool {
         if let FaultKind::Errno(errno) = what {
             let mut platter = self.platter.borrow_mut();
@@ -185,7 +192,7 @@ impl SimPlatter {
         self.overwrite(name, offset, &bytes)
     }
 
-    /// Puts the sectors of a block back to what they held before they were last written, but for those in `keep`.
+    /// Undoes the last write to a block, except for the sectors in `keep`.
     fn revert(&self, name: &str, offset: u64, bytes: &mut [u8], keep: u64) {
         let platter = self.platter.borrow();
         let Some(file) = platter.names.get(name).and_then(|inode| platter.inodes.get(inode)) else { return };
@@ -197,7 +204,7 @@ impl SimPlatter {
         }
     }
 
-    /// A copy of the files and names as they are now, on a disk of its own that nobody has open: to try many damages on one log.
+    /// Copies the current files to a new, unopened disk, for trying different damage on the same log.
     pub fn copy(&self, seed: u64) -> SimPlatter {
         SimPlatter { platter: Rc::new(RefCell::new(self.platter.borrow().copy(seed))) }
     }

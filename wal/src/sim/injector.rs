@@ -1,9 +1,9 @@
-//! What decides how things end on a simulated disk: faults that were injected; else chance, as far as the disk is not calm. Each
-//! decision can be recorded as the fault that brings it about on a calm disk.
+//! Decides outcomes on a simulated disk: injected faults first, then random draws unless the disk is calm.
+//! Each decision can be recorded as a fault that reproduces it on a calm disk.
 
 use super::fault::{Fault, FaultKind, OpKind};
 
-/// Decisions that are recorded at most: a bound of memory, far above what can be looked at.
+/// The maximum number of recorded decisions. It only bounds memory.
 const RECORDED_MAX: usize = 1 << 18;
 
 /// Numbers from a seed (SplitMix64).
@@ -26,15 +26,15 @@ impl Random {
     }
 }
 
-/// Faults, chance and the record of both.
+/// Injected faults, the random generator and the recording.
 #[derive(Debug)]
 pub(super) struct FaultInjector {
     random: Random,
-    /// Nothing happens by chance.
+    /// Random decisions are disabled.
     pub(super) calm: bool,
     pub(super) faults: Vec<Fault>,
     recorded: Option<Vec<Fault>>,
-    /// Injected faults that operations met, as far as nobody has taken them.
+    /// Injected faults that have fired and were not collected yet.
     struck: Vec<(OpKind, FaultKind)>,
     /// Operations and decisions so far, by kind.
     counts: [u32; OpKind::COUNT],
@@ -59,12 +59,12 @@ impl FaultInjector {
         self.recorded.clone().unwrap_or_default()
     }
 
-    /// What goes wrong with an operation, if something was injected that does.
+    /// The injected fault that hits this operation, if any.
     pub(super) fn of(&mut self, on: OpKind, name: &str, durable: bool) -> Option<FaultKind> {
         self.decide(on, name, durable, |_| None)
     }
 
-    /// What happens at a moment of a kind: what was injected, else what is drawn.
+    /// Decides an outcome: an injected fault if one matches, otherwise a random draw.
     pub(super) fn decide(
         &mut self,
         on: OpKind,

@@ -1,9 +1,9 @@
-//! Making a list of faults shorter as long as the failure stays (delta debugging: Zeller and Hildebrandt, "Simplifying and
-//! isolating failure-inducing input", 2002).
+//! Shrinks a failing list of faults by delta debugging (Zeller and Hildebrandt, "Simplifying and isolating
+//! failure-inducing input", 2002).
 
-/// The shortest list that can be reached by leaving out parts, then single ones, and that still fails: leaving out any one of
-/// what is left makes the failure go away. `fails` is asked about a number of lists that grows with the square of what is
-/// left in the worst case, and with its logarithm in the usual one. If `faults` itself does not fail it is returned as it is.
+/// Removes faults while the list still fails, until removing any single one makes it pass. The number of
+/// calls to `fails` is usually logarithmic in the list's length, and quadratic at worst. A list that does not
+/// fail is returned unchanged.
 pub fn minimise<T: Clone>(faults: &[T], mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
     let mut left = faults.to_vec();
     if left.is_empty() || !fails(&left) {

@@ -16,7 +16,7 @@ impl SimDisk {
             alive
         };
         if !alive {
-            // The process is dead and does not know it: it hears of nothing, and what it asked for stays under way.
+            // The process counts as dead. It gets an error, and its write may still land.
             let (kind, _) = kind_of(&pending.op);
             let name = self.name_of(&pending.op);
             let error = DiskError { op: kind.name(), name, offset: None, errno: libc::ESHUTDOWN };
@@ -38,7 +38,7 @@ impl SimDisk {
         }
     }
 
-    /// Leaves an operation behind that was under way when its process died.
+    /// Records a write that was in flight when its process died.
     pub(super) fn orphan(&self, op: &Op) {
         let Op::Write { file, offset, buffer, len, .. } = op else { return };
         let Some(handle) = self.files.get(&file.0) else { return };
@@ -130,7 +130,7 @@ impl SimDisk {
         Ok(Done::Ok)
     }
 
-    /// As an operation of its own: a process can die at it.
+    /// Counts as an operation, so a process can die at this point.
     pub(super) fn exchange_names(&mut self, first: &str, second: &str) -> Result<(), DiskError> {
         let mut platter = self.platter.borrow_mut();
         let is_alive = platter.owner == Some(self.generation) && !platter.halted();
@@ -190,7 +190,7 @@ impl SimDisk {
         let Some(data) = platter.inodes.get_mut(&handle.inode) else { return Err(libc::EBADF) };
         let longer = (offset + len as u64).saturating_sub(data.len);
         if longer > free {
-            // What lies between the end of the file and the write takes room as well.
+            // A gap between the end of the file and the write also takes space.
             let fits = (len as u64).saturating_sub(longer - free) / ALIGNMENT as u64 * ALIGNMENT as u64;
             if fits == 0 {
                 return Err(libc::ENOSPC);
@@ -261,13 +261,13 @@ impl SimDisk {
     }
 }
 
-/// Where in a file of `file_bytes` a misdirected transfer of `bytes` goes: inside of it.
+/// The offset of a misdirected transfer, always inside the file.
 fn wrong_place(file_bytes: u64, bytes: usize, block: u32) -> u64 {
     let places = (file_bytes.saturating_sub(bytes as u64) / ALIGNMENT as u64) + 1;
     u64::from(block) % places * ALIGNMENT as u64
 }
 
-/// What happens to bytes on their way.
+/// Applies a bit flip or garbage to `bytes`.
 pub(super) fn corrupt(bytes: &mut [u8], what: FaultKind) {
     if bytes.is_empty() {
         return;

@@ -1,4 +1,4 @@
-//! What outlives a process: files with what is durable and what is only in the device's cache.
+//! The state that outlives a process: files, with their durable and cached contents.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -7,13 +7,13 @@ use super::fault::{FaultKind, OpKind};
 use super::injector::{FaultInjector, Random};
 use crate::disk::ALIGNMENT;
 
-/// What the device writes atomically.
+/// The device's unit of atomic writes.
 pub(super) const SECTOR: usize = 512;
 
 type Page = Rc<[u8; ALIGNMENT]>;
 
-/// One file: its pages as readers see them, its pages as they are on the medium, and the writes between the two. Pages that
-/// are missing are zeros.
+/// One file: its pages as readers see them, its pages as they are on the medium, and the writes between the
+/// two. Pages that are missing are zeros.
 #[derive(Clone, Default)]
 pub(super) struct File {
     pub(super) len: u64,
@@ -24,7 +24,7 @@ pub(super) struct File {
     cached: Vec<(u64, Page)>,
     /// What readers saw before the last write to a page.
     previous: BTreeMap<u64, Page>,
-    /// Blocks that cannot be read, with the errno of the try, until they are written again.
+    /// Blocks whose reads fail with this errno until they are written again.
     unreadable: BTreeMap<u64, i32>,
 }
 
@@ -56,12 +56,12 @@ impl File {
         len
     }
 
-    /// The block there cannot be read from now on.
+    /// Makes the block at `offset` unreadable.
     pub(super) fn corrupt(&mut self, offset: u64, errno: i32) {
         self.unreadable.insert(offset / ALIGNMENT as u64, errno);
     }
 
-    /// What a read of these bytes fails with, if it does.
+    /// The errno of a read of this range, if it fails.
     pub(super) fn unreadable(&self, offset: u64, len: usize) -> Option<i32> {
         let blocks = offset / ALIGNMENT as u64..(offset + len as u64).div_ceil(ALIGNMENT as u64);
         self.unreadable.range(blocks).next().map(|(_, errno)| *errno)
@@ -75,7 +75,7 @@ impl File {
             let page = merge(self.pages.get(&at), chunk);
             self.put(at, &page);
             if durable {
-                // Only what this write carries: a flush of the whole cache is not promised.
+                // Only this write becomes durable; the rest of the cache is not flushed.
                 let page = merge(self.durable.get(&at), chunk);
                 set(&mut self.durable, at, &page);
                 self.cached.retain(|(cached, _)| *cached != at);
@@ -104,12 +104,12 @@ impl File {
         self.durable_len = self.len;
     }
 
-    /// A sync that failed: what it should have written is taken for clean.
+    /// A failed sync marks the unwritten pages clean.
     pub(super) fn forget(&mut self) {
         self.cached.clear();
     }
 
-    /// The power goes: each cached write is kept, lost or torn by itself.
+    /// Each cached write is independently kept, lost or torn.
     fn power_loss(&mut self, name: &str, injector: &mut FaultInjector) {
         for (at, page) in std::mem::take(&mut self.cached) {
             let draw = |random: &mut Random| Some(FaultKind::Keeps { sectors: tear(random) });
@@ -147,7 +147,7 @@ impl File {
         }
     }
 
-    /// Ends the file after so many bytes, in the cache and on the medium.
+    /// Truncates the file, in the cache and on the medium.
     pub(super) fn truncate(&mut self, bytes: u64) {
         (self.len, self.durable_len) = (self.len.min(bytes), self.durable_len.min(bytes));
         for pages in [&mut self.pages, &mut self.durable, &mut self.previous] {
@@ -228,13 +228,13 @@ fn apply(names: &mut BTreeMap<String, u64>, change: &DirChange) {
     }
 }
 
-/// A write that was under way when its process died.
+/// A write that was in flight when its process died.
 #[derive(Clone)]
 pub(super) struct Orphan {
     pub(super) inode: u64,
     pub(super) offset: u64,
     pub(super) bytes: Vec<u8>,
-    /// After so many polls, or at the next flush; `None`: never.
+    /// It lands after this many polls or at the next flush; never if `None`.
     lands: Option<u32>,
 }
 
@@ -255,7 +255,7 @@ pub(super) struct Platter {
     pub(super) generation: u64,
     /// Operations performed, ever.
     pub(super) performed: u64,
-    /// After so many operations nothing is performed or answered any more.
+    /// The operation count at which the disk halts.
     pub(super) halt_after: Option<u64>,
 }
 
@@ -277,7 +277,8 @@ impl Platter {
         }
     }
 
-    /// The same files and names, without processes, faults and history. Pages are shared until they are written.
+    /// The same files and names, without processes, faults and history. Pages are shared until they are
+    /// written.
     pub(super) fn copy(&self, seed: u64) -> Platter {
         Platter {
             inodes: self.inodes.clone(),
@@ -317,12 +318,12 @@ impl Platter {
         self.names.iter().map(|(name, inode)| (name.clone(), len(inode))).collect()
     }
 
-    /// The names that a loss of power leaves, whatever else it leaves.
+    /// The names that are certain to survive a power loss.
     pub(super) fn durable_names(&self) -> impl Iterator<Item = &String> {
         self.durable_names.keys()
     }
 
-    /// Reads what is on the medium, of a file whose name is.
+    /// Reads the durable contents of a file whose name is durable.
     pub(super) fn read_durable(&self, name: &str, offset: u64, out: &mut [u8]) -> usize {
         let file = self.durable_names.get(name).and_then(|inode| self.inodes.get(inode));
         file.map_or(0, |file| file.read_durable(offset, out))
@@ -332,7 +333,7 @@ impl Platter {
         self.names.values().filter_map(|inode| self.inodes.get(inode)).map(|f| f.len).sum()
     }
 
-    /// A process died with this write under way.
+    /// Records a write that was in flight when its process died.
     pub(super) fn orphan(&mut self, inode: u64, offset: u64, bytes: Vec<u8>) {
         let draw = |random: &mut Random| match random.below(8) {
             0 => Some(FaultKind::Lands(0)),
@@ -347,7 +348,7 @@ impl Platter {
         self.orphans.push(Orphan { inode, offset, bytes, lands });
     }
 
-    /// Writes of dead processes whose time has come land; the time of the others comes nearer.
+    /// Lands the orphaned writes that are due, and counts down the others.
     pub(super) fn land_some(&mut self) {
         for mut orphan in std::mem::take(&mut self.orphans) {
             match &mut orphan.lands {
@@ -362,7 +363,7 @@ impl Platter {
         }
     }
 
-    /// A flush of a file settles what was under way: it has happened or never will.
+    /// On a flush, each orphaned write to the file either lands or is dropped.
     pub(super) fn resolve_orphans(&mut self, inode: u64) {
         let (settled, others) = std::mem::take(&mut self.orphans).into_iter().partition(|o| o.inode == inode);
         self.orphans = others;
@@ -380,7 +381,7 @@ impl Platter {
     }
 
     pub(super) fn power_loss(&mut self) {
-        // What was under way may have reached the cache, and from there the medium, like anything else.
+        // Writes in flight may have reached the cache, and from there the medium.
         let orphans = std::mem::take(&mut self.orphans);
         self.land_all(orphans);
         for (inode, file) in &mut self.inodes {

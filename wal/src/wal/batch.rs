@@ -6,25 +6,25 @@ use crate::format::{
 };
 use crate::wal::Ticket;
 
-/// A batch in memory: open while it grows, then closed, then sealed when its place is known.
+/// A batch in memory. It is open while it grows, then closed, and gets its header when it is submitted.
 pub(crate) struct Batch {
     pub(crate) buffer: Buffer,
     /// Bytes of header and records.
     pub(crate) len: usize,
-    /// Records are put in up to here.
+    /// The size limit in bytes.
     pub(crate) limit: usize,
     pub(crate) records: u32,
-    /// Entries and copies among the records, and how many of them do not count any more.
+    /// The number of entries and copies, and how many of them are dead.
     pub(crate) entries: u32,
     pub(crate) dead: u32,
-    /// Bytes of those that count.
+    /// Bytes of the live ones.
     pub(crate) live_bytes: u64,
-    /// Over the checksums of the records so far.
+    /// The digest of the record checksums so far.
     pub(crate) digest: u32,
-    /// Where it will be: right behind its predecessor.
+    /// Its position, directly after the previous batch.
     pub(crate) lsn: Lsn,
     pub(crate) ticket: Ticket,
-    /// Counts of the log before this batch, see [`crate::format::BatchHeader`].
+    /// The log's counters before this batch; see [`crate::format::BatchHeader`].
     pub(crate) states: u32,
     pub(crate) replaced: u32,
 }
@@ -48,13 +48,13 @@ impl Batch {
         }
     }
 
-    /// Whether a record with so much payload fits.
+    /// Whether a record with this payload size fits.
     #[inline]
     pub(crate) fn fits(&self, payload_bytes: usize) -> bool {
         self.len + payload_bytes + RECORD_OVERHEAD_MAX <= self.limit
     }
 
-    /// Puts a record in, which fits, and returns its position.
+    /// Appends a record, which must fit, and returns its position.
     #[inline(always)]
     pub(crate) fn put(&mut self, header: &RecordHeader, payload: &[u8]) -> Lsn {
         let lsn = self.lsn.plus(self.len as u64);

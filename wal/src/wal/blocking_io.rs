@@ -8,14 +8,14 @@ use crate::format::BLOCK;
 
 /// Bytes of one read.
 const PIECE_BYTES: u64 = 1 << 20;
-/// Reads under way.
+/// Reads in flight.
 const PIECES_AHEAD: usize = 6;
-/// So often a read that the device refuses is tried, as a whole and then block by block.
+/// Attempts at a failing read, first as a whole and then for each block.
 const TRIES: u32 = 3;
-/// A block that cannot be read comes as this byte all over: no batch, no header, no record looks like it.
+/// The fill byte that stands in for an unreadable block. No valid header or record looks like it.
 const UNREADABLE: u8 = 0xee;
 
-/// Performs one operation and waits for it. Only while nothing else is under way.
+/// Performs one operation and waits for it. No other operation may be in flight.
 pub(super) fn perform<D: Disk>(disk: &mut D, op: Op) -> Result<Completion, DiskError> {
     disk.submit(token(CLASS_OPEN, 0), op);
     let mut completions = Vec::new();
@@ -34,7 +34,7 @@ pub(super) fn perform<D: Disk>(disk: &mut D, op: Op) -> Result<Completion, DiskE
     }
 }
 
-/// Reads `offset .. end` of a file and hands the pieces over in order, until `each` answers false.
+/// Reads `offset .. end` of a file and passes the pieces to `each` in order, until it returns false.
 pub(super) fn read_pieces<D: Disk>(
     disk: &mut D,
     file: FileId,
@@ -62,7 +62,7 @@ pub(super) fn read_pieces<D: Disk>(
         }
         match in_flight.front() {
             Some((_, None)) => disk.wait(&mut completions),
-            // Hands the new read over; the next piece is here already.
+            // The next piece is ready, so only submit the new read.
             _ => disk.poll(&mut completions),
         }
         for completion in completions.drain(..) {
@@ -71,7 +71,7 @@ pub(super) fn read_pieces<D: Disk>(
                 piece.1 = Some(completion);
             }
         }
-        // One at a time: the next read goes off before the next piece is looked at.
+        // Process one piece per iteration, so that the next read is submitted first.
         let Some((at, Some(completion))) = in_flight.pop_front_if(|(_, completed)| completed.is_some())
         else {
             continue;
@@ -100,7 +100,7 @@ pub(super) fn read_pieces<D: Disk>(
     }
 }
 
-/// Waits for all pieces under way.
+/// Waits for all reads in flight.
 fn wait_for_pieces<D: Disk>(disk: &mut D, base: u64, in_flight: &mut VecDeque<(u64, Option<Completion>)>) {
     while in_flight.iter().any(|(_, completion)| completion.is_none()) {
         let mut completions = Vec::new();
@@ -114,8 +114,8 @@ fn wait_for_pieces<D: Disk>(disk: &mut D, base: u64, in_flight: &mut VecDeque<(u
     }
 }
 
-/// Reads a piece that the device refused: once more as a whole, then block by block. What cannot be read at all is damage in its
-/// place, and comes as [`UNREADABLE`]. Other errors are errors. Only while nothing else is under way.
+/// Reads a range with retries, first as a whole and then block by block. Blocks with media errors are filled
+/// with [`UNREADABLE`]; other errors are returned. No other operation may be in flight.
 pub(super) fn read_past_errors<D: Disk>(
     disk: &mut D,
     file: FileId,
@@ -132,7 +132,7 @@ pub(super) fn read_past_errors<D: Disk>(
             Ok(block) => bytes.extend_from_slice(&block),
             Err(error) => {
                 if refused == 0 {
-                    tracing::error!(%error, "the device cannot read what was written there");
+                    tracing::error!(%error, "the device cannot read a block");
                 }
                 refused += 1;
                 bytes.resize(bytes.len() + BLOCK as usize, UNREADABLE);
@@ -142,7 +142,7 @@ pub(super) fn read_past_errors<D: Disk>(
     Ok(bytes)
 }
 
-/// The inner error: the device cannot read this.
+/// The inner error is a persistent media error.
 fn read_with_retries<D: Disk>(
     disk: &mut D,
     file: FileId,
@@ -167,7 +167,7 @@ fn read_with_retries<D: Disk>(
     Ok(Err(refusal.unwrap_or_else(unknown)))
 }
 
-/// Whether a block stands for one that the device cannot read.
+/// Whether a block is the placeholder for an unreadable one.
 pub(super) fn is_unreadable(block: &[u8]) -> bool {
     !block.is_empty() && block.iter().all(|&byte| byte == UNREADABLE)
 }

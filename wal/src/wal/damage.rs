@@ -1,5 +1,5 @@
-//! Damage that the running log comes upon, by a read or by the scrubber: what is lost with it, told once, and when to stop
-//! believing in the disk.
+//! Damage found in a running log by a read or the scrubber: reporting each loss once, and deciding when the
+//! disk is failing.
 
 mod losses;
 mod metadata_repair;
@@ -14,27 +14,27 @@ use super::blocking_io::is_unreadable;
 use super::{Damage, DamageKind, LostEntries, StreamSlot, Wal};
 use crate::disk::Disk;
 
-/// Damaged entries found by one open log, beyond which its disk is given up: each of them may be repaired, and yet it is no place
-/// to keep anything.
+/// The disk counts as failing once more than this many entries are found damaged since open, even if each can
+/// be repaired.
 const ENTRIES_MAX: u64 = 4096;
-/// Damaged places without entries that wait for the owner; beyond that they are only counted and written to the program's log.
+/// The maximum number of queued reports of damage without entries. Further ones are only counted and logged.
 const PLACES_MAX: usize = 256;
 
 /// What the running log found.
 #[derive(Debug, Default)]
 pub(super) struct FoundDamage {
-    /// To be told.
+    /// Lost entries not yet reported to the owner.
     queue: VecDeque<LostEntries>,
-    /// Places without entries, to be told.
+    /// Damage without entries, not yet reported.
     places: VecDeque<Damage>,
     /// Entries found damaged since the log was opened.
     entries: u64,
-    /// Why the disk is not to be trusted any more.
+    /// The damage that marked the disk as failing.
     failing: Option<Damage>,
 }
 
 impl FoundDamage {
-    /// How much the owner has not been told.
+    /// The number of losses that the owner has not collected.
     pub(super) fn unreported(&self) -> usize {
         self.queue.len()
     }
@@ -58,18 +58,20 @@ impl FoundDamage {
 }
 
 impl<D: Disk> Wal<D> {
-    /// Entries that a read or the scrubber found damaged while the log runs, with the place: they are acknowledged, members of the log,
-    /// and cannot be read any more ([`ReadError::Damaged`](crate::ReadError)); [`Wal::repair`] fills them. Every open tells them
-    /// as [`Recovery::damaged`](crate::Recovery::damaged) until that is done. [`Wal::poll`] says that there is news.
+    /// Takes a range of entries that a read or the scrubber found damaged. [`Wal::poll`] returns true when
+    /// one is waiting.
     ///
-    /// States, compactions and verdicts that lie in a damaged place are written again at once: the log has them in memory.
+    /// The entries remain part of the log, but reads fail with [`ReadError::Damaged`](crate::ReadError) until
+    /// [`Wal::repair`] restores them. Until then, every open reports them through
+    /// [`Recovery::damaged`](crate::Recovery::damaged). Damaged states, compactions and verdicts are
+    /// rewritten at once from memory.
     pub fn poll_damage(&mut self) -> Option<LostEntries> {
         self.damage.queue.pop_front()
     }
 
-    /// A place that the scrubber found damaged and that holds no entry that is needed: a segment's header or seal, a mark, states,
-    /// compactions. The log has what was there and writes it again by itself, in its place or at its end; the owner may want to
-    /// know about its disk. [`Wal::poll`] says that there is news.
+    /// Takes a report of damage that affects no live entry: a segment header, a seal, a mark, states or
+    /// compactions. The log repairs these itself; the report is a warning about the disk. [`Wal::poll`]
+    /// returns true when one is waiting.
     pub fn poll_damaged_place(&mut self) -> Option<Damage> {
         self.damage.places.pop_front()
     }
@@ -81,7 +83,7 @@ impl<D: Disk> Wal<D> {
         self.news = true;
     }
 
-    /// The disk does not keep what is written to it.
+    /// Records that the disk does not retain its data.
     pub(super) fn mark_disk_failing(&mut self, place: &Damage) {
         if self.damage.failing.is_some() {
             return;
@@ -90,14 +92,14 @@ impl<D: Disk> Wal<D> {
             damage = %place,
             disk = %self.disk.describe(),
             directory = %self.disk.root(),
-            "the disk loses what is written to it, also after it was repaired: nothing more is repaired there. Replace it"
+            "the disk keeps losing data, so repairs have stopped. Replace it"
         );
         self.damage.failing = Some(place.clone());
         self.news = true;
     }
 
-    /// Why nothing more should be entrusted to this disk, if that is so: a place was damaged again after it was repaired, or so much
-    /// was damaged that repairing is no answer. The log goes on; the owner had better move away.
+    /// The damage that shows this disk to be failing, if any: it recurred after a repair, or too many entries
+    /// were damaged. The log keeps running, but the owner should move its data elsewhere.
     pub fn failing(&self) -> Option<&Damage> {
         self.damage.failing.as_ref()
     }
@@ -107,10 +109,10 @@ impl<D: Disk> Wal<D> {
         self.damage.entries
     }
 
-    /// The record of an entry cannot be read, and could not when it was tried again.
+    /// Records an entry as lost after a read and its retry both failed.
     pub(super) fn lose_entry(&mut self, stream: StreamSlot, index: u64, mut place: Damage) {
         if !matches!(self.place_of(stream, index), Place::At(_)) {
-            // Replaced, given up, or known to be damaged.
+            // Already replaced, compacted or known to be damaged.
             return;
         }
         let id = self.index.stream(stream).id.0;
@@ -134,7 +136,7 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// What stands in a block without a valid header.
+/// Classifies a block that has no valid header.
 pub(super) fn classify_block(block: &[u8]) -> DamageKind {
     match () {
         () if block.iter().all(|&byte| byte == 0) => DamageKind::LostWrite,

@@ -1,5 +1,6 @@
-//! Marks: what is durable, written outside of the segments once the log has come to rest, and once a second: the next open
-//! knows then that damage below it is damage, and the owner that the disk still writes.
+//! Marks record the durable end outside the segments, whenever the log goes idle and once a second. They let
+//! the next open distinguish damage from a torn tail, and show the owner that the disk still completes
+//! writes.
 
 use super::blocking_io::{perform, read_past_errors, write_piece};
 use super::writer::RETRY_NANOS;
@@ -8,50 +9,50 @@ use crate::disk::{Completion, Disk, DiskError, Done, FileId, Op, OpenMode};
 use crate::format::{FORMAT_VERSION, Lsn, MARK_SLOT_BYTES, MARKS_FILE, Mark, MarkSlot, SegmentId};
 use crate::mutant;
 
-/// Without writes for so long the log is at rest.
+/// The log counts as idle after this long without a write.
 const REST_NANOS: u64 = 2_000_000;
-/// Between two marks at most: also the probe that the disk still writes.
+/// The maximum time between marks, which also probe the disk.
 const PROBE_NANOS: u64 = 1_000_000_000;
 
 /// The marks of a log.
 #[derive(Debug)]
 pub(super) struct Marks {
     file: Option<FileId>,
-    /// Number of the newest mark, whole or not.
+    /// The number of the newest mark, intact or not.
     sequence: u64,
-    /// What it says.
+    /// The durable end in the newest complete mark.
     marked: Lsn,
-    /// When it was complete, or the log opened.
+    /// When the last mark completed, or when the log opened.
     probed_nanos: u64,
-    /// The mark under way: when it was submitted, what it says, and its bytes.
+    /// The mark in flight: its submit time, durable end and length.
     in_flight: Option<(u64, Lsn, u32)>,
-    /// The number of the mark that each slot holds, as far as that is known: nothing is while it is written.
+    /// The number of the mark in each slot; `None` if it is unknown or being written.
     slots: [Option<u64>; 2],
-    /// A slot that was found damaged: marks are written at once until it has a new one.
+    /// A slot found damaged. Marks are written without delay until it is replaced.
     damaged: Option<u64>,
     /// No mark is written before this time: the last one found no room.
     not_before: u64,
-    /// The log goes on in the segment in which it was closed, and has written nothing to it yet: see [`Marks::wait_for_batch`].
+    /// The log resumed its last segment and has not written to it yet. See [`Marks::wait_for_batch`].
     waits: bool,
 }
 
-/// What the slots said when the log opened.
+/// The contents of the slots at open.
 #[derive(Debug, Default)]
 pub(super) struct FoundMarks {
     pub(super) file: Option<FileId>,
     /// The newest of the valid ones.
     pub(super) newest: Option<Mark>,
-    /// The numbers of both, where they are valid.
+    /// The number of each valid mark.
     pub(super) slots: [Option<u64>; 2],
     /// The highest `durable_end` of both.
     pub(super) durable_end: Lsn,
-    /// Slots that are neither valid nor empty: the last mark before a crash may be torn, or its block is damaged.
+    /// Slots that are neither valid nor empty: either torn by a crash or damaged.
     pub(super) damaged: [bool; 2],
 }
 
 impl FoundMarks {
-    /// Slots that are damaged for certain: a crash tears one of them at most, and none if the log was closed and not opened since. Then
-    /// it ends where the mark says, in the same segment.
+    /// The slots that are certainly damaged rather than torn. A crash tears at most one slot, and none if the
+    /// log was closed cleanly and not reopened. Such a log ends where its mark says, in the same segment.
     pub(super) fn certain_damage(&self, end: Lsn, newest: SegmentId) -> impl Iterator<Item = Damage> {
         let ends_there = |mark: &Mark| {
             mark.closed
@@ -63,7 +64,7 @@ impl FoundMarks {
     }
 }
 
-/// A damaged slot, with the checksum stored and the one found.
+/// Describes a damaged slot, given the stored and computed checksums.
 pub(super) fn mark_damage(slot: u64, (expected_crc, found_crc): (u32, u32)) -> Damage {
     Damage {
         segment: MARKS_FILE.to_owned(),
@@ -81,7 +82,7 @@ pub(super) fn mark_damage(slot: u64, (expected_crc, found_crc): (u32, u32)) -> D
 impl Marks {
     pub(super) fn new(found: &FoundMarks, now_nanos: u64) -> Marks {
         let newest = found.newest.as_ref();
-        // A damaged slot is written next; its number is not used again for the slot that is sound.
+        // Continue from the newest valid mark, so that a damaged slot is written next.
         let sequence = newest.map_or(0, |mark| mark.sequence);
         let (marked, probed_nanos) = (found.durable_end, now_nanos);
         let (file, slots) = (found.file, found.slots);
@@ -98,8 +99,8 @@ impl Marks {
         }
     }
 
-    /// The number of the next mark. It never goes to the slot of the newest mark that is whole, and to the same slot again as long as
-    /// none is: so whatever becomes of it, a crash leaves at most one slot that is torn.
+    /// The number of the next mark. It never overwrites the newest intact mark, and while none is intact it
+    /// reuses the same slot. A crash therefore leaves at most one torn slot.
     fn next_sequence(&self) -> u64 {
         let newest = self.slots.iter().flatten().max();
         let slot = newest.map_or(self.sequence.max(1) & 1, |newest| !newest & 1);
@@ -107,8 +108,8 @@ impl Marks {
         if next & 1 == slot || mutant::LAST_MARK_OVERWRITTEN.on() { next } else { next + 1 }
     }
 
-    /// Marks wait for the first batch. Without one nothing would tell that the log was opened after it was closed, and a mark torn by
-    /// a crash would look like damage.
+    /// Holds marks back until the first batch. Until then nothing shows that the log was reopened, so a torn
+    /// mark would look like damage.
     pub(super) fn wait_for_batch(&mut self) {
         self.waits = true;
     }
@@ -122,7 +123,7 @@ impl Marks {
         self.slots[slot as usize & 1]
     }
 
-    /// The slot is to be written anew.
+    /// Schedules a damaged slot to be rewritten.
     pub(super) fn replace(&mut self, slot: u64) {
         self.damaged = Some(slot);
         self.slots[slot as usize & 1] = None;
@@ -133,7 +134,7 @@ impl Marks {
     }
 }
 
-/// Reads the marks; a log without any has none.
+/// Reads the marks, if the file exists.
 pub(super) fn find_marks<D: Disk>(disk: &mut D, listed: bool) -> Result<FoundMarks, OpenError> {
     let mut found = FoundMarks::default();
     if !listed {
@@ -147,7 +148,7 @@ pub(super) fn find_marks<D: Disk>(disk: &mut D, listed: bool) -> Result<FoundMar
         let bytes = match read_past_errors(disk, file, slot * MARK_SLOT_BYTES, MARK_SLOT_BYTES) {
             Ok(bytes) => bytes,
             Err(error) => {
-                // One that cannot be read says nothing.
+                // Ignore an unreadable mark.
                 tracing::warn!(%error, slot, "a mark cannot be read");
                 found.damaged[slot as usize] = true;
                 continue;
@@ -162,7 +163,7 @@ pub(super) fn find_marks<D: Disk>(disk: &mut D, listed: bool) -> Result<FoundMar
                 }
             }
             MarkSlot::Empty => {}
-            // Not even zeros were written before the disk was full.
+            // The disk filled up before this slot was zeroed.
             MarkSlot::Damaged if bytes.is_empty() => {}
             MarkSlot::Damaged => found.damaged[slot as usize] = true,
             MarkSlot::Version(version) => {
@@ -174,8 +175,8 @@ pub(super) fn find_marks<D: Disk>(disk: &mut D, listed: bool) -> Result<FoundMar
     Ok(found)
 }
 
-/// Creates the file with empty slots, if there is none: zeros first, so that a mark changes no metadata. A full disk is no
-/// error: the log runs without marks until the next open.
+/// Creates the marks file if it is missing. It is zeroed first, so that marks change no file metadata. On a
+/// full disk, the log runs without marks until the next open.
 pub(super) fn create_marks<D: Disk>(disk: &mut D, found: &mut FoundMarks) -> Result<(), OpenError> {
     if found.file.is_some() {
         return Ok(());
@@ -191,7 +192,7 @@ pub(super) fn create_marks<D: Disk>(disk: &mut D, found: &mut FoundMarks) -> Res
         Ok(()) => found.file = Some(file),
         Err(error) if error.is_out_of_space() => {
             perform(disk, Op::Close { file })?;
-            // Where not even a name can be removed the file stays: empty slots, or none, say nothing.
+            // If even the unlink needs space, leave the file. Empty or missing slots are harmless.
             match perform(disk, Op::Unlink { name }) {
                 Err(error) if error.is_out_of_space() => {}
                 other => drop(other?),
@@ -210,8 +211,8 @@ fn write_slots<D: Disk>(disk: &mut D, file: FileId) -> Result<(), DiskError> {
 }
 
 impl<D: Disk> Wal<D> {
-    /// When [`Wal::submit`] wants to be called for the next mark, whatever else happens: 2 ms after the last write, else a
-    /// second after the last mark. `None` while one is under way or the log is poisoned.
+    /// When to call [`Wal::submit`] for the next mark: 2 ms after the last write, or one second after the
+    /// last mark. `None` while a mark is in flight or the log is poisoned.
     pub fn mark_due_nanos(&self) -> Option<u64> {
         let poisoned = matches!(self.health, Health::Poisoned(_));
         if poisoned || self.marks.file.is_none() || self.marks.in_flight.is_some() {
@@ -239,7 +240,7 @@ impl<D: Disk> Wal<D> {
 
     fn write_mark(&mut self, closed: bool, now_nanos: u64) {
         let Some(file) = self.marks.file else { return };
-        // The directory is that of the newest batch; it is of use if nothing is behind what is marked.
+        // The directory describes the newest batch, so include it only if that batch is durable.
         let at_rest = self.writes.is_empty() && self.open.is_none() && self.closed.is_empty();
         let previous = self.previous_batch.filter(|_| at_rest);
         let directory = if previous.is_some() { self.directory.finish() } else { &[] };
@@ -263,7 +264,7 @@ impl<D: Disk> Wal<D> {
 
     pub(super) fn on_marked(&mut self, completion: Completion, now_nanos: u64) {
         let Some((_, marked, len)) = self.marks.in_flight.take() else {
-            unreachable!("no mark is under way")
+            unreachable!("no mark is in flight")
         };
         let written = completion.written((self.marks.sequence & 1) * MARK_SLOT_BYTES, len);
         if let Some(buffer) = completion.buffer {
@@ -279,7 +280,7 @@ impl<D: Disk> Wal<D> {
                 self.last_write_nanos = Some(now_nanos);
                 self.stats.marks += 1;
             }
-            // The other slot stands, and what this one was to say is still to be said: not at once, the disk is full.
+            // The disk is full. The other slot is still valid, so retry later.
             Err(error) if error.is_out_of_space() => {
                 self.marks.not_before = now_nanos.saturating_add(RETRY_NANOS);
             }
@@ -287,7 +288,7 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// The last mark of an orderly end.
+    /// Writes the final mark of a clean shutdown.
     pub(super) fn mark_closed(&mut self, now_nanos: u64) -> Result<(), DiskError> {
         for last in [false, true] {
             while self.marks.in_flight.is_some() {

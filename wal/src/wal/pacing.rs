@@ -1,27 +1,27 @@
-//! When the open batch is worth a write by itself, in the middle of an owner's turn.
+//! Decides when to submit the open batch in the middle of the owner's turn.
 //!
-//! Without such writes all that is in flight falls into one batch, as soon as the owner once had nothing to do but wait for all of
-//! it, and from then on disk and processor work in turns. Too many of them cost CPU that the owner may lack: a write costs as much as
-//! appending a hundred entries, whatever its size.
+//! Without early submits, all appends in flight merge into one batch as soon as the owner has once waited for
+//! all of them. From then on the disk and the CPU take turns instead of overlapping. But too many submits
+//! waste CPU: a write of any size costs as much as a hundred appends.
 
-/// Fewer bytes are no write of their own even for an idle disk.
+/// The smallest early write, even on an idle disk.
 const IDLE_BYTES_MIN: u64 = 8 << 10;
-/// Fewer records and bytes are none while others are under way: they save less time.
+/// With other writes in flight, an early write saves less time, so it needs this many records or bytes.
 const BUSY_RECORDS_MIN: u32 = 256;
 const BUSY_BYTES_MIN: u64 = 64 << 10;
-/// So many writes, in hundredths, have to be under way on average for the disk to be what the owner waits for. Below that more
-/// of them would only cost CPU.
+/// The mean number of writes in flight, in hundredths, at which the disk counts as the bottleneck. Below it,
+/// more writes would only cost CPU.
 const BUSY_DEPTH_MIN: u64 = 150;
-/// All this is looked at over so many batches, or until the disk is idle.
+/// The measuring window, in batches. It also ends when the disk goes idle.
 const WINDOW_BATCHES: u32 = 16;
 
 #[derive(Debug)]
 pub(super) struct Pacing {
-    /// What was under way or full at once lately, divided among as many writes as may be under way and one that is being filled.
+    /// The recent peak of bytes in flight or queued, divided among the write slots and the open batch.
     part_bytes: u64,
-    /// Writes under way lately, on average, in hundredths.
+    /// The recent mean number of writes in flight, in hundredths.
     depth: u64,
-    /// Of the window: the most bytes at once, batches, what they took together, and since when.
+    /// The current window: peak bytes, batch count, total write time and start time.
     peak_bytes: u64,
     batches: u32,
     write_nanos: u64,
@@ -40,12 +40,12 @@ impl Pacing {
         }
     }
 
-    /// A batch was submitted; so many bytes are under way or full now.
+    /// Records a submit. `bytes` is the total now in flight or queued.
     pub(super) fn on_submitted(&mut self, bytes: u64) {
         self.peak_bytes = self.peak_bytes.max(bytes);
     }
 
-    /// A batch was written, in so much time; so many are still under way, of so many that may be.
+    /// Records a write that took `nanos`. `in_flight` of at most `writes_in_flight` writes remain.
     pub(super) fn on_written(&mut self, nanos: u64, in_flight: u32, writes_in_flight: u32, now_nanos: u64) {
         self.batches += 1;
         self.write_nanos = self.write_nanos.saturating_add(nanos);
@@ -55,12 +55,12 @@ impl Pacing {
         self.part_bytes = (self.peak_bytes / (u64::from(writes_in_flight) + 1)).max(IDLE_BYTES_MIN);
         let elapsed = now_nanos.saturating_sub(self.since_nanos).max(1);
         let depth = self.write_nanos.saturating_mul(100) / elapsed;
-        // The mean of about the last hundred and thirty batches, fewer if the disk was idle meanwhile.
+        // A moving average over about 130 batches, or fewer if the disk went idle.
         self.depth = self.depth - self.depth / 8 + depth.min(100 * u64::from(writes_in_flight)) / 8;
         (self.peak_bytes, self.batches, self.write_nanos, self.since_nanos) = (0, 0, 0, now_nanos);
     }
 
-    /// Whether an open batch of so many bytes and records had better go while so many writes are under way.
+    /// Whether to submit an open batch of this size while `in_flight` writes are pending.
     #[inline]
     pub(super) fn is_worth_a_write(&self, bytes: u64, records: u32, in_flight: u32) -> bool {
         let worth = in_flight == 0
@@ -87,7 +87,7 @@ mod tests {
         assert!(pace.is_worth_a_write(20 << 10, 10, 0), "the disk is idle, and a fifth is there");
         assert!(!pace.is_worth_a_write(19 << 10, 1_000, 0));
         assert!(!pace.is_worth_a_write(80 << 10, 1_000, 1), "one write at a time keeps up");
-        // Two are always under way: the owner waits for them.
+        // Two writes are always in flight, so the disk is the bottleneck.
         for _ in 0..200 {
             pace.on_submitted(100 << 10);
             now += 50_000;

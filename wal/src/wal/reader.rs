@@ -1,5 +1,5 @@
-//! Reading entries back: from batches that are still in memory, or from the disk, with the checksum of every record
-//! checked. A read of scattered entries has several reads of the disk under way.
+//! Reads entries from in-memory batches or from the disk, and verifies each record's checksum. Scattered
+//! entries are fetched with several concurrent disk reads.
 
 use std::collections::VecDeque;
 
@@ -14,13 +14,13 @@ use crate::format::{
     BLOCK, BatchHeader, Kind, Lsn, RECORD_ALIGN, Record, RecordFault, SegmentId, decode_record,
 };
 
-/// One read of the disk covers entries that lie within so many bytes.
+/// The maximum span of one disk read.
 const WINDOW_BYTES_MAX: u64 = 64 << 10;
-/// Bytes that are read and not wanted at most, between two entries of one window.
+/// The maximum gap between two entries in one window.
 const WINDOW_GAP_MAX: u64 = 12 << 10;
 /// Guess at the size of a record, for the end of a window.
 const RECORD_BYTES_GUESS: u64 = 1024;
-/// Windows of one read under way at once.
+/// The maximum windows in flight for one read.
 const WINDOWS_MAX: usize = 16;
 /// Bits of a token for the number of a window.
 const WINDOW_BITS: u32 = 24;
@@ -41,15 +41,16 @@ struct Window {
 struct ReadJob {
     token: u64,
     stream: StreamSlot,
-    /// Of the log itself, which rewrites the stream.
+    /// The log itself issued this read, to rewrite the stream.
     own: bool,
-    /// The stream was rewritten while this was read, or an entry is to be read again: windows under way are of no use.
+    /// The windows in flight are obsolete, because the stream was rewritten or an entry must be reread.
     stale: bool,
-    /// An entry whose record was damaged when it was read first: it is read again, alone.
+    /// An entry that failed its first read and is being reread on its own.
     tried: Option<u64>,
-    /// Of the scrubber: nothing is handed out, and damaged entries are passed over. What stands where they were.
+    /// Set for the scrubber's reads, which return nothing and skip damaged entries. Holds the kind of damage
+    /// that it saw.
     check: Option<DamageKind>,
-    /// Next entry to hand out.
+    /// The next entry to return.
     next: u64,
     /// Next entry to plan a window for.
     plan: u64,
@@ -58,31 +59,31 @@ struct ReadJob {
     bytes: u64,
     entries: Vec<(EntryHeader, Vec<u8>)>,
     windows: VecDeque<Window>,
-    /// Windows under way.
+    /// Windows in flight.
     pending: u32,
     next_window: u64,
     error: Option<ReadError>,
     ended: bool,
 }
 
-/// What a read of the log itself came to.
+/// The result of an internal read.
 type OwnDone = Result<Vec<(EntryHeader, Vec<u8>)>, ReadError>;
 
 /// All reads of a log.
 #[derive(Default)]
 pub(super) struct Reader {
-    /// Under way, by slot; `None` is free.
+    /// Active jobs by slot; `None` is a free slot.
     jobs: Vec<Option<ReadJob>>,
     /// Waiting for a slot.
     queue: VecDeque<ReadJob>,
     done: VecDeque<ReadDone>,
     own_done: Option<OwnDone>,
     reads_in_flight: u32,
-    /// Something can be done for some job.
+    /// Some job may be able to make progress.
     has_work: bool,
 }
 
-/// Jobs under way at once; further ones wait.
+/// The maximum number of active jobs. Further ones are queued.
 const JOBS_MAX: usize = 256;
 
 impl Reader {
@@ -110,7 +111,7 @@ impl Reader {
         self.has_work = true;
     }
 
-    /// A read of the log itself; one at a time.
+    /// Starts an internal read. Only one may run at a time.
     pub(super) fn begin_own(&mut self, stream: StreamSlot, first: u64, last: u64, bytes_max: u32) {
         self.begin(0, stream, first, last, bytes_max);
         if let Some(job) = self.queue.back_mut() {
@@ -118,7 +119,7 @@ impl Reader {
         }
     }
 
-    /// Reads entries to see whether they can be read: those that cannot are damaged from then on.
+    /// Reads entries only to verify them, and marks those that fail as damaged.
     pub(super) fn begin_check(&mut self, stream: StreamSlot, first: u64, last: u64, kind: DamageKind) {
         self.begin(0, stream, first, last, u32::MAX);
         if let Some(job) = self.queue.back_mut() {
@@ -126,12 +127,12 @@ impl Reader {
         }
     }
 
-    /// Whether nobody reads or wants to.
+    /// Whether no read is in flight or queued.
     pub(super) fn is_idle(&self) -> bool {
         self.reads_in_flight == 0 && self.queue.is_empty()
     }
 
-    /// Whether a read of the log's own has ended and was not taken.
+    /// Whether the result of an internal read is waiting.
     pub(super) fn has_own(&self) -> bool {
         self.own_done.is_some()
     }
@@ -161,7 +162,7 @@ impl Reader {
 
     fn finish(&mut self, job: ReadJob) {
         let result = match job.error {
-            // Damage that this read found is news, and worth more than what was read before it.
+            // Newly found damage takes priority over the entries read before it.
             Some(error) => match error {
                 ReadError::NotFound { .. } | ReadError::Damaged { .. } if !job.entries.is_empty() => {
                     Ok(job.entries)
@@ -202,21 +203,21 @@ impl ReadJob {
         }
     }
 
-    /// Leaves an entry out that was only to be checked.
+    /// Moves past an entry without returning it.
     fn pass(&mut self) {
         self.next += 1;
         self.plan = self.plan.max(self.next);
         self.ended |= self.next > self.last;
     }
 
-    /// Whether a record with so much payload would go over the bound.
+    /// Whether this payload would exceed `bytes_max`.
     fn over(&self, payload_bytes: usize) -> bool {
         !self.entries.is_empty() && self.bytes + payload_bytes as u64 > self.bytes_max
     }
 }
 
 impl<D: Disk> Wal<D> {
-    /// Does for all reads what can be done now.
+    /// Advances all reads as far as possible.
     pub(super) fn step_reads(&mut self) {
         if !self.reader.has_work {
             return;
@@ -258,13 +259,13 @@ impl<D: Disk> Wal<D> {
             break;
         }
         while !job.ended && !job.stale && job.windows.len() < WINDOWS_MAX && self.plan_window(slot, job) {}
-        // Entries may lie in a batch that the disk has at the moment: its completion stirs the reads, unless it failed.
+        // The entries may be in a batch in flight. Its completion wakes the reads, unless the write failed.
         if let (Health::Poisoned(error), true) = (&self.health, job.windows.is_empty()) {
             job.fail(ReadError::Disk(error.clone()));
         }
     }
 
-    /// Takes the next entry from a batch in memory, if it is there. Also ends the job if the entry is nowhere.
+    /// Takes the next entry from an in-memory batch, if possible. Ends the job if the entry does not exist.
     fn take_from_memory(&mut self, job: &mut ReadJob) -> bool {
         let lsn = match self.place_of(job.stream, job.next) {
             Place::At(lsn) => lsn,
@@ -303,14 +304,14 @@ impl<D: Disk> Wal<D> {
         let planned: u64 = job.windows.iter().map(|w| u64::from(w.len)).sum();
         let enough = !job.windows.is_empty() && (job.bytes + planned >= job.bytes_max || job.check.is_some());
         if job.plan > job.last || enough || self.reader.reads_in_flight >= self.options.reads_in_flight {
-            // A completion stirs the reads again.
+            // The next completion wakes the reads again.
             return false;
         }
         let stream = self.index.stream(job.stream);
-        // Repairs lie elsewhere than their neighbours, so a stream that has some is read entry by entry.
+        // Repairs are stored apart from their neighbours, so read such a stream entry by entry.
         let again = job.tried == Some(job.plan);
         let alone = again || self.losses.contains(job.stream);
-        // What is read again is read for itself: a neighbour's damage is not its own.
+        // A retry reads as little as possible, so that a neighbour's damage does not affect it.
         let guess = if again { 1 } else { RECORD_BYTES_GUESS };
         let Place::At(lsn) = self.place_of(job.stream, job.plan) else { return false };
         if lsn >= self.next_lsn || !matches!(self.batch_bytes_at(lsn), BatchBytes::OnDisk) {
@@ -323,7 +324,7 @@ impl<D: Disk> Wal<D> {
         let (first, mut last, mut end, mut previous) = (job.plan, job.plan, offset + guess, lsn);
         while last < job.last && !alone {
             let Some(next) = stream.lsn(last + 1) else { break };
-            // Of a stream that was moved in parts the next one may lie anywhere.
+            // In a relocated stream, the next entry may be anywhere.
             let same = next >= previous && next < segment.end;
             if !same || !matches!(self.batch_bytes_at(next), BatchBytes::OnDisk) {
                 break;
@@ -374,7 +375,7 @@ impl<D: Disk> Wal<D> {
         let (slot, window) = ((number >> WINDOW_BITS) as usize, number & ((1 << WINDOW_BITS) - 1));
         self.reader.reads_in_flight -= 1;
         self.reader.has_work = true;
-        // The owner must come back to `submit`, where the reads are taken further.
+        // The owner must call `submit` again to advance the reads.
         self.news = true;
         let Some(Some(job)) = self.reader.jobs.get_mut(slot) else { unreachable!("read {slot} has ended") };
         job.pending -= 1;
@@ -396,7 +397,7 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Hands out the entries of a window that arrived.
+    /// Decodes the entries of a completed window.
     fn consume(&mut self, slot: usize, job: &mut ReadJob, mut window: Window) {
         let (buffer, bytes) = match window.arrived.take() {
             Some(Ok(arrived)) => arrived,
@@ -449,7 +450,7 @@ impl<D: Disk> Wal<D> {
             return self.retry_or_report(job, &window, bad);
         }
         if let Some(len) = again {
-            // A record goes on behind the window: the same window once more, longer.
+            // A record extends past the window, so reread with a longer one.
             window.first = job.next;
             window.len = len;
             self.submit_window(slot, job, &window);
@@ -457,7 +458,8 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// The record of a job's next entry is damaged as it came: it is read once more, alone. Then it is damaged.
+    /// Rereads the job's next entry on its own after a first failure, and reports it as damaged after a
+    /// second.
     fn retry_or_report(&mut self, job: &mut ReadJob, window: &Window, bad: RecordDamage) {
         job.stale = true;
         if job.tried != Some(job.next) {
@@ -520,8 +522,8 @@ impl<D: Disk> Wal<D> {
             }
             Err(RecordFault::Short { bytes }) => {
                 let len = ((at + bytes) as u64).next_multiple_of(BLOCK);
-                // A length that leads out of the written part of the segment is damage, too; a read that came back short
-                // is the disk's failure.
+                // A length past the written part of the segment is damage too. A short read is a disk
+                // failure.
                 let short = data.len() < window.len as usize;
                 if !short && (len > limit || len <= u64::from(window.len)) {
                     Err(corrupt(0, 0))
@@ -534,13 +536,13 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// A write completed, so entries that were under way can be read.
+    /// Wakes the reads after a write completes, because its entries are now readable.
     pub(super) fn wake_reads(&mut self) {
         self.reader.has_work |= self.reader.jobs.iter().any(Option::is_some) || !self.reader.queue.is_empty();
     }
 }
 
-/// What stands in the block that a damaged record begins in.
+/// Classifies the block in which a damaged record starts.
 fn kind_at(data: &[u8], at: usize, window: &Window) -> DamageKind {
     let block = at / BLOCK as usize * BLOCK as usize;
     let Some(bytes) = data.get(block..block + BLOCK as usize) else { return DamageKind::Checksum };
@@ -560,7 +562,7 @@ struct RecordDamage {
 }
 
 enum EntryFault {
-    /// The record goes on: so many bytes of the window are needed.
+    /// The record extends past the window, which must grow to this length.
     Longer(u32),
     /// The entry is not where it was when the window was planned.
     Moved,

@@ -1,13 +1,17 @@
-//! Old segments: which are needed, what holds them, and how they become free.
+//! Reclaims old segments: finds what pins the oldest one and gets it out of the way.
 //!
-//! The log is a queue of segments: the oldest ones go when no stream needs a byte of them, and what is live and holds them
-//! is written again at the head. So whatever kills a record (an overwrite, a compaction, a rewrite) lies behind it in the log, and
-//! goes after it: no tombstone is given up before what it buries.
+//! The log is a queue of segments. The oldest is freed once no stream needs it, and live data that pins it is
+//! copied to the head. An overwrite, compaction or rewrite always comes after the records that it supersedes,
+//! so a tombstone is never freed before them.
 //!
-//! Streams that hold the oldest segment are first asked to compact ([`Wal::poll_pressure`]); what has not moved after a while,
-//! or at once when space is short, is rewritten (`rewrite.rs`). Then states and compaction marks that alone hold the segment are
-//! written again. When all that is durable a trim record says which segment is the first that is needed, and when that is durable,
-//! the files before it are free. `last_rewrites.rs` has the argument why recovery always finds one complete copy.
+//! 1. The owner is asked to compact the streams that pin the oldest segment ([`Wal::poll_pressure`]).
+//! 2. After a delay, or at once if space is short, the remaining entries are copied (`rewrite.rs`,
+//!    `relocate.rs`).
+//! 3. States and compaction records that still pin the segment are copied (`trim.rs`).
+//! 4. Once all that is durable, a trim record names the first needed segment. Once that is durable, the
+//!    earlier files are free.
+//!
+//! `recovery/rewrite_recovery.rs` explains why recovery always finds one complete copy.
 
 mod live_bytes;
 mod pressure;
@@ -26,30 +30,30 @@ use crate::disk::Disk;
 use crate::format::{BLOCK, Lsn, SegmentId};
 use crate::mutant;
 
-/// So many rounds are put off because they seem to free nothing before one is begun all the same.
+/// After this many rounds are postponed as unprofitable, one runs anyway.
 const TRIAL_AFTER: u32 = 16;
-/// Between two looks at all streams for segments that can be reclaimed, and more for each stream: looking takes a small part
-/// of the core's time whatever their number.
+/// The base interval between scans of all streams. It grows with the number of streams, so that scans take
+/// only a small share of the core's time.
 const RECLAIM_NANOS: u64 = 10_000_000;
 /// See [`RECLAIM_NANOS`].
 const RECLAIM_NANOS_PER_STREAM: u64 = 5_000;
-/// Between two rounds of which nothing comes, at most, while writers are about to be refused.
+/// The longest pause between fruitless rounds when writes are about to be refused.
 const CRITICAL_PAUSE_NANOS: u64 = 100_000_000;
-/// Requests to compact that wait for the owner at most; what finds no place is asked in the next round.
+/// The maximum number of queued compaction requests. The rest wait for the next round.
 const REQUESTS_MAX: usize = 4096;
 
-/// The streams that held the oldest segment when they were looked at, and about how many bytes of each are live.
+/// One attempt to free the oldest segment: the streams that pinned it, with their approximate live bytes.
 #[derive(Debug)]
 struct ReclaimRound {
     pub(super) oldest: SegmentId,
     pins: Vec<(StreamSlot, u64)>,
     since_nanos: u64,
-    /// One of them moved, by its owner or by a rewrite.
+    /// At least one stream was compacted or moved.
     moved_one: bool,
-    /// It was begun although it seemed to free nothing.
+    /// The round runs although it appears to free nothing.
     is_trial: bool,
-    /// Live bytes of those that are still to be rewritten. Writers are not kept off the room for them: the less of it there is, the
-    /// more haste is made.
+    /// Live bytes still to be rewritten. No room is set aside for them; instead, pressure rises as room
+    /// shrinks.
     pending_bytes: u64,
 }
 
@@ -58,36 +62,36 @@ struct ReclaimRound {
 struct CompactionRequest {
     stream: StreamSlot,
     bytes: u64,
-    /// As long as it has entries before this position.
+    /// The request stands while the stream has entries before this position.
     before: Lsn,
 }
 
-/// Everything about reclaiming.
+/// The state of reclaim.
 pub(super) struct Reclaim {
-    /// Bytes that reclaim may still take: all of the reserve.
+    /// Bytes that reclaim may still use, including the whole reserve.
     pub(super) room: u64,
     /// Something happened that may have freed a segment.
     pub(super) wanted: bool,
     next_scan_at: u64,
-    /// When streams may be asked again, if nothing came of the last time; else 0.
+    /// When the next round may start after a fruitless one; otherwise 0.
     next_round_at: u64,
-    /// A stream whose oldest entry was in the oldest segment when this was looked at last.
+    /// A stream that pinned the oldest segment at the last scan.
     pinned_by: Option<StreamSlot>,
     stage: TrimStage,
     /// Position of the newest trim record that is durable; 0 if there is none.
     pub(super) trimmed_at: Lsn,
     /// Last rewrites: one per stream at most.
     last_rewrites: Vec<LastRewrite>,
-    /// Streams that were moved in parts, and their newest record of that.
+    /// Relocated streams, with the position of their newest moved record.
     scattered: BTreeMap<u32, Lsn>,
-    /// Entries that were moved by themselves.
+    /// The number of entries relocated.
     moved_entries: u64,
-    /// Nothing is moved in parts.
+    /// Relocation is disabled.
     moves_whole_only: bool,
     requests: VecDeque<CompactionRequest>,
-    /// To move what holds the oldest segment would free nothing: whoever has entries is asked.
+    /// Moving the oldest segment's data would free nothing, so the next round asks every stream with entries.
     asks_all: bool,
-    /// So many rounds were put off for that, and after so many one is begun all the same.
+    /// The number of rounds postponed for that reason, and the count at which one runs anyway.
     postponed: u32,
     trial_after: u32,
     round: Option<ReclaimRound>,
@@ -122,12 +126,12 @@ impl Reclaim {
         }
     }
 
-    /// Streams that a trim record has to name which gives up what lies before `limit`.
+    /// The number of streams that a trim up to `limit` must list.
     fn named(&self, limit: Lsn) -> usize {
         self.last_rewrites.iter().filter(|rewrite| rewrite.dead_until >= limit).count() + self.scattered.len()
     }
 
-    /// Bytes that what is being rewritten still needs.
+    /// Bytes that the current round still has to rewrite.
     fn pending_bytes(&self) -> u64 {
         self.round.as_ref().map_or(0, |round| round.pending_bytes)
     }
@@ -139,32 +143,33 @@ impl Reclaim {
         self.last_rewrites.push(rewrite);
     }
 
-    /// An entry of a stream was moved by itself, to a position.
+    /// Records that one of a stream's entries was relocated to `at`.
     fn note_scattered(&mut self, stream: StreamSlot, at: Lsn) {
         if self.scattered.insert(stream.0, at).is_none() {
             self.last_rewrites.retain(|other| other.slot != stream);
         }
     }
 
-    /// Asks the owner of a stream that has entries before a position.
+    /// Asks the owner to compact a stream that has entries before a position.
     fn request(&mut self, stream: StreamSlot, bytes: u64, before: Lsn) {
         if self.requests.len() < REQUESTS_MAX {
             self.requests.push_back(CompactionRequest { stream, bytes, before });
         }
     }
 
-    /// Whether the owners have heard of everything.
+    /// Whether the owner has collected all requests.
     fn requests_delivered(&self) -> bool {
         self.requests.is_empty()
     }
 }
 
 impl<D: Disk> Wal<D> {
-    /// A stream that the owner is asked to compact, because its entries hold old segments, and about how many bytes of its
-    /// entries are in the log. Streams that are not compacted within [`Options::reclaim_patience_ms`](crate::Options) are
-    /// rewritten or, if they have more than [`Options::rewrite_bytes_max`](crate::Options), asked again and moved in parts when space is
-    /// short. Before writers are refused, and as long as they are, somebody is asked; if it would free nothing to move what holds the oldest
-    /// segment, all who have entries are.
+    /// Takes a request to compact a stream that pins old segments, with the approximate size of its entries.
+    ///
+    /// A stream that is not compacted within [`Options::reclaim_patience_ms`](crate::Options) is rewritten.
+    /// One larger than [`Options::rewrite_bytes_max`](crate::Options) is requested again instead, and moved
+    /// in parts when space is short. Requests always start before writes are refused, and continue while they
+    /// are. If moving the oldest segment's data would free nothing, every stream with entries is requested.
     pub fn poll_pressure(&mut self) -> Option<(StreamSlot, u64)> {
         loop {
             let CompactionRequest { stream, bytes, before } = self.reclaim.requests.pop_front()?;
@@ -174,10 +179,11 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Whether it is worth it to move what holds the oldest segment, and nothing else.
+    /// Whether moving only the oldest segment's live data is worthwhile.
     ///
-    /// What is live is only an estimate: a group may have written large entries first and many small ones since. So it is tried now and then
-    /// although it seems to free nothing, ever more seldom. A round that was begun for this goes on to its end.
+    /// Live bytes are an estimate: a stream may have written large entries first and many small ones since.
+    /// So an apparently unprofitable round is tried occasionally, with exponential backoff. A trial round
+    /// runs to completion.
     fn is_worth_moving(&mut self) -> bool {
         let (pressure, reclaim) = (self.pressure(), &mut self.reclaim);
         let Some(round) = &mut reclaim.round else { return false };
@@ -194,7 +200,7 @@ impl<D: Disk> Wal<D> {
             return true;
         }
         let has_room = streams * BLOCK + self.segments.segment_bytes <= reclaim.room;
-        // How large whole streams are is known: there is nothing to be tried.
+        // The sizes of whole streams are known, so they need no trial.
         round.is_trial = has_room && whole_bytes.is_none() && reclaim.postponed >= reclaim.trial_after;
         if round.is_trial {
             (reclaim.postponed, reclaim.trial_after) = (0, reclaim.trial_after.saturating_mul(2));
@@ -202,7 +208,7 @@ impl<D: Disk> Wal<D> {
         round.is_trial
     }
 
-    /// Where the oldest record of the stream's entries lies that is needed.
+    /// The position of the stream's oldest live entry record.
     fn first_needed(&self, stream: StreamSlot) -> Option<Lsn> {
         let entries = self.index.stream(stream);
         match self.reclaim.scattered.contains_key(&stream.0) {
@@ -211,30 +217,30 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// The newest record that a stream's entries ever had; `last_at` is its last entry's.
+    /// The position of the stream's newest entry record, given that of its last entry.
     fn newest_record(&self, stream: StreamSlot, last_at: Lsn) -> Lsn {
         self.reclaim.scattered.get(&stream.0).map_or(last_at, |moved_at| last_at.max(*moved_at))
     }
 
-    /// Where a rewrite began, as long as a copy of it is needed: the begin record is needed as well.
+    /// The position of a rewrite's begin record, which is needed as long as any of its copies is.
     fn begin_needed(&self, rewrite: &LastRewrite) -> Option<Lsn> {
         let first = self.first_needed(rewrite.slot)?;
         (rewrite.begin < first && first < rewrite.end).then_some(rewrite.begin)
     }
 
-    /// Whether the stream's entries, or the begin of the rewrite that copied them, hold the segments before a position.
+    /// Whether the stream needs an entry or a rewrite's begin record before this position.
     pub(super) fn pins(&self, stream: StreamSlot, before: Lsn) -> bool {
         self.first_needed(stream).is_some_and(|at| at < before) || self.pins_by_begin(stream, before)
     }
 
-    /// Whether the begin of the rewrite that copied a stream's entries lies before a position, and is needed.
+    /// Whether the stream needs a rewrite's begin record before this position.
     fn pins_by_begin(&self, stream: StreamSlot, before: Lsn) -> bool {
         let begin = |rewrite: &LastRewrite| self.begin_needed(rewrite).filter(|_| rewrite.slot == stream);
         self.reclaim.last_rewrites.iter().filter_map(begin).any(|begin| begin < before)
     }
 
-    /// When [`Wal::submit`] wants to be called for reclaim to go on, though nothing is appended. `None` if there is nothing to do
-    /// before something happens: an operation of the disk ends, or the owner comes.
+    /// When to call [`Wal::submit`] so that reclaim progresses without appends. `None` if it is waiting for a
+    /// disk completion or for the owner.
     pub fn reclaim_due_nanos(&self) -> Option<u64> {
         if self.retry_at.is_some() || matches!(self.health, super::Health::Poisoned(_)) {
             return None;
@@ -247,7 +253,7 @@ impl<D: Disk> Wal<D> {
         [scan_streams, round, self.rewrite_due_nanos()].into_iter().flatten().min()
     }
 
-    /// The round is over. If nothing came of it the next one has time: its owners were asked just now.
+    /// Ends the round. If it moved nothing, the next is delayed, because the owner was just asked.
     fn end_round(&mut self) {
         let Some(round) = self.reclaim.round.take() else { return };
         self.reclaim.wanted = true;
@@ -256,7 +262,8 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// To move anything would free nothing: only the owners can help, and are asked again later.
+    /// Postpones a round that would free nothing. Only compaction can help, so the owner is asked again
+    /// later.
     fn postpone_round(&mut self, now_nanos: u64) {
         self.reclaim.round = None;
         self.reclaim.next_round_at = now_nanos.saturating_add(self.pause_nanos());
@@ -264,7 +271,7 @@ impl<D: Disk> Wal<D> {
         self.reclaim.postponed = self.reclaim.postponed.saturating_add(1);
     }
 
-    /// Between two rounds of which nothing came.
+    /// The pause between fruitless rounds.
     fn pause_nanos(&self) -> u64 {
         match self.pressure() {
             Pressure::Critical => self.patience_nanos().min(CRITICAL_PAUSE_NANOS),
@@ -276,7 +283,7 @@ impl<D: Disk> Wal<D> {
         self.options.reclaim_patience_ms.saturating_mul(1_000_000)
     }
 
-    /// Whether streams might have to move and nobody was asked.
+    /// Whether there is space pressure but no round is running.
     fn needs_round(&self) -> bool {
         self.reclaim.round.is_none() && self.pressure() > Pressure::Low
     }
@@ -305,7 +312,7 @@ impl<D: Disk> Wal<D> {
             if round.oldest == oldest && round.pins.iter().any(|(stream, _)| self.pins(*stream, limit)) {
                 return;
             }
-            // Its room is free again.
+            // The round's streams no longer pin the segment.
             self.reclaim.round = None;
         }
         if now_nanos >= self.reclaim.next_round_at {
@@ -314,7 +321,7 @@ impl<D: Disk> Wal<D> {
         if self.segments.count() < 2 {
             return;
         }
-        // Before writers are refused the owners are asked, whatever is dead.
+        // Always ask the owner before writes are refused, even if nothing is dead.
         let asks = self.is_worth_rewriting()
             || (self.pressure() >= Pressure::Urgent && !mutant::PRESSURE_SILENT.on());
         if !asks && self.reclaim.pinned_by.is_some_and(|stream| self.pins(stream, limit)) {
@@ -337,7 +344,7 @@ impl<D: Disk> Wal<D> {
                 .min(stream.state_low().unwrap_or(head))
                 .min(stream.compacted_at.filter(|_| !mutant::TOMBSTONES_LOST.on()).unwrap_or(head));
         }
-        // What was moved in parts does not begin with its oldest record.
+        // A relocated stream's first entry may not be its oldest record.
         for slot in self.reclaim.scattered.keys().map(|slot| StreamSlot(*slot)) {
             let oldest = self.index.stream(slot).oldest_at().unwrap_or(head);
             let is_new = self.index.stream(slot).first_at().is_none_or(|first| first >= limit);
@@ -350,7 +357,7 @@ impl<D: Disk> Wal<D> {
         if !asks && !pins.is_empty() {
             return;
         }
-        // Rewrites that begin here, of which a copy is needed.
+        // Rewrites that begin in this segment and still have a live copy.
         let begun = |rewrite: &LastRewrite| {
             self.begin_needed(rewrite).filter(|&begin| begin < limit).map(|_| rewrite.slot)
         };
@@ -377,7 +384,7 @@ impl<D: Disk> Wal<D> {
 
     fn begin_round(&mut self, oldest: SegmentId, mut pins: Vec<(StreamSlot, u64)>, now_nanos: u64) {
         let mut pending_bytes = 0;
-        // Those that were asked before and have not listened are asked again.
+        // Requests that the owner has not collected are replaced.
         self.reclaim.requests.clear();
         let before = self.segments.front().map_or(self.next_lsn, |oldest| oldest.end);
         for (stream, bytes) in &mut pins {

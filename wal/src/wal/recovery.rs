@@ -1,4 +1,4 @@
-//! Opening a log: find its segments, follow the chain, tell a torn tail from damage, flush, and start afresh.
+//! Opens a log: lists its segments, replays the chain, flushes what was read and starts a fresh segment.
 
 mod chain;
 mod flush_recovered;
@@ -35,12 +35,12 @@ use crate::format::{
 };
 use crate::mutant;
 
-/// Largest budget that is taken by default.
+/// The upper limit of the default budget.
 const BUDGET_BYTES_MAX: u64 = 64 << 30;
 
 /// What the directory holds.
 struct Listing {
-    /// By incarnation, ascending.
+    /// Ascending by id.
     segments: Vec<SegmentFile>,
     unfinished: Vec<String>,
     marks: FoundMarks,
@@ -60,8 +60,9 @@ pub(super) fn open<D: Disk>(
     let judged = replay.records.finish(recovery);
     let segment_id = listing.segments.last().map_or(SegmentId::NONE, |f| f.segment_id).next();
     let mut segments = Segments::new(&options, budget_bytes, segment_id);
-    // From here on the directory is changed. What was read may have come from caches: it has to be on stable storage before
-    // anybody acts on it, and writes of a dead process have to be over before their places are used again.
+    // Changes to the directory start here. The recovered data may have come from caches, so it must be made
+    // durable before the owner acts on it. A dead process's writes must also finish before their blocks are
+    // reused.
     if !mutant::RECOVERY_UNFLUSHED.on() {
         flush_recovered(&mut disk, &listing, &replay)?;
     }
@@ -139,7 +140,7 @@ pub(super) fn open<D: Disk>(
         tracing::error!(%damage, "acknowledged bytes are damaged");
     }
     if let Some((segment, offset)) = &wal.recovered.cut {
-        tracing::info!(segment, offset, "the log ends here; what may lie behind was never acknowledged");
+        tracing::info!(segment, offset, "the log ends here; any later data was never acknowledged");
     }
     Ok(wal)
 }
@@ -149,7 +150,7 @@ fn check_options<D: Disk>(disk: &mut D, options: &Options) -> Result<u64, OpenEr
     let Options { segment_bytes, payload_bytes_max, .. } = *options;
     if !segment_bytes.is_multiple_of(BLOCK) || !(4 * BLOCK..=1 << 31).contains(&segment_bytes) {
         return fail(format!(
-            "segment_bytes is {segment_bytes}: a multiple of 4096 from 16384 to 2^31 is needed"
+            "segment_bytes is {segment_bytes}: it must be a multiple of 4096 from 16384 to 2^31"
         ));
     }
     let record = u64::from(payload_bytes_max)
@@ -163,7 +164,8 @@ fn check_options<D: Disk>(disk: &mut D, options: &Options) -> Result<u64, OpenEr
     if options.writes_in_flight == 0 || options.reads_in_flight == 0 || options.batch_bytes_max < BLOCK as u32
     {
         return fail(
-            "writes_in_flight and reads_in_flight are at least 1, batch_bytes_max at least 4096".to_owned(),
+            "writes_in_flight and reads_in_flight must be at least 1, and batch_bytes_max at least 4096"
+                .to_owned(),
         );
     }
     let budget = match options.budget_bytes {
@@ -192,7 +194,7 @@ fn list<D: Disk>(disk: &mut D) -> Result<Listing, OpenError> {
             Some(FileName::Unfinished) => listing.unfinished.push(name),
             Some(FileName::Segment(segment_id)) => {
                 if len < BLOCK || len % BLOCK != 0 {
-                    let why = format!("a segment of {len} bytes");
+                    let why = format!("{len} bytes is not a valid segment size");
                     return Err(OpenError::ForeignFile { name, why });
                 }
                 let opened = perform(disk, Op::Open { name: name.clone(), mode: OpenMode::ReadWrite })?;
@@ -205,16 +207,13 @@ fn list<D: Disk>(disk: &mut D) -> Result<Listing, OpenError> {
                 if let (Some(error), None) = (unreadable, &found.rebuilt)
                     && !reads_elsewhere(disk, &found)?
                 {
-                    // Nothing in the file is known: the device may be gone as a whole.
+                    // None of the file is readable; the whole device may have failed.
                     return Err(error.into());
                 }
                 if let (HeaderBlock::Foreign, None) = (&head, &found.rebuilt)
                     && !is_recycled(disk, &found)?
                 {
-                    return Err(OpenError::ForeignFile {
-                        name,
-                        why: "it does not begin like a segment".to_owned(),
-                    });
+                    return Err(OpenError::ForeignFile { name, why: "it has no segment header".to_owned() });
                 }
                 if let HeaderBlock::Version(found) = head {
                     return Err(OpenError::Version { segment: name, found, supported: FORMAT_VERSION });
@@ -228,7 +227,7 @@ fn list<D: Disk>(disk: &mut D) -> Result<Listing, OpenError> {
     Ok(listing)
 }
 
-/// A segment's first block, and why it cannot be read if that is so.
+/// Reads a segment's first block. Also returns the read error if the block is unreadable.
 fn read_head<D: Disk>(disk: &mut D, file: FileId) -> Result<(HeaderBlock, Option<DiskError>), DiskError> {
     let buffer = disk.buffer(BLOCK as usize);
     match perform(disk, Op::Read { file, offset: 0, buffer, len: BLOCK as u32 }) {
@@ -249,7 +248,7 @@ fn read_head<D: Disk>(disk: &mut D, file: FileId) -> Result<(HeaderBlock, Option
     }
 }
 
-/// The number of this log: all segments have the same, and the one that was asked for.
+/// Returns the log's id, after checking that all files agree with each other and with `wanted`.
 fn check_identity(listing: &Listing, wanted: u64, now_nanos: u64) -> Result<u64, OpenError> {
     let mut id = wanted;
     if let Some(mark) = &listing.marks.newest {
@@ -267,14 +266,14 @@ fn check_identity(listing: &Listing, wanted: u64, now_nanos: u64) -> Result<u64,
         }
         id = header.log_id;
         if header.segment_id > found.segment_id {
-            return foreign(format!("it was segment {}", header.segment_id.file_name()));
+            return foreign(format!("its header belongs to segment {}", header.segment_id.file_name()));
         }
         if header.segment_id == found.segment_id && header.segment_bytes != found.bytes {
             return foreign(format!("it has {} bytes and should have {}", found.bytes, header.segment_bytes));
         }
     }
     if id == 0 {
-        // A mix of the time, never 0: enough to tell two logs of one machine apart.
+        // A nonzero hash of the time is enough to distinguish the logs on one machine.
         id = now_nanos.wrapping_add(0x9E37_79B9_7F4A_7C15).wrapping_mul(0xBF58_476D_1CE4_E5B9) | 1;
     }
     Ok(id)
@@ -283,7 +282,7 @@ fn check_identity(listing: &Listing, wanted: u64, now_nanos: u64) -> Result<u64,
 /// Damaged entries, or those that may be lost: stream, first and last index.
 pub(crate) type Missing = Vec<(u64, u64, u64)>;
 
-/// Follows the whole log and judges its end, without changing anything: what opening does first.
+/// Runs the read-only part of opening: replays the whole log and checks its end.
 pub(crate) fn verify_log<D: Disk>(
     disk: &mut D,
     recovery: &mut dyn Recovery,
@@ -301,8 +300,8 @@ pub(crate) fn verify_log<D: Disk>(
     (replay.recovered, missing, outcome.err())
 }
 
-/// Removes files that a process left unfinished, as far as the file system has room to remove anything. The highest number
-/// among the names.
+/// Removes unfinished segment files, unless the file system is too full even for that. Returns their highest
+/// serial number.
 fn remove_unfinished<D: Disk>(disk: &mut D, names: &[String]) -> Result<u64, DiskError> {
     let mut highest = 0;
     for name in names {
@@ -316,11 +315,11 @@ fn remove_unfinished<D: Disk>(disk: &mut D, names: &[String]) -> Result<u64, Dis
     Ok(highest)
 }
 
-/// Sorts the files: segments that are kept, and spares: prepared and never used, cut away, superseded, or trimmed.
+/// Sorts the files into live segments and spares. A spare is unused, cut off, superseded or trimmed.
 fn retire(replay: &mut Replay, listing: &Listing, segments: &mut Segments) {
     let mut kept = std::mem::take(&mut replay.kept);
-    // A segment without a batch holds nothing, and its successor begins where it does. Its header alone says where the log
-    // ends, so it stays until the successor's is durable: a late write of a dead process may lie behind that end.
+    // An empty segment starts where its successor does. Only its header records where the log ends, and a
+    // dead process's late write may lie past that end. So keep it until the successor's header is durable.
     let mut held: Vec<SegmentId> = Vec::new();
     while let Some(last) = kept.pop_if(|s| s.start == s.end) {
         held.push(last.segment_id);
@@ -328,8 +327,8 @@ fn retire(replay: &mut Replay, listing: &Listing, segments: &mut Segments) {
             replay.chain.crc = Some(header.previous_crc);
         }
     }
-    // A trim record behind the end that was found is true, and is not part of the log: before the next one is durable, the
-    // segments stay.
+    // A trim record past the end of the log is true but not part of the log. Keep its segments until a new
+    // one is durable.
     let (_, first_live) = replay.records.rewrites.counted(replay.chain.lsn);
     kept.splice(0..0, std::mem::take(&mut replay.skipped));
     kept.retain(|s| s.segment_id >= first_live.max(replay.needed));
@@ -349,19 +348,19 @@ fn header_of(listing: &Listing, segment_id: SegmentId) -> Option<SegmentHeader> 
     listing.segments.iter().find(|f| f.segment_id == segment_id).and_then(SegmentFile::header).copied()
 }
 
-/// Prepares segments and starts the first one: its header, durable, makes the end that was found final.
+/// Prepares segments and starts the first. Once its header is durable, the recovered end is final.
 fn start<D: Disk>(wal: &mut Wal<D>, listing: &Listing, now_nanos: u64) -> Result<(), OpenError> {
     let wanted = wal.options.segments_ahead.max(1);
     loop {
         if !wal.segments.is_active() && wal.segments.prepared_count() > 0 {
-            // Nothing is under way here: the next file is prepared only afterwards.
+            // No operation is in flight here, because the next file is prepared afterwards.
             if !move_tail(wal, &listing.segments)? {
                 wal.rotate(now_nanos);
             }
         }
         wal.maybe_prepare(now_nanos);
         let ready = wal.writes.is_empty() && wal.segments.prepared_count() >= wanted;
-        // On a full disk the log opens with what there is.
+        // On a full disk, open with the existing files.
         let blocked = wal.segments.is_idle() && (wal.writes.is_empty() || wal.retry_at.is_some());
         if blocked && !ready {
             resume_last(wal, &listing.segments)?;

@@ -1,4 +1,4 @@
-//! Segments: prepared in the background, started, reclaimed. The budget.
+//! The set of segment files: in use, prepared and spare.
 
 mod budget;
 mod prepare;
@@ -22,7 +22,7 @@ pub(super) struct Prepared {
     pub(super) bytes: u64,
 }
 
-/// A file whose content nobody needs.
+/// A file whose contents are no longer needed.
 #[derive(Clone, Debug)]
 pub(super) struct Spare {
     pub(super) name: String,
@@ -39,9 +39,9 @@ pub(super) struct Segments {
     active: bool,
     prepared: VecDeque<Prepared>,
     pub(super) spares: VecDeque<Spare>,
-    /// Spares from when the next segment's header is durable.
+    /// Files that become spares once the next segment's header is durable.
     pub(super) held: Vec<Spare>,
-    /// Names to be removed: spares that nobody will need.
+    /// Close and unlink operations in flight for unneeded files.
     removals: u32,
     phase: PreparePhase,
     next_id: SegmentId,
@@ -49,10 +49,10 @@ pub(super) struct Segments {
     ahead: u32,
     pub(super) segment_bytes: u64,
     pub(super) budget_bytes: u64,
-    /// A log that was given less than it has may grow to this, to come down from there: what gives up old entries is written as well. It goes
-    /// down with the log. 0 within the budget.
+    /// A temporary limit for a log that opened over its budget, because shrinking needs writes too. It falls
+    /// as the log shrinks. 0 if the log opened within the budget.
     over_bytes: u64,
-    /// Set while the disk has no room for another segment: the time of the next try.
+    /// While the disk has no room for another segment, the time of the next attempt.
     pub(super) blocked_until: Option<u64>,
     zeros: Option<Buffer>,
 }
@@ -92,7 +92,7 @@ impl Segments {
     pub(super) fn batch_bytes_max(&self) -> usize {
         capacity(self.segment_bytes) as usize
     }
-    /// Bytes left for batches in the segment that is written.
+    /// Bytes left for batches in the active segment.
     pub(super) fn active_room(&self) -> u64 {
         match (self.active, self.last()) {
             (true, Some(last)) => (last.bytes - last.offset(last.end)).saturating_sub(seal_bytes(last.bytes)),
@@ -105,24 +105,24 @@ impl Segments {
     pub(super) fn prepared_count(&self) -> u32 {
         self.prepared.len() as u32
     }
-    /// The next segment, with its header.
+    /// Makes a prepared file the active segment.
     pub(super) fn start(&mut self, prepared: Prepared, header: SegmentHeader) {
         let Prepared { segment_id, file, bytes } = prepared;
         let segment = Segment::empty(segment_id, file, bytes, header.start);
         self.push(Segment { header: Some(header), ..segment });
         self.active = true;
     }
-    /// The last segment takes batches again, if it has room for any.
+    /// Reactivates the last segment, if it has room for a batch.
     pub(super) fn resume(&mut self) -> bool {
         self.active = true;
         self.active = self.active_room() >= BLOCK;
         self.active
     }
-    /// The last segment takes no batches.
+    /// Deactivates the last segment.
     pub(super) fn suspend(&mut self) {
         self.active = false;
     }
-    /// A segment behind the others.
+    /// Appends a segment to the list.
     pub(super) fn push(&mut self, segment: Segment) {
         assert!(segment.segment_id > self.last_id(), "segments are numbered in order");
         self.used_bytes += segment.bytes;
@@ -136,7 +136,7 @@ impl Segments {
     pub(super) fn next_prepared(&self) -> Option<Prepared> {
         self.prepared.front().copied()
     }
-    /// The next prepared file has taken over the batches of the last segment, and is active.
+    /// Replaces the last segment with the prepared file that its batches were copied to, and activates that.
     pub(super) fn replace_last(&mut self, prepared: Prepared, header: SegmentHeader, end: Lsn) {
         assert!(!self.active, "a segment that is written is not moved");
         self.prepared.pop_front();
@@ -154,24 +154,24 @@ impl Segments {
             last.end = end;
         }
     }
-    /// The first segment behind an incarnation that has a batch before a position.
+    /// The first segment after `segment_id` that has a batch before `before`.
     pub(super) fn begun_after(&self, segment_id: SegmentId, before: Lsn) -> Option<&Segment> {
         let number = self.list.partition_point(|s| s.segment_id <= segment_id);
         self.list.iter().skip(number).find(|s| s.start < before && s.start < s.end)
     }
-    /// A segment and the one behind it.
+    /// A segment and its successor.
     pub(super) fn with_next(&self, segment_id: SegmentId) -> Option<(&Segment, Option<&Segment>)> {
         let number = self.list.partition_point(|s| s.segment_id < segment_id);
         let segment = self.list.get(number).filter(|s| s.segment_id == segment_id)?;
         Some((segment, self.list.get(number + 1)))
     }
-    /// The last segment has got its seal.
+    /// Records that the last segment is sealed.
     pub(super) fn note_seal(&mut self) {
         if let Some(last) = self.list.back_mut() {
             last.seal = Seal::Written;
         }
     }
-    /// Names of unfinished files begin behind this number: an earlier process left some that could not be removed.
+    /// Skips the serial numbers of unfinished files that an earlier process left and that may still exist.
     pub(super) fn skip_serials(&mut self, serial: u64) {
         self.serial = self.serial.max(serial);
     }
@@ -181,7 +181,7 @@ impl Segments {
     pub(super) fn is_active(&self) -> bool {
         self.active
     }
-    /// Takes the next so many bytes of the active segment, which has them.
+    /// Allocates the next `bytes` of the active segment, which must have room.
     pub(super) fn place(&mut self, bytes: u64) -> (FileId, SegmentId, u64) {
         let last = self.list.back_mut().expect("a segment is active");
         let offset = last.offset(last.end);
@@ -212,7 +212,7 @@ impl Segments {
     pub(super) fn count(&self) -> usize {
         self.list.len()
     }
-    /// The first segment that is needed if nothing before a position is; the last one always is.
+    /// The first segment with data at or after `low`. The last segment is always needed.
     pub(super) fn first_needed(&self, low: Lsn) -> SegmentId {
         let last = self.last_id();
         let sealed = self.list.iter().filter(|s| s.segment_id < last);
@@ -222,7 +222,7 @@ impl Segments {
         let number = self.list.partition_point(|s| s.segment_id < segment_id);
         self.list.get(number).map_or(Lsn(0), |s| s.start)
     }
-    /// The batch just placed has so many entries.
+    /// Adds the entry counts of the batch just placed.
     pub(super) fn count_entries(&mut self, entries: u32, dead: u32, live_bytes: u64) {
         if let Some(last) = self.list.back_mut() {
             last.entries += entries;
@@ -230,7 +230,8 @@ impl Segments {
             last.live_bytes += live_bytes;
         }
     }
-    /// The entry at a position, of about so many bytes, does not count any more. False if it lies in no segment yet.
+    /// Counts the entry at `lsn`, of approximately `bytes`, as dead. Returns false if it is not in a segment
+    /// yet.
     pub(super) fn note_dead(&mut self, lsn: Lsn, bytes: u64) -> bool {
         let Some(number) = self.at(lsn) else { return false };
         let segment = &mut self.list[number];
@@ -251,13 +252,14 @@ impl Segments {
             segment.live_bytes += bytes;
         }
     }
-    /// About how many bytes of all segments but the last no stream's entries need.
+    /// The estimated dead bytes in all segments but the last.
     pub(super) fn dead_bytes(&self) -> u64 {
         let sealed = self.list.len().saturating_sub(1);
         self.list.iter().take(sealed).map(Segment::dead_bytes).sum()
     }
-    /// Whether there would be more room, by a quarter of a segment at least, if the oldest segment went after so many streams were moved:
-    /// what counts of them there or, if given, so many bytes. The rest of the active segment may be lost.
+    /// Whether moving `streams` streams out of the oldest segment would gain at least a quarter of a segment.
+    /// The cost is `whole_bytes` if given, otherwise the segment's live bytes. The rest of the active segment
+    /// may be wasted.
     pub(super) fn gains_by_moving(&self, streams: u64, whole_bytes: Option<u64>) -> bool {
         let (Some(oldest), true) = (self.front(), self.list.len() > 1) else { return false };
         // Each stream may take a batch of its own.

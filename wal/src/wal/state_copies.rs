@@ -1,22 +1,21 @@
-//! States in two places: what was put into a segment is copied once the next segment has begun, so that the damage of one
-//! block cannot make a stream forget its newest state. Until then the directory of the batch behind it tells that there was
-//! one.
+//! Keeps two copies of each state, so that one damaged block cannot destroy it. A state is copied once the
+//! next segment starts. Until then, the following batch's directory at least reveals its loss.
 
 use super::{StreamSlot, Wal};
 use crate::disk::Disk;
 use crate::format::{Kind, Lsn, RECORD_OVERHEAD_MAX, RecordHeader};
 use crate::mutant;
 
-/// Streams that are looked at in one turn at most.
+/// The maximum streams examined in one turn.
 const STREAMS_PER_TURN: u32 = 1024;
 
 impl<D: Disk> Wal<D> {
-    /// A segment has begun: states from before it are copied.
+    /// Starts copying older states after a new segment begins.
     pub(super) fn copy_states_from(&mut self, first: StreamSlot) {
         self.copy_from = Some(first);
     }
 
-    /// Copies states into the segment that is written, a bounded number at a time.
+    /// Copies a bounded number of states into the active segment.
     pub(super) fn copy_states(&mut self) {
         let Some(StreamSlot(from)) = self.copy_from else { return };
         let Some(limit) = self.segments.last().map(|s| s.start).filter(|_| self.segments.is_active()) else {
@@ -38,7 +37,8 @@ impl<D: Disk> Wal<D> {
         self.copy_from = ((to as usize) < self.index.streams.len()).then_some(StreamSlot(to));
     }
 
-    /// Writes a stream's state once more, in another batch than the record that stays: one damaged block must not take both.
+    /// Copies a stream's state into a different batch from the surviving record, so that one damaged block
+    /// cannot destroy both.
     pub(super) fn copy_state(&mut self, slot: StreamSlot) -> Lsn {
         let stream = self.index.stream(slot);
         let is_in_open = |at: Lsn| self.open.as_ref().is_some_and(|batch| at >= batch.lsn);

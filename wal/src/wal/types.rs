@@ -1,8 +1,8 @@
-//! What the log takes and answers: settings, headers, errors, reports.
+//! The log's public types: options, headers, errors and reports.
 
 use crate::disk::DiskError;
 
-/// A stream of records (one Raft group); the number on disk.
+/// The on-disk id of a stream of records, such as one Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(pub u64);
 
@@ -10,20 +10,21 @@ pub struct StreamId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamSlot(pub u32);
 
-/// Names a write: what was appended under a ticket is durable once [`Wal::durable`](crate::Wal::durable) is at or past it. Tickets are per batch,
-/// consecutive, and become durable in order.
+/// Identifies a batch. Its records are durable once [`Wal::durable`](crate::Wal::durable) reaches the ticket.
+/// Tickets are consecutive and become durable in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// What an entry record carries beside its payload. `tag` and `note` are the owner's: logdrive keeps the term in `tag` and
-/// `kind`-and-commit in `note`; the log compares neither.
+/// An entry's fields other than its payload. The log does not interpret `tag` or `note`; logdrive stores the
+/// term in `tag`, and the entry kind and commit index in `note`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryHeader {
-    /// Position in the stream. Writing an index at or below the last one replaces the stream's log from there on.
+    /// Position in the stream. Writing an index at or below the last one replaces the stream's log from there
+    /// on.
     pub index: u64,
-    /// The owner's.
+    /// Defined by the owner.
     pub tag: u64,
-    /// The owner's.
+    /// Defined by the owner.
     pub note: u64,
 }
 
@@ -32,38 +33,41 @@ pub struct EntryHeader {
 pub struct Options {
     /// Bytes of a segment file.
     pub segment_bytes: u64,
-    /// Durable writes under way at once.
+    /// The maximum number of concurrent durable writes.
     pub writes_in_flight: u32,
     /// A batch is closed at this size (one record may make it larger).
     pub batch_bytes_max: u32,
-    /// While a write is under way, a batch smaller than this waits for half the mean time of a write, or for a completion:
-    /// a write costs the same CPU whatever its size. It delays nothing while the disk is idle. 0, the default: never wait.
+    /// While a write is in flight, a smaller batch waits for a completion or for half the mean write time.
+    /// This saves CPU, because a write of any size costs the same. An idle disk is never kept waiting. The
+    /// default, 0, disables it.
     pub batch_bytes_min: u32,
     /// Largest payload of a record.
     pub payload_bytes_max: u32,
-    /// All segment files together, the reserve included. 0: a tenth of the file system, at most 64 GiB.
+    /// The limit for all segment files together, including the reserve. 0 means a tenth of the file system,
+    /// up to 64 GiB.
     pub budget_bytes: u64,
     /// Segments zeroed before the log opens, and kept ready in the background.
     pub segments_ahead: u32,
-    /// Segments kept ready at most, prepared or free to be used again; more than that are removed.
+    /// The maximum number of prepared and spare segments. Any more are removed.
     pub segments_ready_max: u32,
-    /// Bytes per second that the background may write to move live entries out of old segments. Not a limit when space is
-    /// about to end.
+    /// The rate limit for copying live entries out of old segments. It is lifted when space is nearly
+    /// exhausted.
     pub reclaim_bytes_per_s: u64,
-    /// Streams with more live bytes than this are not rewritten as a whole. Their owner is asked again to compact them
-    /// ([`Wal::poll_pressure`](crate::Wal::poll_pressure)), and when space is short they are moved in parts.
+    /// Streams with more live bytes than this are not rewritten as a whole. Their owner is asked again to
+    /// compact them ([`Wal::poll_pressure`](crate::Wal::poll_pressure)), and when space is short they are
+    /// moved in parts.
     pub rewrite_bytes_max: u64,
-    /// How long the owner has, after it was asked, before streams are rewritten; while space is short it has no time.
+    /// How long the owner has to compact a stream before it is rewritten. There is no delay when space is
+    /// short.
     pub reclaim_patience_ms: u64,
-    /// Reads of the disk under way at once. Further ones wait their turn.
+    /// The maximum number of concurrent disk reads. Further ones are queued.
     pub reads_in_flight: u32,
-    /// Bytes per second that the scrubber reads at most, to check sealed segments in the background. 0: it is off.
+    /// The read rate of the scrubber, which checks the log in the background. 0 disables it.
     pub scrub_bytes_per_s: u64,
-    /// Seconds from the beginning of one pass of the scrubber to that of the next, at least; the first begins so long after
-    /// opening.
+    /// The minimum time between the starts of two scrubber passes, and from open to the first.
     pub scrub_interval_s: u32,
-    /// A number that tells this log from others: every segment carries it, and a segment of another log is refused. 0: take
-    /// the directory's own; a new log gets one made from `now_nanos`.
+    /// The log's id. Every segment carries it, and segments of other logs are refused. 0 accepts the stored
+    /// id, or derives one from `now_nanos` for a new log.
     pub log_id: u64,
 }
 
@@ -89,8 +93,8 @@ impl Default for Options {
     }
 }
 
-/// Receives the recovered records in log order, while the log opens. A record at or below an index seen before replaces the
-/// stream from there on.
+/// Receives the recovered records in log order, while the log opens. A record at or below an index seen
+/// before replaces the stream from there on.
 pub trait Recovery {
     /// An entry.
     fn entry(&mut self, stream: StreamId, header: EntryHeader, payload: &[u8]);
@@ -98,37 +102,36 @@ pub trait Recovery {
     fn state(&mut self, stream: StreamId, state: &[u8]);
     /// Entries up to `index` are not needed any more.
     fn compacted(&mut self, stream: StreamId, index: u64);
-    /// Entries `first ..= last` of the stream were acknowledged and cannot be read: the bytes are damaged. Called in the order
-    /// of the log, in the place of the [`Recovery::entry`] calls that are missing: it replaces the stream from `first` on as
-    /// they would have, and comes before every later entry of the stream. They stay members of the log: reads of them answer
-    /// [`ReadError::Damaged`], [`Wal::repair`](crate::Wal::repair) fills them, and every open calls this again until they are
-    /// filled, replaced or compacted.
+    /// Entries `first ..= last` were acknowledged but are damaged. This call takes the place of their
+    /// [`Recovery::entry`] calls in log order, and likewise replaces the stream from `first` on. The entries
+    /// remain part of the log, and reads fail with [`ReadError::Damaged`]. Every open reports them until they
+    /// are repaired ([`Wal::repair`](crate::Wal::repair)), replaced or compacted.
     ///
-    /// `last == u64::MAX`: the stream is *tainted*. Entries from `first` on, any number of them or none, may have been
-    /// acknowledged and lost, and nothing on the disk tells. Called after the last record; each open calls it again until
+    /// If `last` is `u64::MAX`, the stream is *tainted*: it may have lost any number of acknowledged entries
+    /// from `first` on. That call comes after the last record, at every open until
     /// [`Wal::heal`](crate::Wal::heal).
     fn damaged(&mut self, stream: StreamId, first: u64, last: u64) {
         let _ = (stream, first, last);
     }
-    /// An entry that an earlier [`Recovery::damaged`] named, as [`Wal::repair`](crate::Wal::repair) has filled it since. It
-    /// replaces nothing behind it. Called in the order of the log: entries behind it have come before.
+    /// An entry from an earlier [`Recovery::damaged`] call that [`Wal::repair`](crate::Wal::repair) has since
+    /// restored. It arrives in log order, so later entries may precede it, and it does not replace them.
     fn repaired(&mut self, stream: StreamId, header: EntryHeader, payload: &[u8]) {
         let _ = (stream, header, payload);
     }
-    /// Acknowledged bytes were lost in this place, and nothing says what they were: entries that have come so far may have been replaced
-    /// there. Whether any were is told by [`Recovery::damaged`], after the last record. Until then a later record that calls an index
-    /// committed may mean what stood in its place.
+    /// Acknowledged data of unknown content was lost here, and may have replaced entries replayed so far.
+    /// [`Recovery::damaged`] reports any such streams after the last record. Until then, a later commit index
+    /// may refer to a lost replacement rather than the replayed entry.
     fn unknown_lost_here(&mut self) {}
-    /// The newest state of the stream may be lost: what [`Recovery::state`] said last, if anything, may be an older one.
-    /// Called after the last record; each open calls it again until [`Wal::heal`](crate::Wal::heal).
+    /// The stream's newest state may be lost, so the last [`Recovery::state`] call, if any, may be stale.
+    /// Called after the last record, at every open until [`Wal::heal`](crate::Wal::heal).
     fn state_in_doubt(&mut self, stream: StreamId) {
         let _ = stream;
     }
-    /// Acknowledged bytes are lost and so is the knowledge whose they were: streams that the log has no record of may have
-    /// had some. The owner treats each of its streams that no other call has named as tainted and in doubt (after opening,
-    /// [`Wal::is_tainted`](crate::Wal::is_tainted) says so of them). Called after the last record.
+    /// Acknowledged data was lost, and may have belonged to streams with no surviving record. The owner must
+    /// treat every stream that no other call mentioned as tainted and in doubt;
+    /// [`Wal::is_tainted`](crate::Wal::is_tainted) does the same after open. Called after the last record.
     fn streams_unknown(&mut self) {}
-    /// So many bytes of so many are read, for progress.
+    /// Reports progress: `done` of `total` bytes have been read.
     fn progress(&mut self, done: u64, total: u64) {
         let _ = (done, total);
     }
@@ -144,7 +147,7 @@ pub enum OpenError {
     /// Bytes that were acknowledged are damaged. Nothing was truncated.
     #[error(
         "segment {segment}: damaged at byte {offset} (expected crc {expected_crc:#010x}, found {found_crc:#010x}), \
-             below {durable_end}, which was durable: acknowledged data is damaged. Nothing was changed. Replace this \
+             before the durable end at {durable_end}: acknowledged data is damaged. Nothing was changed. Replace this \
              node, or restore the file from the same disk"
     )]
     Corrupt {
@@ -161,7 +164,7 @@ pub enum OpenError {
     },
     /// A segment was written by another version of this software.
     #[error(
-        "segment {segment} has format version {found}, this software reads version {supported}. Nothing was changed. \
+        "segment {segment} has format version {found}, but this software reads version {supported}. Nothing was changed. \
              Use the version that wrote it"
     )]
     Version {
@@ -169,31 +172,31 @@ pub enum OpenError {
         segment: String,
         /// Its version.
         found: u32,
-        /// Ours.
+        /// The supported version.
         supported: u32,
     },
-    /// A file has the name of a segment and is none of this log.
+    /// A file is named like a segment but does not belong to this log.
     #[error(
-        "{name} does not belong to this log: {why}. Nothing was changed. Move it away, or name another directory"
+        "{name} does not belong to this log: {why}. Nothing was changed. Move it away, or use another directory"
     )]
     ForeignFile {
         /// File name.
         name: String,
-        /// What shows it.
+        /// The evidence.
         why: String,
     },
-    /// A segment that is needed is not there.
+    /// A required segment is missing.
     #[error(
-        "segment {segment} is missing, and nothing says that it was reclaimed. Nothing was changed. Restore the file, or \
+        "segment {segment} is missing, and there is no record that it was reclaimed. Nothing was changed. Restore the file, or \
              replace this node"
     )]
     MissingSegment {
         /// File name.
         segment: String,
     },
-    /// Bytes with a valid checksum make no sense: they were written by newer or faulty software.
+    /// A batch has a valid checksum but invalid contents. Newer or faulty software wrote it.
     #[error(
-        "segment {segment}: batch at byte {offset} is intact and cannot be understood ({why}). Nothing was changed"
+        "segment {segment}: batch at byte {offset} has a valid checksum but invalid contents ({why}). Nothing was changed"
     )]
     Malformed {
         /// File name.
@@ -203,9 +206,9 @@ pub enum OpenError {
         /// What was found.
         why: String,
     },
-    /// The owner cannot read what it wrote as a stream's state.
+    /// The owner cannot decode a stream's state.
     #[error(
-        "stream {stream}: its state has version {found}, this software reads version {supported}. Use the version that \
+        "stream {stream}: its state has version {found}, but this software reads version {supported}. Use the version that \
              wrote it"
     )]
     State {
@@ -213,13 +216,13 @@ pub enum OpenError {
         stream: u64,
         /// The version found; 0 if there is none.
         found: u8,
-        /// Ours.
+        /// The supported version.
         supported: u8,
     },
-    /// The options contradict each other.
-    #[error("the log's options are impossible: {why}")]
+    /// The options are invalid.
+    #[error("invalid log options: {why}")]
     Options {
-        /// Which.
+        /// The reason.
         why: String,
     },
 }
@@ -244,8 +247,8 @@ pub enum AppendError {
         /// The limit.
         limit: u64,
     },
-    /// The index leaves a gap behind the stream's last entry, or was compacted already.
-    #[error("entry {index} does not follow: the stream's entries are {first} to {last}")]
+    /// The index leaves a gap after the stream's last entry, or is already compacted.
+    #[error("entry {index} is out of order: the stream's entries are {first} to {last}")]
     OutOfOrder {
         /// The index offered.
         index: u64,
@@ -254,7 +257,7 @@ pub enum AppendError {
         /// The stream's last entry; `first - 1` if there is none.
         last: u64,
     },
-    /// A repair of an entry that is not missing.
+    /// The entry to repair is not damaged.
     #[error("entry {index} of stream {stream} is not damaged: there is nothing to repair")]
     NotDamaged {
         /// The stream.
@@ -262,9 +265,9 @@ pub enum AppendError {
         /// The index offered.
         index: u64,
     },
-    /// A repair of an entry that was repaired before and was damaged again: another one would not last either.
+    /// The entry was damaged again after a repair, so another repair would not last either.
     #[error(
-        "entry {index} of stream {stream} was repaired and was damaged again: the disk does not keep what is written to it. \
+        "entry {index} of stream {stream} was damaged again after a repair: the disk is losing data. \
              Replace the disk"
     )]
     RepairInVain {
@@ -273,12 +276,12 @@ pub enum AppendError {
         /// The index offered.
         index: u64,
     },
-    /// A write or sync failed: nothing later will be acknowledged. Restart is recovery.
+    /// A write or sync failed. Nothing more is acknowledged until the log is reopened.
     #[error("the log is poisoned: {0}")]
     Poisoned(DiskError),
 }
 
-/// Space, for limits and for people.
+/// The log's space usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
     /// Bytes of segment files in use (not counting ready ones).
@@ -287,23 +290,23 @@ pub struct Space {
     pub budget_bytes: u64,
 }
 
-/// How the log is.
+/// The log's health.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Health {
-    /// Runs.
+    /// The log is working normally.
     Running,
-    /// A write met a full disk; it is repeated at the same place until it succeeds. Reads go on.
+    /// The disk is full. Failed writes are retried in place until they succeed, and reads continue.
     OutOfSpace,
     /// A write or sync failed.
     Poisoned(DiskError),
 }
 
-/// A read that ended: entries in order from the first asked for; fewer than asked if `bytes_max` was reached.
+/// A completed read. It has fewer entries than requested if it reached `bytes_max`.
 #[derive(Debug)]
 pub struct ReadDone {
     /// As given to [`Wal::read`](crate::Wal::read).
     pub token: u64,
-    /// Headers and payloads, or why not (damage is named).
+    /// The headers and payloads in index order, or the error.
     pub result: Result<Vec<(EntryHeader, Vec<u8>)>, ReadError>,
 }
 
@@ -317,24 +320,22 @@ pub enum ReadError {
         /// The first missing index.
         index: u64,
     },
-    /// The entry was acknowledged, and its bytes were found damaged before: [`Wal::repair`](crate::Wal::repair) fills it.
-    #[error(
-        "entry {index} of stream {stream} is damaged and was not repaired yet: it has to come from another copy"
-    )]
+    /// The entry is already known to be damaged. [`Wal::repair`](crate::Wal::repair) restores it.
+    #[error("entry {index} of stream {stream} is damaged: it must be repaired from another copy")]
     Damaged {
         /// The stream.
         stream: u64,
         /// The first index that is missing.
         index: u64,
     },
-    /// The stored bytes are damaged, and were so when they were read once more. From now on the entry counts as damaged
+    /// The record failed two reads. The entry now counts as damaged
     /// ([`Wal::poll_damage`](crate::Wal::poll_damage)).
     #[error(
         "segment {segment}: the record at byte {offset} is damaged: {kind} (expected crc {expected_crc:#010x}, found \
-             {found_crc:#010x}). The entry has to come from another copy; look at the disk"
+             {found_crc:#010x}). The entry must be repaired from another copy; check the disk"
     )]
     Corrupt {
-        /// What stands there.
+        /// The kind of damage.
         kind: DamageKind,
         /// File name.
         segment: String,
@@ -355,13 +356,13 @@ pub enum ReadError {
 pub struct LostEntries {
     /// The stream.
     pub stream: StreamSlot,
-    /// The first of them.
+    /// The first damaged index.
     pub first: u64,
-    /// The last of them.
+    /// The last damaged index.
     pub last: u64,
     /// They were repaired before: [`Wal::repair`](crate::Wal::repair) refuses to do it again.
     pub came_back: bool,
-    /// Where, and what stands there.
+    /// The location and kind of the damage.
     pub place: Damage,
 }
 
@@ -374,7 +375,7 @@ pub struct Stats {
     pub write_bytes: u64,
     /// Records appended.
     pub records: u64,
-    /// Sum of the latencies of writes, in nanoseconds, and the age of the oldest one in flight is asked separately.
+    /// The total latency of completed writes, in nanoseconds.
     pub write_nanos: u64,
     /// Segments created by writing zeros.
     pub segments_created: u64,
@@ -382,15 +383,16 @@ pub struct Stats {
     pub segments_recycled: u64,
     /// Streams rewritten at the head of the log.
     pub rewrites: u64,
-    /// Rewrites given up because the stream was overwritten or compacted meanwhile, or could not be read, or had no room.
+    /// Rewrites abandoned because the stream changed, a read failed or space ran out.
     pub rewrites_abandoned: u64,
-    /// Rewrites not begun: the stream was too large for the options or for the room. Its owner was asked again.
+    /// Rewrites not started because the stream exceeded the size limit or the free space. Its owner was asked
+    /// again.
     pub rewrites_refused: u64,
     /// Bytes written by rewriting.
     pub rewritten_bytes: u64,
     /// Batches that were closed because they were full: the writes in flight were the bottleneck.
     pub batches_full: u64,
-    /// Appends refused for want of space.
+    /// Appends refused for lack of space.
     pub refused: u64,
     /// Writes repeated after the disk was full.
     pub writes_repeated: u64,
@@ -398,19 +400,19 @@ pub struct Stats {
     pub reads: u64,
     /// Marks written.
     pub marks: u64,
-    /// Bytes read by the scrubber, passes that it completed, and places that it found damaged.
+    /// Bytes read by the scrubber.
     pub scrub_bytes: u64,
-    /// Headers, seals and marks that it wrote again in their places.
+    /// Headers, seals and marks that the scrubber repaired in place.
     pub scrub_mended: u64,
-    /// See `scrub_bytes`.
+    /// Passes that the scrubber completed.
     pub scrub_passes: u64,
-    /// See `scrub_bytes`.
+    /// Damaged ranges that the scrubber found.
     pub scrub_damage: u64,
-    /// Reads of entries that were repeated because what came was damaged or the device refused.
+    /// Entry reads retried after a bad checksum or a media error.
     pub reads_repeated: u64,
 }
 
-/// What opening found, for people and tests.
+/// What recovery found, for operators and tests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovered {
     /// Segments read.
@@ -421,13 +423,13 @@ pub struct Recovered {
     pub records: u64,
     /// Bytes read in batches.
     pub bytes: u64,
-    /// Where a torn tail was cut: file name and byte offset. Nothing of it was ever acknowledged.
+    /// The file and byte offset where a torn tail was cut off. None of that tail was acknowledged.
     pub cut: Option<(String, u64)>,
-    /// Damage to what was acknowledged, in the order of the log.
+    /// Damage to acknowledged data, in log order.
     pub damage: Vec<Damage>,
 }
 
-/// A damaged place of what was acknowledged.
+/// A damaged range of acknowledged data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
     /// File name.
@@ -436,18 +438,17 @@ pub struct Damage {
     pub offset: u64,
     /// Bytes that are damaged or cannot be attributed; 0 for a segment's header alone.
     pub bytes: u64,
-    /// What stands there.
+    /// The kind of damage.
     pub kind: DamageKind,
     /// The stored checksum, if that is known.
     pub expected_crc: u32,
     /// The checksum of the bytes found.
     pub found_crc: u32,
-    /// Entries that are lost with it: stream, first and last index.
+    /// The lost entries: stream, first and last index.
     pub entries: Vec<(u64, u64, u64)>,
-    /// Streams that lost a state with it, not necessarily their newest one.
+    /// Streams that lost a state here, not necessarily their newest.
     pub states: Vec<u64>,
-    /// Whether this is all that is lost. If not, nothing tells what else the place held: streams without a later record may
-    /// have lost entries.
+    /// Whether these lists are complete. If not, any stream without a later record may have lost entries.
     pub is_exact: bool,
 }
 
@@ -463,13 +464,13 @@ impl std::fmt::Display for Damage {
             write!(f, "; stream {stream} lost a state")?;
         }
         if !self.is_exact {
-            write!(f, "; what else it held is not known")?;
+            write!(f, "; other records may be lost too")?;
         }
         Ok(())
     }
 }
 
-/// What stands in a damaged place.
+/// What was found in a damaged range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DamageKind {
@@ -477,19 +478,19 @@ pub enum DamageKind {
     Checksum,
     /// Zeros: the write never arrived.
     LostWrite,
-    /// What an earlier use of the file left there: the write never arrived.
+    /// Stale data from the file's previous use: the write never arrived.
     Recycled,
     /// A valid block of this segment that belongs elsewhere: it was written to the wrong place.
     Misdirected,
-    /// A valid block for this place that follows another predecessor.
+    /// A valid block for this position that links to a different predecessor.
     OtherHistory,
-    /// A segment's header; nothing else is lost with it.
+    /// A damaged segment header. No records are lost.
     Header,
-    /// The seal at the end of a segment; nothing else is lost with it.
+    /// A damaged seal at the end of a segment. No records are lost.
     Seal,
-    /// A slot of the marks; nothing else is lost with it.
+    /// A damaged mark slot. No records are lost.
     Mark,
-    /// The device cannot read the place (EIO and its like), and could not when asked again.
+    /// A persistent media error, such as EIO.
     Unreadable,
 }
 
@@ -498,12 +499,12 @@ impl std::fmt::Display for DamageKind {
         f.write_str(match self {
             DamageKind::Checksum => "the checksum is wrong",
             DamageKind::LostWrite => "zeros, the write was lost",
-            DamageKind::Recycled => "bytes of an earlier use of the file, the write was lost",
-            DamageKind::Misdirected => "a valid block that belongs elsewhere, misdirected",
-            DamageKind::OtherHistory => "a valid block that follows another predecessor",
-            DamageKind::Header => "the segment's header, nothing else",
-            DamageKind::Seal => "the segment's seal, nothing else",
-            DamageKind::Mark => "a mark, nothing else",
+            DamageKind::Recycled => "stale data from a recycled file, the write was lost",
+            DamageKind::Misdirected => "a misdirected block that belongs elsewhere",
+            DamageKind::OtherHistory => "a valid block that links to a different predecessor",
+            DamageKind::Header => "only the segment's header",
+            DamageKind::Seal => "only the segment's seal",
+            DamageKind::Mark => "only a mark",
             DamageKind::Unreadable => "the device cannot read it",
         })
     }

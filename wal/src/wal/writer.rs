@@ -1,4 +1,4 @@
-//! Group commit: batches and segment headers on their way to the disk, acknowledged in the order of the log.
+//! Group commit: submits batches and segment headers, and acknowledges them in log order.
 
 use super::batch::Batch;
 use super::{
@@ -16,14 +16,14 @@ use crate::mutant;
 
 /// How long the log waits before it repeats a write that found the disk full.
 pub(super) const RETRY_NANOS: u64 = 100_000_000;
-/// Batches that were cut short and wait, at most, and the room for entries that must be left when one is.
+/// Limits on injected batch cuts: the maximum queued batches, and the minimum room left for entries.
 const CUT_BATCHES_MAX: usize = 8;
 const CUT_ROOM_BYTES: u64 = 64 * BLOCK;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriteKind {
     Header,
-    /// The end of a segment: its last batch's directory once more.
+    /// The end of a segment, which holds its last batch's directory.
     Seal,
     Batch {
         ticket: Ticket,
@@ -35,11 +35,11 @@ enum WriteKind {
 enum WriteState {
     InFlight,
     Done,
-    /// The disk was full: to be written again, the same bytes at the same place.
+    /// The disk was full. The same bytes will be retried at the same offset.
     Repeat,
 }
 
-/// A write under way, or complete and waiting for one before it.
+/// A write that is in flight, or complete but waiting for an earlier one.
 #[derive(Debug)]
 pub(crate) struct PendingWrite {
     what: WriteKind,
@@ -48,7 +48,7 @@ pub(crate) struct PendingWrite {
     offset: u64,
     len: u32,
     lsn: Lsn,
-    /// Here only while the write waits to be repeated.
+    /// Present only while the write waits for a retry.
     buffer: Option<Buffer>,
     repeated: bool,
     submitted_nanos: u64,
@@ -62,7 +62,8 @@ impl PendingWrite {
 }
 
 impl<D: Disk> Wal<D> {
-    /// Whether the open batch is closed before it is full. Each batch begins a block of its own, for which there is room.
+    /// Whether fault injection closes the open batch early. That needs room, because each batch starts a new
+    /// block.
     #[inline(always)]
     pub(super) fn is_cut_here(&mut self) -> bool {
         if !self.disk.strikes(CUT_BATCH) || self.closed.len() >= CUT_BATCHES_MAX {
@@ -75,20 +76,20 @@ impl<D: Disk> Wal<D> {
         has_room
     }
 
-    /// A batch that is cut short takes up to a block more.
+    /// Charges the extra block that an early cut may waste.
     fn count_cut(&mut self) {
         let rooms =
             [&mut self.entry_room, &mut self.append_room, &mut self.reserve_room, &mut self.reclaim.room];
         rooms.into_iter().for_each(|room| *room = room.saturating_sub(BLOCK));
     }
 
-    /// Closes the open batch although it is not full, and opens one that has room for a record of so much payload.
+    /// Closes the open batch early, and opens one with room for this payload.
     pub(super) fn cut_batch(&mut self, payload_bytes: usize) {
         self.count_cut();
         self.next_batch(payload_bytes);
     }
 
-    /// Closes the open batch and opens one that has room for a record of so much payload.
+    /// Closes the open batch, and opens one with room for this payload.
     #[cold]
     pub(super) fn next_batch(&mut self, payload_bytes: usize) {
         if let Some(batch) = self.open.take() {
@@ -98,7 +99,8 @@ impl<D: Disk> Wal<D> {
         }
         let lsn = self.closed.back().map_or(self.next_lsn, Batch::end);
         let previous = self.previous_batch.replace(lsn);
-        // What the batch before it did is known by now, and is said again where that batch's damage does not reach.
+        // The previous batch's directory is now complete. Store it here, out of reach of damage to that
+        // batch.
         let directory = if previous.is_some() { self.directory.finish() } else { &[] };
         let need = BATCH_HEADER_BYTES + directory.len() + payload_bytes + 2 * RECORD_OVERHEAD_MAX;
         let limit = need.max(self.options.batch_bytes_max as usize).min(self.segments.batch_bytes_max());
@@ -117,9 +119,9 @@ impl<D: Disk> Wal<D> {
         self.next_ticket.0 += 1;
     }
 
-    /// Submits closed and open batches while fewer than `writes_in_flight` are under way; otherwise the open batch goes on
-    /// growing. Once per turn, after the turn's appends. Returns whether [`Wal::poll`] has news already: then do not sleep
-    /// before calling it, for the disk announces nothing twice.
+    /// Submits batches while fewer than `writes_in_flight` are in flight; otherwise the open batch keeps
+    /// growing. Call it once per turn, after the appends. If it returns true, call [`Wal::poll`] before
+    /// sleeping, because the disk does not signal a completion twice.
     pub fn submit(&mut self, now_nanos: u64) -> bool {
         if matches!(self.health, Health::Poisoned(_)) {
             return self.news;
@@ -143,8 +145,8 @@ impl<D: Disk> Wal<D> {
         self.news
     }
 
-    /// Whether an owner in the middle of a long turn had better call [`Wal::submit`] now and then go on: the disk is idle, or what
-    /// the owner waits for, and enough for a write is there.
+    /// Whether the owner should call [`Wal::submit`] in the middle of a long turn: enough data is ready for a
+    /// write, and the disk is either idle or the bottleneck.
     #[inline]
     pub fn wants_submit(&self) -> bool {
         let Some(open) = &self.open else { return false };
@@ -152,8 +154,9 @@ impl<D: Disk> Wal<D> {
             && self.pace.is_worth_a_write(open.len as u64, open.records, self.batches_in_flight)
     }
 
-    /// Takes the disk's completions, and gives it batches that are full; returns whether [`Wal::durable`] moved, a read ended,
-    /// an operation of the owner's ended or the health changed. Call [`Wal::submit`] afterwards, and both at least every 100 ms while the log is out of space.
+    /// Collects disk completions and submits full batches. Returns whether [`Wal::durable`] advanced, a read
+    /// or an owner's operation completed, or the health changed. Call [`Wal::submit`] afterwards. While the
+    /// log is out of space, call both at least every 100 ms.
     pub fn poll(&mut self, now_nanos: u64) -> bool {
         let mut completions = std::mem::take(&mut self.completions);
         self.disk.poll(&mut completions);
@@ -163,9 +166,9 @@ impl<D: Disk> Wal<D> {
         std::mem::take(&mut self.news)
     }
 
-    /// As [`Wal::poll`], but waits for a completion if there is no news and operations are under way. The clock is asked once
-    /// the wait is over: what completed meanwhile was not complete before. For programs without a loop of their own
-    /// (benchmarks, tools); never from a running core.
+    /// Like [`Wal::poll`], but blocks for a completion if there is nothing to report and operations are in
+    /// flight. It reads the clock after waiting, so that latencies include the wait. For programs without an
+    /// event loop, such as benchmarks and tools; never call it from a running core.
     pub fn wait(&mut self, now_nanos: impl FnOnce() -> u64) -> bool {
         if !self.news {
             self.wait_for_disk();
@@ -176,7 +179,7 @@ impl<D: Disk> Wal<D> {
         std::mem::take(&mut self.news)
     }
 
-    /// Gives the disk what cannot grow any more: it need not wait for the owner's turn to end.
+    /// Submits full batches, which need not wait for the end of the owner's turn.
     fn submit_full(&mut self, now_nanos: u64) {
         if self.closed.is_empty() || matches!(self.health, Health::Poisoned(_)) {
             return;
@@ -222,15 +225,15 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Whether the open batch, of so many bytes, had better grow a little. Its acknowledgement waits for the writes before it
-    /// anyway.
+    /// Whether to let a small open batch grow. Its acknowledgement has to wait for earlier writes anyway.
     fn worth_waiting(&self, bytes: usize, now_nanos: u64) -> bool {
         self.batches_in_flight > 0
             && bytes < self.options.batch_bytes_min as usize
             && now_nanos.saturating_sub(self.last_submit_nanos) < self.mean_write_nanos / 2
     }
 
-    /// Starts the next segment: its header goes out like a batch, and nothing behind it is acknowledged before it.
+    /// Starts the next segment. Its header is written like a batch, and nothing after it is acknowledged
+    /// first.
     pub(super) fn rotate(&mut self, now_nanos: u64) -> bool {
         let Some(prepared) = self.segments.take_prepared() else { return false };
         self.seal_segment(now_nanos);
@@ -257,14 +260,14 @@ impl<D: Disk> Wal<D> {
         true
     }
 
-    /// Writes the last batch's directory behind it, for the segment is full: with the copy in the next batch, which goes to
-    /// the next segment, it is in two places.
+    /// Ends a full segment with its last batch's directory. The next segment's first batch holds a second
+    /// copy.
     fn seal_segment(&mut self, now_nanos: u64) {
         let (true, Some(next)) = (self.segments.is_active(), self.closed.front().or(self.open.as_ref()))
         else {
             return;
         };
-        // The next batch would have been here, so the record fits as it is, position and all.
+        // The seal has the next batch's position, so that batch's directory record is valid here unchanged.
         let Some(last) = self.segments.last() else { return };
         let Ok(directory) = decode_record(&next.buffer.as_slice()[BATCH_HEADER_BYTES..next.len], None) else {
             unreachable!("the first record of a batch is its directory")
@@ -393,14 +396,14 @@ impl<D: Disk> Wal<D> {
         self.advance();
         let reads = self.stats.reads;
         self.step_reads();
-        // The disk gets them with the next `submit` or `poll`: the owner must not sleep before that.
+        // New reads reach the disk only with `submit` or `poll`, so the owner must not sleep.
         self.news |= self.stats.reads != reads;
     }
 
     fn on_written(&mut self, number: u64, completion: Completion, now_nanos: u64) {
         let place = number.checked_sub(self.first_write_number).and_then(|n| usize::try_from(n).ok());
         let Some(write) = place.and_then(|p| self.writes.get_mut(p)) else {
-            unreachable!("write {number} completed, the oldest under way is {}", self.first_write_number)
+            unreachable!("write {number} completed, the oldest in flight is {}", self.first_write_number)
         };
         let (what, len, offset) = (write.what, write.len, write.offset);
         match completion.written(offset, len) {
@@ -411,7 +414,7 @@ impl<D: Disk> Wal<D> {
                 self.stats.write_bytes += u64::from(len);
                 self.stats.write_nanos += nanos;
                 self.write_latency.record(nanos);
-                // The mean of about the last sixteen.
+                // A moving average over about sixteen writes.
                 self.mean_write_nanos = self.mean_write_nanos - self.mean_write_nanos / 16 + nanos / 16;
                 self.last_write_nanos = Some(now_nanos);
                 if matches!(what, WriteKind::Batch { .. }) {
@@ -471,7 +474,7 @@ impl<D: Disk> Wal<D> {
         self.update_room();
     }
 
-    /// The log position up to which everything is on disk or on its way, and the bytes of what waits to be repeated.
+    /// Where the submitted bytes at `lsn` can be read.
     pub(super) fn batch_bytes_at(&self, lsn: Lsn) -> BatchBytes<'_> {
         let after = self.writes.partition_point(|f| f.lsn <= lsn);
         for write in self.writes.iter().take(after).rev() {
@@ -495,22 +498,22 @@ impl<D: Disk> Wal<D> {
             return;
         }
         match &health {
-            Health::Running => tracing::info!("the log runs again"),
+            Health::Running => tracing::info!("the log accepts writes again"),
             Health::OutOfSpace => tracing::warn!(
                 used_bytes = self.segments.used_bytes(),
                 budget_bytes = self.segments.budget_bytes,
-                "the log is out of space: writes wait, reads go on"
+                "the log is out of space: writes wait, reads continue"
             ),
             Health::Poisoned(error) => {
-                tracing::error!(%error, "the log is poisoned: nothing more is acknowledged")
+                tracing::error!(%error, "the log is poisoned: no further writes will be acknowledged")
             }
         }
         self.health = health;
         self.news = true;
     }
 
-    /// A write or sync failed: what the disk holds is unknown, and asking again would not tell (a failed fsync marks pages
-    /// clean). Nothing later is acknowledged.
+    /// Stops all acknowledgements after a failed write or sync. The disk's contents are unknown, and a retry
+    /// would prove nothing, because a failed fsync marks pages clean.
     pub(super) fn poison(&mut self, error: DiskError) {
         self.set_health(Health::Poisoned(error));
         (self.entry_room, self.append_room, self.reserve_room, self.reclaim.room) = (0, 0, 0, 0);
@@ -523,8 +526,7 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// Writes a seal to the beginning of `out`: a header of which the fields that come from the directory's record are not set, and
-/// that record. Returns its bytes on disk.
+/// Encodes a seal into `out` from a partial header and a directory record. Returns its padded size.
 pub(super) fn put_seal(header: BatchHeader, record: &[u8], out: &mut [u8]) -> u32 {
     let length = BATCH_HEADER_BYTES + record.len();
     let padded = length.next_multiple_of(BLOCK as usize);
@@ -538,10 +540,10 @@ pub(super) fn put_seal(header: BatchHeader, record: &[u8], out: &mut [u8]) -> u3
 
 /// Where the bytes of a submitted batch are.
 pub(super) enum BatchBytes<'a> {
-    /// Complete: readable.
+    /// Written, so they can be read from the disk.
     OnDisk,
-    /// Waiting to be written again: the bytes from the position asked for.
+    /// Waiting for a retry. The slice starts at the requested position.
     InMemory(&'a [u8]),
-    /// The disk has them.
+    /// Being written; the disk owns the buffer.
     InFlight,
 }

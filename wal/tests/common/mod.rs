@@ -10,7 +10,7 @@ use logdrive_wal::{AppendError, Disk, EntryHeader, Options, Recovery, SimPlatter
 /// Tag, note and payload.
 pub(crate) type Entry = (u64, u64, Vec<u8>);
 
-/// What a log gave back.
+/// The streams that a log recovered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Streams {
     pub(crate) entries: BTreeMap<u64, BTreeMap<u64, Entry>>,
@@ -72,16 +72,16 @@ pub(crate) fn settle<D: Disk>(wal: &mut Wal<D>, now: &mut u64) {
     }
 }
 
-/// What a log gave back and what it told of damage.
+/// The streams that a log recovered, and the damage that it reported.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Told {
     pub(crate) streams: Streams,
-    /// Stream, first and last index, in the order told; tainted streams end at `u64::MAX`.
+    /// Stream, first and last index, in the order reported. Tainted streams end at `u64::MAX`.
     pub(crate) damaged: Vec<(u64, u64, u64)>,
     pub(crate) repaired: Vec<(u64, u64)>,
     pub(crate) in_doubt: Vec<u64>,
     pub(crate) unknown: bool,
-    /// Entries that had been told when it was said that nobody knows what was lost.
+    /// The number of entries replayed before each opaque hole.
     pub(crate) before_unknown: Vec<usize>,
 }
 
@@ -118,12 +118,12 @@ impl Recovery for Told {
 }
 
 impl Told {
-    /// Whether the log was found as if nothing had ever happened to it.
+    /// Whether recovery reported no losses.
     pub(crate) fn is_calm(&self) -> bool {
         self.damaged.is_empty() && self.in_doubt.is_empty() && !self.unknown
     }
 
-    /// Compares with what was written: no entry is wrong, and what is missing was told. Returns how many are missing.
+    /// Checks that no entry is wrong and that every missing one was reported. Returns how many are missing.
     pub(crate) fn missing(&self, model: &Streams, what: &str) -> usize {
         let mut missing = 0;
         for (stream, entries) in &model.entries {
@@ -178,7 +178,7 @@ pub(crate) fn batches(platter: &SimPlatter) -> Vec<(String, u64, u32)> {
     found.into_iter().map(|(_, name, offset, len)| (name, offset, len)).collect()
 }
 
-/// What is done to a log, to be done to its model when it was acknowledged.
+/// An operation on a log, applied to the model once it is acknowledged.
 #[derive(Clone, Debug)]
 pub(crate) enum Op {
     Append(u64, EntryHeader, Vec<u8>),
@@ -204,7 +204,7 @@ pub(crate) fn random(state: &mut u64, bound: u64) -> u64 {
     (*state >> 33) % bound
 }
 
-/// Appends an entry of so many bytes to a log and, if it is taken, to the model.
+/// Appends an entry of `len` bytes to the log and, if it is accepted, to the model.
 pub(crate) fn append<D: Disk>(
     wal: &mut Wal<D>,
     model: &mut Streams,

@@ -1,5 +1,5 @@
-//! What is known to be lost: damaged entries, streams that may have lost more than anybody can tell, and what has been
-//! repaired since. Empty on every sound log, and then it costs one comparison per append.
+//! Known losses: damaged entries, their repairs, and streams whose losses cannot be determined. In an
+//! undamaged log this is empty and costs one comparison per append.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,22 +13,22 @@ pub(crate) const VERDICT_TAINTED: u64 = 1;
 /// Bit of a verdict's note: the newest state may be lost.
 pub(crate) const VERDICT_STATE: u64 = 2;
 
-/// What nothing on the disk tells about a stream that may have lost something.
+/// Records that a stream may have lost data, where the disk cannot show exactly what.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::wal) struct Verdict {
     /// Entries from here on may be lost.
     pub(in crate::wal) tainted_from: Option<u64>,
     pub(in crate::wal) state: bool,
-    /// Where the record that says so is; `None` until it is written.
+    /// The position of the verdict's record; `None` until it is written.
     pub(in crate::wal) at: Option<Lsn>,
 }
 
-/// One stream.
+/// One stream's losses.
 #[derive(Debug, Default)]
 struct Loss {
-    /// Damaged entries, inclusive, ascending, apart from each other.
+    /// Damaged entries, as inclusive, ascending, non-adjacent ranges.
     ranges: Vec<(u64, u64)>,
-    /// Entries that were damaged and where their repair is.
+    /// Repaired entries and the positions of their repair records.
     repaired: BTreeMap<u64, Lsn>,
     /// Entries that were damaged again after they were repaired.
     failed_repairs: BTreeSet<u64>,
@@ -70,11 +70,11 @@ pub(in crate::wal) enum Place {
 #[derive(Debug, Default)]
 pub(in crate::wal) struct Losses {
     streams: BTreeMap<u32, Loss>,
-    /// Streams that the log never named may have lost something, too.
+    /// Streams with no surviving record may have lost data too.
     pub(in crate::wal) unknown: bool,
     /// Streams whose verdict waits to be written.
     unwritten: Vec<u32>,
-    /// A damaged place whose verdicts are those, to be noted behind them.
+    /// The hole that caused those verdicts. It is recorded as judged after they are written.
     pub(in crate::wal) judged: Option<(Lsn, Lsn)>,
 }
 
@@ -88,7 +88,7 @@ impl Losses {
         self.streams.contains_key(&slot.0)
     }
 
-    /// Whether something of a stream is missing still.
+    /// Whether a stream has unresolved losses.
     pub(super) fn is_open(&self, slot: StreamSlot) -> bool {
         let loss = self.streams.get(&slot.0);
         loss.is_some_and(|loss| {
@@ -96,7 +96,7 @@ impl Losses {
         })
     }
 
-    /// Entries `first ..= last` are damaged: the stream goes on behind them.
+    /// Marks `first ..= last`, the stream's newest entries, as damaged.
     pub(in crate::wal) fn damage(&mut self, slot: StreamSlot, first: u64, last: u64) {
         self.replaced(slot, first);
         let ranges = &mut self.streams.entry(slot.0).or_default().ranges;
@@ -111,13 +111,13 @@ impl Losses {
         self.damaged_to(slot, index).is_some()
     }
 
-    /// If an entry is missing: the last one that is missing in a row with it.
+    /// The end of the damaged range that contains `index`, if any.
     pub(in crate::wal) fn damaged_to(&self, slot: StreamSlot, index: u64) -> Option<u64> {
         let ranges = self.ranges(slot);
         ranges.iter().find(|&&(first, last)| (first..=last).contains(&index)).map(|&(_, last)| last)
     }
 
-    /// The record of one entry does not read any more. Whether it was a repair.
+    /// Marks one entry as damaged. Returns whether it had been repaired before.
     pub(in crate::wal) fn lose(&mut self, slot: StreamSlot, index: u64) -> bool {
         let loss = self.streams.entry(slot.0).or_default();
         let came_back = loss.repaired.remove(&index).is_some();
@@ -152,7 +152,7 @@ impl Losses {
         self.streams.get(&slot.0).map_or(&[], |loss| &loss.ranges)
     }
 
-    /// The entry is filled by the record at `lsn`.
+    /// Records that the entry was repaired at `lsn`.
     pub(in crate::wal) fn repaired(&mut self, slot: StreamSlot, index: u64, lsn: Lsn) {
         let loss = self.streams.entry(slot.0).or_default();
         loss.cut(index, index);
@@ -200,7 +200,7 @@ impl Losses {
         self.streams.get(&slot.0)?.verdict
     }
 
-    /// Adds to what is held against a stream.
+    /// Merges a verdict into the stream's existing one.
     pub(in crate::wal) fn add_verdict(&mut self, slot: StreamSlot, new: Verdict) {
         let loss = self.streams.entry(slot.0).or_default();
         let old = loss.verdict.unwrap_or(Verdict { tainted_from: None, state: false, at: None });
@@ -214,7 +214,7 @@ impl Losses {
         }
     }
 
-    /// As [`Losses::add_verdict`], unless a record says so much already.
+    /// Like [`Losses::add_verdict`], unless a written verdict already covers it.
     pub(in crate::wal) fn add_verdict_once(&mut self, slot: StreamSlot, new: Verdict) {
         let known = self.verdict(slot).is_some_and(|old| {
             let tainted = new.tainted_from.is_none_or(|n| old.tainted_from.is_some_and(|o| o <= n));
@@ -225,7 +225,7 @@ impl Losses {
         }
     }
 
-    /// The owner has dealt with the verdict.
+    /// Clears a verdict that the owner has resolved.
     pub(in crate::wal) fn heal(&mut self, slot: StreamSlot) {
         if let Some(loss) = self.streams.get_mut(&slot.0) {
             loss.verdict = None;
@@ -233,25 +233,25 @@ impl Losses {
         }
     }
 
-    /// Streams with a verdict, and what it is.
+    /// All streams with a verdict.
     pub(in crate::wal) fn verdicts(&self) -> impl Iterator<Item = (StreamSlot, Verdict)> {
         self.streams.iter().filter_map(|(slot, loss)| Some((StreamSlot(*slot), loss.verdict?)))
     }
 
-    /// The oldest verdict's record: it is needed until the owner has dealt with it.
+    /// The position of the oldest verdict record, which is needed until the owner resolves it.
     pub(in crate::wal) fn oldest_verdict(&self) -> Option<Lsn> {
         self.verdicts().filter_map(|(_, verdict)| verdict.at).min()
     }
 }
 
 impl<D: Disk> Wal<D> {
-    /// Fills one entry inside a damaged range ([`Recovery::damaged`](crate::Recovery::damaged)) and replaces nothing behind it:
-    /// `header` and payload are what a peer or a backup has at this index. Indexes can be filled in any order. It is durable
-    /// with the ticket; from then on reads give the entry, and opening tells it with
+    /// Restores one entry of a damaged range ([`Recovery::damaged`](crate::Recovery::damaged)) from a peer's
+    /// or a backup's copy. Later entries are unaffected, and entries may be repaired in any order. Once the
+    /// ticket is durable, reads return the entry and recovery reports it through
     /// [`Recovery::repaired`](crate::Recovery::repaired).
     ///
-    /// To give up the damaged entries instead, append at the first of them, which replaces the stream from there on, or compact
-    /// beyond them.
+    /// To discard damaged entries instead, compact past them, or append at the first one to replace the rest
+    /// of the stream.
     pub fn repair(
         &mut self,
         stream: StreamSlot,
@@ -277,11 +277,11 @@ impl<D: Disk> Wal<D> {
         Ok(ticket)
     }
 
-    /// Whether a stream that lost something may use the room that is kept for freeing segments, for records of `bytes` together (payloads
-    /// plus 64 for each). If so, they are taken until the next [`Wal::submit`].
+    /// Whether a stream with losses may use reclaim's reserve for records totalling `bytes` (payloads plus 64
+    /// each). If so, the log accepts them until the next [`Wal::submit`].
     ///
-    /// A lost entry cannot be moved. If the oldest segment of a full log has one, nothing becomes free before the owner has put the entry
-    /// back, replaced it, or compacted the stream beyond it.
+    /// A lost entry cannot be moved. If one pins the oldest segment of a full log, no space is freed until
+    /// the owner repairs, replaces or compacts it.
     #[cold]
     pub fn admit_repair(&mut self, stream: StreamSlot, bytes: u64) -> bool {
         if !self.losses.is_open(stream) || matches!(self.health, Health::Poisoned(_)) {
@@ -291,7 +291,7 @@ impl<D: Disk> Wal<D> {
         // Each batch begins with a directory.
         let batches = bytes / u64::from(self.options.batch_bytes_max) + 2;
         let bytes = bytes + batches * seal_bytes(self.segments.segment_bytes);
-        // What is live in the oldest segment has to be moved as well.
+        // Leave room to move the oldest segment's live data too.
         let kept = self.segments.segment_bytes / 4;
         let is_admitted = is_needed && bytes + kept <= self.reclaim.room;
         if is_admitted {
@@ -301,10 +301,10 @@ impl<D: Disk> Wal<D> {
         is_admitted
     }
 
-    /// The owner has dealt with a stream that was tainted or whose state was in doubt
-    /// ([`Recovery::state_in_doubt`](crate::Recovery::state_in_doubt), `last == u64::MAX` of
-    /// [`Recovery::damaged`](crate::Recovery::damaged)): later opens do not name it again. Put the state that settles it
-    /// first. Damaged ranges with an end are not meant: those are repaired.
+    /// Clears a stream's verdict, so that later opens no longer report it as tainted
+    /// ([`Recovery::damaged`](crate::Recovery::damaged) with `last == u64::MAX`) or in doubt
+    /// ([`Recovery::state_in_doubt`](crate::Recovery::state_in_doubt)). Write the state that resolves the
+    /// loss first. Bounded damaged ranges are unaffected; they need [`Wal::repair`].
     pub fn heal(&mut self, stream: StreamSlot) -> Result<Ticket, AppendError> {
         if self.losses.verdict(stream).is_none() {
             return Ok(self.last_ticket());
@@ -323,7 +323,7 @@ impl<D: Disk> Wal<D> {
         self.losses.ranges(stream)
     }
 
-    /// From which index on the stream may have lost entries that nothing tells of; see
+    /// The index from which the stream may have lost an unknown number of entries; see
     /// [`Recovery::damaged`](crate::Recovery::damaged).
     pub fn is_tainted(&self, stream: StreamSlot) -> Option<u64> {
         self.losses.verdict(stream)?.tainted_from
@@ -335,16 +335,16 @@ impl<D: Disk> Wal<D> {
         self.losses.verdict(stream).is_some_and(|verdict| verdict.state)
     }
 
-    /// The handle of a stream that the log did not know while it knows that it lost unknown streams.
+    /// Taints a newly seen stream, because the log may have lost all of its earlier records.
     #[cold]
     pub(in crate::wal) fn taint_new_stream(&mut self, slot: StreamSlot) {
         self.losses.add_verdict(slot, Verdict { tainted_from: Some(0), state: true, at: None });
         self.write_verdicts();
     }
 
-    /// Writes verdicts that are not on disk, so that they outlive what this process will write to their streams.
+    /// Writes pending verdicts, so that later writes to their streams do not hide the loss.
     pub(in crate::wal) fn write_verdicts(&mut self) {
-        // No segment is given up before they are written.
+        // No segment is freed until they are written, so they may use reclaim's reserve.
         let has_room = |wal: &Wal<D>| wal.reserve_room.max(wal.reclaim.room) >= RECORD_OVERHEAD_MAX as u64;
         while let Some(&slot) = self.losses.unwritten.last() {
             if !has_room(self) {

@@ -1,8 +1,8 @@
-//! Blocks without records of streams: the headers and seals of segments, and the marks. The scrubber looks at them as at
-//! everything else. Nothing is lost with one of them, but the next damage may need it, so it is written again in its place,
-//! with the bytes that it had (a header), that it would have today (a seal), or with the next mark.
+//! Scrubs and repairs metadata: segment headers, seals and marks.
 //!
-//! What is damaged again after that is not mended a second time: the disk does not keep what is written to it.
+//! These hold no records, but recovery from later damage may need them, so they are rewritten in place. A
+//! header gets its original bytes, a seal is rebuilt from the next segment, and a mark is replaced by the
+//! next mark. A part that is damaged again is not repaired twice; the disk counts as failing instead.
 
 use std::collections::BTreeSet;
 
@@ -18,12 +18,12 @@ use crate::wal::space::{Seal, seal_bytes};
 use crate::wal::writer::put_seal;
 use crate::wal::{CLASS_SCRUB, Damage, DamageKind, Wal, token};
 
-/// Parts that are remembered as told, and as mended.
+/// The maximum number of parts remembered as reported, and as repaired.
 const PARTS_MAX: usize = 4096;
-/// Reads and writes of parts have tokens of this number.
+/// The token number of metadata reads and writes.
 const TOKEN_NUMBER: u64 = 1;
 
-/// A block, or a few, that the log consists of beside its batches.
+/// One piece of metadata, one or a few blocks long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum MetadataPart {
     Mark(u64),
@@ -35,7 +35,7 @@ pub(super) enum MetadataPart {
 enum RepairPhase {
     Check,
     Recheck,
-    /// Reads the beginning of the next segment, which says what a seal would say.
+    /// Reads the start of the next segment, from which a seal can be rebuilt.
     ReadSource,
     /// Writes the part.
     Write,
@@ -45,19 +45,19 @@ enum RepairPhase {
 struct RepairTask {
     part: MetadataPart,
     phase: RepairPhase,
-    /// The last checksum of the chain in front of a seal, if it is known.
+    /// The chain's last checksum before the seal, if known.
     crc: Option<u32>,
     /// Number of the mark that a slot held when the read began.
     mark: Option<u64>,
-    /// The segment that the operation under way keeps from being given away.
+    /// The segment that the operation in flight protects from being recycled.
     held: Option<SegmentId>,
 }
 
-/// What the scrubber knows about parts.
+/// The scrubber's state for metadata.
 #[derive(Debug, Default)]
 pub(super) struct MetadataRepair {
     task: Option<RepairTask>,
-    /// Slots of the marks that were looked at in this pass.
+    /// The number of mark slots checked in this pass.
     pub(super) slots: u64,
     reported: BTreeSet<MetadataPart>,
     repaired: BTreeSet<MetadataPart>,
@@ -79,24 +79,24 @@ enum Read<'a> {
     Unreadable,
 }
 
-/// What a part turned out to be.
+/// The result of checking a part.
 enum CheckResult {
     Intact,
-    /// There is nothing that could be judged.
+    /// There is nothing to check it against.
     Inconclusive,
-    /// With the checksum stored and the one found, where that says something.
+    /// The stored and computed checksums, where they are meaningful.
     Damaged(u32, u32),
 }
 
 impl<D: Disk> Wal<D> {
-    /// Whether a seal may stand behind the batches of a segment, which end at `end`.
+    /// Whether a durable seal may follow a segment's batches, which end at `end`.
     pub(super) fn has_seal_at(&self, segment_id: SegmentId, end: Lsn) -> bool {
         let Some((segment, Some(next))) = self.segments.with_next(segment_id) else { return false };
-        // The seal is durable when a batch behind it is.
+        // The seal is durable once a later batch is.
         segment.seal != Seal::Missing && segment.end == end && next.start < self.durable_end
     }
 
-    /// Begins the next operation for the part that is looked at.
+    /// Starts the next operation for the current part.
     pub(super) fn step_part(&mut self) {
         let Some(mut task) = self.scrub.metadata.task.take() else { return };
         let begun = match (task.phase, task.part) {
@@ -121,7 +121,7 @@ impl<D: Disk> Wal<D> {
         };
         match begun {
             true => self.scrub.metadata.task = Some(task),
-            // Nobody needs it any more, or nothing is known of it.
+            // The part has been reclaimed, or its contents are unknown.
             false => self.finish_part(task.part),
         }
     }
@@ -135,7 +135,7 @@ impl<D: Disk> Wal<D> {
         true
     }
 
-    /// The file of a segment, which stays as long as the operation is under way.
+    /// Returns a segment's file, and protects it from being recycled until the operation completes.
     fn hold(&mut self, task: &mut RepairTask, segment_id: SegmentId) -> Option<FileId> {
         let segment = self.segments.by_id(segment_id)?;
         segment.readers += 1;
@@ -143,7 +143,7 @@ impl<D: Disk> Wal<D> {
         Some(segment.file)
     }
 
-    /// The header and the first batch of the segment behind the one that lost its seal.
+    /// Reads the header and first batch of the segment after the damaged seal.
     fn read_source(&mut self, task: &mut RepairTask, part: MetadataPart) -> bool {
         let MetadataPart::Seal(segment_id) = part else { return false };
         let Some((segment, Some(next))) = self.segments.with_next(segment_id) else { return false };
@@ -213,7 +213,7 @@ impl<D: Disk> Wal<D> {
             return self.finish_part(task.part);
         };
         if task.phase == RepairPhase::Check {
-            // The way from the medium may have done it: once more.
+            // The error may be transient, so read again.
             self.scrub.metadata.task = Some(RepairTask { phase: RepairPhase::Recheck, ..task });
             return;
         }
@@ -234,7 +234,7 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Names a damaged part. Whether it is to be mended: not if that was done before.
+    /// Reports a damaged part. Returns whether to repair it, which is false if it was repaired before.
     fn report_part(&mut self, part: MetadataPart, expected_crc: u32, found_crc: u32) -> bool {
         let (segment_id, kind) = match part {
             MetadataPart::Mark(_) => (SegmentId::NONE, DamageKind::Mark),
@@ -267,7 +267,7 @@ impl<D: Disk> Wal<D> {
         !came_back && self.scrub.metadata.repaired.len() < PARTS_MAX
     }
 
-    /// The beginning of the next segment was read: the seal that belongs in front of it is written.
+    /// Rebuilds the seal from the start of the next segment, and writes it.
     fn on_source(&mut self, task: RepairTask, completion: &Completion) {
         let MetadataPart::Seal(segment_id) = task.part else { return };
         let source = match (&completion.result, &completion.buffer) {
@@ -314,9 +314,9 @@ impl<D: Disk> Wal<D> {
             }
             // The next pass tries it again.
             Err(error) if error.is_out_of_space() => {}
-            // No record depends on it, so that the log goes on; but it is as if the damage had come back.
+            // No record depends on this part, so the log keeps running. Treat it as recurring damage.
             Err(error) => {
-                tracing::error!(%error, "a damaged part of the log cannot be written again");
+                tracing::error!(%error, "cannot rewrite a damaged segment header or seal");
                 self.scrub.metadata.repaired.insert(part);
                 self.report_part(part, 0, 0);
             }
@@ -330,7 +330,7 @@ impl<D: Disk> Wal<D> {
         self.stats.scrub_mended += 1;
     }
 
-    /// A part is done with; behind a header come the batches.
+    /// Finishes a part. After a header, the scrubber continues with the segment's batches.
     fn finish_part(&mut self, part: MetadataPart) {
         if let MetadataPart::Header(segment_id) = part {
             let header = self.segments.by_id(segment_id).and_then(|segment| segment.header);
@@ -355,7 +355,7 @@ impl<D: Disk> Wal<D> {
 
     fn check_header(&mut self, segment_id: SegmentId, read: &Read<'_>) -> CheckResult {
         let known = self.segments.by_id(segment_id).and_then(|segment| segment.header);
-        // One that was lost when the log was opened was named then, and nobody knows what it said.
+        // A header that was already lost at open was reported then, and its contents are unknown.
         let Some(known) = known else { return CheckResult::Inconclusive };
         match read {
             Read::Bytes(bytes) => match SegmentHeader::decode(bytes) {
@@ -368,8 +368,8 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// A seal that nobody knows of is missed only where something of it is left: an earlier process may have ended before it
-    /// came to write one.
+    /// A seal from an earlier process counts as damaged only if traces of it remain, because that process may
+    /// have stopped before writing it.
     fn check_seal(&mut self, segment_id: SegmentId, read: &Read<'_>) -> CheckResult {
         let Some(segment) = self.segments.by_id(segment_id) else { return CheckResult::Inconclusive };
         let Read::Bytes(bytes) = read else {
@@ -399,8 +399,8 @@ fn is_seal(bytes: &[u8], segment_id: SegmentId, end: Lsn) -> bool {
     })
 }
 
-/// Whether something is left there of such a seal that is not intact. A batch that was cut may stand there as well, and a seal of the
-/// file's former life.
+/// Whether these bytes are the remains of this segment's seal, as opposed to a truncated batch or a seal from
+/// the file's previous use.
 pub(in crate::wal) fn is_torn_seal(bytes: &[u8], segment_id: SegmentId, end: Lsn) -> bool {
     let word =
         |at: usize| bytes.get(at..at + 8).map(|word| u64::from_le_bytes(word.try_into().unwrap_or([0; 8])));
@@ -412,14 +412,14 @@ pub(in crate::wal) fn is_torn_seal(bytes: &[u8], segment_id: SegmentId, end: Lsn
     is_trace && !is_seal(bytes, segment_id, end)
 }
 
-/// The seal in front of a segment, of which the first bytes are at hand: its header, and the record of the directory.
+/// Rebuilds a seal's header and directory record from `source`, the first bytes of the next segment.
 fn seal_of(source: &[u8], segment_id: SegmentId, end: Lsn, crc: Option<u32>) -> Option<(BatchHeader, &[u8])> {
     let (block, batch) = source.split_at_checked(BLOCK as usize)?;
     let first = BatchHeader::decode(batch).filter(|first| first.lsn == end && !first.seal)?;
     first.check_header(batch).ok()?;
     let bytes = &batch[BATCH_HEADER_BYTES..];
     let record = decode_record(bytes, Some(end.plus(BATCH_HEADER_BYTES as u64))).ok()?;
-    // Without a directory a seal says nothing.
+    // A seal without a directory is useless.
     if record.header.kind != Kind::Directory || record.header.index == 0 {
         return None;
     }

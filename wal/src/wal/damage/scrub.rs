@@ -1,11 +1,13 @@
-//! The scrubber: reads the log again, at leisure, and checks every checksum in it, so that damage is found while there are other
-//! copies, and not when the last of them is needed.
+//! The scrubber rereads the log in the background and verifies every checksum, to find damage while other
+//! copies still exist.
 //!
-//! One read at a time, at a bounded rate, and only in turns in which no batch waits for a free write and nobody reads. A pass
-//! begins with the marks; then it goes from segment to segment, the one that is written included, as far as it is durable.
-//! Headers, seals and marks are the business of [`super::mend`]. Between them it walks from batch to batch as recovery does. What does not check is looked at once more; then it begins a *hole*, which ends
-//! where the next batch with an intact header begins. The records of entries in a hole are read one by one, as any reader would
-//! ([`super::reader`] judges them); states, compaction marks and verdicts in it are in memory and are written again.
+//! It issues one rate-limited read at a time, and only when no batch is waiting and no other read is active.
+//! A pass checks the marks, then each segment, including the durable part of the active one.
+//! [`super::metadata_repair`] handles headers, seals and marks.
+//!
+//! Within a segment it follows the batches as recovery does. A batch that fails twice starts a *hole*, which
+//! ends at the next intact batch. The entries in a hole are then checked one by one through the normal read
+//! path. Its states, compactions and verdicts are rewritten from memory.
 
 use std::collections::BTreeSet;
 
@@ -21,24 +23,24 @@ use crate::wal::{CLASS_SCRUB, Damage, DamageKind, Health, StreamSlot, Wal, token
 
 /// Bytes of one read, unless a batch is larger.
 const PIECE_BYTES: u64 = 128 << 10;
-/// Damage that waits for the owner, beyond which the scrubber waits, too.
+/// The scrubber pauses while this many reports are waiting for the owner.
 const UNREPORTED_MAX: usize = 256;
-/// Places that are remembered as told.
+/// The maximum number of holes remembered as reported.
 const KNOWN_MAX: usize = 4096;
 
-/// Where a walk through a segment stands.
+/// The progress of a walk through one segment.
 #[derive(Debug)]
 pub(super) struct Walk {
     pub(super) segment_id: SegmentId,
     /// Where the next batch begins.
     lsn: Lsn,
-    /// Where it ends: with the segment, or where that was not durable when it began.
+    /// The end of the segment's durable data when the walk began.
     end: Lsn,
-    /// Checksum that it names as its predecessor's, where that is known.
+    /// The predecessor checksum that the next batch must carry, if known.
     crc: Option<u32>,
-    /// Bytes that the next read has to have, for a batch larger than a piece.
+    /// The minimum length of the next read, for a batch larger than a piece.
     wanted: u64,
-    /// The place that was damaged when it was read first.
+    /// The position that has failed once and is being reread.
     tried: Option<Lsn>,
     hole: Option<DamagedRange>,
 }
@@ -51,31 +53,31 @@ struct DamagedRange {
     found_crc: u32,
 }
 
-/// What a batch's place holds.
+/// The result of checking one batch.
 enum BatchCheck {
-    /// An intact batch, of so many bytes, with this checksum.
+    /// An intact batch: its size and checksum.
     Batch(u64, u32),
-    /// The beginning of a batch of so many bytes.
+    /// Only the start of a batch of this size was read.
     Longer(u64),
-    /// Damage over so many bytes; more may follow.
+    /// Damage of at least this many bytes.
     Damage(u64, DamagedRange),
 }
 
-/// See the module.
+/// The scrubber's state.
 #[derive(Debug)]
 pub(in crate::wal) struct Scrub {
     bytes_per_s: u64,
     interval_nanos: u64,
     walk: Option<Walk>,
     pub(super) metadata: MetadataRepair,
-    /// Bytes of the read under way.
+    /// The size of the operation in flight.
     pub(in crate::wal) in_flight: Option<u64>,
-    /// The segment looked at last in this pass.
+    /// The last segment checked in this pass.
     pub(in crate::wal) after: SegmentId,
     /// When the next read may begin.
     due_nanos: u64,
     began_nanos: u64,
-    /// Where holes that were told begin.
+    /// The start positions of holes already reported.
     known: BTreeSet<Lsn>,
 }
 
@@ -89,14 +91,14 @@ impl Scrub {
             metadata: MetadataRepair::default(),
             in_flight: None,
             after: SegmentId::NONE,
-            // All has just been read.
+            // Recovery has just read everything.
             due_nanos: now_nanos.saturating_add(interval_nanos),
             began_nanos: now_nanos,
             known: BTreeSet::new(),
         }
     }
 
-    /// Looks at this segment next, whatever was planned: a read found damage in it.
+    /// Scrubs this segment next, because a read found damage in it.
     pub(in crate::wal) fn prioritise(&mut self, segment_id: SegmentId) {
         if self.walk.is_none() && !self.metadata.is_busy() {
             self.after = SegmentId(segment_id.0.saturating_sub(1));
@@ -106,12 +108,13 @@ impl Scrub {
 }
 
 impl<D: Disk> Wal<D> {
-    /// When [`Wal::submit`] wants to be called for the scrubber to go on. `None` while it is off, reads, or has to wait for others.
+    /// When to call [`Wal::submit`] so that the scrubber progresses. `None` while it is disabled, reading or
+    /// yielding to other work.
     pub fn scrub_due_nanos(&self) -> Option<u64> {
         self.may_scrub().then_some(self.scrub.due_nanos)
     }
 
-    /// Whether nobody else wants the disk's time.
+    /// Whether the scrubber is enabled and the disk is free for it.
     fn may_scrub(&self) -> bool {
         let disk_is_free = self.closed.is_empty() && self.retry_at.is_none() && self.reader.is_idle();
         let poisoned = matches!(self.health, Health::Poisoned(_));
@@ -122,7 +125,7 @@ impl<D: Disk> Wal<D> {
             && self.damage.unreported() < UNREPORTED_MAX
     }
 
-    /// Begins the next read, if it is time for it. After everything else that a turn submits.
+    /// Starts the next read if it is due. Runs after the turn's other submissions.
     pub(in crate::wal) fn maybe_scrub(&mut self, now_nanos: u64) {
         if now_nanos < self.scrub.due_nanos || !self.may_scrub() {
             return;
@@ -135,7 +138,7 @@ impl<D: Disk> Wal<D> {
         }
         let Some(walk) = &self.scrub.walk else { return };
         let Some(segment) = self.segments.by_id(walk.segment_id) else {
-            // Nobody needs it any more.
+            // The segment has been reclaimed.
             self.scrub.walk = None;
             return;
         };
@@ -146,7 +149,7 @@ impl<D: Disk> Wal<D> {
         self.scrub_read(0, file, offset, len);
     }
 
-    /// Begins a read. `number` tells what it is for.
+    /// Starts a read. The token `number` distinguishes batches from metadata.
     pub(super) fn scrub_read(&mut self, number: u64, file: FileId, offset: u64, len: u64) {
         self.scrub.in_flight = Some(len);
         self.stats.scrub_bytes += len;
@@ -154,7 +157,7 @@ impl<D: Disk> Wal<D> {
         self.disk.submit(token(CLASS_SCRUB, number), Op::Read { file, offset, buffer, len: len as u32 });
     }
 
-    /// An operation of the scrubber ended: the next one has time.
+    /// Delays the next operation according to the rate limit. Returns the size of the completed one.
     pub(super) fn throttle_scrub(&mut self, now_nanos: u64) -> u64 {
         let len = self.scrub.in_flight.take().unwrap_or(0);
         let nanos = len.saturating_mul(1_000_000_000) / self.scrub.bytes_per_s.max(1);
@@ -163,7 +166,7 @@ impl<D: Disk> Wal<D> {
         len
     }
 
-    /// What comes next: a mark, or the header of the next segment; false if the pass is over.
+    /// Selects the next mark or segment header. Returns false at the end of the pass.
     fn next_part(&mut self, now_nanos: u64) -> bool {
         let scrub = &mut self.scrub;
         if scrub.after == SegmentId::NONE && scrub.metadata.slots == 0 {
@@ -184,7 +187,7 @@ impl<D: Disk> Wal<D> {
             }
             (scrub.after, scrub.metadata.slots) = (SegmentId::NONE, 0);
             let next = scrub.began_nanos.saturating_add(scrub.interval_nanos);
-            // Also where there is nothing to read, a look now and then.
+            // Wait at least a second, even if there was nothing to read.
             scrub.due_nanos = next.max(now_nanos.saturating_add(1_000_000_000));
             return false;
         };
@@ -192,7 +195,7 @@ impl<D: Disk> Wal<D> {
         true
     }
 
-    /// The header of a segment was looked at: the batches follow, the first of which names this checksum if it is known.
+    /// Starts on a segment's batches. `crc` is the checksum of its header, if known.
     pub(super) fn begin_walk(&mut self, segment_id: SegmentId, crc: Option<u32>) {
         let durable_end = self.durable_end;
         let Some(segment) = self.segments.by_id(segment_id) else { return };
@@ -242,7 +245,8 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Looks at what was read from where the next batch begins; it `is_short` if the file ended before the read did.
+    /// Checks `data`, which starts at the walk's next batch. `is_short` means that the read hit the end of
+    /// the file.
     fn scrub_piece(&mut self, walk: &mut Walk, data: &[u8], start: Lsn, is_short: bool) {
         let end = walk.end;
         walk.wanted = 0;
@@ -260,7 +264,7 @@ impl<D: Disk> Wal<D> {
                     (walk.lsn, walk.crc) = (walk.lsn.plus(bytes), Some(crc));
                     at += bytes as usize;
                 }
-                // The way from the medium may have done it: once more.
+                // The error may be transient, so read again.
                 BatchCheck::Damage(..) if walk.hole.is_none() && walk.tried != Some(walk.lsn) => {
                     walk.tried = Some(walk.lsn);
                     return;
@@ -275,7 +279,7 @@ impl<D: Disk> Wal<D> {
         if !is_short || walk.lsn >= end {
             return;
         }
-        // The file is shorter than it was: what is missing is damage, if it is still missing when it is asked for once more.
+        // The file has shrunk. If a second read agrees, the missing part is damage.
         if walk.tried != Some(walk.lsn) {
             walk.tried = Some(walk.lsn);
             return;
@@ -285,7 +289,7 @@ impl<D: Disk> Wal<D> {
         (walk.lsn, walk.crc) = (end, None);
     }
 
-    /// Ends a hole where an intact batch begins, or the segment ends: what is live in it is looked at or written again.
+    /// Ends a hole at `end`, checks its entries and rewrites its other live records.
     fn close_hole(&mut self, walk: &mut Walk, end: Lsn) {
         let Some(hole) = walk.hole.take() else { return };
         let Some(segment) = self.segments.by_id(walk.segment_id) else { return };
@@ -300,7 +304,7 @@ impl<D: Disk> Wal<D> {
             let streams = entries.len();
             tracing::error!(
                 damage = %place, streams, written, disk = %self.disk.describe(), directory = %self.disk.root(),
-                "the scrubber found damage: the entries there are looked at one by one"
+                "the scrubber found damage; checking the affected entries"
             );
             self.stats.scrub_damage += 1;
             if entries.is_empty() {
@@ -338,7 +342,7 @@ impl<D: Disk> Wal<D> {
         found
     }
 
-    /// Writes states, compaction marks and verdicts again whose records lie between two positions. How many there were.
+    /// Rewrites the states, compactions and verdicts stored between two positions. Returns how many.
     fn write_again(&mut self, start: Lsn, end: Lsn) -> usize {
         let inside = |at: Option<Lsn>| at.is_some_and(|at| at >= start && at < end);
         let mut written = 0;
@@ -379,7 +383,7 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// The device cannot read a piece: all of it is looked at entry by entry.
+/// Adds an unreadable piece to the hole, after one retry. Its entries are checked individually.
 fn scrub_gap(walk: &mut Walk, len: u64) {
     if walk.tried != Some(walk.lsn) {
         walk.tried = Some(walk.lsn);
@@ -406,7 +410,7 @@ impl DamagedRange {
     }
 }
 
-/// What stands where a walk's next batch should begin.
+/// Checks the bytes where the walk's next batch should start.
 fn check_batch(walk: &Walk, data: &[u8], start: Lsn, end: Lsn) -> BatchCheck {
     let block = &data[..BLOCK as usize];
     let hole =

@@ -9,7 +9,7 @@ use crate::wal::space::Segments;
 use crate::wal::{StreamSlot, Wal};
 
 impl<D: Disk> Wal<D> {
-    /// Entries `first .. end` of a stream do not count any more.
+    /// Counts entries `first .. end` of a stream as dead.
     pub(in crate::wal) fn note_dead(&mut self, stream: StreamSlot, first: u64, end: u64) {
         let (segments, closed, open) = (&mut self.segments, &mut self.closed, &mut self.open);
         let stream = self.index.stream(stream);
@@ -17,7 +17,8 @@ impl<D: Disk> Wal<D> {
         stream.each_lsn(first, end, &mut |lsn| note_dead(segments, closed, open, lsn, bytes));
     }
 
-    /// Entries from `index` on are about to be replaced. If that is all of them, returns where the newest one is.
+    /// Counts the entries from `index` on as dead before they are replaced. If that is the whole stream,
+    /// returns the position of its newest record.
     #[cold]
     pub(in crate::wal) fn note_replaced(&mut self, stream: StreamSlot, index: u64) -> Option<Lsn> {
         self.note_dead(stream, index, u64::MAX);
@@ -26,12 +27,12 @@ impl<D: Disk> Wal<D> {
         Some(self.newest_record(stream, last_at))
     }
 
-    /// The entry or copy at a position, of about so many bytes, does not count any more.
+    /// Counts the entry or copy at `lsn`, of approximately `bytes`, as dead.
     pub(in crate::wal) fn note_dead_at(&mut self, lsn: Lsn, bytes: u64) {
         note_dead(&mut self.segments, &mut self.closed, &mut self.open, lsn, bytes);
     }
 
-    /// Counts what is dead in the segments that opening found.
+    /// Initialises the counts of the recovered segments.
     pub(in crate::wal) fn count_dead(&mut self) {
         self.segments.all_dead();
         for stream in &self.index.streams {
@@ -41,7 +42,7 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// One entry fewer is live: in its segment, or in its batch while that has no segment.
+/// Counts one entry as dead in its segment, or in its batch if that is not submitted yet.
 fn note_dead(
     segments: &mut Segments,
     closed: &mut VecDeque<Batch>,

@@ -1,19 +1,21 @@
-//! How short space is, which decides how much haste reclaim makes.
+//! Space pressure, which sets how aggressively reclaim works.
 
 use crate::disk::Disk;
 use crate::mutant;
 use crate::wal::Wal;
 
-/// How short space is.
+/// How much of the space for entries is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Pressure {
-    /// Less than half of what entries may use is used.
+    /// Less than half.
     Low,
-    /// Owners are asked, and after a while what is live is rewritten if a quarter of the log is garbage.
+    /// Half or more. If a quarter of the log is garbage, the owner is asked to compact, and live data is
+    /// rewritten after a delay.
     Moderate,
-    /// More than three quarters: what is live is rewritten as soon as the owner has heard of it.
+    /// Three quarters or more. Live data is rewritten as soon as the owner has received the requests.
     Urgent,
-    /// More than seven eighths: at once, and not even the rate is limited, for the alternative is to refuse writers.
+    /// Seven eighths or more. Rewriting starts at once with no rate limit, because writes would otherwise be
+    /// refused.
     Critical,
 }
 
@@ -23,7 +25,7 @@ impl<D: Disk> Wal<D> {
             // The disk is full before the budget is used.
             return Pressure::Urgent;
         }
-        // Space is taken by the segment: a part of one is of no use to anybody.
+        // Space is allocated in whole segments, so a remainder is unusable.
         let limit = self.segments.budget_bytes - self.segments.reserve_bytes();
         let part = if mutant::PART_IS_ROOM.on() { 0 } else { limit % self.segments.segment_bytes };
         let limit = limit - part;
@@ -34,10 +36,11 @@ impl<D: Disk> Wal<D> {
             _ => Pressure::Critical,
         };
         let left = self.segments.room(limit, 0);
-        // Owners may leave half a segment to others, want to write as much at once, and the log keeps up to half for itself.
+        // An owner may keep half a segment free and write another half at once, and the log keeps up to half
+        // for itself.
         let is_short = left < self.segments.segment_bytes / 2 * 3 && !mutant::PART_IS_ROOM.on();
         let used = if is_short { used.max(Pressure::Urgent) } else { used };
-        // A round that began early may still have to be fast: what writers leave of the room must do for it.
+        // Even a round that started early must speed up when writers use the room that it needs.
         let round = self.reclaim.pending_bytes();
         match () {
             () if round == 0 || left > round + round / 2 => used,
@@ -46,7 +49,7 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Whether to rewrite is worth what it costs: it cannot free more than what is dead.
+    /// Whether enough of the log is dead to justify rewriting.
     pub(super) fn is_worth_rewriting(&self) -> bool {
         let dead = self.segments.dead_bytes();
         let enough = self.pressure() >= Pressure::Urgent || dead >= self.segments.used_bytes() / 4;

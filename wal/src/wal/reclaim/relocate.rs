@@ -1,8 +1,10 @@
-//! Moving a stream in parts: only its entries in the oldest segment are written again at the head of the log, each by itself.
+//! Relocation moves a stream in parts: it copies only the entries in the oldest segment to the head of the
+//! log, one by one.
 //!
-//! That is for streams that are too large to be rewritten as a whole, or that lost entries, and for logs without room for more. It
-//! needs no more room than what is live in one segment, which the reserve always has. So a log in which anything is dead makes progress,
-//! whoever holds its oldest segment. What recovery makes of it is in `scattered.rs`.
+//! It handles streams that are too large to rewrite or have lost entries, and logs with no room for a
+//! rewrite. It needs room for at most one segment's live data, which the reserve guarantees. So any log with
+//! dead data makes progress, whichever stream pins its oldest segment. See `recovery/scattered.rs` for
+//! recovery.
 
 use super::rewrite::{CopyProgress, PIECE_BYTES, Piece};
 use crate::disk::Disk;
@@ -15,26 +17,26 @@ use crate::wal::{ReadError, StreamSlot, Wal};
 pub(super) struct Relocation {
     stream: StreamSlot,
     limit: Lsn,
-    /// The next entry to be looked at, and the one where that ends.
+    /// The next entry to examine, and the exclusive end.
     next: u64,
     end: u64,
     pub(super) piece: Piece,
 }
 
 impl<D: Disk> Wal<D> {
-    /// Entries that were moved by themselves since the log was opened, of streams that were moved in parts.
+    /// The number of entries moved individually since the log was opened.
     pub fn moved_entries(&self) -> u64 {
         self.reclaim.moved_entries
     }
 
-    /// Whether the log stays one that programs up to the first release (commit 251487c) open. They do not know streams that were moved in
-    /// parts, so none is, and large ones may fill the log. By default it does not.
+    /// Keeps the log readable by the first release (commit 251487c), which does not understand streams moved
+    /// in parts. That disables such moves, so large streams may fill the log. Off by default.
     pub fn keep_format_of_first_release(&mut self, keeps: bool) {
         self.reclaim.moves_whole_only = keeps;
     }
 
-    /// Begins to move a stream's entries that lie before a position, unless trim records have no room for its name, or older programs have to
-    /// read them.
+    /// Starts moving a stream's entries before `limit`. Fails if a trim record cannot list another stream, or
+    /// if the first release's format must be kept.
     pub(super) fn begin_relocation(&mut self, stream: StreamSlot, limit: Lsn) -> bool {
         let reclaim = &self.reclaim;
         let has_name = reclaim.scattered.contains_key(&stream.0) || reclaim.named(limit) < self.moves_max();
@@ -59,10 +61,10 @@ impl<D: Disk> Wal<D> {
                         _ if reading != Some(true) => return CopyProgress::Continue,
                         Ok(piece) => relocation.piece = piece,
                         Err(ReadError::Disk(error)) => {
-                            tracing::warn!(%error, "entries that hold old segments cannot be moved");
+                            tracing::warn!(%error, "cannot move the entries that pin old segments");
                             return CopyProgress::Done;
                         }
-                        // It was given up or found damaged a moment ago.
+                        // The entry was just compacted or found damaged.
                         Err(_) => return CopyProgress::Continue,
                     }
                 }
@@ -73,7 +75,7 @@ impl<D: Disk> Wal<D> {
         self.put_relocation(relocation)
     }
 
-    /// Reads the next entries that lie before the position and can be read.
+    /// Reads the next undamaged entries before the limit.
     fn read_relocation(&mut self, relocation: &mut Relocation) -> CopyProgress {
         let Relocation { stream, limit, next, end, .. } = *relocation;
         let run = self.index.stream(stream).run_within(next, Lsn(0)..limit);
@@ -81,10 +83,10 @@ impl<D: Disk> Wal<D> {
             if end < u64::MAX || !self.pins_by_begin(stream, limit) {
                 return CopyProgress::Done;
             }
-            // Only the begin of a rewrite is there. It is not needed any more once an entry was moved by itself.
+            // Only a rewrite's begin record pins the segment. Relocating any one entry makes it unnecessary.
             let entries = self.index.stream(stream);
             let Some(first_at) = entries.first_at() else { return CopyProgress::Done };
-            // What replaces the entry meanwhile lies behind it.
+            // Any replacement of that entry will lie past this limit.
             (relocation.next, relocation.end) = (entries.first, entries.first + 1);
             relocation.limit = first_at.plus(1);
             return CopyProgress::Continue;
@@ -100,7 +102,7 @@ impl<D: Disk> Wal<D> {
         CopyProgress::Wait
     }
 
-    /// Puts what was read, if the rate and the room allow.
+    /// Writes the entries just read, if the rate limit and space allow.
     fn put_relocation(&mut self, relocation: &mut Relocation) -> CopyProgress {
         match self.may_put_piece(&relocation.piece) {
             Some(true) => {}
@@ -111,7 +113,7 @@ impl<D: Disk> Wal<D> {
         let id = self.index.stream(stream).id.0;
         for (header, payload) in std::mem::take(&mut relocation.piece) {
             relocation.next = header.index + 1;
-            // What was replaced or given up meanwhile is somewhere else, or nowhere.
+            // Skip entries that were replaced or compacted meanwhile.
             let Some(old) = self.index.stream(stream).lsn(header.index).filter(|at| *at < limit) else {
                 continue;
             };
@@ -130,7 +132,8 @@ impl<D: Disk> Wal<D> {
         CopyProgress::Continue
     }
 
-    /// What could be moved is. A stream that still holds the segment has lost entries, or there was no room: its owner is asked again.
+    /// Finishes a relocation. If the stream still pins the segment, it has lost entries or space ran out, so
+    /// the owner is asked again.
     pub(super) fn end_relocation(&mut self, relocation: &Relocation) {
         let stream = relocation.stream;
         let Some(limit) = self.segments.front().map(|oldest| oldest.end) else { return };

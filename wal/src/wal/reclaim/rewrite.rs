@@ -1,8 +1,8 @@
-//! Rewriting a stream at the head of the log: read its entries, put copies of all of them between a begin and an end record.
+//! Rewrites a stream at the head of the log, by copying all its entries between a begin and an end record.
 //!
-//! One stream at a time, piece by piece, in the background. The stream's index moves to the copies only with the end record, in one
-//! step, so readers and writers never see a half. A stream that is overwritten or compacted meanwhile is given up and left for
-//! the next round (its copies are garbage then); entries appended meanwhile are copied too.
+//! It runs in the background, one stream at a time, piece by piece. The index switches to the copies
+//! atomically with the end record. Entries appended meanwhile are copied too. If the stream is overwritten or
+//! compacted meanwhile, the copies become garbage and the next round tries again.
 
 use std::collections::VecDeque;
 
@@ -13,16 +13,16 @@ use crate::format::{BLOCK, Kind, Lsn, RECORD_OVERHEAD_MAX, RecordHeader};
 use crate::mutant;
 use crate::wal::{EntryHeader, StreamSlot, Wal};
 
-/// Payload bytes that are read and put at a time: small enough not to hold up the batches of writers.
+/// Payload bytes copied at a time: small enough not to delay the owner's batches.
 pub(super) const PIECE_BYTES: u32 = 64 << 10;
-/// Pieces that are put in one turn at most.
+/// The maximum pieces written in one turn.
 const PIECES_PER_TURN: u32 = 4;
-/// Streams that are looked at in one turn at most.
+/// The maximum streams examined in one turn.
 const STREAMS_PER_TURN: u32 = 64;
-/// Unused allowance that is kept at most, in nanoseconds of the rate.
+/// The rate limiter's maximum burst, as a duration at the full rate.
 const BURST_NANOS: u64 = 10_000_000;
 
-/// Orders that wait at most.
+/// The maximum number of queued [`Wal::rewrite`] requests.
 const ORDERS_MAX: usize = 1024;
 
 /// Entries as read.
@@ -36,7 +36,7 @@ pub(in crate::wal) struct LastRewrite {
     pub(in crate::wal) begin: Lsn,
     /// Position of its end record; `begin` if there is none.
     pub(in crate::wal) end: Lsn,
-    /// Entries that it superseded lie up to here at most.
+    /// No superseded entry lies after this position.
     pub(in crate::wal) dead_until: Lsn,
 }
 
@@ -49,10 +49,10 @@ struct RewriteJob {
     last: u64,
     last_at: Lsn,
     begin: Option<Lsn>,
-    /// Of the copies put so far.
+    /// The positions of the copies written so far.
     positions: Vec<Lsn>,
     bytes: u64,
-    /// What the round counts for it.
+    /// This job's share of the round's pending bytes.
     pending_bytes: u64,
     piece: Piece,
 }
@@ -64,17 +64,17 @@ impl RewriteJob {
     }
 }
 
-/// The job, its reads and its rate.
+/// The current job, its read and the rate limiter.
 #[derive(Debug, Default)]
 pub(super) struct Rewriter {
-    /// Streams whose owner ordered it.
+    /// Streams queued by [`Wal::rewrite`].
     orders: VecDeque<StreamSlot>,
     job: Option<RewriteJob>,
-    /// Instead of a job: a stream that is moved in parts.
+    /// The current relocation, which runs instead of a job.
     pub(super) relocation: Option<Relocation>,
-    /// A read is under way; whether it is of the present job.
+    /// `Some` while a read is in flight; true if it belongs to the current job.
     pub(super) reading: Option<bool>,
-    /// Bytes that may be put now; below 0 after a piece that was larger.
+    /// Bytes that may be written now. Negative after an oversized piece.
     allowance: i64,
     allowed_at: u64,
 }
@@ -87,21 +87,21 @@ impl Rewriter {
 }
 
 pub(super) enum CopyProgress {
-    /// Goes on at once.
+    /// More work is ready.
     Continue,
     /// Waits for a read, for the rate or for room.
     Wait,
-    /// Over, one way or another.
+    /// Finished or abandoned.
     Done,
 }
 
 impl<D: Disk> Wal<D> {
-    /// Whether a stream with so many live bytes is rewritten as a whole: not if it is too large, and not if it lost entries.
+    /// Whether a stream can be rewritten as a whole: it is small enough and has no losses.
     pub(super) fn may_rewrite(&self, stream: StreamSlot, bytes: u64) -> bool {
         bytes <= self.options.rewrite_bytes_max && !self.losses.contains(stream)
     }
 
-    /// Goes on with the streams of the round.
+    /// Advances the round's rewrites and relocations.
     pub(super) fn step_rewrites(&mut self, now_nanos: u64) {
         self.refill_allowance(now_nanos);
         let (mut pieces, mut streams) = (0, 0);
@@ -147,10 +147,12 @@ impl<D: Disk> Wal<D> {
         rewriter.allowance = rewriter.allowance.saturating_add(more).min(most.max(1));
     }
 
-    /// Orders a stream to be written again at the head of the log, in the background, whatever the policy says: for an owner that knows
-    /// better which streams stay as they are. Not done if the stream is too large for
-    /// [`Options::rewrite_bytes_max`](crate::Options) or for the room, lost entries, or changes meanwhile; nothing depends on it.
-    /// Returns false if too many orders wait.
+    /// Queues a background rewrite of a stream regardless of space pressure, for an owner that knows that the
+    /// stream is cold. Returns false if the queue is full.
+    ///
+    /// This is only a hint. It is dropped if the stream exceeds
+    /// [`Options::rewrite_bytes_max`](crate::Options) or the free space, has lost entries, or changes
+    /// meanwhile.
     pub fn rewrite(&mut self, stream: StreamSlot) -> bool {
         let orders = &mut self.reclaim.rewriter.orders;
         let accepted = orders.len() < ORDERS_MAX || orders.contains(&stream);
@@ -160,7 +162,7 @@ impl<D: Disk> Wal<D> {
         accepted
     }
 
-    /// Takes the next stream that was ordered.
+    /// Starts the next rewrite that the owner queued.
     fn next_order(&mut self) -> bool {
         let Some(stream) = self.reclaim.rewriter.orders.pop_front() else { return false };
         let bytes = self.index.stream(stream).bytes;
@@ -175,7 +177,8 @@ impl<D: Disk> Wal<D> {
         true
     }
 
-    /// Begins to rewrite a stream, unless it has no entries, or there is no room for so many bytes or for its name in trim records.
+    /// Starts rewriting a stream. Fails if it is empty, its copies do not fit, or a trim record cannot list
+    /// another stream.
     fn begin_job(&mut self, stream: StreamSlot, bytes: u64, limit: Lsn, pending_bytes: u64) -> bool {
         let entries = self.index.stream(stream);
         let (first, last) = (entries.first, entries.next.saturating_sub(1));
@@ -201,8 +204,8 @@ impl<D: Disk> Wal<D> {
         true
     }
 
-    /// Whether there is room for copies of so many bytes. Writers are not kept off the room for a round, so there may not be enough
-    /// for all of it any more. What is moved then frees nothing for now, and must not touch the reserve.
+    /// Whether `bytes` of copies fit. Writers may have used the room that the whole round needs. A partial
+    /// round frees nothing, so it must not use the reserve.
     fn has_room_to_move(&self, bytes: u64) -> bool {
         let room = self.reclaim.room;
         let more = self.reclaim.round.as_ref().map_or(0, |round| round.pins.len() as u64);
@@ -211,7 +214,7 @@ impl<D: Disk> Wal<D> {
         bytes <= room && (round <= room || bytes.saturating_add(self.segments.reserve_bytes()) <= room)
     }
 
-    /// Takes the next stream that was ordered, or of the round if it is time.
+    /// Starts on the next queued stream, or on the round's next stream if it is due.
     fn next_job(&mut self, now_nanos: u64) -> bool {
         if self.next_order() {
             return true;
@@ -246,13 +249,13 @@ impl<D: Disk> Wal<D> {
             self.release_pending(pending_bytes);
             return true;
         }
-        // Otherwise it is enough to move a part of the stream, if every program that may open the log knows what that is.
+        // Otherwise relocating part of the stream is enough, if the format allows it.
         let as_a_whole = rewrites && (is_worth || self.reclaim.moves_whole_only);
         if as_a_whole && self.begin_job(stream, bytes, limit, pending_bytes) {
             return true;
         }
         self.release_pending(pending_bytes);
-        // A large stream is its owner's business as long as there is time.
+        // Leave a large stream to its owner until space is short.
         let is_due = bytes <= self.options.rewrite_bytes_max
             || (pressure >= Pressure::Urgent && !mutant::LARGE_UNMOVED.on());
         if !is_due || !self.begin_relocation(stream, limit) {
@@ -262,7 +265,7 @@ impl<D: Disk> Wal<D> {
         true
     }
 
-    /// When the rewriter goes on by itself.
+    /// When the rewriter can next make progress without an external event.
     pub(super) fn rewrite_due_nanos(&self) -> Option<u64> {
         let rewriter = &self.reclaim.rewriter;
         let piece = match (&rewriter.job, &rewriter.relocation) {
@@ -298,7 +301,7 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// What was to be rewritten is, or will not be.
+    /// Subtracts rewritten or abandoned bytes from the round's pending total.
     fn release_pending(&mut self, bytes: u64) {
         if let Some(round) = &mut self.reclaim.round {
             round.pending_bytes = round.pending_bytes.saturating_sub(bytes);
@@ -322,7 +325,7 @@ impl<D: Disk> Wal<D> {
                     match result {
                         Ok(piece) => job.piece = piece,
                         Err(error) => {
-                            tracing::warn!(%error, "a stream that holds old segments cannot be rewritten");
+                            tracing::warn!(%error, "cannot rewrite a stream that pins old segments");
                             return self.abandon(job);
                         }
                     }
@@ -338,7 +341,7 @@ impl<D: Disk> Wal<D> {
         self.put_piece(job)
     }
 
-    /// Whether the rate allows to put a piece now, which is paid for then; `None` if there is no room for it.
+    /// Whether the rate limit allows this piece now; if so, charges for it. `None` if it does not fit.
     pub(super) fn may_put_piece(&mut self, piece: &Piece) -> Option<bool> {
         let bytes = piece_bytes(piece);
         if bytes + 2 * RECORD_OVERHEAD_MAX as u64 > self.reclaim.room {
@@ -354,7 +357,7 @@ impl<D: Disk> Wal<D> {
         Some(true)
     }
 
-    /// Puts what was read, if the rate and the room allow.
+    /// Writes the entries just read, if the rate limit and space allow.
     fn put_piece(&mut self, job: &mut RewriteJob) -> CopyProgress {
         match self.may_put_piece(&job.piece) {
             Some(true) => {}
@@ -378,8 +381,8 @@ impl<D: Disk> Wal<D> {
         CopyProgress::Continue
     }
 
-    /// Whether the stream's entries are those that the job began with, and perhaps more behind them, which it takes in. Every
-    /// overwrite puts a new last entry, so the old last one tells.
+    /// Checks that the stream has only been appended to, and adds the new entries to the job. Every overwrite
+    /// replaces the last entry, so checking that one is enough.
     fn is_same(&self, job: &mut RewriteJob) -> bool {
         let stream = self.index.stream(job.stream);
         if stream.first != job.first || stream.lsn(job.last) != Some(job.last_at) {
@@ -393,7 +396,8 @@ impl<D: Disk> Wal<D> {
         true
     }
 
-    /// All entries are copied, and nothing was put since that was seen: the end record, and the index moves.
+    /// Writes the end record and switches the index to the copies. The stream must not have changed since the
+    /// last check.
     fn finish(&mut self, job: &mut RewriteJob) -> CopyProgress {
         let Some(begin) = job.begin else { return self.abandon(job) };
         if self.reclaim.room < RECORD_OVERHEAD_MAX as u64 {
@@ -416,7 +420,7 @@ impl<D: Disk> Wal<D> {
         CopyProgress::Done
     }
 
-    /// The copies are garbage.
+    /// Abandons the job and counts its copies as dead.
     fn abandon(&mut self, job: &mut RewriteJob) -> CopyProgress {
         let bytes = job.bytes / (job.positions.len() as u64).max(1);
         for lsn in &job.positions {

@@ -8,26 +8,26 @@ use crate::wal::damage::Verdict;
 use crate::wal::space::{Segment, Spare};
 use crate::wal::{StreamSlot, Ticket, Wal};
 
-/// Streams whose state is written again in one turn at most.
+/// The maximum number of states copied in one turn.
 const STATES_PER_TURN: usize = 1024;
 
-/// Where giving up segments stands.
+/// The progress of a trim.
 #[derive(Debug)]
 pub(super) enum TrimStage {
     /// Nothing is free.
     Idle,
-    /// Segments before this one are not needed, once the ticket is durable; and what the trim record will say of rewrites. That
-    /// is kept from now: later ones are not covered by the ticket.
+    /// Segments before this id are unneeded once the ticket is durable. The trim record's payload is fixed
+    /// now, because the ticket does not cover later rewrites.
     AwaitDurable(Ticket, SegmentId, Vec<u8>),
-    /// The trim record that says so is on its way.
+    /// The trim record is being written.
     Trim(Ticket, Lsn, SegmentId),
 }
 
 impl<D: Disk> Wal<D> {
-    /// No entry lies before `limit`; what does not lie before `low` is all that is needed.
+    /// Starts a trim. No live entry lies before `limit`, and no needed record lies before `low`.
     pub(super) fn free(&mut self, low: Lsn, limit: Lsn, now_nanos: u64) {
         if self.has_unwritten_verdicts() {
-            // Nothing tells yet where they will be.
+            // Their positions are not known yet.
             self.reclaim.wanted = true;
             return;
         }
@@ -36,13 +36,13 @@ impl<D: Disk> Wal<D> {
         let first_live = self.segments.first_needed(low);
         if Some(first_live) > self.segments.first_id() {
             let start = self.segments.start_of(first_live);
-            // Rewrites whose superseded entries are all gone need not be named, and those without a copy not be known.
+            // Forget a rewrite once it has neither superseded entries nor live copies in the log.
             let index = &self.index;
             let copied = |m: &LastRewrite| {
                 index.stream(m.slot).first_at().is_some_and(|at| m.begin < at && at < m.end)
             };
             self.reclaim.last_rewrites.retain(|m| m.dead_until >= start || copied(m));
-            // Streams that were moved in parts are in order again once all that was moved is gone.
+            // A relocated stream is back in order once all its moved entries are gone.
             let scattered = &mut self.reclaim.scattered;
             scattered.retain(|&slot, newest| {
                 index.stream(StreamSlot(slot)).oldest_at().is_some_and(|oldest| oldest <= *newest)
@@ -53,10 +53,10 @@ impl<D: Disk> Wal<D> {
             let named = rewritten.chain(scattered).map(|(slot, begin)| (index.stream(slot).id.0, begin));
             let payload = encode_moves(named);
             if payload.len() > self.moves_max() * MOVE_BYTES {
-                // Owners have replaced more streams at once than a record has room for. It is tried again as segments come to an end.
+                // More streams were replaced than one record can list. Retry as more segments become free.
                 tracing::warn!(
                     streams = payload.len() / MOVE_BYTES,
-                    "too many streams to give up old segments"
+                    "cannot free old segments yet: too many rewritten streams for one trim record"
                 );
                 self.reclaim.next_scan_at = now_nanos.saturating_add(RECLAIM_NANOS);
                 return;
@@ -65,12 +65,12 @@ impl<D: Disk> Wal<D> {
             self.reclaim.wanted = true;
             return;
         }
-        // No entry holds the oldest segment back, only states, marks and verdicts.
+        // Only states, compactions and verdicts still pin the oldest segment.
         self.rewrite_states(limit);
         self.reclaim.next_scan_at = now_nanos.saturating_add(RECLAIM_NANOS);
     }
 
-    /// Writes states and compaction marks from before `limit` again, a bounded number at a time.
+    /// Copies a bounded number of states and compaction records from before `limit`.
     fn rewrite_states(&mut self, limit: Lsn) {
         let (mut rewritten, mut lacks_room) = (0, false);
         for slot in 0..self.index.streams.len() as u32 {
@@ -96,22 +96,23 @@ impl<D: Disk> Wal<D> {
                 self.copy_state(slot);
             }
         }
-        // Verdicts may be of streams that are over, so that no owner will ever deal with them.
+        // Move verdicts too. One for an abandoned stream will never be healed.
         let old = |verdict: &Verdict| verdict.at.is_some_and(|at| at < limit && !mutant::VERDICT_PINS.on());
         let verdicts: Vec<_> = self.losses.verdicts().filter(|(_, verdict)| old(verdict)).collect();
         for (slot, verdict) in &verdicts {
             self.losses.add_verdict(*slot, Verdict { at: None, ..*verdict });
         }
-        // Otherwise there is nothing to be done before something happens.
+        // Otherwise wait for the next event.
         self.reclaim.wanted = rewritten > 0 || lacks_room || !verdicts.is_empty();
     }
 
-    /// Streams that a trim record has to name may be so many.
+    /// The maximum number of streams that a trim record can list.
     pub(super) fn moves_max(&self) -> usize {
         (self.options.payload_bytes_max.min(self.options.batch_bytes_max) as usize / MOVE_BYTES).max(1)
     }
 
-    /// Takes what is free one step further: everything settled, so the trim record; that durable, so the files.
+    /// Advances a trim: writes the record once the copies are durable, and frees the files once the record
+    /// is.
     pub(super) fn maybe_trim(&mut self) {
         if let TrimStage::AwaitDurable(ticket, first_live, payload) = &mut self.reclaim.stage
             && (self.durable >= *ticket || mutant::TRIM_UNSETTLED.on())

@@ -1,5 +1,5 @@
-//! Following the chain of batches through all segments: every record is taken, a torn tail is cut, damage to what was durable
-//! is named and passed over.
+//! Follows the chain of batches through all segments. It replays every record, cuts off a torn tail, and
+//! reports and skips damage to durable data.
 
 use super::hole::{DamageSite, HoleDirectory};
 use super::lost_header::original_id;
@@ -15,18 +15,18 @@ use crate::wal::marks::FoundMarks;
 use crate::wal::space::Segment;
 use crate::wal::{Damage, DamageKind, OpenError, Recovered, Recovery};
 
-/// What following the chain came to.
+/// The result of following the chain.
 pub(super) struct Replay {
     /// Segments of the chain that are kept, oldest first.
     pub(super) kept: Vec<Segment>,
-    /// Segments of the chain that nobody needs and that were not read.
+    /// Trimmed segments of the chain, which were not read.
     pub(super) skipped: Vec<Segment>,
-    /// The oldest segment that is needed, as headers say.
+    /// The oldest needed segment, according to the headers.
     pub(super) needed: SegmentId,
     pub(super) chain: Chain,
     /// The highest known end of the durable prefix.
     pub(super) durable_end: Lsn,
-    /// Everything that attests a `durable_end` was looked at.
+    /// All headers have been searched for the highest `durable_end`.
     attested: bool,
     pub(super) records: ReplayIndex,
     pub(super) recovered: Recovered,
@@ -40,7 +40,7 @@ enum SegmentEnd {
     Cut,
 }
 
-/// A segment of the chain on its way.
+/// The segment being replayed, and its successor.
 struct SegmentSpan<'a> {
     found: &'a SegmentFile,
     header: SegmentHeader,
@@ -127,8 +127,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Takes segments off the front of a chain that are not needed: without the others of their streams' records, which are
-    /// gone, they would make no sense.
+    /// Drops trimmed segments from the front of the chain. Their records make no sense without the earlier
+    /// ones, which are gone.
     fn skip_segments(&mut self, chain: &mut Vec<&SegmentFile>) {
         self.records.first_live = self.records.first_live.max(self.records.rewrites.first_live());
         let first_live = self.records.first_live;
@@ -142,7 +142,8 @@ impl Replay {
         }
     }
 
-    /// Begins a segment, which has to begin where the last one ended. Returns whether the log ends before it.
+    /// Enters a segment, which must start where the previous one ended. Returns whether the log ends before
+    /// it.
     fn enter<D: Disk>(
         &mut self,
         disk: &mut D,
@@ -163,7 +164,7 @@ impl Replay {
             _ => (self.chain.crc.unwrap_or(0), header.previous_crc),
         };
         let at = ChainBreak { offset: 0, expected_crc, found_crc };
-        // A header that is lost was not durable, unless something says so.
+        // A missing header counts as never written, unless something attests that it was durable.
         if self.is_torn_tail(disk, segments, found, &at)? {
             self.recovered.cut = Some((found.name(), 0));
             return Ok(true);
@@ -186,7 +187,7 @@ impl Replay {
         Ok(false)
     }
 
-    /// Takes one segment's batches, over damage, to its end or the end of the log.
+    /// Replays one segment's batches, skipping damage, up to its end or the end of the log.
     fn segment<D: Disk>(
         &mut self,
         disk: &mut D,
@@ -201,7 +202,8 @@ impl Replay {
                 self.recovered.cut = Some((found.name(), at.offset));
                 return Ok(SegmentEnd::Cut);
             }
-            // How far the damage reaches must not depend on a mark that the next open does not find any more.
+            // The extent of the damage must not depend on a mark that may be overwritten before the next
+            // open.
             self.find_durable_end(disk, segments, found, &at)?;
             let site = DamageSite {
                 found,
@@ -212,7 +214,7 @@ impl Replay {
                 mark: marks.newest.as_ref(),
             };
             if span.limit.is_none() && site.is_sealed(disk)? {
-                // The log went on in a segment that is not there.
+                // The log continued in a segment that is missing.
                 return Err(OpenError::MissingSegment { segment: found.segment_id.next().file_name() });
             }
             let hole = site.survey(disk)?;
@@ -272,8 +274,7 @@ impl Replay {
         Ok(damage)
     }
 
-    /// Whether nothing was durable from the place on where the chain stands. Everything behind it is looked through for what it
-    /// attests, once.
+    /// Whether nothing at or after the chain's position is attested as durable.
     fn is_torn_tail<D: Disk>(
         &mut self,
         disk: &mut D,
@@ -288,7 +289,7 @@ impl Replay {
         Ok(self.chain.lsn >= self.durable_end || mutant::CUT_ACKNOWLEDGED.on())
     }
 
-    /// Looks through everything behind the place for what it attests, once.
+    /// Searches the rest of the log for the highest attested `durable_end`. Runs only once.
     fn find_durable_end<D: Disk>(
         &mut self,
         disk: &mut D,
@@ -310,7 +311,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Nothing that was durable may lie behind the end that was found.
+    /// Checks that no durable data lies past the end that was found.
     fn check_end<D: Disk>(
         &mut self,
         disk: &mut D,
@@ -322,7 +323,8 @@ impl Replay {
         if self.recovered.cut.is_none()
             && let Some(next) = next
         {
-            // The last segment was full to its end, or no header is intact: what lies behind still has to be looked at.
+            // The last segment was completely full, or no header is intact. Later files must still be
+            // searched.
             self.is_torn_tail(disk, segments, next, &ChainBreak { offset: BLOCK, ..ChainBreak::default() })?;
         }
         if self.chain.lsn >= self.durable_end || mutant::CUT_ACKNOWLEDGED.on() {
@@ -345,12 +347,12 @@ impl Replay {
     }
 }
 
-/// Whether a segment is the one behind another, as far as its header tells.
+/// Whether `next` follows `found`, as far as its header shows.
 fn follows(next: &SegmentFile, found: &SegmentFile) -> bool {
     next.rebuilt.is_some() || next.header().is_some_and(|h| h.predecessor == found.segment_id)
 }
 
-/// A segment without an intact header of its own, as damage.
+/// Describes a missing or damaged segment header.
 fn head_damage(found: &SegmentFile) -> ChainBreak {
     match found.head {
         HeaderBlock::Damaged { stored, computed } => {
@@ -374,7 +376,7 @@ fn chain_of(segments: &[SegmentFile]) -> (Vec<&SegmentFile>, SegmentId) {
                 let found = segments.binary_search_by_key(&header.predecessor, |f| f.segment_id);
                 found.map_err(|_| header.predecessor)
             }
-            // A header that was lost cannot name its predecessor: it is the one that ends where this one starts.
+            // A lost header cannot name its predecessor, so take the newest segment that starts earlier.
             _ => {
                 let is_earlier = |other: &SegmentHeader| at.rebuilt.is_none_or(|own| other.start < own.start);
                 let before = (0..below).rev().find(|&n| segments[n].header().is_some_and(is_earlier));

@@ -1,9 +1,10 @@
-//! What opening read back is made durable before anybody acts on it: it may have come from caches.
+//! Makes recovered data durable before the owner acts on it, because it may have come from a cache.
 //!
-//! Flushing every file is not enough. A flush that failed before may have dropped what it could not write, and the next one finds
-//! nothing left to do, while readers still see the bytes in the cache. But little depends on it: what the log itself attests to be
-//! durable is so, and the rest is what was under way when the last process ended. It is read once more, checked, and
-//! written in its place. A file system that is full may refuse to flush or to write; one of the two has to do.
+//! Flushing every file is not enough. An earlier failed flush may have marked unwritten pages clean, so the
+//! next flush skips them although reads still see them. That affects only the writes in flight when the last
+//! process stopped, because everything that the log attests is durable. So the unattested tail is reread,
+//! checked and written back in place. A full file system may refuse the flush or the write, but one of them
+//! must succeed.
 
 use super::Listing;
 use super::chain::Replay;
@@ -16,10 +17,11 @@ use crate::wal::blocking_io::{perform, read_past_errors, write_piece};
 use crate::wal::damage::is_torn_seal;
 use crate::wal::space::{Segment, seal_bytes};
 
-/// So often batches that were intact when the log was followed are read, until they are again.
+/// Attempts at rereading batches that were intact during replay.
 const TRIES: u32 = 3;
 
-/// Makes everything that was read durable. Fails for want of space only if neither flushing nor writing in place finds any.
+/// Makes all recovered data durable. Lack of space is an error only if both the flush and the write-back
+/// fail.
 pub(super) fn flush_recovered<D: Disk>(
     disk: &mut D,
     listing: &Listing,
@@ -32,7 +34,7 @@ pub(super) fn flush_recovered<D: Disk>(
             other => drop(other?),
         }
     }
-    // Names are durable before anything is written under them: a full disk may refuse this without harm.
+    // A file's name is durable before the file is used, so a full disk may safely refuse this.
     match perform(disk, Op::SyncDir) {
         Err(error) if error.is_out_of_space() => {}
         other => drop(other?),
@@ -51,7 +53,7 @@ pub(super) fn flush_recovered<D: Disk>(
     unattested.try_for_each(|segment| erase_torn_seal(disk, segment))
 }
 
-/// Writes the part of a segment that nothing attests to be durable once more in its place, its header included.
+/// Writes back the unattested part of a segment, including its header if necessary.
 fn write_again<D: Disk>(
     disk: &mut D,
     found: &SegmentFile,
@@ -88,8 +90,7 @@ fn write_again<D: Disk>(
     Ok(())
 }
 
-/// Reads batches from where the chain stands, about as many as one write takes: those that are intact, as they are to stand on the
-/// disk.
+/// Reads about one write's worth of intact batches from the chain's position, padded as on disk.
 fn intact_from<D: Disk>(
     disk: &mut D,
     found: &SegmentFile,
@@ -106,12 +107,12 @@ fn intact_from<D: Disk>(
         bytes.resize(bytes.len().next_multiple_of(BLOCK as usize), 0);
         Ok(())
     };
-    // How the scan ends does not matter: the chain stands behind what was taken.
+    // The scan's result does not matter, because the chain advances only past accepted batches.
     let _ = scan_segment(disk, found, header, Some(end), chain, &mut on_batch)?;
     Ok(bytes)
 }
 
-/// The last segment may end with a seal that a crash tore. Nobody misses it, but it would look like damage one day.
+/// Erases a seal that a crash tore. It is not needed, but the scrubber would report it as damage.
 fn erase_torn_seal<D: Disk>(disk: &mut D, segment: &Segment) -> Result<(), DiskError> {
     let offset = segment.offset(segment.end);
     if offset >= segment.bytes || mutant::TORN_SEAL_IS_DAMAGE.on() {

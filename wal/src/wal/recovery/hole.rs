@@ -1,5 +1,5 @@
-//! A damaged place below what was durable: what it is, where the log goes on behind it, what can be saved of it, and what it
-//! did, as the directory behind it tells.
+//! Examines a *hole*, a damaged range of durable data: the kind of damage, where the log resumes, which
+//! records survive, and what the next directory says it held.
 
 use super::scan::{Chain, SegmentFile};
 use crate::disk::{Disk, DiskError};
@@ -11,20 +11,20 @@ use crate::wal::DamageKind;
 use crate::wal::blocking_io::{is_unreadable, read_pieces};
 use crate::wal::damage::classify_block;
 
-/// Bytes of a damaged place that are looked through for records that are intact.
+/// The maximum bytes of a hole searched for intact records.
 const SALVAGE_BYTES_MAX: u64 = 16 << 20;
-/// Bytes whose checksum is computed while looking for records at places that may not be the beginning of one.
+/// The maximum bytes checksummed while guessing at record boundaries.
 const SEARCH_BYTES_MAX: u64 = 64 << 20;
 
-/// A damaged place.
+/// A damaged range of the log.
 pub(super) struct Hole {
     pub(super) start: Lsn,
-    /// Where the log goes on.
+    /// Where the log resumes.
     pub(super) end: Lsn,
-    /// The header of the batch there, if it is intact: only records are damaged.
+    /// The batch header, if it is intact and only records are damaged.
     pub(super) head: Option<BatchHeader>,
     pub(super) kind: DamageKind,
-    /// What it did.
+    /// What the hole contained.
     pub(super) directory: HoleDirectory,
     /// The bytes, as read.
     bytes: Vec<u8>,
@@ -32,14 +32,14 @@ pub(super) struct Hole {
 
 /// What is known of the batches in a hole.
 pub(super) enum HoleDirectory {
-    /// All: it was one batch, and this is its directory.
+    /// The hole is exactly one batch, and this is its directory.
     Whole(Vec<u8>),
-    /// Only of the last one.
+    /// The directory of the hole's last batch only.
     Last(Vec<u8>),
     Lost,
 }
 
-/// The place that is looked at: the chain stands at its beginning.
+/// The context of a hole, which starts at the chain's position.
 pub(super) struct DamageSite<'a> {
     pub(super) found: &'a SegmentFile,
     pub(super) chain: Chain,
@@ -60,7 +60,7 @@ impl DamageSite<'_> {
         }))
     }
 
-    /// Looks at the damage.
+    /// Examines the damage.
     pub(super) fn survey<D: Disk>(&self, disk: &mut D) -> Result<Hole, DiskError> {
         let start = self.chain.lsn;
         let offset = self.found.offset(start);
@@ -70,7 +70,7 @@ impl DamageSite<'_> {
             Some(head) => start.plus(head.padded()),
             None => self.next_batch_start(disk, offset + BLOCK)?.or(self.limit).unwrap_or(self.durable_end),
         };
-        // What begins behind the end of the durable prefix follows from nothing that can be read.
+        // Batches past the durable prefix cannot be linked to anything readable.
         let end = end.min(self.durable_end);
         let directory = self.directory(disk, start, end)?;
         let last = self.found.offset(end).min(self.found.bytes).min(offset + SALVAGE_BYTES_MAX);
@@ -80,7 +80,7 @@ impl DamageSite<'_> {
         Ok(Hole { start, end, head, kind, directory, bytes })
     }
 
-    /// What stands in the place of a batch, and its header if that is intact.
+    /// Classifies the block where a batch should start, and returns its header if that is intact.
     fn classify(&self, block: &[u8]) -> (Option<BatchHeader>, DamageKind) {
         let Some(header) = BatchHeader::decode(block).filter(|h| h.check_header(block).is_ok()) else {
             return (None, classify_block(block));
@@ -99,7 +99,7 @@ impl DamageSite<'_> {
         (inside.then_some(header), DamageKind::Checksum)
     }
 
-    /// The first place behind the damage where a batch begins: its header is intact, or its directory.
+    /// The first position after the damage with an intact batch header or directory.
     fn next_batch_start<D: Disk>(&self, disk: &mut D, from: u64) -> Result<Option<Lsn>, DiskError> {
         let to = self.limit.map_or(self.found.bytes, |limit| self.found.offset(limit));
         let mut place = None;
@@ -116,8 +116,7 @@ impl DamageSite<'_> {
         Ok(place)
     }
 
-    /// The directory that the batch behind the damage repeats; else that of the seal, of the next segment's first batch, of
-    /// the mark.
+    /// Finds the hole's directory in the next batch, the seal, the next segment's first batch or the mark.
     fn directory<D: Disk>(&self, disk: &mut D, start: Lsn, end: Lsn) -> Result<HoleDirectory, DiskError> {
         let here = read_directory(disk, self.found, self.found.offset(end), end)?;
         let mut copies = vec![here];
@@ -126,8 +125,8 @@ impl DamageSite<'_> {
         {
             copies.push(read_directory(disk, next, BLOCK, end)?);
         }
-        // A mark is soon overwritten. Only at the end of the log may it tell anything, for there the next batch repeats it: else the
-        // next open would know less than this one.
+        // Marks are soon overwritten. Use one only at the end of the log, where the next batch will repeat
+        // its directory. Otherwise the next open would know less than this one.
         let at_end = |mark: &&Mark| mark.durable_end == end && end == self.durable_end;
         if let Some(mark) = self.mark.filter(at_end) {
             copies.push(Some((mark.back, mark.directory.clone())));
@@ -143,7 +142,7 @@ impl DamageSite<'_> {
 }
 
 impl Hole {
-    /// The records in it that are intact by themselves, in order.
+    /// The hole's intact records, in order.
     pub(super) fn salvage(&self) -> Vec<(Lsn, Record<'_>)> {
         let mut records = Vec::new();
         let (mut at, mut budget) = (BATCH_HEADER_BYTES, SEARCH_BYTES_MAX);
@@ -164,20 +163,20 @@ impl Hole {
         records
     }
 
-    /// The checksum stored and the one computed, where that says something.
+    /// The stored and computed checksums, where they are meaningful.
     pub(super) fn checksums(&self) -> (u32, u32) {
         let Some(header) = self.head.or_else(|| BatchHeader::decode(&self.bytes)) else { return (0, 0) };
         header.check(&self.bytes).map_err(BatchFault::checksums).err().unwrap_or((header.crc, header.crc))
     }
 }
 
-/// Whether a batch of the segment begins at the beginning of `bytes`, position `lsn`.
+/// Whether `bytes` starts with this segment's batch at `lsn`.
 fn begins_batch(bytes: &[u8], found: &SegmentFile, lsn: Lsn) -> bool {
     let header = BatchHeader::decode(bytes).filter(|h| h.segment_id == found.segment_id && h.lsn == lsn);
     header.is_some_and(|h| !h.seal && h.check_header(bytes).is_ok()) || directory_at(bytes, lsn).is_some()
 }
 
-/// The directory that a batch at `lsn` repeats, and how far before it begins what it describes.
+/// The directory stored in the batch at `lsn`, with the distance back to the batch that it describes.
 fn directory_at(bytes: &[u8], lsn: Lsn) -> Option<(u64, &[u8])> {
     let at = lsn.plus(BATCH_HEADER_BYTES as u64);
     let record = decode_record(bytes.get(BATCH_HEADER_BYTES..)?, Some(at)).ok()?;

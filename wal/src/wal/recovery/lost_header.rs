@@ -6,12 +6,12 @@ use crate::format::{BLOCK, BatchHeader, HeaderBlock, Lsn, SegmentHeader, Segment
 use crate::wal::blocking_io::{is_unreadable, read_past_errors, read_pieces};
 use crate::wal::marks::FoundMarks;
 
-/// Bytes of a segment without a header that are looked through for batches.
+/// How far to search an apparently unused segment for batches.
 const UNUSED_BYTES: u64 = 64 << 10;
 
-/// Whether the device reads anything behind the first block of a file. Then that block alone is bad; and if no batch of the segment is in
-/// the file either, it was recycled, and the process ended before it wrote the new header. Whether something that was acknowledged should
-/// be there tell the others, as with a header that is damaged.
+/// Whether the file is readable beyond its first block. If so, only that block is bad. If the file also has
+/// no batch of this segment, it was recycled and the process stopped before writing the new header. As with a
+/// damaged header, the other segments show whether acknowledged data is missing.
 pub(super) fn reads_elsewhere<D: Disk>(disk: &mut D, found: &SegmentFile) -> Result<bool, DiskError> {
     let blocks = found.bytes / BLOCK;
     for block in
@@ -24,8 +24,8 @@ pub(super) fn reads_elsewhere<D: Disk>(disk: &mut D, found: &SegmentFile) -> Res
     Ok(false)
 }
 
-/// The header of a segment in use that has lost its own: a damaged one is looked for in the whole file, one that was never
-/// written, as far as can be told, only where a batch would be at once.
+/// Reconstructs the lost header of a used segment. With a damaged header, it searches the whole file. With
+/// one that looks unwritten, it searches only the start.
 pub(super) fn rebuild<D: Disk>(
     disk: &mut D,
     found: &SegmentFile,
@@ -53,8 +53,8 @@ pub(super) fn original_id(segments: &[SegmentFile], found: &SegmentFile) -> Segm
     ids.fold(found.segment_id, SegmentId::min)
 }
 
-/// Makes a header out of the batches of a segment that has lost its own: they name their position. `bytes` from the beginning
-/// of the file are looked through.
+/// Reconstructs a lost segment header from the positions stored in its batches. Searches the first `bytes` of
+/// the file.
 fn rebuild_header<D: Disk>(
     disk: &mut D,
     found: &SegmentFile,

@@ -1,5 +1,5 @@
-//! The last segment of an unclean shutdown, moved: writing always starts in a fresh file, and without this every restart
-//! would leave a mostly empty one behind.
+//! Moves the last segment's batches into the fresh segment at open. Writing always starts in a fresh file, so
+//! each restart would otherwise leave a mostly empty one behind.
 
 use super::scan::{Chain, SegmentFile, scan_segment};
 use crate::disk::{Disk, DiskError, FileId, Op};
@@ -11,21 +11,21 @@ use crate::wal::{OpenError, Wal};
 /// Bytes of one write.
 pub(super) const PIECE_BYTES: usize = 1 << 20;
 
-/// Moves the batches of the last segment, if they fill at most half of one, to the front of the next prepared file and makes
-/// that the active segment. Positions stay what they were. The batches are durable before the header that makes the file
-/// count: until then the old segment is the one that counts. Returns whether it was done; a full disk is no error.
+/// Copies the last segment's batches to the next prepared file and activates it, if they fill at most half a
+/// segment. Their positions do not change. The copies become durable before the new header, and until then
+/// the old segment counts. Returns whether the tail was moved; a full disk is not an error.
 pub(super) fn move_tail<D: Disk>(wal: &mut Wal<D>, segments: &[SegmentFile]) -> Result<bool, OpenError> {
     let (Some(prepared), Some(last)) = (wal.segments.next_prepared(), wal.segments.last()) else {
         return Ok(false);
     };
     let (start, end, segment_id) = (last.start, last.end, last.segment_id);
     let len = end.since(start);
-    // What is left must do for the log's own needs and some votes.
+    // Leave room for the log's own records and a few votes.
     if len + 2 * BLOCK > capacity(prepared.bytes) / 2 {
         return Ok(false);
     }
     let Some(found) = segments.iter().find(|f| f.segment_id == segment_id) else { return Ok(false) };
-    // What is damaged stays where it is.
+    // Never move a damaged segment.
     if found.rebuilt.is_some() || wal.recovered.damage.iter().any(|d| d.segment == found.name()) {
         return Ok(false);
     }
@@ -59,7 +59,8 @@ pub(super) fn move_tail<D: Disk>(wal: &mut Wal<D>, segments: &[SegmentFile]) -> 
     Ok(true)
 }
 
-/// The batches of a segment as they look under another header, and the end of their chain; `None` if they do not read any more.
+/// A segment's batches rechained to a new header, with their last checksum. `None` if they are no longer
+/// readable.
 fn resealed<D: Disk>(
     disk: &mut D,
     found: &SegmentFile,
@@ -79,11 +80,11 @@ fn resealed<D: Disk>(
     };
     let damage = scan_segment(disk, found, old, Some(end), &mut chain, &mut on_batch)??;
     if let Some(damage) = damage {
-        // It was intact a moment ago, and has been taken: it stays where it is, for the scrubber to find.
+        // The batch was intact during replay. Leave it for the scrubber.
         tracing::error!(
             segment = found.name(),
             damage.offset,
-            "a batch that was read a moment ago is damaged"
+            "a batch that was intact during replay is now damaged"
         );
         return Ok(None);
     }

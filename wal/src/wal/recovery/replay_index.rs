@@ -1,4 +1,7 @@
-//! The records of a log while it opens: into the index and to the owner.
+//! Replays records during recovery, into the index and to the owner.
+//!
+//! An *opaque hole* is a damaged range that no directory fully describes. Its contents can only be inferred
+//! from later records, and any remaining doubt becomes a verdict.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,53 +16,54 @@ use crate::wal::damage::{Losses, VERDICT_STATE, VERDICT_TAINTED, Verdict};
 use crate::wal::reclaim::LastRewrite;
 use crate::wal::{Damage, EntryHeader, Recovery, StreamId, StreamSlot};
 
-/// What the records read so far amount to.
+/// The state built from the records replayed so far.
 pub(super) struct ReplayIndex {
     pub(super) index: Index,
     pub(super) losses: Losses,
     pub(super) rewrites: RewriteRecovery,
-    /// The newest record of a moved entry, of streams that have some.
+    /// The newest moved record of each relocated stream.
     pub(super) newest_moved: BTreeMap<u32, Lsn>,
     /// Entries and copies of the segment that is being read.
     pub(super) entries: u32,
-    /// The oldest segment that is needed, as the newest trim record or header says.
+    /// The oldest needed segment, according to the newest trim record or header.
     pub(super) first_live: SegmentId,
     /// The first segments of the log are gone.
     pub(super) begins_late: bool,
-    /// States put, and entries replaced, since the log began; they wrap.
+    /// Wrapping counts of the states written and entries replaced since the log was created.
     pub(super) states: u32,
     pub(super) replaced: u32,
-    /// What the newest batch did.
+    /// The newest batch's directory.
     pub(super) directory: Directory,
-    /// Where it begins; `None` behind damage.
+    /// The start of that batch; `None` after damage.
     pub(super) last_batch: Option<Lsn>,
-    /// Streams whose state was in a damaged place and was not written since.
+    /// Streams that lost a state in a hole and have not written one since.
     states_in_doubt: BTreeSet<u32>,
     /// Per stream, a range of entries that may have existed but has no record. Unless it turns out to be
     /// compacted or replaced, it taints the stream.
     unaccounted: BTreeMap<u32, (u64, u64)>,
-    /// A damaged place of which nothing tells what it held.
+    /// The opaque hole that has not been judged yet.
     unknown: Option<OpaqueHole>,
-    /// There was such a place: streams may have gaps.
+    /// There was an opaque hole, so streams may have gaps.
     pub(super) gaps: bool,
-    /// Where the last such place ends.
+    /// The end of the last opaque hole.
     pub(super) unknown_until: Lsn,
 }
 
-/// A damaged place of which nothing tells what it held, and what came after it.
+/// An opaque hole, and the evidence found after it.
 #[derive(Debug)]
 struct OpaqueHole {
     start: Lsn,
     end: Lsn,
-    /// Whether it held states, and entries that replaced others: `None` until a batch behind it says so.
+    /// Whether it held states, and whether it held replacing entries. `None` until a later batch header shows
+    /// it.
     held_states: Option<bool>,
     held_replacements: Option<bool>,
     /// Entries replaced before it.
     replaced: u32,
-    /// Streams with an entry behind it, and with a state behind it.
+    /// Streams with an entry after the hole, and streams with a state after it.
     entries_after: BTreeSet<u32>,
     states_after: BTreeSet<u32>,
-    /// Streams whose first record is behind it, and is not of the entry that a stream begins with.
+    /// Streams first seen after the hole, at an index above 1.
     begun: BTreeSet<u32>,
 }
 
@@ -92,19 +96,19 @@ impl ReplayIndex {
         self.count(batch.states, batch.replaced);
     }
 
-    /// What a header says was put before its batch: so many may have been lost.
+    /// Compares a batch header's counters with the replayed ones, to learn what a hole held.
     fn count(&mut self, states: u32, replaced: u32) {
         if let Some(unknown) = &mut self.unknown {
             unknown.held_states.get_or_insert(states != self.states);
-            // What is known of the place since says nothing of this: an entry that replaces nothing seems to, if what was there before it
-            // was replaced in the part that is not known.
+            // Compare with the count before the hole. An entry salvaged from it may falsely look like the
+            // replacement, if the real one was in the opaque part.
             let before = unknown.replaced;
             unknown.held_replacements.get_or_insert(replaced != before);
         }
         (self.states, self.replaced) = (states, replaced);
     }
 
-    /// One record. An error says what makes no sense about it.
+    /// Replays one record. An error describes why it is invalid.
     pub(super) fn take(
         &mut self,
         recovery: &mut dyn Recovery,
@@ -173,13 +177,14 @@ impl ReplayIndex {
                     unknown.begun.remove(&slot.0);
                 }
             }
-            // Whatever could be known about damage up to there has become verdicts: what came later is no evidence.
+            // Damage up to there has already become verdicts, so later records are not evidence about it.
             Kind::Judged => {
                 if self.unknown.as_ref().is_some_and(|unknown| unknown.end.0 <= header.tag) {
                     self.unknown = None;
                 }
                 self.losses.unknown |= header.note != 0;
-                // It may read again by now. What comes from here on was written without knowing what it held.
+                // The hole may be readable again, but later records were written without knowing its
+                // contents.
                 self.gaps = true;
             }
             Kind::Directory => {}
@@ -227,14 +232,14 @@ impl ReplayIndex {
         Ok(())
     }
 
-    /// The stream was seen first behind such a place: where it began is lost, too.
+    /// Records that the stream was first seen after an opaque hole, so its start is lost too.
     pub(super) fn note_begun(&mut self, slot: StreamSlot) {
         if let Some(unknown) = &mut self.unknown {
             unknown.begun.insert(slot.0);
         }
     }
 
-    /// The stream has an entry behind the damaged place of which nothing tells what it held.
+    /// Records that the stream has an entry after the opaque hole.
     pub(super) fn note_after(&mut self, slot: StreamSlot) {
         if let Some(unknown) = &mut self.unknown {
             unknown.entries_after.insert(slot.0);
@@ -257,8 +262,8 @@ impl ReplayIndex {
         let slot = self.index.slot(id);
         let stream = self.index.stream(slot);
         if stream.lsn(header.index).is_none() {
-            // Further on the log says that the entry was let go, or replaced, and its segment was recycled since: nobody needs it.
-            tracing::debug!(stream = id.0, index = header.index, "a repair of an entry that is gone");
+            // A later record compacts or replaces this entry, and its segment has been recycled.
+            tracing::debug!(stream = id.0, index = header.index, "skipping the repair of a discarded entry");
             return Ok(());
         }
         self.losses.repaired(slot, header.index, lsn);
@@ -267,11 +272,12 @@ impl ReplayIndex {
         Ok(())
     }
 
-    /// A stream goes on at `index` behind a place of which nothing tells what it held: what lies between is lost.
+    /// Marks the gap as lost when a stream resumes at `index` after an opaque hole.
     fn fill_gap(&mut self, recovery: &mut dyn Recovery, slot: StreamSlot, lsn: Lsn, index: u64) {
         let stream = self.index.stream(slot);
         if stream.next == 0 && stream.compacted == 0 {
-            // Never seen: where it began is lost, too, unless the place was judged when that could still be read.
+            // A new stream has lost its start too, unless the hole was judged while that start was still
+            // readable.
             if let Some(unknown) = self.unknown.as_mut().filter(|_| index > 1) {
                 unknown.begun.insert(slot.0);
             }
@@ -280,7 +286,7 @@ impl ReplayIndex {
         }
     }
 
-    /// Entries `first ..= last` of a stream were in a damaged place: they stay members of the log, without their bytes.
+    /// Marks entries `first ..= last` as damaged. They stay in the index, without their bytes.
     pub(super) fn lose_entries(
         &mut self,
         recovery: &mut dyn Recovery,
@@ -293,7 +299,7 @@ impl ReplayIndex {
         let id = stream.id;
         let mut first = first.max(stream.compacted + 1);
         if !stream.is_empty() {
-            // What lies between is lost as well.
+            // Any gap before them is lost too.
             first = first.min(stream.next);
         }
         if first > last {
@@ -308,7 +314,7 @@ impl ReplayIndex {
         recovery.damaged(id, first, last);
     }
 
-    /// Takes a damaged place: what can be saved of it, and what it did according to the directory behind it.
+    /// Replays a hole: its intact records, and the effects that the next directory lists.
     pub(super) fn take_hole(&mut self, recovery: &mut dyn Recovery, hole: &Hole, damage: &mut Damage) {
         self.last_batch = None;
         self.directory.clear();
@@ -325,7 +331,8 @@ impl ReplayIndex {
         damage.is_exact = whole;
         if !whole {
             self.begin_opaque_hole(recovery, hole, counted.1);
-            // Without a complete directory what is saved comes first: it cannot be put in its place among the rest.
+            // Without a full directory the intact records cannot be ordered among the lost ones, so replay
+            // them first.
             for (lsn, record) in saved.by_ref() {
                 let _ = self.take(recovery, lsn, &record);
             }
@@ -357,18 +364,19 @@ impl ReplayIndex {
             return;
         }
         if saved.peek().is_some() {
-            // The directory is another batch's: it tells nothing.
+            // The directory belongs to another batch and is useless.
             damage.is_exact = false;
             self.states = counted.0;
             self.begin_opaque_hole(recovery, hole, counted.1);
         } else if let HoleDirectory::Whole(bytes) = &hole.directory {
-            // If nothing was written behind it, the next batch says it once more: what told it now may be gone by then.
+            // If this is the last batch, the next one must repeat its directory. The current source may be
+            // overwritten.
             self.directory.set(bytes);
             self.last_batch = Some(hole.start);
         }
     }
 
-    /// `replaced`: how many entries had been when the place began.
+    /// `replaced` is the count of replaced entries at the start of the hole.
     fn begin_opaque_hole(&mut self, recovery: &mut dyn Recovery, hole: &Hole, replaced: u32) {
         recovery.unknown_lost_here();
         let before = self.unknown.take();
@@ -392,7 +400,7 @@ impl ReplayIndex {
         });
     }
 
-    /// Records of an effect that are lost.
+    /// Handles the lost records of one effect.
     fn lose(
         &mut self,
         recovery: &mut dyn Recovery,
@@ -430,7 +438,7 @@ impl ReplayIndex {
                 damage.states.push(id.0);
                 self.states_in_doubt.insert(slot.0);
             }
-            // What it was a copy of is there as a rule. If not, both may have been in this place.
+            // Normally the original survives. If not, this hole may have held both records.
             Kind::StateCopy => {
                 let slot = self.index.slot(id);
                 if self.index.stream(slot).state_at.is_none() && !mutant::LOST_COPY_UNREPORTED.on() {
@@ -438,7 +446,7 @@ impl ReplayIndex {
                     self.states_in_doubt.insert(slot.0);
                 }
             }
-            // All that these say is in the directory.
+            // The directory holds the whole meaning of these records.
             Kind::Compacted => {
                 let slot = self.index.slot(id);
                 self.index.compact(slot, last);
@@ -454,7 +462,8 @@ impl ReplayIndex {
                 let verdict = Verdict { tainted_from: Some(first), state: true, at: Some(hole.start) };
                 self.losses.add_verdict(slot, verdict);
             }
-            // The original normally exists. It may be gone if the trim record that listed the stream is lost too.
+            // The original normally exists. It may be gone if the trim record that listed the stream is lost
+            // too.
             Kind::Moved => {
                 let slot = self.index.slot(id);
                 self.newest_moved.insert(slot.0, hole.start);
@@ -467,8 +476,8 @@ impl ReplayIndex {
         }
     }
 
-    /// Judges what nothing on the disk tells for certain, after the last record, and tells the owner. Returns the damaged place
-    /// that was judged, to be noted once the verdicts are written.
+    /// After the last record, turns the remaining doubts into verdicts and reports them. Returns the opaque
+    /// hole, to be recorded as judged once the verdicts are written.
     pub(super) fn finish(&mut self, recovery: &mut dyn Recovery) -> Option<(Lsn, Lsn)> {
         let mut new: Vec<(StreamSlot, Verdict)> = Vec::new();
         for &slot in &self.states_in_doubt {
@@ -493,7 +502,8 @@ impl ReplayIndex {
                     let next = stream.next.max(stream.compacted + 1);
                     (!unknown.entries_after.contains(&slot)).then_some(next)
                 };
-                // Where the beginning of the log is gone, the place may have held the last copies of a state from there.
+                // If the start of the log was reclaimed, the hole may have held the last copies of an older
+                // state.
                 let held_copies = self.begins_late && stream.state_at.is_none();
                 let state = !unknown.states_after.contains(&slot)
                     && (unknown.held_states != Some(false) || held_copies);
@@ -522,7 +532,7 @@ impl ReplayIndex {
             .collect()
     }
 
-    /// Tells the owner what nothing on the disk tells for certain.
+    /// Reports all verdicts to the owner.
     fn report_verdicts(&self, recovery: &mut dyn Recovery) {
         for (slot, verdict) in self.losses.verdicts() {
             let id = self.index.stream(slot).id;

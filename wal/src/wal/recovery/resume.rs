@@ -1,15 +1,15 @@
-//! Opening on a disk that has no room for another segment, and none to spare.
+//! Opening on a disk with no room for a new segment and no spare file.
 //!
-//! Writing starts in a fresh segment as a rule: its header makes the end that was found final. Where no file can be had for that, the
-//! log would have no place for the compactions that free its own segments, and would stay full for ever. So it goes on in its last
-//! segment, right behind the end that was found. That is sound, only less simple:
+//! Normally writing starts in a fresh segment, whose header makes the recovered end final. Without one, the
+//! log could not record the compactions that free its segments, and would stay full forever. So it resumes
+//! its last segment at the recovered end. That is safe, with two precautions:
 //!
-//! - What lies there may be a torn batch, or whole ones behind a torn one. They were never acknowledged, and are overwritten with
-//!   zeros first: else a later reader that finds the batch before them damaged might follow them.
-//! - A write of a dead process may land there late. The lock of the directory is not given away before the last of them has ended
-//!   (see [`crate::RingDisk`]), and what a disk may have kept back was flushed just now.
+//! - A torn batch, and intact ones after it, may lie past the end. They were never acknowledged, and are
+//!   zeroed first. Otherwise a later recovery that finds the preceding batch damaged might follow them.
+//! - A dead process's write must not land there late. The directory lock is held until all such writes have
+//!   finished (see [`crate::RingDisk`]), and the disk's cache has just been flushed.
 //!
-//! Not done where the segment is damaged or lost its header: its place in the chain is not known well enough.
+//! A segment with damage or a lost header is never resumed, because its place in the chain is uncertain.
 
 use super::move_tail::PIECE_BYTES;
 use super::scan::SegmentFile;
@@ -22,7 +22,7 @@ use crate::wal::space::Segment;
 
 /// Makes the last segment the active one. False if that cannot be done.
 pub(super) fn resume_last<D: Disk>(wal: &mut Wal<D>, segments: &[SegmentFile]) -> Result<bool, DiskError> {
-    // A file that waits to be used, or a later segment that was cut away, means that there is something better.
+    // A prepared or spare file is the better choice.
     if wal.segments.is_active() || wal.segments.prepared_count() > 0 || !wal.segments.spares.is_empty() {
         return Ok(false);
     }
@@ -34,7 +34,7 @@ pub(super) fn resume_last<D: Disk>(wal: &mut Wal<D>, segments: &[SegmentFile]) -
             _ => None,
         }
     };
-    // Segments without a batch are still there: the newest one says where the log ends.
+    // Empty segments may remain. The newest one records where the log ends.
     let mut held: Vec<SegmentId> = segments.iter().map(|found| found.segment_id).collect();
     held.retain(|segment_id| wal.segments.held.iter().any(|spare| spare.name == segment_id.file_name()));
     if let Some(newest) = held.last() {
@@ -57,16 +57,14 @@ pub(super) fn resume_last<D: Disk>(wal: &mut Wal<D>, segments: &[SegmentFile]) -
     let resumed = wal.segments.resume() && erase_rest(wal)?;
     if resumed {
         wal.marks.wait_for_batch();
-        tracing::warn!(
-            "no room for another segment: the log goes on in its last one, for compactions and votes"
-        );
+        tracing::warn!("no room for another segment: resuming the last one for compactions and votes");
     } else {
         wal.segments.suspend();
     }
     Ok(resumed)
 }
 
-/// Writes zeros from the end of the active segment to the end of its file. False if even that finds no room.
+/// Zeroes the rest of the active segment's file. Returns false if the disk is too full even for that.
 fn erase_rest<D: Disk>(wal: &mut Wal<D>) -> Result<bool, DiskError> {
     let Some(last) = wal.segments.last() else { return Ok(false) };
     if mutant::UNCHAINED.on() {

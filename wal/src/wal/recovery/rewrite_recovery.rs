@@ -1,34 +1,35 @@
-//! Streams that were rewritten: what recovery makes of the records, and why it is safe.
+//! Recovery of rewritten streams, and why it is safe.
 //!
-//! A rewrite is a begin record, a copy of every entry of the stream in the order of the indexes, and an end record, all at the
-//! head of the log. Between begin and end the stream is neither overwritten nor compacted, else there is no end record; entries
-//! appended behind meanwhile are copied too. So an end record says that the copies *are* the stream's entries at that place,
-//! and a begin record without one says nothing.
+//! A rewrite appends a begin record, a copy of every entry in index order, and an end record. Entries
+//! appended meanwhile are copied too. If the stream is overwritten or compacted meanwhile, no end record is
+//! written. So an end record proves that the copies *are* the stream's entries at that position, and a begin
+//! record alone means nothing.
 //!
-//! Old segments go only when a *trim* record is durable, and that one is written only when everything that it relies on is
-//! durable: every rewrite, state and mark that moved live bytes out of them. Hence a trim record is true from the moment it
-//! exists, whether it counts (is on the chain) or not, and there are three cases:
+//! Old segments are freed only after a *trim* record is durable. That record is written only after every
+//! rewrite, state and compaction that moved live data out of them is durable. A trim record is therefore true
+//! as soon as it exists, even if it is not on the chain. That leaves three cases for the segments with a
+//! stream's old entries:
 //!
-//! - None of the segments with its old entries was given up. Then recovery meets all of them, in order, hands them to the
-//!   owner, and collects only the positions of the copies, which it takes over at the end record. If the end record is not
-//!   there, the old entries are, and the copies are forgotten.
-//! - Some were given up. What is left of the old entries may begin anywhere (11 to 20, where 1 to 10 are gone), and
-//!   to hand it out would put a stream without its head before the owner. But then the trim record that gave them up names the
-//!   stream and the position of its last rewrite, and says that this rewrite is complete. Recovery, which reads the newest
-//!   trim record first, skips the stream's entries before that position and hands out the copies as they come.
-//! - All were given up, and the stream is empty when its begin record comes. Then the copies wait in memory, one stream
-//!   at a time, for the end record, which is missing if the stream was compacted while it was rewritten.
+//! - None was freed. Recovery replays the old entries in order and collects only the positions of the copies,
+//!   which it adopts at the end record. Without an end record, it keeps the old entries.
+//! - Some were freed. The remaining old entries may start anywhere (11 to 20, with 1 to 10 gone), so they
+//!   must not be replayed. But the trim record lists the stream with the position of its last rewrite, and
+//!   guarantees that this rewrite is complete. Recovery reads the newest trim record first, skips the
+//!   stream's entries before that position, and replays the copies directly.
+//! - All were freed, so the stream is empty at its begin record. The copies wait in memory, one stream at a
+//!   time, for the end record. It is missing if the stream was compacted during the rewrite.
 //!
-//! The same is done for a stream that was replaced from its first entry on: what it had before may lose its head first.
+//! A stream that was replaced from its first entry on is treated the same way, because its old entries may
+//! also lose their start.
 //!
-//! So an owner sees a stream that was never compacted from its first entry on, each entry behind the one before it, and never
-//! needs to hold anything back. A trim record names a
-//! stream as long as an entry of it that was superseded lies behind the new beginning of the log; the newest position of such
-//! an entry is that of the stream's last entry when the rewrite ended, or of the newest one that was moved by itself before. The begin record is kept as long as the stream's first entry lies in the rewrite.
+//! As a result, the owner receives an uncompacted stream in order from its first entry, and never has to
+//! buffer. A trim record lists a stream as long as any superseded entry remains in the log. The newest such
+//! entry is the stream's last one when the rewrite ended, or the last one relocated before that. The begin
+//! record is kept as long as the stream's first entry is one of the copies.
 //!
-//! The newest trim record is found without reading the log: each segment header names the newest one that was durable when it
-//! was submitted, and one that became durable later lies behind the `durable_end` of that header. So the newest header, and the
-//! intact batches from its `durable_end` on, are all that has to be looked at.
+//! Finding the newest trim record needs no full scan. Each segment header points to the newest one that was
+//! durable when the header was submitted, and any newer one lies after that header's `durable_end`. So
+//! recovery reads only the newest header and the intact batches from its `durable_end` on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -64,11 +65,11 @@ struct OpenRewrite {
     /// A trim record says that it is complete.
     known: bool,
     first: u64,
-    /// Of the copies so far, from `first` on.
+    /// The positions of the copies so far, starting at `first`.
     positions: Vec<Lsn>,
     /// A copy is damaged.
     lost: bool,
-    /// The copies themselves, `None` for those that are damaged, if the owner may not have seen all the entries.
+    /// The copies themselves, buffered if the owner may not have seen all the originals.
     held: Option<Vec<HeldCopy>>,
 }
 
@@ -79,14 +80,14 @@ impl OpenRewrite {
     }
 }
 
-/// What recovery knows of rewrites.
+/// Recovery's state for rewrites.
 #[derive(Debug, Default)]
 pub(super) struct RewriteRecovery {
     /// Trim records that may be the newest, oldest first.
     trims: Vec<Trim>,
-    /// Streams that the newest trim record names: where the rewrite begins, and the newest entry skipped.
+    /// Streams listed in the newest trim record: the start of the rewrite, and the newest entry skipped.
     known: BTreeMap<u64, (Lsn, Lsn)>,
-    /// Streams that it names as scattered, see `scattered.rs`.
+    /// Streams that it lists as scattered; see `scattered.rs`.
     pub(super) scattered: BTreeSet<u64>,
     open: Option<OpenRewrite>,
     /// Complete rewrites, by slot.
@@ -94,8 +95,8 @@ pub(super) struct RewriteRecovery {
 }
 
 impl RewriteRecovery {
-    /// Looks for the newest trim record of a chain of segments, oldest first; `missing` is the one before, if it is not there.
-    /// `durable_end` is what marks and segment headers attest.
+    /// Finds the newest trim record in `chain`, which is ordered oldest first. `missing` is the chain's
+    /// absent predecessor, if any. `durable_end` comes from the marks and segment headers.
     pub(super) fn find<D: Disk>(
         disk: &mut D,
         chain: &[&SegmentFile],
@@ -123,7 +124,7 @@ impl RewriteRecovery {
         if let Some(newest) = moves.trims.last() {
             moves.known = newest.moves.iter().map(|&(stream, begin)| (stream, (begin, Lsn(0)))).collect();
         }
-        // Segments are gone, or half gone, and no trim record that can be read has given them up.
+        // If segments were freed and no readable trim record covers them, survey the whole log.
         let oldest = chain.first().map_or(SegmentId::NONE, |found| found.segment_id);
         let headers = chain.iter().filter_map(|found| found.header());
         let needed = headers.map(|header| header.first_live).max().unwrap_or(SegmentId::NONE);
@@ -142,13 +143,13 @@ impl RewriteRecovery {
         self.trims.last().map_or(SegmentId::NONE, |trim| trim.first_live)
     }
 
-    /// The newest trim record before the end of the log, and what it says is needed.
+    /// The position and first needed segment of the newest trim record before `end`.
     pub(super) fn counted(&self, end: Lsn) -> (Lsn, SegmentId) {
         let counted = self.trims.iter().rev().find(|trim| trim.lsn < end);
         counted.map_or((Lsn(0), SegmentId::NONE), |trim| (trim.lsn, trim.first_live))
     }
 
-    /// Whether an entry's own record does not count, because a rewrite has superseded it.
+    /// Whether to skip an entry's record because a rewrite superseded it.
     pub(super) fn skips(&mut self, stream: u64, lsn: Lsn) -> bool {
         if self.known.is_empty() {
             return false;
@@ -163,7 +164,7 @@ impl RewriteRecovery {
         }
     }
 
-    /// The last rewrites of all streams: later trim records have to name them.
+    /// The last rewrite of each stream, which later trim records must list.
     pub(super) fn into_last_rewrites(mut self, index: &mut Index) -> Vec<LastRewrite> {
         for (&stream, &(begin, dead_until)) in &self.known {
             let slot = index.slot(StreamId(stream));
@@ -172,14 +173,14 @@ impl RewriteRecovery {
         self.found.into_values().collect()
     }
 
-    /// Whether entries of a stream that lie before `end` do not count.
+    /// Whether a stream's entries before `end` are superseded.
     pub(super) fn supersedes(&self, stream: u64, end: Lsn) -> bool {
         let copying = self.open.as_ref().is_some_and(|open| open.known && open.stream == stream);
         copying || self.known.get(&stream).is_some_and(|(begin, _)| end <= *begin)
     }
 
-    /// Something is damaged of which nothing tells what it was: perhaps the end of the rewrite that was under way. What
-    /// comes of it behind the damage stands for itself. Returns the stream if the rewrite counts all the same, as a trim record says.
+    /// Ends the open rewrite at an opaque hole, which may have held its end record. Later copies are handled
+    /// individually. Returns the stream if a trim record guarantees that the rewrite completed.
     pub(super) fn interrupt(&mut self, index: &mut Index, at: Lsn) -> Option<StreamSlot> {
         let open = self.open.take().filter(|open| open.known)?;
         let slot = index.slot(StreamId(open.stream));
@@ -189,13 +190,13 @@ impl RewriteRecovery {
     }
 }
 
-/// Records of rewrites, in the order of the log.
+/// Replays rewrite records in log order.
 impl ReplayIndex {
     /// A rewrite begins, at a position in `at`.
     pub(super) fn rewrite_begins(&mut self, stream: u64, at: Range<Lsn>, first: u64) {
         let named = self.rewrites.known.get(&stream).map(|(begin, _)| *begin);
         if named.is_some_and(|begin| begin >= at.end) {
-            // An older rewrite than the one that a trim record names: what it copied was superseded.
+            // The trim record lists a newer rewrite, which supersedes this one.
             return;
         }
         let known = named.is_some_and(|begin| at.contains(&begin));
@@ -207,7 +208,8 @@ impl ReplayIndex {
             Some(OpenRewrite { stream, begin, known, first, positions: Vec::new(), lost: false, held });
     }
 
-    /// A copy. The index takes it when it counts; the owner is told of an entry that it has not seen.
+    /// Replays a copy. It enters the index once it takes effect, and goes to the owner only if the original
+    /// did not.
     pub(super) fn copy(
         &mut self,
         recovery: &mut dyn Recovery,
@@ -232,7 +234,7 @@ impl ReplayIndex {
         Ok(())
     }
 
-    /// A copy whose beginning is not there, or does not count.
+    /// Replays a copy whose begin record is missing or superseded.
     fn stray_copy(
         &mut self,
         recovery: &mut dyn Recovery,
@@ -243,7 +245,7 @@ impl ReplayIndex {
         if !self.gaps {
             return Ok(());
         }
-        // Whatever became of the stream, it is there, and the judgement at the end concerns it.
+        // Register the stream in any case, so that the final verdicts cover it.
         let slot = self.index.slot(StreamId(stream));
         if self.rewrites.known.get(&stream).is_none_or(|(begin, _)| lsn <= *begin) {
             return Ok(());
@@ -258,7 +260,7 @@ impl ReplayIndex {
         Ok(())
     }
 
-    /// Copies `first ..= last` are in a damaged place that begins at `at`.
+    /// Handles copies `first ..= last` that were lost in the hole at `at`.
     pub(super) fn lose_copies(
         &mut self,
         recovery: &mut dyn Recovery,
@@ -285,8 +287,8 @@ impl ReplayIndex {
         }
     }
 
-    /// The end record of a rewrite, which says what was rewritten: `first` to `last`, or all there is if the record itself is
-    /// damaged and only known to have been.
+    /// Replays the end record of a rewrite of `first ..= last`. `last` is `None` if the record is damaged and
+    /// known only from a directory.
     pub(super) fn rewrite_ends(
         &mut self,
         recovery: &mut dyn Recovery,
@@ -300,14 +302,14 @@ impl ReplayIndex {
         let begin = open.begin;
         if open.known {
             let dead_until = self.rewrites.known.get(&stream).map_or(Lsn(0), |known| known.1);
-            // What was moved in parts before is superseded, however much of it is damaged.
+            // The rewrite supersedes all earlier relocated entries, damaged or not.
             self.newest_moved.remove(&slot.0);
             self.rewrites.found.insert(slot.0, LastRewrite { slot, begin, end, dead_until });
             return;
         }
         let last = last.unwrap_or(open.next() - 1);
         if open.first != first || open.next() != last + 1 {
-            // Copies are missing of which nothing tells; what can be read of the entries stays.
+            // Copies are unaccounted for, so keep the readable originals.
             return;
         }
         let there = self.index.stream(slot);
@@ -333,8 +335,8 @@ impl ReplayIndex {
         self.rewrites.found.insert(slot.0, LastRewrite { slot, begin, end, dead_until });
     }
 
-    /// Copies of a stream that has its entries, all or some of them damaged, take their place. False if they cannot, because
-    /// some are damaged themselves: then those that are not repair what they can.
+    /// Replaces a stream's entries, some of which may be damaged, with the copies. Returns false if a copy is
+    /// damaged; the intact copies then only repair damaged originals.
     fn take_over(
         &mut self,
         recovery: &mut dyn Recovery,
@@ -402,13 +404,13 @@ fn trim_at<D: Disk>(disk: &mut D, chain: &[&SegmentFile], lsn: Lsn) -> Result<Op
     }
 }
 
-/// What a trim record would say, made out of the whole log because the record is damaged: which streams were rewritten or
-/// replaced as a whole, and where.
+/// Reconstructs a damaged trim record from the whole log: which streams were rewritten or fully replaced, and
+/// where.
 #[derive(Default)]
 struct RewriteSurvey {
     /// First index of each stream.
     first: BTreeMap<u64, u64>,
-    /// The rewrite under way.
+    /// The rewrite in progress.
     begun: Option<(u64, Lsn)>,
     moves: BTreeMap<u64, (Lsn, Lsn)>,
 }
@@ -457,7 +459,7 @@ impl RewriteSurvey {
     }
 }
 
-/// Hands over the intact batches of a chain from a position on, in order.
+/// Calls `each` for the chain's intact batches from a position on, in order.
 fn each_batch<D: Disk>(
     disk: &mut D,
     chain: &[&SegmentFile],
@@ -478,7 +480,7 @@ fn each_batch<D: Disk>(
     Ok(())
 }
 
-/// Hands over the intact batches of a segment in a range of offsets, whether they follow each other or not.
+/// Calls `each` for every intact batch in a range of a segment, chained or not.
 fn intact_batches<D: Disk>(
     disk: &mut D,
     found: &SegmentFile,

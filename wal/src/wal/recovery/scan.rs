@@ -1,23 +1,23 @@
-//! Reading segments from front to back while the log opens: several reads under way, every batch checked, memory bounded.
+//! Scans segments during recovery and checks every batch, with read-ahead and bounded memory.
 
 use crate::disk::{Disk, DiskError, FileId};
 use crate::format::{BLOCK, BatchHeader, HeaderBlock, Lsn, SegmentHeader, SegmentId};
 use crate::mutant;
 use crate::wal::blocking_io::read_pieces;
 
-/// A segment whose header was lost and that has no batch in so many bytes was not used: more than that is never under way
-/// when its header is not durable yet.
+/// A headerless segment with no batch in this many bytes is unused. No more than this is ever in flight
+/// before its header is durable.
 const UNUSED_BYTES: u64 = 8 << 20;
 
 /// A segment file while the log opens.
 #[derive(Clone, Debug)]
 pub(super) struct SegmentFile {
-    /// From the name.
+    /// Parsed from the file name.
     pub(super) segment_id: SegmentId,
     pub(super) file: FileId,
     pub(super) bytes: u64,
     pub(super) head: HeaderBlock,
-    /// What the batches say of a header that is lost: where the segment starts, and little more.
+    /// A lost header, reconstructed from the batches. Little but its start is known.
     pub(super) rebuilt: Option<SegmentHeader>,
 }
 
@@ -38,7 +38,7 @@ impl SegmentFile {
     }
 }
 
-/// Why a scan ended before the end it was given.
+/// Where and why a scan stopped early.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ChainBreak {
     /// Byte offset in the segment.
@@ -47,31 +47,31 @@ pub(super) struct ChainBreak {
     pub(super) found_crc: u32,
 }
 
-/// Where a chain of batches stands.
+/// A position in the chain of batches.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Chain {
     /// Where the next batch begins.
     pub(super) lsn: Lsn,
-    /// Checksum that it names as its predecessor's; `None` behind damage, where it is not known.
+    /// The predecessor checksum that it must carry; `None` after damage, where that is unknown.
     pub(super) crc: Option<u32>,
 }
 
-/// Receives checked batches; an answer other than `Ok` ends the scan.
+/// Receives checked batches. An error ends the scan.
 pub(super) type OnBatch<'a, E> = &'a mut dyn FnMut(&BatchHeader, &[u8], u64) -> Result<(), E>;
 
-/// What a batch must be, to be the next one of the chain.
+/// The conditions that the chain's next batch must meet.
 struct ChainCursor<'a> {
     segment_id: SegmentId,
     start: Lsn,
     /// End of the file.
     bytes: u64,
-    /// Nothing at or behind this position counts.
+    /// Data at or after this position is ignored.
     limit: Option<Lsn>,
     chain: &'a mut Chain,
 }
 
 enum NextBatch {
-    /// The next batch, of so many bytes with padding.
+    /// The next batch's header.
     Batch(BatchHeader),
     End(ChainBreak),
 }
@@ -99,8 +99,8 @@ impl ChainCursor<'_> {
     }
 }
 
-/// Follows the chain through one segment from where it stands: up to `limit` if its successor names one, else as far as it
-/// goes. Returns the damage (or the end) it came to; `None` if it reached the limit or the end of the file.
+/// Follows the chain through one segment, up to `limit` if there is one. Returns where the chain broke, or
+/// `None` if it reached the limit or the end of the file.
 pub(super) fn scan_segment<D: Disk, E>(
     disk: &mut D,
     found: &SegmentFile,
@@ -128,7 +128,7 @@ pub(super) fn scan_segment<D: Disk, E>(
     Ok(outcome)
 }
 
-/// Takes the batches of one piece; what does not end in it is carried over to the next.
+/// Processes the batches in one piece, and carries an incomplete one over to the next.
 fn feed<E>(
     cursor: &mut ChainCursor<'_>,
     carry: &mut Vec<u8>,
@@ -168,8 +168,8 @@ fn feed<E>(
     Ok(None)
 }
 
-/// Looks at every block of a segment from `offset` on for intact headers of batches of this incarnation, and returns the highest
-/// `durable_end` that they attest. A file that does not look used is given up after a while: prepared segments are many.
+/// Returns the highest `durable_end` in any intact batch header of this segment from `offset` on. It stops
+/// early in a file that looks unused, because there may be many prepared segments.
 pub(super) fn attested<D: Disk>(disk: &mut D, found: &SegmentFile, offset: u64) -> Result<Lsn, DiskError> {
     let mut best = Lsn(0);
     let mut used = found.header().is_some();
@@ -183,7 +183,7 @@ pub(super) fn attested<D: Disk>(disk: &mut D, found: &SegmentFile, offset: u64) 
             if header.segment_id != found.segment_id || wrong_place || header.durable_end <= best {
                 continue;
             }
-            // A header that is right is believed in what it says of itself, whatever became of its records.
+            // A valid header is trusted even if its records are damaged.
             if header.check_header(&piece[block..]).is_ok() {
                 best = header.durable_end;
             }

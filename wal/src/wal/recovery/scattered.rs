@@ -1,19 +1,20 @@
-//! Streams whose entries were moved one by one (`relocate.rs`): their records come in any order, and recovery makes sense of them.
+//! Recovery of relocated streams (`reclaim/relocate.rs`), whose records may appear in any order.
 //!
-//! A record of kind *moved* says: entry `index` is here now. It stands alone, without begin or end, so that a stream of any size can be
-//! moved in parts, and a segment needs only as much room as what is live in it. The price is that a reader may meet entry 20 first and
-//! entry 1 later, where the segment with the first record of 1 is gone.
+//! A *moved* record gives one entry a new position. It needs no begin or end record, so a stream of any size
+//! can move in parts, using only as much room as one segment's live data. In exchange, recovery may see entry
+//! 20 before entry 1, once the segment with the original entry 1 is gone.
 //!
-//! So the trim record that gives a segment up names such streams as *scattered*. Recovery hands out nothing of them on the way. It keeps
-//! where the newest record of each entry is, by rules that need no history before the first record:
+//! The trim record that frees that segment therefore lists the stream as *scattered*. During the scan,
+//! recovery only tracks the newest record of each entry, by rules that do not depend on any freed record:
 //!
-//! - an entry removes all entries from its index on, and is there;
-//! - a moved entry, a repair, a copy of a rewrite is there, in the place of what is known of the same index: each was written while the
-//!   entry counted, and what ended that comes later;
-//! - a compaction removes the entries up to its index.
+//! - An entry replaces all entries from its index on.
+//! - A moved entry, a repair or a rewrite's copy replaces only its own index. It was written while the entry
+//!   was live, so anything that superseded the entry comes later.
+//! - A compaction removes the entries up to its index.
 //!
-//! When all is read, the entries are read once more, in order, and handed out. A moved entry of a stream that is not named as scattered is
-//! a copy of one that has been handed out, for none of its segments was given up.
+//! After the scan, recovery rereads the entries and replays them in index order. If a stream is not listed as
+//! scattered, none of its segments was freed, so its moved records duplicate entries that were already
+//! replayed.
 
 use super::replay_index::ReplayIndex;
 use crate::disk::{Disk, DiskError, FileId};
@@ -28,7 +29,7 @@ use crate::wal::{Damage, EntryHeader, Recovery, StreamId, StreamSlot};
 const WINDOW_BYTES: u64 = 256 << 10;
 
 impl ReplayIndex {
-    /// Whether a record is of the entries of a scattered stream.
+    /// Whether a record concerns the entries of a scattered stream.
     pub(super) fn is_scattered(&self, kind: Kind, stream: u64) -> bool {
         let of_entries = matches!(
             kind,
@@ -37,7 +38,7 @@ impl ReplayIndex {
         of_entries && self.rewrites.scattered.contains(&stream)
     }
 
-    /// Takes a record of a scattered stream's entries.
+    /// Indexes a record of a scattered stream.
     pub(super) fn take_scattered(&mut self, lsn: Lsn, record: &Record<'_>) {
         let header = &record.header;
         let (slot, index) = (self.index.slot(StreamId(header.stream)), header.index);
@@ -57,12 +58,12 @@ impl ReplayIndex {
         }
         self.index.place(slot, index, lsn);
         if replaces || header.kind != Kind::Entry {
-            // What it had before may outlast it, and come back in an order of its own.
+            // The superseded records may stay in the log, and reappear out of order.
             self.newest_moved.insert(slot.0, lsn);
         }
     }
 
-    /// Records of a scattered stream's entries are in a damaged place that begins at `at`.
+    /// Handles records of a scattered stream that were lost in the hole at `at`.
     pub(super) fn lose_scattered(
         &mut self,
         at: Lsn,
@@ -90,7 +91,7 @@ impl ReplayIndex {
         }
     }
 
-    /// A moved entry of a stream that is not scattered, as far as what was handed out tells.
+    /// Replays a moved entry of a stream that is not listed as scattered.
     pub(super) fn take_moved(
         &mut self,
         recovery: &mut dyn Recovery,
@@ -101,7 +102,8 @@ impl ReplayIndex {
         let (slot, index) = (self.index.slot(id), record.header.index);
         let stream = self.index.stream(slot);
         if stream.lsn(index).is_none() {
-            // It was let go since, and what it had before is gone; or that was in a place of which nothing tells what it held.
+            // Either the entry was compacted later and its original is gone, or the original was in an opaque
+            // hole.
             let was_lost = self.gaps && index >= stream.next && index > stream.compacted;
             if was_lost {
                 self.newest_moved.insert(slot.0, lsn);
@@ -121,7 +123,7 @@ impl ReplayIndex {
         Ok(())
     }
 
-    /// Hands out the entries of scattered streams, which are in these segments.
+    /// Replays the entries of the scattered streams from the segments in `kept`.
     pub(super) fn replay_scattered<D: Disk>(
         &mut self,
         disk: &mut D,
@@ -136,7 +138,7 @@ impl ReplayIndex {
             if self.index.stream(slot).compacted == 0 && first > 1 && first < next {
                 self.note_begun(slot);
             }
-            // An entry from before a place of which nothing tells what it held may have been replaced there.
+            // An entry from before an opaque hole may have been replaced inside it.
             let mut unsure = false;
             for index in first..next {
                 let Some(lsn) = self.index.stream(slot).lsn(index) else { continue };
@@ -165,20 +167,20 @@ impl ReplayIndex {
     }
 }
 
-/// What a scattered stream lacks was in a place of which nothing tells what it held.
+/// Marks the gaps in a scattered stream as lost. Their entries were in an opaque hole.
 fn fill_gaps(index: &mut Index, losses: &mut Losses, slot: StreamSlot) {
     let mut from = index.stream(slot).first;
     while let Some((first, last)) = index.gap(slot, from) {
-        let Some(behind) = index.stream(slot).lsn(last + 1) else { return };
+        let Some(after) = index.stream(slot).lsn(last + 1) else { return };
         for missing in first..=last {
-            index.place(slot, missing, behind);
+            index.place(slot, missing, after);
             losses.lose(slot, missing);
         }
         from = last + 1;
     }
 }
 
-/// A part of a segment, for records that lie near each other.
+/// A cached range of a segment, for reading nearby records.
 #[derive(Default)]
 struct Window {
     file: Option<FileId>,

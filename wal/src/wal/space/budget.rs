@@ -6,22 +6,22 @@ use crate::disk::Disk;
 use crate::format::BLOCK;
 use crate::wal::{Health, Wal};
 
-/// Segments that entries may not use: one for what was let in already, one for votes, states and compactions, one for reclaim,
-/// which has to move what is live before anything becomes free.
+/// Segments that new entries may not use. One is for entries already admitted, and one for votes, states and
+/// compactions. The third is for reclaim, which must copy live data before it can free anything.
 const RESERVE_SEGMENTS: u64 = 3;
-/// Segments at least: one that is written, one ahead, and the reserve.
+/// The minimum budget: the active segment, one prepared segment and the reserve.
 pub(in crate::wal) const SEGMENTS_MIN: u64 = 2 + RESERVE_SEGMENTS;
 
 impl Segments {
-    /// All segments that were there are in the list: if they are more than the budget, there is a reserve beyond them. One more than the budget may be
-    /// of a start that found it used up, which is no reason for more.
+    /// Grants a reserve on top of the recovered segments if they exceed the budget. One extra segment is
+    /// normal after a restart at the budget, and earns none.
     pub(in crate::wal) fn allow_existing_segments(&mut self) {
         if self.used_bytes > self.budget_bytes + self.segment_bytes {
             self.over_bytes = self.used_bytes + self.reserve_bytes();
         }
     }
 
-    /// What all segments may take together, the reserve included.
+    /// The limit for all segments together, including the reserve.
     pub(super) fn limit_bytes(&self) -> u64 {
         self.budget_bytes.max(self.over_bytes)
     }
@@ -36,8 +36,8 @@ impl Segments {
         self.used_bytes() + prepared + spares
     }
 
-    /// Bytes for batches within a limit: what is left of the active segment and whole segments beside it. On a full disk
-    /// there is no more than the files that are there, of which so many quarters of a segment are kept back.
+    /// Bytes available for batches within a limit: the rest of the active segment plus whole further
+    /// segments. On a full disk only existing files count, less `quarters` quarters of a segment.
     pub(in crate::wal) fn room(&self, limit_bytes: u64, quarters: u64) -> u64 {
         let used = self.used_bytes();
         if used > limit_bytes {
@@ -52,15 +52,15 @@ impl Segments {
         (self.active_room() + allowed.min(ready) * capacity).saturating_sub(capacity / 4 * quarters)
     }
 
-    /// What nobody but the log itself may use: the record that frees segments, and what is lost where a batch does not fit
-    /// into the rest of a segment.
+    /// Bytes that the log keeps for itself: for the trim record, and for the waste when a batch does not fit
+    /// in the rest of a segment.
     fn own_bytes(&self, batch_bytes_max: u32) -> u64 {
         (u64::from(batch_bytes_max) + 16 * BLOCK).min(capacity(self.segment_bytes) / 2)
     }
 }
 
 impl<D: Disk> Wal<D> {
-    /// Computes anew what may be appended, and whether the log is out of space.
+    /// Recomputes the room for each class of record, and whether the log is out of space.
     pub(in crate::wal) fn update_room(&mut self) {
         if matches!(self.health, Health::Poisoned(_)) {
             return;
@@ -72,11 +72,12 @@ impl<D: Disk> Wal<D> {
         self.entry_room = self.segments.room(budget - reserve, 4).saturating_sub(backlog + own);
         let segment = self.segments.segment_bytes;
         self.append_room = self.segments.room(budget - 2 * segment, 3).saturating_sub(backlog);
-        // A start at the budget adds a segment over it rather than leave the node without a vote.
+        // A restart at the budget adds one segment beyond it, so that the node can still vote.
         let used = self.segments.used_bytes();
         let limit = self.segments.limit_bytes();
         self.reserve_room = self.segments.room((limit - segment).max(used), 2).saturating_sub(backlog + own);
-        // What frees segments may always begin another one, up to a reserve over the budget: where the last blocks are used nothing else makes room.
+        // Reclaim may always start another segment, up to one reserve over the budget. Nothing else can make
+        // room once the last blocks are used.
         let reclaim_limit = (used + segment).min(budget + reserve).max(limit).max(used);
         self.reclaim.room = self.segments.room(reclaim_limit, 0).saturating_sub(backlog + own / 2);
         if self.retry_at.is_some() {

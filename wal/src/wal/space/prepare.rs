@@ -8,10 +8,10 @@ use crate::mutant;
 use crate::wal::writer::RETRY_NANOS;
 use crate::wal::{CLASS_SPACE, Health, Wal, token};
 
-/// Zeros are written in pieces of this many bytes: small enough not to hold up the log's own writes.
+/// The size of each zeroing write: small enough not to delay the log's own writes.
 const ZERO_PIECE: u64 = 1 << 20;
 
-/// Preparing a segment, step by step; one at a time.
+/// The phase of preparing a segment. Only one is prepared at a time.
 #[derive(Debug)]
 pub(super) enum PreparePhase {
     Idle,
@@ -38,7 +38,7 @@ pub(super) enum PreparePhase {
         bytes: u64,
         segment_id: SegmentId,
     },
-    /// Giving up an unfinished file: closed already, its name goes.
+    /// Unlinking an unfinished file that is already closed.
     Removing,
 }
 
@@ -60,8 +60,8 @@ impl<D: Disk> Wal<D> {
             return self.rename_prepared(spare.name, spare.file, spare.bytes);
         }
         let over = self.segments.files_bytes() + self.segments.segment_bytes > self.segments.limit_bytes();
-        // What was let in is written in any case: nothing becomes free before. The rest of each segment is lost where a batch does not fit, so
-        // that it may take a segment more than was foreseen.
+        // Admitted data must be written before anything can be freed. Space is wasted at the end of each
+        // segment, so it may need one more segment than planned.
         let next = self.closed.front().or(self.open.as_ref());
         let is_stuck = self.batches_in_flight == 0
             && next.is_some_and(|batch| batch.padded() > self.segments.active_room());
@@ -74,7 +74,7 @@ impl<D: Disk> Wal<D> {
         self.disk.submit(token(CLASS_SPACE, 0), Op::Open { name, mode: OpenMode::CreateNew });
     }
 
-    /// Removes a recycled file that is one too many.
+    /// Removes a surplus spare file.
     fn drop_spare(&mut self) {
         let keep = self.options.segments_ready_max.saturating_sub(self.options.segments_ahead) as usize;
         let wrong_size = |s: &Spare| s.bytes != self.segments.segment_bytes;
@@ -96,7 +96,7 @@ impl<D: Disk> Wal<D> {
 
     fn write_zeros(&mut self, name: String, file: FileId, offset: u64) {
         let len = ZERO_PIECE.min(self.segments.segment_bytes - offset);
-        // Kept between pieces, so that its zeros are written once: nothing else uses it.
+        // A private buffer, reused between pieces so that it is zeroed only once.
         let buffer = self.segments.zeros.take().unwrap_or_else(|| Buffer::heap(len as usize));
         self.segments.phase = PreparePhase::Zeroing { name, file, offset };
         let op = Op::Write { file, offset, buffer, len: len as u32, durable: false };
@@ -104,13 +104,13 @@ impl<D: Disk> Wal<D> {
     }
 
     pub(in crate::wal) fn on_space(&mut self, number: u64, completion: Completion, now_nanos: u64) {
-        // What follows is handed to the disk with the next `submit` or `poll`: the owner must not sleep before that.
+        // The next operation reaches the disk only with `submit` or `poll`, so the owner must not sleep.
         self.news = true;
         if number == 1 {
-            // A spare was closed or its name removed. That it stays behind costs space until the next open, no more.
+            // A spare was closed or unlinked. A failure only wastes space until the next open.
             self.segments.removals -= 1;
             if let Err(error) = completion.result {
-                tracing::warn!(%error, "a segment that is not needed could not be removed");
+                tracing::warn!(%error, "cannot remove an unused segment");
             }
             return;
         }
@@ -150,7 +150,7 @@ impl<D: Disk> Wal<D> {
             (_, PreparePhase::Removing) => {}
             (Err(error), phase) if error.is_out_of_space() || error.is_postponed() => {
                 if self.segments.blocked_until.is_none() {
-                    tracing::warn!(%error, "no segment can be prepared at the moment: tried again");
+                    tracing::warn!(%error, "cannot prepare a segment; will retry");
                 }
                 self.retry_prepare_later(phase, now_nanos);
             }
@@ -159,7 +159,7 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// A step of preparing a segment found no space, or nothing to work with. No record depends on the file yet.
+    /// Handles a lack of space, descriptors or memory during preparation. No record depends on the file yet.
     fn retry_prepare_later(&mut self, phase: PreparePhase, now_nanos: u64) {
         match phase {
             PreparePhase::Opening { name } => self.discard_unfinished(name, None, now_nanos),
@@ -167,7 +167,7 @@ impl<D: Disk> Wal<D> {
                 self.discard_unfinished(name, Some(file), now_nanos);
             }
             PreparePhase::Renaming { name, file, bytes, .. } => self.postpone(name, file, bytes, now_nanos),
-            // What the directory holds is not known: it is renamed once more, and synced.
+            // The directory's state is unknown, so rename and sync again.
             PreparePhase::SyncingDir { file, bytes, segment_id } => {
                 self.postpone(segment_id.file_name(), file, bytes, now_nanos);
             }
@@ -175,7 +175,7 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// The disk has no room for a segment: removes what there is of it and tries again later.
+    /// Removes a partial segment that did not fit on the disk, and schedules a retry.
     fn discard_unfinished(&mut self, name: String, file: Option<FileId>, now_nanos: u64) {
         self.segments.blocked_until = Some(now_nanos.saturating_add(RETRY_NANOS));
         if let Some(file) = file {
@@ -186,13 +186,13 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// The directory has no room for a name: the file waits.
+    /// Keeps the file as a spare until the directory has room for its new name.
     fn postpone(&mut self, name: String, file: FileId, bytes: u64, now_nanos: u64) {
         self.segments.blocked_until = Some(now_nanos.saturating_add(RETRY_NANOS));
         self.segments.spares.push_front(Spare { name, file, bytes });
     }
 
-    /// Waits for what runs in the background, so that nothing is under way when the log closes.
+    /// Waits for background operations before the log closes.
     pub(in crate::wal) fn finish_background(&mut self, now_nanos: u64) -> Result<(), DiskError> {
         while !self.segments.is_idle() || !self.writes.is_empty() {
             let any = self.wait_once(now_nanos);
@@ -206,8 +206,8 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Why a log that closes waits in vain. Mostly a write found no space, be it one that no record waits for (of a segment's header, of a
-    /// seal); a disk that does not tell of what is under way is broken.
+    /// The error for a close that cannot make progress. Usually a write found no space, possibly just a
+    /// header or seal. Otherwise the disk has lost track of an operation.
     pub(in crate::wal) fn stalled_error(&self) -> DiskError {
         let is_idle = self.writes.is_empty() && self.segments.is_idle();
         if is_idle || self.health == Health::OutOfSpace {

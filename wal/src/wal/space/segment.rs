@@ -6,11 +6,11 @@ use crate::format::{BATCH_HEADER_BYTES, BLOCK, Lsn, RECORD_OVERHEAD_MAX, Segment
 /// Whether a segment ends with a seal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::wal) enum Seal {
-    /// Nobody has looked: an earlier process wrote the segment.
+    /// An earlier process wrote the segment, and it has not been checked.
     Unknown,
     /// There is one.
     Written,
-    /// There is none: the process that wrote it ended before the segment was full.
+    /// There is none, because its process stopped before the segment was full.
     Missing,
 }
 
@@ -20,19 +20,19 @@ pub(in crate::wal) struct Segment {
     pub(in crate::wal) segment_id: SegmentId,
     pub(in crate::wal) file: FileId,
     pub(in crate::wal) bytes: u64,
-    /// As it is, or was meant to be, in the first block; `None` if opening could only tell where the segment starts.
+    /// The intended contents of the first block; `None` if recovery could only infer the segment's start.
     pub(in crate::wal) header: Option<SegmentHeader>,
     pub(in crate::wal) seal: Seal,
     pub(in crate::wal) start: Lsn,
     /// Where its batches end so far.
     pub(in crate::wal) end: Lsn,
-    /// Reads under way: the file is not given away before they end.
+    /// Reads in flight. The file is not recycled until they finish.
     pub(in crate::wal) readers: u32,
-    /// Entries and copies in its batches, and how many of them do not count any more.
+    /// The number of entries and copies, and how many of them are dead.
     pub(in crate::wal) entries: u32,
     pub(in crate::wal) dead: u32,
-    /// Bytes of those that count. One that does not any more is taken for as large as its stream's entries are on average: a size per
-    /// entry would cost more memory than it is worth.
+    /// Estimated bytes of the live ones. A dead entry subtracts its stream's mean entry size, because storing
+    /// each size would cost too much memory.
     pub(in crate::wal) live_bytes: u64,
 }
 
@@ -58,18 +58,18 @@ impl Segment {
         BLOCK + lsn.since(self.start)
     }
 
-    /// About how many bytes of its entries count.
+    /// The estimated bytes of live entries.
     pub(super) fn live(&self) -> u64 {
         if self.dead < self.entries { self.live_bytes } else { 0 }
     }
 
-    /// About how many bytes of its batches no stream's entries need. Padding counts: what is rewritten is packed.
+    /// The estimated dead bytes. Padding counts as dead, because rewritten data is packed.
     pub(in crate::wal) fn dead_bytes(&self) -> u64 {
         self.end.since(self.start).saturating_sub(self.live())
     }
 }
 
-/// Bytes of a directory at most, in segments of this size.
+/// The maximum size of a directory in segments of this size.
 pub(in crate::wal) fn directory_bytes_max(segment_bytes: u64) -> u64 {
     (segment_bytes / 64).clamp(256, 32 << 10)
 }
