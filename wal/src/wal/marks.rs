@@ -145,7 +145,7 @@ pub(super) fn find_marks<D: Disk>(disk: &mut D, listed: bool) -> Result<FoundMar
     let Ok(Done::Opened { file, .. }) = opened.result else { unreachable!("an open answers with a file") };
     found.file = Some(file);
     for slot in 0..2 {
-        let bytes = match read_past_errors(disk, file, slot * MARK_SLOT_BYTES, MARK_SLOT_BYTES) {
+        let bytes = match read_slot(disk, file, slot) {
             Ok(bytes) => bytes,
             Err(error) => {
                 // Ignore an unreadable mark.
@@ -173,6 +173,13 @@ pub(super) fn find_marks<D: Disk>(disk: &mut D, listed: bool) -> Result<FoundMar
         }
     }
     Ok(found)
+}
+
+/// Reads a slot, twice if it looks damaged. Ignoring a valid mark could cut off the batches that it attests.
+fn read_slot<D: Disk>(disk: &mut D, file: FileId, slot: u64) -> Result<Vec<u8>, DiskError> {
+    let mut read = || read_past_errors(disk, file, slot * MARK_SLOT_BYTES, MARK_SLOT_BYTES);
+    let bytes = read()?;
+    if matches!(Mark::decode(&bytes, slot), MarkSlot::Damaged) { read() } else { Ok(bytes) }
 }
 
 /// Creates the marks file if it is missing. It is zeroed first, so that marks change no file metadata. On a
