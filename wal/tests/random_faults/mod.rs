@@ -200,7 +200,7 @@ impl Run {
             2 => drop(wal.into_disk().power_loss()),
             _ => {
                 // The worst power loss: every write in flight lands, and each of its blocks is torn.
-                let torn = FaultKind::Keeps { sectors: self.dice.below(256) as u8 };
+                let torn = FaultKind::Keeps { sectors: self.dice.pick(&[0x01, 0x55, 0xfd, 0xfe]) };
                 for (on, what) in [(OpKind::Orphan, FaultKind::Lands(0)), (OpKind::CachedBlock, torn)] {
                     self.platter.inject(Fault { times: u32::MAX, ..Fault::next(on, what) });
                 }
