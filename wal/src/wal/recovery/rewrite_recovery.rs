@@ -412,6 +412,10 @@ struct RewriteSurvey {
     first: BTreeMap<u64, u64>,
     /// The rewrite in progress.
     begun: Option<(u64, Lsn)>,
+    /// The end of the previous intact batch.
+    next_batch: Option<Lsn>,
+    /// A batch has been missing since the last begin record.
+    has_gap: bool,
     moves: BTreeMap<u64, (Lsn, Lsn)>,
 }
 
@@ -425,6 +429,8 @@ impl RewriteSurvey {
         each_batch(disk, chain, Lsn(0), &mut |batch, _| durable_end = durable_end.max(batch.durable_end))?;
         let mut survey = RewriteSurvey::default();
         each_batch(disk, chain, Lsn(0), &mut |batch, bytes| {
+            let expected = survey.next_batch.replace(batch.lsn.plus(batch.padded()));
+            survey.has_gap |= expected.is_some_and(|expected| expected != batch.lsn);
             for (lsn, record) in Records::new(batch, bytes).flatten().filter(|(lsn, _)| *lsn < durable_end) {
                 survey.take(lsn, &record.header);
             }
@@ -447,7 +453,13 @@ impl RewriteSurvey {
                 *first = header.index.min(*first);
                 self.moves.insert(stream, (SCATTERED, Lsn(0)));
             }
-            Kind::RewriteBegin => self.begun = Some((stream, lsn)),
+            Kind::RewriteBegin => (self.begun, self.has_gap) = (Some((stream, lsn)), false),
+            // The matching begin record may be lost, and `begun` may be an abandoned rewrite. The rules for
+            // scattered streams need no begin record.
+            Kind::RewriteEnd if self.has_gap => {
+                self.moves.insert(stream, (SCATTERED, Lsn(0)));
+                self.first.insert(stream, header.index);
+            }
             Kind::RewriteEnd => {
                 if let Some((_, begin)) = self.begun.take().filter(|begun| begun.0 == stream) {
                     self.moves.insert(stream, (begin, Lsn(0)));
