@@ -24,7 +24,8 @@ pub(super) fn scrape(monitor: &Monitor, wanted: &[Groups]) -> String {
     // A sum that lacks a core would look like a counter that was reset.
     if report.cores_silent == 0 {
         groups(&mut out, &report, &reading);
-        elections(&mut out, &reading);
+        backpressure(&mut out, &reading);
+elections(&mut out, &reading);
         peers(&mut out, &report, &reading);
         storage(&mut out, &report, &reading);
         let writes = Counts::new(&reading, &stats).durable_writes;
@@ -123,6 +124,12 @@ fn groups(out: &mut Exposition, report: &Report, reading: &Reading) {
     let pause = reading.cores.iter().map(|core| core.longest_slice).max().unwrap_or_default();
     out.gauge("scrape_core_pause_seconds", "The longest that this scrape kept a core from other work.")
         .value(pause.as_secs_f64());
+}
+
+fn backpressure(out: &mut Exposition, reading: &Reading) {
+out.counter("appends_held_back_total", "Times that this node delayed an append because the link to a peer was full.").value(sum(reading, |core| core.held_back));
+out.counter("appends_refused_total", "Appends from leaders that this node dropped because its log could not take them.").value(sum(reading, |core| core.appends_refused));
+out.counter("reads_given_up_total", "Linearizable reads that this node abandoned because their group made no progress.").value(sum(reading, |core| core.reads_given_up));
 }
 
 fn elections(out: &mut Exposition, reading: &Reading) {
