@@ -1,8 +1,7 @@
-//! LOGDRIVE GROUP and LOGDRIVE NODE: what operators ask of a node. The answer is JSON; a refusal is an error whose first word
-//! is a code and whose rest is JSON as well.
+//! The admin commands LOGDRIVE GROUP and LOGDRIVE NODE. A reply is JSON. A refusal is an error reply: a code followed by JSON.
 //!
-//! Nothing is forwarded: what only the leader of a group can do is refused by the others with `NOTLEADER` and the address of the
-//! leader, as a redirect. `logdrive group` follows it.
+//! Requests are never forwarded. A follower refuses a leader-only request with `NOTLEADER` and the leader's address, and
+//! `logdrive group` follows that redirect.
 
 mod nodes;
 mod replicas;
@@ -21,7 +20,7 @@ use self::nodes::NodeRequest;
 use crate::redis::observer::Observer;
 use crate::redis::resp::request::{Arguments, decimal};
 
-/// What an operator asks.
+/// A parsed admin command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum AdminRequest {
     /// `REPORT`: what `logdrive doctor` and `logdrive check` read.
@@ -32,18 +31,18 @@ pub(crate) enum AdminRequest {
     Replicas,
     /// `GROUP SHOW group`
     Show(GroupId),
-    /// `GROUP TRANSFER group [node]`: waits until it has ended; without a node to the best.
+    /// `GROUP TRANSFER group [node]`: waits for the transfer to finish. Without a node, picks the best candidate.
     Transfer(GroupId, NodeId),
-    /// `GROUP TRANSFER group CANCEL`: the transfer under way is called off.
+    /// `GROUP TRANSFER group CANCEL`: cancels the transfer in progress.
     CancelTransfer(GroupId),
-    /// `GROUP DIGEST group`: takes time in the size of the group, and its core does nothing else meanwhile.
+    /// `GROUP DIGEST group`: blocks the group's core for a time proportional to the group's size.
     Digest(GroupId),
     /// `GROUP SNAPSHOT group`
     Snapshot(GroupId),
     /// `GROUP CAMPAIGN group`
     Campaign(GroupId),
-    /// `GROUP ADD-LEARNER | ADD-VOTER | PROMOTE | DEMOTE | REMOVE group node`, `GROUP REPLACE group old new`, `GROUP LEAVE group`, each
-    /// with `EXPECT index` and `FORCE` behind it.
+    /// `GROUP ADD-LEARNER | ADD-VOTER | PROMOTE | DEMOTE | REMOVE group node`, `GROUP REPLACE group old new` or
+    /// `GROUP LEAVE group`, optionally followed by `EXPECT index` and `FORCE`.
     Change(GroupId, MembershipChange),
     /// `NODE ...`
     Node(NodeRequest),
@@ -54,17 +53,17 @@ pub(crate) enum AdminRequest {
 /// JSON, or the text of an error.
 pub(crate) type AdminResult = Result<Vec<u8>, String>;
 
-/// Reads the arguments of LOGDRIVE, its name excluded; `None` if they are not an operator's request.
+/// Parses the arguments of LOGDRIVE. Returns `None` if they are not an admin request.
 pub(crate) fn parse(arguments: Arguments<'_>) -> Option<Result<AdminRequest, String>> {
     let word = |at: usize| arguments.from(at).next().map(<[u8]>::to_ascii_lowercase).unwrap_or_default();
     let number = |at: usize| {
         let number = arguments.from(at).next().and_then(decimal);
         number.and_then(|number| u64::try_from(number).ok())
     };
-    let group = || number(3).map(GroupId).ok_or_else(|| "ERR the group is not a number".to_owned());
+    let group = || number(3).map(GroupId).ok_or_else(|| "ERR the group id must be a number".to_owned());
     let node = |at| {
         let node = number(at).and_then(|node| u32::try_from(node).ok()).filter(|node| *node > 0);
-        node.map(NodeId).ok_or_else(|| "ERR the node is not a number from 1 on".to_owned())
+        node.map(NodeId).ok_or_else(|| "ERR the node id must be a positive integer".to_owned())
     };
     let (area, sub) = (word(1), word(2));
     let request = match (area.as_slice(), sub.as_slice(), arguments.len()) {
@@ -89,14 +88,14 @@ pub(crate) fn parse(arguments: Arguments<'_>) -> Option<Result<AdminRequest, Str
             let usage = "GROUP LIST | GROUP SHOW group | GROUP DIGEST group | GROUP TRANSFER group [node|CANCEL] | GROUP CAMPAIGN group | GROUP SNAPSHOT group | \
                          GROUP ADD-LEARNER|ADD-VOTER|PROMOTE|DEMOTE|REMOVE group node | GROUP REPLACE group old new | \
                          GROUP LEAVE group, these with [EXPECT index] [FORCE]";
-            Err(format!("ERR not a request of LOGDRIVE: use {usage} | {}", nodes::USAGE))
+            Err(format!("ERR invalid LOGDRIVE request: use {usage} | {}", nodes::USAGE))
         }
         _ => return None,
     };
     Some(request)
 }
 
-/// How many nodes a change names; `None` if it is none.
+/// The number of node arguments of a membership change; `None` for any other subcommand.
 fn change_nodes(sub: &[u8]) -> Option<usize> {
     match sub {
         b"add-learner" | b"add-voter" | b"promote" | b"demote" | b"remove" => Some(1),
@@ -106,7 +105,7 @@ fn change_nodes(sub: &[u8]) -> Option<usize> {
     }
 }
 
-/// Reads a change: its nodes from word 4 on, then its options.
+/// Parses a membership change: its nodes, starting at argument 4, and then its options.
 fn change(
     sub: &[u8],
     arguments: Arguments<'_>,
@@ -130,13 +129,13 @@ fn change(
                 options.next();
             }
             (b"force", _) => change.even_if_behind = true,
-            _ => return Err("ERR after the nodes of a change: EXPECT index, or FORCE".to_owned()),
+            _ => return Err("ERR only EXPECT index and FORCE may follow the nodes of a change".to_owned()),
         }
     }
     Ok(change)
 }
 
-/// Does what is asked, and says how it went.
+/// Executes a request and returns its reply.
 pub(crate) async fn perform(
     client: &CoreClient,
     observer: Option<&dyn Observer>,
@@ -183,7 +182,8 @@ pub(crate) async fn perform(
         AdminRequest::Change(group, change) => {
             if let Some(stranger) = stranger(client, &change) {
                 let message = format!(
-                    "there is no node {stranger}: `logdrive node add {stranger} --peers HOST:PORT --clients HOST:PORT` makes it known"
+                    "there is no node {stranger}: register it with `logdrive node add {stranger} --peers HOST:PORT \
+                     --clients HOST:PORT`"
                 );
                 return Err(refused("NONODE", &Refusal { message, ..Refusal::default() }));
             }
@@ -232,18 +232,18 @@ struct GroupReply {
     applied: u64,
     durable: u64,
     last: u64,
-    /// What the disk has lost and the other members have not made up for yet.
+    /// Data lost from disk that the other members have not repaired yet.
     lost: Option<String>,
-    /// At which entry its state machine panicked, and with which message: it does not go on there.
+    /// The entry at which the state machine panicked, and the message. The group is stopped on this node.
     stopped: Option<String>,
     configuration: Configuration,
-    /// Open in the group's replicated state.
+    /// The number of open sessions in the group's replicated state.
     sessions: u32,
     snapshot: Snapshots,
-    /// Snapshots on their way to or from other nodes.
+    /// Snapshot transfers to or from other nodes.
     transfers: Vec<Transfer>,
     peers: Vec<Peer>,
-    /// What happened to the member lately, oldest first.
+    /// The member's recent events, oldest first.
     history: Vec<EventReply>,
 }
 
@@ -251,26 +251,26 @@ struct GroupReply {
 struct EventReply {
     ms_ago: u64,
     term: u64,
-    /// So many times in a row.
+    /// The number of consecutive occurrences.
     count: u32,
     what: String,
 }
 
-/// An event in words.
+/// Describes an event.
 fn words(event: HistoryEvent) -> String {
     match event {
-        HistoryEvent::Rehearsed => "asked whether it would be elected".to_owned(),
+        HistoryEvent::Rehearsed => "started a pre-vote".to_owned(),
         HistoryEvent::Campaigned { by_order: false } => "campaigned".to_owned(),
-        HistoryEvent::Campaigned { by_order: true } => "campaigned by order of the leader".to_owned(),
+        HistoryEvent::Campaigned { by_order: true } => "campaigned at the leader's request".to_owned(),
         HistoryEvent::Elected => "was elected".to_owned(),
         HistoryEvent::Voted { candidate } => format!("voted for node {candidate}"),
         HistoryEvent::Refused { candidate, pre_vote, why } => {
-            let what = if pre_vote { "promise of a vote" } else { "vote" };
+            let what = if pre_vote { "pre-vote" } else { "vote" };
             format!("refused node {candidate} its {what}: {why:?}")
         }
         HistoryEvent::SteppedDown { why } => format!("stepped down: {why:?}"),
-        HistoryEvent::TransferBegan { to } => format!("began to hand over to node {to}"),
-        HistoryEvent::TransferEnded { to, end } => format!("handing over to node {to} ended: {end:?}"),
+        HistoryEvent::TransferBegan { to } => format!("started a leadership transfer to node {to}"),
+        HistoryEvent::TransferEnded { to, end } => format!("the leadership transfer to node {to} ended: {end:?}"),
         HistoryEvent::SnapshotInstalled { index } => format!("installed a snapshot of entry {index}"),
         other => format!("{other:?}"),
     }
@@ -287,7 +287,7 @@ struct Peer {
     in_flight: u32,
     in_flight_bytes: u32,
     in_contact: bool,
-    /// `null`: not connected, or not heard yet.
+    /// `null` if the peer is not connected or has not sent anything yet.
     last_contact_ms: Option<u64>,
 }
 
@@ -301,7 +301,7 @@ struct LeaderReply {
 struct Cancelled {
     group: u64,
     leader: u32,
-    /// The node that leadership was being handed to; 0 if no transfer was under way.
+    /// The target of the cancelled transfer; 0 if none was in progress.
     cancelled: u32,
 }
 
@@ -310,7 +310,7 @@ struct Digest {
     node: u32,
     group: u64,
     applied: u64,
-    /// Of the whole state at the applied index, in hexadecimal.
+    /// The digest of the whole state at the applied index, in hexadecimal.
     digest: String,
 }
 
@@ -318,7 +318,7 @@ struct Digest {
 struct Snapshot {
     node: u32,
     group: u64,
-    /// The last entry that it stands for.
+    /// The last entry that the snapshot covers.
     index: u64,
 }
 
@@ -326,12 +326,12 @@ struct Snapshot {
 struct Transfer {
     /// The other node.
     peer: u32,
-    /// Sent to it; otherwise received from it.
+    /// Whether this node is the sender.
     outgoing: bool,
     step: &'static str,
-    /// The last entry that the snapshot stands for; 0 if none is chosen yet.
+    /// The last entry that the snapshot covers; 0 if no snapshot is chosen yet.
     index: u64,
-    /// Bytes that have arrived, of so many.
+    /// The bytes transferred so far.
     bytes: u64,
     bytes_total: u64,
 }
@@ -349,40 +349,40 @@ fn transfer(status: &TransferStatus) -> Transfer {
 
 #[derive(Serialize)]
 struct Snapshots {
-    /// The newest durable one stands for the log up to here; 0 if there is none.
+    /// The last entry that the newest durable snapshot covers; 0 if there is no snapshot.
     index: u64,
     bytes: u64,
-    /// `null`: in an earlier life of the process.
+    /// `null` if it was taken before this process started.
     ms_ago: Option<u64>,
-    /// What it does not stand for.
+    /// The log bytes that it does not cover.
     log_bytes: u64,
     /// First index of the log.
     log_first: u64,
-    /// One is being written or installed.
+    /// A snapshot is being written or installed.
     busy: bool,
-    /// Why the last one came to nothing.
+    /// Why the last snapshot failed.
     failure: Option<String>,
 }
 
 #[derive(Serialize)]
 struct Changed {
     group: u64,
-    /// Of the configuration's entry, which is committed.
+    /// The index of the committed configuration entry.
     index: u64,
 }
 
-/// Who belongs to a group.
+/// A group's membership.
 #[derive(Serialize)]
 struct Configuration {
-    /// Of its entry; 0 for the founding one.
+    /// The index of its entry; 0 for the initial configuration.
     index: u64,
     voters: Vec<u32>,
-    /// Voters of before, which decide as well while the configuration is joint.
+    /// The previous voters, whose majority is also needed while the configuration is joint.
     outgoing: Vec<u32>,
     learners: Vec<u32>,
     /// Outgoing voters that will be learners.
     learners_next: Vec<u32>,
-    /// It is committed, and not joint: another change can be made.
+    /// It is committed and not joint, so another change can start.
     settled: bool,
 }
 
@@ -489,7 +489,7 @@ impl GroupReply {
     }
 }
 
-/// What a member lacks because of its disk, in words.
+/// Describes the data that a member has lost from disk.
 fn lost(status: &GroupStatus) -> Option<String> {
     // A former member keeps the end of its log as a floor for its votes: nothing is missing there.
     let is_member = !status.raft.membership.is_empty();
@@ -498,13 +498,13 @@ fn lost(status: &GroupStatus) -> Option<String> {
     before.or(running)
 }
 
-/// Where the clients of a node connect; `None` for nobody and strangers.
+/// A node's client address; `None` if the node is unknown.
 fn client_address(client: &CoreClient, node: NodeId) -> Option<String> {
     let known = |of: &&PeerAddress| of.node == node;
     client.nodes().iter().find(known).map(|node| node.client.clone())
 }
 
-/// The part of a refusal that programs read.
+/// The machine-readable part of a refusal.
 #[derive(Default, Serialize)]
 struct Refusal {
     message: String,
@@ -515,7 +515,7 @@ struct Refusal {
     address: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_ms: Option<u64>,
-    /// Indexes of configurations.
+    /// The expected and the actual configuration index.
     #[serde(skip_serializing_if = "Option::is_none")]
     expected: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -564,7 +564,7 @@ fn refused(code: &str, refusal: &Refusal) -> String {
     format!("{code} {}", serde_json::to_string(refusal).expect("numbers and strings always serialize"))
 }
 
-/// A node that the change would add and that nobody knows: nobody could reach it, and the group would wait for it.
+/// Finds an unregistered node that the change would add. It would be unreachable, and the group would wait for it.
 fn stranger(client: &CoreClient, change: &MembershipChange) -> Option<NodeId> {
     let mut added = change.steps.iter().filter_map(|step| match step {
         MemberStep::AddLearner(node) | MemberStep::AddVoter(node) => Some(*node),

@@ -1,4 +1,4 @@
-//! What the front door asks of a core of the engine, behind a trait so that ordering, parking and timeouts are tested without one.
+//! The frontend's interface to the engine. It is a trait so that ordering, parking and timeouts can be tested without an engine.
 
 use logdrive::api::ReadPolicy;
 use logdrive::runtime::PeerAddress;
@@ -6,11 +6,11 @@ use logdrive_shard::{GroupId, NodeId};
 
 use crate::redis::slots::SlotMap;
 
-/// The engine as one core's front door sees it. Every request is answered exactly once, with its token.
+/// The engine as one core's frontend sees it. Every request completes exactly once, identified by its token.
 pub(crate) trait Backend {
     /// The leader of a group as last known, `NONE` if unknown.
     fn leader_of(&self, group: GroupId) -> NodeId;
-    /// Whether another node was heard lately.
+    /// Whether this node has recently heard from another node.
     fn hears(&self, node: NodeId) -> bool;
     /// Whether this node led a group within the last hour.
     fn led_recently(&self, group: GroupId) -> bool;
@@ -20,7 +20,7 @@ pub(crate) trait Backend {
     fn leadership_epoch(&self) -> u64;
     /// Proposes a command.
     fn propose(&mut self, token: u64, group: GroupId, payload: &[u8]);
-    /// Asks a query.
+    /// Submits a query.
     fn read(&mut self, token: u64, group: GroupId, policy: ReadPolicy, request: &[u8]);
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct NodeInfo {
     pub(crate) replica: Option<ReplicaInfo>,
 }
 
-/// A node as a replica, which is another node to clients.
+/// A node's replica address, which clients see as a separate node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ReplicaInfo {
     pub(crate) id: String,
@@ -46,7 +46,7 @@ pub(crate) struct ReplicaInfo {
     pub(crate) port: u16,
 }
 
-/// What does not change while a node runs: the nodes, who we are, whose slots are whose.
+/// The cluster's nodes, this node's position among them, and the slot map.
 #[derive(Clone, Debug)]
 pub(crate) struct Topology {
     nodes: Vec<NodeInfo>,
@@ -55,7 +55,7 @@ pub(crate) struct Topology {
 }
 
 impl Topology {
-    /// `None` if `me` is not among the nodes or the groups cannot share the slots.
+    /// Returns `None` if `me` is not among the nodes, or if the slots cannot be divided among the groups.
     pub(crate) fn new(
         cluster: u64,
         me: NodeId,
@@ -66,7 +66,7 @@ impl Topology {
         let replica = |node: NodeId| {
             let (_, address) = replicas.iter().find(|replica| replica.0 == node)?;
             let (host, port) = split_address(address);
-            // Its number as a node, in a range that no node is in.
+            // Derive its id from the node's, in a range that real nodes do not use.
             Some(ReplicaInfo { id: client_id(cluster, NodeId(!node.0)), host, port })
         };
         let info =
@@ -95,9 +95,9 @@ impl Topology {
         self.slots
     }
 
-    /// The position of a node, `None` for nobody and strangers.
+    /// The position of a node; `None` if it is unknown.
     pub(crate) fn position(&self, node: NodeId) -> Option<usize> {
-        // Nodes usually are 1, 2, 3...
+        // Node ids are usually 1, 2, 3 and so on.
         let guess = (node.0 as usize).wrapping_sub(1);
         if self.nodes.get(guess).is_some_and(|info| info.node == node) {
             return Some(guess);
@@ -132,9 +132,9 @@ fn split_address(address: &str) -> (String, u16) {
     (host.to_owned(), port.parse().unwrap_or(0))
 }
 
-/// The name clients know a node by, the same on all nodes: cluster, a check, node.
+/// The id that clients know a node by, identical on all nodes. It combines the cluster id, a hash and the node id.
 fn client_id(cluster: u64, node: NodeId) -> String {
-    // Clients compare these by a few leading digits in their output: spread the node over all of them.
+    // Clients often print only the first few digits, so those must differ between nodes.
     let mixed =
         (cluster ^ u64::from(node.0).wrapping_mul(0x9E37_79B9_7F4A_7C15)).wrapping_mul(0xD6E8_FEB8_6659_FD93);
     format!("{mixed:016x}{cluster:016x}{:08x}", node.0)

@@ -1,4 +1,4 @@
-//! What each command does.
+//! Dispatches commands, and implements those that concern the connection or the server.
 
 pub(super) mod auth;
 pub(super) mod clients;
@@ -32,7 +32,7 @@ use crate::redis::resp::shape::ReplyShape;
 use crate::redis::slots::slot_of;
 use crate::security::Rights;
 
-/// Bytes of arguments that an error about an unknown command repeats.
+/// How many argument bytes the error for an unknown command quotes.
 const QUOTED_BYTES_MAX: usize = 128;
 
 pub(super) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
@@ -198,15 +198,15 @@ impl Connection {
         self.error(context, format!("ERR wrong number of arguments for '{command}' command"));
     }
 
-    /// The command exists once all nodes run programs that understand it.
+    /// Refuses a command that needs a higher cluster level.
     pub(super) fn needs_upgrade<B: Backend>(&mut self, context: &mut CoreContext<B>, what: &str) {
         self.error(
             context,
-            format!("ERR {what} needs the cluster to be upgraded: `logdrive cluster upgrade`"),
+            format!("ERR {what} requires a cluster upgrade: run `logdrive cluster upgrade`"),
         );
     }
 
-    /// The text of Redis 7, with as much of the arguments as Redis repeats.
+    /// Replies with Redis 7's error text, quoting as much of the arguments as Redis does.
     fn unknown<B: Backend>(&mut self, context: &mut CoreContext<B>, arguments: Arguments<'_>) {
         if ["post", "host:"].iter().any(|word| is(arguments.get(0), word)) {
             return self.refuse_http(context);
@@ -229,9 +229,10 @@ impl Connection {
         self.error(context, text);
     }
 
-    /// Any web page can have a browser post lines to a port of this machine, which would be requests. No client of Redis sends these words.
+    /// Any web page can make a browser POST to a local port, and the body would parse as commands. No Redis client sends HTTP
+    /// keywords.
     fn refuse_http<B: Backend>(&mut self, context: &mut CoreContext<B>) {
-        self.note_refusal(context, self.seen_at, "HTTP came instead of requests, perhaps from a web page");
+        self.note_refusal(context, self.seen_at, "received HTTP on the client port, possibly from a web page");
         context.counters().protocol_errors.add(1);
         self.closing = Closing::AfterReplies;
     }
@@ -349,7 +350,7 @@ impl Connection {
                 }
                 self.ok(context);
             }
-            // What a client keeps would have to be invalidated by the writes of all nodes that lead its groups one after the other.
+            // Tracking is unsupported: every successive leader of a group would have to invalidate the client's cache.
             (b"tracking", 3..) if is(arguments.get(2), "off") => self.ok(context),
             (b"tracking", 3..) => self.error(context, NO_TRACKING),
             (b"caching", 3) => self.error(context, NO_TRACKING),
@@ -393,7 +394,7 @@ impl Connection {
         }
     }
 
-    /// COMMAND GETKEYS: how clients find the keys of commands that say how many they have.
+    /// COMMAND GETKEYS, which clients use for commands that take a key count.
     fn keys_of<B: Backend>(&mut self, context: &mut CoreContext<B>, arguments: Arguments<'_>) {
         match table::find(arguments.get(0)) {
             None => self.error(context, "ERR Invalid command specified"),
@@ -467,7 +468,7 @@ pub(super) fn is(argument: &[u8], text: &str) -> bool {
     argument.eq_ignore_ascii_case(text.as_bytes())
 }
 
-/// The slot of all keys, if it is one.
+/// The slot that all keys share, if any.
 pub(super) fn common_slot<'k>(mut keys: impl Iterator<Item = &'k [u8]>) -> Option<u16> {
     let slot = slot_of(keys.next()?);
     keys.all(|key| slot_of(key) == slot).then_some(slot)

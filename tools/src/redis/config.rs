@@ -1,58 +1,58 @@
-//! Settings of the front door: where it listens and every bound it has.
+//! The frontend's listen addresses and limits.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use logdrive_shard::NodeId;
 
-/// What the front door of one node is started with. Where the other nodes' clients connect comes from the engine's node table.
+/// The settings of a node's Redis frontend. The other nodes' client addresses come from the engine's node table.
 #[derive(Clone, Debug)]
 pub struct FrontDoorConfig {
-    /// The cluster; part of the 40 hex digits clients know a node by.
+    /// The cluster id. It is part of the 40 hex digits that identify a node to clients.
     pub cluster: u64,
-    /// Listens here for clients, one listener per core.
+    /// The client address. Each core has its own listener.
     pub listen: SocketAddr,
-    /// Executors of this node.
+    /// The number of executors on this node.
     pub cores: u16,
-    /// Groups of the cluster, 1 ..= groups; each owns a run of the 16,384 slots.
+    /// The number of groups, with ids `1 ..= groups`. Each owns a range of the 16,384 slots.
     pub groups: u64,
     /// The engine's limit for one proposal; also the longest argument accepted.
     pub payload_bytes_max: u32,
-    /// The bounds.
+    /// The limits.
     pub limits: Limits,
 }
 
-/// A second address of each node, for reads from replicas. Clients take an address for a master or for a replica, never for both, and a node
-/// is both: leader of some groups and follower of others.
+/// A second address per node, for replica reads. Clients treat an address as either a master or a replica, but a node leads some
+/// groups and follows others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaConfig {
-    /// Listens here. Connections are as after READONLY from the start.
+    /// The listen address. Its connections start in READONLY mode.
     pub listen: SocketAddr,
     /// Where clients reach the replicas of all nodes, `host:port`, this one included.
     pub nodes: Vec<(NodeId, String)>,
 }
 
-/// Every bound of the front door. Per core unless it says otherwise. Begin with [`Limits::default`]: fields may be added.
+/// The frontend's limits, per core unless stated otherwise. Start from [`Limits::default`], since fields may be added.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Limits {
-    /// Client connections of one core; one more is told `-ERR max number of clients reached`.
+    /// Client connections per core. Further clients get `-ERR max number of clients reached`.
     pub connections_max: u32,
-    /// Memory that the process has in use at which commands that may need more are answered `-OOM`, bytes; 0 for no bound, and for
-    /// `logdrive serve` three quarters of what there is.
+    /// The process's memory usage, in bytes, above which commands that may allocate get `-OOM`. 0 means no limit, but
+    /// `logdrive serve` replaces it with three quarters of the available memory.
     pub memory_bytes_max: u64,
-    /// Open files of the process that clients leave for its log and for other nodes.
+    /// File descriptors of the process that are reserved for the log and for peer connections.
     pub files_reserved: u32,
-    /// Requests of one connection that are not answered yet; reading pauses there.
+    /// Unanswered requests per connection. Reading pauses at this limit.
     pub pipeline_requests_max: u32,
-    /// Bytes of them; reading pauses there (one request is always taken).
+    /// Their total size. Reading pauses at this limit, but one request is always accepted.
     pub pipeline_bytes_max: u32,
-    /// Answer bytes waiting for a client; reading from it pauses there until it takes them. One that takes nothing for a while is
-    /// read from again: it may write all of a pipeline before it reads.
+    /// Unsent reply bytes per connection at which reading pauses. If the client reads nothing for a while, reading resumes,
+    /// because it may be writing a whole pipeline first.
     pub output_bytes_max: u32,
-    /// Answer bytes waiting for a client that takes none of them; it is disconnected there.
+    /// Unsent reply bytes at which a client that is not reading is disconnected.
     pub unread_bytes_max: u64,
-    /// The same of all clients together; the one with the most is disconnected.
+    /// The same limit for all clients together. The client with the largest backlog is disconnected.
     pub unread_bytes_sum_max: u64,
     /// Arguments of one request.
     pub arguments_max: u32,
@@ -60,11 +60,11 @@ pub struct Limits {
     pub request_bytes_max: u32,
     /// Requests waiting for a leader or for a busy group.
     pub parked_requests_max: u32,
-    /// Bytes of them.
+    /// Their total size.
     pub parked_bytes_max: u64,
-    /// A request whose group has no leader is answered `-CLUSTERDOWN` this long after it came, milliseconds.
+    /// How long a request waits for a leader before it gets `-CLUSTERDOWN`, in milliseconds.
     pub park_ms: u64,
-    /// A request over a limit of the engine is answered `-BUSY` after this, milliseconds.
+    /// How long a request waits for an overloaded engine before it gets `-BUSY`, in milliseconds.
     pub busy_ms: u64,
 }
 
@@ -101,16 +101,16 @@ impl Limits {
     }
 }
 
-/// Why the front door cannot be opened.
+/// Why the frontend cannot start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrontDoorError {
-    /// The client address cannot be listened on.
+    /// Binding the client address failed.
     #[error("cannot listen for clients on {address}: {error}; is another process using the address?")]
     Listen {
         /// The address.
         address: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         error: std::io::Error,
     },
     /// A group needs at least one slot.
@@ -122,20 +122,20 @@ pub enum FrontDoorError {
     /// A node without a core.
     #[error("a node needs at least one core")]
     Cores,
-    /// A bound that makes no sense.
-    #[error("front door setting {name} is {value}; it must be at least {min}")]
+    /// A limit is too low.
+    #[error("frontend setting {name} is {value}; it must be at least {min}")]
     Limit {
         /// The setting.
         name: &'static str,
         /// Its value.
         value: u64,
-        /// The least value that works.
+        /// The smallest valid value.
         min: u64,
     },
 }
 
 impl FrontDoorConfig {
-    /// Refuses what cannot work.
+    /// Validates the settings.
     pub(super) fn check(&self) -> Result<(), FrontDoorError> {
         if crate::redis::slots::SlotMap::new(self.groups).is_none() {
             return Err(FrontDoorError::Groups { groups: self.groups });

@@ -30,66 +30,69 @@ use crate::redis::memory_charge::Charge;
 use crate::redis::resp::reply::{Protocol, Writer};
 use crate::redis::resp::shape::ReplyShape;
 
-/// How large a value is taken to be before the first one was read.
+/// The assumed size of a value until the first one has been read.
 const VALUE_BYTES_GUESS: u64 = 16 * 1024;
 /// The guess never gets lower than this.
 const VALUE_BYTES_MIN: u64 = 64;
 
-/// A client that was there so lately still is.
+/// How long a client is assumed to be connected after its last sign of life.
 const PRESENCE_VALID_FOR: Duration = Duration::from_millis(50);
 
-/// How far a connection is on its way out.
+/// The stage of closing that a connection has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Closing {
-    /// It is not.
+    /// Not closing.
     Open,
-    /// No more requests are taken; it closes when all replies are sent.
+    /// Accepts no more requests, and closes once all replies are sent.
     AfterReplies,
-    /// It closes at once, whatever was not sent.
+    /// Closes immediately and drops unsent replies.
     Now,
-    /// The client is gone; only answers of the engine are awaited.
+    /// The client is gone, but engine requests may still be outstanding.
     Gone,
 }
 
 /// One connection, without its input.
 pub(crate) struct Connection {
-    /// Its place among the connections of this core.
+    /// Its index in this core's connection table.
     pub(crate) key: u32,
     /// `CLIENT ID`.
     pub(crate) client: u64,
-    /// What others may know of it.
+    /// The details that CLIENT LIST shows.
     pub(super) info: Arc<Client>,
-    /// The name of the command that is being looked at.
+    /// The name of the command being executed.
     pub(super) command: &'static str,
     pub(super) access: Access,
     pub(crate) protocol: Protocol,
     pub(crate) readonly: bool,
-    /// It came to the address where this node is a replica.
+    /// The client connected to the replica address.
     pub(crate) to_replica: bool,
     pub(crate) name: Vec<u8>,
     pub(crate) closing: Closing,
-    /// The client sends nothing more. It may be gone, and may have asked elsewhere again: nothing waits for a leader any more.
+    /// The client has closed its sending side. It may be gone and retrying elsewhere, so its requests no longer wait for a
+    /// leader.
     pub(crate) has_hung_up: bool,
-    /// Whether it is gone will show: it was told something since it hung up. Until then none of its input is taken.
+    /// A reply was sent after the client hung up. If the client is gone, a reset arrives before this deadline. Its input is not
+    /// processed until then.
     pub(crate) probe_deadline: Option<Moment>,
-    /// When it was last known to be there.
+    /// When the client was last known to be connected.
     pub(crate) seen_at: Moment,
     pub(crate) pipeline: Pipeline,
     pub(crate) queues: Box<[OrderedQueue; QUEUES]>,
     pub(crate) barrier: Option<Barrier>,
-    /// What the barrier asks, if it is an operator's.
+    /// The request of an admin barrier.
     pub(crate) admin_request: Option<AdminRequest>,
-    /// What the barrier looks for, if it is a SCAN or KEYS.
+    /// The state of a SCAN or KEYS barrier.
     pub(crate) scanning: Option<Box<Scan>>,
-    /// Answers that the engine owes.
+    /// The number of outstanding engine requests.
     pub(crate) outstanding: u32,
-    /// Values that requests under way will read, and how large they may be, judging by those read lately.
+    /// How many values the pending requests will return, and their estimated size based on recent replies.
     values_awaited: u64,
     value_bytes: u64,
-    /// Of requests under way that build much out of a few bytes. It lasts until they are answered, also if nobody hears that any more.
+    /// Memory charges for small requests that create large values. They last until the request completes, even if the client is
+    /// gone.
     pub(super) building: BTreeMap<Seq, Charge>,
     pub(crate) output: Output,
-    /// What MULTI has begun.
+    /// The transaction opened by MULTI.
     pub(super) transaction: Option<Box<Transaction>>,
     pub(super) watched: Watched,
     pub(super) script: Option<Box<Script>>,
@@ -127,7 +130,7 @@ impl Connection {
         }
     }
 
-    /// Whether another request is taken now.
+    /// Whether the connection can accept another request now.
     pub(crate) fn accepts<B>(&self, context: &CoreContext<B>) -> bool {
         let limits = &context.limits;
         self.closing == Closing::Open
@@ -140,23 +143,23 @@ impl Connection {
             && !self.output.is_full(self.reply_bytes_expected())
     }
 
-    /// Whether the client may have gone unnoticed: what waited is not sent before somebody has looked.
+    /// Whether the client may have disconnected unnoticed. If so, check its socket before submitting a delayed request.
     pub(crate) fn needs_presence_check(&self, now: Moment) -> bool {
         !self.has_hung_up && now.since(self.seen_at) > PRESENCE_VALID_FOR
     }
 
-    /// Reply bytes that are likely to come. Only a guess can bound them: a pipeline of reads is short, what it reads need not be.
-    /// One request is always taken.
+    /// Estimates the reply bytes still to come. A short pipeline of reads can return a lot of data, and only an estimate can
+    /// limit that. One request is always accepted.
     fn reply_bytes_expected(&self) -> u64 {
         self.values_awaited.saturating_mul(self.value_bytes)
     }
 
-    /// A request will read so many values.
+    /// Records that a request will return `values` values.
     pub(crate) fn await_values(&mut self, values: u32) {
         self.values_awaited += u64::from(values);
     }
 
-    /// A reply of so many bytes had so many values.
+    /// Updates the size estimate from a reply of `bytes` bytes with `values` values.
     pub(crate) fn on_values(&mut self, values: u32, bytes: usize) {
         if values > 0 {
             let smaller = (self.value_bytes - self.value_bytes / 8).max(VALUE_BYTES_MIN);
@@ -164,7 +167,7 @@ impl Connection {
         }
     }
 
-    /// Everything is said.
+    /// Whether the connection is closing and has nothing left to send.
     pub(crate) fn is_finished(&self) -> bool {
         match self.closing {
             Closing::Open => false,
@@ -173,7 +176,7 @@ impl Connection {
         }
     }
 
-    /// Nothing is asked that is not answered, nothing answered that is not sent.
+    /// Whether every request is answered and every reply is sent.
     pub(crate) fn is_idle(&self) -> bool {
         self.pipeline.is_empty() && self.output.bytes().is_empty()
     }
@@ -182,7 +185,7 @@ impl Connection {
         u64::from(self.key) << 32 | u64::from(seq)
     }
 
-    /// Replies to the request just read, at once if nothing is before it.
+    /// Replies to the request just read. The reply is queued if earlier requests are pending.
     pub(crate) fn reply<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
@@ -205,7 +208,7 @@ impl Connection {
         self.reply(context, |writer| writer.error(text));
     }
 
-    /// Gives a waiting request its reply: sent now if nothing is before it, kept otherwise.
+    /// Completes a pending request. The reply is queued if earlier requests are pending.
     pub(crate) fn answer<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
@@ -234,7 +237,7 @@ impl Connection {
         }
     }
 
-    /// Sends the replies that no earlier request holds back any more, and starts a barrier that has become the oldest request.
+    /// Moves completed replies to the output in order, and starts a barrier once it is the oldest request.
     pub(crate) fn advance<B: Backend>(&mut self, context: &mut CoreContext<B>) {
         while let Some(pending) = self.pipeline.get(self.pipeline.first()) {
             match (pending.kind, pending.state) {
@@ -250,7 +253,7 @@ impl Connection {
         }
     }
 
-    /// The client is gone: nothing is written any more, and what never was appended is dropped.
+    /// Handles a disconnect: discards the output, and drops requests that were never appended.
     pub(crate) fn abandon<B: Backend>(&mut self, context: &mut CoreContext<B>) {
         self.closing = Closing::Gone;
         self.probe_deadline = None;

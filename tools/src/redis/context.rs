@@ -1,4 +1,4 @@
-//! What all connections of one core share.
+//! State that connections share: [`CoreContext`] per core, and [`NodeContext`] per node.
 
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
@@ -21,16 +21,16 @@ use crate::redis::observer::{Latencies, Observer};
 use crate::redis::resp::request::RequestLimits;
 use crate::security::Security;
 
-/// Buffers for replies that wait for earlier ones, kept for reuse.
+/// The size of the buffer pool for replies that complete out of order.
 const BUFFERS_KEPT: usize = 1_024;
 const BUFFER_BYTES_KEPT: usize = 4_096;
 
-/// A count of one core that the other cores may read.
+/// A counter that one core writes and any core may read.
 #[derive(Debug, Default)]
 pub(crate) struct Counter(AtomicU64);
 
 impl Counter {
-    /// Only the owning core adds, so that no locked instruction is needed.
+    /// Only the owning core writes, so no locked instruction is needed.
     pub(crate) fn add(&self, n: u64) {
         self.0.store(self.0.load(Ordering::Relaxed) + n, Ordering::Relaxed);
     }
@@ -44,7 +44,7 @@ impl Counter {
     }
 }
 
-/// Counts of one core.
+/// One core's counters.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(crate) struct Counters {
@@ -56,7 +56,7 @@ pub(crate) struct Counters {
     pub(crate) commands: Counter,
     pub(crate) protocol_errors: Counter,
     pub(crate) moved: Counter,
-    /// Requests held for a leader, a busy engine or their connection's earlier ones, now.
+    /// Requests currently waiting for a leader, a busy engine or earlier requests.
     pub(crate) held: Counter,
     /// Requests that waited for a leader or a busy engine.
     pub(crate) parked: Counter,
@@ -72,16 +72,16 @@ pub(crate) struct Counters {
     pub(crate) out_of_space: Counter,
     /// Answered `-INDETERMINATE`.
     pub(crate) indeterminate: Counter,
-    /// How often reading from a connection was paused by its bounds.
+    /// How often a limit paused reading from a connection.
     pub(crate) paused: Counter,
-    /// Clients disconnected because they did not take their answers.
+    /// Clients disconnected for not reading their replies.
     pub(crate) unread: Counter,
-    /// Of completed requests.
+    /// The latencies of completed requests.
     pub(crate) write_latencies: Latencies,
     pub(crate) read_latencies: Latencies,
 }
 
-/// What the cores of a node share.
+/// State shared by all cores of a node.
 #[derive(Debug)]
 pub(crate) struct NodeContext {
     next_client: AtomicU64,
@@ -104,29 +104,29 @@ impl NodeContext {
         }
     }
 
-    /// A client id no connection of this node had before.
+    /// Allocates a client id that is unique on this node.
     pub(crate) fn client_id(&self) -> u64 {
         self.next_client.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A count summed over the cores.
+    /// A counter's total over all cores.
     pub(crate) fn sum(&self, of: impl Fn(&Counters) -> &Counter) -> u64 {
         self.cores.iter().map(|core| of(core).get()).sum()
     }
 }
 
-/// Who answers requests of a group.
+/// The node that serves a group's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Owner {
     /// This node.
     Here,
     /// The node at this position of [`Topology::nodes`].
     There(usize),
-    /// Nobody, as far as this node knows.
+    /// No reachable leader is known.
     Unknown,
 }
 
-/// A lane that waits for a leader or a busy engine.
+/// An ordered queue that waits for a leader or a busy engine.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BlockedQueue {
     pub(crate) key: u32,
@@ -135,7 +135,7 @@ pub(crate) struct BlockedQueue {
     pub(crate) queue: u8,
 }
 
-/// What all connections of one core share.
+/// State shared by all connections of one core.
 pub(crate) struct CoreContext<B> {
     pub(crate) backend: B,
     pub(crate) topology: Topology,
@@ -147,21 +147,21 @@ pub(crate) struct CoreContext<B> {
     pub(crate) admission: Admission,
     pub(crate) held_bytes: u64,
     pub(crate) blocked: Vec<BlockedQueue>,
-    /// Memory that the process has in use, as far as there is a bound for it.
+    /// The process's memory usage. Updated only if there is a limit.
     pub(crate) memory_bytes: u64,
-    /// What commands under way will build out of a few bytes, at most: it shows in no measurement yet.
+    /// The most memory that pending commands will allocate beyond their own size. No measurement includes it yet.
     pub(crate) building: ChargeTotal,
-    /// Answer bytes that clients have not taken.
+    /// Unsent reply bytes.
     pub(crate) output_bytes: u64,
-    /// What is collected for replies to KEYS and SCAN, and for EXEC.
+    /// Memory held for KEYS and SCAN replies and for open transactions.
     pub(crate) collected: ChargeTotal,
     /// Connections whose barrier needs the node's status.
     pub(crate) status_wanted: Vec<(u32, Seq)>,
     /// Connections whose barrier is an operator's request.
     pub(crate) admin_wanted: Vec<(u32, Seq, AdminRequest)>,
-    /// Slots in which the writes of a script are under way, for as long as that lasts: others in the same slot would run in vain.
+    /// Slots with a script's writes in flight. Another script in such a slot would be likely to conflict.
     scripting: BTreeMap<u16, Weak<()>>,
-    /// Groups, for one pass over a connection's requests.
+    /// Scratch space for one pass over a connection's requests.
     pub(crate) scratch: Vec<GroupId>,
     buffers: Vec<Vec<u8>>,
 }
@@ -203,7 +203,7 @@ impl<B: Backend> CoreContext<B> {
         }
     }
 
-    /// Other nodes than before, or at other addresses.
+    /// Adopts a changed list of nodes or addresses.
     pub(crate) fn set_topology(&mut self, topology: Topology) {
         self.reply_cache = ReplyCache::new(&topology);
         self.topology = topology;
@@ -213,7 +213,7 @@ impl<B: Backend> CoreContext<B> {
         &self.shared.cores[self.core]
     }
 
-    /// Who answers requests of a group. A leader that this node does not hear may be dead: nobody is sent there.
+    /// The node that serves a group. Clients are never redirected to a leader that is out of contact, since it may be dead.
     pub(crate) fn owner_of(&self, group: GroupId) -> Owner {
         let leader = self.backend.leader_of(group);
         match self.topology.position(leader) {
@@ -228,12 +228,12 @@ impl<B: Backend> CoreContext<B> {
         self.backend.leader_of(group) == self.topology.my_id()
     }
 
-    /// Whether all programs of the cluster understand commands that know the time, and those that came with them.
+    /// Whether the cluster level supports expiry and the other commands of that level.
     pub(crate) fn has_time(&self) -> bool {
         self.backend.level() >= LEVEL_WITH_TIME
     }
 
-    /// Whether the process uses as much memory as it may.
+    /// Whether the process has reached its memory limit.
     pub(crate) fn is_out_of_memory(&self) -> bool {
         let bytes = self.memory_bytes.saturating_add(self.building.bytes());
         self.limits.memory_bytes_max > 0 && bytes > self.limits.memory_bytes_max
@@ -255,12 +255,12 @@ impl<B: Backend> CoreContext<B> {
         self.counters().held.sub(1);
     }
 
-    /// Whether the writes of a script are under way in a slot.
+    /// Whether a script's writes are in flight in a slot.
     pub(crate) fn is_scripting(&self, slot: u16) -> bool {
         self.scripting.get(&slot).is_some_and(|writes| writes.strong_count() > 0)
     }
 
-    /// The writes of a script begin, unless others are under way in its slot. They end when what is returned is dropped.
+    /// Claims a slot for a script's writes until the returned guard is dropped. Returns `None` if the slot is already claimed.
     pub(crate) fn begin_script(&mut self, slot: u16) -> Option<Rc<()>> {
         if self.is_scripting(slot) {
             return None;
@@ -276,7 +276,7 @@ impl<B: Backend> CoreContext<B> {
         self.buffers.pop().unwrap_or_default()
     }
 
-    /// Takes a buffer back.
+    /// Returns a buffer to the pool.
     pub(crate) fn recycle(&mut self, mut buffer: Vec<u8>) {
         if buffer.capacity() > 0
             && buffer.capacity() <= BUFFER_BYTES_KEPT

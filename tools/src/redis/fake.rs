@@ -1,4 +1,5 @@
-//! An engine for tests: it answers when and how the test says, with the real key-value machine; and a front door on it.
+//! A test fixture: a frontend on a fake engine. The test decides when and how requests complete, and the key-value machine is
+//! real.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,12 +19,12 @@ use crate::redis::connection::barrier::NodeStatus;
 use crate::redis::context::{CoreContext, NodeContext};
 use crate::redis::frontend::{Frontend, Presence};
 
-/// The node whose front door is tested.
+/// The node under test.
 pub(crate) const ME: NodeId = NodeId(1);
-/// Groups of the fake cluster: two for each lane of a connection.
+/// The number of groups: two for each ordered queue of a connection.
 pub(crate) const GROUPS: u64 = 2 * crate::redis::connection::request_order::QUEUES as u64;
 
-/// One request the engine has.
+/// A request submitted to the fake engine.
 #[derive(Clone, Debug)]
 pub(crate) struct FakeRequest {
     pub(crate) token: u64,
@@ -45,7 +46,7 @@ struct FakeState {
     is_old: bool,
 }
 
-/// The engine's side.
+/// The fake engine.
 #[derive(Clone, Default)]
 pub(crate) struct FakeBackend(Rc<RefCell<FakeState>>);
 
@@ -80,14 +81,14 @@ impl Backend for FakeBackend {
     }
 }
 
-/// A front door, the engine behind it, and a clock.
+/// A frontend, its fake engine and a clock.
 pub(crate) struct Fixture {
     pub(crate) frontend: Frontend<FakeBackend>,
     fake: FakeBackend,
     machine: Machine,
     applied: u64,
     pub(crate) now: Moment,
-    /// Of clients that are not simply there.
+    /// The state of clients that have hung up or disconnected.
     pub(crate) presence: BTreeMap<u32, Presence>,
 }
 
@@ -95,7 +96,7 @@ pub(crate) const BUSY: Error = Error::Busy { why: Busy::CoreRequests, retry_afte
 pub(crate) const NOBODY: Error = Error::NotLeader { leader: NodeId::NONE };
 
 impl Fixture {
-    /// This node of three leads all groups.
+    /// One node of three, which leads all groups.
     pub(crate) fn new(limits: Limits) -> Fixture {
         let nodes: Vec<PeerAddress> = (1..=3)
             .map(|n| PeerAddress {
@@ -130,17 +131,17 @@ impl Fixture {
         state.epoch += 1;
     }
 
-    /// The cluster was founded by the first release and not upgraded.
+    /// Simulates a cluster that the first release created and that was never upgraded.
     pub(crate) fn is_old(&mut self) {
         self.fake.0.borrow_mut().is_old = true;
     }
 
-    /// What the engine takes for the time: the beginning of 2026, and what has passed of the test.
+    /// The engine's wall clock: the start of 2026 plus the test's elapsed time.
     fn time(&self) -> u64 {
         1_767_225_600_000 + self.now.0 / 1_000_000
     }
 
-    /// Another node is heard no more, or again.
+    /// Drops or restores contact with another node.
     pub(crate) fn hear(&mut self, node: NodeId, heard: bool) {
         let silent = &mut self.fake.0.borrow_mut().silent;
         if heard {
@@ -160,7 +161,7 @@ impl Fixture {
         self.frontend.on_input(self.now, key, bytes.as_ref());
     }
 
-    /// All a client was sent since the last call.
+    /// Everything sent to a client since the last call.
     pub(crate) fn received(&mut self, key: u32) -> String {
         let mut text = String::new();
         let mut touched = Vec::new();
@@ -177,14 +178,14 @@ impl Fixture {
         text
     }
 
-    /// Sends and receives, the engine answering everything at once and in order.
+    /// Sends a line and returns the reply. The engine completes every request immediately and in order.
     pub(crate) fn ask(&mut self, key: u32, line: &str) -> String {
         self.send(key, format!("{line}\r\n"));
         self.answer_all();
         self.received(key)
     }
 
-    /// What the engine has not answered.
+    /// The outstanding engine requests.
     pub(crate) fn asked(&self) -> Vec<FakeRequest> {
         self.fake.0.borrow().asked.clone()
     }
@@ -222,14 +223,14 @@ impl Fixture {
         self.frontend.on_answer(self.now, asked.token, Err(error), &[]);
     }
 
-    /// Time passes, and the front door looks at what waits.
+    /// Advances the clock and ticks the frontend.
     pub(crate) fn pass(&mut self, millis: u64) {
         self.now = self.now.after(Duration::from_millis(millis));
         self.frontend
             .on_tick(self.now, |key| self.presence.get(&key).copied().unwrap_or(Presence::Connected));
     }
 
-    /// The node tells its status to whoever wants it.
+    /// Completes all requests that wait for the node's status.
     pub(crate) fn reply_with_status(&mut self, status: &NodeStatus) -> usize {
         let wanted = self.frontend.take_status_wanted();
         let count = wanted.len();
@@ -238,14 +239,14 @@ impl Fixture {
     }
 }
 
-/// A front door with a client.
+/// A fixture with one connected client.
 pub(crate) fn fixture() -> (Fixture, u32) {
     let mut fixture = Fixture::new(Limits::default());
     let key = fixture.connect();
     (fixture, key)
 }
 
-/// Each line is answered as expected; `~` is the end of a line.
+/// Checks the reply to each line. `~` stands for CRLF.
 pub(crate) fn check(cases: &[(&str, &str)]) {
     let (mut fixture, key) = fixture();
     for (line, expected) in cases {

@@ -1,5 +1,5 @@
-//! The front door of one core, without sockets and clocks: bytes of clients and answers of the engine in, requests to the engine and
-//! bytes to clients out.
+//! One core's frontend as a state machine, without sockets or a clock. It consumes client bytes and engine completions, and
+//! produces engine requests and reply bytes.
 
 mod admission;
 
@@ -14,15 +14,15 @@ use crate::redis::connection::{Closing, Connection};
 use crate::redis::context::{BlockedQueue, CoreContext};
 use crate::redis::resp::request::{Parsed, Parser};
 
-/// Consumed input that may lie in front of what is kept before that is moved down.
+/// How much consumed input may accumulate before the input buffer is compacted.
 const CONSUMED_SLACK: usize = 32 * 1024;
 
-/// Whether a client is still there, as its socket tells without reading from it.
+/// Whether a client is still connected, as seen by polling its socket without reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Presence {
-    /// As far as anybody knows.
+    /// There is no sign of a disconnect.
     Connected,
-    /// It has ended its input, which may not be read up to there. It may want its answers, or be gone.
+    /// It has closed its sending side, possibly with input still unread. It may be waiting for replies, or it may be gone.
     HungUp,
     /// It has closed the connection.
     Gone,
@@ -32,26 +32,26 @@ pub(crate) enum Presence {
 struct ConnectionEntry {
     connection: Connection,
     parser: Parser,
-    /// Input that is not consumed: an incomplete request, or requests the connection's bounds do not admit yet.
+    /// Unprocessed input: an incomplete request, or requests that the connection's limits do not admit yet.
     buffered: Vec<u8>,
-    /// So much of `kept` is consumed.
+    /// The number of bytes of `buffered` already consumed.
     consumed: usize,
-    /// Is in [`Frontend::touched`].
+    /// Whether it is in [`Frontend::touched`].
     touched: bool,
 }
 
-/// The front door of one core.
+/// All client connections of one core.
 pub(crate) struct Frontend<B> {
     pub(crate) context: CoreContext<B>,
     connections: Vec<Option<Box<ConnectionEntry>>>,
     free: Vec<u32>,
     open: u32,
     touched: Vec<u32>,
-    /// Connections whose clients may not be taking their answers.
+    /// Connections whose clients may have stopped reading.
     slow_readers: Vec<u32>,
     /// Connections with [`Connection::probe_deadline`].
     probed: Vec<u32>,
-    /// Of [`Clients::kills`](crate::redis::commands::clients::Clients::kills), those that were looked at.
+    /// The last value of [`Clients::kills`](crate::redis::commands::clients::Clients::kills) that was handled.
     kills: u64,
 }
 
@@ -69,7 +69,7 @@ impl<B: Backend> Frontend<B> {
         }
     }
 
-    /// Takes a connection; `None` if there are too many.
+    /// Registers a connection. Returns `None` if there are too many.
     pub(crate) fn open(&mut self, now: Moment) -> Option<u32> {
         if self.open >= self.context.limits.connections_max && !self.make_room(now) {
             self.refuse_client();
@@ -97,14 +97,14 @@ impl<B: Backend> Frontend<B> {
         Some(key)
     }
 
-    /// Where a client is, and where it came to.
+    /// Records a connection's remote and local address.
     pub(crate) fn set_addresses(&mut self, key: u32, from: String, to: String) {
         if let Some(entry) = self.connections[key as usize].as_deref() {
             entry.connection.info.set_addresses(from, to);
         }
     }
 
-    /// A client came to the address where this node is a replica.
+    /// Marks a connection as accepted on the replica address.
     pub(crate) fn read_from_replica(&mut self, key: u32) {
         if let Some(entry) = self.connections[key as usize].as_deref_mut() {
             entry.connection.readonly = true;
@@ -112,12 +112,12 @@ impl<B: Backend> Frontend<B> {
         }
     }
 
-    /// A client was turned away.
+    /// Counts a rejected client.
     pub(crate) fn refuse_client(&mut self) {
         self.context.counters().connections_rejected.add(1);
     }
 
-    /// Bytes came from a client.
+    /// Handles bytes from a client.
     pub(crate) fn on_input(&mut self, now: Moment, key: u32, input: &[u8]) {
         let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
         entry.connection.seen_at = now;
@@ -134,7 +134,7 @@ impl<B: Backend> Frontend<B> {
         self.touch(key);
     }
 
-    /// The client sends nothing more; what it asked is still answered, unless it waits for a leader.
+    /// Handles the end of a client's input. Its requests still complete, except those that wait for a leader.
     pub(crate) fn on_end_of_input(&mut self, key: u32) {
         let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
         entry.connection.hang_up(&mut self.context);
@@ -144,14 +144,14 @@ impl<B: Backend> Frontend<B> {
         self.touch(key);
     }
 
-    /// The engine answered.
+    /// Handles a batch of completions from the engine.
     pub(crate) fn on_answers(&mut self, now: Moment, answers: &Completions) {
         for (answer, reply) in answers.iter() {
             self.on_answer(now, answer.token, answer.result, reply);
         }
     }
 
-    /// The engine answered one request.
+    /// Handles one completion from the engine.
     pub(crate) fn on_answer(
         &mut self,
         now: Moment,
@@ -161,7 +161,7 @@ impl<B: Backend> Frontend<B> {
     ) {
         let (key, seq) = ((token >> 32) as u32, token as Seq);
         let entry = self.connections[key as usize].as_deref_mut();
-        let entry = entry.expect("a connection stays until the engine answered it");
+        let entry = entry.expect("a connection outlives its engine requests");
         entry.connection.on_answer(&mut self.context, now, seq, result, reply);
         self.after_answer(key);
     }
@@ -192,8 +192,8 @@ impl<B: Backend> Frontend<B> {
         self.after_answer(key);
     }
 
-    /// Looks after the requests that wait for a leader, and the clients that take no answers. Nothing that waited is sent for a client that
-    /// has hung up, however much of its input is still unread.
+    /// Retries parked requests and checks slow readers. No parked request is submitted for a client that has hung up, even if
+    /// some of its input is still unread.
     pub(crate) fn on_tick(&mut self, now: Moment, presence: impl Fn(u32) -> Presence) {
         self.kill_clients();
         self.follow_policy(now);
@@ -221,7 +221,7 @@ impl<B: Backend> Frontend<B> {
         }
     }
 
-    /// A client that had hung up while its requests waited is gone, or has been silent about it for long enough.
+    /// Resolves a hang-up probe: closes the connection if the client is gone, or resumes it after the deadline.
     fn resolve_hang_up(&mut self, now: Moment, key: u32, presence: Presence) {
         let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
         let connection = &mut entry.connection;
@@ -237,7 +237,7 @@ impl<B: Backend> Frontend<B> {
         self.touch(key);
     }
 
-    /// A watched client may have taken what waited for it, or may be taking nothing.
+    /// Checks whether a slow reader has caught up or stalled.
     fn check_stalled_output(&mut self, now: Moment, key: u32) {
         let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
         let output = &mut entry.connection.output;
@@ -257,7 +257,7 @@ impl<B: Backend> Frontend<B> {
         }
     }
 
-    /// The node stops: nothing waits for a leader any more.
+    /// Refuses all parked requests because the node is stopping.
     pub(crate) fn hang_up_all(&mut self) {
         for key in 0..self.connections.len() as u32 {
             if let Some(entry) = self.connections[key as usize].as_deref_mut() {
@@ -267,7 +267,7 @@ impl<B: Backend> Frontend<B> {
         }
     }
 
-    /// Whether any request waits for a leader or a busy engine, so that ticks should come often.
+    /// Whether any request is parked, in which case ticks should be more frequent.
     pub(crate) fn is_waiting(&self) -> bool {
         !self.context.blocked.is_empty()
     }
@@ -282,7 +282,7 @@ impl<B: Backend> Frontend<B> {
             || self.admission_needs_ticks()
     }
 
-    /// Disconnects the clients that somebody wants gone.
+    /// Disconnects the clients marked by CLIENT KILL.
     fn kill_clients(&mut self) {
         let kills = self.context.shared.clients.kills();
         if std::mem::replace(&mut self.kills, kills) == kills {
@@ -297,7 +297,7 @@ impl<B: Backend> Frontend<B> {
         }
     }
 
-    /// Connections something happened to since the last call, to be flushed.
+    /// Returns the connections that need flushing since the last call.
     pub(crate) fn take_touched(&mut self, touched: &mut Vec<u32>) {
         touched.clear();
         std::mem::swap(touched, &mut self.touched);
@@ -308,12 +308,12 @@ impl<B: Backend> Frontend<B> {
         }
     }
 
-    /// Bytes for a client.
+    /// A client's unsent output.
     pub(crate) fn output(&self, key: u32) -> &[u8] {
         self.connections[key as usize].as_deref().map_or(&[], |c| c.connection.output.bytes())
     }
 
-    /// So many of them were sent. Requests that waited for room are taken.
+    /// Records that `bytes` of output were sent, and processes input that was paused.
     pub(crate) fn on_sent(&mut self, now: Moment, key: u32, bytes: usize) {
         let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
         entry.connection.output.on_sent(now, bytes, self.context.limits.output_bytes_max);
@@ -321,7 +321,7 @@ impl<B: Backend> Frontend<B> {
         self.count_output(key);
     }
 
-    /// Takes requests that waited for room, if their client is still there.
+    /// Processes paused input if the client is still connected.
     pub(crate) fn resume(&mut self, now: Moment, key: u32, presence: impl FnOnce() -> Presence) {
         let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
         let connection = &mut entry.connection;
@@ -338,12 +338,12 @@ impl<B: Backend> Frontend<B> {
         self.connections[key as usize].as_deref().is_some_and(|c| c.connection.accepts(&self.context))
     }
 
-    /// Whether everything is said to a client that is to be disconnected.
+    /// Whether the connection is closing and has nothing left to send.
     pub(crate) fn is_finished(&self, key: u32) -> bool {
         self.connections[key as usize].as_deref().is_none_or(|c| c.connection.is_finished())
     }
 
-    /// Whether a client waits for nothing, and is not in the middle of a request.
+    /// Whether a client has no pending or partial request.
     pub(crate) fn is_idle(&self, key: u32) -> bool {
         self.connections[key as usize]
             .as_deref()
@@ -365,7 +365,7 @@ impl<B: Backend> Frontend<B> {
         self.release(key);
     }
 
-    /// Connections open.
+    /// The number of open connections.
     pub(crate) fn connections(&self) -> u32 {
         self.open
     }
@@ -376,7 +376,7 @@ impl<B: Backend> Frontend<B> {
         if is_gone { self.release(key) } else { self.touch(key) }
     }
 
-    /// Frees the place of a connection that is gone and that the engine owes nothing any more.
+    /// Frees a closed connection's entry once it has no outstanding engine requests.
     fn release(&mut self, key: u32) {
         let place = &mut self.connections[key as usize];
         if place.as_deref().is_some_and(|entry| entry.connection.outstanding == 0) {
@@ -385,7 +385,7 @@ impl<B: Backend> Frontend<B> {
         }
     }
 
-    /// Something happened to a connection: its answers are counted and sent.
+    /// Accounts for a connection's output and schedules a flush.
     fn touch(&mut self, key: u32) {
         self.count_output(key);
         self.flush_later(key);
@@ -400,7 +400,8 @@ impl<B: Backend> Frontend<B> {
         }
     }
 
-    /// Counts the answers that wait for a client, and disconnects whoever lets too many pile up.
+    /// Accounts for a connection's output. If the core's total is over the limit, disconnects the client with the largest
+    /// backlog.
     fn count_output(&mut self, key: u32) {
         let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
         let output = &mut entry.connection.output;
@@ -414,12 +415,12 @@ impl<B: Backend> Frontend<B> {
         }
     }
 
-    /// Disconnects a client that does not take its answers.
+    /// Disconnects a client that is not reading its replies.
     fn disconnect_slow_reader(&mut self, key: u32, setting: &'static str) {
         let Some(entry) = self.connections[key as usize].as_deref_mut() else { return };
         let connection = &mut entry.connection;
         let (client, bytes) = (connection.client, connection.output.bytes().len());
-        tracing::warn!(client, bytes, setting, "a client does not take its answers: it is disconnected");
+        tracing::warn!(client, bytes, setting, "disconnecting a client that is not reading its replies");
         self.context.counters().unread.add(1);
         connection.closing = Closing::Now;
         connection.output.clear();
@@ -429,7 +430,7 @@ impl<B: Backend> Frontend<B> {
 }
 
 impl ConnectionEntry {
-    /// Takes requests from `input`, which starts with a request; how many bytes were taken.
+    /// Executes requests from `input`, which starts at a request boundary. Returns the number of bytes consumed.
     fn process<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment, input: &[u8]) -> usize {
         let mut taken = 0;
         while taken < input.len() {

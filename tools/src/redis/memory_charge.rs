@@ -1,13 +1,14 @@
-//! Bytes that no measurement shows yet, or that are nobody's output yet: they count in a sum of the core for as long as what they are for lasts.
+//! Accounting for memory that neither the allocator's count nor an output buffer reflects yet. A charge counts towards a per-core
+//! total until it is dropped.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
-/// What all charges of a kind come to.
+/// The total of all charges of one kind.
 #[derive(Debug, Default)]
 pub(crate) struct ChargeTotal(Rc<Cell<u64>>);
 
-/// A part of a sum. It ends when this is dropped.
+/// A contribution to a total, released on drop.
 #[derive(Debug)]
 pub(crate) struct Charge {
     sum: Rc<Cell<u64>>,
@@ -31,7 +32,7 @@ impl Charge {
         self.bytes
     }
 
-    /// It is for so many bytes from now on.
+    /// Changes the amount.
     pub(crate) fn set(&mut self, bytes: u64) {
         self.sum.set(self.sum.get() - self.bytes + bytes);
         self.bytes = bytes;

@@ -1,7 +1,7 @@
-//! The sockets of one core's front door.
+//! The sockets and tasks of one core's frontend.
 //!
-//! One task per connection reads; what the engine answers is taken by one task per core, which writes to all connections it has
-//! answers for without waking their tasks. A connection's own task writes only when its socket was full.
+//! Each connection has a task that reads. One task per core collects engine completions and writes the replies directly, without
+//! waking the connection tasks. A connection's own task writes only after its socket buffer was full.
 
 pub(super) mod listen;
 mod socket;
@@ -39,13 +39,13 @@ const READ_BYTES: usize = 64 * 1024;
 const PENDING_READ_BYTES: usize = 2 * 1024;
 /// Reads of one connection before another task gets its turn.
 const READS_PER_POLL: usize = 4;
-/// How often parked requests and the end of the engine are looked for.
+/// How often the server retries parked requests and checks for shutdown.
 pub(super) const TICK: Duration = Duration::from_millis(10);
 /// The same while a request is parked.
 const TICK_PARKED: Duration = Duration::from_millis(2);
-/// A connection without a request for so long has learned who leads now, and is not needed any more.
+/// During shutdown, a connection that is idle for this long is closed: its client has presumably moved to the new leaders.
 const QUIET: Duration = Duration::from_millis(100);
-/// At the end, connections are given so long to become quiet, and then as long again to have nothing under way.
+/// During shutdown, connections get this long to go quiet, and the same again to finish their requests.
 const DRAIN: Duration = Duration::from_secs(1);
 /// Connections accepted before the other tasks of the core get their turn.
 const ACCEPTS_PER_POLL: u64 = 16;
@@ -54,13 +54,13 @@ const LOGIN_WATCH: Duration = Duration::from_secs(1);
 /// Pause after an accept that failed (no file descriptors left, most likely).
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 
-/// The engine's API of this core.
+/// The [`Backend`] for this core's real engine.
 pub(crate) struct PortBackend {
     pub(crate) client: CoreClient,
     pub(crate) port: Rc<Port>,
 }
 
-/// A scan of all nodes takes less.
+/// Longer than a client needs to scan all nodes.
 const LED_RECENTLY: Duration = Duration::from_secs(3_600);
 
 impl Backend for PortBackend {
@@ -109,7 +109,7 @@ struct Socket {
 }
 
 impl Socket {
-    /// Sends the start of `output`, and returns how many of its bytes that was.
+    /// Sends a prefix of `output` and returns its length.
     fn poll_send(
         &mut self,
         output: &[u8],
@@ -136,14 +136,14 @@ enum Next {
     Handshake(Vec<u8>),
 }
 
-/// How connections end when the node stops.
+/// When connections are closed during shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stopping {
-    /// It does not.
+    /// The node is not stopping.
     No,
-    /// Each when its client has not asked anything for a while: a connection that ends under a request leaves its client in doubt.
+    /// After a period without requests. Closing during a request would leave its outcome unknown to the client.
     WhenQuiet,
-    /// Each as soon as nothing is asked that is not answered.
+    /// As soon as all their requests are answered.
     WhenIdle,
 }
 
@@ -152,20 +152,20 @@ struct ServerState {
     /// By the connection's key.
     sockets: Vec<Option<Socket>>,
     touched: Vec<u32>,
-    /// Input of whatever connection is being read.
+    /// The read buffer, shared by all connections.
     input: Box<[u8]>,
     /// Its plaintext, if that connection has TLS.
     decrypted: Vec<u8>,
     stopping: Stopping,
     finished: bool,
-    /// Of the nodes that clients are told of.
+    /// The version of the node list that clients currently see.
     nodes_epoch: u64,
-    /// Of the two tasks that accept: clients, and those who read from replicas.
+    /// The accept tasks for the client address and the replica address.
     accept_wakers: [Option<Waker>; 2],
     answers_waker: Option<Waker>,
 }
 
-/// The front door of one core.
+/// Drives one core's [`Frontend`] with sockets and timers.
 pub(crate) struct Server {
     client: CoreClient,
     cluster: u64,
@@ -197,7 +197,7 @@ impl Server {
                 decrypted: Vec::new(),
                 stopping: Stopping::No,
                 finished: false,
-                // Whatever was added before the first tick is found by it.
+                // This makes the first tick pick up any nodes added before it.
                 nodes_epoch: 0,
                 accept_wakers: [None, None],
                 answers_waker: None,
@@ -251,8 +251,8 @@ impl Server {
         self.spawn_requested_tasks(&mut state);
     }
 
-    /// Takes no connection any more, and ends those there are when what was asked is answered. Leaders were handed over before: most
-    /// clients are only told where to go.
+    /// Stops accepting, and closes each connection once its requests are answered. Leadership has already moved, so most clients
+    /// just get redirects.
     async fn drain(self: &Rc<Self>) {
         for stopping in [Stopping::WhenQuiet, Stopping::WhenIdle] {
             self.state.borrow_mut().stopping = stopping;
@@ -271,7 +271,7 @@ impl Server {
         state.wake_all();
     }
 
-    /// The task that takes the engine's answers.
+    /// The task that collects engine completions.
     async fn take_answers(self: Rc<Self>, port: Rc<Port>) {
         let mut answers = Completions::default();
         loop {
@@ -294,7 +294,7 @@ impl Server {
         }
     }
 
-    /// The task that accepts; `to_replica` at the address where this node is a replica.
+    /// The accept task. `to_replica` is true for the replica address.
     async fn accept(self: Rc<Self>, listener: TcpListener, to_replica: bool) {
         let stopped = || {
             poll_fn(|context| {
@@ -329,8 +329,8 @@ impl Server {
         if socket::takes_reserved_file(&stream, others, reserved) && !state.frontend.make_room(self.now()) {
             state.frontend.refuse_client();
             let text = format!(
-                "-ERR max number of clients reached: the last {reserved} open files of the process are for its log; raise \
-                 `ulimit -n`\r\n"
+                "-ERR max number of clients reached: the last {reserved} file descriptors are reserved for the log; \
+                 raise `ulimit -n`\r\n"
             );
             let _ = socket::send_now(&stream, text.as_bytes());
             return;
@@ -416,7 +416,7 @@ impl Server {
         }
     }
 
-    /// Does what operators ask, and gets the node's status for the connections that need it.
+    /// Spawns tasks for the queued logins, admin requests and status requests.
     fn spawn_requested_tasks(self: &Rc<Self>, state: &mut ServerState) {
         self.check_logins(state);
         for (key, seq, request) in state.frontend.take_admin_wanted() {
@@ -456,7 +456,7 @@ impl Server {
 }
 
 impl ServerState {
-    /// Reads from and, if its socket was full, writes to a connection. Ready when it has ended or starts TLS.
+    /// Reads from a connection, and writes to it if its socket was full. Ready when the connection ends or starts TLS.
     fn poll_connection(
         &mut self,
         context: &mut Context<'_>,
@@ -511,7 +511,7 @@ impl ServerState {
         Poll::Pending
     }
 
-    /// Handles the first `count` bytes of the input buffer. `None` if the connection goes on as it is.
+    /// Handles the first `count` bytes of the input buffer. Returns `None` if the connection simply continues.
     fn on_read(&mut self, now: Moment, key: u32, count: usize) -> Option<Next> {
         let (socket, input) = (self.sockets[key as usize].as_mut()?, &self.input[..count]);
         socket.heard_at = now;
@@ -531,7 +531,7 @@ impl ServerState {
         None
     }
 
-    /// Writes to all connections that something happened to.
+    /// Flushes all touched connections.
     fn flush(&mut self, now: Moment) {
         let mut touched = std::mem::take(&mut self.touched);
         self.frontend.take_touched(&mut touched);
@@ -557,7 +557,7 @@ impl ServerState {
             }
         }
         if is_broken {
-            // The task reads the error, or the end, and ends.
+            // The connection's task will read the error or EOF and exit.
             self.frontend.on_end_of_input(key);
             socket.is_full = true;
         }
@@ -569,7 +569,7 @@ impl ServerState {
         }
     }
 
-    /// Whether the node stops and this connection can end without leaving its client in doubt.
+    /// Whether the node is stopping and this connection can close without interrupting a request.
     fn may_end(&self, key: u32, now: impl Fn() -> Moment) -> bool {
         if self.stopping == Stopping::No {
             return false;

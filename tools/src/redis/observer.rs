@@ -1,4 +1,4 @@
-//! What connects the front door to a node's monitoring.
+//! The interface between the frontend and a node's monitoring.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use logdrive_wal::Histogram;
 use crate::redis::connection::pipeline::RequestKind;
 use crate::redis::context::{Counter, Counters, NodeContext};
 
-/// The monitoring of a node, as the front door sees it. The cores call it, so it must not block.
+/// A node's monitoring, as the frontend sees it. The cores call it, so it must not block.
 pub trait Observer: Debug + Send + Sync {
     /// Called once, before the first client is served.
     fn attach(&self, clients: ClientMeter);
@@ -20,11 +20,11 @@ pub trait Observer: Debug + Send + Sync {
     fn warnings(&self) -> Vec<String>;
 }
 
-/// Reads the front door's counters from any thread.
+/// Reads the frontend's counters from any thread.
 #[derive(Clone, Debug)]
 pub struct ClientMeter(pub(super) std::sync::Weak<NodeContext>);
 
-/// The front door's counters, summed over the cores.
+/// The frontend's counters, totalled over all cores.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ClientStats {
@@ -53,7 +53,7 @@ pub struct ClientStats {
 }
 
 impl ClientMeter {
-    /// The counters; `None` once the front door has closed.
+    /// The counters; `None` once the frontend has stopped.
     pub fn read(&self) -> Option<ClientStats> {
         let shared: Arc<NodeContext> = self.0.upgrade()?;
         let latencies = |of: fn(&Counters) -> &Latencies| Histogram {

@@ -1,4 +1,4 @@
-//! LOGDRIVE NODE: which nodes the cluster has, and who leads on them.
+//! LOGDRIVE NODE: adds, removes and drains nodes.
 
 use logdrive::runtime::{AddNodeError, CoreClient, PeerAddress, RemoveNodeError};
 use logdrive_shard::{GroupId, NodeId};
@@ -8,7 +8,7 @@ use crate::redis::admin::{AdminResult, json};
 use crate::redis::net::TICK;
 use crate::redis::resp::request::Arguments;
 
-/// What an operator asks of a node, or about one.
+/// An admin request that concerns a whole node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NodeRequest {
     /// `NODE DRAIN [UNDO]`
@@ -21,11 +21,11 @@ pub(crate) enum NodeRequest {
     Groups(NodeId),
 }
 
-/// The forms above, for whoever asks for another one.
+/// The usage text for an invalid request.
 pub(crate) const USAGE: &str =
     "NODE DRAIN [UNDO] | NODE ADD node peers clients | NODE REMOVE node | NODE GROUPS node";
 
-/// Reads a request of the area; `node` reads the number at a place. `None` if it is none.
+/// Parses a NODE subcommand, or returns `None` if it is unknown. `node` parses the node id at a given position.
 pub(crate) fn parse(
     sub: &[u8],
     arguments: Arguments<'_>,
@@ -78,7 +78,7 @@ fn refusal(code: &str, message: String) -> String {
     format!("{code} {}", serde_json::to_string(&NodeRefusal { message }).expect("strings always serialize"))
 }
 
-/// Does what is asked, and says how it went.
+/// Executes a request and returns its reply.
 pub(crate) async fn perform(client: &CoreClient, request: NodeRequest) -> AdminResult {
     let me = client.node().0;
     match request {
@@ -106,12 +106,12 @@ pub(crate) async fn perform(client: &CoreClient, request: NodeRequest) -> AdminR
     }
 }
 
-/// The front doors of all cores tell clients of other nodes from their next tick on. Whoever asks after this answer should hear of them.
+/// Waits for the next tick of every core's frontend, so that a request sent after this reply sees the new node list.
 async fn settle(client: &CoreClient) {
     client.sleep(TICK * 2).await;
 }
 
-/// `BADNODE` says that no node will do it, whenever it is asked.
+/// `BADNODE` is final: every node would refuse the request, now or later.
 fn code_of_add(error: AddNodeError) -> &'static str {
     match error {
         AddNodeError::Invalid { .. } | AddNodeError::Taken { .. } | AddNodeError::Removed { .. } => "BADNODE",

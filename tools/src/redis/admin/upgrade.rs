@@ -7,7 +7,7 @@ use serde::Serialize;
 use crate::redis::admin::AdminResult;
 use crate::redis::resp::request::{Arguments, decimal};
 
-/// Reads the nodes behind WITHOUT.
+/// Parses the node ids after WITHOUT.
 pub(crate) fn parse(arguments: Arguments<'_>) -> Result<Vec<NodeId>, String> {
     let mut words = arguments.from(3);
     match words.next() {
@@ -17,7 +17,7 @@ pub(crate) fn parse(arguments: Arguments<'_>) -> Result<Vec<NodeId>, String> {
     }
     let node = |word| decimal(word).and_then(|node| u32::try_from(node).ok()).filter(|node| *node > 0);
     let nodes: Option<Vec<NodeId>> = words.map(|word| node(word).map(NodeId)).collect();
-    nodes.ok_or_else(|| "ERR the nodes behind WITHOUT are not numbers from 1 on".to_owned())
+    nodes.ok_or_else(|| "ERR the node ids after WITHOUT must be positive integers".to_owned())
 }
 
 #[derive(Serialize)]
@@ -38,7 +38,7 @@ struct Holder {
     reason: String,
 }
 
-/// Raises the level, or says who holds it back.
+/// Raises the level, or reports the nodes that block it.
 pub(crate) async fn perform(client: &CoreClient, without: &[NodeId]) -> AdminResult {
     let level = client.upgrade(without).await.map_err(|error| refusal(&error))?;
     let upgraded = Upgraded { node: client.node().0, level };

@@ -24,7 +24,7 @@ const THROTTLED: &str = "ERR too many login attempts for this account from your 
 const READ_ONLY_ACL: &str =
     "ERR accounts are kept in a file: change it with `logdrive account` and copy it to all nodes";
 
-/// A login in progress. It is a barrier: requests behind it run with the rights that it yields.
+/// A login in progress. It is a barrier, so later requests run with the resulting rights.
 pub(crate) struct Login {
     user: User,
     password: Vec<u8>,

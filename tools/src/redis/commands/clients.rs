@@ -1,4 +1,4 @@
-//! Who is connected: CLIENT LIST, INFO and KILL. Clients are connected to a core each, and whoever asks wants them all.
+//! CLIENT LIST, INFO and KILL. Each connection belongs to one core, but these commands cover the whole node.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -20,7 +20,7 @@ use crate::security::DEFAULT_USER;
 pub(crate) struct Client {
     pub(crate) id: u64,
     connected_at: Moment,
-    /// Where it is, and where it came to.
+    /// The remote and the local address.
     addresses: Mutex<(String, String)>,
     name: Mutex<String>,
     user: Mutex<String>,
@@ -35,12 +35,12 @@ pub(crate) struct Client {
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
     connected: Mutex<BTreeMap<u64, Arc<Client>>>,
-    /// Rises when clients are to be disconnected.
+    /// Incremented when clients are marked for disconnection.
     kills: AtomicU64,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing in here panics halfway.
+    // No code panics while holding this lock.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -78,7 +78,7 @@ impl Client {
         *lock(&self.addresses) = (from, to);
     }
 
-    /// Where it is.
+    /// The remote address.
     pub(crate) fn address(&self) -> String {
         lock(&self.addresses).0.clone()
     }
@@ -128,14 +128,14 @@ impl Client {
     }
 }
 
-/// Which clients CLIENT KILL is about.
+/// The clients that CLIENT KILL selects.
 #[derive(Default)]
 struct Filter {
     id: Option<u64>,
     from: Option<String>,
     to: Option<String>,
     user: Option<String>,
-    /// Whoever asks stays.
+    /// Spare the calling client.
     skips_me: bool,
 }
 
@@ -213,7 +213,7 @@ impl Connection {
             None => self.reply(context, |writer| writer.integer(killed as i64)),
         }
         if self.info.is_killed() {
-            // It is told before it goes.
+            // Send the reply before closing.
             self.closing = Closing::AfterReplies;
         }
         shared.clients.kills.fetch_add(1, Ordering::Release);

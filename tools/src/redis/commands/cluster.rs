@@ -1,5 +1,5 @@
-//! What CLUSTER says about nodes and slots. The answers are long with many groups (1,024 of them led in turn make 1,024 runs of
-//! slots), so that they are kept until a leader changes.
+//! The CLUSTER replies about nodes and slots. They are cached until a leader changes, because they can be long: 1,024 groups with
+//! alternating leaders make 1,024 slot ranges.
 
 use std::fmt::Write;
 use std::ops::Range;
@@ -11,19 +11,19 @@ use crate::redis::slots::SLOTS;
 /// Adjacent slots of one node.
 type Run = (Range<u32>, usize);
 
-/// The cluster as this core's clients are told.
+/// One core's cached view of the cluster, and the replies built from it.
 #[derive(Debug)]
 pub(crate) struct ReplyCache {
-    /// The leadership they were made at.
+    /// The leadership epoch that the view reflects.
     epoch: Option<u64>,
-    /// By position: whether the node was heard then, or is this one.
+    /// By position: whether the node was in contact at that time. True for this node.
     heard: Vec<bool>,
-    /// By group: the position of the node that leads, or was the last known to, or is first in turn to. If that is not heard, this
-    /// node: it keeps requests until there is a leader.
+    /// By group: the position of the current leader, else of the last known one, else of the preferred one. If that node is out
+    /// of contact, this node stands in and parks requests until there is a leader.
     owners: Vec<usize>,
     leaderless_slots: u32,
     runs: Vec<Run>,
-    /// Encoded answers, made when they are asked for first: CLUSTER SLOTS and SHARDS in both protocols, and the text of NODES.
+    /// Replies encoded on first use: CLUSTER SLOTS and SHARDS in both protocols, and the text of NODES.
     slots: [Vec<u8>; 2],
     shards: [Vec<u8>; 2],
     nodes: Vec<u8>,
@@ -35,8 +35,8 @@ impl ReplyCache {
         ReplyCache {
             epoch: None,
             heard: Vec::new(),
-            // A group without a leader yet still needs an owner, since clients want every slot covered: whoever it is
-            // answers MOVED or parks.
+            // Clients expect every slot to be covered, so a leaderless group needs an owner too. That node redirects or parks
+            // its requests.
             owners: topology.groups().map(|group| (group.0 - 1) as usize % nodes).collect(),
             leaderless_slots: 0,
             runs: Vec::new(),
@@ -46,7 +46,7 @@ impl ReplyCache {
         }
     }
 
-    /// Looks at all leaders again if one has changed, or if a node was lost or found.
+    /// Rebuilds the view if a leader has changed, or if a node has lost or regained contact.
     pub(crate) fn refresh(&mut self, topology: &Topology, backend: &impl Backend) {
         let (epoch, me) = (backend.leadership_epoch(), topology.me());
         let nodes = topology.nodes().iter().enumerate();
@@ -78,8 +78,8 @@ impl ReplyCache {
         self.slots.iter_mut().chain(&mut self.shards).for_each(Vec::clear);
     }
 
-    /// CLUSTER SLOTS, encoded: leaders, and the other nodes where they have an address as replicas. One that is no member of a group sends
-    /// who asks for it to the leader.
+    /// The encoded reply to CLUSTER SLOTS: each leader, plus the other nodes that have a replica address. A node that is not a
+    /// member of a group redirects to its leader.
     pub(crate) fn slots(&mut self, topology: &Topology, protocol: Protocol) -> &[u8] {
         let out = &mut self.slots[protocol as usize];
         if out.is_empty() {
@@ -128,7 +128,7 @@ impl ReplyCache {
                     true => ("master", "connected"),
                     false => ("master,fail", "disconnected"),
                 };
-                // Ping and pong times are of a protocol that does not run here; the epoch tells nodes apart as in Redis.
+                // There is no cluster bus, so ping and pong times are placeholders. As in Redis, the epoch is unique per node.
                 let _ = write!(text, "{id} {host}:{port}@{peer_port} {flags} - 0 0 {} {link}", node.node);
                 for run in &runs[n] {
                     let _ = match run.end - run.start {
@@ -147,7 +147,8 @@ impl ReplyCache {
     pub(crate) fn info(&self, topology: &Topology) -> String {
         let nodes = topology.nodes().len();
         let with_slots = (0..nodes).filter(|n| self.owners.contains(n)).count();
-        // As Redis without full coverage: clients wait for a cluster that is down, and one group that elects is none.
+        // Behave like Redis without required full coverage. Clients stall when a cluster is down, and one group's election must
+        // not cause that.
         let state = if self.leaderless_slots < SLOTS { "ok" } else { "fail" };
         let down = self.leaderless_slots;
         let fields = [

@@ -1,5 +1,5 @@
-//! Commands on hashes, sets, lists and sorted sets. The state machine reads their arguments; here is where their keys are, and how their replies are
-//! told.
+//! Commands on hashes, sets, lists and sorted sets. The state machine parses their arguments; this module locates their keys and
+//! chooses the shape of their replies.
 
 use logdrive::kv::{AnyCommand, AnyQuery, Operation};
 use logdrive_shard::Moment;
@@ -13,7 +13,7 @@ use crate::redis::context::CoreContext;
 use crate::redis::resp::request::{Arguments, decimal};
 use crate::redis::resp::shape::ReplyShape;
 
-/// As `COMMAND` describes them.
+/// Their entries in the command table.
 pub(crate) fn commands() -> impl Iterator<Item = Command> {
     let hmset = describe(Operation::HSet).named(Id::HMSet, "hmset");
     Operation::ALL.iter().map(|operation| describe(*operation)).chain([hmset])
@@ -65,7 +65,7 @@ fn describe(operation: Operation) -> Command {
     }
 }
 
-/// Whether a command never needs more memory: it goes on where there is none.
+/// Whether a command never needs more memory, and is therefore allowed when memory is full.
 fn only_removes(operation: Operation) -> bool {
     matches!(
         operation,
@@ -88,7 +88,7 @@ fn only_removes(operation: Operation) -> bool {
 }
 
 impl Connection {
-    /// Takes a command on a type beside strings.
+    /// Submits a command on a collection.
     pub(crate) fn call<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
@@ -103,7 +103,7 @@ impl Connection {
         let mut keys = command.keys_of(arguments).peekable();
         let slot = match keys.peek() {
             Some(_) => common_slot(keys),
-            // No number of keys: the state machine says what is wrong.
+            // The key count is invalid; the state machine reports the error.
             None => Some(0),
         };
         let Some(slot) = slot else { return self.cross_slot(context) };
@@ -117,10 +117,10 @@ impl Connection {
     }
 }
 
-/// How the reply to a command is told.
+/// The shape of a command's reply.
 fn shape_of(operation: Operation, arguments: Arguments<'_>) -> ReplyShape {
     let len = arguments.len();
-    // An option behind what a command needs; the keys of some come first.
+    // Look for an option after the required arguments, so that a key is not mistaken for one.
     let has = |option: &str, from: usize| arguments.from(from).any(|argument| is(argument, option));
     let behind_keys =
         || decimal(arguments.get(1)).map_or(len, |count| count.clamp(0, len as i64) as usize + 2);
@@ -160,7 +160,7 @@ fn increments(arguments: Arguments<'_>) -> bool {
     arguments.from(2).take_while(is_option).any(|option| is(option, "incr"))
 }
 
-/// The version of Redis that had a command first, and what it does.
+/// The Redis version that introduced a command, and its summary.
 fn history(operation: Operation) -> (&'static str, &'static str) {
     match operation {
         Operation::HSet => ("2.0.0", "Set the values of fields of a hash"),
@@ -179,7 +179,7 @@ fn history(operation: Operation) -> (&'static str, &'static str) {
         Operation::HIncrBy => ("2.0.0", "Increment the integer value of a field of a hash"),
         Operation::HIncrByFloat => ("2.6.0", "Increment the decimal value of a field of a hash"),
         Operation::HRandField => ("6.2.0", "Get random fields of a hash"),
-        Operation::HScan => ("2.8.0", "Go through the fields and values of a hash"),
+        Operation::HScan => ("2.8.0", "Iterate over the fields and values of a hash"),
         Operation::SAdd => ("1.0.0", "Add members to a set"),
         Operation::SRem => ("1.0.0", "Remove members from a set"),
         Operation::SMembers => ("1.0.0", "Get all members of a set"),
@@ -189,14 +189,14 @@ fn history(operation: Operation) -> (&'static str, &'static str) {
         Operation::SPop => ("1.0.0", "Remove and return random members of a set"),
         Operation::SRandMember => ("1.0.0", "Get random members of a set"),
         Operation::SMove => ("1.0.0", "Move a member from one set to another"),
-        Operation::SInter => ("1.0.0", "Get the members that all sets have"),
-        Operation::SUnion => ("1.0.0", "Get the members of all sets"),
-        Operation::SDiff => ("1.0.0", "Get the members of a set that no other one has"),
-        Operation::SInterStore => ("1.0.0", "Store the members that all sets have"),
-        Operation::SUnionStore => ("1.0.0", "Store the members of all sets"),
-        Operation::SDiffStore => ("1.0.0", "Store the members of a set that no other one has"),
-        Operation::SInterCard => ("7.0.0", "Count the members that all sets have"),
-        Operation::SScan => ("2.8.0", "Go through the members of a set"),
+        Operation::SInter => ("1.0.0", "Get the intersection of sets"),
+        Operation::SUnion => ("1.0.0", "Get the union of sets"),
+        Operation::SDiff => ("1.0.0", "Get the difference of sets"),
+        Operation::SInterStore => ("1.0.0", "Store the intersection of sets"),
+        Operation::SUnionStore => ("1.0.0", "Store the union of sets"),
+        Operation::SDiffStore => ("1.0.0", "Store the difference of sets"),
+        Operation::SInterCard => ("7.0.0", "Count the members in the intersection of sets"),
+        Operation::SScan => ("2.8.0", "Iterate over the members of a set"),
         Operation::LPush => ("1.0.0", "Add elements to the beginning of a list"),
         Operation::RPush => ("1.0.0", "Add elements to the end of a list"),
         Operation::LPushX => ("2.2.0", "Add elements to the beginning of a list only when it exists"),
@@ -207,13 +207,13 @@ fn history(operation: Operation) -> (&'static str, &'static str) {
         Operation::LIndex => ("1.0.0", "Get an element of a list by its index"),
         Operation::LRange => ("1.0.0", "Get a range of elements of a list"),
         Operation::LSet => ("1.0.0", "Set the value of an element of a list by its index"),
-        Operation::LInsert => ("2.2.0", "Insert an element before or after another one of a list"),
+        Operation::LInsert => ("2.2.0", "Insert an element before or after another in a list"),
         Operation::LRem => ("1.0.0", "Remove elements from a list"),
-        Operation::LTrim => ("1.0.0", "Remove all elements but a range of a list"),
+        Operation::LTrim => ("1.0.0", "Trim a list to a range"),
         Operation::LPos => ("6.0.6", "Get the index of matching elements of a list"),
         Operation::LMove => ("6.2.0", "Move an element from one list to another"),
         Operation::RPopLPush => ("1.2.0", "Move the last element of a list to the beginning of another one"),
-        Operation::LMPop => ("7.0.0", "Remove and return elements of the first list that has any"),
+        Operation::LMPop => ("7.0.0", "Remove and return elements of the first non-empty list"),
         Operation::ZAdd => ("1.2.0", "Add members to a sorted set, or update their scores"),
         Operation::ZRem => ("1.2.0", "Remove members from a sorted set"),
         Operation::ZScore => ("1.2.0", "Get the score of a member of a sorted set"),
@@ -222,26 +222,26 @@ fn history(operation: Operation) -> (&'static str, &'static str) {
         Operation::ZCard => ("1.2.0", "Get the number of members of a sorted set"),
         Operation::ZRank => ("2.0.0", "Get the index of a member of a sorted set"),
         Operation::ZRevRank => {
-            ("2.0.0", "Get the index of a member of a sorted set, from the highest score on")
+            ("2.0.0", "Get the index of a member of a sorted set, in descending order")
         }
         Operation::ZRandMember => ("6.2.0", "Get random members of a sorted set"),
-        Operation::ZScan => ("2.8.0", "Go through the members and scores of a sorted set"),
+        Operation::ZScan => ("2.8.0", "Iterate over the members and scores of a sorted set"),
         Operation::ZPopMin => ("5.0.0", "Remove and return the members with the lowest scores"),
         Operation::ZPopMax => ("5.0.0", "Remove and return the members with the highest scores"),
-        Operation::ZMPop => ("7.0.0", "Remove and return members of the first sorted set that has any"),
+        Operation::ZMPop => ("7.0.0", "Remove and return members of the first non-empty sorted set"),
         Operation::ZCount => ("2.0.0", "Count the members of a sorted set within a range of scores"),
-        Operation::ZLexCount => ("2.8.9", "Count the members of a sorted set within a range of names"),
+        Operation::ZLexCount => ("2.8.9", "Count the members of a sorted set within a lexicographical range"),
         Operation::ZRange => ("1.2.0", "Get a range of members of a sorted set"),
         Operation::ZRevRange => {
-            ("1.2.0", "Get a range of members of a sorted set, from the highest score on")
+            ("1.2.0", "Get a range of members of a sorted set, in descending order")
         }
         Operation::ZRangeByScore => ("1.0.5", "Get the members of a sorted set within a range of scores"),
         Operation::ZRevRangeByScore => {
-            ("2.2.0", "Get the members of a sorted set within a range of scores, from the highest on")
+            ("2.2.0", "Get the members of a sorted set within a range of scores, in descending order")
         }
-        Operation::ZRangeByLex => ("2.8.9", "Get the members of a sorted set within a range of names"),
+        Operation::ZRangeByLex => ("2.8.9", "Get the members of a sorted set within a lexicographical range"),
         Operation::ZRevRangeByLex => {
-            ("2.8.9", "Get the members of a sorted set within a range of names, from the last on")
+            ("2.8.9", "Get the members of a sorted set within a lexicographical range, in descending order")
         }
         Operation::ZRangeStore => ("6.2.0", "Store a range of members of a sorted set"),
         Operation::ZRemRangeByRank => {
@@ -250,14 +250,14 @@ fn history(operation: Operation) -> (&'static str, &'static str) {
         Operation::ZRemRangeByScore => {
             ("1.2.0", "Remove the members of a sorted set within a range of scores")
         }
-        Operation::ZRemRangeByLex => ("2.8.9", "Remove the members of a sorted set within a range of names"),
-        Operation::ZUnion => ("6.2.0", "Get the members of all sorted sets"),
-        Operation::ZInter => ("6.2.0", "Get the members that all sorted sets have"),
-        Operation::ZDiff => ("6.2.0", "Get the members of a sorted set that no other one has"),
-        Operation::ZUnionStore => ("2.0.0", "Store the members of all sorted sets"),
-        Operation::ZInterStore => ("2.0.0", "Store the members that all sorted sets have"),
-        Operation::ZDiffStore => ("6.2.0", "Store the members of a sorted set that no other one has"),
-        Operation::ZInterCard => ("7.0.0", "Count the members that all sorted sets have"),
+        Operation::ZRemRangeByLex => ("2.8.9", "Remove the members of a sorted set within a lexicographical range"),
+        Operation::ZUnion => ("6.2.0", "Get the union of sorted sets"),
+        Operation::ZInter => ("6.2.0", "Get the intersection of sorted sets"),
+        Operation::ZDiff => ("6.2.0", "Get the difference of sorted sets"),
+        Operation::ZUnionStore => ("2.0.0", "Store the union of sorted sets"),
+        Operation::ZInterStore => ("2.0.0", "Store the intersection of sorted sets"),
+        Operation::ZDiffStore => ("6.2.0", "Store the difference of sorted sets"),
+        Operation::ZInterCard => ("7.0.0", "Count the members in the intersection of sorted sets"),
         _ => ("7.0.0", "An operation of a later version"),
     }
 }

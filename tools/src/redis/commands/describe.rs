@@ -1,4 +1,4 @@
-//! What COMMAND tells about the commands.
+//! The replies to COMMAND and its subcommands.
 
 use crate::redis::commands::table::{ALL, Command, find};
 use crate::redis::resp::reply::Writer;
@@ -56,7 +56,7 @@ fn write_info(writer: &mut Writer<'_>, command: &Command) {
     writer.set(specs);
     if let Some(keys) = command.keys {
         if keys.first > 0 {
-            // The last key is counted from the first one here.
+            // In a key spec, the last key is relative to the first.
             let range = [("lastkey", keys.last.min(0)), ("keystep", keys.step), ("limit", 0)];
             write_key_spec(writer, keys.access, keys.first, "range", range);
         }
@@ -74,7 +74,7 @@ fn write_names(writer: &mut Writer<'_>, names: &[&str]) {
     names.iter().for_each(|name| writer.simple(name));
 }
 
-/// Keys that are found from an argument on, in one of two ways.
+/// Writes a key spec: the argument at which the keys start, and whether a range or a count delimits them.
 fn write_key_spec(writer: &mut Writer<'_>, access: &[&str], from: i64, way: &str, numbers: [(&str, i64); 3]) {
     writer.map(3);
     writer.bulk("flags");

@@ -1,4 +1,4 @@
-//! Commands that say when a key ends, or ask.
+//! Commands that set or query a key's expiry.
 
 use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, ExpireIf, Expiry, Query};
 use logdrive_shard::Moment;
@@ -12,22 +12,23 @@ use crate::redis::resp::request::{Arguments, decimal};
 use crate::redis::resp::shape::ReplyShape;
 use crate::redis::slots::slot_of;
 
-/// Nobody's clock is beyond this, in milliseconds since 1970: what would overflow with it is refused, as Redis does with its own clock.
+/// An upper bound on any clock, in Unix milliseconds. An expiry that would overflow when added to it is refused, as Redis does
+/// with its own clock.
 const CLOCK_MAX: i64 = 1 << 42;
 
-/// How a command says when something ends.
+/// How a command expresses an expiry time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unit {
-    /// In so many seconds.
+    /// Seconds from now.
     Seconds,
     Millis,
-    /// So many seconds after the beginning of 1970.
+    /// Unix time in seconds.
     SecondsAt,
     MillisAt,
 }
 
 impl Unit {
-    /// `None` if it is more than there are milliseconds.
+    /// Returns `None` if the time overflows in milliseconds.
     fn expiry(self, number: i64) -> Option<Expiry> {
         let factor = if matches!(self, Unit::Seconds | Unit::SecondsAt) { 1_000 } else { 1 };
         let millis = number.checked_mul(factor)?;
@@ -37,7 +38,7 @@ impl Unit {
         }
     }
 
-    /// The option of SET and GETEX that has it.
+    /// The unit of a SET or GETEX option.
     fn of_option(option: &[u8]) -> Option<Unit> {
         let units = [
             ("EX", Unit::Seconds),
@@ -49,7 +50,7 @@ impl Unit {
     }
 }
 
-/// What the options of a command say of a key's end.
+/// The expiry that a command's options request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ExpiryOption<'a> {
     /// KEEPTTL, PERSIST.
@@ -58,7 +59,7 @@ enum ExpiryOption<'a> {
 }
 
 impl ExpiryOption<'_> {
-    /// The life, or the error for a command.
+    /// Validates the option. The error names `command`.
     fn expiry(self, command: &str) -> Result<Expiry, String> {
         match self {
             ExpiryOption::Plain(expiry) => Ok(expiry),
@@ -75,7 +76,7 @@ fn invalid_time(command: &str) -> String {
     format!("ERR invalid expire time in '{command}' command")
 }
 
-/// Takes an option that says when a key ends, which only one kind of option may. Whether it is one.
+/// Consumes an expiry option, and returns whether it was a valid one. Different kinds of expiry option cannot be combined.
 fn take_end<'a>(
     ends: &mut Option<ExpiryOption<'a>>,
     option: &[u8],
@@ -124,7 +125,7 @@ impl Connection {
             Some(Err(text)) => return self.error(context, text),
         };
         let command = match expiry {
-            // Nothing ends in a cluster of a lower level, so that there is nothing to keep.
+            // Keys never expire at lower cluster levels, so there is no expiry to keep.
             Expiry::Keep if !context.has_time() => {
                 AnyCommand::Basic(Command::Set { key, value, condition, get })
             }
@@ -214,7 +215,7 @@ impl Connection {
                 slot_of(key),
                 EngineRequest::Write(AnyCommand::Expire { key, expiry, condition }),
             ),
-            // Nothing ends in a cluster of a lower level.
+            // Keys never expire at lower cluster levels.
             false => self.submit_exists(context, now, key, ReplyShape::EndRemoved),
         }
     }

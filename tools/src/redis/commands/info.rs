@@ -19,7 +19,7 @@ pub(crate) fn write_time(writer: &mut Writer<'_>, micros: u64) {
     writer.bulk((micros % 1_000_000).to_string());
 }
 
-/// The version of Redis whose behaviour the commands have; clients choose what they send by it.
+/// The Redis version that the commands emulate. Clients use it to decide what to send.
 pub(crate) const REDIS_VERSION: &str = "7.0.15";
 
 const NAMES: [&str; 10] = [
@@ -40,7 +40,7 @@ const NAMES: [&str; 10] = [
 pub(crate) struct Sections(u16);
 
 impl Sections {
-    /// The sections named; all if none is. Names that Redis or we do not know are ignored, as in Redis.
+    /// The named sections, or all of them by default. Unknown names are ignored, as in Redis.
     pub(crate) fn named<'n>(names: impl ExactSizeIterator<Item = &'n [u8]>) -> Sections {
         let all = Sections((1 << NAMES.len()) - 1);
         if names.len() == 0 {
@@ -69,7 +69,7 @@ impl Sections {
     }
 }
 
-/// Counts of all cores of a node, summed.
+/// Counter totals over all cores of a node.
 #[derive(Clone, Copy, Debug, Default)]
 struct Totals {
     groups: u64,
@@ -127,7 +127,7 @@ impl Totals {
     }
 }
 
-/// The text of INFO: CRLF lines, sections separated by an empty one. Counts are of the whole node, all cores.
+/// The text of INFO: CRLF-terminated lines, with a blank line between sections. Counters cover all cores.
 pub(crate) fn text<B: Backend>(
     context: &CoreContext<B>,
     sections: Sections,
@@ -237,9 +237,9 @@ fn logdrive_fields<B: Backend>(
         ("log_budget_bytes", sums.log_budget.to_string()),
         ("log_out_of_space", u8::from(sums.out_of_space).to_string()),
         ("log_held_by", first_said(status, |core| core.log_held_by.as_deref())),
-        // Its groups are led by nodes with room.
+        // The log is full, so leadership moves to nodes with free space.
         ("making_way", u8::from(sums.making_way).to_string()),
-        // Damaged again where it was repaired: replace it.
+        // The disk lost data again after a repair and should be replaced.
         ("disk_failing", u8::from(sums.disk_failing).to_string()),
         ("snapshots", sums.snapshots.to_string()),
         ("snapshot_bytes", sums.snapshot_bytes.to_string()),
@@ -252,7 +252,7 @@ fn logdrive_fields<B: Backend>(
         ("peer_handshakes_failed", runtime.handshakes_failed.to_string()),
         ("peer_frames_refused", runtime.frames_refused.to_string()),
         ("peer_reads_paused", runtime.reads_paused.to_string()),
-        // Not awake when they were to be: the machine has too little processor time for them, or they slept with work to do.
+        // Cores that missed a wakeup, because they were starved of CPU or slept with work pending.
         ("cores_roused", runtime.executors_roused.to_string()),
         ("refused_busy", (sums.busy).to_string()),
         ("answered_moved", shared.sum(|c| &c.moved).to_string()),
@@ -268,12 +268,12 @@ fn logdrive_fields<B: Backend>(
     ]
 }
 
-/// What the first core says that says something, on one line; nothing if all is well.
+/// The first message that any core reports, on one line; empty if there is none.
 fn first_said(status: &NodeStatus, of: impl Fn(&CoreStatus) -> Option<&str>) -> String {
     status.cores.iter().find_map(of).unwrap_or_default().replace(['\r', '\n'], " ")
 }
 
-/// What `LOGDRIVE STATUS` answers.
+/// The reply to `LOGDRIVE STATUS`.
 #[derive(Serialize)]
 struct StatusJson<'a> {
     node: u32,
@@ -289,7 +289,7 @@ struct StatusJson<'a> {
     peers: &'a [PeerStatus],
     runtime: RuntimeCounters,
     level: u16,
-    /// The highest that this program knows.
+    /// The highest level that this version supports.
     level_max: u16,
     warnings: Vec<String>,
     security: crate::security::Report,
@@ -357,7 +357,8 @@ pub(crate) fn write_config<'n, B: Backend>(
     }
 }
 
-/// Glob matching with `*`, `?` and `\`, ignoring case. Linear in the product of the lengths: only the last star is tried again.
+/// Case-insensitive glob matching with `*`, `?` and `\`. It backtracks only to the last star, so the cost is at most the product
+/// of the lengths.
 fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let (mut p, mut t) = (0, 0);
     let mut star: Option<(usize, usize)> = None;

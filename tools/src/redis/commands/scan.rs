@@ -1,9 +1,9 @@
-//! SCAN, KEYS and FLUSHALL: commands about all keys of this node, which are those of the groups that it leads.
+//! SCAN, KEYS and FLUSHALL. They cover the keys of the groups that this node leads.
 //!
-//! A cursor is the first hash slot of a group and a place in an order of keys that never changes ([`AnyQuery::Scan`]): 46 bits, which every client can
-//! hold in a number. So each key that is there all the time is found, and once, whatever is written meanwhile. Leaders move: a group that was
-//! led here within the last hour is scanned here, too, for whoever scans all nodes may have asked the new leader before it became one. Then keys come
-//! twice, as they may.
+//! A cursor combines a group's first hash slot with a position in a fixed key order ([`AnyQuery::Scan`]). It has 46 bits, so it
+//! fits every client's number type. A key that exists throughout a scan is returned exactly once, regardless of concurrent
+//! writes. A node also scans groups that it led within the last hour, because a client may have scanned the new leader before it
+//! took over. Keys can then appear twice, which SCAN permits.
 
 use std::time::Duration;
 
@@ -21,38 +21,38 @@ use crate::redis::memory_charge::Charge;
 use crate::redis::resp::request::{Arguments, decimal};
 use crate::redis::slots::{SLOTS, SlotMap};
 
-/// Keys that SCAN looks at without COUNT, as in Redis.
+/// The default COUNT, as in Redis.
 const COUNT: u32 = 10;
-/// Keys that are looked at in one go: the core has other things to do.
+/// The most keys examined per query, so that the core stays responsive.
 const LOOKS_MAX: u32 = 1_000;
-/// Groups that one SCAN asks: most may have no keys.
+/// The most groups that one SCAN queries, since many may be empty.
 const GROUPS_MAX: u32 = 64;
-/// Bytes of the keys that KEYS returns.
+/// The size limit of a KEYS reply.
 const KEYS_BYTES_MAX: usize = 64 << 20;
 
 const TOO_MANY_KEYS: &str = "ERR the keys are over the limit of 64 MiB for one reply; use SCAN";
 const PATTERN_TOO_LONG: &str = "ERR the pattern is over the limit of 1024 bytes";
 
-/// A SCAN or KEYS under way.
+/// A SCAN or KEYS in progress.
 #[derive(Debug)]
 pub(crate) struct Scan {
     pattern: Vec<u8>,
-    /// Keys that are looked for; `None` for KEYS, which wants all.
+    /// The number of keys requested; `None` for KEYS, which returns all.
     count: Option<u32>,
-    /// Nothing has the type asked for.
+    /// No key can match.
     is_vain: bool,
-    /// What keys must hold. Nothing: anything.
+    /// The type filter; empty for any type.
     type_name: Vec<u8>,
-    /// What is asked next, or was asked last.
+    /// The group being scanned.
     group: GroupId,
     from: u32,
-    /// The group is asked as it is here: no leader could tell more.
+    /// Read the local state, because no leader is available to confirm it.
     is_local: bool,
     asked: u32,
     /// Keys found, each as a bulk string.
     found: u32,
     keys: Vec<u8>,
-    /// For these keys.
+    /// The memory charge for the collected keys.
     charge: Option<Charge>,
 }
 
@@ -77,7 +77,7 @@ impl Scan {
         (self.group, self.from, self.is_local) = (GroupId(self.group.0 + 1), 0, false);
     }
 
-    /// Whether the client gets what there is.
+    /// Whether to reply with the keys found so far.
     fn is_enough(&self) -> bool {
         self.count.is_some_and(|count| self.found >= count || self.asked >= GROUPS_MAX)
     }
@@ -105,7 +105,7 @@ fn parse(slots: SlotMap, arguments: Arguments<'_>) -> Result<Scan, &'static str>
     if pattern.len() > PATTERN_BYTES_MAX {
         return Err(PATTERN_TOO_LONG);
     }
-    // No cursor of ours: it is behind everything.
+    // A cursor that we never issued counts as past the end.
     let is_vain = cursor >> 32 >= u64::from(SLOTS);
     Ok(Scan { count: Some(count), is_vain, type_name, ..Scan::new(slots, cursor, pattern) })
 }
@@ -130,7 +130,7 @@ impl Connection {
         self.submit_barrier(context, BarrierKind::Scan);
     }
 
-    /// Asks the next group, or answers.
+    /// Queries the next group, or replies.
     pub(crate) fn scan_on<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq) {
         let Some(mut scan) = self.scanning.take() else { return };
         let groups = u64::from(context.topology.slots().groups());
@@ -145,8 +145,8 @@ impl Connection {
             let cursor = if is_over { 0 } else { start() << 32 | u64::from(scan.from) };
             return self.end_scan(context, seq, &scan, cursor);
         }
-        // A member that does not lead any more asks the leader how far it must have come: started again, it may be behind. Without a leader it
-        // tells what it has.
+        // A former leader may be behind after a restart, so it gets a read index from the current leader. Without a leader it
+        // reads its local state.
         let policy = match (scan.is_local, context.leads(scan.group)) {
             (false, true) => ReadPolicy::Linearizable,
             (false, false) => ReadPolicy::Follower,
@@ -175,7 +175,7 @@ impl Connection {
         });
     }
 
-    /// A group told its next keys.
+    /// Handles a group's next batch of keys.
     pub(crate) fn on_scanned<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
@@ -202,11 +202,11 @@ impl Connection {
                     return self.fail_scan(context, seq, TOO_MANY_KEYS);
                 }
                 if has_more && scan.count.is_some() {
-                    // As many were looked at as the client wants, whatever was found.
+                    // COUNT keys were examined, however few matched.
                     scan.asked = GROUPS_MAX;
                 }
             }
-            // Leadership was lost just now, or this node is no member any more, and has nothing to tell.
+            // This node has just lost leadership, or is no longer a member and has no keys of the group.
             (Err(Error::NotLeader { .. }), _) if scan.count.is_some() => match scan.is_local {
                 false => scan.is_local = true,
                 true => scan.next_group(),

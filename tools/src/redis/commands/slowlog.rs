@@ -1,5 +1,5 @@
-//! SLOWLOG: commands that took long, from when they came to when they were answered. Waiting for a leader, for the disks of a majority and for the network
-//! counts: it is what the client has waited for.
+//! SLOWLOG: commands that took long from arrival to reply. That includes waiting for a leader, the network and a majority's
+//! disks, since the client waits for those too.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,20 +13,20 @@ use crate::redis::connection::Connection;
 use crate::redis::context::CoreContext;
 use crate::redis::resp::request::{Arguments, decimal};
 
-/// What takes longer is kept.
+/// Commands slower than this are recorded.
 pub(crate) const SLOW: Duration = Duration::from_millis(100);
 
-/// Commands that are kept; the oldest are forgotten.
+/// The number of entries kept; the oldest are dropped.
 const KEPT: usize = 128;
 
-/// Arguments of a command that are kept, and bytes of each.
+/// The limits on the number and size of an entry's arguments.
 const ARGUMENTS_MAX: usize = 32;
 const ARGUMENT_BYTES_MAX: usize = 128;
 
-/// Commands that SLOWLOG GET shows if it does not say how many.
+/// The default count of SLOWLOG GET.
 const SHOWN: usize = 10;
 
-/// A command that took long.
+/// A slow command.
 #[derive(Clone, Debug)]
 struct SlowEntry {
     id: u64,
@@ -38,7 +38,7 @@ struct SlowEntry {
     client_name: String,
 }
 
-/// Those of a node.
+/// A node's slow log.
 #[derive(Debug, Default)]
 pub(crate) struct SlowLog {
     next: AtomicU64,
@@ -46,7 +46,7 @@ pub(crate) struct SlowLog {
 }
 
 impl SlowLog {
-    /// Keeps a command; `body` is what the engine was asked.
+    /// Records a command. `body` is the encoded engine request.
     pub(crate) fn add(&self, client: &Client, took: Duration, name: &str, body: &[u8]) {
         let mut words = vec![name.as_bytes().to_vec()];
         let all = strings(body);
@@ -57,7 +57,7 @@ impl SlowLog {
         #[allow(clippy::disallowed_methods, reason = "people want to know when it was")]
         let at = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        // Nothing in here panics halfway.
+        // No code panics while holding this lock.
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         kept.push_front(SlowEntry {
             id,
@@ -78,7 +78,7 @@ fn shorten(word: &[u8]) -> Vec<u8> {
     }
 }
 
-/// The strings of an encoded command, query or script, for people, as far as they are text: versions from 2 on have the time before them.
+/// Extracts the readable strings of an encoded command, query or script. From version 2, a timestamp precedes them.
 fn strings(body: &[u8]) -> Vec<&[u8]> {
     let start = match body.first() {
         Some(1) => 3,

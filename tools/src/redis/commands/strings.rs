@@ -13,7 +13,7 @@ use crate::redis::resp::request::{Arguments, decimal};
 use crate::redis::resp::shape::ReplyShape;
 use crate::redis::slots::slot_of;
 
-/// Keys of a request that need no allocation.
+/// A request with up to this many keys needs no allocation.
 const KEYS_INLINE: usize = 16;
 
 impl Connection {
@@ -74,7 +74,7 @@ impl Connection {
         }
     }
 
-    /// What is said of a key that is there or not.
+    /// Submits a command whose reply depends only on whether the key exists.
     pub(super) fn submit_exists<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
@@ -122,7 +122,7 @@ impl Connection {
         }
     }
 
-    /// DEL, EXISTS and MGET, and what is the same as one of them here.
+    /// DEL, EXISTS, MGET and their equivalents.
     pub(super) fn many<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,

@@ -13,7 +13,7 @@ use crate::redis::resp::request::{Arguments, decimal};
 /// Where a command's keys are, and what it does with them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Keys {
-    /// 0: none but the counted ones.
+    /// 0 if the command has only counted keys.
     pub(crate) first: i64,
     pub(crate) last: i64,
     pub(crate) step: i64,
@@ -40,15 +40,15 @@ pub(crate) enum Id {
     StrLen,
     GetRange,
     Type,
-    /// How long a key lives, or when it ends.
+    /// A key's time to live or expiry time.
     Ttl(Unit),
-    /// Operations on types beside strings.
+    /// An operation on a collection.
     Call(Operation),
     HMSet,
     Time,
     SlowLog,
     Memory,
-    /// By digest or by text; reading only or not.
+    /// Whether the script is given by digest, and whether it is read-only.
     Eval(bool, bool),
     Script,
     Multi,
@@ -92,10 +92,10 @@ pub(crate) enum Id {
 pub(crate) struct Command {
     pub(crate) id: Id,
     pub(crate) name: &'static str,
-    /// Arguments with the name; at least so many if negative.
+    /// The number of arguments including the name. A negative value means at least that many.
     pub(crate) arity: i64,
     pub(crate) flags: &'static [&'static str],
-    /// It exists from this level of a cluster on.
+    /// The minimum cluster level.
     pub(crate) level: u16,
     pub(crate) keys: Option<Keys>,
     pub(crate) categories: &'static [&'static str],
@@ -146,7 +146,7 @@ impl Command {
         Command { keys: Some(Keys { first, last, step, access, counted_at: None }), ..self }
     }
 
-    /// More keys follow behind their number, which is argument `at`.
+    /// Declares that argument `at` is a key count, followed by that many keys.
     pub(crate) const fn counted_keys(self, at: usize) -> Command {
         let keys = match self.keys {
             Some(keys) => Keys { counted_at: Some(at), ..keys },
@@ -165,12 +165,12 @@ impl Command {
         self.has_keys() && !self.flags.contains(&"noscript")
     }
 
-    /// Whether it is about keys.
+    /// Whether it takes keys.
     pub(crate) fn has_keys(&self) -> bool {
         self.keys.is_some()
     }
 
-    /// All of its keys. A number of keys that is none, or too large, gives as many as there are.
+    /// All of its keys. If the key count is invalid or too large, returns the keys that are present.
     pub(crate) fn keys_of<'a>(&self, arguments: Arguments<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let keys = self.keys.unwrap_or(Keys { first: 0, last: 0, step: 1, access: &[], counted_at: None });
         let len = arguments.len();
@@ -224,17 +224,17 @@ const ANY_STATE: &[&str] = &["loading", "stale", "fast"];
 const FIRST_CONTACT: &[&str] = &["noscript", "loading", "stale", "fast", "no_auth", "allow_busy"];
 const SHARDS_SUM: &[&str] = &["request_policy:multi_shard", "response_policy:agg_sum"];
 
-/// One of the commands that tell when a key ends.
+/// A command that queries a key's expiry.
 const fn lifetime(name: &'static str, unit: Unit, since: &'static str) -> Command {
-    Command::new(Id::Ttl(unit), name, 2, "generic", "Get the time to live of a key, or when it ends")
+    Command::new(Id::Ttl(unit), name, 2, "generic", "Get the time to live or the expiry time of a key")
         .flags(&["readonly", "fast"], &["@keyspace", "@read", "@fast"])
         .keys(1, 1, 1, &["RO", "access"])
         .since(since)
 }
 
-/// One of the commands that say when a key ends.
+/// A command that sets a key's expiry.
 const fn expire(name: &'static str, unit: Unit, since: &'static str) -> Command {
-    Command::new(Id::Expire(unit), name, -3, "generic", "Set the time to live of a key, or when it ends")
+    Command::new(Id::Expire(unit), name, -3, "generic", "Set the time to live or the expiry time of a key")
         .flags(&["write", "fast"], &["@keyspace", "@write", "@fast"])
         .keys(1, 1, 1, &["RW", "update"])
         .since(since)
@@ -284,7 +284,7 @@ const fn flush(name: &'static str) -> Command {
         .needs_time()
 }
 
-/// All but those on types beside strings.
+/// All commands except those on collections.
 const COMMANDS: &[Command] = &[
     Command::new(Id::Get, "get", 2, "string", "Get the value of a key")
         .flags(&["readonly", "fast"], &["@read", "@string", "@fast"])
@@ -368,26 +368,26 @@ const COMMANDS: &[Command] = &[
         "slowlog",
         -2,
         "server",
-        "GET, LEN and RESET: commands whose answers took long",
+        "GET, LEN and RESET: the log of slow commands",
     )
     .since("2.2.12"),
     Command::new(Id::Time, "time", 1, "server", "Get the server's time")
         .flags(&["loading", "stale", "fast"], &["@fast"])
         .since("2.6.0"),
-    Command::new(Id::Memory, "memory", -2, "server", "USAGE key: about the memory that a key takes")
+    Command::new(Id::Memory, "memory", -2, "server", "USAGE key: estimate the memory that a key uses")
         .flags(&["readonly"], &["@slow"])
         .keys(2, 2, 1, &["RO"])
         .since("4.0.0"),
     script(Id::Eval(false, false), "eval", "2.6.0", "Run a script"),
     script(Id::Eval(true, false), "evalsha", "2.6.0", "Run a script by its SHA-1 digest"),
-    script(Id::Eval(false, true), "eval_ro", "7.0.0", "Run a script that only reads"),
-    script(Id::Eval(true, true), "evalsha_ro", "7.0.0", "Run a script that only reads by its SHA-1 digest"),
+    script(Id::Eval(false, true), "eval_ro", "7.0.0", "Run a read-only script"),
+    script(Id::Eval(true, true), "evalsha_ro", "7.0.0", "Run a read-only script by its SHA-1 digest"),
     Command::new(
         Id::Script,
         "script",
         -2,
         "scripting",
-        "LOAD, EXISTS and FLUSH: the scripts that this node knows",
+        "LOAD, EXISTS and FLUSH: this node's script cache",
     )
     .flags(&["noscript"], &["@slow", "@scripting"])
     .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
@@ -429,7 +429,7 @@ const COMMANDS: &[Command] = &[
     string(Id::Append, "append", 3, "2.0.0", "Append a value to a key")
         .flags(&["write", "denyoom", "fast"], &["@write", "@string", "@fast"])
         .keys(1, 1, 1, &["RW", "insert"]),
-    string(Id::SetRange, "setrange", 4, "2.2.0", "Overwrite a part of a value from an offset on"),
+    string(Id::SetRange, "setrange", 4, "2.2.0", "Overwrite part of a value, starting at an offset"),
     string(Id::IncrByFloat, "incrbyfloat", 3, "2.6.0", "Increment the decimal value of a key")
         .flags(&["write", "denyoom", "fast"], &["@write", "@string", "@fast"])
         .keys(1, 1, 1, &["RW", "access", "update"]),
@@ -441,7 +441,7 @@ const COMMANDS: &[Command] = &[
         "Set multiple keys to multiple values, only if none of them exists",
     )
     .keys(1, -1, 2, &["OW", "insert"]),
-    Command::new(Id::Scan, "scan", -2, "generic", "Go through the keys of the groups that this node leads")
+    Command::new(Id::Scan, "scan", -2, "generic", "Iterate over the keys of the groups that this node leads")
         .flags(&["readonly"], &["@keyspace", "@read", "@slow"])
         .tips(&["nondeterministic_output", "request_policy:special"])
         .since("2.8.0"),
@@ -472,7 +472,7 @@ const COMMANDS: &[Command] = &[
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
     Command::new(Id::Echo, "echo", 2, "connection", "Echo the given string")
         .flags(ANY_STATE, FAST_CONNECTION),
-    Command::new(Id::Hello, "hello", -1, "connection", "Choose the protocol and get to know the server")
+    Command::new(Id::Hello, "hello", -1, "connection", "Select the protocol and get information about the server")
         .flags(FIRST_CONTACT, FAST_CONNECTION)
         .since("6.0.0"),
     Command::new(Id::Auth, "auth", -2, "connection", "Log in").flags(FIRST_CONTACT, FAST_CONNECTION),
@@ -482,7 +482,7 @@ const COMMANDS: &[Command] = &[
         .flags(FIRST_CONTACT, FAST_CONNECTION),
     Command::new(Id::Select, "select", 2, "connection", "Change the selected database; only 0 exists")
         .flags(ANY_STATE, FAST_CONNECTION),
-    Command::new(Id::Client, "client", -2, "connection", "What is known of this connection").since("2.4.0"),
+    Command::new(Id::Client, "client", -2, "connection", "Inspect and manage client connections").since("2.4.0"),
     Command::new(Id::Command, "command", -1, "server", "Describe the commands")
         .flags(&["loading", "stale"], &["@slow", "@connection"])
         .tips(&["nondeterministic_output_order"])
@@ -498,7 +498,7 @@ const COMMANDS: &[Command] = &[
         "readonly",
         1,
         "cluster",
-        "Let this node answer reads of groups it does not lead, stale",
+        "Allow stale reads from groups that this node does not lead",
     )
     .flags(ANY_STATE, FAST_CONNECTION)
     .since("3.0.0"),
@@ -510,15 +510,15 @@ const COMMANDS: &[Command] = &[
         "logdrive",
         -2,
         "server",
-        "STATUS: this node's counts as JSON; DIGEST group: a digest of its state here; GROUP, NODE: see `logdrive group`",
+        "STATUS: this node's counters as JSON; DIGEST group: a digest of its local state; GROUP, NODE: see `logdrive group`",
     ),
 ];
 
-/// All of them.
+/// All commands.
 pub(crate) static ALL: LazyLock<Vec<Command>> =
     LazyLock::new(|| COMMANDS.iter().copied().chain(collections::commands()).collect());
 
-/// Drawers of [`INDEX`]. Some twenty names share their first letter, few their last one, too.
+/// The number of buckets in [`INDEX`]. Up to twenty names share a first letter, but few also share the last.
 const DRAWERS: usize = 256;
 
 /// The commands by [`drawer`].
@@ -528,7 +528,7 @@ static INDEX: LazyLock<Vec<Vec<&'static Command>>> = LazyLock::new(|| {
     drawers
 });
 
-/// Where a name is, in any case.
+/// A case-insensitive hash of a command name.
 fn drawer(name: &[u8]) -> usize {
     let letter = |letter: Option<&u8>| letter.map_or(0, |letter| usize::from(letter & 0x1f));
     (letter(name.first()) * 31 + letter(name.last()) * 7 + name.len()) % DRAWERS
@@ -540,7 +540,7 @@ pub(crate) fn find(name: &[u8]) -> Option<&'static Command> {
     drawer.iter().copied().find(|command| command.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
-/// The place of a command in [`ALL`].
+/// The position of a command in [`ALL`].
 pub(crate) fn number_of(command: &'static Command) -> usize {
     (std::ptr::from_ref(command).addr() - ALL.as_ptr().addr()) / size_of::<Command>()
 }

@@ -1,4 +1,4 @@
-//! What each command answers. The texts are those of Redis 7.0.15 in cluster mode, byte by byte, where Redis has the command.
+//! The reply to each command. Where Redis has the command, the text matches Redis 7.0.15 in cluster mode byte for byte.
 
 use logdrive::core::CoreStatus;
 use logdrive::runtime::{PeerStatus, RuntimeCounters};
@@ -161,7 +161,7 @@ fn a_pipeline_that_builds_long_values_is_refused_before_the_memory_is_looked_at_
     let answers = fixture.received(key);
     assert!(answers.starts_with(":6000001\r\n:6000001\r\n-OOM"), "{answers}");
     assert_eq!(fixture.frontend.context.building.bytes(), 0);
-    // Whoever leaves has built it all the same.
+    // The value is built even if its client disconnects.
     fixture.send(key, "SETRANGE d 6000000 x\r\n");
     fixture.frontend.close(key);
     assert_eq!(fixture.frontend.context.building.bytes(), 6_000_000);
@@ -289,7 +289,7 @@ fn cluster_slots_lists_leaders_with_adjacent_slots_together() {
         node(7001, &ids[0])
     );
     assert_eq!(fixture.ask(key, "CLUSTER SLOTS"), expected.replace('~', "\r\n"));
-    // A leader changes: the kept answer is not used any more.
+    // A leader change invalidates the cached reply.
     fixture.lead(GroupId(GROUPS), NodeId(3));
     assert!(fixture.ask(key, "CLUSTER SLOTS").starts_with("*2\r\n"));
 }

@@ -1,7 +1,7 @@
 //! MULTI, EXEC and WATCH.
 //!
-//! Commands are collected as the engine will get them, and take effect as one entry of their group. What WATCH remembers of a key is its version, which
-//! that entry compares: so a change is noticed whoever made it, and whichever node leads by then.
+//! Commands are queued in encoded form and take effect as one log entry. WATCH records each key's version, and that entry
+//! compares the versions. A change is therefore detected whichever client made it and whichever node leads by then.
 
 use logdrive::kv::{AnyCommand, AnyQuery, Reply};
 use logdrive_shard::Moment;
@@ -17,30 +17,30 @@ use crate::redis::memory_charge::Charge;
 use crate::redis::resp::request::Arguments;
 use crate::redis::resp::shape::ReplyShape;
 
-/// What a transaction may make values longer by, beside its own bytes: all members build it in one go.
+/// How far a transaction may grow values beyond its own size. Every member applies it without interruption.
 const BUILDS_MAX: u64 = 256 << 20;
 
-/// What a command or key that is kept takes beside its own bytes, about.
+/// The approximate overhead of a queued command or a watched key.
 const KEPT_BYTES: usize = 64;
 
-/// What follows a MULTI.
+/// The commands queued since MULTI.
 #[derive(Debug, Default)]
 pub(crate) struct Transaction {
     /// Encoded commands and queries.
     steps: Vec<Vec<u8>>,
-    /// How the reply to each is told.
+    /// The shape of each command's reply.
     shapes: Vec<ReplyShape>,
     charge: Option<Charge>,
-    /// What its commands may make values longer by, beside their own bytes.
+    /// How far its commands may grow values beyond their own size.
     builds: u64,
     slot: Option<u16>,
     crosses_slots: bool,
-    /// A command could not be collected: none of the others will be executed.
+    /// A command could not be queued, so none will be executed.
     has_failed: bool,
 }
 
 impl Transaction {
-    /// Keeps nothing from now on.
+    /// Marks the transaction as failed and discards its commands.
     pub(crate) fn fail(&mut self) {
         *self = Transaction { has_failed: true, ..Transaction::default() };
     }
@@ -52,24 +52,25 @@ pub(crate) struct Watched {
     keys: Vec<(Vec<u8>, u64)>,
     charge: Option<Charge>,
     slot: u16,
-    /// Those whose versions the engine was asked for.
+    /// Keys whose versions have been requested from the engine.
     asked: Vec<Vec<u8>>,
 }
 
 impl Watched {
-    /// Whether the engine has yet to tell versions: no further request is looked at before.
+    /// Whether a version lookup is outstanding. Later requests wait for it.
     pub(crate) fn is_asking(&self) -> bool {
         !self.asked.is_empty()
     }
 
-    /// The engine has answered, or will not.
+    /// Ends the version lookup, whether or not it succeeded.
     pub(crate) fn stop_asking(&mut self) {
         self.asked.clear();
     }
 }
 
 impl Connection {
-    /// Takes the commands that make transactions, and refuses those that cannot be in one. Whether there is nothing left to do.
+    /// Handles the transaction commands, and refuses commands that a transaction cannot contain. Returns whether the request was
+    /// handled.
     pub(crate) fn take_for_transaction<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
@@ -105,7 +106,7 @@ impl Connection {
         true
     }
 
-    /// Adds a command to the transaction that is being collected.
+    /// Queues a command in the open transaction.
     pub(crate) fn add_to_transaction<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
@@ -200,7 +201,7 @@ impl Connection {
         }
     }
 
-    /// The engine told the versions of watched keys, or something else.
+    /// Handles the engine's reply to a version lookup.
     pub(crate) fn on_versions(&mut self, reply: &[u8]) {
         let asked = std::mem::take(&mut self.watched.asked);
         let Ok(Reply::Value(versions)) = Reply::decode(reply) else { return };
@@ -210,7 +211,7 @@ impl Connection {
     }
 }
 
-/// Counts what is kept for a client until its EXEC. Refuses what is over a bound.
+/// Charges for memory held until EXEC. Fails if that exceeds a limit.
 fn keep<B: Backend>(
     context: &CoreContext<B>,
     charge: &mut Option<Charge>,
@@ -226,7 +227,7 @@ fn keep<B: Backend>(
     }
     if context.collected.bytes() + more as u64 > sum_max {
         return Err(
-            "BUSY clients have begun too many transactions (clients.unread_bytes_sum_max), try again later"
+            "BUSY too many open transactions (clients.unread_bytes_sum_max), try again later"
                 .into(),
         );
     }

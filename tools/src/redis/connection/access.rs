@@ -1,6 +1,7 @@
 //! What a connection may do: whether it is admitted, and the rights that each command needs.
 //!
-//! A connection is *pending* while it owes a TLS handshake or a login. Pending connections are bounded in number, bytes and time.
+//! A connection is *pending* until it completes the required TLS handshake and login. Pending connections are bounded in number,
+//! bytes and time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ const REQUEST_BYTES_MIN: usize = 128;
 const NO_AUTH: &str = "NOAUTH Authentication required.";
 const NO_TLS: &str = "NOTLS this node requires TLS: connect with rediss:// or redis-cli --tls";
 
-/// What a connection's first byte has shown.
+/// Plain or TLS, as detected from a connection's first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Transport {
     Unknown,
@@ -36,7 +37,7 @@ pub(crate) enum Transport {
     Tls,
 }
 
-/// The standing of one connection.
+/// A connection's authentication state.
 pub(crate) struct Access {
     pub(crate) transport: Transport,
     /// The account whose password it gave.
@@ -82,7 +83,7 @@ impl Access {
 pub(crate) struct Admission {
     pub(crate) epoch: u64,
     pub(crate) policy: Arc<Policy>,
-    /// The key of each and when it became pending, by client id: the oldest first.
+    /// Each one's key and the time that it became pending, by client id and therefore oldest first.
     pub(crate) pending: BTreeMap<u64, (u32, Moment)>,
     /// Passwords to be checked.
     pub(crate) logins_wanted: Vec<(u32, Seq, Attempt)>,
@@ -117,7 +118,7 @@ impl Connection {
         }
     }
 
-    /// Whether the command may run. If not, the client has its answer.
+    /// Whether the command may run. If not, this has sent the error reply.
     pub(crate) fn authorize<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
@@ -149,7 +150,7 @@ impl Connection {
         false
     }
 
-    /// Tells a pending client what it owes.
+    /// Tells a pending client that it needs TLS or a login.
     pub(crate) fn refuse_pending<B: Backend>(&mut self, context: &mut CoreContext<B>) {
         self.error(context, if self.access.lacks_tls(&context.admission.policy) { NO_TLS } else { NO_AUTH });
     }

@@ -1,5 +1,5 @@
-//! Requests that need all groups or all cores of the node. They wait until everything before them on their connection is
-//! answered, and nothing after them starts before they are: so that DBSIZE counts what a client wrote just before and nothing later.
+//! Requests that involve all groups or all cores of the node. A barrier starts after all earlier requests on its connection
+//! complete, and blocks later ones. DBSIZE therefore counts the client's earlier writes and none of its later ones.
 
 use logdrive::api::{Error, ReadPolicy};
 use logdrive::core::CoreStatus;
@@ -29,7 +29,7 @@ pub(crate) enum BarrierKind {
     Admin,
     /// WAIT.
     Wait,
-    /// SCAN and KEYS; what is looked for is in [`Connection::scanning`].
+    /// SCAN and KEYS; their state is in [`Connection::scanning`].
     Scan,
     /// FLUSHALL.
     Flush,
@@ -37,13 +37,13 @@ pub(crate) enum BarrierKind {
     Login,
 }
 
-/// A request that has its connection to itself.
+/// A request that runs alone on its connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Barrier {
     kind: BarrierKind,
-    /// Groups that have not told how many keys they have (or one, its digest).
+    /// The number of groups that have not yet returned their key count or digest.
     counting: u32,
-    /// The sum of what they told.
+    /// The sum of their results.
     keys: i64,
     /// A group could not be counted.
     failed: bool,
@@ -57,22 +57,22 @@ pub(crate) struct NodeStatus {
     pub(crate) uptime_s: u64,
     /// Memory in use, bytes.
     pub(crate) memory_bytes: u64,
-    /// Resident memory, bytes: what is in use, and what the allocator keeps.
+    /// Resident bytes, including memory that the allocator retains.
     pub(crate) resident_bytes: u64,
     pub(crate) runtime: RuntimeCounters,
-    /// Of the cluster, as far as the node knows.
+    /// The cluster level, as this node knows it.
     pub(crate) level: u16,
 }
 
 impl Connection {
-    /// Takes a request that needs the connection to itself.
+    /// Queues a barrier.
     pub(crate) fn submit_barrier<B: Backend>(&mut self, context: &mut CoreContext<B>, kind: BarrierKind) {
         self.barrier = Some(Barrier { kind, counting: 0, keys: 0, failed: false });
         self.pipeline.push(Pending::plain(RequestKind::Barrier, self.protocol));
         self.advance(context);
     }
 
-    /// Takes a request of an operator.
+    /// Queues an admin request.
     pub(crate) fn submit_admin<B: Backend>(&mut self, context: &mut CoreContext<B>, request: AdminRequest) {
         self.admin_request = Some(request);
         self.submit_barrier(context, BarrierKind::Admin);
@@ -84,7 +84,7 @@ impl Connection {
         self.pipeline.expect(seq).state = RequestState::InFlight;
         match self.barrier_kind() {
             BarrierKind::Wait => {
-                // Everything before was acknowledged, so that a majority has it: the leader and this many others.
+                // All earlier writes are acknowledged, so a majority has them: the leader and this many others.
                 let others = context.topology.nodes().len() as i64 / 2;
                 self.barrier = None;
                 self.answer(context, seq, true, |writer| writer.integer(others));
@@ -110,7 +110,7 @@ impl Connection {
         }
     }
 
-    /// A group told how many keys it has.
+    /// Handles one group's result.
     pub(crate) fn on_barrier_answer<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
@@ -120,7 +120,7 @@ impl Connection {
         if self.barrier_kind() == BarrierKind::Scan {
             return self.on_scanned(context, result, reply);
         }
-        let barrier = self.barrier.as_mut().expect("a barrier's answers come while it is there");
+        let barrier = self.barrier.as_mut().expect("a barrier outlives its engine requests");
         barrier.counting -= 1;
         match (result, Reply::decode(reply)) {
             (Ok(_), Ok(Reply::Integer(keys))) => barrier.keys += keys,
@@ -132,14 +132,14 @@ impl Connection {
         }
     }
 
-    /// The node's status is there.
+    /// Completes a barrier with the node's status.
     pub(crate) fn on_status<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
         seq: Seq,
         status: &NodeStatus,
     ) {
-        assert!(self.outstanding > 0, "a status nobody waits for");
+        assert!(self.outstanding > 0, "a status arrived that was not requested");
         self.outstanding -= 1;
         let Some(barrier) = self.barrier.take() else { return };
         let text = match barrier.kind {
@@ -156,14 +156,14 @@ impl Connection {
         self.advance(context);
     }
 
-    /// What an operator asked is done, or refused.
+    /// Completes an admin request.
     pub(crate) fn on_admin<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
         seq: Seq,
         answer: &AdminResult,
     ) {
-        assert!(self.outstanding > 0, "an answer nobody waits for");
+        assert!(self.outstanding > 0, "a completion arrived without an outstanding request");
         self.outstanding -= 1;
         if self.barrier.take().is_none() {
             return;
@@ -176,7 +176,7 @@ impl Connection {
     }
 
     fn barrier_kind(&self) -> BarrierKind {
-        self.barrier.expect("a barrier is there until it is answered").kind
+        self.barrier.expect("a barrier exists until it completes").kind
     }
 
     fn want_status<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq) {
@@ -190,7 +190,7 @@ impl Connection {
         self.start_counting(context, seq, AnyQuery::Basic(Query::Count), led.into_iter());
     }
 
-    /// Asks these groups for a number, from the state as it is here.
+    /// Queries each group's local state for a number.
     fn start_counting<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
@@ -209,7 +209,7 @@ impl Connection {
         self.await_groups(context, counting);
     }
 
-    /// So many groups were asked.
+    /// Records how many results the barrier waits for.
     fn await_groups<B: Backend>(&mut self, context: &mut CoreContext<B>, groups: u32) {
         self.outstanding += groups;
         if let Some(barrier) = &mut self.barrier {

@@ -12,7 +12,7 @@ pub(crate) fn moved<B: Backend>(context: &CoreContext<B>, slot: u16, leader: usi
     format!("MOVED {slot} {}:{}", node.host, node.port)
 }
 
-/// What is said to a request that waited, or could not wait, and was never appended.
+/// The error for a request that was never appended, and timed out or could not be parked.
 pub(super) fn refusal<B: Backend>(context: &CoreContext<B>, reason: RetryReason) -> &'static str {
     match reason {
         RetryReason::NoLeader => {
@@ -21,12 +21,12 @@ pub(super) fn refusal<B: Backend>(context: &CoreContext<B>, reason: RetryReason)
         }
         RetryReason::Busy => {
             context.counters().busy.add(1);
-            "BUSY the group's node is over a limit; nothing was written, try again later"
+            "BUSY the node is overloaded; nothing was written, try again later"
         }
     }
 }
 
-/// The engine's errors that are no redirect and not retried here.
+/// The reply for an engine error that is neither redirected nor retried.
 pub(super) fn error_text<B: Backend>(context: &CoreContext<B>, error: &Error) -> String {
     match error {
         Error::Indeterminate | Error::Timeout => {

@@ -1,30 +1,30 @@
-//! Answers that a client has not taken yet.
+//! A connection's output buffer.
 //!
-//! Reading from a client pauses while much waits for it, so that one that reads slowly costs little memory. But a client may write all
-//! of a pipeline before it reads anything, and then a pause would last for ever: one that takes nothing for a while is read from again, and
-//! its answers pile up until a bound at which it is disconnected.
+//! Reading from a client pauses while its output buffer is full, so a slow reader costs little memory. But a client may write a
+//! whole pipeline before it reads anything, and a pause would then deadlock. So reading resumes if the client reads nothing for a
+//! while, and its replies accumulate up to a hard limit at which it is disconnected.
 
 use std::time::Duration;
 
 use logdrive_shard::Moment;
 
-/// Output buffer kept by a connection that has nothing to send.
+/// The buffer capacity that an idle connection keeps.
 const KEPT_BYTES: usize = 16 * 1024;
-/// A client that has taken nothing for so long is not about to.
+/// A client that has read nothing for this long counts as stalled.
 const STALL: Duration = Duration::from_millis(100);
 
-/// The answers of one connection.
+/// The unsent replies of one connection.
 #[derive(Debug)]
 pub(crate) struct Output {
     buffer: Vec<u8>,
     sent: usize,
-    /// Reading pauses while more than this waits.
+    /// Reading pauses while the buffer holds more than this.
     pause_bytes: u64,
-    /// When the client last took something, or was last given up on.
+    /// When the client last read something, or its limit was last raised.
     moved_at: Moment,
-    /// So much of it is in the sum over all connections.
+    /// This buffer's current contribution to the core's total.
     counted: u64,
-    /// Is among the connections that may have stalled.
+    /// Whether the connection is on the list of slow readers.
     pub(crate) is_watched: bool,
 }
 
@@ -40,22 +40,22 @@ impl Output {
         }
     }
 
-    /// What is to be sent.
+    /// The unsent bytes.
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.buffer[self.sent..]
     }
 
-    /// Where answers are added.
+    /// The buffer to append replies to.
     pub(crate) fn buffer(&mut self) -> &mut Vec<u8> {
         &mut self.buffer
     }
 
-    /// Whether reading pauses with `expected` more bytes on their way.
+    /// Whether reading should pause, given `expected` more reply bytes.
     pub(crate) fn is_full(&self, expected: u64) -> bool {
         expected.saturating_add(self.bytes().len() as u64) >= self.pause_bytes
     }
 
-    /// The client took so many bytes: from now on reading pauses at `pause_bytes` again.
+    /// Records that `bytes` were sent, and resets the pause threshold to `pause_bytes`.
     pub(crate) fn on_sent(&mut self, now: Moment, bytes: usize, pause_bytes: u32) {
         self.moved_at = now;
         self.pause_bytes = pause_bytes.into();
@@ -70,7 +70,7 @@ impl Output {
         }
     }
 
-    /// Lets a client that takes nothing ask for twice as much. False while it may be about to read.
+    /// Doubles the pause threshold of a stalled client. Returns false if it has not stalled yet.
     pub(crate) fn yield_to_stall(&mut self, now: Moment) -> bool {
         let has_stalled = now >= self.moved_at.after(STALL);
         if has_stalled {
@@ -80,14 +80,14 @@ impl Output {
         has_stalled
     }
 
-    /// Brings its part of the sum up to date.
+    /// Updates this buffer's contribution to `sum`.
     pub(crate) fn count(&mut self, sum: &mut u64) {
         let bytes = self.bytes().len() as u64;
         *sum = *sum + bytes - self.counted;
         self.counted = bytes;
     }
 
-    /// Forgets what was not sent.
+    /// Discards the unsent bytes.
     pub(crate) fn clear(&mut self) {
         self.buffer = Vec::new();
         self.sent = 0;

@@ -1,4 +1,4 @@
-//! The requests of one connection that are not answered yet, in their order, with what the engine was or will be asked.
+//! A connection's unanswered requests in arrival order, with their encoded engine requests.
 
 use std::collections::VecDeque;
 
@@ -10,17 +10,17 @@ use crate::redis::resp::shape::ReplyShape;
 /// The position of a request in its connection's order; wraps around.
 pub(crate) type Seq = u32;
 
-/// Encoded requests kept allocated by a connection that has none waiting.
+/// The capacity for encoded requests that an idle connection keeps.
 const BODIES_KEPT: usize = 16 * 1024;
-/// Encoded requests that may lie in front of the oldest one before the rest is moved down.
+/// How many freed bytes may precede the oldest request before the buffer is compacted.
 const BODIES_SLACK: usize = 64 * 1024;
 
 /// What a request needs from the engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequestKind {
-    /// Answered here; it waits only for its turn.
+    /// Needs nothing from the engine; its reply only waits for earlier ones.
     Plain,
-    /// Starts when everything before it is answered; nothing after it starts before it is answered.
+    /// Waits for all earlier requests, and blocks all later ones.
     Barrier,
     /// A proposal.
     Write,
@@ -30,7 +30,7 @@ pub(crate) enum RequestKind {
     StaleRead,
 }
 
-/// Why a request came back without having been appended.
+/// Why the engine returned a request without appending it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RetryReason {
     /// No leader is known.
@@ -39,16 +39,16 @@ pub(crate) enum RetryReason {
     Busy,
 }
 
-/// Where a request is.
+/// The progress of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequestState {
-    /// Waits in its lane's queue.
+    /// Waiting in its ordered queue.
     Held,
-    /// With the engine.
+    /// Submitted to the engine.
     InFlight,
-    /// Came back without having been appended, waits for the rest of its lane.
+    /// Returned without being appended; waiting for the queue's other in-flight requests.
     Returned,
-    /// Has its answer; `true` if the engine may have executed it.
+    /// Completed; `true` if the engine may have executed it.
     Done(bool),
 }
 
@@ -61,20 +61,20 @@ pub(crate) struct Pending {
     pub(crate) queue: u8,
     pub(crate) slot: u16,
     pub(crate) group: GroupId,
-    /// Why it is held, if it came back or found no leader.
+    /// Why it is held, if it was returned or found no leader.
     pub(crate) reason: RetryReason,
-    /// When it came, and the command's name.
+    /// Its arrival time.
     pub(crate) since: Moment,
     pub(crate) command: &'static str,
-    /// Not held for a leader beyond this.
+    /// When it stops waiting for a leader.
     pub(crate) deadline: Moment,
-    /// Values the reply will have, whose sizes nobody knows yet.
+    /// The number of values in the reply, whose sizes are not known yet.
     pub(crate) values: u32,
-    /// How the reply is told.
+    /// The shape of the reply.
     pub(crate) shape: ReplyShape,
     /// The same for each command of a transaction.
     pub(crate) shapes: Vec<ReplyShape>,
-    /// The next one in the lane's queue, if it is held and not the last.
+    /// The next held request in the same ordered queue, if any.
     pub(crate) next: Seq,
     /// The encoded reply, once `Done` and not the oldest.
     pub(crate) answer: Vec<u8>,
@@ -82,7 +82,7 @@ pub(crate) struct Pending {
 }
 
 impl Pending {
-    /// A request that the engine need not be asked for.
+    /// A request without an encoded engine request.
     pub(crate) fn plain(kind: RequestKind, protocol: Protocol) -> Pending {
         Pending {
             kind,
@@ -127,7 +127,7 @@ impl Pending {
 pub(crate) struct Pipeline {
     items: VecDeque<Pending>,
     first: Seq,
-    /// Encoded requests in the order of `items`. Invariant: positions below `freed` belong to nobody.
+    /// Encoded requests in the order of `items`. Invariant: positions below `freed` are unused.
     bodies: Vec<u8>,
     /// The position of `bodies[0]`.
     base: u64,
@@ -160,7 +160,7 @@ impl Pipeline {
         seq
     }
 
-    /// Adds a request with what the engine is to be asked, which `encode` appends.
+    /// Adds a request whose engine request `encode` appends.
     pub(crate) fn push_encoded(&mut self, mut pending: Pending, encode: impl FnOnce(&mut Vec<u8>)) -> Seq {
         let start = self.bodies.len();
         encode(&mut self.bodies);
@@ -168,7 +168,7 @@ impl Pipeline {
         self.push(pending)
     }
 
-    /// The engine is asked something else for the newest request.
+    /// Replaces the encoded engine request of the newest request.
     pub(crate) fn replace_body(&mut self, seq: Seq, body: &[u8]) {
         let before = self.expect(seq).body.0;
         self.bodies.truncate((before - self.base) as usize);
@@ -185,12 +185,12 @@ impl Pipeline {
         self.items.get_mut(seq.wrapping_sub(self.first) as usize)
     }
 
-    /// A request that is known to wait.
+    /// Looks up a request that must be pending.
     pub(crate) fn expect(&mut self, seq: Seq) -> &mut Pending {
-        self.get_mut(seq).expect("lanes and answers name requests that wait")
+        self.get_mut(seq).expect("queues and completions refer to pending requests")
     }
 
-    /// What the engine is asked for a request.
+    /// The encoded engine request.
     pub(crate) fn body(&self, pending: &Pending) -> &[u8] {
         let start = (pending.body.0 - self.base) as usize;
         &self.bodies[start..start + pending.body.1 as usize]

@@ -1,16 +1,15 @@
-//! The order of one connection's requests to the engine, and what happens to those that find no leader.
+//! Orders a connection's engine requests, and parks those that find no leader.
 //!
-//! Requests of one connection to one group take effect in their order: writes are proposed one behind the other without
-//! waiting, but a read waits for the writes before it, and a write for the reads before it (a read is confirmed while later
-//! entries are applied). What the engine gave back without appending it is sent again only if nothing after it to the same
-//! group was taken, so that a retry never overtakes.
+//! A connection's requests to one group take effect in order. Consecutive writes are pipelined. A read waits for earlier writes,
+//! and a write waits for earlier reads, because later entries can be applied while a read is being confirmed. A request that the
+//! engine returns unappended is retried only if no later request to that group was accepted, so a retry never changes the order.
 //!
-//! A request that waits was not appended, and is not sent for a client that has gone meanwhile: whoever gives up asks again elsewhere, and it
-//! must not count twice. What waits only for earlier requests of its connection goes on when a client ends its input, which may still want the
-//! answers.
+//! A parked request has not been appended, and is dropped if its client disconnects: the client may retry elsewhere, and the
+//! request must not execute twice. Requests that wait only for earlier ones still run after a half-close, because the client may
+//! want their replies.
 //!
-//! Groups are folded onto a fixed number of lanes, which are ordered as if each were one group: no table of groups per connection
-//! is needed, and two groups sharing a lane only costs a wait, since replies are in order anyway.
+//! Groups map onto a fixed number of queues, each ordered as if it were one group. This avoids a group table per connection.
+//! Sharing a queue costs only a wait, since replies are sent in order anyway.
 
 use std::time::Duration;
 
@@ -27,18 +26,18 @@ use crate::redis::context::{BlockedQueue, CoreContext, Owner};
 use crate::redis::frontend::Presence;
 use crate::redis::resp::shape::{ReplyShape, write_all};
 
-/// Lanes of a connection.
+/// The number of ordered queues per connection.
 pub(crate) const QUEUES: usize = 64;
-/// A client that was told something behind the end of its input answers that it is gone within this time, if it is.
+/// If a client that hung up is gone, data sent to it triggers a reset within this time.
 const HANG_UP_PROBE: Duration = Duration::from_millis(200);
 
-/// Whether there is a leader now is looked up this often.
+/// How often a parked request checks for a leader.
 const LEADER_RETRY: Duration = Duration::from_millis(2);
 /// Bounds of the pause that a busy engine asks for.
 const BUSY_RETRY_MIN: Duration = Duration::from_millis(1);
 const BUSY_RETRY_MAX: Duration = Duration::from_millis(50);
 
-/// What the engine is to be asked.
+/// A request to the engine.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum EngineRequest<'a> {
     /// A proposal.
@@ -50,7 +49,7 @@ pub(crate) enum EngineRequest<'a> {
 }
 
 impl EngineRequest<'_> {
-    /// Values the reply will have.
+    /// The number of values in the reply.
     fn values(&self) -> u32 {
         match self {
             EngineRequest::Read(AnyQuery::Basic(Query::Get { .. })) => 1,
@@ -67,7 +66,7 @@ impl EngineRequest<'_> {
         }
     }
 
-    /// Bytes that the command may make a value longer by, beside its own.
+    /// How far the command may grow a value beyond the command's own size.
     pub(crate) fn builds(&self) -> u64 {
         match *self {
             EngineRequest::Write(AnyCommand::SetRange { offset, .. }) => offset.min(KEY_BYTES_MAX as u64),
@@ -76,19 +75,19 @@ impl EngineRequest<'_> {
     }
 }
 
-/// The order of the requests to the groups of one lane.
+/// Orders the requests to the groups that map to this queue.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OrderedQueue {
-    /// Requests with the engine, all of `kind`.
+    /// The number of requests submitted to the engine, all of the same `kind`.
     in_flight: u32,
     kind: RequestKind,
-    /// Requests that came back. While there are any, nothing more is sent.
+    /// The number of requests returned unappended. Nothing is submitted while there are any.
     returned: u32,
-    /// The queue of requests that wait, linked through [`Pending::next`].
+    /// The number of waiting requests, which are linked through [`Pending::next`].
     held: u32,
     head: Seq,
     tail: Seq,
-    /// The head waits for a leader or for the engine, until the hub's next tick at or after `retry_at`.
+    /// The head waits for a leader or a busy engine until the first tick at or after `retry_at`.
     blocked: bool,
     retry_at: Moment,
 }
@@ -109,19 +108,19 @@ impl Default for OrderedQueue {
 }
 
 impl OrderedQueue {
-    /// The lane of a group.
+    /// The index of a group's queue.
     fn of(group: GroupId) -> usize {
         group.0 as usize % QUEUES
     }
 
-    /// Whether a new request need not queue.
+    /// Whether a new request can be submitted immediately.
     fn takes(&self, kind: RequestKind) -> bool {
         self.held == 0 && !self.blocked && self.returned == 0 && (self.in_flight == 0 || self.kind == kind)
     }
 }
 
 impl Connection {
-    /// Takes a request for the engine, whose reply is told as it is.
+    /// Submits a request whose reply needs no conversion.
     pub(crate) fn submit<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
@@ -132,7 +131,7 @@ impl Connection {
         self.submit_as(context, now, slot, operation, ReplyShape::Plain);
     }
 
-    /// Takes a request for the engine, or for the transaction that is being collected.
+    /// Submits a request, or adds it to the open transaction.
     pub(crate) fn submit_as<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
@@ -147,7 +146,7 @@ impl Connection {
         self.submit_with(context, now, slot, operation, shape, Vec::new());
     }
 
-    /// Takes a request for the engine; a transaction comes with the shapes of its commands.
+    /// Submits a request. For a transaction, `shapes` has the reply shape of each command.
     pub(crate) fn submit_with<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
@@ -217,7 +216,7 @@ impl Connection {
         }
     }
 
-    /// The engine answered.
+    /// Handles one completion from the engine.
     pub(crate) fn on_answer<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
@@ -226,7 +225,7 @@ impl Connection {
         result: Result<LogIndex, Error>,
         reply: &[u8],
     ) {
-        assert!(self.outstanding > 0, "an answer nobody waits for");
+        assert!(self.outstanding > 0, "a completion arrived without an outstanding request");
         self.outstanding -= 1;
         if self.closing == Closing::Gone {
             return;
@@ -237,7 +236,7 @@ impl Connection {
         match kind {
             RequestKind::Barrier => self.on_barrier_answer(context, result, reply),
             RequestKind::StaleRead => {
-                // Without a place in the group this node can only name its leader.
+                // A node that is not a member of the group can only redirect to its leader.
                 let is_stranger = matches!(result, Err(Error::NotLeader { .. }));
                 match if is_stranger { context.owner_of(group) } else { Owner::Unknown } {
                     Owner::There(leader) => {
@@ -251,7 +250,7 @@ impl Connection {
                 assert_eq!(pending.state, RequestState::InFlight, "a request is answered once");
                 self.queues[queue].in_flight -= 1;
                 match result {
-                    // Not to the node that the engine names: while leadership is handed over it does not lead yet.
+                    // Ignore the engine's hint: during a transfer it names a node that does not lead yet.
                     Err(Error::NotLeader { .. }) => match context.owner_of(group) {
                         Owner::There(leader) => {
                             let text = moved(context, slot, leader);
@@ -262,11 +261,11 @@ impl Connection {
                     Err(Error::Busy { why: Busy::Transferring, .. }) => {
                         self.on_returned(queue, seq, RetryReason::NoLeader, now.after(LEADER_RETRY));
                     }
-                    // Its other members may elect a leader, who makes up for it.
+                    // The other members may elect a leader, which will repair this replica.
                     Err(Error::GroupCorrupt) => {
                         self.on_returned(queue, seq, RetryReason::NoLeader, now.after(LEADER_RETRY));
                     }
-                    // The cluster has just come to its level, and the core does not know yet.
+                    // The cluster level has just been raised, and the group's core has not seen that yet.
                     Err(Error::NeedsLevel { .. }) if context.has_time() => {
                         self.on_returned(queue, seq, RetryReason::Busy, now.after(BUSY_RETRY_MIN));
                     }
@@ -285,7 +284,7 @@ impl Connection {
         self.advance(context);
     }
 
-    /// Looks again at a lane that waits: answers those whose time is over, sends the others if that is possible now.
+    /// Retries a blocked queue: fails the requests that have timed out, and submits the others if possible.
     pub(crate) fn retry_queue<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
@@ -307,7 +306,7 @@ impl Connection {
         self.advance(context);
     }
 
-    /// Whether the wait of a lane is over: what waited in it can be sent, or is answered, and more of the client's input is taken.
+    /// Whether a blocked queue can make progress, by submitting or failing its requests and thereby admitting more input.
     pub(crate) fn has_waited<B: Backend>(&self, context: &CoreContext<B>, now: Moment, queue: usize) -> bool {
         let queue = &self.queues[queue];
         let head = if queue.held > 0 { self.pipeline.get(queue.head) } else { None };
@@ -316,8 +315,8 @@ impl Connection {
         })
     }
 
-    /// Looks whether the client is there before something is done that has waited. If not, what waits for a leader is refused, and nothing more
-    /// is taken from it until it is clear whether it is gone.
+    /// Checks that the client is still connected before delayed work runs. If it has hung up, its parked requests are refused,
+    /// and its input is ignored until the probe shows whether it is gone.
     pub(crate) fn is_present<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
@@ -333,7 +332,7 @@ impl Connection {
         false
     }
 
-    /// The client sends nothing more: what waits for a leader or for a busy engine is refused.
+    /// Handles a half-close by refusing the requests that wait for a leader or a busy engine.
     pub(crate) fn hang_up<B: Backend>(&mut self, context: &mut CoreContext<B>) {
         self.has_hung_up = true;
         for queue in 0..QUEUES {
@@ -346,7 +345,7 @@ impl Connection {
         self.advance(context);
     }
 
-    /// Forgets what waits and never was appended.
+    /// Drops the waiting requests, which were never appended.
     pub(crate) fn drop_held<B: Backend>(&mut self, context: &mut CoreContext<B>) {
         for queue in 0..QUEUES {
             while self.queues[queue].held > 0 {
@@ -367,7 +366,7 @@ impl Connection {
         match kind {
             RequestKind::Write => context.backend.propose(token, group, body),
             RequestKind::StaleRead => {
-                // It takes part in no order: its connection's writes are redirected, and it says it is stale.
+                // A stale read needs no ordering: the connection's writes are redirected, and the client accepts stale data.
                 let policy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };
                 return context.backend.read(token, group, policy, body);
             }
@@ -378,7 +377,7 @@ impl Connection {
         queue.kind = kind;
     }
 
-    /// Sends from the queue what may be sent.
+    /// Submits as many queued requests as the ordering allows.
     fn release<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment, index: usize) {
         let needs_presence_check = self.needs_presence_check(now);
         loop {
@@ -391,7 +390,7 @@ impl Connection {
                 return;
             }
             if needs_presence_check {
-                // What was before it took long. The next tick looks for the client.
+                // The earlier requests were slow. The next tick checks that the client is still connected.
                 return self.block(context, index, now);
             }
             if head.shape == ReplyShape::Script && context.is_scripting(head.slot) {
@@ -426,8 +425,8 @@ impl Connection {
         queue.retry_at = queue.retry_at.max(retry_at);
     }
 
-    /// All of a lane are back: what was not appended goes to the front of the queue in its order, except where something
-    /// behind it in its group was taken.
+    /// Call this when a queue has nothing in flight. Moves the returned requests to its front, in order, except those for which a
+    /// later request to the same group was accepted.
     fn requeue_returned<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment, index: usize) {
         if self.queues[index].returned == 0 {
             return;
@@ -470,7 +469,7 @@ impl Connection {
         }
     }
 
-    /// Ends a request with what the engine said.
+    /// Completes a request with the engine's result.
     fn finish<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
@@ -523,7 +522,7 @@ impl Connection {
         context.blocked.push(BlockedQueue { key: self.key, client: self.client, queue: index as u8 });
     }
 
-    /// The newest request has something else to ask.
+    /// Queues the newest request again after its body was replaced.
     pub(crate) fn hold_again<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq) {
         let pending = self.pipeline.expect(seq);
         pending.state = RequestState::Held;
@@ -556,14 +555,14 @@ impl Connection {
         context.on_held(pending.bytes());
     }
 
-    /// Ends the first request of the queue, which was never appended.
+    /// Fails the head of the queue, which was never appended.
     fn refuse_first<B: Backend>(&mut self, context: &mut CoreContext<B>, index: usize) {
         let seq = self.unhold(context, index);
         let text = refusal(context, self.pipeline.expect(seq).reason);
         self.answer(context, seq, false, |writer| writer.error(text));
     }
 
-    /// Takes the first request of the queue.
+    /// Pops the head of the queue.
     fn unhold<B: Backend>(&mut self, context: &mut CoreContext<B>, index: usize) -> Seq {
         let queue = &mut self.queues[index];
         let seq = queue.head;

@@ -1,4 +1,4 @@
-//! Order, parking, bounds and errors of the front door, on an engine that answers as the test says.
+//! Tests of the frontend's ordering, parking, limits and errors, against a fake engine.
 
 mod limits;
 mod ordering;

@@ -12,11 +12,11 @@ use crate::redis::config::FrontDoorError;
 /// Connections waiting to be accepted, per core.
 const BACKLOG: i32 = 4_096;
 
-/// A process that was killed keeps its sockets until the kernel has ended its operations on them, a moment after its end.
+/// A killed process's sockets stay bound briefly, until the kernel has cancelled its pending operations.
 const PATIENCE: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(50);
 
-/// As [`listen_exclusively`], but an address in use is given a moment to become free: a node is often started again at once.
+/// Like [`listen_exclusively`], but waits briefly for an address in use, since a node is often restarted immediately.
 pub(crate) fn listen_with_retry(address: SocketAddr) -> Result<TcpListener, FrontDoorError> {
     let mut tries = PATIENCE.as_millis() / RETRY.as_millis();
     loop {
@@ -32,13 +32,13 @@ pub(crate) fn listen_with_retry(address: SocketAddr) -> Result<TcpListener, Fron
     }
 }
 
-/// Listens where nobody else does.
+/// Listens on an address, and fails if another socket does.
 ///
-/// SO_REUSEPORT is off here: with it a second node of the same user would silently get a part of the first one's clients.
+/// SO_REUSEPORT is off here. With it, a second node run by the same user would silently receive some of the first one's clients.
 pub(crate) fn listen_exclusively(address: SocketAddr) -> Result<TcpListener, FrontDoorError> {
     let open = || -> io::Result<TcpListener> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-        // Connections of an earlier run that linger do not count as somebody else.
+        // Lingering connections from an earlier run must not block the address.
         socket.set_reuse_address(true)?;
         socket.bind(&address.into())?;
         socket.listen(BACKLOG)?;
@@ -53,7 +53,7 @@ pub(crate) fn share(first: TcpListener, cores: u16) -> Result<Vec<TcpListener>, 
     let address = first.local_addr().map_err(|error| FrontDoorError::Listen { address: unknown, error })?;
     let open = || -> io::Result<Vec<TcpListener>> {
         let first = Socket::from(first);
-        // Only now, when the address is ours: the other cores' sockets must be let in.
+        // Now that we own the address, allow the other cores' sockets to share it.
         first.set_reuse_port(true)?;
         let mut listeners = vec![first.into()];
         for _ in 1..cores {

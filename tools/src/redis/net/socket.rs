@@ -1,4 +1,4 @@
-//! What is asked of a client's socket beside reading.
+//! Socket options and readiness checks for client connections.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -13,12 +13,12 @@ use rustix::process::{Resource, getrlimit};
 
 use crate::redis::frontend::Presence;
 
-/// A client that says nothing for so long is asked whether it is there, and that so often in these intervals. As Redis does.
+/// TCP keepalive as in Redis: the idle time before the first probe, and the interval and number of probes.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(300);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(100);
 const KEEPALIVE_PROBES: u32 = 3;
 
-/// Open files that are left when nobody is let in any more, whoever has the others.
+/// Clients are always refused when only this many file descriptors remain.
 const FILES_LEFT_MIN: u64 = 32;
 
 /// Runs `ask` with the socket's descriptor.
@@ -27,11 +27,11 @@ fn with<T>(stream: &TcpStream, ask: impl FnOnce(BorrowedFd<'_>) -> T) -> T {
     ask(unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) })
 }
 
-/// Sets up a new connection. What fails here is no reason to refuse a client.
+/// Configures a new connection. A failure here is no reason to refuse the client.
 pub(crate) fn prepare(stream: &TcpStream) {
-    // Without it answers wait for the client's delayed acknowledgements.
+    // Without this, replies wait for the client's delayed ACKs.
     let _ = stream.set_nodelay(true);
-    // Machines that vanish close nothing: their connections would stay for ever.
+    // A machine that disappears never closes its connections.
     let _ = with(stream, |fd| {
         sockopt::set_socket_keepalive(fd, true)?;
         sockopt::set_tcp_keepidle(fd, KEEPALIVE_IDLE)?;
@@ -40,8 +40,8 @@ pub(crate) fn prepare(stream: &TcpStream) {
     });
 }
 
-/// Whether a new connection beside so many others leaves fewer than `reserved` open files for everything else, or hardly any at all. (A new
-/// descriptor is the lowest that is free, so its number says how many are in use at least.)
+/// Whether a new connection, in addition to `others`, leaves fewer than `reserved` file descriptors for everything else, or
+/// almost none at all. The kernel assigns the lowest free descriptor, so its number is a lower bound on those in use.
 pub(crate) fn takes_reserved_file(stream: &TcpStream, others: u64, reserved: u32) -> bool {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     others + u64::from(reserved) >= limit || stream.as_raw_fd() as u64 + FILES_LEFT_MIN >= limit
@@ -56,7 +56,7 @@ pub(crate) fn send_now(stream: &TcpStream, bytes: &[u8]) -> Poll<io::Result<usiz
     }
 }
 
-/// Whether the client is there. That it has closed more than its input is known only after something was sent to it.
+/// Whether the client is connected. A full close can be told from a half-close only after sending something.
 pub(crate) fn presence(stream: &TcpStream) -> Presence {
     let state = look(stream, PollFlags::RDHUP);
     if state.intersects(PollFlags::HUP | PollFlags::ERR) {
@@ -73,12 +73,12 @@ pub(crate) fn has_input(stream: &TcpStream) -> bool {
     look(stream, PollFlags::IN).contains(PollFlags::IN)
 }
 
-/// What of `flags`, errors and the end of the connection holds now.
+/// Polls for `flags`, errors and hang-up without blocking.
 fn look(stream: &TcpStream, flags: PollFlags) -> PollFlags {
     with(stream, |fd| {
         let mut asked = [PollFd::new(&fd, flags)];
         let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
-        // It cannot fail but for want of memory, and then nothing is known.
+        // This fails only when out of memory, and then reports no events.
         let _ = poll(&mut asked, Some(&at_once));
         asked[0].revents()
     })

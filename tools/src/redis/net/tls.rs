@@ -1,4 +1,4 @@
-//! TLS between a client's socket and the desk.
+//! TLS between a client's socket and the frontend.
 
 use std::future::poll_fn;
 use std::io;
@@ -19,7 +19,7 @@ use crate::redis::net::socket;
 const CHUNK_BYTES: usize = 64 << 10;
 /// Capacity for records that an idle connection keeps.
 const KEPT_BYTES: usize = 16 << 10;
-/// Bytes of records between the handshake and the login. The desk sees only plaintext, and key updates carry none.
+/// The limit on record bytes between handshake and login. The frontend counts only plaintext, and key updates carry none.
 const PENDING_BYTES_MAX: usize = 32 << 10;
 
 /// The TLS state of one client.
@@ -34,8 +34,8 @@ pub(super) struct Encryption {
 }
 
 impl Encryption {
-    /// Sends the start of `output` through `send`. Bytes count as sent only once their records are, so the desk's
-    /// backpressure works as it does without TLS. After `Pending`, call again with the same start.
+    /// Sends a prefix of `output` through `send`. Bytes count as sent only once their records are, so backpressure works as it
+    /// does without TLS. After `Pending`, call again with the same prefix.
     pub(super) fn poll_send(
         &mut self,
         output: &[u8],
@@ -53,7 +53,7 @@ impl Encryption {
         if self.carried >= output.len() {
             self.records.shrink_to(KEPT_BYTES);
         }
-        // The output is shorter only if the desk dropped it to cut the client off.
+        // The output is shorter only if the frontend dropped it to disconnect the client.
         Poll::Ready(Ok(self.carried.min(output.len())))
     }
 
@@ -61,7 +61,7 @@ impl Encryption {
         self.session.is_closed()
     }
 
-    /// Announces the end if the socket has room. OpenSSL reports an error for a connection that just stops.
+    /// Sends close_notify if the socket has room. OpenSSL reports an error without it.
     pub(super) fn close(&mut self, stream: &TcpStream) {
         self.session.close(&mut self.records);
         let _ = socket::send_now(stream, &self.records[self.sent..]);
@@ -69,7 +69,7 @@ impl Encryption {
 }
 
 impl ServerState {
-    /// Decrypts the first `count` bytes of the input buffer for the desk. Returns false if the connection is broken.
+    /// Decrypts the first `count` bytes of the input buffer for the frontend. Returns false if the connection is broken.
     pub(super) fn on_records(&mut self, now: Moment, key: u32, count: usize) -> bool {
         let Some(tls) = self.sockets[key as usize].as_mut().and_then(|socket| socket.tls.as_mut()) else {
             return false;
@@ -91,7 +91,7 @@ impl ServerState {
 }
 
 impl Server {
-    /// Runs the handshake that began with `received`. Returns whether the connection goes on.
+    /// Runs the handshake that began with `received`. Returns whether the connection stays open.
     pub(super) async fn handshake(&self, key: u32, received: Vec<u8>) -> bool {
         let given_up = poll_fn(|context| {
             let ServerState { sockets, frontend, stopping, .. } = &mut *self.state.borrow_mut();
@@ -129,7 +129,7 @@ impl Server {
     }
 }
 
-/// A socket that stays in the door's table and is borrowed for each call.
+/// A socket that stays in the server's table and is borrowed for each call.
 struct SharedSocket<'a> {
     server: &'a Server,
     key: u32,

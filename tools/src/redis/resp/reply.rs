@@ -50,7 +50,7 @@ impl<'a> Writer<'a> {
         self.out.extend_from_slice(reply);
     }
 
-    /// Text for people: a verbatim string in RESP3, a bulk string in RESP2.
+    /// Human-readable text: a verbatim string in RESP3, a bulk string in RESP2.
     pub(crate) fn verbatim(&mut self, text: &[u8]) {
         match self.protocol {
             Protocol::Resp2 => self.bulk(text),
@@ -63,7 +63,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// "Nothing there".
+    /// A null value.
     pub(crate) fn null(&mut self) {
         self.out.extend_from_slice(match self.protocol {
             Protocol::Resp2 => b"$-1\r\n".as_slice(),
@@ -71,7 +71,7 @@ impl<'a> Writer<'a> {
         });
     }
 
-    /// "No array there".
+    /// A null array.
     pub(crate) fn null_array(&mut self) {
         match self.protocol {
             Protocol::Resp2 => self.out.extend_from_slice(b"*-1\r\n"),
@@ -79,7 +79,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// A number that need not be whole; its text in RESP2.
+    /// A double; a bulk string in RESP2.
     pub(crate) fn double(&mut self, number: f64) {
         let text = double_text(number);
         match self.protocol {
@@ -129,8 +129,8 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// A number in the shortest form that is read back as the same one, as Redis writes it from 7.2 on: an exponent only where it has far more zeros
-/// than digits.
+/// The shortest text that parses back to the same number, as in Redis 7.2 and later. It uses an exponent only to avoid long runs
+/// of zeros.
 pub(crate) fn double_text(number: f64) -> String {
     if number.is_infinite() {
         return if number > 0.0 { "inf" } else { "-inf" }.to_owned();
@@ -139,7 +139,7 @@ pub(crate) fn double_text(number: f64) -> String {
     let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
     let exponent: i32 = exponent.parse().unwrap_or(0);
     let count = digits.bytes().filter(u8::is_ascii_digit).count() as i32;
-    // Zeros behind the digits, or how many digits are behind the point.
+    // The number of trailing zeros or, if negative, of decimal places.
     let shift = exponent - (count - 1);
     let is_plain = match shift {
         0.. => exponent < count + 7 || number.abs() < LARGEST_WHOLE,

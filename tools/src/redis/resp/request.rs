@@ -1,18 +1,18 @@
-//! Reading requests, in place.
+//! The zero-copy request parser.
 //!
-//! A parser of its own rather than a crate: requests are only ever arrays of bulk strings or inline lines, they are parsed
-//! from the buffer they were received in without a copy or an allocation, and parsing goes on where it stopped when a request
-//! comes in pieces, so that no sequence of pieces costs more than its bytes. General RESP crates build a tree of owned frames.
+//! General RESP crates build a tree of owned frames. Requests are only ever arrays of bulk strings or inline lines, so this
+//! parser works in the receive buffer without copying or allocating. It resumes where it stopped, so its cost is linear however a
+//! request is fragmented.
 
 /// Longest line: an inline request, or the number after `*` or `$`. As in Redis.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 /// Spans kept allocated between requests.
 const SPANS_KEPT: usize = 1_024;
-/// More than this is no length but garbage. As in Redis.
+/// A larger length is a protocol error, as in Redis.
 const LENGTH_MAX: i64 = 512 << 20;
 const COUNT_MAX: i64 = i32::MAX as i64;
 
-/// The input is not the protocol; the connection is told so and closed, as Redis does.
+/// Malformed input. As in Redis, the client gets an error and the connection closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ProtocolError {
     #[error("too big inline request")]
@@ -33,7 +33,7 @@ pub(crate) enum ProtocolError {
     ExpectedCrlf,
 }
 
-/// A request over a bound. It was read to its end and forgotten; the connection goes on.
+/// A request that exceeds a limit. It is read and discarded, and the connection stays open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TooLarge {
     #[error("an argument of {bytes} bytes is over the limit of {limit} (limits.payload_bytes)")]
@@ -55,22 +55,23 @@ pub(crate) struct RequestLimits {
 /// What [`Parser::parse`] found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Parsed {
-    /// Not all of it is there yet.
+    /// More input is needed.
     Incomplete,
-    /// A request of so many bytes; [`Parser::arguments`] has it until the next call. It may have no arguments: an empty line.
+    /// A complete request of this many bytes, available from [`Parser::arguments`] until the next call. An empty line has no
+    /// arguments.
     Request(usize),
-    /// So many bytes belong to a request that is too large, and are not needed any more. The next call takes what follows them.
+    /// This many bytes of an oversized request can be discarded. Pass the following bytes to the next call.
     Skipped(usize),
-    /// The end of a request that is too large, so many bytes.
+    /// The last bytes of an oversized request.
     Refused(usize, TooLarge),
 }
 
 #[derive(Clone, Copy, Debug)]
 enum ParseState {
     Start,
-    /// So many arguments are still to come.
+    /// Expecting a length, with this many arguments remaining.
     Length(u32),
-    /// The bytes of an argument of this length, and so many after it.
+    /// Expecting an argument: its length, and the number of arguments after it.
     Bytes(u32, u32),
 }
 
@@ -82,7 +83,7 @@ pub(crate) struct Arguments<'a> {
 }
 
 impl<'a> Arguments<'a> {
-    /// `spans` are the beginning and the end of each in `data`.
+    /// `spans` holds each argument's start and end in `data`.
     pub(crate) fn new(data: &'a [u8], spans: &'a [(u32, u32)]) -> Arguments<'a> {
         Arguments { data, spans }
     }
@@ -97,7 +98,7 @@ impl<'a> Arguments<'a> {
         &self.data[start as usize..end as usize]
     }
 
-    /// What is left without the first `n`.
+    /// The arguments without the first `n`.
     pub(crate) fn behind(self, n: usize) -> Arguments<'a> {
         Arguments { spans: &self.spans[n.min(self.spans.len())..], ..self }
     }
@@ -111,20 +112,21 @@ impl<'a> Arguments<'a> {
     }
 }
 
-/// The reader of one connection.
+/// One connection's parser state.
 #[derive(Debug)]
 pub(crate) struct Parser {
     limits: RequestLimits,
     state: ParseState,
-    /// How far the current request is read, from its first byte.
+    /// The number of bytes of the current request parsed so far.
     position: usize,
-    /// Arguments read so far, in `unescaped` if the request is inline, else in the input, from the request's first byte.
+    /// The arguments parsed so far. Offsets refer to `unescaped` for an inline request, and otherwise to the start of the
+    /// request.
     spans: Vec<(u32, u32)>,
     unescaped: Vec<u8>,
     inline: bool,
-    /// The last call returned a request: the next one starts anew.
+    /// The last call returned a request, so the next call starts a new one.
     done: bool,
-    /// Why the current request is read only to get past it.
+    /// Why the current request is being skipped.
     too_large: Option<TooLarge>,
 }
 
@@ -142,8 +144,8 @@ impl Parser {
         }
     }
 
-    /// Reads on. `input` starts with the first byte of the current request, each time, whatever was there before; behind
-    /// [`Parsed::Skipped`] with the first byte that was not skipped.
+    /// Continues parsing. `input` must start at the first byte of the current request or, after [`Parsed::Skipped`], at the first
+    /// byte not skipped.
     pub(crate) fn parse(&mut self, input: &[u8]) -> Result<Parsed, ProtocolError> {
         if self.done {
             self.reset();
@@ -162,7 +164,7 @@ impl Parser {
         Ok(parsed)
     }
 
-    /// The arguments of the request just returned; `input` as given then.
+    /// The arguments of the request just returned. Pass the same `input`.
     pub(crate) fn arguments<'a>(&'a self, input: &'a [u8]) -> Arguments<'a> {
         Arguments { data: if self.inline { &self.unescaped } else { input }, spans: &self.spans }
     }
@@ -178,7 +180,7 @@ impl Parser {
         self.unescaped = Vec::new();
     }
 
-    /// Reads `*count`; its value, zero if negative, `None` if it is not all there.
+    /// Reads `*count`. A negative count becomes zero. Returns `None` if it is incomplete.
     fn read_count(&mut self, input: &[u8]) -> Result<Option<u32>, ProtocolError> {
         let Some(line) = line(input, 1, ProtocolError::CountTooLong)? else { return Ok(None) };
         let count = decimal(line).filter(|count| *count <= COUNT_MAX).ok_or(ProtocolError::Count)?;
@@ -189,7 +191,7 @@ impl Parser {
             self.too_large = Some(TooLarge::Arguments { count, limit });
         }
         self.state = ParseState::Length(count);
-        // A count is cheap to claim: memory for more than a few is taken only as the arguments come.
+        // The count is untrusted, so reserve only a little and grow as arguments arrive.
         self.spans.reserve(count.min(16) as usize);
         Ok(Some(count))
     }
@@ -212,7 +214,7 @@ impl Parser {
                     let there = (input.len() - self.position).min(len as usize);
                     self.position += there;
                     self.state = ParseState::Bytes(len - there as u32, after);
-                    // Nothing is left of the input unless the whole argument was there.
+                    // Input remains only if the argument was complete.
                     let Some(crlf) = input.get(self.position..self.position + 2) else {
                         return Ok(self.incomplete());
                     };
@@ -229,7 +231,7 @@ impl Parser {
         }
     }
 
-    /// Reads `$length`; `None` if it is not all there.
+    /// Reads `$length`. Returns `None` if it is incomplete.
     fn read_length(&mut self, input: &[u8]) -> Result<Option<u32>, ProtocolError> {
         let Some(&kind) = input.get(self.position) else { return Ok(None) };
         if kind != b'$' {
@@ -254,7 +256,7 @@ impl Parser {
         Ok(Some(len))
     }
 
-    /// The two bytes behind an argument.
+    /// Checks the CRLF after an argument.
     fn end_argument(&mut self, crlf: &[u8], after: u32) -> Result<(), ProtocolError> {
         if crlf != b"\r\n" {
             return Err(ProtocolError::ExpectedCrlf);
@@ -264,7 +266,7 @@ impl Parser {
         Ok(())
     }
 
-    /// More input is needed. What was read of a request that is too large need not be kept for it.
+    /// Requests more input, and releases the bytes read so far if the request is oversized.
     fn incomplete(&mut self) -> Parsed {
         if self.too_large.is_none() || self.position == 0 {
             return Parsed::Incomplete;

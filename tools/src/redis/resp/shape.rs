@@ -1,29 +1,29 @@
-//! Commands that differ from others only in how their reply is told.
+//! Converts state machine replies to RESP. Many commands differ only in this conversion.
 
 use logdrive::kv::{Reply, Values};
 
 use crate::redis::resp::reply::{Protocol, Writer, double_text};
 use crate::redis::resp::request::decimal;
 
-/// How the key-value machine's reply is told to the client.
+/// How the key-value machine's reply is presented to the client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ReplyShape {
-    /// As it is.
+    /// Unchanged.
     #[default]
     Plain,
     /// Whether something was set, as a number.
     WasSet,
     /// The length of a value.
     Length,
-    /// The bytes of a value between two positions, both included; negative ones count from its end.
+    /// An inclusive byte range of a value. Negative positions count from the end.
     Range(i64, i64),
     /// The type of a key.
     Type,
-    /// Milliseconds, told in seconds; negative numbers as they are.
+    /// Milliseconds converted to seconds. Negative numbers are unchanged.
     Seconds,
-    /// Whether a key has lost its end: it had none.
+    /// Whether an expiry was removed, on a cluster level where keys have none.
     EndRemoved,
-    /// Done, whatever the number.
+    /// OK, regardless of the result.
     Done,
     /// Names, each followed by its value.
     Map,
@@ -31,13 +31,13 @@ pub(crate) enum ReplyShape {
     Pairs,
     Set,
     Integers,
-    /// A list; nothing there is no list.
+    /// An array, or a null array if there is no result.
     ListOrNone,
-    /// A key, and what was taken from it.
+    /// A key and the elements popped from it.
     Popped,
     /// The same with scores.
     PoppedScored,
-    /// A cursor, and what was found.
+    /// A cursor and a batch of results.
     Scan,
     /// The same with scores.
     ScanScored,
@@ -53,14 +53,14 @@ pub(crate) enum ReplyShape {
     Transaction,
     /// The versions of watched keys.
     Watch,
-    /// What a script has come to.
+    /// The result of running a script.
     Script,
     /// Whether its writes took effect.
     ScriptWrites,
 }
 
 impl ReplyShape {
-    /// Writes a reply. Failures are told as they are, whatever was asked.
+    /// Writes a reply. Errors pass through unchanged, whatever the shape.
     pub(crate) fn write(self, writer: &mut Writer<'_>, reply: &[u8]) {
         let reply = match Reply::decode(reply) {
             Ok(reply) => reply,
@@ -150,7 +150,7 @@ pub(crate) fn write_all(writer: &mut Writer<'_>, shapes: &[ReplyShape], reply: &
     }
 }
 
-/// A score as the state machine tells it.
+/// Decodes a score from the state machine.
 fn double(bytes: &[u8]) -> f64 {
     bytes.try_into().map_or(f64::NAN, f64::from_le_bytes)
 }
@@ -174,11 +174,11 @@ fn write_plain(writer: &mut Writer<'_>, reply: Reply<'_>) {
     }
 }
 
-/// Positions beyond the ends mean the ends.
+/// Out-of-range positions are clamped.
 fn part(value: &[u8], from: i64, to: i64) -> &[u8] {
     let len = value.len() as i64;
     let at = |position: i64| if position < 0 { (len + position.max(-len)).max(0) } else { position };
-    // Two positions from the end in the wrong order are nothing, also where both lie before the beginning.
+    // Two negative positions in the wrong order give an empty range, even if both lie before the start.
     if from < 0 && to < 0 && from > to {
         return &[];
     }

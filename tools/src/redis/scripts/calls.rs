@@ -1,4 +1,4 @@
-//! What `redis.call` does: the front door's own commands, on a draft of the group.
+//! `redis.call`: runs the frontend's own commands against a draft of the group.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use crate::redis::slots::slot_of;
 
 const ME: NodeId = NodeId(1);
 
-/// An engine that keeps the one request that it was asked.
+/// A backend that captures the single request submitted to it.
 #[derive(Default)]
 struct CapturingBackend {
     captured: Option<CapturedRequest>,
@@ -64,7 +64,7 @@ impl Backend for CapturingBackend {
     }
 }
 
-/// A front door that answers at once. It lasts for many scripts.
+/// A synchronous frontend, reused across scripts.
 pub(super) struct Caller {
     context: CoreContext<CapturingBackend>,
     connection: Connection,
@@ -74,12 +74,12 @@ pub(super) struct Caller {
 pub(super) struct Calls<'a, 'm> {
     pub(super) caller: &'a mut Caller,
     pub(super) draft: Draft<'m>,
-    /// All keys must be in it; `None` until one is named, which must be in the group's.
+    /// The slot that all keys must share. `None` until the first key, which must belong to the group.
     pub(super) slot: Option<u16>,
     pub(super) slots: (u16, u16),
     pub(super) clock: &'a Clock,
     pub(super) is_read_only: bool,
-    /// Commands that have changed something, as they will be in the log.
+    /// The commands that changed data, encoded for the log.
     pub(super) steps: Vec<Vec<u8>>,
 }
 
@@ -104,11 +104,11 @@ impl Caller {
 }
 
 impl Calls<'_, '_> {
-    /// Carries out a command; its reply in RESP2.
+    /// Executes a command and returns its reply in RESP2.
     pub(super) fn call(&mut self, arguments: Arguments<'_>) -> Vec<u8> {
         let refuse = |text: &str| format!("-ERR {text}\r\n").into_bytes();
         if self.clock.is_over() {
-            return refuse("the time of the script is over");
+            return refuse("the script ran out of time");
         }
         let Some(command) = table::find(arguments.get(0)) else {
             return refuse("Unknown Redis command called from script");
@@ -151,7 +151,7 @@ impl Calls<'_, '_> {
     }
 }
 
-/// What the log gets of a command that was carried out: the same result whenever it takes effect.
+/// The log form of an executed command, rewritten so that it has the same effect whenever it is applied.
 fn lasting(id: Id, keys: &[&[u8]], body: Vec<u8>, reply: &[u8]) -> Option<Vec<u8>> {
     let reply = Reply::decode(reply).ok()?;
     if matches!(reply, Reply::Failed(_)) {
@@ -160,7 +160,7 @@ fn lasting(id: Id, keys: &[&[u8]], body: Vec<u8>, reply: &[u8]) -> Option<Vec<u8
     if id != Id::Call(Operation::SPop) {
         return Some(body);
     }
-    // The choice is made.
+    // Log the members that were chosen, instead of choosing again.
     let popped: Vec<&[u8]> = match reply {
         Reply::Value(member) => vec![member],
         Reply::Values(members) => members.flatten().collect(),

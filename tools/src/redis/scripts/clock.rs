@@ -1,17 +1,17 @@
-//! The time that a script has.
+//! A script's CPU time limit.
 
 use std::cell::Cell;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// What a script may take of its core's time. Others wait meanwhile.
+/// The CPU time that a script may use. It blocks its core meanwhile.
 pub(super) const SCRIPT_TIME: Duration = Duration::from_millis(5);
 
-/// Steps of a search between two looks at the clock.
+/// The number of search steps between clock checks.
 const STEPS: u32 = 4_096;
 
-/// How much processor time is left. Time that the thread was kept waiting is not the script's.
+/// Tracks the remaining CPU time. Time during which the thread is descheduled does not count.
 #[derive(Debug, Default)]
 pub(super) struct Clock {
     end: Cell<Duration>,
@@ -28,7 +28,7 @@ impl Clock {
         now() > self.end.get()
     }
 
-    /// One step of something that may take many. Whether there is time for more.
+    /// Counts one step of a long operation. Returns whether there is time left.
     pub(super) fn step(&self) -> bool {
         let steps = self.steps.get() + 1;
         self.steps.set(steps % STEPS);

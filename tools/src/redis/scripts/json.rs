@@ -7,13 +7,13 @@ use serde_json::{Map, Number, Value as Json};
 
 use super::clock::Clock;
 
-/// Lists and objects within each other.
+/// The maximum nesting depth.
 const DEPTH_MAX: usize = 128;
 
-/// Up to here a list may have any gaps; longer ones are full by half.
+/// Arrays up to this length may be arbitrarily sparse. Longer ones must be at least half full.
 const GAPS_FROM: usize = 10;
 
-/// Whole numbers up to here are written without a point.
+/// Integers up to this value are written without a decimal point.
 const WHOLE_MAX: f64 = 9_007_199_254_740_992.0;
 
 /// The table of its functions.
@@ -39,7 +39,7 @@ pub(super) fn library(lua: &Lua, clock: &Rc<Clock>) -> Result<Table> {
 
 fn to_json(clock: &Clock, value: &Value, depth: usize) -> Result<Json> {
     if !clock.step() {
-        return Err(Error::runtime("the time of the script is over"));
+        return Err(Error::runtime("the script ran out of time"));
     }
     let text = |text: &mlua::LuaString| {
         let text =
@@ -94,7 +94,7 @@ fn to_json(clock: &Clock, value: &Value, depth: usize) -> Result<Json> {
     })
 }
 
-/// How long a table is as a list, if it is one: all keys are positions. There may be some gaps.
+/// A table's length as an array, if all its keys are indexes. Some gaps are allowed.
 fn list_len(pairs: &[(Value, Value)]) -> Result<Option<usize>> {
     let position = |key: &Value| match key {
         Value::Integer(n) => usize::try_from(*n).ok().filter(|n| *n > 0),

@@ -9,25 +9,26 @@ use logdrive_shard::GroupId;
 use super::request::ScriptRequest;
 use super::vm::{Outcome, Vm};
 
-/// What a script counts for in a turn of the core, in bytes: it may take as long as looking at so many.
+/// A script's cost against the core's per-turn budget. It can take as long as processing this many bytes.
 const SCRIPT_COST_BYTES: u64 = 2 << 20;
 
-/// The state machine of a node that clients reach through the front door: [`KvMachine`], which also runs their scripts. The log knows nothing of these: it gets the
-/// commands that came out of them.
+/// The state machine of a Redis node: [`KvMachine`] plus script execution. The log never contains scripts, only the commands that
+/// they issue.
 #[derive(Default)]
 pub struct Machine {
     kv: KvMachine,
-    /// Made for the first script.
+    /// Created when the first script runs.
     vm: RefCell<Option<Vm>>,
 }
 
 impl Machine {
-    /// No groups yet.
+    /// Creates a machine without groups.
     pub fn new() -> Machine {
         Machine::default()
     }
 
-    /// Runs a script on what a group has. Whether its answer rests on the end of a key that no entry has brought yet.
+    /// Runs a script against a group's state. Returns whether the result depends on an expiry that no log entry has confirmed
+    /// yet.
     fn run(&self, time: u64, slot: u32, request: &ScriptRequest<'_>, reply: &mut Vec<u8>) -> bool {
         let mut vm = self.vm.borrow_mut();
         if vm.is_none() {
@@ -119,7 +120,7 @@ impl StateMachine for Machine {
     }
 
     fn reads_time(&self) -> bool {
-        // Scripts ask for it, and set ends by it.
+        // Scripts read the time and compute expiries from it.
         true
     }
 

@@ -1,12 +1,12 @@
 //! EVAL, EVALSHA and SCRIPT.
 //!
-//! A script runs on the leader of its slot's group, on a draft of the keys that it names, as a read. What it has written becomes one entry, which takes
-//! effect only if none of these keys has changed meanwhile; otherwise the script runs again. So no member but the leader runs scripts, and members never
-//! differ because their clocks or their versions of Lua do.
+//! A script runs as a read on the leader of its slot's group, against a draft of the keys that it accesses. Its writes become one
+//! log entry, which takes effect only if none of those keys has changed; otherwise the script runs again. Only the leader runs
+//! scripts, so differences in clocks or Lua versions cannot make replicas diverge.
 //!
-//! - `vm`, `values`, `json`, `strings`, `pattern`, `clock`: the Lua of a core, and its limits.
-//! - `calls`: what `redis.call` does. `machine`: where scripts meet the state.
-//! - `store`: the texts of scripts. `request`: what the front door and the state machine tell each other.
+//! - `vm`, `values`, `json`, `strings`, `pattern`, `clock`: a core's Lua interpreter and its limits.
+//! - `calls`: `redis.call`. `machine`: the state machine that runs scripts.
+//! - `store`: the script cache. `request`: the messages between the frontend and the state machine.
 
 mod calls;
 mod clock;
@@ -38,14 +38,14 @@ use super::resp::request::{Arguments, decimal};
 use super::resp::shape::ReplyShape;
 use crate::security::Right;
 
-/// A script that is under way. Its connection's next request waits.
+/// A script in progress. It blocks its connection's next request.
 #[derive(Debug, Default)]
 pub(crate) struct Script {
-    /// What the state machine is asked, to ask it again.
+    /// The encoded request, kept for retries.
     request: Vec<u8>,
     /// The result, once the script has run.
     reply: Vec<u8>,
-    /// While its writes are under way.
+    /// Held while its writes are in flight.
     writes: Option<Rc<()>>,
 }
 
@@ -61,7 +61,7 @@ impl Connection {
         if self.transaction.is_some() {
             return self.error(
                 context,
-                "ERR scripts are not allowed in a transaction: what a script does is one already",
+                "ERR scripts are not allowed in a transaction: a script is already atomic",
             );
         }
         let rest = arguments.len() - 3;
@@ -123,7 +123,8 @@ impl Connection {
         led.map_or(0, |group| context.topology.slots().slots_of(group).start as u16)
     }
 
-    /// The state machine has run the script, or its writes have taken effect, or not. Whether there is an answer; otherwise the request is held again.
+    /// Handles the result of running a script or of committing its writes. Returns true if the request is complete, and false if
+    /// it was queued again.
     pub(super) fn on_script<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
@@ -135,9 +136,9 @@ impl Connection {
         let pending = self.pipeline.expect(seq);
         if pending.shape == ReplyShape::Script {
             let Some((payload, told)) = Outcome::decode(reply) else {
-                // A machine that knows no scripts.
+                // The state machine does not support scripts.
                 return self
-                    .answer(context, seq, true, |writer| writer.error("ERR this node runs no scripts"));
+                    .answer(context, seq, true, |writer| writer.error("ERR this node does not support scripts"));
             };
             if payload.is_empty() {
                 return self.answer(context, seq, true, |writer| writer.encoded(told));

@@ -1,13 +1,14 @@
-//! Lua's patterns, with a clock: in a C library, a pattern that goes back and forth in a long text could hold up a core for minutes.
+//! Lua patterns with a time limit. The C implementation cannot be interrupted, so backtracking over a long string could block a
+//! core for minutes.
 //!
 //! The semantics are those of Lua 5.1 (reference manual, section 5.4.1).
 
 /// Captures of one pattern.
 const CAPTURES_MAX: usize = 32;
-/// Items of a pattern that wait for those behind them.
+/// The maximum recursion depth of a match.
 const DEPTH_MAX: usize = 200;
 
-/// Why a match was not tried to its end.
+/// Why matching was aborted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum PatternError {
     #[error("malformed pattern (ends with '%')")]
@@ -28,13 +29,13 @@ pub(super) enum PatternError {
     TooManyCaptures,
     #[error("pattern too complex")]
     TooComplex,
-    #[error("the time of the script is over")]
+    #[error("the script ran out of time")]
     TimeIsOver,
 }
 
 type Result<T> = std::result::Result<T, PatternError>;
 
-/// What a pair of parentheses has caught.
+/// The result of one capture group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Capture {
     Open(usize),
@@ -65,7 +66,7 @@ impl<'a, C: FnMut() -> bool> Matcher<'a, C> {
         self.run(start, 0)
     }
 
-    /// The captures of the last match; all of it if the pattern has none.
+    /// The captures of the last match, or the whole match if the pattern has none.
     pub(super) fn captures(&self, start: usize, end: usize) -> Result<Vec<Capture>> {
         match &self.captures[..self.level] {
             [] => Ok(vec![Capture::Text(start, end)]),
@@ -241,7 +242,7 @@ impl<'a, C: FnMut() -> bool> Matcher<'a, C> {
                 if self.pattern.get(at) == Some(&b'^') {
                     at += 1;
                 }
-                // A bracket that comes first is one of the set.
+                // A leading bracket is a member of the set.
                 loop {
                     let byte = *self.pattern.get(at).ok_or(PatternError::OpenSet)?;
                     at += if byte == b'%' { 2 } else { 1 };
@@ -351,7 +352,7 @@ mod tests {
             match (find(&text, &pattern), expected) {
                 (Ok(found), Ok((start, end))) => {
                     let expected = start.zip(end).map(|(start, end)| (start - 1, end));
-                    // An anchor is not the matcher's.
+                    // The caller handles anchors.
                     prop_assert_eq!(found, expected, "{:?} in {:?}", pattern, text);
                 }
                 (Err(_), Err(_)) => {}

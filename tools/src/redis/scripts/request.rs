@@ -1,10 +1,11 @@
-//! What the front door asks of the state machine for a script, and what it gets. Both are of one program and are not stored.
+//! The script request and reply that the frontend and the state machine exchange. They never leave the process, so the format can
+//! change freely.
 
 use super::store::Digest;
 use super::vm::Outcome;
 use crate::redis::resp::reply::Protocol;
 
-/// Queries of the key-value machine begin with their version, which is far below.
+/// Key-value queries start with their version, which is far lower.
 const TAG: u8 = 0xe5;
 
 /// Where keys and arguments begin.
@@ -14,15 +15,15 @@ const READ_ONLY: u8 = 1;
 const RESP3: u8 = 2;
 const OUT_OF_MEMORY: u8 = 4;
 
-/// A script, and what it is given.
+/// A script and its arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ScriptRequest<'a> {
     pub(super) digest: Digest,
     pub(super) is_read_only: bool,
     pub(super) is_out_of_memory: bool,
-    /// How its result is told.
+    /// The protocol of the reply.
     pub(super) protocol: Protocol,
-    /// The slots of its group, the last one included: without keys it may use any, but only one of them.
+    /// The group's inclusive slot range. A script without declared keys may use any one of these slots.
     pub(super) slots: (u16, u16),
     pub(super) keys: Vec<&'a [u8]>,
     pub(super) arguments: Vec<&'a [u8]>,
@@ -45,7 +46,7 @@ impl<'a> ScriptRequest<'a> {
         }
     }
 
-    /// `None` if it is no script.
+    /// Returns `None` if the bytes are not a script request.
     pub(super) fn decode(bytes: &'a [u8]) -> Option<ScriptRequest<'a>> {
         let ([TAG, flags], rest) = bytes.split_first_chunk()? else { return None };
         let (digest, rest) = rest.split_first_chunk()?;
@@ -70,7 +71,7 @@ impl<'a> ScriptRequest<'a> {
         })
     }
 
-    /// Whether a query is one, without reading it.
+    /// Whether a query is a script request, without decoding it.
     pub(super) fn is_one(bytes: &[u8]) -> bool {
         bytes.first() == Some(&TAG)
     }

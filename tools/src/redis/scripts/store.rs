@@ -1,23 +1,24 @@
-//! The texts of scripts, by their digests: what EVALSHA needs. As in Redis they are a node's own and end with it; clients send a script again that is not there.
+//! The script cache for EVALSHA, keyed by digest. As in Redis, it is local to the node and lost on restart; clients resend
+//! missing scripts.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 
 use sha1::{Digest as _, Sha1};
 
-/// A script's name.
+/// A script's SHA-1 digest.
 pub(crate) type Digest = [u8; 20];
 
-/// All texts together; beyond it the oldest are forgotten.
+/// The cache's total size. Beyond it, the oldest scripts are evicted.
 const BYTES_MAX: usize = 16 << 20;
 
-/// And how many.
+/// The maximum number of scripts.
 const TEXTS_MAX: usize = 10_000;
 
 #[derive(Default)]
 struct Store {
     texts: BTreeMap<Digest, Arc<[u8]>>,
-    /// The oldest is the first.
+    /// Oldest first.
     ages: VecDeque<Digest>,
     bytes: usize,
 }
@@ -25,7 +26,7 @@ struct Store {
 static STORE: LazyLock<Mutex<Store>> = LazyLock::new(Mutex::default);
 
 fn store() -> MutexGuard<'static, Store> {
-    // Nothing in here panics halfway.
+    // No code panics while holding this lock.
     STORE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -33,7 +34,7 @@ pub(super) fn digest_of(text: &[u8]) -> Digest {
     Sha1::digest(text).into()
 }
 
-/// Keeps a script.
+/// Caches a script.
 pub(super) fn add(text: &[u8]) -> Digest {
     let digest = digest_of(text);
     let mut store = store();
@@ -61,7 +62,7 @@ pub(super) fn hex(digest: Digest) -> String {
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A digest as clients name it, in any case.
+/// Parses a hexadecimal digest in either case.
 pub(super) fn read_hex(text: &[u8]) -> Option<Digest> {
     let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
     let (pairs, rest) = text.as_chunks::<2>();

@@ -7,13 +7,13 @@ use mlua::{Error, Function, Lua, LuaString, MultiValue, Result, Table, Value, Va
 use super::clock::Clock;
 use super::pattern::{Capture, Matcher, PatternError};
 
-/// The longest text that a replacement makes.
+/// The maximum size of a replacement's result.
 const TEXT_BYTES_MAX: usize = 16 << 20;
 
-/// Characters that make a text a pattern.
+/// The characters with a special meaning in patterns.
 const SPECIAL: &[u8] = b"^$*+?.([%-";
 
-/// Puts functions in the place of those that cannot be stopped.
+/// Replaces the built-in functions that cannot be interrupted.
 pub(super) fn replace(lua: &Lua, string: &Table, clock: &Rc<Clock>) -> Result<()> {
     let here = clock.clone();
     string.set("find", lua.create_function(move |lua, arguments| search(lua, &here, true, arguments))?)?;
@@ -23,7 +23,7 @@ pub(super) fn replace(lua: &Lua, string: &Table, clock: &Rc<Clock>) -> Result<()
     string.set("gmatch", lua.create_function(move |lua, arguments| matches(lua, &here, arguments))?)?;
     let here = clock.clone();
     string.set("gsub", lua.create_function(move |lua, arguments| replaced(lua, &here, arguments))?)?;
-    // It writes code of the machine, which nothing here reads.
+    // It produces bytecode, which scripts cannot load.
     string.raw_remove("dump")
 }
 
@@ -120,9 +120,9 @@ fn replaced(lua: &Lua, clock: &Rc<Clock>, arguments: Replace) -> Result<(LuaStri
             count += 1;
             let captures = matcher.captures(at, end).map_err(failed)?;
             put_replacement(lua, &mut out, (&text, at, end), &captures, &by)?;
-            // This memory is not Lua's.
+            // Lua's memory limit does not cover this buffer.
             if out.len() > TEXT_BYTES_MAX || clock.is_over() {
-                return Err(Error::runtime("the text is too long, or the time of the script is over"));
+                return Err(Error::runtime("the result is too long, or the script ran out of time"));
             }
         }
         match found {
@@ -192,7 +192,7 @@ fn put_value(out: &mut Vec<u8>, value: &Value) -> Result<()> {
     Ok(())
 }
 
-/// What the string functions take for a string.
+/// Coerces a value to a string, as Lua's string functions do.
 trait FromLuaValue: Sized {
     fn from_lua_value(lua: &Lua, value: &Value) -> Result<Self>;
 }

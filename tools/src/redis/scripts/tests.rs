@@ -154,7 +154,7 @@ fn scripts_in_one_slot_follow_each_other() {
     for key in &clients {
         fixture.send(*key, "EVAL \"return redis.call('INCR', KEYS[1])\" 1 k\r\n");
     }
-    // All have run when the first ones write; later ones wait until there is a point in it.
+    // The first scripts all run before any of them writes. Later ones wait until they can succeed.
     let mut entries = 0;
     for _ in 0..40 {
         while let Some(asked) = fixture.asked().first() {

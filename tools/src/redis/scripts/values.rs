@@ -1,4 +1,4 @@
-//! Lua's values and those of the protocol.
+//! Conversions between Lua values and RESP.
 
 use mlua::{Error, Lua, Result, Table, Value};
 
@@ -6,15 +6,15 @@ use super::clock::Clock;
 use crate::redis::resp::reply::{Writer, double_text};
 use crate::redis::resp::request::decimal;
 
-/// Lists within lists that are written.
+/// The maximum nesting depth of a result.
 const DEPTH_MAX: usize = 32;
 
 /// A result is refused beyond this.
 const REPLY_BYTES_MAX: usize = 64 << 20;
 
-/// A reply of RESP2 as a script sees it, and what is behind it. An error is a table with `err`.
+/// Converts a RESP2 reply to a Lua value, and returns the remaining bytes. An error becomes a table with `err`.
 pub(super) fn read<'r>(lua: &Lua, clock: &Clock, reply: &'r [u8]) -> Result<(Value, &'r [u8])> {
-    let end = memchr::memmem::find(reply, b"\r\n").ok_or_else(|| Error::runtime("a reply without an end"))?;
+    let end = memchr::memmem::find(reply, b"\r\n").ok_or_else(|| Error::runtime("a truncated reply"))?;
     let (line, rest) = (&reply[1..end], &reply[end + 2..]);
     let number = || decimal(line).unwrap_or_default();
     let with = |field: &str| -> Result<Value> {
@@ -36,7 +36,7 @@ pub(super) fn read<'r>(lua: &Lua, clock: &Clock, reply: &'r [u8]) -> Result<(Val
             let mut rest = rest;
             for n in 1..=number() {
                 if !clock.step() {
-                    return Err(Error::runtime("the time of the script is over"));
+                    return Err(Error::runtime("the script ran out of time"));
                 }
                 let (value, behind) = read(lua, clock, rest)?;
                 table.raw_set(n, value)?;
@@ -60,7 +60,7 @@ fn write_nested(writer: &mut Writer<'_>, clock: &Clock, value: &Value, depth: us
         Value::Error(error) => writer.error(format!("ERR {error}")),
         Value::Boolean(true) => writer.integer(1),
         Value::Integer(number) => writer.integer(*number),
-        // As Redis does: what is behind the point is lost.
+        // Truncate the fraction, as Redis does.
         Value::Number(number) => writer.integer(*number as i64),
         Value::String(text) => writer.bulk(&*text.as_bytes()),
         Value::Table(table) if depth < DEPTH_MAX => {
@@ -88,7 +88,7 @@ fn write_nested(writer: &mut Writer<'_>, clock: &Clock, value: &Value, depth: us
     Ok(())
 }
 
-/// A text in a table.
+/// A string field of a table.
 pub(super) fn field(table: &Table, name: &str) -> Result<Option<Vec<u8>>> {
     Ok(match table.raw_get::<Value>(name)? {
         Value::String(text) => Some(text.as_bytes().to_vec()),
@@ -96,7 +96,7 @@ pub(super) fn field(table: &Table, name: &str) -> Result<Option<Vec<u8>>> {
     })
 }
 
-/// An argument of `redis.call`: a text or a number.
+/// An argument of `redis.call`: a string or a number.
 pub(super) fn argument(value: &Value) -> Result<Vec<u8>> {
     match value {
         Value::String(text) => Ok(text.as_bytes().to_vec()),

@@ -1,4 +1,5 @@
-//! The Lua of one core. Scripts cannot leave anything behind in it, reach anything but the keys of their slot, or take more than their time and memory.
+//! One core's sandboxed Lua interpreter. Scripts cannot leave state behind, access anything but the keys of their slot, or exceed
+//! their time and memory limits.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -22,13 +23,13 @@ use crate::redis::resp::request::Arguments;
 /// Memory of all scripts of a core.
 const MEMORY_BYTES_MAX: usize = 64 << 20;
 
-/// Compiled scripts that are kept.
+/// The number of compiled scripts to cache.
 const FUNCTIONS_MAX: usize = 500;
 
-/// Instructions between two looks at the clock: some microseconds.
+/// The number of instructions between clock checks: a few microseconds' worth.
 const INSTRUCTIONS: u32 = 1_000;
 
-/// Functions that a script may use; libraries beside these are in [`LIBRARIES`].
+/// The global functions that a script may use, in addition to [`LIBRARIES`].
 const FUNCTIONS: &[&str] = &[
     "assert",
     "error",
@@ -50,10 +51,10 @@ const FUNCTIONS: &[&str] = &[
 ];
 const LIBRARIES: &[&str] = &["string", "table", "math", "bit", "cjson"];
 
-/// What a script has come to.
+/// The result of running a script.
 #[derive(Debug)]
 pub(super) struct Outcome {
-    /// What the log is to get; nothing if nothing was changed.
+    /// The entry to propose; empty if nothing changed.
     pub(super) payload: Vec<u8>,
     /// The reply, as the client gets it.
     pub(super) reply: Vec<u8>,
@@ -73,7 +74,7 @@ impl Vm {
         let clock = Rc::new(Clock::default());
         let globals = lua.globals();
         strings::replace(&lua, &globals.get("string")?, &clock)?;
-        // The methods of strings are the library itself, which nobody may change.
+        // The string metatable exposes the shared library, which scripts must not modify.
         if let Some(metatable) = lua.type_metatable::<LuaString>() {
             metatable.raw_set("__metatable", false)?;
         }
@@ -124,29 +125,29 @@ impl Vm {
                 AnyCommand::Transaction { watched: &watched, steps: &steps }.encode_timed(&mut payload);
             }
             Ok(()) => {}
-            // Nothing of it is written.
+            // None of its writes take effect.
             Err(error) => {
                 reply.clear();
                 Writer::new(&mut reply, request.protocol).error(error_text(&error, request.digest));
             }
         }
         if is_short_of_memory {
-            // Lua itself would wait until there is twice as much, which it never gets.
+            // Lua would wait for memory usage to double, which the limit prevents.
             let _ = self.lua.gc_collect();
         }
         (Outcome { payload, reply }, saw_expired)
     }
 }
 
-/// Puts functions in the place of `pcall` and `xpcall` that catch everything but the end of a script's time: one that calls them again and again would go on for
-/// ever.
+/// Replaces `pcall` and `xpcall` with versions that do not catch the timeout. Otherwise a script could call them in a loop
+/// forever.
 fn guard(lua: &Lua, clock: &Rc<Clock>) -> Result<()> {
     let clock = clock.clone();
     let check = lua.create_function(move |lua, caught: MultiValue| {
         if clock.is_over() {
             return Err(time_is_over());
         }
-        // What a command refused is a table with the reason, as in Redis.
+        // A command's error is a table with the reason, as in Redis.
         let told = caught.into_iter().map(|value| match value {
             Value::Error(error) => {
                 let table = lua.create_table()?;
@@ -163,7 +164,7 @@ fn guard(lua: &Lua, clock: &Rc<Clock>) -> Result<()> {
         .into_function()?;
     let globals = lua.globals();
     let pcall: Function = wrap.call((globals.raw_get::<Function>("pcall")?, check))?;
-    // The handler is called when the function has ended: within an error nothing would stop it.
+    // Call the handler after unwinding, because it could not be interrupted during error handling.
     let xpcall: Function = lua
         .load(
             "local pcall = ...
@@ -177,7 +178,7 @@ fn guard(lua: &Lua, clock: &Rc<Clock>) -> Result<()> {
         .call(&pcall)?;
     globals.raw_set("pcall", pcall)?;
     globals.raw_set("xpcall", xpcall)?;
-    // What scripts do not get, nothing gets.
+    // Remove every global that scripts may not use.
     for pair in globals.clone().pairs::<LuaString, Value>() {
         let (name, _) = pair?;
         let name = name.to_string_lossy();
@@ -256,19 +257,19 @@ fn run(
             Value::String(text) => Err(Error::runtime(text.to_string_lossy())),
             Value::Table(table) => {
                 let text = values::field(&table, "err")?;
-                Err(Error::runtime(text.map_or("an error without a text".into(), |text| {
+                Err(Error::runtime(text.map_or("an error without a message".into(), |text| {
                     String::from_utf8_lossy(&text).into_owned()
                 })))
             }
             other => Err(Error::runtime(format!("an error of type {}", other.type_name()))),
         });
-        // It is kept, and need not keep its arguments.
+        // The function stays cached, so release its arguments.
         function.set_environment(lua.create_table()?)?;
         returned
     })
 }
 
-/// What scripts have beside `call` and `pcall`.
+/// Adds the members of `redis` other than `call` and `pcall`.
 fn complete(lua: &Lua, redis: &Table) -> Result<()> {
     let with = |field: &'static str| {
         lua.create_function(move |lua, text: LuaString| {
@@ -286,18 +287,18 @@ fn complete(lua: &Lua, redis: &Table) -> Result<()> {
     redis.set(
         "log",
         lua.create_function(|_, (_, text): (Value, LuaString)| {
-            tracing::info!(text = %text.to_string_lossy(), "a script says");
+            tracing::info!(text = %text.to_string_lossy(), "message from a script");
             Ok(())
         })?,
     )?;
     for (name, level) in [("LOG_DEBUG", 0), ("LOG_VERBOSE", 1), ("LOG_NOTICE", 2), ("LOG_WARNING", 3)] {
         redis.set(name, level)?;
     }
-    // Effects are what is replicated, always.
+    // Only effects are ever replicated.
     redis.set("replicate_commands", lua.create_function(|_, ()| Ok(true))?)
 }
 
-/// The globals of one script. Whatever it changes in them is gone with it.
+/// One script's globals. Its changes to them are discarded when it ends.
 fn environment(lua: &Lua, redis: Table) -> Result<Table> {
     let globals = lua.globals();
     let environment = lua.create_table()?;
@@ -328,7 +329,7 @@ fn environment(lua: &Lua, redis: Table) -> Result<Table> {
     Ok(environment)
 }
 
-/// `loadstring`, for text only: what is compiled already could be anything.
+/// `loadstring`, restricted to source text because bytecode is not safe to load.
 fn load(lua: &Lua, environment: &Table, text: &LuaString) -> Result<(Value, Value)> {
     let text = text.as_bytes().to_vec();
     match lua.load(text).set_mode(ChunkMode::Text).set_environment(environment.clone()).into_function() {
@@ -374,7 +375,7 @@ fn bits(lua: &Lua) -> Result<Table> {
     Ok(table)
 }
 
-/// An error without the stack.
+/// An error message without the stack trace.
 fn first_line(error: &Error) -> String {
     let mut error = error;
     while let Error::CallbackError { cause, .. } = error {
@@ -383,16 +384,16 @@ fn first_line(error: &Error) -> String {
     let text = match error {
         Error::RuntimeError(text) => text.clone(),
         Error::SyntaxError { message, .. } => message.clone(),
-        Error::MemoryError(_) => format!("the scripts of a core may take {MEMORY_BYTES_MAX} bytes of memory"),
+        Error::MemoryError(_) => format!("scripts exceeded their memory limit of {MEMORY_BYTES_MAX} bytes per core"),
         other => other.to_string(),
     };
     text.lines().next().unwrap_or_default().to_owned()
 }
 
-/// An error as the client gets it. What a command said keeps its code.
+/// Formats an error for the client. A command's error keeps its code.
 fn error_text(error: &Error, digest: Digest) -> String {
     let text = first_line(error);
-    // Lua puts the place in front of what was thrown as text.
+    // Lua prefixes a thrown string with its source location.
     let bare = text
         .strip_prefix("user_script:")
         .and_then(|rest| rest.split_once(": "))

@@ -1,4 +1,4 @@
-//! What commands about the ends of keys answer, and those that came with them. The texts are those of Redis 7.0.15.
+//! Replies to the expiry commands and to the others of the same cluster level. The texts match Redis 7.0.15.
 
 use crate::redis::fake::{check, fixture};
 

@@ -45,7 +45,7 @@ fn scans_find_all_keys_of_the_groups_that_are_led_here_or_were_lately() {
     assert!(scan(&mut fixture, key, "TYPE hash").is_empty());
     assert_eq!(fixture.ask(key, "KEYS *").split("\r\n").next(), Some("*500"));
     assert_eq!(fixture.ask(key, "KEYS key:33?").split("\r\n").next(), Some("*10"));
-    // Half of the leaders move while somebody scans.
+    // Half of the leaders move during the scan.
     (1..=GROUPS / 2).for_each(|group| fixture.lead(GroupId(group), NodeId(2)));
     assert_eq!(scan(&mut fixture, key, "COUNT 100"), all);
     assert_ne!(fixture.ask(key, "KEYS *").split("\r\n").next(), Some("*500"), "KEYS is about now");
@@ -59,7 +59,7 @@ fn a_group_that_was_led_here_is_read_as_its_leader_knows_it() {
     let (mut fixture, key) = fixture();
     fixture.lead(GroupId(1), NodeId(2));
     fixture.send(key, "SCAN 0\r\n");
-    // A node that was started again is behind until it has asked.
+    // A restarted node may be behind, so it must check with the leader.
     assert_eq!(fixture.asked()[0].policy, Some(ReadPolicy::Follower));
     fixture.answer_all();
     assert!(fixture.received(key).starts_with("*2\r\n"));

@@ -82,7 +82,7 @@ fn a_request_waits_while_leadership_is_handed_over() {
     for _ in 0..100 {
         fixture.pass(10);
         if !fixture.asked().is_empty() {
-            // The node that is to lead is named before it does: going there now would only lead back.
+            // The engine names the next leader before it leads. A redirect now would bounce back.
             fixture.fail(0, Error::NotLeader { leader: NodeId(2) });
         }
     }
@@ -151,7 +151,7 @@ fn what_waits_for_a_leader_ends_with_its_client() {
     assert_eq!(fixture.received(key), down.repeat(2));
     assert!(fixture.frontend.is_finished(key));
 
-    // Reading is paused, so that nobody has read that the input ended.
+    // Reading is paused, so the end of input has not been seen.
     let key = fixture.connect();
     fixture.send(key, "INCR foo\r\nINCR foo\r\n");
     fixture.presence.insert(key, Presence::HungUp);
@@ -164,7 +164,7 @@ fn what_waits_for_a_leader_ends_with_its_client() {
     fixture.pass(2);
     assert!(fixture.frontend.is_finished(key) && fixture.asked().is_empty());
 
-    // What came back from the engine is not sent again either.
+    // A request that the engine returned is not retried either.
     let key = fixture.connect();
     fixture.send(key, "INCR foo\r\n");
     fixture.frontend.on_end_of_input(key);
@@ -184,7 +184,7 @@ fn what_waited_behind_a_slow_request_is_not_sent_for_a_client_that_has_gone() {
     fixture.pass(2);
     assert!(fixture.asked().is_empty() && fixture.frontend.is_finished(key));
 
-    // Nor what had not been taken from its input.
+    // Nor is unprocessed input executed.
     let mut fixture = Fixture::new(Limits { pipeline_requests_max: 1, ..Limits::default() });
     let key = fixture.connect();
     fixture.send(key, "INCR foo\r\nINCR bar\r\n");
@@ -195,7 +195,7 @@ fn what_waited_behind_a_slow_request_is_not_sent_for_a_client_that_has_gone() {
     fixture.pass(2);
     assert!(fixture.asked().is_empty() && fixture.frontend.is_finished(key));
 
-    // One that is there only waits for the next tick.
+    // A client that is still connected only waits for the next tick.
     let (mut fixture, key) = self::fixture();
     fixture.send(key, "INCR foo\r\nGET foo\r\n");
     fixture.pass(500);

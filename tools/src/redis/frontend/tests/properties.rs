@@ -13,7 +13,7 @@ enum Op {
     Del(u8),
 }
 
-/// What the engine does next: to which of its requests (by fraction), and what.
+/// The engine's next action, and the request that it applies to.
 #[derive(Clone, Debug)]
 enum EngineAction {
     Answer(prop::sample::Index),
@@ -85,8 +85,8 @@ fn choose(fixture: &Fixture, index: &prop::sample::Index) -> Option<usize> {
 }
 
 proptest! {
-    /// One connection sees what a single-threaded Redis would show it, whatever the engine does first, gives back or delays; only
-    /// refused requests have no effect.
+    /// A connection sees the same replies as from a single-threaded Redis, however the engine reorders, returns or delays
+    /// requests. Only refused requests have no effect.
     #[test]
     fn a_connection_sees_its_requests_in_order(
         ops in prop::collection::vec(op(), 1..40),
@@ -123,7 +123,7 @@ proptest! {
         prop_assert_eq!(fixture.frontend.context.held_bytes, 0);
     }
 
-    /// Whatever bytes come, in whatever pieces: replies, an error, never a panic; and nothing is left behind.
+    /// Arbitrary bytes in arbitrary fragments produce replies or an error, never a panic or a leak.
     #[test]
     fn arbitrary_input_never_panics(
         pieces in prop::collection::vec(prop_oneof![

@@ -7,8 +7,8 @@ use super::*;
 const LIMITS: RequestLimits =
     RequestLimits { arguments_max: 64, argument_bytes_max: 4_096, request_bytes_max: 16_384 };
 
-/// Parses everything in `input`, given in pieces of the lengths `cuts` (cycled; all at once if empty). Of a request that is too large it
-/// has the reason.
+/// Parses all of `input` in fragments whose lengths cycle through `cuts`, or in one piece if that is empty. An oversized request
+/// yields its error.
 fn read_all(input: &[u8], cuts: &[usize]) -> Result<Vec<Vec<Vec<u8>>>, ProtocolError> {
     let mut parser = Parser::new(LIMITS);
     let mut requests = Vec::new();
