@@ -241,24 +241,29 @@ impl ClusterStatus {
             ),
             false => writeln!(text, "the cluster is at level {}", self.level),
         };
-        text + &self.backpressure() + &self.problems() }
+        text + &self.backpressure() + &self.problems()
+    }
 
-/// One line for each node that has met backpressure. These are totals since startup, so they do not affect the exit code.
-fn backpressure(&self) -> String {
-let mut text = String::new();
-for report in self.nodes.iter().filter_map(|node| node.report.as_ref()) {
-let counts = [
-("appends held back for slow peers", report.sum(|core| core.held_back)),
-("appends refused", report.sum(|core| core.appends_refused)),
-("reads given up", report.sum(|core| core.reads_given_up)),
-];
-let parts: Vec<String> = counts.iter().filter(|(_, count)| *count > 0).map(|(what, count)| format!("{what}: {count}")).collect();
-if !parts.is_empty() {
-let _ = writeln!(text, "node {} since startup, {}", report.node, parts.join("; "));
-}
-}
-text
-}
+    /// One line for each node that has met backpressure. These are totals since startup, so they do not affect the exit code.
+    fn backpressure(&self) -> String {
+        let mut text = String::new();
+        for report in self.nodes.iter().filter_map(|node| node.report.as_ref()) {
+            let counts = [
+                ("appends held back for slow peers", report.sum(|core| core.held_back)),
+                ("appends refused", report.sum(|core| core.appends_refused)),
+                ("reads given up", report.sum(|core| core.reads_given_up)),
+            ];
+            let parts: Vec<String> = counts
+                .iter()
+                .filter(|(_, count)| *count > 0)
+                .map(|(what, count)| format!("{what}: {count}"))
+                .collect();
+            if !parts.is_empty() {
+                let _ = writeln!(text, "node {} since startup, {}", report.node, parts.join("; "));
+            }
+        }
+        text
+    }
 
     /// One line per problem.
     fn problems(&self) -> String {
@@ -412,18 +417,19 @@ mod tests {
     }
 
     #[test]
-fn backpressure_is_totalled_over_cores_and_shown_only_where_it_occurred() {
-let mut pressed = node(2, 4, 0);
-let core = CoreReport { held_back: 5, appends_refused: 2, reads_given_up: 1, ..CoreReport::default() };
-pressed.report.as_mut().expect("it has one").cores.extend([core.clone(), core]);
-let cluster = ClusterStatus::new(vec![node(1, 4, 0), pressed]);
-let table = cluster.table();
-let expected = "node 2 since startup, appends held back for slow peers: 10; appends refused: 4; reads given up: 2\n";
-assert!(table.ends_with(expected) && !table.contains("node 1 since"), "{table}");
-assert!(cluster.is_healthy());
-}
+    fn backpressure_is_totalled_over_cores_and_shown_only_where_it_occurred() {
+        let mut pressed = node(2, 4, 0);
+        let core =
+            CoreReport { held_back: 5, appends_refused: 2, reads_given_up: 1, ..CoreReport::default() };
+        pressed.report.as_mut().expect("it has one").cores.extend([core.clone(), core]);
+        let cluster = ClusterStatus::new(vec![node(1, 4, 0), pressed]);
+        let table = cluster.table();
+        let expected = "node 2 since startup, appends held back for slow peers: 10; appends refused: 4; reads given up: 2\n";
+        assert!(table.ends_with(expected) && !table.contains("node 1 since"), "{table}");
+        assert!(cluster.is_healthy());
+    }
 
-#[test]
+    #[test]
     fn a_refused_node_is_not_well() {
         let mut refusing = node(1, 8, 0);
         let peer = PeerReport { node: 2, links: 0, refused: Some("another incarnation".to_owned()) };

@@ -25,7 +25,7 @@ pub(super) fn scrape(monitor: &Monitor, wanted: &[Groups]) -> String {
     if report.cores_silent == 0 {
         groups(&mut out, &report, &reading);
         backpressure(&mut out, &reading);
-elections(&mut out, &reading);
+        elections(&mut out, &reading);
         peers(&mut out, &report, &reading);
         storage(&mut out, &report, &reading);
         let writes = Counts::new(&reading, &stats).durable_writes;
@@ -127,9 +127,21 @@ fn groups(out: &mut Exposition, report: &Report, reading: &Reading) {
 }
 
 fn backpressure(out: &mut Exposition, reading: &Reading) {
-out.counter("appends_held_back_total", "Times that this node delayed an append because the link to a peer was full.").value(sum(reading, |core| core.held_back));
-out.counter("appends_refused_total", "Appends from leaders that this node dropped because its log could not take them.").value(sum(reading, |core| core.appends_refused));
-out.counter("reads_given_up_total", "Linearizable reads that this node abandoned because their group made no progress.").value(sum(reading, |core| core.reads_given_up));
+    out.counter(
+        "appends_held_back_total",
+        "Times that this node delayed an append because the link to a peer was full.",
+    )
+    .value(sum(reading, |core| core.held_back));
+    out.counter(
+        "appends_refused_total",
+        "Appends from leaders that this node dropped because its log could not take them.",
+    )
+    .value(sum(reading, |core| core.appends_refused));
+    out.counter(
+        "reads_given_up_total",
+        "Linearizable reads that this node abandoned because their group made no progress.",
+    )
+    .value(sum(reading, |core| core.reads_given_up));
 }
 
 fn elections(out: &mut Exposition, reading: &Reading) {

@@ -77,7 +77,9 @@ pub(crate) fn parse(arguments: Arguments<'_>) -> Option<Result<AdminRequest, Str
         (b"group", b"digest", 4) => group().map(AdminRequest::Digest),
         (b"group", b"snapshot", 4) => group().map(AdminRequest::Snapshot),
         (b"group", b"campaign", 4) => group().map(AdminRequest::Campaign),
-        (b"group", sub, words) if words >= 4 && change_nodes(sub).is_some_and(|nodes| words >= 4 + nodes) => {
+        (b"group", sub, describe_event)
+            if describe_event >= 4 && change_nodes(sub).is_some_and(|nodes| describe_event >= 4 + nodes) =>
+        {
             group().and_then(|group| Ok(AdminRequest::Change(group, change(sub, arguments, node)?)))
         }
         (b"cluster", b"upgrade", _) => upgrade::parse(arguments).map(AdminRequest::Upgrade),
@@ -180,9 +182,9 @@ pub(crate) async fn perform(
             Ok(json(&Snapshot { node: client.node().0, group: group.0, index: index.0 }))
         }
         AdminRequest::Change(group, change) => {
-            if let Some(stranger) = stranger(client, &change) {
+            if let Some(unknown_node) = unknown_node(client, &change) {
                 let message = format!(
-                    "there is no node {stranger}: register it with `logdrive node add {stranger} --peers HOST:PORT \
+                    "there is no node {unknown_node}: register it with `logdrive node add {unknown_node} --peers HOST:PORT \
                      --clients HOST:PORT`"
                 );
                 return Err(refused("NONODE", &Refusal { message, ..Refusal::default() }));
@@ -257,7 +259,7 @@ struct EventReply {
 }
 
 /// Describes an event.
-fn words(event: HistoryEvent) -> String {
+fn describe_event(event: HistoryEvent) -> String {
     match event {
         HistoryEvent::Rehearsed => "started a pre-vote".to_owned(),
         HistoryEvent::Campaigned { by_order: false } => "campaigned".to_owned(),
@@ -270,7 +272,9 @@ fn words(event: HistoryEvent) -> String {
         }
         HistoryEvent::SteppedDown { why } => format!("stepped down: {why:?}"),
         HistoryEvent::TransferBegan { to } => format!("started a leadership transfer to node {to}"),
-        HistoryEvent::TransferEnded { to, end } => format!("the leadership transfer to node {to} ended: {end:?}"),
+        HistoryEvent::TransferEnded { to, end } => {
+            format!("the leadership transfer to node {to} ended: {end:?}")
+        }
         HistoryEvent::SnapshotInstalled { index } => format!("installed a snapshot of entry {index}"),
         other => format!("{other:?}"),
     }
@@ -454,7 +458,7 @@ impl GroupReply {
             ms_ago: nanos_ago / 1_000_000,
             term: entry.term.0,
             count: entry.count,
-            what: words(entry.event),
+            what: describe_event(entry.event),
         };
         GroupReply {
             node: client.node().0,
@@ -565,7 +569,7 @@ fn refused(code: &str, refusal: &Refusal) -> String {
 }
 
 /// Finds an unregistered node that the change would add. It would be unreachable, and the group would wait for it.
-fn stranger(client: &CoreClient, change: &MembershipChange) -> Option<NodeId> {
+fn unknown_node(client: &CoreClient, change: &MembershipChange) -> Option<NodeId> {
     let mut added = change.steps.iter().filter_map(|step| match step {
         MemberStep::AddLearner(node) | MemberStep::AddVoter(node) => Some(*node),
         _ => None,

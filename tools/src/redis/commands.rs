@@ -76,15 +76,23 @@ impl Connection {
         if self.take_for_transaction(context, now, command, arguments) {
             return;
         }
+        self.dispatch(context, now, command, arguments);
+    }
+
+    /// Runs a command that has passed all checks.
+    #[inline]
+    fn dispatch<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        command: &'static table::Command,
+        arguments: Arguments<'_>,
+    ) {
         match command.id {
             Id::Get => {
                 let key = arguments.get(1);
-                self.submit(
-                    context,
-                    now,
-                    slot_of(key),
-                    EngineRequest::Read(AnyQuery::Basic(Query::Get { key })),
-                );
+                let request = EngineRequest::Read(AnyQuery::Basic(Query::Get { key }));
+                self.submit(context, now, slot_of(key), request);
             }
             Id::Set => self.set(context, now, arguments),
             Id::SetNx | Id::GetSet => self.set_one(context, now, command.id, arguments),
@@ -94,13 +102,8 @@ impl Connection {
             Id::DecrBy => self.decrement(context, now, arguments.get(1), arguments.get(2)),
             Id::StrLen => {
                 let key = arguments.get(1);
-                self.submit_as(
-                    context,
-                    now,
-                    slot_of(key),
-                    EngineRequest::Read(AnyQuery::Basic(Query::Get { key })),
-                    ReplyShape::Length,
-                );
+                let request = EngineRequest::Read(AnyQuery::Basic(Query::Get { key }));
+                self.submit_as(context, now, slot_of(key), request, ReplyShape::Length);
             }
             Id::GetRange => self.get_range(context, now, arguments),
             Id::Call(operation) => self.call(context, now, command, operation, arguments),
@@ -120,15 +123,10 @@ impl Connection {
             Id::Multi | Id::Exec | Id::Discard | Id::Watch | Id::Unwatch => {}
             Id::Type => {
                 let key = arguments.get(1);
-                self.submit_as(
-                    context,
-                    now,
-                    slot_of(key),
-                    EngineRequest::Read(AnyQuery::Type { key }),
-                    ReplyShape::Type,
-                );
+                let request = EngineRequest::Read(AnyQuery::Type { key });
+                self.submit_as(context, now, slot_of(key), request, ReplyShape::Type);
             }
-            Id::Ttl(unit) => self.time_of_end(context, now, unit, arguments.get(1)),
+            Id::Ttl(unit) => self.ttl(context, now, unit, arguments.get(1)),
             Id::Persist => self.persist(context, now, arguments.get(1)),
             Id::Expire(unit) => self.expire(context, now, unit, arguments),
             Id::SetEx(unit) => self.set_ex(context, now, unit, arguments),
@@ -139,22 +137,14 @@ impl Connection {
             }
             Id::Append => {
                 let (key, value) = (arguments.get(1), arguments.get(2));
-                self.submit(
-                    context,
-                    now,
-                    slot_of(key),
-                    EngineRequest::Write(AnyCommand::Append { key, value }),
-                );
+                let request = EngineRequest::Write(AnyCommand::Append { key, value });
+                self.submit(context, now, slot_of(key), request);
             }
             Id::SetRange => self.set_range(context, now, arguments),
             Id::IncrByFloat => {
                 let (key, by) = (arguments.get(1), arguments.get(2));
-                self.submit(
-                    context,
-                    now,
-                    slot_of(key),
-                    EngineRequest::Write(AnyCommand::IncrementDecimal { key, by }),
-                );
+                let request = EngineRequest::Write(AnyCommand::IncrementDecimal { key, by });
+                self.submit(context, now, slot_of(key), request);
             }
             Id::Del | Id::Exists | Id::MGet => self.many(context, now, command.id, arguments),
             Id::MSet | Id::MSetNx => self.set_many(context, now, command, arguments),
@@ -200,10 +190,7 @@ impl Connection {
 
     /// Refuses a command that needs a higher cluster level.
     pub(super) fn needs_upgrade<B: Backend>(&mut self, context: &mut CoreContext<B>, what: &str) {
-        self.error(
-            context,
-            format!("ERR {what} requires a cluster upgrade: run `logdrive cluster upgrade`"),
-        );
+        self.error(context, format!("ERR {what} requires a cluster upgrade: run `logdrive cluster upgrade`"));
     }
 
     /// Replies with Redis 7's error text, quoting as much of the arguments as Redis does.
@@ -232,7 +219,11 @@ impl Connection {
     /// Any web page can make a browser POST to a local port, and the body would parse as commands. No Redis client sends HTTP
     /// keywords.
     fn refuse_http<B: Backend>(&mut self, context: &mut CoreContext<B>) {
-        self.note_refusal(context, self.seen_at, "received HTTP on the client port, possibly from a web page");
+        self.note_refusal(
+            context,
+            self.seen_at,
+            "received HTTP on the client port, possibly from a web page",
+        );
         context.counters().protocol_errors.add(1);
         self.closing = Closing::AfterReplies;
     }

@@ -90,7 +90,7 @@ pub(crate) struct Connection {
     value_bytes: u64,
     /// Memory charges for small requests that create large values. They last until the request completes, even if the client is
     /// gone.
-    pub(super) building: BTreeMap<Seq, Charge>,
+    pub(super) pending_growth: BTreeMap<Seq, Charge>,
     pub(crate) output: Output,
     /// The transaction opened by MULTI.
     pub(super) transaction: Option<Box<Transaction>>,
@@ -122,7 +122,7 @@ impl Connection {
             outstanding: 0,
             values_awaited: 0,
             value_bytes: VALUE_BYTES_GUESS,
-            building: BTreeMap::new(),
+            pending_growth: BTreeMap::new(),
             output: Output::new(limits.output_bytes_max),
             transaction: None,
             watched: Watched::default(),
@@ -136,7 +136,7 @@ impl Connection {
         self.closing == Closing::Open
             && self.probe_deadline.is_none()
             && self.barrier.is_none()
-            && !self.watched.is_asking()
+            && !self.watched.awaits_versions()
             && self.script.is_none()
             && self.pipeline.len() < limits.pipeline_requests_max as usize
             && self.pipeline.bytes() < u64::from(limits.pipeline_bytes_max)
@@ -221,12 +221,12 @@ impl Connection {
         pending.state = RequestState::Done(executed);
         self.values_awaited -= u64::from(pending.values);
         match pending.shape {
-            ReplyShape::Watch => self.watched.stop_asking(),
+            ReplyShape::Watch => self.watched.end_version_lookup(),
             ReplyShape::Script | ReplyShape::ScriptWrites => self.script = None,
             _ => {}
         }
-        if !self.building.is_empty() {
-            self.building.remove(&seq);
+        if !self.pending_growth.is_empty() {
+            self.pending_growth.remove(&seq);
         }
         if is_first {
             write(&mut Writer::new(self.output.buffer(), pending.protocol));

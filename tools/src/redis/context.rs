@@ -150,7 +150,7 @@ pub(crate) struct CoreContext<B> {
     /// The process's memory usage. Updated only if there is a limit.
     pub(crate) memory_bytes: u64,
     /// The most memory that pending commands will allocate beyond their own size. No measurement includes it yet.
-    pub(crate) building: ChargeTotal,
+    pub(crate) pending_growth: ChargeTotal,
     /// Unsent reply bytes.
     pub(crate) output_bytes: u64,
     /// Memory held for KEYS and SCAN replies and for open transactions.
@@ -192,7 +192,7 @@ impl<B: Backend> CoreContext<B> {
             held_bytes: 0,
             blocked: Vec::new(),
             memory_bytes: 0,
-            building: ChargeTotal::default(),
+            pending_growth: ChargeTotal::default(),
             output_bytes: 0,
             collected: ChargeTotal::default(),
             status_wanted: Vec::new(),
@@ -235,7 +235,7 @@ impl<B: Backend> CoreContext<B> {
 
     /// Whether the process has reached its memory limit.
     pub(crate) fn is_out_of_memory(&self) -> bool {
-        let bytes = self.memory_bytes.saturating_add(self.building.bytes());
+        let bytes = self.memory_bytes.saturating_add(self.pending_growth.bytes());
         self.limits.memory_bytes_max > 0 && bytes > self.limits.memory_bytes_max
     }
 

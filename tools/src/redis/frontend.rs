@@ -246,7 +246,7 @@ impl<B: Backend> Frontend<B> {
             return;
         }
         self.slow_readers.push(key);
-        if !output.yield_to_stall(now) {
+        if !output.raise_limit_if_stalled(now) {
             return;
         }
         if output.bytes().len() as u64 > self.context.limits.unread_bytes_max {

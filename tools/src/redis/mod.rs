@@ -56,22 +56,21 @@ use context::{CoreContext, NodeContext};
 use frontend::Frontend;
 use net::{PortBackend, Server, listen};
 
-/// Opens the client address (an address in use is an error here, before anything is started) and returns what
-/// [`Engine::start`](logdrive::runtime::Engine::start) runs on each core.
+/// Binds the client address and returns the service that [`Engine::start`](logdrive::runtime::Engine::start) runs on each core.
+/// An address in use fails here, before anything has started.
 pub fn service(config: FrontDoorConfig) -> Result<Box<Service>, FrontDoorError> {
     config.check()?;
     let first = listen::listen_with_retry(config.listen)?;
     service_on(first, config)
 }
 
-/// As [`service`], on a socket that listens already and that nobody else listens with: for programs that must know the port before
-/// the node starts.
+/// Like [`service`], on an existing listener that is not shared. For programs that must know the port before the node starts.
 pub fn service_on(listener: TcpListener, config: FrontDoorConfig) -> Result<Box<Service>, FrontDoorError> {
     config.check()?;
     serve(listen::share(listener, config.cores)?, Vec::new(), config, Vec::new(), Arc::default(), None)
 }
 
-/// As [`service`], with a second address for reads from replicas.
+/// Like [`service`], with a second address for reads from replicas.
 pub fn service_with_replicas(
     config: FrontDoorConfig,
     replicas: ReplicaConfig,
@@ -79,7 +78,7 @@ pub fn service_with_replicas(
     service_with_security(config, Some(replicas), Arc::default(), None)
 }
 
-/// As [`service_with_replicas`], with TLS and accounts as `security` demands them, and with the node's monitoring if it has any.
+/// Like [`service_with_replicas`], with the TLS and login requirements of `security`, and optional monitoring.
 pub fn service_with_security(
     config: FrontDoorConfig,
     replicas: Option<ReplicaConfig>,
@@ -96,7 +95,7 @@ pub fn service_with_security(
     serve(first, second, config, nodes, security, observer)
 }
 
-/// `first` and `second` are by core; `second` is empty if replicas have no addresses of their own.
+/// `first` holds each core's client listener. `second` holds the replica listeners, or is empty if there is no replica address.
 fn serve(
     first: Vec<TcpListener>,
     second: Vec<TcpListener>,
@@ -127,7 +126,10 @@ fn serve(
             match listener {
                 Some(listeners) => run(client, listeners, shared, (config, replicas)).await,
                 None => {
-                    tracing::error!(core, "the front door was opened for fewer cores than the engine has")
+                    tracing::error!(
+                        core,
+                        "the Redis frontend was configured for fewer cores than the engine has"
+                    )
                 }
             }
         })
@@ -142,7 +144,7 @@ async fn run(
 ) {
     let topology = Topology::new(config.cluster, client.node(), &client.nodes(), &replicas, client.groups());
     let Some(topology) = topology else {
-        tracing::error!("the engine's nodes or groups are not those the front door was checked with");
+        tracing::error!("the engine's nodes or groups do not match the Redis frontend's configuration");
         return;
     };
     let port = Rc::new(client.open_port());

@@ -363,13 +363,13 @@ impl Server {
             is_reading: false,
             heard_at,
         });
-        self.client.spawn(self.clone().converse(key));
+        self.client.spawn(self.clone().serve_connection(key));
         // An older pending connection may have had to make room.
         state.flush(heard_at);
     }
 
     /// The task of one connection.
-    async fn converse(self: Rc<Self>, key: u32) {
+    async fn serve_connection(self: Rc<Self>, key: u32) {
         let serve = || {
             poll_fn(|context| {
                 let mut state = self.state.borrow_mut();

@@ -89,13 +89,13 @@ pub(crate) async fn perform(client: &CoreClient, request: NodeRequest) -> AdminR
         NodeRequest::Add(address) => {
             let added = address.node.0;
             client.add_node(address).await.map_err(|error| refusal(code_of_add(error), error.to_string()))?;
-            settle(client).await;
+            wait_for_frontends(client).await;
             Ok(json(&Added { node: me, added }))
         }
         NodeRequest::Remove(node) => {
             let removed = client.remove_node(node).await;
             removed.map_err(|error| refusal(code_of_remove(&error), error.to_string()))?;
-            settle(client).await;
+            wait_for_frontends(client).await;
             Ok(json(&Removed { node: me, removed: node.0 }))
         }
         NodeRequest::Groups(node) => {
@@ -107,7 +107,7 @@ pub(crate) async fn perform(client: &CoreClient, request: NodeRequest) -> AdminR
 }
 
 /// Waits for the next tick of every core's frontend, so that a request sent after this reply sees the new node list.
-async fn settle(client: &CoreClient) {
+async fn wait_for_frontends(client: &CoreClient) {
     client.sleep(TICK * 2).await;
 }
 

@@ -29,11 +29,11 @@ struct Upgraded {
 #[derive(Serialize)]
 struct UpgradeRefusal {
     message: String,
-    held_back_by: Vec<Holder>,
+    held_back_by: Vec<BlockerReply>,
 }
 
 #[derive(Serialize)]
-struct Holder {
+struct BlockerReply {
     node: u32,
     reason: String,
 }
@@ -46,7 +46,7 @@ pub(crate) async fn perform(client: &CoreClient, without: &[NodeId]) -> AdminRes
 }
 
 fn refusal(error: &UpgradeError) -> String {
-    let holder = |held: &BlockingNode| Holder { node: held.node.0, reason: held.to_string() };
+    let holder = |held: &BlockingNode| BlockerReply { node: held.node.0, reason: held.to_string() };
     let (code, held_back_by) = match error {
         UpgradeError::Blocked { nodes } => ("HELDBACK", nodes.iter().map(holder).collect()),
         UpgradeError::NoSuchNode { .. } => ("NONODE", Vec::new()),

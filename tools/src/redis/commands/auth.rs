@@ -79,7 +79,7 @@ impl Connection {
             Some((user, password)) => self.log_in(context, user, password, hello),
             None if self.access.rights.is_none() => self.error(context, HELLO_NEEDS_LOGIN),
             None => {
-                let reply = self.welcome(hello);
+                let reply = self.complete_hello(hello);
                 self.reply(context, |writer| writer.encoded(&reply));
             }
         }
@@ -96,7 +96,7 @@ impl Connection {
         if user == DEFAULT_USER.as_bytes() && !policy.requires_login() {
             // As in Redis, any password will do. It proves nothing, so the client counts as not logged in.
             self.set_user(context, self.seen_at, None);
-            let reply = self.welcome(hello);
+            let reply = self.complete_hello(hello);
             return self.reply(context, |writer| writer.encoded(&reply));
         }
         if policy.accounts().is_none() {
@@ -130,7 +130,7 @@ impl Connection {
         // The account may have been removed or replaced meanwhile.
         if verdict == Verdict::Accepted && context.admission.policy.rights_of(Some(&login.user)).is_some() {
             self.set_user(context, now, Some(login.user));
-            let reply = self.welcome(login.hello);
+            let reply = self.complete_hello(login.hello);
             self.answer(context, seq, true, |writer| writer.encoded(&reply));
         } else {
             let text = if verdict == Verdict::Throttled { THROTTLED } else { WRONG_PASSWORD };
@@ -146,7 +146,7 @@ impl Connection {
     }
 
     /// Applies a HELLO and returns its encoded reply, or that of AUTH.
-    fn welcome(&mut self, hello: Option<Hello>) -> Vec<u8> {
+    fn complete_hello(&mut self, hello: Option<Hello>) -> Vec<u8> {
         let Some(Hello { protocol, name }) = hello else { return b"+OK\r\n".to_vec() };
         if let Some(name) = name {
             self.info.set_name(&name);

@@ -36,7 +36,7 @@ fn describe(operation: Operation) -> Command {
         _ if only_removes(operation) => (&["write"], &["RW", "delete"]),
         _ => (&["write", "denyoom"], &["RW", "update"]),
     };
-    let (since, summary) = history(operation);
+    let (since, summary) = since_and_summary(operation);
     let command = Command::new(Id::Call(operation), name, operation.arity(), group, summary)
         .flags(flags, categories)
         .since(since)
@@ -161,7 +161,7 @@ fn increments(arguments: Arguments<'_>) -> bool {
 }
 
 /// The Redis version that introduced a command, and its summary.
-fn history(operation: Operation) -> (&'static str, &'static str) {
+fn since_and_summary(operation: Operation) -> (&'static str, &'static str) {
     match operation {
         Operation::HSet => ("2.0.0", "Set the values of fields of a hash"),
         Operation::HSetNx => {
@@ -221,9 +221,7 @@ fn history(operation: Operation) -> (&'static str, &'static str) {
         Operation::ZIncrBy => ("1.2.0", "Increment the score of a member of a sorted set"),
         Operation::ZCard => ("1.2.0", "Get the number of members of a sorted set"),
         Operation::ZRank => ("2.0.0", "Get the index of a member of a sorted set"),
-        Operation::ZRevRank => {
-            ("2.0.0", "Get the index of a member of a sorted set, in descending order")
-        }
+        Operation::ZRevRank => ("2.0.0", "Get the index of a member of a sorted set, in descending order"),
         Operation::ZRandMember => ("6.2.0", "Get random members of a sorted set"),
         Operation::ZScan => ("2.8.0", "Iterate over the members and scores of a sorted set"),
         Operation::ZPopMin => ("5.0.0", "Remove and return the members with the lowest scores"),
@@ -232,9 +230,7 @@ fn history(operation: Operation) -> (&'static str, &'static str) {
         Operation::ZCount => ("2.0.0", "Count the members of a sorted set within a range of scores"),
         Operation::ZLexCount => ("2.8.9", "Count the members of a sorted set within a lexicographical range"),
         Operation::ZRange => ("1.2.0", "Get a range of members of a sorted set"),
-        Operation::ZRevRange => {
-            ("1.2.0", "Get a range of members of a sorted set, in descending order")
-        }
+        Operation::ZRevRange => ("1.2.0", "Get a range of members of a sorted set, in descending order"),
         Operation::ZRangeByScore => ("1.0.5", "Get the members of a sorted set within a range of scores"),
         Operation::ZRevRangeByScore => {
             ("2.2.0", "Get the members of a sorted set within a range of scores, in descending order")
@@ -250,7 +246,9 @@ fn history(operation: Operation) -> (&'static str, &'static str) {
         Operation::ZRemRangeByScore => {
             ("1.2.0", "Remove the members of a sorted set within a range of scores")
         }
-        Operation::ZRemRangeByLex => ("2.8.9", "Remove the members of a sorted set within a lexicographical range"),
+        Operation::ZRemRangeByLex => {
+            ("2.8.9", "Remove the members of a sorted set within a lexicographical range")
+        }
         Operation::ZUnion => ("6.2.0", "Get the union of sorted sets"),
         Operation::ZInter => ("6.2.0", "Get the intersection of sorted sets"),
         Operation::ZDiff => ("6.2.0", "Get the difference of sorted sets"),

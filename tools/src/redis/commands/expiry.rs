@@ -77,7 +77,7 @@ fn invalid_time(command: &str) -> String {
 }
 
 /// Consumes an expiry option, and returns whether it was a valid one. Different kinds of expiry option cannot be combined.
-fn take_end<'a>(
+fn take_expiry_option<'a>(
     ends: &mut Option<ExpiryOption<'a>>,
     option: &[u8],
     plain: (&str, Expiry),
@@ -115,7 +115,7 @@ impl Connection {
                 (b"NX", Condition::Always | Condition::IfAbsent) => condition = Condition::IfAbsent,
                 (b"XX", Condition::Always | Condition::IfPresent) => condition = Condition::IfPresent,
                 (b"GET", _) => get = true,
-                _ if take_end(&mut ends, option, ("KEEPTTL", Expiry::Keep), &mut options) => {}
+                _ if take_expiry_option(&mut ends, option, ("KEEPTTL", Expiry::Keep), &mut options) => {}
                 _ => return self.error(context, SYNTAX),
             }
         }
@@ -165,7 +165,7 @@ impl Connection {
         let (key, mut ends) = (arguments.get(1), None);
         let mut options = arguments.from(2);
         while let Some(option) = options.next() {
-            if !take_end(&mut ends, option, ("PERSIST", Expiry::Never), &mut options) {
+            if !take_expiry_option(&mut ends, option, ("PERSIST", Expiry::Never), &mut options) {
                 return self.error(context, SYNTAX);
             }
         }
@@ -216,12 +216,12 @@ impl Connection {
                 EngineRequest::Write(AnyCommand::Expire { key, expiry, condition }),
             ),
             // Keys never expire at lower cluster levels.
-            false => self.submit_exists(context, now, key, ReplyShape::EndRemoved),
+            false => self.submit_exists(context, now, key, ReplyShape::ExpiryRemoved),
         }
     }
 
     /// TTL, PTTL, EXPIRETIME and PEXPIRETIME.
-    pub(crate) fn time_of_end<B: Backend>(
+    pub(crate) fn ttl<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
         now: Moment,

@@ -89,6 +89,9 @@ struct Totals {
     proposals: u64,
     reads: u64,
     busy: u64,
+    held_back: u64,
+    appends_refused: u64,
+    reads_given_up: u64,
     log_used: u64,
     log_budget: u64,
     out_of_space: bool,
@@ -99,30 +102,33 @@ struct Totals {
 
 impl Totals {
     fn of(cores: &[CoreStatus]) -> Totals {
-        cores.iter().fold(Totals::default(), |sums, core| Totals {
-            groups: sums.groups + u64::from(core.groups),
-            leaders: sums.leaders + u64::from(core.leaders),
-            leaderless: sums.leaderless + u64::from(core.leaderless),
-            damaged: sums.damaged + u64::from(core.damaged),
-            stopped: sums.stopped + u64::from(core.stopped),
-            snapshots: sums.snapshots + core.snapshots,
-            snapshot_bytes: sums.snapshot_bytes + core.snapshot_bytes,
-            snapshots_written: sums.snapshots_written + core.snapshots_written,
-            snapshots_failed: sums.snapshots_failed + core.snapshots_failed,
-            snapshots_installed: sums.snapshots_installed + core.snapshots_installed,
-            group_logs_full: sums.group_logs_full + core.group_logs_full,
-            commit_lag: sums.commit_lag + core.commit_lag,
-            apply_lag: sums.apply_lag + core.apply_lag,
-            applied: sums.applied + core.applied,
-            proposals: sums.proposals + core.proposals,
-            reads: sums.reads + core.reads,
-            busy: sums.busy + core.busy,
-            log_used: sums.log_used + core.log_used_bytes,
-            log_budget: sums.log_budget + core.log_budget_bytes,
-            out_of_space: sums.out_of_space || core.log_out_of_space,
-            making_way: sums.making_way || core.making_way,
-            disk_failing: sums.disk_failing || core.disk_failing,
-            links: sums.links + u64::from(core.links_alive),
+        cores.iter().fold(Totals::default(), |totals, core| Totals {
+            groups: totals.groups + u64::from(core.groups),
+            leaders: totals.leaders + u64::from(core.leaders),
+            leaderless: totals.leaderless + u64::from(core.leaderless),
+            damaged: totals.damaged + u64::from(core.damaged),
+            stopped: totals.stopped + u64::from(core.stopped),
+            snapshots: totals.snapshots + core.snapshots,
+            snapshot_bytes: totals.snapshot_bytes + core.snapshot_bytes,
+            snapshots_written: totals.snapshots_written + core.snapshots_written,
+            snapshots_failed: totals.snapshots_failed + core.snapshots_failed,
+            snapshots_installed: totals.snapshots_installed + core.snapshots_installed,
+            group_logs_full: totals.group_logs_full + core.group_logs_full,
+            commit_lag: totals.commit_lag + core.commit_lag,
+            apply_lag: totals.apply_lag + core.apply_lag,
+            applied: totals.applied + core.applied,
+            proposals: totals.proposals + core.proposals,
+            reads: totals.reads + core.reads,
+            busy: totals.busy + core.busy,
+            held_back: totals.held_back + core.held_back,
+            appends_refused: totals.appends_refused + core.appends_refused,
+            reads_given_up: totals.reads_given_up + core.reads_given_up,
+            log_used: totals.log_used + core.log_used_bytes,
+            log_budget: totals.log_budget + core.log_budget_bytes,
+            out_of_space: totals.out_of_space || core.log_out_of_space,
+            making_way: totals.making_way || core.making_way,
+            disk_failing: totals.disk_failing || core.disk_failing,
+            links: totals.links + u64::from(core.links_alive),
         })
     }
 }
@@ -134,7 +140,7 @@ pub(crate) fn text<B: Backend>(
     status: &NodeStatus,
     keys: i64,
 ) -> Vec<u8> {
-    let sums = Totals::of(&status.cores);
+    let totals = Totals::of(&status.cores);
     let mut out = String::new();
     for name in NAMES.iter().filter(|name| sections.has(name)) {
         if !out.is_empty() {
@@ -142,7 +148,7 @@ pub(crate) fn text<B: Backend>(
         }
         let title = name[..1].to_ascii_uppercase() + &name[1..];
         let _ = write!(out, "# {title}\r\n");
-        for (field, value) in fields(context, name, status, &sums, keys) {
+        for (field, value) in fields(context, name, status, &totals, keys) {
             let _ = write!(out, "{field}:{value}\r\n");
         }
     }
@@ -153,7 +159,7 @@ fn fields<B: Backend>(
     context: &CoreContext<B>,
     section: &str,
     status: &NodeStatus,
-    sums: &Totals,
+    totals: &Totals,
     keys: i64,
 ) -> Vec<(&'static str, String)> {
     let shared = &context.shared;
@@ -203,12 +209,12 @@ fn fields<B: Backend>(
             ("role", "master".to_owned()),
             ("connected_slaves", status.peers.iter().filter(|peer| peer.links > 0).count().to_string()),
             ("master_replid", me.id.clone()),
-            ("master_repl_offset", sums.applied.to_string()),
+            ("master_repl_offset", totals.applied.to_string()),
         ],
         "cluster" => vec![("cluster_enabled", "1".to_owned())],
         "keyspace" if keys > 0 => vec![("db0", format!("keys={keys},expires=0,avg_ttl=0"))],
         "security" => shared.security.report().fields(),
-        "logdrive" => logdrive_fields(context, status, sums),
+        "logdrive" => logdrive_fields(context, status, totals),
         _ => Vec::new(),
     }
 }
@@ -216,45 +222,48 @@ fn fields<B: Backend>(
 fn logdrive_fields<B: Backend>(
     context: &CoreContext<B>,
     status: &NodeStatus,
-    sums: &Totals,
+    totals: &Totals,
 ) -> Vec<(&'static str, String)> {
     let (shared, runtime) = (&context.shared, &status.runtime);
     vec![
         ("node", context.topology.my_id().to_string()),
         ("cores", shared.cores.len().to_string()),
-        ("groups", sums.groups.to_string()),
-        ("groups_led", sums.leaders.to_string()),
-        ("groups_without_leader", sums.leaderless.to_string()),
-        ("groups_damaged", sums.damaged.to_string()),
-        ("groups_stopped", sums.stopped.to_string()),
+        ("groups", totals.groups.to_string()),
+        ("groups_led", totals.leaders.to_string()),
+        ("groups_without_leader", totals.leaderless.to_string()),
+        ("groups_damaged", totals.damaged.to_string()),
+        ("groups_stopped", totals.stopped.to_string()),
         // How far a read after READONLY may be behind: entries known committed that are not applied here.
-        ("stale_entries", sums.apply_lag.to_string()),
-        ("uncommitted_entries", sums.commit_lag.to_string()),
-        ("applied_entries", sums.applied.to_string()),
-        ("proposals", sums.proposals.to_string()),
-        ("reads", sums.reads.to_string()),
-        ("log_used_bytes", sums.log_used.to_string()),
-        ("log_budget_bytes", sums.log_budget.to_string()),
-        ("log_out_of_space", u8::from(sums.out_of_space).to_string()),
-        ("log_held_by", first_said(status, |core| core.log_held_by.as_deref())),
+        ("stale_entries", totals.apply_lag.to_string()),
+        ("uncommitted_entries", totals.commit_lag.to_string()),
+        ("applied_entries", totals.applied.to_string()),
+        ("proposals", totals.proposals.to_string()),
+        ("reads", totals.reads.to_string()),
+        ("log_used_bytes", totals.log_used.to_string()),
+        ("log_budget_bytes", totals.log_budget.to_string()),
+        ("log_out_of_space", u8::from(totals.out_of_space).to_string()),
+        ("log_held_by", first_message(status, |core| core.log_held_by.as_deref())),
         // The log is full, so leadership moves to nodes with free space.
-        ("making_way", u8::from(sums.making_way).to_string()),
+        ("making_way", u8::from(totals.making_way).to_string()),
         // The disk lost data again after a repair and should be replaced.
-        ("disk_failing", u8::from(sums.disk_failing).to_string()),
-        ("snapshots", sums.snapshots.to_string()),
-        ("snapshot_bytes", sums.snapshot_bytes.to_string()),
-        ("snapshots_written", sums.snapshots_written.to_string()),
-        ("snapshots_failed", sums.snapshots_failed.to_string()),
-        ("snapshots_failing", first_said(status, |core| core.snapshots_failing.as_deref())),
-        ("snapshots_installed", sums.snapshots_installed.to_string()),
-        ("group_logs_full", sums.group_logs_full.to_string()),
-        ("peer_links", sums.links.to_string()),
+        ("disk_failing", u8::from(totals.disk_failing).to_string()),
+        ("snapshots", totals.snapshots.to_string()),
+        ("snapshot_bytes", totals.snapshot_bytes.to_string()),
+        ("snapshots_written", totals.snapshots_written.to_string()),
+        ("snapshots_failed", totals.snapshots_failed.to_string()),
+        ("snapshots_failing", first_message(status, |core| core.snapshots_failing.as_deref())),
+        ("snapshots_installed", totals.snapshots_installed.to_string()),
+        ("group_logs_full", totals.group_logs_full.to_string()),
+        ("peer_links", totals.links.to_string()),
         ("peer_handshakes_failed", runtime.handshakes_failed.to_string()),
         ("peer_frames_refused", runtime.frames_refused.to_string()),
         ("peer_reads_paused", runtime.reads_paused.to_string()),
         // Cores that missed a wakeup, because they were starved of CPU or slept with work pending.
         ("cores_roused", runtime.executors_roused.to_string()),
-        ("refused_busy", (sums.busy).to_string()),
+        ("held_back", totals.held_back.to_string()),
+        ("appends_refused", totals.appends_refused.to_string()),
+        ("reads_given_up", totals.reads_given_up.to_string()),
+        ("refused_busy", (totals.busy).to_string()),
         ("answered_moved", shared.sum(|c| &c.moved).to_string()),
         ("answered_busy", shared.sum(|c| &c.busy).to_string()),
         ("answered_clusterdown", shared.sum(|c| &c.cluster_down).to_string()),
@@ -269,7 +278,7 @@ fn logdrive_fields<B: Backend>(
 }
 
 /// The first message that any core reports, on one line; empty if there is none.
-fn first_said(status: &NodeStatus, of: impl Fn(&CoreStatus) -> Option<&str>) -> String {
+fn first_message(status: &NodeStatus, of: impl Fn(&CoreStatus) -> Option<&str>) -> String {
     status.cores.iter().find_map(of).unwrap_or_default().replace(['\r', '\n'], " ")
 }
 

@@ -24,7 +24,7 @@ use crate::redis::slots::{SLOTS, SlotMap};
 /// The default COUNT, as in Redis.
 const COUNT: u32 = 10;
 /// The most keys examined per query, so that the core stays responsive.
-const LOOKS_MAX: u32 = 1_000;
+const EXAMINED_MAX: u32 = 1_000;
 /// The most groups that one SCAN queries, since many may be empty.
 const GROUPS_MAX: u32 = 64;
 /// The size limit of a KEYS reply.
@@ -40,7 +40,7 @@ pub(crate) struct Scan {
     /// The number of keys requested; `None` for KEYS, which returns all.
     count: Option<u32>,
     /// No key can match.
-    is_vain: bool,
+    matches_nothing: bool,
     /// The type filter; empty for any type.
     type_name: Vec<u8>,
     /// The group being scanned.
@@ -62,7 +62,7 @@ impl Scan {
             pattern: if pattern == b"*" { Vec::new() } else { pattern.to_vec() },
             count: None,
             type_name: Vec::new(),
-            is_vain: false,
+            matches_nothing: false,
             group: slots.group_of((cursor >> 32) as u16),
             from: cursor as u32,
             is_local: false,
@@ -95,7 +95,8 @@ fn parse(slots: SlotMap, arguments: Arguments<'_>) -> Result<Scan, &'static str>
             pattern = value;
         } else if is(option, "count") {
             let number = decimal(value).ok_or(NOT_AN_INTEGER)?;
-            count = u32::try_from(number.min(i64::from(LOOKS_MAX))).ok().filter(|n| *n > 0).ok_or(SYNTAX)?;
+            count =
+                u32::try_from(number.min(i64::from(EXAMINED_MAX))).ok().filter(|n| *n > 0).ok_or(SYNTAX)?;
         } else if is(option, "type") {
             type_name = value.to_ascii_lowercase();
         } else {
@@ -106,8 +107,8 @@ fn parse(slots: SlotMap, arguments: Arguments<'_>) -> Result<Scan, &'static str>
         return Err(PATTERN_TOO_LONG);
     }
     // A cursor that we never issued counts as past the end.
-    let is_vain = cursor >> 32 >= u64::from(SLOTS);
-    Ok(Scan { count: Some(count), is_vain, type_name, ..Scan::new(slots, cursor, pattern) })
+    let matches_nothing = cursor >> 32 >= u64::from(SLOTS);
+    Ok(Scan { count: Some(count), matches_nothing, type_name, ..Scan::new(slots, cursor, pattern) })
 }
 
 impl Connection {
@@ -131,7 +132,7 @@ impl Connection {
     }
 
     /// Queries the next group, or replies.
-    pub(crate) fn scan_on<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq) {
+    pub(crate) fn continue_scan<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq) {
         let Some(mut scan) = self.scanning.take() else { return };
         let groups = u64::from(context.topology.slots().groups());
         let is_listing = scan.count.is_none();
@@ -139,8 +140,8 @@ impl Connection {
         while scan.group.0 <= groups && !is_ours(scan.group) {
             scan.next_group();
         }
-        if scan.is_vain || scan.group.0 > groups || scan.is_enough() {
-            let is_over = scan.is_vain || scan.group.0 > groups;
+        if scan.matches_nothing || scan.group.0 > groups || scan.is_enough() {
+            let is_over = scan.matches_nothing || scan.group.0 > groups;
             let start = || u64::from(context.topology.slots().slots_of(scan.group).start);
             let cursor = if is_over { 0 } else { start() << 32 | u64::from(scan.from) };
             return self.end_scan(context, seq, &scan, cursor);
@@ -153,7 +154,7 @@ impl Connection {
             (true, _) => ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO },
         };
         scan.asked += 1;
-        let looks = scan.count.map_or(LOOKS_MAX, |count| count - scan.found);
+        let looks = scan.count.map_or(EXAMINED_MAX, |count| count - scan.found);
         let mut request = context.take_buffer();
         AnyQuery::Scan { from: scan.from, looks, pattern: &scan.pattern, type_name: &scan.type_name }
             .encode(&mut request);
@@ -213,7 +214,7 @@ impl Connection {
             },
             _ => return self.fail_scan(context, seq, "BUSY a group could not be read, try again later"),
         }
-        self.scan_on(context, seq);
+        self.continue_scan(context, seq);
     }
 
     fn fail_scan<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq, text: &str) {

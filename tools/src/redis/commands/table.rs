@@ -363,14 +363,8 @@ const COMMANDS: &[Command] = &[
     Command::new(Id::Type, "type", 2, "generic", "Determine the type of a key")
         .flags(&["readonly", "fast"], &["@keyspace", "@read", "@fast"])
         .keys(1, 1, 1, &["RO"]),
-    Command::new(
-        Id::SlowLog,
-        "slowlog",
-        -2,
-        "server",
-        "GET, LEN and RESET: the log of slow commands",
-    )
-    .since("2.2.12"),
+    Command::new(Id::SlowLog, "slowlog", -2, "server", "GET, LEN and RESET: the log of slow commands")
+        .since("2.2.12"),
     Command::new(Id::Time, "time", 1, "server", "Get the server's time")
         .flags(&["loading", "stale", "fast"], &["@fast"])
         .since("2.6.0"),
@@ -382,16 +376,10 @@ const COMMANDS: &[Command] = &[
     script(Id::Eval(true, false), "evalsha", "2.6.0", "Run a script by its SHA-1 digest"),
     script(Id::Eval(false, true), "eval_ro", "7.0.0", "Run a read-only script"),
     script(Id::Eval(true, true), "evalsha_ro", "7.0.0", "Run a read-only script by its SHA-1 digest"),
-    Command::new(
-        Id::Script,
-        "script",
-        -2,
-        "scripting",
-        "LOAD, EXISTS and FLUSH: this node's script cache",
-    )
-    .flags(&["noscript"], &["@slow", "@scripting"])
-    .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
-    .since("2.6.0"),
+    Command::new(Id::Script, "script", -2, "scripting", "LOAD, EXISTS and FLUSH: this node's script cache")
+        .flags(&["noscript"], &["@slow", "@scripting"])
+        .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
+        .since("2.6.0"),
     transaction(Id::Multi, "multi", 1, "1.2.0", "Start a transaction"),
     transaction(Id::Exec, "exec", 1, "1.2.0", "Execute all commands of a transaction"),
     transaction(Id::Discard, "discard", 1, "2.0.0", "Discard a transaction"),
@@ -472,9 +460,15 @@ const COMMANDS: &[Command] = &[
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
     Command::new(Id::Echo, "echo", 2, "connection", "Echo the given string")
         .flags(ANY_STATE, FAST_CONNECTION),
-    Command::new(Id::Hello, "hello", -1, "connection", "Select the protocol and get information about the server")
-        .flags(FIRST_CONTACT, FAST_CONNECTION)
-        .since("6.0.0"),
+    Command::new(
+        Id::Hello,
+        "hello",
+        -1,
+        "connection",
+        "Select the protocol and get information about the server",
+    )
+    .flags(FIRST_CONTACT, FAST_CONNECTION)
+    .since("6.0.0"),
     Command::new(Id::Auth, "auth", -2, "connection", "Log in").flags(FIRST_CONTACT, FAST_CONNECTION),
     Command::new(Id::Acl, "acl", -2, "server", "WHOAMI, CAT, USERS, LIST and GETUSER: the accounts")
         .since("6.0.0"),
@@ -482,7 +476,8 @@ const COMMANDS: &[Command] = &[
         .flags(FIRST_CONTACT, FAST_CONNECTION),
     Command::new(Id::Select, "select", 2, "connection", "Change the selected database; only 0 exists")
         .flags(ANY_STATE, FAST_CONNECTION),
-    Command::new(Id::Client, "client", -2, "connection", "Inspect and manage client connections").since("2.4.0"),
+    Command::new(Id::Client, "client", -2, "connection", "Inspect and manage client connections")
+        .since("2.4.0"),
     Command::new(Id::Command, "command", -1, "server", "Describe the commands")
         .flags(&["loading", "stale"], &["@slow", "@connection"])
         .tips(&["nondeterministic_output_order"])
@@ -519,25 +514,25 @@ pub(crate) static ALL: LazyLock<Vec<Command>> =
     LazyLock::new(|| COMMANDS.iter().copied().chain(collections::commands()).collect());
 
 /// The number of buckets in [`INDEX`]. Up to twenty names share a first letter, but few also share the last.
-const DRAWERS: usize = 256;
+const BUCKETS: usize = 256;
 
-/// The commands by [`drawer`].
+/// The commands by [`bucket`].
 static INDEX: LazyLock<Vec<Vec<&'static Command>>> = LazyLock::new(|| {
-    let mut drawers = vec![Vec::new(); DRAWERS];
-    ALL.iter().for_each(|command| drawers[drawer(command.name.as_bytes())].push(command));
+    let mut drawers = vec![Vec::new(); BUCKETS];
+    ALL.iter().for_each(|command| drawers[bucket(command.name.as_bytes())].push(command));
     drawers
 });
 
 /// A case-insensitive hash of a command name.
-fn drawer(name: &[u8]) -> usize {
+fn bucket(name: &[u8]) -> usize {
     let letter = |letter: Option<&u8>| letter.map_or(0, |letter| usize::from(letter & 0x1f));
-    (letter(name.first()) * 31 + letter(name.last()) * 7 + name.len()) % DRAWERS
+    (letter(name.first()) * 31 + letter(name.last()) * 7 + name.len()) % BUCKETS
 }
 
 /// A command by its name, any case.
 pub(crate) fn find(name: &[u8]) -> Option<&'static Command> {
-    let drawer = &INDEX[drawer(name)];
-    drawer.iter().copied().find(|command| command.name.as_bytes().eq_ignore_ascii_case(name))
+    let bucket = &INDEX[bucket(name)];
+    bucket.iter().copied().find(|command| command.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
 /// The position of a command in [`ALL`].

@@ -156,17 +156,17 @@ fn a_pipeline_that_builds_long_values_is_refused_before_the_memory_is_looked_at_
     let mut fixture = Fixture::new(Limits { memory_bytes_max: 10_000_000, ..Limits::default() });
     let key = fixture.connect();
     fixture.send(key, "SETRANGE a 6000000 x\r\nSETRANGE b 6000000 x\r\nSETRANGE c 6000000 x\r\n");
-    assert_eq!(fixture.frontend.context.building.bytes(), 12_000_000);
+    assert_eq!(fixture.frontend.context.pending_growth.bytes(), 12_000_000);
     fixture.answer_all();
     let answers = fixture.received(key);
     assert!(answers.starts_with(":6000001\r\n:6000001\r\n-OOM"), "{answers}");
-    assert_eq!(fixture.frontend.context.building.bytes(), 0);
+    assert_eq!(fixture.frontend.context.pending_growth.bytes(), 0);
     // The value is built even if its client disconnects.
     fixture.send(key, "SETRANGE d 6000000 x\r\n");
     fixture.frontend.close(key);
-    assert_eq!(fixture.frontend.context.building.bytes(), 6_000_000);
+    assert_eq!(fixture.frontend.context.pending_growth.bytes(), 6_000_000);
     fixture.answer_all();
-    assert_eq!(fixture.frontend.context.building.bytes(), 0);
+    assert_eq!(fixture.frontend.context.pending_growth.bytes(), 0);
 }
 
 #[test]
@@ -354,6 +354,9 @@ fn status() -> NodeStatus {
         leaderless: 8,
         apply_lag: 5,
         commit_lag: 3,
+        held_back: 7,
+        appends_refused: 2,
+        reads_given_up: 1,
         applied: 1_000,
         ..CoreStatus::default()
     };
@@ -383,6 +386,9 @@ fn info_has_what_clients_look_for() {
     for line in [
         "# Server",
         "redis_mode:cluster",
+        "held_back:14",
+        "appends_refused:4",
+        "reads_given_up:2",
         "uptime_in_seconds:90000",
         "connected_clients:1",
         "used_memory:4096",

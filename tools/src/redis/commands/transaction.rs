@@ -18,7 +18,7 @@ use crate::redis::resp::request::Arguments;
 use crate::redis::resp::shape::ReplyShape;
 
 /// How far a transaction may grow values beyond its own size. Every member applies it without interruption.
-const BUILDS_MAX: u64 = 256 << 20;
+const GROWTH_MAX: u64 = 256 << 20;
 
 /// The approximate overhead of a queued command or a watched key.
 const KEPT_BYTES: usize = 64;
@@ -32,7 +32,7 @@ pub(crate) struct Transaction {
     shapes: Vec<ReplyShape>,
     charge: Option<Charge>,
     /// How far its commands may grow values beyond their own size.
-    builds: u64,
+    growth: u64,
     slot: Option<u16>,
     crosses_slots: bool,
     /// A command could not be queued, so none will be executed.
@@ -58,12 +58,12 @@ pub(crate) struct Watched {
 
 impl Watched {
     /// Whether a version lookup is outstanding. Later requests wait for it.
-    pub(crate) fn is_asking(&self) -> bool {
+    pub(crate) fn awaits_versions(&self) -> bool {
         !self.asked.is_empty()
     }
 
     /// Ends the version lookup, whether or not it succeeded.
-    pub(crate) fn stop_asking(&mut self) {
+    pub(crate) fn end_version_lookup(&mut self) {
         self.asked.clear();
     }
 }
@@ -123,7 +123,7 @@ impl Connection {
             return self.reply(context, |writer| writer.simple("QUEUED"));
         }
         let mut step = Vec::new();
-        transaction.builds += operation.builds();
+        transaction.growth += operation.growth();
         match operation {
             EngineRequest::Write(command) => command.encode_timed(&mut step),
             EngineRequest::Read(query) => query.encode(&mut step),
@@ -156,7 +156,7 @@ impl Connection {
             return self.cross_slot(context);
         }
         let limit = context.limits.memory_bytes_max;
-        if transaction.builds > BUILDS_MAX || limit > 0 && context.memory_bytes + transaction.builds > limit {
+        if transaction.growth > GROWTH_MAX || limit > 0 && context.memory_bytes + transaction.growth > limit {
             return self.error(context, OUT_OF_MEMORY);
         }
         let steps: Vec<&[u8]> = transaction.steps.iter().map(Vec::as_slice).collect();
@@ -197,7 +197,7 @@ impl Connection {
         let is_refused =
             self.pipeline.newest_first().next().is_none_or(|(_, last)| last.shape != ReplyShape::Watch);
         if is_refused {
-            self.watched.stop_asking();
+            self.watched.end_version_lookup();
         }
     }
 
@@ -226,10 +226,7 @@ fn keep<B: Backend>(
         ));
     }
     if context.collected.bytes() + more as u64 > sum_max {
-        return Err(
-            "BUSY too many open transactions (clients.unread_bytes_sum_max), try again later"
-                .into(),
-        );
+        return Err("BUSY too many open transactions (clients.unread_bytes_sum_max), try again later".into());
     }
     charge.set(bytes);
     Ok(())

@@ -97,7 +97,7 @@ impl Connection {
                 context.admin_wanted.push((self.key, seq, request));
             }
             BarrierKind::DbSize => self.count_keys(context, seq),
-            BarrierKind::Scan => self.scan_on(context, seq),
+            BarrierKind::Scan => self.continue_scan(context, seq),
             BarrierKind::Flush => {
                 let groups = self.flush_groups(context, seq);
                 self.await_groups(context, groups);

@@ -71,7 +71,7 @@ impl Output {
     }
 
     /// Doubles the pause threshold of a stalled client. Returns false if it has not stalled yet.
-    pub(crate) fn yield_to_stall(&mut self, now: Moment) -> bool {
+    pub(crate) fn raise_limit_if_stalled(&mut self, now: Moment) -> bool {
         let has_stalled = now >= self.moved_at.after(STALL);
         if has_stalled {
             self.moved_at = now;

@@ -67,7 +67,7 @@ impl EngineRequest<'_> {
     }
 
     /// How far the command may grow a value beyond the command's own size.
-    pub(crate) fn builds(&self) -> u64 {
+    pub(crate) fn growth(&self) -> u64 {
         match *self {
             EngineRequest::Write(AnyCommand::SetRange { offset, .. }) => offset.min(KEY_BYTES_MAX as u64),
             _ => 0,
@@ -194,15 +194,15 @@ impl Connection {
         pending.shapes = shapes;
         (pending.since, pending.command) = (now, self.command);
         self.await_values(pending.values);
-        let (has_time, builds) = (context.has_time(), operation.builds());
+        let (has_time, growth) = (context.has_time(), operation.growth());
         let seq = self.pipeline.push_encoded(pending, |out| match operation {
             EngineRequest::Write(command) if has_time => command.encode_timed(out),
             EngineRequest::Write(command) => command.encode(out),
             EngineRequest::Read(query) => query.encode(out),
             EngineRequest::Script { request, .. } => out.extend_from_slice(request),
         });
-        if builds > 0 {
-            self.building.insert(seq, context.building.charge(builds));
+        if growth > 0 {
+            self.pending_growth.insert(seq, context.pending_growth.charge(growth));
         }
         if takes && (kind == RequestKind::StaleRead || owner == Owner::Here) {
             return self.send(context, seq);
@@ -237,8 +237,8 @@ impl Connection {
             RequestKind::Barrier => self.on_barrier_answer(context, result, reply),
             RequestKind::StaleRead => {
                 // A node that is not a member of the group can only redirect to its leader.
-                let is_stranger = matches!(result, Err(Error::NotLeader { .. }));
-                match if is_stranger { context.owner_of(group) } else { Owner::Unknown } {
+                let is_non_member = matches!(result, Err(Error::NotLeader { .. }));
+                match if is_non_member { context.owner_of(group) } else { Owner::Unknown } {
                     Owner::There(leader) => {
                         let text = moved(context, slot, leader);
                         self.answer(context, seq, false, |writer| writer.error(text));
@@ -349,7 +349,7 @@ impl Connection {
     pub(crate) fn drop_held<B: Backend>(&mut self, context: &mut CoreContext<B>) {
         for queue in 0..QUEUES {
             while self.queues[queue].held > 0 {
-                self.unhold(context, queue);
+                self.pop_held(context, queue);
             }
             self.queues[queue] = OrderedQueue::default();
         }
@@ -399,12 +399,12 @@ impl Connection {
             }
             match context.owner_of(head.group) {
                 Owner::Here => {
-                    let seq = self.unhold(context, index);
+                    let seq = self.pop_held(context, index);
                     self.send(context, seq);
                 }
                 Owner::There(leader) => {
                     let text = moved(context, head.slot, leader);
-                    let seq = self.unhold(context, index);
+                    let seq = self.pop_held(context, index);
                     self.answer(context, seq, false, |writer| writer.error(text));
                 }
                 Owner::Unknown if self.has_hung_up => self.refuse_first(context, index),
@@ -557,13 +557,13 @@ impl Connection {
 
     /// Fails the head of the queue, which was never appended.
     fn refuse_first<B: Backend>(&mut self, context: &mut CoreContext<B>, index: usize) {
-        let seq = self.unhold(context, index);
+        let seq = self.pop_held(context, index);
         let text = refusal(context, self.pipeline.expect(seq).reason);
         self.answer(context, seq, false, |writer| writer.error(text));
     }
 
     /// Pops the head of the queue.
-    fn unhold<B: Backend>(&mut self, context: &mut CoreContext<B>, index: usize) -> Seq {
+    fn pop_held<B: Backend>(&mut self, context: &mut CoreContext<B>, index: usize) -> Seq {
         let queue = &mut self.queues[index];
         let seq = queue.head;
         let pending = self.pipeline.expect(seq);

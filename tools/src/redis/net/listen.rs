@@ -13,12 +13,12 @@ use crate::redis::config::FrontDoorError;
 const BACKLOG: i32 = 4_096;
 
 /// A killed process's sockets stay bound briefly, until the kernel has cancelled its pending operations.
-const PATIENCE: Duration = Duration::from_secs(2);
+const BIND_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(50);
 
 /// Like [`listen_exclusively`], but waits briefly for an address in use, since a node is often restarted immediately.
 pub(crate) fn listen_with_retry(address: SocketAddr) -> Result<TcpListener, FrontDoorError> {
-    let mut tries = PATIENCE.as_millis() / RETRY.as_millis();
+    let mut tries = BIND_TIMEOUT.as_millis() / RETRY.as_millis();
     loop {
         match listen_exclusively(address) {
             Err(FrontDoorError::Listen { error, .. })

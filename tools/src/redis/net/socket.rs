@@ -58,7 +58,7 @@ pub(crate) fn send_now(stream: &TcpStream, bytes: &[u8]) -> Poll<io::Result<usiz
 
 /// Whether the client is connected. A full close can be told from a half-close only after sending something.
 pub(crate) fn presence(stream: &TcpStream) -> Presence {
-    let state = look(stream, PollFlags::RDHUP);
+    let state = poll_now(stream, PollFlags::RDHUP);
     if state.intersects(PollFlags::HUP | PollFlags::ERR) {
         Presence::Gone
     } else if state.contains(PollFlags::RDHUP) {
@@ -70,11 +70,11 @@ pub(crate) fn presence(stream: &TcpStream) -> Presence {
 
 /// Whether there is something to read.
 pub(crate) fn has_input(stream: &TcpStream) -> bool {
-    look(stream, PollFlags::IN).contains(PollFlags::IN)
+    poll_now(stream, PollFlags::IN).contains(PollFlags::IN)
 }
 
 /// Polls for `flags`, errors and hang-up without blocking.
-fn look(stream: &TcpStream, flags: PollFlags) -> PollFlags {
+fn poll_now(stream: &TcpStream, flags: PollFlags) -> PollFlags {
     with(stream, |fd| {
         let mut asked = [PollFd::new(&fd, flags)];
         let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };

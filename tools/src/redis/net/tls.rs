@@ -123,9 +123,10 @@ impl Server {
             pending_bytes: 0,
         }));
         // The first requests often arrive with the end of the handshake.
-        let goes_on = state.frontend.on_transport(now, key, Transport::Tls) && state.on_records(now, key, 0);
+        let continues =
+            state.frontend.on_transport(now, key, Transport::Tls) && state.on_records(now, key, 0);
         state.flush(now);
-        goes_on
+        continues
     }
 }
 

@@ -22,7 +22,7 @@ pub(crate) enum ReplyShape {
     /// Milliseconds converted to seconds. Negative numbers are unchanged.
     Seconds,
     /// Whether an expiry was removed, on a cluster level where keys have none.
-    EndRemoved,
+    ExpiryRemoved,
     /// OK, regardless of the result.
     Done,
     /// Names, each followed by its value.
@@ -77,7 +77,7 @@ impl ReplyShape {
             (ReplyShape::Seconds, Reply::Integer(millis @ 0..)) => {
                 writer.integer(millis.saturating_add(500) / 1_000)
             }
-            (ReplyShape::EndRemoved, Reply::Integer(_)) => writer.integer(0),
+            (ReplyShape::ExpiryRemoved, Reply::Integer(_)) => writer.integer(0),
             (ReplyShape::Done, Reply::Integer(_)) | (ReplyShape::Watch, Reply::Value(_)) => {
                 writer.simple("OK")
             }

@@ -141,7 +141,7 @@ impl Calls<'_, '_> {
             let mut reply = Vec::new();
             if is_write {
                 self.draft.command(&keys, &body, &mut reply);
-                self.steps.extend(lasting(command.id, &keys, body, &reply));
+                self.steps.extend(log_form(command.id, &keys, body, &reply));
             } else {
                 self.draft.query(&keys, &body, &mut reply);
             }
@@ -152,7 +152,7 @@ impl Calls<'_, '_> {
 }
 
 /// The log form of an executed command, rewritten so that it has the same effect whenever it is applied.
-fn lasting(id: Id, keys: &[&[u8]], body: Vec<u8>, reply: &[u8]) -> Option<Vec<u8>> {
+fn log_form(id: Id, keys: &[&[u8]], body: Vec<u8>, reply: &[u8]) -> Option<Vec<u8>> {
     let reply = Reply::decode(reply).ok()?;
     if matches!(reply, Reply::Failed(_)) {
         return None;

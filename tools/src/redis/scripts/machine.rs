@@ -69,7 +69,7 @@ impl StateMachine for Machine {
     }
 
     fn query_cost(&self, request: &[u8]) -> u64 {
-        if ScriptRequest::is_one(request) { SCRIPT_COST_BYTES } else { self.kv.query_cost(request) }
+        if ScriptRequest::is_script(request) { SCRIPT_COST_BYTES } else { self.kv.query_cost(request) }
     }
 
     fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {

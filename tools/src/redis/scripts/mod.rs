@@ -59,10 +59,8 @@ impl Connection {
         arguments: Arguments<'_>,
     ) {
         if self.transaction.is_some() {
-            return self.error(
-                context,
-                "ERR scripts are not allowed in a transaction: a script is already atomic",
-            );
+            return self
+                .error(context, "ERR scripts are not allowed in a transaction: a script is already atomic");
         }
         let rest = arguments.len() - 3;
         let keys = match decimal(arguments.get(2)) {
@@ -137,8 +135,9 @@ impl Connection {
         if pending.shape == ReplyShape::Script {
             let Some((payload, told)) = Outcome::decode(reply) else {
                 // The state machine does not support scripts.
-                return self
-                    .answer(context, seq, true, |writer| writer.error("ERR this node does not support scripts"));
+                return self.answer(context, seq, true, |writer| {
+                    writer.error("ERR this node does not support scripts")
+                });
             };
             if payload.is_empty() {
                 return self.answer(context, seq, true, |writer| writer.encoded(told));

@@ -51,13 +51,13 @@ pub(super) struct Matcher<'a, C> {
     level: usize,
     depth: usize,
     /// Called for each step; false ends the search.
-    goes_on: C,
+    continues: C,
 }
 
 impl<'a, C: FnMut() -> bool> Matcher<'a, C> {
-    pub(super) fn new(text: &'a [u8], pattern: &'a [u8], goes_on: C) -> Matcher<'a, C> {
+    pub(super) fn new(text: &'a [u8], pattern: &'a [u8], continues: C) -> Matcher<'a, C> {
         let captures = [Capture::Open(0); CAPTURES_MAX];
-        Matcher { text, pattern, captures, level: 0, depth: 0, goes_on }
+        Matcher { text, pattern, captures, level: 0, depth: 0, continues }
     }
 
     /// The end of the match that begins at `start`.
@@ -88,7 +88,7 @@ impl<'a, C: FnMut() -> bool> Matcher<'a, C> {
             return Err(PatternError::TooComplex);
         }
         let found = loop {
-            if !(self.goes_on)() {
+            if !(self.continues)() {
                 return Err(PatternError::TimeIsOver);
             }
             let next = self.pattern.get(item + 1).copied();
@@ -182,7 +182,7 @@ impl<'a, C: FnMut() -> bool> Matcher<'a, C> {
         let mut count = 0;
         while self.fits(at + count, item, end) {
             count += 1;
-            if !(self.goes_on)() {
+            if !(self.continues)() {
                 return Err(PatternError::TimeIsOver);
             }
         }
@@ -217,7 +217,7 @@ impl<'a, C: FnMut() -> bool> Matcher<'a, C> {
         }
         let mut depth = 1;
         for (n, byte) in self.text[at + 1..].iter().enumerate() {
-            if !(self.goes_on)() {
+            if !(self.continues)() {
                 return Err(PatternError::TimeIsOver);
             }
             if *byte == close {

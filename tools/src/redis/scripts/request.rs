@@ -72,7 +72,7 @@ impl<'a> ScriptRequest<'a> {
     }
 
     /// Whether a query is a script request, without decoding it.
-    pub(super) fn is_one(bytes: &[u8]) -> bool {
+    pub(super) fn is_script(bytes: &[u8]) -> bool {
         bytes.first() == Some(&TAG)
     }
 }

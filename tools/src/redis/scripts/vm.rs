@@ -115,10 +115,10 @@ impl Vm {
         let is_short_of_memory = self.lua.used_memory() > MEMORY_BYTES_MAX / 4;
         let mut reply = Vec::new();
         let mut writer = Writer::new(&mut reply, request.protocol);
-        let told = returned.and_then(|value| values::write(&mut writer, &self.clock, &value));
+        let converted = returned.and_then(|value| values::write(&mut writer, &self.clock, &value));
         let saw_expired = calls.draft.saw_expired();
         let mut payload = Vec::new();
-        match told {
+        match converted {
             Ok(()) if !calls.steps.is_empty() => {
                 let watched: Vec<(&[u8], u64)> = calls.draft.watched().collect();
                 let steps: Vec<&[u8]> = calls.steps.iter().map(Vec::as_slice).collect();
@@ -148,7 +148,7 @@ fn guard(lua: &Lua, clock: &Rc<Clock>) -> Result<()> {
             return Err(time_is_over());
         }
         // A command's error is a table with the reason, as in Redis.
-        let told = caught.into_iter().map(|value| match value {
+        let converted = caught.into_iter().map(|value| match value {
             Value::Error(error) => {
                 let table = lua.create_table()?;
                 table.raw_set("err", first_line(&error))?;
@@ -156,7 +156,7 @@ fn guard(lua: &Lua, clock: &Rc<Clock>) -> Result<()> {
             }
             value => Ok(value),
         });
-        told.collect::<Result<MultiValue>>()
+        converted.collect::<Result<MultiValue>>()
     })?;
     let wrap: Function = lua
         .load("local call, check = ... return function(...) return check(call(...)) end")
@@ -384,7 +384,9 @@ fn first_line(error: &Error) -> String {
     let text = match error {
         Error::RuntimeError(text) => text.clone(),
         Error::SyntaxError { message, .. } => message.clone(),
-        Error::MemoryError(_) => format!("scripts exceeded their memory limit of {MEMORY_BYTES_MAX} bytes per core"),
+        Error::MemoryError(_) => {
+            format!("scripts exceeded their memory limit of {MEMORY_BYTES_MAX} bytes per core")
+        }
         other => other.to_string(),
     };
     text.lines().next().unwrap_or_default().to_owned()
