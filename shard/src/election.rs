@@ -418,7 +418,7 @@ impl Group {
         self.deadline = env.now.after(Duration::from_nanos(delay)).max(self.cold.may_vote_from);
     }
 
-    /// Draws the deadline for a group that has just lost its leader or regained contact. An election base has
+    /// Draws the deadline for a group that has just lost its leader or regained contact. `election_base` has
     /// already passed in silence, so only the random part remains. The preferred leader campaigns almost at
     /// once.
     pub(crate) fn arm_first_campaign<S: Sink>(&mut self, env: &mut Env<'_, S>) {

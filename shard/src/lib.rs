@@ -66,7 +66,7 @@
 //!     }
 //!     // 3. Flush.
 //!     group.flush(env);
-//!     // 4. Once the writes are durable, report them and send the parked messages.
+//!     // 4. Once the writes are durable, report them and send the deferred messages.
 //!     if let Some((epoch, last)) = env.sink.unsynced_entries.take() {
 //!         group.on_durable(env, epoch, last);
 //!     }
@@ -101,13 +101,13 @@
 //!      ([`Sink::append_membership`]) and accepted entries ([`Proposed`], [`Accepted`]) to one log, in step
 //!      order. The first entry of a write replaces the log from its index on. Keep the payloads where
 //!      [`Sink::fit`] can find them.
-//!    - *Send* immediate messages at any time. *Park* the others until all writes up to and including their
+//!    - *Send* immediate messages at any time. *Defer* the others until all writes up to and including their
 //!      step are durable. [`Sink`] says which are which.
 //! 3. **Flush.** Call [`Group::flush`] once per turn for each group that received a proposal, a read or a
 //!    membership change ([`Group::change_membership`]).
 //! 4. **Report durable writes.** Call [`Group::on_durable`] with the epoch and last index of the latest durable
 //!    entries, and [`Group::on_vote_durable`] if [`Sink::own_vote_written`] asked for it. Send the messages that
-//!    were parked on those writes.
+//!    were waiting for those writes.
 //! 5. **Apply** entries up to [`Group::applicable`], which may advance after [`Sink::committed`] and
 //!    [`Group::on_durable`]. Then call [`Group::on_applied`]. Remember the last *applied* configuration and its
 //!    index: a snapshot must carry them for [`Start::join`].

@@ -35,7 +35,7 @@ pub(crate) mod places {
 
 /// Receives the outputs of a group's step, in order.
 ///
-/// Methods with a `to` route send messages. **Immediate** messages may be sent at once. **Parked** messages
+/// Methods with a `to` route send messages. **Immediate** messages may be sent at once. **Deferred** messages
 /// acknowledge state, so they must wait until all log writes so far, including this step's, are durable.
 ///
 /// The caller knows which group it is stepping. A sink is usually a short-lived borrow of the core's
@@ -45,14 +45,14 @@ pub trait Sink {
     fn append(&mut self, to: Route, message: Append);
     /// Immediate.
     fn heartbeat(&mut self, to: Route, message: Heartbeat);
-    /// Parked if the group changed its hard state in a write that is not durable yet; the caller may simply
-    /// park it always.
+    /// Deferred if the group changed its hard state in a write that is not durable yet; the caller may simply
+    /// defer it always.
     fn heartbeat_reply(&mut self, to: Route, message: HeartbeatReply);
-    /// Parked.
+    /// Deferred.
     fn append_reply(&mut self, to: Route, message: AppendReply);
-    /// Parked, unless it is a pre-vote.
+    /// Deferred, unless it is a pre-vote.
     fn vote_request(&mut self, to: Route, message: VoteRequest);
-    /// Parked, unless it answers a pre-vote.
+    /// Deferred, unless it answers a pre-vote.
     fn vote_reply(&mut self, to: Route, message: VoteReply);
     /// Immediate.
     fn timeout_now(&mut self, to: Route, message: TimeoutNow);
@@ -61,7 +61,7 @@ pub trait Sink {
     fn term_query(&mut self, to: Route, message: TermQuery) {
         let _ = (to, message);
     }
-    /// Parked. Dropped by default.
+    /// Deferred. Dropped by default.
     fn term_report(&mut self, to: Route, message: TermReport) {
         let _ = (to, message);
     }

@@ -28,7 +28,7 @@
 //!    [`SnapshotDecision::Replace`] discards all entries, including later ones: the next is `index + 1`, and
 //!    a restart must not bring the old ones back.
 //! 3. Swap the state, the sessions and the last applied configuration before applying anything else.
-//! 4. The reply from step 2 is **parked** as usual, so send it once the log is durable.
+//! 4. The reply from step 2 is **deferred** as usual, so send it once the log is durable.
 //!
 //! After a crash, [`Start::join`] works out how far this got. If the snapshot is ahead of the log or
 //! conflicts with it, step 1 completed, and the log is updated as in step 2.

@@ -192,8 +192,8 @@ pub enum Error {
     #[error("the session entry has an unsupported format version; nothing was executed")]
     SessionFormat,
     /// The group's log is damaged on this node, and there is no leader to repair it from; nothing was
-    /// appended. The error clears once the group has a leader. It persists if a majority of the copies are
-    /// damaged.
+    /// appended. The error clears once the group has a leader. It may persist if a majority of the copies
+    /// are damaged.
     #[error(
         "the group's log is damaged on this node and it has no leader; nothing was appended. Check the \
          group's status on every node: if a majority of the copies are damaged, restore a backup"

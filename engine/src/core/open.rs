@@ -203,8 +203,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 }
 
-/// The first release emptied removed members without recording where their logs had ended. Until a leader has told them what is
-/// committed, they must not vote for a candidate that may lack entries.
+/// The first release emptied removed members without recording where their logs had ended. Until a leader reports its commit
+/// index, they must not vote for a candidate that may lack entries.
 fn floor_after_legacy_removal(term: Term) -> LogEnd {
     LogEnd { term, index: LogIndex(u64::MAX) }
 }

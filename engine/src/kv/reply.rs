@@ -1,5 +1,7 @@
-//! Reply encoding: a tag byte followed by its data. Replies have no version, because they are not stored and
-//! the same program encodes and decodes them.
+//! Reply encoding: a tag byte followed by its data.
+//!
+//! Replies have no version, but they are stored: a session table keeps them to answer retries, and is part of
+//! each snapshot. Another release may therefore decode them, so existing tags and failure codes must not change.
 
 use super::encoding::Malformed;
 

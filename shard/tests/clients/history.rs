@@ -55,7 +55,7 @@ impl Expected {
 #[derive(Default)]
 pub struct Recorded {
     actions: Vec<(usize, Action<Op>)>,
-    /// By operation: its process. A process has one operation at a time; a client whose operation is abandoned goes on as
+    /// By operation: its process. A process has one operation at a time; a client whose operation is abandoned continues as
     /// another process.
     processes: Vec<usize>,
     /// By client: the process that it is now.

@@ -33,8 +33,10 @@ pub(crate) enum LocalNotice {
 /// A message that a step has deferred.
 #[derive(Clone, Debug)]
 pub(crate) struct Deferred {
+    /// The write that it waits for; `u64::MAX` until its step ends.
     pub(crate) ticket: Ticket,
     pub(crate) slot: u32,
+    /// The `history` of the message's address: the group's creation id, combined with replica numbers if it uses them.
     pub(crate) history: u32,
     /// The connection it was meant for.
     pub(crate) connection: u32,
@@ -42,7 +44,7 @@ pub(crate) struct Deferred {
     pub(crate) body: DeferredBody,
 }
 
-/// The most deferred messages. Further ones are dropped, as on a lossy network, and the peers retry. The limit matters while the
+/// The maximum number of deferred messages. Further ones are dropped, as on a lossy network, and the peers retry. The limit matters while the
 /// disk is full: peers keep sending, and no deferred reply can leave.
 const DEFERRED_MAX: usize = 1 << 17;
 

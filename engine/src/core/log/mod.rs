@@ -1,6 +1,6 @@
 //! The log of a core's groups: the write-ahead log, the entry cache in front of it, and everything that waits for either.
 //!
-//! The core changes the write-ahead log only through the verbs of [`Log`], which are here and in `write`, `read`, `space` and `streams`.
+//! The core changes the write-ahead log only through the methods of [`Log`], which are here and in `write`, `read`, `space` and `streams`.
 
 pub(super) mod awaiting_durable;
 pub(super) mod cache;

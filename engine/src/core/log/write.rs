@@ -72,7 +72,7 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// Forgets a group's entries from `index` on, because they are being replaced.
+    /// Drops a group's cached entries from `index` on, because they are being replaced. Writes nothing to the log.
     #[inline]
     pub(crate) fn truncate(&mut self, groups: &mut Groups, slot: u32, index: LogIndex) {
         self.cache.truncate(&mut groups[slot].window, index.0);

@@ -15,7 +15,7 @@ use crate::wire::EntryKind;
 const ENTRY_BYTES_KEPT: usize = 64 << 10;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Proposes a payload, first stamping it with the time if it has a field for that.
+    /// Proposes a payload, first stamping it with the time if the state machine reserves a field for it.
     pub(in crate::core) fn on_payload(&mut self, port: PortId, token: u64, slot: Slot, payload: &[u8]) {
         let Some(place) = self.machine.time_at(payload) else {
             return self.on_propose(port, token, slot, (EntryKind::Payload, payload));

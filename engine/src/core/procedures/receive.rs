@@ -106,7 +106,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Handles the requests in a frame.
+    /// Handles the requests in a frame, and the replies to fetches and term queries.
     fn on_requests(&mut self, link: usize, frame: &FrameView<'_>) {
         let from = self.parts.peers[link].node();
         for (to, message) in frame.vote_requests() {

@@ -20,7 +20,7 @@ const CHUNKS_READY_MAX: u64 = 2;
 // The following times are in heartbeat intervals.
 /// After this long without progress, the receiver is asked for its position.
 pub(super) const ASK_AFTER: u32 = 10;
-/// How often the group is told that its transfer is still running or queued.
+/// How often the group is notified that its transfer is still running or queued.
 pub(super) const REPORT_AFTER: u32 = 50;
 /// A transfer fails if the receiver is silent for this long.
 pub(super) const SILENCE_MAX: u32 = 100;
