@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use logdrive_wal::{FaultKind, Options, SimDisk, SimOptions, SimPlatter, StreamId, Wal};
+use logdrive_wal::{Fault, FaultKind, OpKind, Options, SimDisk, SimOptions, SimPlatter, StreamId, Wal};
 
 use crate::common::{Told, batches, header, payload, settle, small};
 
@@ -89,4 +89,80 @@ fn a_recycled_file_with_a_garbage_header_is_not_foreign() {
     });
     let (_, told) = open(&wal.into_disk().power_loss());
     assert!(told.is_calm() && told.streams.entries[&1].keys().copied().eq(21..=last.unwrap()));
+}
+
+/// The log starts an empty segment in the file of the failed move, and a mark names it before it has a header.
+#[test]
+fn a_tail_move_that_found_the_disk_full_does_not_replace_the_original() {
+    for sectors in [0xff, 0xff_00ff] {
+        let mut wal = new_log(small());
+        append(&mut wal, 1..=3, 0);
+        let platter = wal.disk().platter();
+        wal.close(0).unwrap();
+        let torn = FaultKind::Torn { sectors, errno: libc::ENOSPC };
+        for (times, what) in [(1, torn), (u32::MAX, FaultKind::Errno(libc::ENOSPC))] {
+            let name_contains = ".seg".to_owned();
+            platter.inject(Fault { name_contains, times, ..Fault::next(OpKind::Write, what) });
+        }
+        let (mut wal, _) = open(&platter);
+        wal.submit(2_000_000_000);
+        wal.poll(2_000_000_000);
+        assert_eq!(wal.stats().marks, 1);
+        wal.into_disk().power_loss().clear_faults();
+        let (wal, told) = open(&platter);
+        assert!(told.streams.entries[&1].keys().copied().eq(1..=3), "{:?}", told.damaged);
+        assert!(told.is_calm() && wal.recovered().damage.is_empty());
+    }
+}
+
+/// Flips a bit in the next read of a file, after `skip` good ones.
+fn misread(platter: &SimPlatter, name: &str, skip: u32) {
+    let fault = Fault::at(OpKind::Read, skip, FaultKind::Flip { at: 20, mask: 1 });
+    platter.inject(Fault { name_contains: name.to_owned(), ..fault });
+}
+
+#[test]
+fn a_misread_header_does_not_give_the_log_a_second_id() {
+    let mut wal = new_log(small());
+    append(&mut wal, 1..=3, 0);
+    assert_eq!(wal.stats().marks, 0);
+    let platter = wal.into_disk().power_loss();
+    misread(&platter, &batches(&platter)[0].0, 0);
+    // A new id would be derived from the time.
+    let wal = Wal::open(platter.open().unwrap(), small(), 77, &mut Told::default()).unwrap();
+    let (_, told) = open(&wal.into_disk().power_loss());
+    assert!(told.is_calm() && told.streams.entries[&1].keys().copied().eq(1..=3));
+}
+
+#[test]
+fn a_misread_mark_still_attests_the_last_batch() {
+    for slot in 0..2 {
+        let mut wal = new_log(small());
+        append(&mut wal, 1..=3, 0);
+        let platter = wal.disk().platter();
+        wal.close(0).unwrap();
+        let (name, offset, _) = batches(&platter).pop().unwrap();
+        platter.damage(&name, offset, FaultKind::Lost);
+        misread(&platter, "wal.marks", slot);
+        assert_eq!(open(&platter).1.damaged, [(1, 3, 3)]);
+    }
+}
+
+#[test]
+fn a_state_that_is_both_salvaged_and_listed_does_not_hide_the_loss_of_another() {
+    let mut wal = new_log(small());
+    for (stream, state) in [(7, b"old"), (7, b"new"), (8, b"any")] {
+        let slot = wal.stream(StreamId(stream));
+        wal.put_state(slot, state).unwrap();
+        settle(&mut wal, &mut 0);
+    }
+    append(&mut wal, 1..=3, 10_000);
+    let platter = wal.into_disk().power_loss();
+    let batches = batches(&platter);
+    platter.damage(&batches[1].0, batches[1].1, FaultKind::Lost);
+    // The batch header and the directory's checksum.
+    platter.overwrite(&batches[2].0, batches[2].1, &[0; 68]);
+    let (_, told) = open(&platter);
+    assert_eq!(told.streams.states[&8], b"any");
+    assert!(told.in_doubt.contains(&7), "{:?}", told.in_doubt);
 }

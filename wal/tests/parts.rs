@@ -484,3 +484,66 @@ fn owners_that_stop_a_little_before_the_end_are_asked_in_time() {
         }
     }
 }
+
+/// The moved records outlive their originals, and no trim record lists the stream once it is empty.
+#[test]
+fn moved_entries_that_were_replaced_are_not_reported_as_lost() {
+    let options = Options { budget_bytes: 12 * SEGMENT, rewrite_bytes_max: 0, ..smallest() };
+    let (mut wal, platter) = new_log(&options);
+    let (mut model, mut now) = (Streams::default(), 0);
+    for index in 1..=40 {
+        append(&mut wal, &mut model, LARGE, index, 2500).unwrap();
+        turn(&mut wal, &mut now);
+    }
+    let (large, hot) = (wal.stream(StreamId(LARGE)), wal.stream(StreamId(HOT)));
+    let mut index = 0;
+    while wal.moved_entries() < 40 {
+        index += 1;
+        assert!(index < 1000, "{:?}", wal.stats());
+        append(&mut wal, &mut model, HOT, index, 3000).unwrap();
+        // Keep the newest segments, so that they are freed one at a time.
+        wal.compact(hot, index.saturating_sub(15)).unwrap();
+        turn(&mut wal, &mut now);
+    }
+    append(&mut wal, &mut model, LARGE, 2, 10).unwrap();
+    wal.compact(large, 2).unwrap();
+    for index in index + 1..index + 30 {
+        append(&mut wal, &mut model, HOT, index, 3000).unwrap();
+        wal.compact(hot, index - 15).unwrap();
+        turn(&mut wal, &mut now);
+        let mut told = Told::default();
+        Wal::open(platter.copy(0).open().unwrap(), options.clone(), 0, &mut told).unwrap();
+        assert!(told.is_calm(), "{:?}", told.damaged);
+    }
+}
+
+#[test]
+fn a_moved_entry_in_a_damaged_batch_is_reported_if_the_trim_record_is_damaged_too() {
+    let options = Options { rewrite_bytes_max: 0, ..smallest() };
+    let (mut wal, platter) = new_log(&options);
+    let (mut model, mut now) = (Streams::default(), 0);
+    append(&mut wal, &mut model, LARGE, 1, 0).unwrap();
+    let slot = wal.stream(StreamId(LARGE));
+    wal.append(slot, header(2), b"needle").unwrap();
+    wal.compact(slot, 1).unwrap();
+    while wal.stats().segments_recycled == 0 {
+        overwrite(&mut wal, &mut model, 3000, &mut now);
+    }
+    assert_eq!(wal.moved_entries(), 1);
+    wal.close(now).unwrap();
+    platter.remove("wal-0000000000000001.seg");
+    for is_salvaged in [true, false] {
+        let copy = platter.copy(0);
+        for (name, offset, len) in batches(&copy) {
+            let file = copy.read_file(&name).unwrap();
+            let batch = &file[offset as usize..][..len as usize];
+            copy.flip(&name, offset + 26, 1);
+            if !is_salvaged && let Some(at) = batch.windows(6).position(|bytes| bytes == b"needle") {
+                copy.flip(&name, offset + at as u64, 1);
+            }
+        }
+        let mut told = Told::default();
+        Wal::open(copy.open().unwrap(), options.clone(), 0, &mut told).unwrap();
+        assert!(told.damaged.contains(&(LARGE, 2, u64::MAX)), "{is_salvaged}: {:?}", told.damaged);
+    }
+}

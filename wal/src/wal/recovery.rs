@@ -235,6 +235,13 @@ fn read_head<D: Disk>(disk: &mut D, file: FileId) -> Result<(HeaderBlock, Option
             let Some(buffer) = read.buffer else { unreachable!("a read returns its buffer") };
             let head = SegmentHeader::decode(buffer.as_slice());
             disk.recycle(buffer);
+            if matches!(head, HeaderBlock::Damaged { .. } | HeaderBlock::Foreign) {
+                // Rule out a bad read. Before the first mark, this may be the only record of the log's id.
+                let reread = SegmentHeader::decode(&read_past_errors(disk, file, 0, BLOCK)?);
+                if let HeaderBlock::Header(_) = reread {
+                    return Ok((reread, None));
+                }
+            }
             Ok((head, None))
         }
         Err(error) if error.is_unreadable() => {

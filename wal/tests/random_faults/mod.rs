@@ -396,3 +396,12 @@ fn random_faults_cause_no_silent_loss_no_false_damage_and_no_stuck_log() {
         assert!(result.is_ok(), "replay with LOGDRIVE_SEED={seed}");
     }
 }
+
+/// These seeds must be found again whenever the workload changes.
+#[test]
+fn seeds_that_found_bugs_pass() {
+    // A torn seal before a segment that has a batch.
+    Run::new(23).run();
+    // A rewrite's end record after an abandoned begin record.
+    Run::new(675).run();
+}

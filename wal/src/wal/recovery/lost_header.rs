@@ -106,8 +106,7 @@ pub(super) fn forget_copies<D: Disk>(
     marks: &FoundMarks,
 ) -> Result<(), DiskError> {
     let successors = segments.iter().filter_map(SegmentFile::header).map(|h| (h.predecessor, h.durable_end));
-    let mark = marks.newest.as_ref().map(|mark| (mark.segment_id, mark.durable_end));
-    let in_use: Vec<(SegmentId, Lsn)> = successors.chain(mark).collect();
+    let in_use: Vec<(SegmentId, Lsn)> = successors.collect();
     for number in 0..segments.len() {
         let (earlier, copy) = (&segments[..number], &segments[number]);
         let Some(SegmentHeader { start, .. }) = copy.rebuilt else { continue };
@@ -116,11 +115,35 @@ pub(super) fn forget_copies<D: Disk>(
             continue;
         };
         let is_named = in_use.iter().any(|&(id, durable_end)| id == copy.segment_id && durable_end > start);
-        if !is_named && !has_new_batch(disk, copy, start, original)? {
+        if !is_named
+            && !is_marked(disk, earlier, copy, start, marks)?
+            && !has_new_batch(disk, copy, start, original)?
+        {
             segments[number].rebuilt = None;
         }
     }
     Ok(())
+}
+
+/// Whether the newest mark shows that the log used `copy`. Naming it is not enough: if a move finds the disk
+/// full, the log starts an empty segment in the same file, and marks name it even before it has a header.
+/// Such a mark attests only what the original holds.
+fn is_marked<D: Disk>(
+    disk: &mut D,
+    earlier: &[SegmentFile],
+    copy: &SegmentFile,
+    start: Lsn,
+    marks: &FoundMarks,
+) -> Result<bool, DiskError> {
+    let mark = marks.newest.as_ref().filter(|m| m.segment_id == copy.segment_id && m.durable_end > start);
+    let Some(mark) = mark else { return Ok(false) };
+    let original = earlier.iter().rfind(|other| other.header().is_some_and(|h| h.start == start));
+    let Some(original) = original else { return Ok(true) };
+    let ends_at_mark = |_, batch: &BatchHeader| {
+        batch.segment_id == original.segment_id
+            && mark.durable_end.0.checked_sub(batch.padded()) == Some(batch.lsn.0)
+    };
+    Ok(last_batch(disk, original, ends_at_mark)?.is_none() || has_new_batch(disk, copy, start, original)?)
 }
 
 /// Whether `copy` ends with a batch that was written after its header became durable and that `original` lacks.

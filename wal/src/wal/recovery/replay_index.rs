@@ -221,6 +221,12 @@ impl ReplayIndex {
             let dead_until = last_at.max(self.newest_moved.remove(&slot.0).unwrap_or(last_at));
             self.rewrites.found.insert(slot.0, LastRewrite { slot, begin: lsn, end: lsn, dead_until });
         }
+        if header.kind == Kind::Entry
+            && let Some((_, last)) = self.unaccounted.get_mut(&slot.0)
+        {
+            // It also replaces the entries that have no record.
+            *last = header.index.saturating_sub(1).min(*last);
+        }
         self.index.push(slot, header.index, lsn);
         self.index.stream_mut(slot).bytes += record.bytes as u64;
         self.note_after(slot);
