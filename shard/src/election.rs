@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Backoff factor by number of failed campaigns, in thousandths: times 1.5 each, capped at 8.
-const BACKOFF_MILLIS: [u64; 7] = [1_000, 1_500, 2_250, 3_375, 5_063, 7_594, 8_000];
+const BACKOFF_PERMILLE: [u64; 7] = [1_000, 1_500, 2_250, 3_375, 5_063, 7_594, 8_000];
 
 /// Fault injection divides an election timeout by this.
 const EARLY_BY: u64 = 16;
@@ -259,7 +259,7 @@ impl Group {
                 self.adopt_term(env, message.term);
             }
         }
-        let bound = self.bound_until(env);
+        let bound = self.lease_promise_until(env);
         let refusal = if sticks {
             Some(VoteRefusal::HasLeader(self.leader))
         } else if message.pre_vote && env.now < bound {
@@ -375,7 +375,7 @@ impl Group {
     }
 
     /// The number of voters in contact with a higher priority than this node, capped at three.
-    fn voters_before(&self) -> u64 {
+    fn higher_priority_voters(&self) -> u64 {
         if self.cold.priorities.is_empty() {
             return 0;
         }
@@ -410,8 +410,8 @@ impl Group {
             // Give the preferred leader a head start while it is in contact.
             delay = delay.saturating_add(base);
         }
-        let failed = usize::from(self.cold.failed_campaigns).min(BACKOFF_MILLIS.len() - 1);
-        let mut delay = (delay / 1_000).saturating_mul(BACKOFF_MILLIS[failed]);
+        let failed = usize::from(self.cold.failed_campaigns).min(BACKOFF_PERMILLE.len() - 1);
+        let mut delay = (delay / 1_000).saturating_mul(BACKOFF_PERMILLE[failed]);
         if env.sink.strikes(places::EARLY_ELECTION) {
             delay /= EARLY_BY;
         }
@@ -442,7 +442,7 @@ impl Group {
             nanos(env.config.election_spread)
         };
         let delay = env.random.below(spread.saturating_add(1));
-        let bound = self.bound_until(env).max(self.cold.may_vote_from);
+        let bound = self.lease_promise_until(env).max(self.cold.may_vote_from);
         self.deadline = env.now.max(bound).after(Duration::from_nanos(delay));
     }
 
@@ -479,10 +479,10 @@ impl Group {
             // The disk is slower than the election: another term would only give it more to write.
             return self.arm_election(env);
         }
-        let before = self.voters_before();
-        if before > 0 && self.role() == Role::Follower && !self.cold.deferred {
+        let before = self.higher_priority_voters();
+        if before > 0 && self.role() == Role::Follower && !self.cold.yielded_to_priority {
             // Defer only once: if the higher-priority voters cannot win, this one must.
-            self.cold.deferred = true;
+            self.cold.yielded_to_priority = true;
             let delay = nanos(env.config.election_base).saturating_mul(before);
             self.deadline = env.now.after(Duration::from_nanos(delay));
             return;

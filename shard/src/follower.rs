@@ -188,7 +188,7 @@ impl Group {
         if !follower.heard {
             *follower = Follower { heard: true };
             self.cold.failed_campaigns = 0;
-            self.cold.deferred = false;
+            self.cold.yielded_to_priority = false;
             self.cold.members.seeks_leader = false;
             self.resolve_transfer(env);
             self.ask_again(env);

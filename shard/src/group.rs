@@ -84,7 +84,7 @@ pub(crate) struct Cold {
     /// Failed campaigns since a leader was last heard.
     pub(crate) failed_campaigns: u8,
     /// This member has deferred to higher-priority voters once since a leader was last heard.
-    pub(crate) deferred: bool,
+    pub(crate) yielded_to_priority: bool,
     /// Messages that no correct member would have sent.
     pub(crate) refused_messages: u64,
     pub(crate) older_runs: OlderRuns,
@@ -154,7 +154,7 @@ impl Group {
                     now.after(config.election_base)
                 },
                 failed_campaigns: 0,
-                deferred: false,
+                yielded_to_priority: false,
                 refused_messages: 0,
                 older_runs,
                 forward: Forward::new(),

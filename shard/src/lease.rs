@@ -179,7 +179,7 @@ impl Group {
     }
 
     /// When the promise to the current leader would expire if this member left now.
-    pub(crate) fn bound_until<S: Sink>(&self, env: &mut Env<'_, S>) -> Moment {
+    pub(crate) fn lease_promise_until<S: Sink>(&self, env: &mut Env<'_, S>) -> Moment {
         if !self.leader.is_some() || self.leader == self.cold.me || mutant::PROMISE_BROKEN.on() {
             return Moment(0);
         }

@@ -48,7 +48,7 @@ pub(super) fn compare(arguments: &CompareArgs) -> Result<Verdict> {
     }
     if changes.len() > 1 {
         results.note(
-            "each point has its own 99 % interval, so many points raise the chance of one wrong verdict",
+            "each point has its own 99 % interval, so more points raise the chance of one wrong verdict",
         );
     }
     let worst = changes.into_iter().min_by_key(|(change, _)| figure.gain(*change).verdict());

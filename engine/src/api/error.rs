@@ -196,7 +196,7 @@ pub enum Error {
     /// are damaged.
     #[error(
         "the group's log is damaged on this node and it has no leader; nothing was appended. Check the \
-         group's status on every node: if a majority of the copies are damaged, restore a backup"
+         group's status on every node: if a majority of the copies are damaged, see docs/failures.md"
     )]
     GroupCorrupt,
     /// The group stopped on this node because the state machine panicked on an entry, and no other node leads

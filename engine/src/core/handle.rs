@@ -21,7 +21,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             Event::LinkUp { hello } => self.on_link_up(hello),
             Event::LinkDown { link } => self.on_link_down(link),
             Event::Propose { port, token, slot, payload } => {
-                self.on_payload(port, token, slot, payload);
+                self.on_propose(port, token, slot, payload);
             }
             Event::Session { port, token, slot, op } => self.on_session(port, token, slot, op),
             Event::Read { port, token, slot, policy, request } => {

@@ -51,7 +51,7 @@ pub(super) struct StepEffects {
     /// The commit index advanced.
     pub(super) committed: bool,
     /// Leadership was lost at this commit index. Entries that the step commits afterwards may have replaced this node's proposals.
-    pub(super) lost: Option<LogIndex>,
+    pub(super) leadership_lost_at: Option<LogIndex>,
     /// The leader that this node forwarded reads to was lost.
     pub(super) reads_lost: bool,
     /// A new configuration took effect.

@@ -206,7 +206,7 @@ impl<D: Disk> Sink for StepSink<'_, D> {
     }
 
     fn leadership_lost(&mut self, _new_term: Term) {
-        self.parts.effects.lost = Some(self.parts.effects.commit);
+        self.parts.effects.leadership_lost_at = Some(self.parts.effects.commit);
     }
 
     fn transfer_ended(&mut self, to: NodeId, end: TransferEnd) {

@@ -40,10 +40,14 @@ pub struct SavedNodes {
     pub founders: Vec<NodeId>,
     /// Nodes added at run time.
     pub added: Vec<PeerAddress>,
+    // The rest is public only so that callers can write `..Default::default()`.
     /// The address versions of nodes whose address has changed.
-    versions: BTreeMap<NodeId, u32>,
-    hints: Vec<PeerAddress>,
-    removed: BTreeSet<NodeId>,
+    #[doc(hidden)]
+    pub versions: BTreeMap<NodeId, u32>,
+    #[doc(hidden)]
+    pub hints: Vec<PeerAddress>,
+    #[doc(hidden)]
+    pub removed: BTreeSet<NodeId>,
 }
 
 /// Whether `text` is `host:port`.

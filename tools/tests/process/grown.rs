@@ -136,7 +136,7 @@ fn a_node_that_was_away_and_a_new_one_are_brought_up_by_snapshots_while_clients_
     let written = under_load(&mut cluster, |cluster, acknowledged| {
         cluster.nodes[2].kill();
         let before = logs(cluster);
-        timed("half of them are written anew while node 3 is away", || write(&addresses, anew.clone(), 1));
+        timed("half of them are rewritten while node 3 is away", || write(&addresses, anew.clone(), 1));
         timed("all logs are cut beyond its end", || wait_for_cuts(cluster, &before));
         cluster.nodes[2].spawn(false);
         timed("node 3 starts", || cluster.nodes[2].wait_ready());

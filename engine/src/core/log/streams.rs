@@ -22,7 +22,7 @@ impl<D: Disk> Log<D> {
     }
 
     /// Starts a group's next life, with an empty log. `last` is the end of the old log. Returns false if there is no room now.
-    pub(crate) fn begin_life(
+    pub(crate) fn begin_generation(
         &mut self,
         groups: &mut Groups,
         slot: u32,
@@ -40,7 +40,7 @@ impl<D: Disk> Log<D> {
         {
             tracing::warn!(group = %id, %error, "could not yet discard the log of a group that left this node");
         }
-        self.truncate(groups, slot, LogIndex(1));
+        self.truncate_cache(groups, slot, LogIndex(1));
         self.switch_stream(groups, slot, generation, new);
         true
     }
@@ -98,7 +98,7 @@ impl<D: Disk> Log<D> {
             self.release_cached(&mut groups[slot], index.next());
             self.cold_reads.void(slot, 0);
         } else {
-            self.truncate(groups, slot, LogIndex(1));
+            self.truncate_cache(groups, slot, LogIndex(1));
         }
         self.cold_reads.discard(slot, ReadPurpose::Apply);
     }

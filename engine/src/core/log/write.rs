@@ -74,7 +74,7 @@ impl<D: Disk> Log<D> {
 
     /// Drops a group's cached entries from `index` on, because they are being replaced. Writes nothing to the log.
     #[inline]
-    pub(crate) fn truncate(&mut self, groups: &mut Groups, slot: u32, index: LogIndex) {
+    pub(crate) fn truncate_cache(&mut self, groups: &mut Groups, slot: u32, index: LogIndex) {
         self.cache.truncate(&mut groups[slot].window, index.0);
         self.cold_reads.void(slot, index.0);
     }

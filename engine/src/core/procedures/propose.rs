@@ -16,9 +16,9 @@ const ENTRY_BYTES_KEPT: usize = 64 << 10;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Proposes a payload, first stamping it with the time if the state machine reserves a field for it.
-    pub(in crate::core) fn on_payload(&mut self, port: PortId, token: u64, slot: Slot, payload: &[u8]) {
+    pub(in crate::core) fn on_propose(&mut self, port: PortId, token: u64, slot: Slot, payload: &[u8]) {
         let Some(place) = self.machine.time_at(payload) else {
-            return self.on_propose(port, token, slot, (EntryKind::Payload, payload));
+            return self.propose_or_refuse(port, token, slot, (EntryKind::Payload, payload));
         };
         let mut entry = std::mem::take(&mut self.scratch.entry);
         entry.clear();
@@ -44,12 +44,18 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         };
         match place {
             Some(place) => self.propose_with_time(port, token, slot, (EntryKind::Session, &mut entry), place),
-            None => self.on_propose(port, token, slot, (EntryKind::Session, &entry)),
+            None => self.propose_or_refuse(port, token, slot, (EntryKind::Session, &entry)),
         }
         self.scratch.entry = entry;
     }
 
-    pub(super) fn on_propose(&mut self, port: PortId, token: u64, slot: Slot, entry: (EntryKind, &[u8])) {
+    pub(super) fn propose_or_refuse(
+        &mut self,
+        port: PortId,
+        token: u64,
+        slot: Slot,
+        entry: (EntryKind, &[u8]),
+    ) {
         if !self.parts.requests.is_open(port) {
             return;
         }
@@ -95,7 +101,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if !group.is_leader() || self.parts.eligibility.is_handing_over() {
             return Err(self.not_leader(at));
         }
-        self.parts.requests.admit(payload.len())?;
+        self.parts.requests.check_limits(payload.len())?;
         if self.parts.log.wal().backlog_bytes() > self.parts.settings.log_backlog_bytes_max {
             return Err(busy(Busy::LogBacklog));
         }

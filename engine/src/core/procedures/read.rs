@@ -46,7 +46,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if (!self.raft[at as usize].is_leader() && !forwards) || is_stopped {
             return Err(self.not_leader(at));
         }
-        self.parts.requests.admit(read.request.len())?;
+        self.parts.requests.check_limits(read.request.len())?;
         if self.parts.requests.reads_waiting(at) >= self.parts.settings.group_reads_max {
             return Err(busy(Busy::GroupReads));
         }
@@ -132,7 +132,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         let have = self.parts.groups[read.slot.0].applied;
         if have < min_index && !max_wait.is_zero() {
-            self.parts.requests.admit(read.request.len())?;
+            self.parts.requests.check_limits(read.request.len())?;
             self.parts.requests.begin(read.port, read.request.len());
             let (until, slot) = (self.parts.now.after(max_wait), read.slot.0);
             let from = (read.port, read.token);

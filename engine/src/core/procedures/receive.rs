@@ -36,7 +36,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// The slot that a message addresses, if both ends share the group and it is meant for this node's replica.
     #[inline]
-    fn addressed(&mut self, link: usize, to: Address) -> Option<u32> {
+    fn addressed_slot(&mut self, link: usize, to: Address) -> Option<u32> {
         let is_shared = self.parts.peers[link].shares(to.slot);
         let hot = self.parts.groups.states().get(to.slot as usize).filter(|_| is_shared);
         let ours = match hot {
@@ -50,11 +50,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         ours.then_some(to.slot)
     }
 
-    /// Like [`Core::addressed`], for a message that grants something. Only the replica that the configuration names can grant. A
+    /// Like [`Core::addressed_slot`], for a message that grants something. Only the replica that the configuration names can grant. A
     /// refusal or a higher term counts from any replica.
     #[inline]
-    fn granted(&mut self, link: usize, to: Address, term: Term) -> Option<u32> {
-        let slot = self.addressed(link, to)?;
+    fn slot_if_sender_counts(&mut self, link: usize, to: Address, term: Term) -> Option<u32> {
+        let slot = self.addressed_slot(link, to)?;
         let counts = !self.parts.groups[slot].flags.has(SlotFlags::NUMBERED)
             || self.parts.peers[link].is_named_replica(slot)
             || term > self.raft[slot as usize].term();
@@ -71,37 +71,37 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             if let Some(next) = frame.append_reply_slot(n + AHEAD) {
                 self.prefetch_slot(next);
             }
-            let Some(slot) = self.granted(link, to, message.term) else { continue };
+            let Some(slot) = self.slot_if_sender_counts(link, to, message.term) else { continue };
             self.step(slot, |group, env| group.on_append_reply(env, from, &message));
             self.end_step(slot);
             self.release_cache(slot);
         }
         for (to, message) in frame.heartbeat_replies() {
-            let Some(slot) = self.granted(link, to, message.term) else { continue };
+            let Some(slot) = self.slot_if_sender_counts(link, to, message.term) else { continue };
             self.step(slot, |group, env| group.on_heartbeat_reply(env, from, &message));
             self.end_step(slot);
         }
         for (to, message) in frame.vote_replies() {
             let taken = match message.granted {
                 // A granted pre-vote carries the next term, not the sender's.
-                true => self.granted(link, to, Term(0)),
-                false => self.addressed(link, to),
+                true => self.slot_if_sender_counts(link, to, Term(0)),
+                false => self.addressed_slot(link, to),
             };
             let Some(slot) = taken else { continue };
             self.step(slot, |group, env| group.on_vote_reply(env, from, &message));
             self.end_step(slot);
         }
         for (to, message) in frame.read_index_replies() {
-            let Some(slot) = self.addressed(link, to) else { continue };
+            let Some(slot) = self.addressed_slot(link, to) else { continue };
             self.step(slot, |group, env| group.on_read_index_reply(env, from, &message));
             self.end_step(slot);
         }
         for (to, answer) in frame.snapshot_answers() {
-            let Some(slot) = self.addressed(link, to) else { continue };
+            let Some(slot) = self.addressed_slot(link, to) else { continue };
             self.on_snapshot_answer(link, slot, &answer);
         }
         for (to, relay) in frame.snapshot_relays() {
-            let Some(slot) = self.addressed(link, to) else { continue };
+            let Some(slot) = self.addressed_slot(link, to) else { continue };
             self.on_snapshot_relay(link, slot, &relay);
         }
     }
@@ -110,18 +110,18 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     fn on_requests(&mut self, link: usize, frame: &FrameView<'_>) {
         let from = self.parts.peers[link].node();
         for (to, message) in frame.vote_requests() {
-            let Some(slot) = self.addressed(link, to) else { continue };
+            let Some(slot) = self.addressed_slot(link, to) else { continue };
             self.step(slot, |group, env| group.on_vote_request(env, from, &message));
             self.end_step(slot);
             self.send_members_if_behind(link, slot, message.last_index);
         }
         for (to, message) in frame.read_index_requests() {
-            let Some(slot) = self.addressed(link, to) else { continue };
+            let Some(slot) = self.addressed_slot(link, to) else { continue };
             self.step(slot, |group, env| group.on_read_index_request(env, from, &message));
             self.end_step(slot);
         }
         for (to, message) in frame.heartbeats() {
-            let Some(slot) = self.addressed(link, to) else { continue };
+            let Some(slot) = self.addressed_slot(link, to) else { continue };
             self.step(slot, |group, env| group.on_heartbeat(env, from, &message));
             self.end_step(slot);
         }
@@ -133,7 +133,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             if let Some(next) = frame.append_slot(n + AHEAD) {
                 self.parts.log.prefetch_end(next);
             }
-            let Some(slot) = self.addressed(link, to) else { continue };
+            let Some(slot) = self.addressed_slot(link, to) else { continue };
             let end = message.prev_index.0.saturating_add(u64::from(message.count));
             // More is committed than this append carries. A stopped group does not count: it never catches up.
             if message.commit > LogIndex(end) && !self.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
@@ -142,15 +142,15 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.on_append(link, slot, &message, entries);
         }
         for (to, first, last) in frame.fetches() {
-            let Some(slot) = self.addressed(link, to) else { continue };
+            let Some(slot) = self.addressed_slot(link, to) else { continue };
             self.on_fetch(link, slot, first, last);
         }
         for (to, message, entries) in frame.fetched() {
-            let Some(slot) = self.addressed(link, to) else { continue };
+            let Some(slot) = self.addressed_slot(link, to) else { continue };
             self.on_fetched(slot, &message, entries);
         }
         for (to, message) in frame.timeout_nows() {
-            let Some(slot) = self.addressed(link, to) else { continue };
+            let Some(slot) = self.addressed_slot(link, to) else { continue };
             // A leader must be able to apply entries and compact its log.
             let declines = self.parts.groups[slot].flags.has(SlotFlags::STOPPED) || self.is_stuck(slot);
             self.step(slot, |group, env| match declines {
@@ -160,28 +160,28 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.end_step(slot);
         }
         for (to, message) in frame.term_queries() {
-            let Some(slot) = self.addressed(link, to) else { continue };
+            let Some(slot) = self.addressed_slot(link, to) else { continue };
             self.step(slot, |group, env| group.on_term_query(env, from, &message));
             self.end_step(slot);
         }
         for (to, message) in frame.term_reports() {
-            let Some(slot) = self.addressed(link, to) else { continue };
+            let Some(slot) = self.addressed_slot(link, to) else { continue };
             self.step(slot, |group, env| group.on_term_report(env, from, &message));
             self.end_step(slot);
         }
         for (to, offer, header) in frame.snapshot_offers() {
-            let Some(slot) = self.addressed(link, to) else { continue };
+            let Some(slot) = self.addressed_slot(link, to) else { continue };
             self.on_snapshot_offer(link, slot, &offer, header);
         }
         for (to, part, bytes) in frame.snapshot_parts() {
-            let Some(slot) = self.addressed(link, to) else { continue };
+            let Some(slot) = self.addressed_slot(link, to) else { continue };
             self.on_snapshot_part(link, slot, &part, bytes);
         }
     }
 
     /// Whether this member can store the entries of an append. If not, the append is treated as lost: nothing is acknowledged, and
     /// the leader resends it.
-    fn has_space(&mut self, slot: u32, entries: &Entries<'_>) -> bool {
+    fn admit_append(&mut self, slot: u32, entries: &Entries<'_>) -> bool {
         let bytes = entries.payload_bytes() as u64 + entries.len() as u64 * RECORD_BYTES;
         let hot = &self.parts.groups[slot];
         let is_stopped = hot.flags.has(SlotFlags::STOPPED);
@@ -198,7 +198,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     fn on_append(&mut self, link: usize, slot: u32, message: &Append, mut entries: Entries<'_>) {
         let mut message = *message;
-        while message.count > 0 && !self.has_space(slot, &entries) {
+        while message.count > 0 && !self.admit_append(slot, &entries) {
             // The leader resends refused entries in one piece. A log that never has room for all of them accepts a prefix, applies
             // it, and so makes room for the rest.
             self.parts.eligibility.note_behind(self.parts.now);
@@ -227,7 +227,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if accepted.take > 0 {
             let first = LogIndex(message.prev_index.0 + 1 + u64::from(accepted.skip));
             let commit = self.raft[slot as usize].commit();
-            self.parts.log.truncate(&mut self.parts.groups, slot, first);
+            self.parts.log.truncate_cache(&mut self.parts.groups, slot, first);
             let taken = entries.skip(accepted.skip as usize).take(accepted.take as usize);
             for (n, (kind, payload)) in taken.enumerate() {
                 let (index, term) = (first.plus(n as u64), message.entry_term);

@@ -178,7 +178,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(super) fn reset_group(&mut self, slot: u32, state: HardState, replica: LocalReplica) -> bool {
         let at = slot as usize;
         let last = self.raft[at].last_index();
-        if !self.parts.log.begin_life(&mut self.parts.groups, slot, last, state, &replica) {
+        if !self.parts.log.begin_generation(&mut self.parts.groups, slot, last, state, &replica) {
             return false;
         }
         self.parts.groups[slot].applied = LogIndex(0);

@@ -27,11 +27,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Handles the effects of a step.
     pub(in crate::core) fn end_step(&mut self, slot: u32) {
         let group = &self.raft[slot as usize];
-        let StepEffects { committed, lost, reads_lost, members_changed, .. } = self.parts.effects;
+        let StepEffects { committed, leadership_lost_at, reads_lost, members_changed, .. } =
+            self.parts.effects;
         if reads_lost {
             self.parts.requests.fail_unconfirmed_reads(slot, NodeId::NONE);
         }
-        if let Some(commit) = lost {
+        if let Some(commit) = leadership_lost_at {
             self.parts.requests.on_leadership_lost(
                 &self.parts.groups,
                 self.parts.now,

@@ -58,7 +58,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         match if leads { self.time_to_write(slot.0) } else { Ok(0) } {
             Ok(time) => {
                 entry[place..place + 8].copy_from_slice(&time.to_le_bytes());
-                self.on_propose(port, token, slot, (kind, entry));
+                self.propose_or_refuse(port, token, slot, (kind, entry));
             }
             Err(error) if self.parts.requests.is_open(port) => self.refuse(port, token, error),
             Err(_) => {}

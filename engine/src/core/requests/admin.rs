@@ -15,7 +15,7 @@ const TRANSFERS_MAX: usize = 4096;
 impl Requests {
     /// Checks that one more membership change is within the limits.
     pub(crate) fn admit_change(&self) -> Result<(), Error> {
-        self.admit(0)?;
+        self.check_limits(0)?;
         if self.changes.len() >= CHANGES_MAX {
             return Err(busy(Busy::CoreRequests));
         }
@@ -70,7 +70,7 @@ impl Requests {
 
     /// Checks that one more request for a leader transfer is within the limits.
     pub(crate) fn admit_transfer(&self) -> Result<(), Error> {
-        self.admit(0)?;
+        self.check_limits(0)?;
         if self.transfers.len() >= TRANSFERS_MAX {
             return Err(busy(Busy::CoreRequests));
         }

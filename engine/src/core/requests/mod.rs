@@ -101,7 +101,7 @@ impl Requests {
 
     /// Checks that one more request of `bytes` is within the core's limits.
     #[inline]
-    pub(crate) fn admit(&self, bytes: usize) -> Result<(), Error> {
+    pub(crate) fn check_limits(&self, bytes: usize) -> Result<(), Error> {
         self.admission.check(bytes)
     }
 

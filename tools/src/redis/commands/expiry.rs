@@ -1,6 +1,6 @@
 //! Commands that set or query a key's expiry.
 
-use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, ExpireIf, Expiry, Query};
+use logdrive::kv::{AnyCommand, AnyQuery, Condition, ExpireIf, Expiry, Query};
 use logdrive_shard::Moment;
 
 use crate::redis::backend::Backend;
@@ -52,7 +52,7 @@ impl Unit {
 
 /// The expiry that a command's options request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ExpiryOption<'a> {
+pub(super) enum ExpiryOption<'a> {
     /// KEEPTTL, PERSIST.
     Plain(Expiry),
     In(Unit, &'a [u8]),
@@ -60,7 +60,7 @@ enum ExpiryOption<'a> {
 
 impl ExpiryOption<'_> {
     /// Validates the option. The error names `command`.
-    fn expiry(self, command: &str) -> Result<Expiry, String> {
+    pub(super) fn expiry(self, command: &str) -> Result<Expiry, String> {
         match self {
             ExpiryOption::Plain(expiry) => Ok(expiry),
             ExpiryOption::In(unit, number) => {
@@ -77,7 +77,7 @@ fn invalid_time(command: &str) -> String {
 }
 
 /// Consumes an expiry option, and returns whether it was a valid one. Different kinds of expiry option cannot be combined.
-fn take_expiry_option<'a>(
+pub(super) fn take_expiry_option<'a>(
     ends: &mut Option<ExpiryOption<'a>>,
     option: &[u8],
     plain: (&str, Expiry),
@@ -101,41 +101,6 @@ fn take_expiry_option<'a>(
 }
 
 impl Connection {
-    pub(crate) fn set<B: Backend>(
-        &mut self,
-        context: &mut CoreContext<B>,
-        now: Moment,
-        arguments: Arguments<'_>,
-    ) {
-        let (key, value) = (arguments.get(1), arguments.get(2));
-        let (mut condition, mut get, mut ends) = (Condition::Always, false, None);
-        let mut options = arguments.from(3);
-        while let Some(option) = options.next() {
-            match (option.to_ascii_uppercase().as_slice(), condition) {
-                (b"NX", Condition::Always | Condition::IfAbsent) => condition = Condition::IfAbsent,
-                (b"XX", Condition::Always | Condition::IfPresent) => condition = Condition::IfPresent,
-                (b"GET", _) => get = true,
-                _ if take_expiry_option(&mut ends, option, ("KEEPTTL", Expiry::Keep), &mut options) => {}
-                _ => return self.error(context, SYNTAX),
-            }
-        }
-        let expiry = match ends.map(|ends| ends.expiry("set")) {
-            None => Expiry::Never,
-            Some(Ok(expiry)) => expiry,
-            Some(Err(text)) => return self.error(context, text),
-        };
-        let command = match expiry {
-            // Keys never expire at lower cluster levels, so there is no expiry to keep.
-            Expiry::Keep if !context.has_time() => {
-                AnyCommand::Basic(Command::Set { key, value, condition, get })
-            }
-            Expiry::Never => AnyCommand::Basic(Command::Set { key, value, condition, get }),
-            _ if !context.has_time() => return self.needs_upgrade(context, "set with an expire time"),
-            _ => AnyCommand::SetFor { key, value, condition, get, expiry },
-        };
-        self.submit(context, now, slot_of(key), EngineRequest::Write(command));
-    }
-
     /// SETEX and PSETEX.
     pub(crate) fn set_ex<B: Backend>(
         &mut self,

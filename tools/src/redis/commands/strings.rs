@@ -1,10 +1,11 @@
 //! Commands on string values, and commands that take several keys.
 
-use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, Query};
+use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, Expiry, Query};
 use logdrive_shard::Moment;
 
+use super::expiry::take_expiry_option;
 use super::table::{self, Id};
-use super::{NOT_AN_INTEGER, common_slot};
+use super::{NOT_AN_INTEGER, SYNTAX, common_slot};
 use crate::redis::backend::Backend;
 use crate::redis::connection::Connection;
 use crate::redis::connection::request_order::EngineRequest;
@@ -17,6 +18,41 @@ use crate::redis::slots::slot_of;
 const KEYS_INLINE: usize = 16;
 
 impl Connection {
+    pub(crate) fn set<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        now: Moment,
+        arguments: Arguments<'_>,
+    ) {
+        let (key, value) = (arguments.get(1), arguments.get(2));
+        let (mut condition, mut get, mut ends) = (Condition::Always, false, None);
+        let mut options = arguments.from(3);
+        while let Some(option) = options.next() {
+            match (option.to_ascii_uppercase().as_slice(), condition) {
+                (b"NX", Condition::Always | Condition::IfAbsent) => condition = Condition::IfAbsent,
+                (b"XX", Condition::Always | Condition::IfPresent) => condition = Condition::IfPresent,
+                (b"GET", _) => get = true,
+                _ if take_expiry_option(&mut ends, option, ("KEEPTTL", Expiry::Keep), &mut options) => {}
+                _ => return self.error(context, SYNTAX),
+            }
+        }
+        let expiry = match ends.map(|ends| ends.expiry("set")) {
+            None => Expiry::Never,
+            Some(Ok(expiry)) => expiry,
+            Some(Err(text)) => return self.error(context, text),
+        };
+        let command = match expiry {
+            // Keys never expire at lower cluster levels, so there is no expiry to keep.
+            Expiry::Keep if !context.has_time() => {
+                AnyCommand::Basic(Command::Set { key, value, condition, get })
+            }
+            Expiry::Never => AnyCommand::Basic(Command::Set { key, value, condition, get }),
+            _ if !context.has_time() => return self.needs_upgrade(context, "set with an expire time"),
+            _ => AnyCommand::SetFor { key, value, condition, get, expiry },
+        };
+        self.submit(context, now, slot_of(key), EngineRequest::Write(command));
+    }
+
     /// SETNX and GETSET.
     pub(super) fn set_one<B: Backend>(
         &mut self,

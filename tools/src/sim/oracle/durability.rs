@@ -330,7 +330,7 @@ fn leaders_term(world: &World, at: CoreAt, slot: Slot, term: Term, index: LogInd
 
 impl Observer for Durability {
     fn name(&self) -> &'static str {
-        "durability"
+        "ledger"
     }
 
     /// Recovery must return exactly the durable entries.

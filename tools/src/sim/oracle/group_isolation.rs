@@ -47,7 +47,7 @@ pub(super) fn group_of(world: &World, attempt: u64) -> Option<GroupId> {
 
 impl Observer for GroupIsolation {
     fn name(&self) -> &'static str {
-        "group isolation"
+        "own bytes"
     }
 
     fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {

@@ -137,7 +137,7 @@ pub struct Linearizability;
 
 impl Observer for Linearizability {
     fn name(&self) -> &'static str {
-        "linearizability"
+        "linear"
     }
 
     fn finished(&mut self, world: &World) -> CheckResult {

@@ -51,7 +51,7 @@ impl LostVotes {
 
 impl Observer for LostVotes {
     fn name(&self) -> &'static str {
-        "lost votes"
+        "doubts"
     }
 
     fn opened(&mut self, world: &World, at: CoreAt) -> CheckResult {

@@ -46,7 +46,7 @@ fn asks_again(role: Role, leader: NodeId, refusal: Term, before: Term) -> CheckR
 
 impl Observer for PreVotes {
     fn name(&self) -> &'static str {
-        "pre-votes"
+        "rehearsals"
     }
 
     fn frame_comes(&mut self, world: &World, _from: CoreAt, to: CoreAt, bytes: &[u8]) -> CheckResult {

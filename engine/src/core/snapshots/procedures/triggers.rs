@@ -143,7 +143,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if self.snapshots.groups[at].waiters.len() >= WAITERS_MAX {
             return self.refuse(port, token, busy(Busy::CoreRequests));
         }
-        if let Err(error) = self.parts.requests.admit(0) {
+        if let Err(error) = self.parts.requests.check_limits(0) {
             return self.refuse(port, token, error);
         }
         self.parts.requests.begin(port, 0);
