@@ -36,13 +36,13 @@ use std::ops::Range;
 
 use super::replay_index::ReplayIndex;
 use super::scan::SegmentFile;
-use crate::disk::{Disk, DiskError, Done, Op};
+use crate::disk::{Disk, DiskError};
 use crate::format::{
     BLOCK, BatchHeader, Kind, Lsn, RECORD_OVERHEAD_MAX, Record, RecordFault, RecordHeader, Records,
     SCATTERED, SegmentId, decode_moves, decode_record,
 };
 use crate::index::Index;
-use crate::wal::blocking_io::{perform, read_pieces};
+use crate::wal::blocking_io::read_pieces;
 use crate::wal::reclaim::LastRewrite;
 use crate::wal::{EntryHeader, OpenError, Recovery, StreamId, StreamSlot};
 
@@ -492,7 +492,7 @@ fn each_batch<D: Disk>(
     Ok(())
 }
 
-/// Calls `each` for every intact batch in a range of a segment, chained or not.
+/// Calls `each` for every intact batch in a range of a segment, chained or not, in order.
 fn intact_batches<D: Disk>(
     disk: &mut D,
     found: &SegmentFile,
@@ -501,8 +501,18 @@ fn intact_batches<D: Disk>(
     start: Lsn,
     each: &mut dyn FnMut(&BatchHeader, &[u8]),
 ) -> Result<(), DiskError> {
-    let mut over_edges: Vec<(u64, BatchHeader)> = Vec::new();
+    // Batches that began in an earlier piece, with their bytes so far.
+    let mut partial: Vec<(BatchHeader, Vec<u8>)> = Vec::new();
     read_pieces(disk, found.file, offset.max(BLOCK), end, &mut |at, piece| {
+        partial.retain_mut(|(header, bytes)| {
+            let missing = header.length as usize - bytes.len();
+            bytes.extend_from_slice(&piece[..missing.min(piece.len())]);
+            let is_complete = missing <= piece.len();
+            if is_complete && header.check(bytes).is_ok() {
+                each(header, bytes);
+            }
+            !is_complete
+        });
         for block in (0..piece.len()).step_by(BLOCK as usize) {
             let place = at + block as u64;
             let Some(header) = BatchHeader::decode(&piece[block..]) else { continue };
@@ -513,25 +523,48 @@ fn intact_batches<D: Disk>(
             match piece.get(block..block + header.length as usize) {
                 Some(batch) if header.check(batch).is_ok() => each(&header, batch),
                 Some(_) => {}
-                None => over_edges.push((place, header)),
+                None => partial.push((header, piece[block..].to_vec())),
             }
         }
         true
-    })?;
-    for (place, header) in over_edges {
-        let buffer = disk.buffer(header.padded() as usize);
-        let (file, len) = (found.file, header.padded() as u32);
-        let read = match perform(disk, Op::Read { file, offset: place, buffer, len }) {
-            Err(error) if error.is_unreadable() => continue,
-            read => read?,
-        };
-        let Some(buffer) = read.buffer else { continue };
-        let whole = matches!(read.result, Ok(Done::Transferred(bytes)) if bytes == len);
-        let batch = &buffer.as_slice()[..header.length as usize];
-        if whole && header.check(batch).is_ok() {
-            each(&header, batch);
-        }
-        disk.recycle(buffer);
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{EntryHeader, Options, Recovery, SimDisk, SimOptions, StreamId, Wal};
+
+    struct Ignore;
+
+    impl Recovery for Ignore {
+        fn entry(&mut self, _: StreamId, _: EntryHeader, _: &[u8]) {}
+        fn state(&mut self, _: StreamId, _: &[u8]) {}
+        fn compacted(&mut self, _: StreamId, _: u64) {}
     }
-    Ok(())
+
+    #[test]
+    fn batches_that_span_two_reads_keep_their_place_in_the_order() {
+        let options = Options { segment_bytes: 8 << 20, budget_bytes: 64 << 20, ..Options::default() };
+        let mut wal = Wal::open(SimDisk::new(SimOptions::default()), options, 0, &mut Ignore).unwrap();
+        let (slot, mut now) = (wal.stream(StreamId(1)), 0);
+        for index in 1..=30 {
+            wal.append(slot, EntryHeader { index, tag: 1, note: 0 }, &vec![7; 100_000]).unwrap();
+            while wal.durable() < wal.last_ticket() {
+                now += 1_000;
+                wal.submit(now);
+                wal.poll(now);
+            }
+        }
+        let mut disk = wal.into_disk().power_loss().open().unwrap();
+        let listing = super::super::list(&mut disk).unwrap();
+        let chain: Vec<_> = listing.segments.iter().filter(|file| file.header().is_some()).collect();
+        let mut indexes = Vec::new();
+        each_batch(&mut disk, &chain, Lsn(0), &mut |batch, bytes| {
+            let records = Records::new(batch, bytes).flatten().map(|(_, record)| record.header);
+            indexes.extend(records.filter(|record| record.kind == Kind::Entry).map(|record| record.index));
+        })
+        .unwrap();
+        assert_eq!(indexes, (1..=30).collect::<Vec<_>>());
+    }
 }
