@@ -62,7 +62,7 @@ pub struct Limits {
     pub parked_requests_max: u32,
     /// Their total size.
     pub parked_bytes_max: u64,
-    /// How long a request waits for a leader before it gets `-CLUSTERDOWN`, in milliseconds.
+    /// How long a request waits for a leader or for log space before it is refused, in milliseconds.
     pub park_ms: u64,
     /// How long a request waits for an overloaded engine before it gets `-BUSY`, in milliseconds.
     pub busy_ms: u64,

@@ -16,6 +16,7 @@ use crate::redis::commands::slowlog::SlowLog;
 use crate::redis::config::Limits;
 use crate::redis::connection::access::Admission;
 use crate::redis::connection::pipeline::Seq;
+use crate::redis::full_log::FullLog;
 use crate::redis::memory_charge::ChargeTotal;
 use crate::redis::observer::{Latencies, Observer};
 use crate::redis::resp::request::RequestLimits;
@@ -146,6 +147,7 @@ pub(crate) struct CoreContext<B> {
     pub(crate) reply_cache: ReplyCache,
     pub(crate) admission: Admission,
     pub(crate) held_bytes: u64,
+    pub(crate) full_log: FullLog,
     pub(crate) blocked: Vec<BlockedQueue>,
     /// The process's memory usage. Updated only if there is a limit.
     pub(crate) memory_bytes: u64,
@@ -190,6 +192,7 @@ impl<B: Backend> CoreContext<B> {
             shared,
             core,
             held_bytes: 0,
+            full_log: FullLog::default(),
             blocked: Vec::new(),
             memory_bytes: 0,
             pending_growth: ChargeTotal::default(),

@@ -33,6 +33,7 @@ mod context;
 #[cfg(test)]
 mod fake;
 mod frontend;
+mod full_log;
 mod memory_charge;
 mod net;
 mod observer;

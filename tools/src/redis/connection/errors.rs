@@ -13,16 +13,17 @@ pub(crate) fn moved<B: Backend>(context: &CoreContext<B>, slot: u16, leader: usi
 }
 
 /// The error for a request that was never appended, and timed out or could not be parked.
-pub(super) fn refusal<B: Backend>(context: &CoreContext<B>, reason: RetryReason) -> &'static str {
+pub(super) fn refusal<B: Backend>(context: &CoreContext<B>, reason: RetryReason) -> String {
     match reason {
         RetryReason::NoLeader => {
             context.counters().cluster_down.add(1);
-            "CLUSTERDOWN Hash slot not served"
+            "CLUSTERDOWN Hash slot not served".to_owned()
         }
         RetryReason::Busy => {
             context.counters().busy.add(1);
-            "BUSY the node is overloaded; nothing was written, try again later"
+            "BUSY the node is overloaded; nothing was written, try again later".to_owned()
         }
+        RetryReason::LogFull => error_text(context, &context.full_log.error()),
     }
 }
 
@@ -38,8 +39,8 @@ pub(super) fn error_text<B: Backend>(context: &CoreContext<B>, error: &Error) ->
             format!("OUTOFSPACE {error}")
         }
         Error::Stopped => format!("CLUSTERDOWN {error}"),
-        Error::NotLeader { .. } | Error::GroupCorrupt => refusal(context, RetryReason::NoLeader).to_owned(),
-        Error::Busy { .. } => refusal(context, RetryReason::Busy).to_owned(),
+        Error::NotLeader { .. } | Error::GroupCorrupt => refusal(context, RetryReason::NoLeader),
+        Error::Busy { .. } => refusal(context, RetryReason::Busy),
         _ => format!("ERR {error}"),
     }
 }

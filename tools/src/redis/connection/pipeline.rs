@@ -37,6 +37,8 @@ pub(crate) enum RetryReason {
     NoLeader,
     /// The engine is over a limit.
     Busy,
+    /// The log is full, here or on the members that a quorum needs.
+    LogFull,
 }
 
 /// The progress of a request.

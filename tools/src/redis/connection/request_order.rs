@@ -273,6 +273,11 @@ impl Connection {
                         let pause = retry_after.clamp(BUSY_RETRY_MIN, BUSY_RETRY_MAX);
                         self.on_returned(queue, seq, RetryReason::Busy, now.after(pause));
                     }
+                    Err(Error::OutOfSpace { used, budget })
+                        if context.full_log.on_refusal(now, context.limits.park(), used, budget) =>
+                    {
+                        self.on_returned(queue, seq, RetryReason::LogFull, now.after(BUSY_RETRY_MAX));
+                    }
                     _ => self.finish(context, now, seq, result, reply),
                 }
                 if self.queues[queue].in_flight == 0 {
@@ -482,6 +487,9 @@ impl Connection {
             Ok(_) => {
                 self.note_latency(context, now, seq);
                 let pending = self.pipeline.expect(seq);
+                if pending.kind == RequestKind::Write {
+                    context.full_log.on_write();
+                }
                 let (values, shape) = (pending.values, pending.shape);
                 if matches!(shape, ReplyShape::Script | ReplyShape::ScriptWrites) {
                     return self.on_script(context, now, seq, reply);

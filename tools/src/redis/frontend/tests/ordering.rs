@@ -341,12 +341,40 @@ fn busy_is_retried_briefly_and_then_told() {
 }
 
 #[test]
+fn writes_wait_for_log_space_and_fail_at_once_when_the_log_stays_full() {
+    const FULL: Error = Error::OutOfSpace { used: 9, budget: 10 };
+    let (mut fixture, key) = fixture();
+    let refuse_for = |fixture: &mut Fixture, ms: u64| {
+        for _ in 0..ms / 50 {
+            while !fixture.asked().is_empty() {
+                fixture.fail(0, FULL);
+            }
+            fixture.pass(50);
+        }
+    };
+    for round in 0..2 {
+        fixture.send(key, "INCR foo\r\nINCR foo\r\n");
+        refuse_for(&mut fixture, 3_000);
+        assert_eq!(fixture.received(key), "");
+        fixture.answer_all();
+        assert_eq!(fixture.received(key), format!(":{}\r\n:{}\r\n", 2 * round + 1, 2 * round + 2));
+
+        fixture.send(key, "INCR foo\r\n");
+        refuse_for(&mut fixture, 5_100);
+        assert_eq!(fixture.received(key), format!("-OUTOFSPACE {FULL}\r\n"));
+        fixture.send(key, "INCR foo\r\n");
+        fixture.fail(0, FULL);
+        assert_eq!(fixture.received(key), format!("-OUTOFSPACE {FULL}\r\n"));
+        assert_eq!(fixture.ask(key, "SET bar 1"), "+OK\r\n");
+    }
+}
+
+#[test]
 fn errors_of_the_engine_have_codes_of_their_own() {
     let (mut fixture, key) = fixture();
     for (error, code) in [
         (Error::Indeterminate, "-INDETERMINATE "),
         (Error::Timeout, "-INDETERMINATE "),
-        (Error::OutOfSpace { used: 9, budget: 10 }, "-OUTOFSPACE "),
         (Error::PayloadTooLarge { bytes: 9, limit: 8 }, "-ERR a payload of 9 bytes"),
         (Error::Stopped, "-CLUSTERDOWN "),
     ] {
