@@ -65,6 +65,8 @@ pub(crate) const LEADS_BEHIND: Mutant = Mutant("leads_behind");
 pub(crate) const TRANSFER_OUTRUN: Mutant = Mutant("transfer_outrun");
 /// Groups that cannot commit are limited individually but not in total.
 pub(crate) const SHARES_ADD_UP: Mutant = Mutant("shares_add_up");
+/// Any append to a damaged stream may use the room reserved for its repair.
+pub(crate) const APPENDS_TAKE_REPAIR_ROOM: Mutant = Mutant("appends_take_repair_room");
 /// Snapshot triggers count the log's reserves as space for entries. The other half of this bug is in the log.
 pub(crate) const PRESSURE_SILENT: Mutant = Mutant("pressure_silent");
 /// Snapshots leave 64 MiB of the file system free, however small the log is.

@@ -108,6 +108,27 @@ fn what_was_not_applied_and_no_log_has_any_more_comes_with_a_snapshot_of_the_lea
 }
 
 #[test]
+fn new_entries_leave_room_for_the_snapshot_that_repairs_a_full_log() {
+    let mut setup = setup();
+    setup.settings.wal.budget_bytes = 10 << 20;
+    let mut cluster = Cluster::new(setup);
+    let (_, away) = one_has_what_it_cannot_read(&mut cluster);
+    cluster.lose_snapshots();
+    cluster.heal();
+    cluster.run_until(ms(20_000), |cluster| cluster.core(away).wal().damaged_entries() > 0);
+    // Each write takes a block, and the damaged entries pin the oldest segment.
+    for n in 0..3_500 {
+        cluster.write(1, &payload(n));
+        cluster.run_for(ms(2));
+    }
+    assert!(cluster.core(away).status().appends_refused > 0, "the log never filled up");
+    cluster.tamper = None;
+    cluster.run_until(ms(120_000), |cluster| cluster.core(away).status().damaged == 0);
+    assert!(cluster.write(1, b"after").result.is_ok());
+    cluster.settle();
+}
+
+#[test]
 fn a_leader_that_changes_while_it_sends_for_a_damaged_log_is_followed_by_one_that_sends() {
     let mut setup = setup();
     setup.settings.snapshots.transfer_window_bytes = 8 << 10;

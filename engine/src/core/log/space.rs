@@ -81,6 +81,7 @@ impl<D: Disk> Log<D> {
     pub(crate) fn accepts_append(
         &mut self,
         hot: &SlotState,
+        prev_index: u64,
         entries: &Entries<'_>,
         bytes: u64,
         settings: &CoreSettings,
@@ -96,7 +97,16 @@ impl<D: Disk> Log<D> {
             && wal.backlog_bytes() <= settings.log_backlog_bytes_max.saturating_mul(BACKLOG_FACTOR)
             && (((wal.admit(bytes).is_ok() || only_no_ops())
                 && wal.has_reserve_room(bytes + STATE_RECORD_BYTES))
-                || wal.admit_repair(hot.stream, bytes + STATE_RECORD_BYTES))
+                || self.admit_as_repair(hot, prev_index, bytes + STATE_RECORD_BYTES))
+    }
+
+    /// Whether an append may use the room that is reserved for repairs. One that leaves damaged entries in place repairs nothing,
+    /// and would take the room from the fetch or snapshot that does.
+    #[cold]
+    fn admit_as_repair(&mut self, hot: &SlotState, prev_index: u64, bytes: u64) -> bool {
+        let leaves_damage =
+            self.wal.damaged_ranges(hot.stream).first().is_some_and(|&(first, _)| first <= prev_index);
+        (!leaves_damage || mutant::APPENDS_TAKE_REPAIR_ROOM.on()) && self.wal.admit_repair(hot.stream, bytes)
     }
 
     /// Whether there is room for the records that restart a group's log after a snapshot.

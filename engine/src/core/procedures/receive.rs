@@ -181,13 +181,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// Whether this member can store the entries of an append. If not, the append is treated as lost: nothing is acknowledged, and
     /// the leader resends it.
-    fn admit_append(&mut self, slot: u32, entries: &Entries<'_>) -> bool {
+    fn admit_append(&mut self, slot: u32, prev_index: LogIndex, entries: &Entries<'_>) -> bool {
         let bytes = entries.payload_bytes() as u64 + entries.len() as u64 * RECORD_BYTES;
         let hot = &self.parts.groups[slot];
         let is_stopped = hot.flags.has(SlotFlags::STOPPED);
         let is_at_limit =
             is_stopped && !self.guard.takes_entries(slot, self.parts.settings.snapshots.group_log_bytes_max);
-        let taken = !is_at_limit && self.parts.log.accepts_append(hot, entries, bytes, &self.parts.settings);
+        let taken = !is_at_limit
+            && self.parts.log.accepts_append(hot, prev_index.0, entries, bytes, &self.parts.settings);
         if !taken {
             self.parts.counters.appends_refused += 1;
         } else if is_stopped {
@@ -198,7 +199,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     fn on_append(&mut self, link: usize, slot: u32, message: &Append, mut entries: Entries<'_>) {
         let mut message = *message;
-        while message.count > 0 && !self.admit_append(slot, &entries) {
+        while message.count > 0 && !self.admit_append(slot, message.prev_index, &entries) {
             // The leader resends refused entries in one piece. A log that never has room for all of them accepts a prefix, applies
             // it, and so makes room for the rest.
             self.parts.eligibility.note_behind(self.parts.now);
