@@ -123,7 +123,9 @@ impl Availability {
         let task = self.task_of(world, group);
         let service = self.groups.entry(group).or_insert(GroupAvailability { at: now, task: None });
         if task.is_some_and(|(task, applied)| {
-            service.task.is_some_and(|before| before.term == task.term && applied >= before.last)
+            // A lone, idle node is polled rarely, so there may be no earlier target.
+            applied >= task.last
+                || service.task.is_some_and(|before| before.term == task.term && applied >= before.last)
         }) {
             service.at = now;
         }

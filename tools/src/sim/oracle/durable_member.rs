@@ -53,6 +53,8 @@ pub(super) struct DurableMember {
     entries: VecDeque<(EntryDigest, u64)>,
     /// Positions of entries being rewritten. They take effect together.
     copies: Vec<(u64, u64)>,
+    /// Entries were moved one by one since the last complete rewrite. Recovery then adopts each copy by itself.
+    is_scattered: bool,
     /// The durable term; `state_at` is the position of the term and vote.
     term: Term,
     vote: NodeId,
@@ -185,14 +187,15 @@ impl DurableMember {
                 self.copies.clear();
                 Ok(())
             }
-            RecordKind::Copy => {
+            RecordKind::Copy if !self.is_scattered => {
                 self.copies.push((record.index, record.lsn));
                 let same = self.entry(LogIndex(record.index)).is_none_or(|entry| {
                     entry.term.0 == record.tag && entry.crc == crc32c::crc32c(record.payload)
                 });
                 ensure(same, "a copied entry matches the original", || format!("index {}", record.index))
             }
-            RecordKind::Moved => {
+            RecordKind::Copy | RecordKind::Moved => {
+                self.is_scattered = true;
                 let (crc, mut same) = (crc32c::crc32c(record.payload), true);
                 if let Some(place) = record.index.checked_sub(self.compacted + 1)
                     && let Some((entry, at)) = self.entries.get_mut(place as usize)
@@ -203,6 +206,7 @@ impl DurableMember {
                 ensure(same, "a copied entry matches the original", || format!("index {}", record.index))
             }
             RecordKind::RewriteEnd => {
+                self.is_scattered = false;
                 for (index, at) in std::mem::take(&mut self.copies) {
                     if let Some(place) = index.checked_sub(self.compacted + 1)
                         && let Some(entry) = self.entries.get_mut(place as usize)
