@@ -294,7 +294,7 @@ impl ClusterStatus {
                 }
                 _ => writeln!(
                     text,
-                    "node {node} has a full log and still leads {leaders} groups that no other node can take over: free some space"
+                    "node {node} has a full log and still leads {leaders} groups that no other node can take over: free disk space or raise budget_bytes"
                 ),
             };
         }

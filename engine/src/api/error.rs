@@ -218,7 +218,7 @@ pub enum Error {
     /// The log reached its budget or the disk is full. Nothing was appended; reads still work.
     #[error("{}; nothing was appended; reads still work", match *budget {
         u64::MAX => format!("the log's file system is full (the log uses {used} bytes)"),
-        budget => format!("the log is out of space ({used} of {budget} bytes used)"),
+        budget => format!("the log is out of space ({used} of {budget} bytes used, the rest is reserved)"),
     })]
     OutOfSpace {
         /// Bytes used.

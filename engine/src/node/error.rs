@@ -25,7 +25,7 @@ pub enum NodeError {
     /// The directory is empty, and bootstrap was not requested.
     #[error(
         "{dir} is empty: a node that has run before must not start without its data. If this is the \
-         node's first start, start it with bootstrap; otherwise restore its directory"
+         node's first start, start it with bootstrap; otherwise check the path and the mount, or replace the node"
     )]
     NotBootstrapped {
         /// The directory.
