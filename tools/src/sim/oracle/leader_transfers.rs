@@ -31,6 +31,8 @@ pub struct LeaderTransfers {
     /// By follower core and leader core: since when the follower has lacked entries committed at the previous
     /// poll.
     behind: BTreeMap<(CoreAt, CoreAt), Nanos>,
+    /// Members that refused a snapshot and still lag. They stay exempt while the next offer waits in the queue.
+    refused: BTreeSet<(usize, GroupId)>,
     /// When an operator last requested a transfer of each group.
     ordered: BTreeMap<GroupId, Nanos>,
 }
@@ -89,11 +91,18 @@ impl LeaderTransfers {
             };
             let lacks = |summary: &&GroupSummary| {
                 let committed = self.committed.get(&summary.id).copied().unwrap_or_default();
+                let member = (node, summary.id);
+                if summary.last >= committed {
+                    self.refused.remove(&member);
+                    return false;
+                }
+                if summary.leader.is_some() && refuses_snapshot(world, node, summary) {
+                    self.refused.insert(member);
+                }
                 summary.leader.is_some()
-                    && summary.last < committed
                     && is_led_there(world, node, summary)
                     && is_told_by(summary.leader.0 as usize - 1)
-                    && !refuses_snapshot(world, node, summary)
+                    && !self.refused.contains(&member)
             };
             let lacking = world.summaries(at).iter().filter(lacks);
             let leaders: BTreeSet<CoreAt> =
