@@ -1,6 +1,6 @@
 //! The admin commands' client for a whole cluster. It reaches nodes by client address, and leaders by following redirects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
@@ -84,6 +84,8 @@ pub(crate) struct ClusterClient {
     connections: BTreeMap<String, Connection>,
     /// The address of the last leader found, which is tried first for the next group.
     hint: String,
+    /// Addresses whose last request got no answer.
+    silent: BTreeSet<String>,
 }
 
 impl ClusterClient {
@@ -94,7 +96,13 @@ impl ClusterClient {
             let help = error.help();
             Failure::with_help(Exit::Unhealthy, format!("{address}: {error}"), help)
         })?;
-        Ok(ClusterClient { timeout, nodes, connections: BTreeMap::new(), hint: address.to_owned() })
+        Ok(ClusterClient {
+            timeout,
+            nodes,
+            connections: BTreeMap::new(),
+            hint: address.to_owned(),
+            silent: BTreeSet::new(),
+        })
     }
 
     /// All nodes, according to the node that was contacted first.
@@ -104,6 +112,14 @@ impl ClusterClient {
 
     pub(crate) fn addresses(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.address.clone()).collect()
+    }
+
+    /// All addresses, as a stack for a leader search: the most promising one is last. A frozen or powered-off node costs a whole
+    /// timeout, which must not be paid again for every group.
+    pub(crate) fn search_stack(&self) -> Vec<String> {
+        let mut addresses = self.addresses();
+        addresses.sort_by_key(|address| (!self.silent.contains(address), *address == self.hint));
+        addresses
     }
 
     fn connection(&mut self, address: &str) -> Result<&mut Connection, RequestError> {
@@ -124,6 +140,9 @@ impl ClusterClient {
         if matches!(answer, Err(RequestError::Redis(_) | RequestError::TimedOut)) {
             // The connection may be in the middle of a reply, so reconnect.
             self.connections.remove(address);
+            self.silent.insert(address.to_owned());
+        } else {
+            self.silent.remove(address);
         }
         answer
     }
@@ -176,7 +195,7 @@ impl ClusterClient {
     /// Tries each node and follows its redirects, until one completes the request or refuses it outright.
     fn follow<T: DeserializeOwned>(&mut self, words: &[String]) -> Result<T, AdminError> {
         let mut next = vec![self.hint.clone()];
-        let mut others = self.addresses();
+        let mut others = self.search_stack();
         let mut failed = AdminError::Unreachable("no node was contacted".to_owned());
         for _ in 0..REDIRECTS_MAX {
             let Some(address) = next.pop().or_else(|| others.pop()) else { break };
@@ -196,5 +215,30 @@ impl ClusterClient {
             }
         }
         Err(failed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn a_node_that_timed_out_is_asked_last() {
+        // Like frozen processes, these accept connections and never answer.
+        let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let addresses = listeners.each_ref().map(|listener| listener.local_addr().unwrap().to_string());
+        let nodes = (1..).zip(addresses.clone()).map(|(node, address)| KnownNode { node, address }).collect();
+        let mut cluster = ClusterClient {
+            timeout: Duration::from_millis(20),
+            nodes,
+            connections: BTreeMap::new(),
+            hint: addresses[1].clone(),
+            silent: BTreeSet::new(),
+        };
+        assert_eq!(cluster.search_stack()[2], addresses[1]);
+        assert!(cluster.ask::<u64>(&addresses[1], &["STATUS".to_owned()]).is_err());
+        assert_eq!(cluster.search_stack()[0], addresses[1]);
     }
 }

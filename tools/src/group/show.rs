@@ -241,8 +241,7 @@ pub(super) fn leader_view(
     loop {
         let mut best: Option<GroupDetails> = None;
         let mut failed = AdminError::Unreachable("no node was contacted".to_owned());
-        let mut next: Vec<String> = cluster.addresses();
-        next.reverse();
+        let mut next = cluster.search_stack();
         while let Some(address) = next.pop() {
             match ask(cluster, &address, group) {
                 Ok(shown) if shown.leader == shown.node => return Ok(shown),
