@@ -114,11 +114,17 @@ impl ClusterClient {
         self.nodes.iter().map(|node| node.address.clone()).collect()
     }
 
-    /// All addresses, as a stack for a leader search: the most promising one is last. A frozen or powered-off node costs a whole
-    /// timeout, which must not be paid again for every group.
-    pub(crate) fn search_stack(&self) -> Vec<String> {
+    /// The addresses for a leader search, as a stack: the most promising one is last.
+    ///
+    /// A frozen or powered-off node costs a whole timeout, which must not be paid again for every group or election. While there is
+    /// time to retry, such a node is asked only if another names it as the leader, or if no other answers.
+    pub(crate) fn search_stack(&self, deadline: Deadline) -> Vec<String> {
         let mut addresses = self.addresses();
-        addresses.sort_by_key(|address| (!self.silent.contains(address), *address == self.hint));
+        let answers = |address: &String| !self.silent.contains(address);
+        if !deadline.is_over() && addresses.iter().any(answers) {
+            addresses.retain(answers);
+        }
+        addresses.sort_by_key(|address| (answers(address), *address == self.hint));
         addresses
     }
 
@@ -178,7 +184,7 @@ impl ClusterClient {
     ) -> Result<T, AdminError> {
         let mut failed;
         loop {
-            failed = match self.follow(words) {
+            failed = match self.follow(words, deadline) {
                 Err(failed) => failed,
                 Ok(answer) => return Ok(answer),
             };
@@ -193,9 +199,9 @@ impl ClusterClient {
     }
 
     /// Tries each node and follows its redirects, until one completes the request or refuses it outright.
-    fn follow<T: DeserializeOwned>(&mut self, words: &[String]) -> Result<T, AdminError> {
+    fn follow<T: DeserializeOwned>(&mut self, words: &[String], deadline: Deadline) -> Result<T, AdminError> {
         let mut next = vec![self.hint.clone()];
-        let mut others = self.search_stack();
+        let mut others = self.search_stack(deadline);
         let mut failed = AdminError::Unreachable("no node was contacted".to_owned());
         for _ in 0..REDIRECTS_MAX {
             let Some(address) = next.pop().or_else(|| others.pop()) else { break };
@@ -237,8 +243,10 @@ mod tests {
             hint: addresses[1].clone(),
             silent: BTreeSet::new(),
         };
-        assert_eq!(cluster.search_stack()[2], addresses[1]);
+        let [over, later] = [0, 3_600].map(|seconds| Deadline::after(Duration::from_secs(seconds)));
+        assert_eq!(cluster.search_stack(later)[2], addresses[1]);
         assert!(cluster.ask::<u64>(&addresses[1], &["STATUS".to_owned()]).is_err());
-        assert_eq!(cluster.search_stack()[0], addresses[1]);
+        assert_eq!(cluster.search_stack(over)[0], addresses[1]);
+        assert_eq!(cluster.search_stack(later), [addresses[0].clone(), addresses[2].clone()]);
     }
 }

@@ -241,14 +241,16 @@ pub(super) fn leader_view(
     loop {
         let mut best: Option<GroupDetails> = None;
         let mut failed = AdminError::Unreachable("no node was contacted".to_owned());
-        let mut next = cluster.search_stack();
+        let mut next = cluster.search_stack(deadline);
+        let mut unasked = cluster.addresses();
         while let Some(address) = next.pop() {
+            unasked.retain(|other| *other != address);
             match ask(cluster, &address, group) {
                 Ok(shown) if shown.leader == shown.node => return Ok(shown),
                 Ok(shown) => {
-                    if let Some(known) = next.iter().position(|other| *other == shown.leader_address) {
-                        let leader = next.remove(known);
-                        next.push(leader);
+                    if unasked.contains(&shown.leader_address) {
+                        next.retain(|other| *other != shown.leader_address);
+                        next.push(shown.leader_address.clone());
                     }
                     if best.as_ref().is_none_or(|best| best.term < shown.term) {
                         best = Some(shown);
