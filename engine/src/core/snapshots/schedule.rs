@@ -26,6 +26,10 @@ pub(super) struct FailureBackoff {
 
 impl FailureBackoff {
     pub(super) fn add(&mut self, now: Moment) {
+        if now < self.pause_until {
+            // Snapshots that were in progress together fail together, and count once.
+            return;
+        }
         let pause = PAUSE_MIN * 2_u32.saturating_pow(self.count.min(16));
         self.pause_until = now.after(pause.min(PAUSE_MAX));
         self.count += 1;
@@ -77,8 +81,9 @@ mod tests {
         let mut failures = FailureBackoff::default();
         let mut pauses = Vec::new();
         for _ in 0..40 {
-            failures.add(Moment(0));
-            pauses.push(failures.pause_until.0 / 1_000_000_000);
+            let now = failures.pause_until;
+            (0..16).for_each(|_| failures.add(now));
+            pauses.push(failures.pause_until.since(now).as_secs());
         }
         assert_eq!(pauses[..7], [1, 2, 4, 8, 16, 32, 60]);
         assert_eq!(pauses[39], 60);
