@@ -178,12 +178,11 @@ impl Connection {
                 let text = moved(context, slot, leader);
                 return self.error(context, text);
             }
-            _ if parks && context.is_parking_full() => {
-                context.counters().parked_rejected.add(1);
-                return self.error(context, refusal(context, RetryReason::NoLeader));
-            }
-            _ if parks && self.has_hung_up => {
-                return self.error(context, refusal(context, RetryReason::NoLeader));
+            _ if parks && (context.is_parking_full() || self.has_hung_up) => {
+                context.counters().parked_rejected.add(u64::from(context.is_parking_full()));
+                let reason =
+                    if self.waits_for_space(queue) { RetryReason::LogFull } else { RetryReason::NoLeader };
+                return self.error(context, refusal(context, reason));
             }
             _ => {}
         }
@@ -274,7 +273,7 @@ impl Connection {
                         self.on_returned(queue, seq, RetryReason::Busy, now.after(pause));
                     }
                     Err(Error::OutOfSpace { used, budget })
-                        if context.full_log.on_refusal(now, context.limits.park(), used, budget) =>
+                        if context.full_log.on_refusal(now, group, context.limits.park(), (used, budget)) =>
                     {
                         self.on_returned(queue, seq, RetryReason::LogFull, now.after(BUSY_RETRY_MAX));
                     }
@@ -298,7 +297,13 @@ impl Connection {
     ) {
         self.queues[queue].blocked = false;
         while self.queues[queue].held > 0 && self.pipeline.expect(self.queues[queue].head).deadline <= now {
+            let waited_for_space = self.waits_for_space(queue);
             self.refuse_first(context, queue);
+            if waited_for_space && !self.waits_for_space(queue) {
+                // The group has a leader, so the reads behind those writes can be served.
+                self.queues[queue].retry_at = now;
+                break;
+            }
         }
         if self.queues[queue].held > 0 {
             let retry_at = self.queues[queue].retry_at;
@@ -358,6 +363,12 @@ impl Connection {
             }
             self.queues[queue] = OrderedQueue::default();
         }
+    }
+
+    fn waits_for_space(&self, queue: usize) -> bool {
+        let queue = &self.queues[queue];
+        queue.held > 0
+            && self.pipeline.get(queue.head).is_some_and(|head| head.reason == RetryReason::LogFull)
     }
 
     fn send<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq) {
@@ -488,7 +499,7 @@ impl Connection {
                 self.note_latency(context, now, seq);
                 let pending = self.pipeline.expect(seq);
                 if pending.kind == RequestKind::Write {
-                    context.full_log.on_write();
+                    context.full_log.on_write(pending.group);
                 }
                 let (values, shape) = (pending.values, pending.shape);
                 if matches!(shape, ReplyShape::Script | ReplyShape::ScriptWrites) {

@@ -346,7 +346,7 @@ fn writes_wait_for_log_space_and_fail_at_once_when_the_log_stays_full() {
     let (mut fixture, key) = fixture();
     let refuse_for = |fixture: &mut Fixture, ms: u64| {
         for _ in 0..ms / 50 {
-            while !fixture.asked().is_empty() {
+            while fixture.asked().iter().any(|asked| asked.policy.is_none()) {
                 fixture.fail(0, FULL);
             }
             fixture.pass(50);
@@ -359,13 +359,15 @@ fn writes_wait_for_log_space_and_fail_at_once_when_the_log_stays_full() {
         fixture.answer_all();
         assert_eq!(fixture.received(key), format!(":{}\r\n:{}\r\n", 2 * round + 1, 2 * round + 2));
 
-        fixture.send(key, "INCR foo\r\n");
+        fixture.send(key, "INCR foo\r\nEXISTS foo\r\n");
         refuse_for(&mut fixture, 5_100);
-        assert_eq!(fixture.received(key), format!("-OUTOFSPACE {FULL}\r\n"));
+        fixture.answer_all();
+        assert_eq!(fixture.received(key), format!("-OUTOFSPACE {FULL}\r\n:1\r\n"));
+        assert_eq!(fixture.ask(key, "SET bar 1"), "+OK\r\n", "another group has room");
         fixture.send(key, "INCR foo\r\n");
         fixture.fail(0, FULL);
         assert_eq!(fixture.received(key), format!("-OUTOFSPACE {FULL}\r\n"));
-        assert_eq!(fixture.ask(key, "SET bar 1"), "+OK\r\n");
+        assert_eq!(fixture.ask(key, "SET {foo}other 1"), "+OK\r\n");
     }
 }
 
