@@ -201,6 +201,7 @@ impl ClusterClient {
     /// Tries each node and follows its redirects, until one completes the request or refuses it outright.
     fn follow<T: DeserializeOwned>(&mut self, words: &[String], deadline: Deadline) -> Result<T, AdminError> {
         let mut next = vec![self.hint.clone()];
+        next.retain(|hint| !self.silent.contains(hint));
         let mut others = self.search_stack(deadline);
         let mut failed = AdminError::Unreachable("no node was contacted".to_owned());
         for _ in 0..REDIRECTS_MAX {
