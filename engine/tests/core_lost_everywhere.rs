@@ -122,7 +122,15 @@ fn new_entries_leave_room_for_the_snapshot_that_repairs_a_full_log() {
         cluster.run_for(ms(2));
     }
     assert!(cluster.core(away).status().appends_refused > 0, "the log never filled up");
+    // Only a snapshot beyond the end of its log needs room.
+    let others: Vec<u32> = (1..=3).filter(|node| *node != away).collect();
+    cluster.partition(&[&others, &[away]]);
+    cluster.run_for(ms(60_000));
+    for node in others {
+        assert!(snapshot(&mut cluster, node) > cluster.core(away).group_status(SLOT).raft.last);
+    }
     cluster.tamper = None;
+    cluster.heal();
     cluster.run_until(ms(120_000), |cluster| cluster.core(away).status().damaged == 0);
     assert!(cluster.write(1, b"after").result.is_ok());
     cluster.settle();

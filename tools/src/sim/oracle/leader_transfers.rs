@@ -31,8 +31,8 @@ pub struct LeaderTransfers {
     /// By follower core and leader core: since when the follower has lacked entries committed at the previous
     /// poll.
     behind: BTreeMap<(CoreAt, CoreAt), Nanos>,
-    /// Members that refused a snapshot and still lag. They stay exempt while the next offer waits in the queue.
-    refused: BTreeSet<(usize, GroupId)>,
+    /// Members that refused a snapshot, with their last index then. They stay exempt while the next offer waits in the queue.
+    refused: BTreeMap<(usize, GroupId), LogIndex>,
     /// When an operator last requested a transfer of each group.
     ordered: BTreeMap<GroupId, Nanos>,
 }
@@ -97,12 +97,12 @@ impl LeaderTransfers {
                     return false;
                 }
                 if summary.leader.is_some() && refuses_snapshot(world, node, summary) {
-                    self.refused.insert(member);
+                    self.refused.insert(member, summary.last);
                 }
                 summary.leader.is_some()
                     && is_led_there(world, node, summary)
                     && is_told_by(summary.leader.0 as usize - 1)
-                    && !self.refused.contains(&member)
+                    && self.refused.get(&member) != Some(&summary.last)
             };
             let lacking = world.summaries(at).iter().filter(lacks);
             let leaders: BTreeSet<CoreAt> =
