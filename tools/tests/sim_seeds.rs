@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use logdrive_tools::sim::multi_run::{MultiRunOptions, run_many};
 use logdrive_tools::sim::plan::{Plan, Profile};
+use logdrive_tools::sim::report;
+use logdrive_tools::sim::run::run;
 
 fn number(name: &str, default: u64) -> u64 {
     match std::env::var(name) {
@@ -32,4 +34,18 @@ fn seeds_of_all_profiles_run_clean() {
     assert_eq!(summary.runs, seeds);
     let struck: BTreeSet<_> = summary.struck.keys().collect();
     assert!(struck.len() >= 10, "hardly anything struck: {struck:?}");
+}
+
+/// The first seed fails with the mutant `appends_take_repair_room`. The others are correct runs that an oracle must not reject.
+#[test]
+fn seeds_with_rare_sequences_run_clean() {
+    for (profile, seed) in [
+        (Profile::Membership, 700_007), // A lost entry pins the oldest segment of a follower's full log.
+        (Profile::Membership, 600_002), // A crash interrupts the rewrite of a scattered stream.
+        (Profile::Swarm, 700_143),      // A lone leader is idle for seconds.
+        (Profile::Disk, 700_126),       // A refused snapshot waits in the queue again.
+    ] {
+        let outcome = run(&Plan { ticks: 3_000, ..Plan::new(profile, seed) });
+        assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
+    }
 }
