@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use glommio::net::TcpListener;
 
-use crate::api::StateMachine;
 use crate::wire::gossip::Greeting;
 use crate::wire::handshake::{Handshake, Reject};
 
@@ -28,8 +27,8 @@ use super::unidentified::{Unidentified, UnidentifiedList};
 use super::{clock, fd};
 
 /// Starts accepting and dialling.
-pub(crate) fn start<M: StateMachine>(
-    task: &Rc<CoreTask<M>>,
+pub(crate) fn start(
+    task: &Rc<CoreTask>,
     connector: &Arc<Connector>,
     listener: Option<std::net::TcpListener>,
 ) {
@@ -45,7 +44,7 @@ pub(crate) fn start<M: StateMachine>(
 /// The pause after a failed accept, which most likely ran out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-async fn accept<M: StateMachine>(task: Rc<CoreTask<M>>, connector: Arc<Connector>, listener: TcpListener) {
+async fn accept(task: Rc<CoreTask>, connector: Arc<Connector>, listener: TcpListener) {
     let counters = &task.base.node.counters;
     let mut unidentified = UnidentifiedList::default();
     loop {
@@ -84,12 +83,7 @@ async fn accept<M: StateMachine>(task: Rc<CoreTask<M>>, connector: Arc<Connector
 }
 
 /// Reads the greeting and hands the connection to the core that it names.
-async fn greet<M: StateMachine>(
-    task: Rc<CoreTask<M>>,
-    socket: OwnedFd,
-    permit: Permit,
-    pending: Rc<Unidentified>,
-) {
+async fn greet(task: Rc<CoreTask>, socket: OwnedFd, permit: Permit, pending: Rc<Unidentified>) {
     let node = &task.base.node;
     let from = peer_name(&socket);
     let greeted = async {
@@ -129,8 +123,8 @@ async fn greet<M: StateMachine>(
 }
 
 /// Continues a handshake that core 0 started.
-pub(crate) fn adopt<M: StateMachine>(
-    task: &Rc<CoreTask<M>>,
+pub(crate) fn adopt(
+    task: &Rc<CoreTask>,
     connector: &Arc<Connector>,
     socket: Detached,
     greeting: Greeting,
@@ -158,8 +152,8 @@ pub(crate) fn adopt<M: StateMachine>(
 }
 
 /// Completes the handshake. Returns `None` if the peer was only announcing itself.
-async fn answer<M: StateMachine>(
-    task: &Rc<CoreTask<M>>,
+async fn answer(
+    task: &Rc<CoreTask>,
     connector: &Connector,
     socket: Detached,
     greeting: &Greeting,

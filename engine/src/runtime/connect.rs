@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use logdrive_shard::NodeId;
 
-use crate::api::StateMachine;
 use crate::core::Event;
 use crate::ids::{CoreId, PeerAddress};
 use crate::node::{LEVEL_MAX, LEVEL_MIN, versions_at};
@@ -30,8 +29,8 @@ use super::tls::TlsMode;
 use super::{clock, gossip};
 
 /// Sends this node's `Hello` and introduction.
-pub(crate) async fn send_greeting<M: StateMachine>(
-    task: &CoreTask<M>,
+pub(crate) async fn send_greeting(
+    task: &CoreTask,
     connector: &Connector,
     connection: &Connection,
     (to, to_core): (NodeId, CoreId),
@@ -46,8 +45,8 @@ pub(crate) async fn send_greeting<M: StateMachine>(
 
 /// Checks the peer's greeting. If it is accepted, saves its identity and cluster information and returns the
 /// negotiated frame version.
-pub(crate) async fn admit_peer<M: StateMachine>(
-    task: &CoreTask<M>,
+pub(crate) async fn admit_peer(
+    task: &CoreTask,
     connector: &Connector,
     connection: &Connection,
     greeting: &Greeting,
@@ -77,25 +76,23 @@ fn highest_common_level(theirs: Versions) -> u16 {
 }
 
 /// The durable end of this core's log.
-fn durable_end<M: StateMachine>(task: &CoreTask<M>) -> u64 {
+fn durable_end(task: &CoreTask) -> u64 {
     task.with_core(|core| core.wal().durable_end()).unwrap_or(0)
 }
 
-pub(crate) fn our_groups<M: StateMachine>(
-    task: &CoreTask<M>,
-) -> Result<crate::wire::PeerHello, HandshakeFailed> {
+pub(crate) fn our_groups(task: &CoreTask) -> Result<crate::wire::PeerHello, HandshakeFailed> {
     task.with_core(|core| core.hello()).ok_or(HandshakeFailed::Refused(Reject::Stopping))
 }
 
 /// Registers the link with the core, closing any older connection to the same peer core.
-pub(crate) fn link_up<M: StateMachine>(
-    task: &CoreTask<M>,
+pub(crate) fn link_up(
+    task: &CoreTask,
     connector: &Connector,
     connection: Connection,
     (version, greeting): (u16, &Greeting),
     theirs: &crate::wire::PeerHello,
 ) -> Result<Rc<Link>, HandshakeFailed> {
-    let id = |task: &CoreTask<M>| task.with_core(|core| core.link_of(theirs.node, theirs.core)).flatten();
+    let id = |task: &CoreTask| task.with_core(|core| core.link_of(theirs.node, theirs.core)).flatten();
     if let Some(old) = id(task).and_then(|id| task.links.get(id)) {
         old.close();
         if task.links.remove(&old) {
@@ -117,8 +114,8 @@ pub(crate) fn link_up<M: StateMachine>(
 }
 
 /// Runs an established link until it closes, and keeps the peer's status up to date.
-pub(crate) async fn serve_link<M: StateMachine>(
-    task: &Rc<CoreTask<M>>,
+pub(crate) async fn serve_link(
+    task: &Rc<CoreTask>,
     connector: &Connector,
     link: &Rc<Link>,
     peer: &Peer,
@@ -157,12 +154,7 @@ pub(crate) async fn serve_link<M: StateMachine>(
 const REMEMBER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Notes the peer's durable end, and ends a plain link once TLS is required.
-async fn maintain<M: StateMachine>(
-    task: &CoreTask<M>,
-    connector: &Connector,
-    link: &Link,
-    hello: &Hello,
-) -> LinkEnd {
+async fn maintain(task: &CoreTask, connector: &Connector, link: &Link, hello: &Hello) -> LinkEnd {
     loop {
         glommio::timer::sleep(REMEMBER_INTERVAL).await;
         remember_end(task, connector, link, hello);
@@ -172,7 +164,7 @@ async fn maintain<M: StateMachine>(
     }
 }
 
-fn remember_end<M: StateMachine>(task: &CoreTask<M>, connector: &Connector, link: &Link, hello: &Hello) {
+fn remember_end(task: &CoreTask, connector: &Connector, link: &Link, hello: &Hello) {
     if let Some(end) = task.with_core(|core| core.peer_durable_end(link.id)) {
         connector.identity.remember_end(hello.node, hello.core, hello.boot, end);
     }
@@ -180,8 +172,8 @@ fn remember_end<M: StateMachine>(task: &CoreTask<M>, connector: &Connector, link
 
 /// Checks a `Hello` against everything heard from its sender, up to the last pulse. The previous connection
 /// may still be open.
-fn judge<M: StateMachine>(
-    task: &CoreTask<M>,
+fn judge(
+    task: &CoreTask,
     connector: &Connector,
     greeting: &Greeting,
     dialled: Option<(NodeId, CoreId)>,

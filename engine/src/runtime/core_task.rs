@@ -9,9 +9,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use logdrive_shard::{GroupId, MembershipChange, Moment, NodeId};
-use logdrive_wal::RingDisk;
 
-use crate::api::{Completions, Error, ReadPolicy, StateMachine};
+use crate::api::{Completions, Error, ReadPolicy};
 use crate::core::{Core, Event};
 use crate::ids::{CoreId, LinkId, PortId, Slot};
 use crate::mesh::{Batch, Kind, Limits, Mesh, Owner};
@@ -20,6 +19,7 @@ use crate::wire::FrameError;
 use super::campaign::Campaigns;
 use super::clock;
 use super::embedded::Batches;
+use super::erased::RuntimeCore;
 use super::inbox::{InboxItem, Outcome};
 use super::links::Links;
 use super::notify::{Gate, Notify};
@@ -55,10 +55,10 @@ pub(crate) trait LocalCore {
     fn hears(&self, node: NodeId) -> bool;
 }
 
-pub(crate) struct CoreTask<M: StateMachine> {
+pub(crate) struct CoreTask {
     pub(crate) base: TaskContext,
     /// `None` once the core has been closed or abandoned.
-    core: RefCell<Option<Core<RingDisk, M>>>,
+    core: RefCell<Option<RuntimeCore>>,
     now: Cell<Moment>,
     now_is_fresh: Cell<bool>,
     /// The core's latest deadline, and the deadline that the timer task is armed for.
@@ -101,13 +101,13 @@ pub(crate) enum TurnOutcome {
     Failed,
 }
 
-impl<M: StateMachine> CoreTask<M> {
+impl CoreTask {
     pub(crate) fn new(
         node: Arc<Node>,
         id: CoreId,
-        mut core: Core<RingDisk, M>,
+        mut core: RuntimeCore,
         groups: Vec<GroupId>,
-    ) -> Rc<CoreTask<M>> {
+    ) -> Rc<CoreTask> {
         core.time_slices(clock::now);
         core.set_clock(clock::now(), clock::time());
         let embedded_port = core.add_port();
@@ -153,12 +153,12 @@ impl<M: StateMachine> CoreTask<M> {
     }
 
     /// Runs `f` with the core, if it is still there.
-    pub(crate) fn with_core<R>(&self, f: impl FnOnce(&mut Core<RingDisk, M>) -> R) -> Option<R> {
+    pub(crate) fn with_core<R>(&self, f: impl FnOnce(&mut RuntimeCore) -> R) -> Option<R> {
         self.core.borrow_mut().as_mut().map(f)
     }
 
     /// Takes the core out, to close or to drop it.
-    pub(crate) fn take_core(&self) -> Option<Core<RingDisk, M>> {
+    pub(crate) fn take_core(&self) -> Option<RuntimeCore> {
         self.core.borrow_mut().take()
     }
 
@@ -237,7 +237,7 @@ impl<M: StateMachine> CoreTask<M> {
         self.set_deadline(now, next);
     }
 
-    fn deliver(&self, port: PortId, core: &mut Core<RingDisk, M>, answers: &mut Completions) {
+    fn deliver(&self, port: PortId, core: &mut RuntimeCore, answers: &mut Completions) {
         let mut mesh = self.base.mesh.borrow_mut();
         match mesh.owner(port) {
             Owner::Client(state) => {
@@ -397,7 +397,7 @@ impl<M: StateMachine> CoreTask<M> {
     }
 }
 
-impl<M: StateMachine> LocalCore for CoreTask<M> {
+impl LocalCore for CoreTask {
     fn base(&self) -> &TaskContext {
         &self.base
     }

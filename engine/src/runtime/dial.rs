@@ -19,7 +19,6 @@ use std::time::Duration;
 use glommio::net::TcpStream;
 use logdrive_shard::Moment;
 
-use crate::api::StateMachine;
 use crate::ids::CoreId;
 use crate::wire::gossip::Greeting;
 use crate::wire::handshake::Handshake;
@@ -39,7 +38,7 @@ use super::tls::TlsMode;
 use super::{clock, fd};
 
 /// Starts dialling a peer, or announcing this node to it, depending on which id is lower.
-pub(crate) fn dial<M: StateMachine>(task: &Rc<CoreTask<M>>, connector: &Arc<Connector>, peer: Arc<Peer>) {
+pub(crate) fn dial(task: &Rc<CoreTask>, connector: &Arc<Connector>, peer: Arc<Peer>) {
     let mut dialled = task.dialled.borrow_mut();
     // A node discovered while this core is starting is requested twice.
     if dialled.contains(&peer.node) {
@@ -62,8 +61,8 @@ pub(crate) fn dial<M: StateMachine>(task: &Rc<CoreTask<M>>, connector: &Arc<Conn
 }
 
 /// Maintains this core's connections to the cores of one node.
-struct Dialler<M: StateMachine> {
-    task: Rc<CoreTask<M>>,
+struct Dialler {
+    task: Rc<CoreTask>,
     connector: Arc<Connector>,
     peer: Arc<Peer>,
     /// Counts failed dials. Each failure moves on to the next address of the peer's name.
@@ -72,8 +71,8 @@ struct Dialler<M: StateMachine> {
     connect_time: Cell<Option<Duration>>,
 }
 
-impl<M: StateMachine> Clone for Dialler<M> {
-    fn clone(&self) -> Dialler<M> {
+impl Clone for Dialler {
+    fn clone(&self) -> Dialler {
         Dialler {
             task: self.task.clone(),
             connector: self.connector.clone(),
@@ -84,7 +83,7 @@ impl<M: StateMachine> Clone for Dialler<M> {
     }
 }
 
-impl<M: StateMachine> Dialler<M> {
+impl Dialler {
     fn peer(&self) -> &Peer {
         &self.peer
     }

@@ -17,6 +17,7 @@ use crate::ids::{CoreId, PeerAddress};
 use super::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
 use super::client::Service;
 use super::connector::Connector;
+use super::erased::ErasedMachine;
 use super::group::Group;
 use super::identity::{DirectoryWriter, OpenedNode};
 use super::inbox::InboxItem;
@@ -77,6 +78,15 @@ impl Engine {
         machine: impl Fn(CoreId) -> M + Send + Sync + 'static,
         services: Vec<Box<Service>>,
     ) -> Result<Engine, StartError> {
+        Engine::start_erased(settings, tls, Arc::new(move |core| ErasedMachine::new(machine(core))), services)
+    }
+
+    fn start_erased(
+        settings: NodeSettings,
+        tls: Option<Arc<dyn PeerTls>>,
+        machine: thread::MachineFactory,
+        services: Vec<Box<Service>>,
+    ) -> Result<Engine, StartError> {
         check(&settings)?;
         check_memlock(&settings)?;
         // Check for io_uring before touching the directory, and before glommio panics over it.
@@ -92,7 +102,7 @@ impl Engine {
         }
         let node = Arc::new(Node::new(settings, locations, &is_preferred, known_nodes, level));
         let connector = Arc::new(Connector::new(memory, tls));
-        let (services, machine) = (Arc::new(services), Arc::new(machine));
+        let services = Arc::new(services);
         let mut listener = Some(listener);
         let mut starting = Starting::new(node.clone());
         for (core, dirs) in (0..node.settings.cores).zip(dirs) {
@@ -118,7 +128,7 @@ impl Engine {
                 go,
             };
             let machine = machine.clone();
-            starting.spawn(core, go_sender, move || thread::run(start, move |id| machine(id)))?;
+            starting.spawn(core, go_sender, move || thread::run(start, machine))?;
         }
         let watchdog =
             Watchdog::start(node.clone()).map_err(|error| StartError::Executor { core: 0, error })?;

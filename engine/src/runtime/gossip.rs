@@ -7,7 +7,6 @@ use std::rc::Rc;
 
 use logdrive_shard::NodeId;
 
-use crate::api::StateMachine;
 use crate::ids::CoreId;
 use crate::node::versions_at;
 use crate::wire::gossip::Gossip;
@@ -20,8 +19,8 @@ use super::links::Link;
 use super::shared::Node;
 
 /// Merges a peer's gossip. Once this returns, the core can handle frames that need the announced level.
-pub(crate) async fn learn<M: StateMachine>(
-    task: &CoreTask<M>,
+pub(crate) async fn learn(
+    task: &CoreTask,
     connector: &Connector,
     by: NodeId,
     gossip: Gossip,
@@ -49,7 +48,7 @@ pub(crate) fn spread(node: &Node) {
 }
 
 /// Sends gossip on all of this core's links, then applies the current level to the core.
-pub(crate) fn send_to_all<M: StateMachine>(task: &CoreTask<M>, connector: &Connector) {
+pub(crate) fn send_to_all(task: &CoreTask, connector: &Connector) {
     for link in task.links.all() {
         send_to(task, connector, &link);
     }
@@ -61,7 +60,7 @@ pub(crate) fn send_to_all<M: StateMachine>(task: &CoreTask<M>, connector: &Conne
 
 /// Sends gossip on one link. If the peer was removed or its frame version is too old for the level, closes
 /// the link instead; later handshakes refuse it.
-pub(crate) fn send_to<M: StateMachine>(task: &CoreTask<M>, connector: &Connector, link: &Link) {
+pub(crate) fn send_to(task: &CoreTask, connector: &Connector, link: &Link) {
     let level = connector.identity.level();
     if link.version < versions_at(level).min || task.base.node.known_nodes.is_removed(link.peer.0) {
         link.close();

@@ -3,7 +3,6 @@
 use std::io;
 use std::time::Duration;
 
-use crate::api::StateMachine;
 use crate::core::Event;
 
 use super::connector::Connector;
@@ -15,11 +14,7 @@ use super::notify::yield_once;
 use super::read_buffer::{InvalidMessage, Message, ReadBuffer};
 
 /// Runs a link until its connection ends.
-pub(crate) async fn run_link<M: StateMachine>(
-    task: &CoreTask<M>,
-    connector: &Connector,
-    link: &Link,
-) -> LinkEnd {
+pub(crate) async fn run_link(task: &CoreTask, connector: &Connector, link: &Link) -> LinkEnd {
     let run = futures_lite::future::or(read_link(task, connector, link), write_link(task, link));
     let election_base = task.base.node.settings.core.shard.election_base;
     super::retransmit::shorten_timeout(std::os::fd::AsFd::as_fd(&link.connection.socket), election_base);
@@ -49,7 +44,7 @@ async fn watch_silence(link: &Link, silence: Duration) -> LinkEnd {
 }
 
 /// Finishes writes that did not fit into the socket at once.
-async fn write_link<M: StateMachine>(task: &CoreTask<M>, link: &Link) -> LinkEnd {
+async fn write_link(task: &CoreTask, link: &Link) -> LinkEnd {
     loop {
         link.write_wanted.notified().await;
         if !link.blocked.get() {
@@ -82,7 +77,7 @@ pub(crate) enum LinkEnd {
 }
 
 /// Reads frames and gives them to the core, until the connection ends.
-async fn read_link<M: StateMachine>(task: &CoreTask<M>, connector: &Connector, link: &Link) -> LinkEnd {
+async fn read_link(task: &CoreTask, connector: &Connector, link: &Link) -> LinkEnd {
     let mut buffer = ReadBuffer::new();
     let mut without_pause = 0;
     loop {

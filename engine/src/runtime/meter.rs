@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use logdrive_shard::NodeId;
 
-use crate::api::StateMachine;
 use crate::ids::PeerAddress;
 
 use super::clock;
@@ -82,17 +81,13 @@ impl Meter {
 }
 
 /// The task that answers [`InboxItem::Measure`].
-pub(super) async fn answer<M: StateMachine>(
-    task: Rc<CoreTask<M>>,
-    scope: Scope,
-    reply: ReplySender<CoreReading>,
-) {
+pub(super) async fn answer(task: Rc<CoreTask>, scope: Scope, reply: ReplySender<CoreReading>) {
     if let Some(reading) = measure(&task, scope).await {
         reply.send(reading);
     }
 }
 
-async fn measure<M: StateMachine>(task: &CoreTask<M>, scope: Scope) -> Option<CoreReading> {
+async fn measure(task: &CoreTask, scope: Scope) -> Option<CoreReading> {
     let metrics = task.with_core(|core| core.metrics(clock::now()))?;
     let mut reading = CoreReading { metrics, ..CoreReading::default() };
     for metrics in &mut reading.metrics.links {

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `engine`, `thread` | starting and stopping the node and each core's thread |
 //! | `core_task` | one core's inputs and turns |
+//! | `erased` | the state machine behind an object-safe interface |
 //! | `inbox` | input from other threads, including the lanes of [`crate::mesh`] |
 //! | `accept`, `dial`, `connect` | establishing connections |
 //! | `links`, `link_task` | sending and receiving frames |
@@ -30,6 +31,7 @@ mod core_task;
 mod dial;
 mod embedded;
 mod engine;
+mod erased;
 mod fd;
 mod gossip;
 mod group;

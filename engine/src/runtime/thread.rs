@@ -11,7 +11,6 @@ use std::time::Duration;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement};
 use logdrive_wal::{DurableWrites, RingDisk, RingOptions};
 
-use crate::api::StateMachine;
 use crate::core::{Core, CoreOptions, Disks, Event, Fatal, OpenError};
 use crate::ids::CoreId;
 use crate::panics::message_of;
@@ -20,6 +19,7 @@ use super::client::{CoreClient, Service};
 use super::connector::Connector;
 use super::core_task::{CoreTask, TurnBuffers, TurnOutcome};
 use super::dial::dial;
+use super::erased::{ErasedMachine, RuntimeCore};
 use super::inbox::InboxItem;
 use super::notify::Notify;
 use super::reply::ReplySender;
@@ -28,6 +28,9 @@ use super::shared::Node;
 use super::start_error::StartError;
 use super::status::LedGroups;
 use super::{accept, clock, fd, gossip, meter, node_admin, upgrade};
+
+/// Creates a core's state machine, on that core's thread.
+pub(crate) type MachineFactory = Arc<dyn Fn(CoreId) -> ErasedMachine + Send + Sync>;
 
 /// What a core's thread starts with.
 pub(crate) struct CoreStart {
@@ -53,7 +56,7 @@ pub(crate) struct LogEnd {
 
 /// The body of a core's thread. A panic here would leave the node half alive, so it aborts the process. The
 /// core catches state machine panics in `apply` before they get here.
-pub(crate) fn run<M: StateMachine>(start: CoreStart, machine: impl Fn(CoreId) -> M + 'static) {
+pub(crate) fn run(start: CoreStart, machine: MachineFactory) {
     let core = start.id.0;
     let result = catch_unwind(AssertUnwindSafe(|| open_and_run(start, machine)));
     if let Err(payload) = result {
@@ -65,10 +68,10 @@ pub(crate) fn run<M: StateMachine>(start: CoreStart, machine: impl Fn(CoreId) ->
     }
 }
 
-fn open_and_run<M: StateMachine>(start: CoreStart, machine: impl Fn(CoreId) -> M + 'static) {
+fn open_and_run(start: CoreStart, machine: MachineFactory) {
     let CoreStart { node, connector, id, options, dirs, services, listener, opened, go } = start;
     let groups = options.groups.iter().map(|group| group.id).collect();
-    let open = || -> Result<(LocalExecutor, Core<RingDisk, M>), StartError> {
+    let open = || -> Result<(LocalExecutor, RuntimeCore), StartError> {
         let executor = executor(&node, id, &dirs.log)?;
         let durable_writes = node.settings.runtime.durable_writes;
         let open = |dir, options| RingDisk::open(dir, options).map_err(|error| StartError::ring(id.0, error));
@@ -154,9 +157,9 @@ enum StopRequest {
 }
 
 impl Lifecycle {
-    async fn run<M: StateMachine>(
+    async fn run(
         self: Rc<Lifecycle>,
-        task: Rc<CoreTask<M>>,
+        task: Rc<CoreTask>,
         connector: Arc<Connector>,
         services: Arc<Vec<Box<Service>>>,
         listener: Option<std::net::TcpListener>,
@@ -213,7 +216,7 @@ impl Lifecycle {
 }
 
 /// The turn task.
-async fn turns<M: StateMachine>(task: Rc<CoreTask<M>>, lifecycle: Rc<Lifecycle>) {
+async fn turns(task: Rc<CoreTask>, lifecycle: Rc<Lifecycle>) {
     let mut scratch = TurnBuffers::default();
     loop {
         task.base.turn.notified().await;
@@ -234,7 +237,7 @@ async fn turns<M: StateMachine>(task: Rc<CoreTask<M>>, lifecycle: Rc<Lifecycle>)
 
 /// Wakes the turn task at the core's next deadline. Also wakes the executor every few milliseconds, because
 /// glommio can park with runnable tasks.
-async fn deadlines<M: StateMachine>(task: Rc<CoreTask<M>>) {
+async fn deadlines(task: Rc<CoreTask>) {
     loop {
         let mut timer = glommio::timer::Timer::new(task.arm());
         std::future::poll_fn(|context| {
@@ -248,7 +251,7 @@ async fn deadlines<M: StateMachine>(task: Rc<CoreTask<M>>) {
 }
 
 /// Notifies the core of completions on its log disk or snapshot disk.
-async fn completions<M: StateMachine>(task: Rc<CoreTask<M>>, lifecycle: Rc<Lifecycle>, of_snapshots: bool) {
+async fn completions(task: Rc<CoreTask>, lifecycle: Rc<Lifecycle>, of_snapshots: bool) {
     let event_fd = task.with_core(|core| match of_snapshots {
         false => core.wal().disk().event_fd(),
         true => core.snapshot_disk().event_fd(),
@@ -274,7 +277,7 @@ async fn completions<M: StateMachine>(task: Rc<CoreTask<M>>, lifecycle: Rc<Lifec
 }
 
 /// Handles input from other threads.
-async fn inbox<M: StateMachine>(task: Rc<CoreTask<M>>, connector: Arc<Connector>, lifecycle: Rc<Lifecycle>) {
+async fn inbox(task: Rc<CoreTask>, connector: Arc<Connector>, lifecycle: Rc<Lifecycle>) {
     let mut scratch = TurnBuffers::default();
     let mut items = Vec::new();
     let node = task.base.node.clone();
@@ -289,12 +292,7 @@ async fn inbox<M: StateMachine>(task: Rc<CoreTask<M>>, connector: Arc<Connector>
     }
 }
 
-fn take_item<M: StateMachine>(
-    task: &Rc<CoreTask<M>>,
-    connector: &Arc<Connector>,
-    lifecycle: &Rc<Lifecycle>,
-    item: InboxItem,
-) {
+fn take_item(task: &Rc<CoreTask>, connector: &Arc<Connector>, lifecycle: &Rc<Lifecycle>, item: InboxItem) {
     match item {
         InboxItem::Propose { slot, payloads, reply } => task.propose_batch(slot, &payloads, reply),
         InboxItem::Session { slot, op, reply } => task.session_one(slot, &op, reply),
@@ -372,7 +370,7 @@ fn take_item<M: StateMachine>(
 }
 
 /// The deadline for a requested campaign.
-fn give_up_at<M: StateMachine>(task: &CoreTask<M>) -> logdrive_shard::Moment {
+fn give_up_at(task: &CoreTask) -> logdrive_shard::Moment {
     let shard = &task.base.node.settings.core.shard;
     task.now().after(shard.election_base * 2 + shard.election_spread)
 }
@@ -381,7 +379,7 @@ fn give_up_at<M: StateMachine>(task: &CoreTask<M>) -> logdrive_shard::Moment {
 const STOP_POLL: Duration = Duration::from_millis(2);
 
 /// Hands over leadership. Finishes when no leaders remain, no peer is alive, or the timeout expires.
-async fn hand_over<M: StateMachine>(task: Rc<CoreTask<M>>, reply: ReplySender<()>) {
+async fn hand_over(task: Rc<CoreTask>, reply: ReplySender<()>) {
     let _ = task.input(Event::HandOver);
     let give_up = clock::now().after(task.base.node.settings.runtime.hand_over_max);
     while clock::now() < give_up {
@@ -394,11 +392,7 @@ async fn hand_over<M: StateMachine>(task: Rc<CoreTask<M>>, reply: ReplySender<()
     reply.send(());
 }
 
-async fn stop_services<M: StateMachine>(
-    task: Rc<CoreTask<M>>,
-    lifecycle: Rc<Lifecycle>,
-    reply: ReplySender<()>,
-) {
+async fn stop_services(task: Rc<CoreTask>, lifecycle: Rc<Lifecycle>, reply: ReplySender<()>) {
     task.base.node.stop_services();
     task.base.stopping.open();
     let ended = async {
@@ -415,7 +409,7 @@ async fn stop_services<M: StateMachine>(
 }
 
 /// Waits until all requests are answered or the timeout expires.
-async fn drain<M: StateMachine>(task: &Rc<CoreTask<M>>) {
+async fn drain(task: &Rc<CoreTask>) {
     let give_up = clock::now().after(task.base.node.settings.runtime.drain_max);
     while clock::now() < give_up {
         let waiting = task.with_core(|core| core.requests_waiting()).unwrap_or(0);

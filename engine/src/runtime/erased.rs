@@ -1,0 +1,143 @@
+//! The embedding program's state machine behind an object-safe interface.
+//!
+//! The runtime and its core are compiled once, in this crate, instead of in every program and after every
+//! change of its machine. That costs one indirect call per batch of entries and one per proposal.
+
+use std::any::Any;
+
+use logdrive_shard::GroupId;
+
+use crate::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
+
+/// A view or a load of the wrapped machine.
+type Opaque = Box<dyn Any>;
+
+const SAME_MACHINE: &str = "views and loads return to the type of machine that made them";
+
+/// Any state machine.
+pub(crate) struct ErasedMachine(Box<dyn StateMachine<View = Opaque, Loading = Opaque>>);
+
+impl ErasedMachine {
+    pub(crate) fn new(machine: impl StateMachine) -> ErasedMachine {
+        ErasedMachine(Box::new(Boxing(machine)))
+    }
+}
+
+/// Boxes a machine's views and loads.
+struct Boxing<M>(M);
+
+/// Forwards the methods that involve no associated type to `self.0`.
+macro_rules! forward_plain_methods {
+    () => {
+        fn open(&mut self, groups: &[GroupId]) {
+            self.0.open(groups)
+        }
+        fn forget(&mut self, slot: u32) {
+            self.0.forget(slot)
+        }
+        fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
+            self.0.apply(entries, replies)
+        }
+        fn costly(&self) -> Option<fn(&[u8]) -> bool> {
+            self.0.costly()
+        }
+        fn query_cost(&self, request: &[u8]) -> u64 {
+            self.0.query_cost(request)
+        }
+        fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {
+            self.0.query(slot, request, reply)
+        }
+        fn digest(&self, slot: u32) -> u64 {
+            self.0.digest(slot)
+        }
+        fn time_at(&self, payload: &[u8]) -> Option<usize> {
+            self.0.time_at(payload)
+        }
+        fn time_entry(&self) -> &[u8] {
+            self.0.time_entry()
+        }
+        fn query_at(&self, time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {
+            self.0.query_at(time, slot, request, reply)
+        }
+        fn reads_time(&self) -> bool {
+            self.0.reads_time()
+        }
+        fn next_end(&self, behind: Option<(u64, u32)>) -> Option<(u64, u32)> {
+            self.0.next_end(behind)
+        }
+        fn tidy(&mut self) -> bool {
+            self.0.tidy()
+        }
+        fn state_bytes(&self, slot: u32) -> u64 {
+            self.0.state_bytes(slot)
+        }
+    };
+}
+
+// A method left out would silently use the trait's default instead of the machine's own.
+#[deny(clippy::missing_trait_methods)]
+impl StateMachine for ErasedMachine {
+    type View = Opaque;
+    type Loading = Opaque;
+
+    forward_plain_methods!();
+
+    fn freeze(&mut self, slot: u32) -> Opaque {
+        self.0.freeze(slot)
+    }
+
+    fn write_view(&self, view: &mut Opaque, bytes_max: usize, out: &mut Vec<u8>) -> bool {
+        self.0.write_view(view, bytes_max, out)
+    }
+
+    fn release(&mut self, view: Opaque) {
+        self.0.release(view)
+    }
+
+    fn begin_load(&mut self, slot: u32) -> Opaque {
+        self.0.begin_load(slot)
+    }
+
+    fn load_part(&mut self, loading: &mut Opaque, bytes: &[u8]) -> Result<(), BadSnapshot> {
+        self.0.load_part(loading, bytes)
+    }
+
+    fn finish_load(&mut self, slot: u32, loading: Opaque) -> Result<(), BadSnapshot> {
+        self.0.finish_load(slot, loading)
+    }
+}
+
+#[deny(clippy::missing_trait_methods)]
+impl<M: StateMachine> StateMachine for Boxing<M> {
+    type View = Opaque;
+    type Loading = Opaque;
+
+    forward_plain_methods!();
+
+    fn freeze(&mut self, slot: u32) -> Opaque {
+        Box::new(self.0.freeze(slot))
+    }
+
+    fn write_view(&self, view: &mut Opaque, bytes_max: usize, out: &mut Vec<u8>) -> bool {
+        self.0.write_view(view.downcast_mut().expect(SAME_MACHINE), bytes_max, out)
+    }
+
+    fn release(&mut self, view: Opaque) {
+        self.0.release(*view.downcast().expect(SAME_MACHINE));
+    }
+
+    fn begin_load(&mut self, slot: u32) -> Opaque {
+        Box::new(self.0.begin_load(slot))
+    }
+
+    fn load_part(&mut self, loading: &mut Opaque, bytes: &[u8]) -> Result<(), BadSnapshot> {
+        self.0.load_part(loading.downcast_mut().expect(SAME_MACHINE), bytes)
+    }
+
+    fn finish_load(&mut self, slot: u32, loading: Opaque) -> Result<(), BadSnapshot> {
+        self.0.finish_load(slot, *loading.downcast().expect(SAME_MACHINE))
+    }
+}
+
+/// The core that the runtime drives.
+pub(crate) type RuntimeCore = crate::core::Core<logdrive_wal::RingDisk, ErasedMachine>;
