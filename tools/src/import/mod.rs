@@ -9,6 +9,7 @@ mod target;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError, mpsc};
+use std::time::Duration;
 
 use redis::{Client, RedisError};
 
@@ -17,7 +18,7 @@ use crate::failure::{Exit, Failure};
 use crate::output;
 
 use progress::Progress;
-use source::Source;
+use source::{Source, Sources};
 use target::Target;
 
 /// The number of keys requested per SCAN.
@@ -28,6 +29,12 @@ const REPORT_KEYS: u64 = 100_000;
 
 /// The maximum number of failed keys that are listed by name.
 const NAMED_MAX: usize = 10;
+
+/// The most redirections followed for one key.
+const REDIRECTS_MAX: u32 = 16;
+
+/// Each further redirection waits this much longer, because nodes may name each other during a failover.
+const REDIRECT_PAUSE: Duration = Duration::from_millis(50);
 
 /// `logdrive import`
 #[derive(Debug, clap::Args)]
@@ -194,21 +201,43 @@ fn work(
         if has_ended.load(Ordering::Acquire) {
             return;
         }
-        let open = || Ok((Source::open(source)?, Target::open(target)?));
+        let open = || Ok((Sources::default(), Target::open(target)?));
         let opened = match ends.take() {
             Some(ends) => Ok(ends),
             None => open().map_err(CopyError::Fatal),
         };
-        let result = opened.and_then(|(mut source, mut target)| {
-            let result = target.copy(&mut source, &key);
-            // After a lost connection, both connections are reopened.
+        let result = opened.and_then(|(mut sources, mut target)| {
+            let result = copy_key(source, &mut sources, &mut target, &key);
+            // After a lost connection, all connections are reopened.
             if !matches!(result, Err(CopyError::Fatal(_))) {
-                ends = Some((source, target));
+                ends = Some((sources, target));
             }
             result
         });
         if results.send((key, result)).is_err() {
             return;
         }
+    }
+}
+
+/// Copies a key from the node that has it now. A redirection restarts the key, because a cursor is valid on one node only.
+fn copy_key(
+    scanned: &Client,
+    sources: &mut Sources,
+    target: &mut Target,
+    key: &[u8],
+) -> Result<Option<u64>, CopyError> {
+    let (mut address, mut redirects) = (None, 0);
+    loop {
+        let result = target.copy(sources.get(scanned, address).map_err(CopyError::Fatal)?, key);
+        address = match &result {
+            Err(CopyError::Fatal(error)) if redirects < REDIRECTS_MAX => source::moved_to(error),
+            _ => None,
+        };
+        if address.is_none() {
+            return result;
+        }
+        std::thread::sleep(REDIRECT_PAUSE * redirects);
+        redirects += 1;
     }
 }

@@ -1,14 +1,19 @@
 //! The Redis that keys are copied from.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use redis::{Client, Connection, ConnectionAddr, IntoConnectionInfo, RedisResult, Value};
+use redis::{Client, Connection, ConnectionAddr, IntoConnectionInfo, RedisError, RedisResult, Value};
 
 /// The timeout for connecting and for each reply.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Elements of a list or a sorted set that are read at once.
 const ELEMENTS: usize = 1_000;
+
+/// Host and port.
+type Address = (String, u16);
 
 /// A connection to one node.
 pub(super) struct Source {
@@ -31,27 +36,53 @@ pub(super) fn masters(client: Client) -> RedisResult<Vec<Client>> {
         return Ok(vec![client]);
     }
     let slots: Vec<Vec<Value>> = redis::cmd("CLUSTER").arg("SLOTS").query(&mut connection)?;
-    let mut masters: Vec<(String, u16)> = Vec::new();
+    let mut masters: Vec<Address> = Vec::new();
     for run in &slots {
-        let master: (String, u16) =
-            redis::from_redis_value_ref::<(String, u16, String)>(&first_three(run.get(2)))
-                .map(|(host, port, _)| (host, port))?;
+        let master: Address = redis::from_redis_value_ref::<(String, u16, String)>(&first_three(run.get(2)))
+            .map(|(host, port, _)| (host, port))?;
         if !masters.contains(&master) {
             masters.push(master);
         }
     }
+    masters.into_iter().map(|address| sibling(&client, address)).collect()
+}
+
+/// Another node of the same cluster, with the same login and TLS settings.
+fn sibling(client: &Client, (host, port): Address) -> RedisResult<Client> {
     let info = client.get_connection_info();
-    let with = |(host, port): (String, u16)| {
-        let address = match info.addr().clone() {
-            ConnectionAddr::TcpTls { insecure, tls_params, .. } => {
-                ConnectionAddr::TcpTls { host, port, insecure, tls_params }
-            }
-            _ => ConnectionAddr::Tcp(host, port),
-        };
-        let info = info.clone().set_addr(address);
-        Client::open(info.into_connection_info()?)
+    let address = match info.addr().clone() {
+        ConnectionAddr::TcpTls { insecure, tls_params, .. } => {
+            ConnectionAddr::TcpTls { host, port, insecure, tls_params }
+        }
+        _ => ConnectionAddr::Tcp(host, port),
     };
-    masters.into_iter().map(with).collect()
+    Client::open(info.clone().set_addr(address).into_connection_info()?)
+}
+
+/// The node that a `MOVED` error names.
+pub(super) fn moved_to(error: &RedisError) -> Option<Address> {
+    let (_, first) = error.clone().into_server_errors()?.first()?.clone();
+    let first = RedisError::from(first);
+    let (address, _) = first.redirect_node().filter(|_| first.code() == Some("MOVED"))?;
+    let (host, port) = address.rsplit_once(':')?;
+    Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
+}
+
+/// Connections to the scanned node, and to the nodes that it has redirected to.
+#[derive(Default)]
+pub(super) struct Sources(BTreeMap<Option<Address>, Source>);
+
+impl Sources {
+    /// The connection to `address`, or to the scanned node if there is none.
+    pub(super) fn get(&mut self, scanned: &Client, address: Option<Address>) -> RedisResult<&mut Source> {
+        Ok(match self.0.entry(address) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let other = entry.key().clone().map(|address| sibling(scanned, address)).transpose()?;
+                entry.insert(Source::open(other.as_ref().unwrap_or(scanned))?)
+            }
+        })
+    }
 }
 
 /// Host, port and id. Newer versions of Redis append more fields.

@@ -6,7 +6,7 @@ use redis::cluster::ClusterConnection;
 use redis::{Cmd, RedisError, RedisResult};
 
 use super::CopyError;
-use super::source::{KeyInfo, Source};
+use super::source::{KeyInfo, Source, moved_to};
 
 /// The limits on one part of a key, in arguments and bytes. A script may run for only a few milliseconds.
 const PART_ARGUMENTS: usize = 1_000;
@@ -50,6 +50,11 @@ fn classify(error: RedisError) -> CopyError {
     }
 }
 
+/// Like [`classify`], but keeps a redirection for the caller to follow.
+fn classify_read(error: RedisError) -> CopyError {
+    if moved_to(&error).is_some() { CopyError::Fatal(error) } else { classify(error) }
+}
+
 impl Target {
     pub(super) fn open(address: &str) -> RedisResult<Target> {
         Ok(Target { inner: crate::client::login::connect_cluster(address)? })
@@ -90,7 +95,7 @@ impl Target {
         key: &[u8],
         found: &KeyInfo,
     ) -> Result<Option<u64>, CopyError> {
-        let Some(value) = source.string(key).map_err(classify)? else { return Ok(None) };
+        let Some(value) = source.string(key).map_err(classify_read)? else { return Ok(None) };
         let mut set = redis::cmd("SET");
         set.arg(key).arg(&value);
         if found.left >= 0 {
@@ -108,7 +113,7 @@ impl Target {
     ) -> Result<Option<u64>, CopyError> {
         let (mut copied, mut bytes) = (0, key.len() as u64);
         loop {
-            let elements = source.list(key, copied).map_err(classify)?;
+            let elements = source.list(key, copied).map_err(classify_read)?;
             if elements.is_empty() {
                 return Ok((copied > 0).then_some(bytes));
             }
@@ -129,7 +134,7 @@ impl Target {
     ) -> Result<Option<u64>, CopyError> {
         let (mut cursor, mut copied, mut bytes) = (0, 0, key.len() as u64);
         loop {
-            let (next, mut items) = source.next(scan, key, cursor).map_err(classify)?;
+            let (next, mut items) = source.next(scan, key, cursor).map_err(classify_read)?;
             if add == "ZADD" {
                 // ZSCAN returns the score after the member, but ZADD expects it first.
                 items.chunks_exact_mut(2).for_each(|pair| pair.swap(0, 1));

@@ -3,7 +3,7 @@
 use redis::Commands;
 use redis::cluster::ClusterClient;
 
-use super::admin::{DONE, UNWELL};
+use super::admin::{DONE, UNWELL, ask};
 use super::cluster::{Cluster, Shape, logdrive, temp_dir, text};
 use crate::redis_common;
 
@@ -72,4 +72,26 @@ fn what_cannot_be_copied_is_named() {
     assert!(code != DONE && said.contains("/proc/nowhere/progress"), "{said}");
     let output = logdrive(&["import", "no url"]);
     assert!(output.status.code() == Some(2) && text(&output.stderr).contains("redis://"));
+}
+
+/// A node keeps listing the keys of a group that it led recently, but redirects their reads.
+#[test]
+fn keys_are_read_from_their_new_leader() {
+    let from = Cluster::start(Shape { nodes: 2, ..Shape::steady(4) });
+    let to = redis_common::Cluster::start(1, 1, 2);
+    let mut there = from.client();
+    for n in 0..40 {
+        there.set::<_, _, ()>(format!("key:{n}"), n).unwrap();
+    }
+    for node in ["2", "1"] {
+        let (code, said) = ask(&from, &["group", "transfer", "1", "--to", node, "--wait"]);
+        assert_eq!(code, DONE, "{said}");
+    }
+    let url = format!("redis://{}", from.nodes[0].clients);
+    let output = logdrive(&["import", &url, "--addr", &to.address(1).to_string()]);
+    assert_eq!(output.status.code(), Some(DONE), "{}", text(&output.stderr));
+    let mut here = ClusterClient::new(to.urls()).unwrap().get_connection().unwrap();
+    for n in 0..40 {
+        assert_eq!(here.get(format!("key:{n}")), Ok(n));
+    }
 }
