@@ -189,6 +189,44 @@ fn a_removed_member_that_slept_is_told_and_gives_its_log_up() {
     await_payloads(&mut cluster, &[1, 2, 3, 4], 15);
 }
 
+#[test]
+fn a_removed_replica_ignores_appends_that_were_delayed_past_its_removal() {
+    let mut cluster = cluster(3, LEVEL_WITH_REPLICAS);
+    write(&mut cluster, 0, 5);
+    let leader = cluster.leader(1);
+    let gone = leader % 3 + 1;
+    cluster.hold(leader, gone);
+    write(&mut cluster, 5, 5);
+    cluster.must_change(1, &remove(gone));
+    // It asks the third member for a vote, and so learns of its removal.
+    cluster.run_until(ms(20_000), |cluster| has_forgotten(cluster, gone));
+    cluster.unhold(leader, gone);
+    let end = cluster.now + 1_000_000_000;
+    while cluster.advance(end) {
+        let raft = cluster.core(gone).group_status(Cluster::slot(1)).raft;
+        assert_eq!((raft.leader, raft.last), (NodeId::NONE, LogIndex(0)), "a tombstone follows nobody");
+    }
+}
+
+#[test]
+fn a_delayed_invitation_does_not_revive_a_removed_replica() {
+    let mut cluster = cluster(4, LEVEL_WITH_REPLICAS);
+    write(&mut cluster, 0, 5);
+    let old = cluster.leader(1);
+    let new = old % 3 + 1;
+    cluster.hold(old, 4);
+    cluster.must_change(1, &add(4));
+    cluster.run_for(ms(1_000));
+    cluster.transfer(old, 1, new);
+    cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1) == Some(new));
+    await_payloads(&mut cluster, &[4], 5);
+    cluster.must_change(1, &remove(4));
+    cluster.run_until(ms(20_000), |cluster| has_forgotten(cluster, 4));
+    cluster.unhold(old, 4);
+    cluster.run_for(ms(5_000));
+    assert_eq!(cluster.core(4).counters().retired, 1, "it came back, and was retired again");
+}
+
 /// The leader that a node redirects clients to.
 fn named_by(cluster: &mut Cluster, node: u32) -> u32 {
     let token = cluster.propose(node, 1, &payload(0));
