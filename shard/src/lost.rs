@@ -231,6 +231,12 @@ impl Group {
             && self.is_quorum_without_self(self.alive)
     }
 
+    /// Whether a voter waits for entries that this leader cannot read, although the others could do without it.
+    /// The caller must then begin a transfer to any voter: the leader steps down only when one times out.
+    pub fn holds_up_followers(&self) -> bool {
+        self.blocks_commits(self.commit)
+    }
+
     /// Steps down and notifies the peers.
     pub(crate) fn step_down<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         self.become_follower(env, self.term, NodeId::NONE);

@@ -36,7 +36,7 @@ fn seeds_of_all_profiles_run_clean() {
     assert!(struck.len() >= 10, "hardly anything struck: {struck:?}");
 }
 
-/// The first seed fails with the mutant `appends_take_repair_room`. The others are correct runs that an oracle must not reject.
+/// The first seed fails with the mutant `appends_take_repair_room`. The others guard a fix, or an oracle against a false alarm.
 #[test]
 fn seeds_with_rare_sequences_run_clean() {
     for (profile, seed) in [
@@ -44,6 +44,8 @@ fn seeds_with_rare_sequences_run_clean() {
         (Profile::Membership, 600_002), // A crash interrupts the rewrite of a scattered stream.
         (Profile::Swarm, 700_143),      // A lone leader is idle for seconds.
         (Profile::Disk, 700_126),       // A refused snapshot waits in the queue again.
+        (Profile::Disk, 500_228),       // No node wants the group of a leader that cannot read its log.
+        (Profile::Swarm, 200_464),      // A node has its last snapshot, but not the entries after it.
     ] {
         let outcome = run(&Plan { ticks: 3_000, ..Plan::new(profile, seed) });
         assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));

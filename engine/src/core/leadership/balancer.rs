@@ -59,8 +59,9 @@ pub(crate) struct Balancer {
     declined: BTreeMap<(u32, NodeId), Declined>,
     /// When each node last connected or regained contact.
     connected: BTreeMap<NodeId, Moment>,
-    /// Nodes that this core is sending snapshots to, or is about to. They may not know yet that they are behind.
-    snapshot_receivers: BTreeSet<NodeId>,
+    /// When each node last needed a snapshot from this core. It may not know that it is behind, and it reports the entries that
+    /// follow the snapshot only with its next pulse.
+    needed_snapshot: BTreeMap<NodeId, Moment>,
 }
 
 impl Balancer {
@@ -74,7 +75,7 @@ impl Balancer {
             transfers: Vec::new(),
             declined: BTreeMap::new(),
             connected: BTreeMap::new(),
-            snapshot_receivers: BTreeSet::new(),
+            needed_snapshot: BTreeMap::new(),
         }
     }
 
@@ -149,7 +150,7 @@ impl Balancer {
         urgent: bool,
     ) -> usize {
         self.next = now.after(INTERVAL);
-        self.snapshot_receivers = snapshot_receivers;
+        self.needed_snapshot.extend(snapshot_receivers.into_iter().map(|node| (node, now)));
         for at in (0..self.transfers.len()).rev() {
             let (slot, to) = self.transfers[at];
             let group = &raft[slot as usize];
@@ -187,12 +188,12 @@ impl Balancer {
         self.transfers.push((slot, to));
     }
 
-    /// Whether a node has been in contact for at least `connected_for`, and needs no snapshot from this core.
+    /// Whether a node has been in contact for at least `connected_for`, and has needed no snapshot from this core lately.
     pub(crate) fn is_ready(&self, now: Moment, node: NodeId, connected_for: Duration) -> bool {
         let is_new = self
             .connected
             .get(&node)
             .is_some_and(|since| now < since.after(connected_for.max(CAUGHT_UP_AFTER)));
-        !is_new && !self.snapshot_receivers.contains(&node)
+        !is_new && self.needed_snapshot.get(&node).is_none_or(|at| now >= at.after(CAUGHT_UP_AFTER))
     }
 }

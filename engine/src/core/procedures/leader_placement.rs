@@ -104,7 +104,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     fn maybe_transfer(&mut self, slot: u32) {
         let group = &self.raft[slot as usize];
         let nobody_wants = !self.parts.peers.iter().any(Link::takes_leaders);
-        if group.transferring().is_some() || (nobody_wants && !self.parts.eligibility.is_handing_over()) {
+        // If the group would otherwise stand still, a successor that is full, draining or has declined is better than none.
+        let anybody_will_do = self.parts.eligibility.is_handing_over() || group.holds_up_followers();
+        if group.transferring().is_some() || (nobody_wants && !anybody_will_do) {
             return;
         }
         let has_declined =
@@ -113,12 +115,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.parts.sheds_leaders() || self.parts.repairs.is_damaged(slot) || self.is_stuck(slot);
         let to = if must_go {
             let best = self.best_successor(Slot(slot), has_declined);
-            // If this node is about to stop, a successor that is full, draining or has declined is better than none.
             let anybody = || {
                 let able = group.membership().members().filter(|node| group.peer_caught_up(*node));
                 able.min_by_key(|node| has_declined(*node))
             };
-            best.or_else(|| self.parts.eligibility.is_handing_over().then(anybody).flatten())
+            best.or_else(|| anybody_will_do.then(anybody).flatten())
         } else if self.seeks_successor(slot) {
             let able = |node: &NodeId| {
                 self.is_ready(slot, *node, self.config.election_base)
