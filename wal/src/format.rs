@@ -174,7 +174,7 @@ impl SegmentHeader {
         if block.len() < BLOCK as usize {
             return HeaderBlock::Foreign;
         }
-        if block[..BLOCK as usize].iter().all(|&b| b == 0) {
+        if block[..BLOCK as usize] == [0; BLOCK as usize] {
             return HeaderBlock::Zeros;
         }
         let (Some(version), Some(stored)) = (u32_at(block, 8), u32_at(block, 12)) else {

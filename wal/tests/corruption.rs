@@ -329,7 +329,9 @@ impl Counts {
 /// The bytes of a file that differ.
 fn changes(a: &SimPlatter, b: &SimPlatter, name: &str) -> Vec<u64> {
     let (a, b) = (a.read_file(name).unwrap(), b.read_file(name).unwrap());
-    (0..).zip(a.iter().zip(&b)).filter(|(_, (a, b))| a != b).map(|(at, _)| at).collect()
+    let sectors = (0..).step_by(512).zip(a.chunks(512).zip(b.chunks(512))).filter(|(_, (a, b))| a != b);
+    let bytes = sectors.flat_map(|(start, (a, b))| (start..).zip(a.iter().zip(b)));
+    bytes.filter(|(_, (a, b))| a != b).map(|(at, _)| at).collect()
 }
 
 fn hit(log: &Log, name: &str, offset: u64, what: FaultKind) -> Outcome {
@@ -359,7 +361,7 @@ fn every_flipped_byte_of_a_small_log_is_cut_named_or_harmless() {
             let block = &bytes[offset as usize / 4096 * 4096..]
                 [..4096.min(bytes.len() - offset as usize / 4096 * 4096)];
             // Blocks that nothing was written to are all alike.
-            if block.iter().all(|b| *b == 0) && !offset.is_multiple_of(512) {
+            if block == [0; 4096] && !offset.is_multiple_of(512) {
                 continue;
             }
             let mask = 1 << ((offset * 5 + 3) % 8);

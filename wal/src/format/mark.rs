@@ -72,7 +72,7 @@ impl Mark {
     }
 
     fn fields(slot: &[u8], number: u64) -> Option<MarkSlot> {
-        if slot.get(..BLOCK as usize)?.iter().all(|&b| b == 0) {
+        if slot.get(..BLOCK as usize)? == [0; BLOCK as usize] {
             return Some(MarkSlot::Empty);
         }
         let length = MARK_HEADER_BYTES + u32_at(slot, 52)? as usize;

@@ -4,6 +4,7 @@
 pub(crate) mod ordered;
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use logdrive_wal::{AppendError, Disk, EntryHeader, Options, Recovery, SimPlatter, StreamId, Wal};
 
@@ -59,8 +60,13 @@ pub(crate) fn header(index: u64) -> EntryHeader {
     EntryHeader { index, tag: index / 7 + 1, note: index * 3 }
 }
 
+/// Ascending bytes. They are copied in runs, because a loop over bytes would dominate the tests' time.
 pub(crate) fn payload(stream: u64, index: u64, len: usize) -> Vec<u8> {
-    (0..len).map(|i| (stream * 31 + index * 7 + i as u64) as u8).collect()
+    static RAMP: LazyLock<[u8; 512]> = LazyLock::new(|| std::array::from_fn(|n| n as u8));
+    let first = usize::from((stream * 31 + index * 7) as u8);
+    let mut bytes = RAMP[first..first + len.min(256)].repeat(len.div_ceil(256));
+    bytes.truncate(len);
+    bytes
 }
 
 /// Drives the log until everything appended is durable.

@@ -104,7 +104,8 @@ fn intact_from<D: Disk>(
             return Err(());
         }
         bytes.extend_from_slice(&source[..batch.length as usize]);
-        bytes.resize(bytes.len().next_multiple_of(BLOCK as usize), 0);
+        let padding = batch.padded() as usize - batch.length as usize;
+        bytes.extend_from_slice(&[0; BLOCK as usize][..padding]);
         Ok(())
     };
     // The scan's result does not matter, because the chain advances only past accepted batches.
