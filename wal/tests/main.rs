@@ -17,6 +17,7 @@ mod holes;
 mod kill;
 mod log;
 mod losses;
+mod lost_headers;
 mod mend;
 mod model;
 mod news;

@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 
 use self::chain::Replay;
 use self::flush_recovered::flush_recovered;
-use self::lost_header::{forget_copies, is_recycled, reads_elsewhere, rebuild};
+use self::lost_header::{check_same_history, forget_copies, is_recycled, reads_elsewhere, rebuild};
 use self::move_tail::move_tail;
 use self::replay_index::ReplayIndex;
 use self::resume::resume_last;
@@ -37,6 +37,9 @@ use crate::mutant;
 
 /// The upper limit of the default budget.
 const BUDGET_BYTES_MAX: u64 = 64 << 30;
+
+/// Stands in for the log's id while no record of it is readable. Derived ids are odd, so none equals it.
+const LOG_ID_UNKNOWN: u64 = u64::MAX - 1;
 
 /// What the directory holds.
 struct Listing {
@@ -223,6 +226,7 @@ fn list<D: Disk>(disk: &mut D) -> Result<Listing, OpenError> {
         }
     }
     listing.segments.sort_by_key(|f| f.segment_id);
+    check_same_history(disk, &listing.segments)?;
     forget_copies(disk, &mut listing.segments, &listing.marks)?;
     Ok(listing)
 }
@@ -258,7 +262,7 @@ fn read_head<D: Disk>(disk: &mut D, file: FileId) -> Result<(HeaderBlock, Option
 /// Returns the log's id, after checking that all files agree with each other and with `wanted`.
 fn check_identity(listing: &Listing, wanted: u64, now_nanos: u64) -> Result<u64, OpenError> {
     let mut id = wanted;
-    if let Some(mark) = &listing.marks.newest {
+    if let Some(mark) = listing.marks.newest.as_ref().filter(|mark| mark.log_id != LOG_ID_UNKNOWN) {
         if id != 0 && mark.log_id != id {
             let why = format!("it belongs to log {:#x}, this is log {id:#x}", mark.log_id);
             return Err(OpenError::ForeignFile { name: MARKS_FILE.to_owned(), why });
@@ -268,16 +272,25 @@ fn check_identity(listing: &Listing, wanted: u64, now_nanos: u64) -> Result<u64,
     for found in &listing.segments {
         let HeaderBlock::Header(header) = &found.head else { continue };
         let foreign = |why: String| Err(OpenError::ForeignFile { name: found.name(), why });
-        if id != 0 && header.log_id != id {
-            return foreign(format!("it belongs to log {:#x}, this is log {id:#x}", header.log_id));
+        if header.log_id != LOG_ID_UNKNOWN {
+            if id != 0 && header.log_id != id {
+                return foreign(format!("it belongs to log {:#x}, this is log {id:#x}", header.log_id));
+            }
+            id = header.log_id;
         }
-        id = header.log_id;
         if header.segment_id > found.segment_id {
             return foreign(format!("its header belongs to segment {}", header.segment_id.file_name()));
         }
         if header.segment_id == found.segment_id && header.segment_bytes != found.bytes {
             return foreign(format!("it has {} bytes and should have {}", found.bytes, header.segment_bytes));
         }
+    }
+    let hides_id = |found: &SegmentFile| {
+        found.rebuilt.is_some() || matches!(found.head, HeaderBlock::Damaged { .. } | HeaderBlock::Foreign)
+    };
+    if id == 0 && listing.segments.iter().any(hides_id) {
+        // The header may become readable again, and would then contradict a new id.
+        return Ok(LOG_ID_UNKNOWN);
     }
     if id == 0 {
         // A nonzero hash of the time is enough to distinguish the logs on one machine.

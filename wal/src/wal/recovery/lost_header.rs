@@ -1,8 +1,9 @@
 //! Segment files without a valid header: telling damaged segments from unused files and abandoned copies.
 
-use super::scan::SegmentFile;
+use super::scan::{Chain, SegmentFile, attested, scan_segment};
 use crate::disk::{Disk, DiskError};
 use crate::format::{BLOCK, BatchHeader, HeaderBlock, Lsn, SegmentHeader, SegmentId};
+use crate::wal::OpenError;
 use crate::wal::blocking_io::{is_unreadable, read_past_errors, read_pieces};
 use crate::wal::marks::FoundMarks;
 
@@ -97,6 +98,39 @@ pub(super) fn is_recycled<D: Disk>(disk: &mut D, found: &SegmentFile) -> Result<
     Ok(last_batch(disk, found, |_, batch| batch.segment_id < found.segment_id)?.is_some())
 }
 
+/// Refuses a file with a damaged header if it contradicts an earlier segment. Batches carry no log id, but a
+/// log never writes different data at a position that was already durable.
+pub(super) fn check_same_history<D: Disk>(disk: &mut D, segments: &[SegmentFile]) -> Result<(), OpenError> {
+    for (number, found) in segments.iter().enumerate() {
+        let (HeaderBlock::Damaged { .. } | HeaderBlock::Foreign, Some(rebuilt)) = (found.head, found.rebuilt)
+        else {
+            continue;
+        };
+        let mut intact = segments[..number].iter().filter(|other| other.rebuilt.is_none());
+        let Some(earlier) = intact.rfind(|other| other.header().is_some_and(|h| h.start <= rebuilt.start))
+        else {
+            continue;
+        };
+        let durable_end = attested(disk, earlier, BLOCK)?;
+        let overlaps = |offset, batch: &BatchHeader| {
+            is_own(found, offset, batch) && !batch.seal && batch.lsn < durable_end
+        };
+        let Some(suspect) = last_batch(disk, found, overlaps)? else { continue };
+        let contradicts = |offset, batch: &BatchHeader| {
+            is_own(earlier, offset, batch)
+                && !batch.seal
+                && (batch.lsn..batch.lsn.plus(batch.padded())).contains(&suspect.lsn)
+                && (batch.lsn, batch.digest) != (suspect.lsn, suspect.digest)
+        };
+        if last_batch(disk, earlier, contradicts)?.is_some() {
+            let (other, at) = (earlier.name(), suspect.lsn.0);
+            let why = format!("it has no valid header, and {other} holds different data at position {at}");
+            return Err(OpenError::ForeignFile { name: found.name(), why });
+        }
+    }
+    Ok(())
+}
+
 /// Ignores the copies left by an interrupted tail move: batches without a header that start no later than an
 /// earlier segment. But if the log went on to use a copy, the move completed and the header was damaged
 /// afterwards. Then the copy counts, and the original is stale.
@@ -117,7 +151,7 @@ pub(super) fn forget_copies<D: Disk>(
         let is_named = in_use.iter().any(|&(id, durable_end)| id == copy.segment_id && durable_end > start);
         if !is_named
             && !is_marked(disk, earlier, copy, start, marks)?
-            && !has_new_batch(disk, copy, start, original)?
+            && !has_new_batch(disk, copy, start, original, marks)?
         {
             segments[number].rebuilt = None;
         }
@@ -143,7 +177,23 @@ fn is_marked<D: Disk>(
         batch.segment_id == original.segment_id
             && mark.durable_end.0.checked_sub(batch.padded()) == Some(batch.lsn.0)
     };
-    Ok(last_batch(disk, original, ends_at_mark)?.is_none() || has_new_batch(disk, copy, start, original)?)
+    if has_new_batch(disk, copy, start, original, marks)? {
+        return Ok(true);
+    }
+    if last_batch(disk, original, ends_at_mark)?.is_some() {
+        return Ok(false);
+    }
+    // The last batch is damaged, whichever file it was in. Only an unfinished copy also lacks earlier ones.
+    let limit = Lsn(mark.durable_end.0.saturating_sub(mark.back));
+    Ok(intact_end(disk, copy, limit)? >= intact_end(disk, original, limit)?)
+}
+
+/// The end of a segment's unbroken chain of batches, up to `limit`.
+fn intact_end<D: Disk>(disk: &mut D, found: &SegmentFile, limit: Lsn) -> Result<Lsn, DiskError> {
+    let Some(header) = found.header() else { return Ok(Lsn(0)) };
+    let mut chain = Chain { lsn: header.start, crc: None };
+    scan_segment(disk, found, header, Some(limit), &mut chain, &mut |_, _, _| Ok::<_, DiskError>(()))??;
+    Ok(chain.lsn)
 }
 
 /// Whether `copy` ends with a batch that was written after its header became durable and that `original` lacks.
@@ -152,15 +202,27 @@ fn has_new_batch<D: Disk>(
     copy: &SegmentFile,
     start: Lsn,
     original: &SegmentFile,
+    marks: &FoundMarks,
 ) -> Result<bool, DiskError> {
-    let is_own = |offset: u64, batch: &BatchHeader| {
-        batch.segment_id == copy.segment_id && batch.lsn == start.plus(offset - BLOCK)
+    let Some(last) = last_batch(disk, copy, |offset, batch| is_own(copy, offset, batch))? else {
+        return Ok(false);
     };
-    let Some(last) = last_batch(disk, copy, is_own)? else { return Ok(false) };
     if last.durable_end <= start || original.header().is_none_or(|header| header.start != start) {
         return Ok(false);
     }
+    // The original may lack the batch because it is damaged. But a new batch attests all that was moved.
+    let earlier_mark = marks.newest.as_ref().filter(|mark| mark.segment_id < copy.segment_id);
+    let marked = earlier_mark.map_or(start, |mark| mark.durable_end);
+    if last.durable_end < marked.max(attested(disk, original, BLOCK)?) {
+        return Ok(false);
+    }
     Ok(last_batch(disk, original, |_, batch| (batch.lsn, batch.digest) == (last.lsn, last.digest))?.is_none())
+}
+
+/// Whether the batch at `offset` carries the segment's id and the position that belongs there.
+fn is_own(found: &SegmentFile, offset: u64, batch: &BatchHeader) -> bool {
+    batch.segment_id == found.segment_id
+        && found.header().is_some_and(|header| batch.lsn == header.start.plus(offset - BLOCK))
 }
 
 /// The last valid batch header in a file that `wanted` accepts, given its offset.
