@@ -122,6 +122,11 @@ impl BadBlock {
     pub(super) fn inject(dice: &mut Dice, platter: &SimPlatter, block: Block) -> BadBlock {
         let flip = FaultKind::Flip { at: 12 + dice.below(500) as u32, mask: 1 << dice.below(8) };
         let garbage = FaultKind::Garbage { sector: 0, seed: dice.below(1 << 30) as u32 };
+        // Without a header or a batch, nothing shows that a file is a segment (FORMAT.md).
+        let is_bare = block.1 == 0
+            && block.0.ends_with(".seg")
+            && read(platter, &(block.0.clone(), BLOCK as u64)) == [0; BLOCK];
+        let garbage = if is_bare { flip } else { garbage };
         let what = dice.pick(&[flip, garbage, FaultKind::Lost, FaultKind::Errno(libc::EIO)]);
         let intact = read(platter, &block);
         platter.damage(&block.0, block.1, what);

@@ -3,7 +3,7 @@
 //! Each seed draws its own settings and mix of faults. A run damages at most one block of its own disk, and
 //! tries further damage on copies. Every run checks the same properties:
 //!
-//! - The log opens, and returns or reports everything that it acknowledged.
+//! - The log opens, and returns or reports everything that it acknowledged. No replaced entry comes back.
 //! - It reports no damage unless some was injected, and one damaged block never marks the disk as failing.
 //! - A state that has outlived its first segment survives one damaged block.
 //! - A bad read leaves no permanent damage.
@@ -21,7 +21,7 @@ use logdrive_wal::{
 
 use self::faults::{BadBlock, Dice, Targets, bad_reads, full_disk};
 use self::model::{BULK, Model, STATE_PREFIX, Write, entry, last_index};
-use crate::common::{Told, header, small};
+use crate::common::{Told, small};
 use crate::sweep::is_full;
 
 type Log = Wal<SimDisk>;
@@ -40,10 +40,13 @@ enum Action {
     Idle,
     FillDisk,
     Damage,
+    Overwrite,
+    CompactSome,
+    Rewrite,
 }
 
 /// Each seed picks one of these weights for each action.
-const WEIGHTS: [(Action, [usize; 3]); 9] = [
+const WEIGHTS: [(Action, [usize; 3]); 12] = [
     (Action::AppendBulk, [4, 8, 16]),
     (Action::AppendMany, [1, 8, 16]),
     (Action::PutState, [1, 2, 6]),
@@ -53,7 +56,12 @@ const WEIGHTS: [(Action, [usize; 3]); 9] = [
     (Action::Idle, [1, 1, 3]),
     (Action::FillDisk, [0, 1, 4]),
     (Action::Damage, [0, 1, 4]),
+    (Action::Overwrite, [1, 4, 12]),
+    (Action::CompactSome, [0, 1, 3]),
+    (Action::Rewrite, [0, 0, 2]),
 ];
+/// The actions before [`Action::Overwrite`].
+const APPEND_ONLY: &[(Action, [usize; 3])] = WEIGHTS.split_at(9).0;
 
 struct Run {
     dice: Dice,
@@ -62,6 +70,8 @@ struct Run {
     model: Model,
     streams: Vec<u64>,
     now: u64,
+    /// The term of new entries. Every overwrite raises it.
+    term: u64,
     /// The newest state version.
     version: u64,
     /// A mark attests the log at least up to here.
@@ -90,7 +100,7 @@ fn check_health(wal: &Log) {
 }
 
 impl Run {
-    fn new(seed: u64) -> Run {
+    fn new(seed: u64, weights: &[(Action, [usize; 3])]) -> Run {
         let mut dice = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let options = Options {
             budget_bytes: dice.pick(&[7, 10]) * small().segment_bytes,
@@ -109,10 +119,11 @@ impl Run {
             model: Model::default(),
             streams: streams.collect(),
             now: 0,
+            term: 0,
             version: 0,
             attested: 0,
             last_mark: (0, 0),
-            actions: WEIGHTS.iter().flat_map(|(action, weights)| vec![*action; dice.pick(weights)]).collect(),
+            actions: weights.iter().flat_map(|(action, weights)| vec![*action; dice.pick(weights)]).collect(),
             disk_speed: dice.pick(&[2, 4, 12]),
             damages_disk: dice.one_in(2),
             bad_block: None,
@@ -165,7 +176,6 @@ impl Run {
 
     fn start(&mut self) -> Log {
         let (mut wal, recovered) = self.open(&self.platter).expect("the log does not open");
-        self.model.check_no_silent_loss(&recovered);
         if self.bad_block.is_none() {
             let damage = &wal.recovered().damage;
             assert!(damage.is_empty() && recovered.is_calm(), "false damage at open: {damage:?}");
@@ -227,6 +237,16 @@ impl Run {
                 Action::Idle => self.idle(wal),
                 Action::FillDisk => self.fill_disk(),
                 Action::Damage => self.maybe_damage(),
+                Action::Overwrite => self.overwrite(wal, stream),
+                Action::CompactSome => {
+                    if let Some((id, index)) = self.pick_entry(wal, stream) {
+                        self.compact_to(wal, id, index);
+                    }
+                }
+                Action::Rewrite => {
+                    let slot = wal.stream(StreamId(self.dice.pick(&[BULK, stream])));
+                    wal.rewrite(slot);
+                }
             }
         }
         let (millis, operations) = (self.dice.pick(&[0, 3, 20, 120]), self.dice.below(self.disk_speed));
@@ -257,12 +277,33 @@ impl Run {
     }
 
     fn append(&mut self, wal: &mut Log, id: u64) {
-        let (slot, index) = (wal.stream(StreamId(id)), last_index(wal, id) + 1);
-        let bytes = entry(id, index);
-        let result =
-            wal.admit(bytes.len() as u64 + 64).and_then(|()| wal.append(slot, header(index), &bytes));
+        let index = last_index(wal, id) + 1;
+        self.append_at(wal, id, index);
+    }
+
+    /// Picks an entry of the bulk stream or of `other`: often the first or the last one.
+    fn pick_entry(&mut self, wal: &mut Log, other: u64) -> Option<(u64, u64)> {
+        let id = self.dice.pick(&[BULK, other]);
+        let slot = wal.stream(StreamId(id));
+        let (first, last) = wal.entries(slot)?;
+        let any = first + self.dice.below(last + 1 - first);
+        Some((id, self.dice.pick(&[first, any, any, last])))
+    }
+
+    /// Replaces the end of a stream, as a follower does for a new leader.
+    fn overwrite(&mut self, wal: &mut Log, stream: u64) {
+        let Some((id, index)) = self.pick_entry(wal, stream) else { return };
+        self.term += 1;
+        self.append_at(wal, id, index);
+        (0..self.dice.below(3)).for_each(|_| self.append(wal, id));
+    }
+
+    fn append_at(&mut self, wal: &mut Log, id: u64, index: u64) {
+        let slot = wal.stream(StreamId(id));
+        let (header, bytes) = entry(id, index, self.term);
+        let result = wal.admit(bytes.len() as u64 + 64).and_then(|()| wal.append(slot, header, &bytes));
         if let Some(ticket) = accepted(result) {
-            self.model.on_write(ticket, id, Write::Entry { index });
+            self.model.on_write(ticket, id, Write::Entry { index, term: self.term });
         }
     }
 
@@ -279,9 +320,15 @@ impl Run {
     }
 
     fn compact(&mut self, wal: &mut Log, id: u64) {
-        let (slot, index) = (wal.stream(StreamId(id)), last_index(wal, id));
-        if accepted(wal.compact(slot, index)).is_some() {
-            self.model.on_compact(id, index);
+        let index = last_index(wal, id);
+        self.compact_to(wal, id, index);
+    }
+
+    fn compact_to(&mut self, wal: &mut Log, id: u64, index: u64) {
+        let slot = wal.stream(StreamId(id));
+        let is_new = index > wal.compacted(slot);
+        if let Some(ticket) = accepted(wal.compact(slot, index)).filter(|_| is_new) {
+            self.model.on_write(ticket, id, Write::Compact { index });
         }
     }
 
@@ -294,7 +341,9 @@ impl Run {
             let slot = wal.stream(StreamId(id));
             let ranges = wal.damaged_ranges(slot).to_vec();
             for index in ranges.into_iter().flat_map(|(first, last)| first..=last) {
-                accepted(wal.repair(slot, header(index), &entry(id, index)));
+                let Some(term) = self.model.term(id, index) else { continue };
+                let (header, bytes) = entry(id, index, term);
+                accepted(wal.repair(slot, header, &bytes));
             }
         }
     }
@@ -322,8 +371,8 @@ impl Run {
         }
         let (copy, block) = (self.platter.copy(self.now), targets.pick(&mut self.dice));
         BadBlock::inject(&mut self.dice, &copy, block);
-        let (wal, recovered) = self.open(&copy).expect("the log does not open with one damaged block");
-        self.model.check_no_silent_loss(&recovered);
+        let (mut wal, recovered) = self.open(&copy).expect("the log does not open with one damaged block");
+        self.model.check_no_silent_loss(&mut wal, &recovered);
         let damaged: u64 = wal.recovered().damage.iter().map(|damage| damage.bytes).sum();
         let log_start = wal.durable_end().saturating_sub(wal.recovered().bytes + damaged);
         self.model.check_old_states(&recovered, log_start);
@@ -334,8 +383,8 @@ impl Run {
             BadBlock::inject(&mut self.dice, &copy, block);
         }
         // Refusing to open also reports the loss.
-        if let Ok((_, recovered)) = self.open(&copy) {
-            self.model.check_no_silent_loss(&recovered);
+        if let Ok((mut wal, recovered)) = self.open(&copy) {
+            self.model.check_no_silent_loss(&mut wal, &recovered);
         }
     }
 
@@ -391,8 +440,9 @@ impl Run {
 fn random_faults_cause_no_silent_loss_no_false_damage_and_no_stuck_log() {
     let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
     let count = number("LOGDRIVE_SEEDS").unwrap_or(if is_full() { 1000 } else { 200 });
-    for seed in number("LOGDRIVE_SEED").map_or(0..count, |seed| seed..seed + 1) {
-        let result = std::panic::catch_unwind(|| Run::new(seed).run());
+    let seeds = number("LOGDRIVE_SEED").map_or(0..count, |seed| seed..seed + 1);
+    for seed in seeds {
+        let result = std::panic::catch_unwind(|| Run::new(seed, &WEIGHTS).run());
         assert!(result.is_ok(), "replay with LOGDRIVE_SEED={seed}");
     }
 }
@@ -401,7 +451,19 @@ fn random_faults_cause_no_silent_loss_no_false_damage_and_no_stuck_log() {
 #[test]
 fn seeds_that_found_bugs_pass() {
     // A torn seal before a segment that has a batch.
-    Run::new(23).run();
+    Run::new(23, APPEND_ONLY).run();
     // A rewrite's end record after an abandoned begin record.
-    Run::new(675).run();
+    Run::new(675, APPEND_ONLY).run();
+    // The trim record is lost, along with a rewrite in an opaque hole, a replacement, or a listed rewrite.
+    for seed in [310, 359, 107, 447, 521] {
+        Run::new(seed, &WEIGHTS).run();
+    }
+    // A damaged entry that was appended during a rewrite.
+    Run::new(3286, &WEIGHTS).run();
+    // A stale empty segment whose predecessor was recycled must not become the whole log.
+    Run::new(3396, &WEIGHTS).run();
+    // A mark that lands after the next open.
+    Run::new(4004, &WEIGHTS).run();
+    // The directory of a batch that was cut off, in a recycled file.
+    Run::new(5608, &WEIGHTS).run();
 }

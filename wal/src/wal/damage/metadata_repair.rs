@@ -346,7 +346,8 @@ impl<D: Disk> Wal<D> {
         }
         match read {
             Read::Bytes(bytes) => match Mark::decode(bytes, slot) {
-                MarkSlot::Mark(mark) if Some(mark.sequence) == expected => CheckResult::Intact,
+                // A dead process's newer mark may have landed after the open read the slot.
+                MarkSlot::Mark(mark) if Some(mark.sequence) >= expected => CheckResult::Intact,
                 _ => CheckResult::Damaged(0, 0),
             },
             Read::Unreadable => CheckResult::Damaged(0, 0),

@@ -173,11 +173,17 @@ impl Hole {
 /// Whether `bytes` starts with this segment's batch at `lsn`.
 fn begins_batch(bytes: &[u8], found: &SegmentFile, lsn: Lsn) -> bool {
     let header = BatchHeader::decode(bytes).filter(|h| h.segment_id == found.segment_id && h.lsn == lsn);
-    header.is_some_and(|h| !h.seal && h.check_header(bytes).is_ok()) || directory_at(bytes, lsn).is_some()
+    header.is_some_and(|h| !h.seal && h.check_header(bytes).is_ok())
+        || directory_at(bytes, found, lsn).is_some()
 }
 
 /// The directory stored in the batch at `lsn`, with the distance back to the batch that it describes.
-fn directory_at(bytes: &[u8], lsn: Lsn) -> Option<(u64, &[u8])> {
+fn directory_at<'a>(bytes: &'a [u8], found: &SegmentFile, lsn: Lsn) -> Option<(u64, &'a [u8])> {
+    // A moved tail may return to its old file, where batches that were cut off still lie at their positions.
+    let is_stale = |h: BatchHeader| h.segment_id != found.segment_id && h.check_header(bytes).is_ok();
+    if BatchHeader::decode(bytes).is_some_and(is_stale) {
+        return None;
+    }
     let at = lsn.plus(BATCH_HEADER_BYTES as u64);
     let record = decode_record(bytes.get(BATCH_HEADER_BYTES..)?, Some(at)).ok()?;
     (record.header.kind == Kind::Directory).then_some((record.header.index, record.payload))
@@ -191,7 +197,7 @@ fn read_directory<D: Disk>(
 ) -> Result<Option<(u64, Vec<u8>)>, DiskError> {
     let len = MARK_SLOT_BYTES.min(found.bytes.saturating_sub(offset));
     let bytes = read(disk, found, offset, len)?;
-    Ok(directory_at(&bytes, lsn).map(|(back, directory)| (back, directory.to_vec())))
+    Ok(directory_at(&bytes, found, lsn).map(|(back, directory)| (back, directory.to_vec())))
 }
 
 fn read<D: Disk>(disk: &mut D, found: &SegmentFile, offset: u64, len: u64) -> Result<Vec<u8>, DiskError> {

@@ -41,6 +41,9 @@ pub(super) struct ReplayIndex {
     /// Per stream, a range of entries that may have existed but has no record. Unless it turns out to be
     /// compacted or replaced, it taints the stream.
     unaccounted: BTreeMap<u32, (u64, u64)>,
+    /// Per stream, the lowest index in the damaged batches, if the trim record is lost too. Replay may then
+    /// miss a rewrite or replacement, and with it the start of the stream.
+    lowest_in_holes: BTreeMap<u64, u64>,
     /// The opaque hole that has not been judged yet.
     unknown: Option<OpaqueHole>,
     /// There was an opaque hole, so streams may have gaps.
@@ -80,6 +83,7 @@ impl ReplayIndex {
             last_batch: None,
             states_in_doubt: BTreeSet::new(),
             unaccounted: BTreeMap::new(),
+            lowest_in_holes: BTreeMap::new(),
             unknown: None,
             gaps: false,
             unknown_until: Lsn(0),
@@ -172,6 +176,7 @@ impl ReplayIndex {
                 let slot = self.index.slot(id);
                 self.losses.heal(slot);
                 self.unaccounted.remove(&slot.0);
+                self.lowest_in_holes.remove(&id.0);
                 self.states_in_doubt.remove(&slot.0);
                 if let Some(unknown) = &mut self.unknown {
                     unknown.begun.remove(&slot.0);
@@ -350,6 +355,11 @@ impl ReplayIndex {
         }
         let salvaged_states = std::mem::replace(&mut self.states, counted.0).wrapping_sub(counted.0);
         for effect in effects {
+            if self.rewrites.is_surveyed && matches!(effect.kind, Kind::Entry | Kind::Copy | Kind::RewriteEnd)
+            {
+                let lowest = self.lowest_in_holes.entry(effect.stream).or_insert(effect.first);
+                *lowest = effect.first.min(*lowest);
+            }
             let mut lost: Option<(u64, u64)> = None;
             for index in effect.first..=effect.last {
                 let of =
@@ -485,7 +495,7 @@ impl ReplayIndex {
     /// After the last record, turns the remaining doubts into verdicts and reports them. Returns the opaque
     /// hole, to be recorded as judged once the verdicts are written.
     pub(super) fn finish(&mut self, recovery: &mut dyn Recovery) -> Option<(Lsn, Lsn)> {
-        let mut new: Vec<(StreamSlot, Verdict)> = Vec::new();
+        let mut new: Vec<(StreamSlot, Verdict)> = self.lost_starts().collect();
         for &slot in &self.states_in_doubt {
             new.push((StreamSlot(slot), Verdict { tainted_from: None, state: true, at: None }));
         }
@@ -523,6 +533,18 @@ impl ReplayIndex {
         new.into_iter().for_each(|(slot, verdict)| self.losses.add_verdict_once(slot, verdict));
         self.report_verdicts(recovery);
         judged
+    }
+
+    /// Verdicts for streams whose first entries may have been in a hole. Reclaim copies old entries forward,
+    /// so that hole may lie after the entries that were replayed.
+    fn lost_starts(&self) -> impl Iterator<Item = (StreamSlot, Verdict)> {
+        let may_hide_copies = self.begins_late && self.unknown.is_some();
+        (0..).map(StreamSlot).zip(&self.index.streams).filter_map(move |(slot, stream)| {
+            let lowest = if may_hide_copies { 0 } else { *self.lowest_in_holes.get(&stream.id.0)? };
+            let first = lowest.max(stream.compacted + 1);
+            (first < stream.first)
+                .then_some((slot, Verdict { tainted_from: Some(first), state: false, at: None }))
+        })
     }
 
     /// Entries that are damaged and not repaired, and those that may be lost: stream, first and last index.

@@ -54,7 +54,7 @@ struct Trim {
     moves: Vec<(u64, Lsn)>,
 }
 
-/// A copy in memory; `None` if it is damaged.
+/// A copy in memory; `None` if it is damaged or the owner has the original.
 type HeldCopy = Option<(EntryHeader, Vec<u8>)>;
 
 /// A rewrite whose end was not seen yet.
@@ -89,6 +89,8 @@ pub(super) struct RewriteRecovery {
     known: BTreeMap<u64, (Lsn, Lsn)>,
     /// Streams that it lists as scattered; see `scattered.rs`.
     pub(super) scattered: BTreeSet<u64>,
+    /// The newest trim record is lost, so those lists were reconstructed from the intact batches alone.
+    pub(super) is_surveyed: bool,
     open: Option<OpenRewrite>,
     /// Complete rewrites, by slot.
     pub(super) found: BTreeMap<u32, LastRewrite>,
@@ -131,6 +133,7 @@ impl RewriteRecovery {
         let trimmed = moves.first_live();
         if lost || (missing != SegmentId::NONE && oldest > trimmed) || needed > trimmed.max(oldest) {
             moves.known = RewriteSurvey::of(disk, chain, durable_end)?;
+            moves.is_surveyed = true;
         }
         let scattered = moves.known.iter().filter(|(_, (begin, _))| *begin == SCATTERED);
         moves.scattered = scattered.map(|(stream, _)| *stream).collect();
@@ -226,6 +229,11 @@ impl ReplayIndex {
         if index != open.next() {
             self.rewrites.open = None;
             return Ok(());
+        }
+        if open.held.is_none() && !self.losses.is_empty() {
+            // An entry that was appended during the rewrite may be damaged, and the owner then needs its copy.
+            let is_needed = self.losses.is_damaged(self.index.slot(StreamId(stream)), index);
+            open.held = is_needed.then(|| vec![None; open.positions.len()]);
         }
         open.positions.push(lsn);
         if let Some(held) = &mut open.held {
