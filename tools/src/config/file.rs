@@ -94,6 +94,7 @@ pub(crate) struct Timing {
     pub(crate) election_spread_ms: Option<Spanned<u64>>,
     pub(crate) heartbeat_ms: Option<Spanned<u64>>,
     pub(crate) clock_drift_permille: Option<Spanned<u64>>,
+    pub(crate) disk_stall_ms: Option<Spanned<u64>>,
 }
 
 /// `[log]`

@@ -17,7 +17,7 @@ mod snapshots;
 mod text;
 mod units;
 
-pub(crate) use settings::SEGMENTS_MIN;
+pub(crate) use settings::{DISK_STALL_MS, SEGMENTS_MIN};
 
 use std::io::Read;
 use std::ops::Range;

@@ -105,3 +105,12 @@ fn a_minimum_batch_above_the_maximum_is_refused() {
     assert!(load("log.batch_bytes_min = 65536").unwrap().0.contains("batch_bytes_min: 65536"));
     assert!(load("log.batch_bytes_min = \"1 MiB\"").unwrap_err().contains("log.batch_bytes_min"));
 }
+
+#[test]
+fn the_disk_stall_limit_applies_within_its_range() {
+    assert!(load("timing.disk_stall_ms = \"1 min\"").unwrap().0.contains("disk_stall: 60s"));
+    for value in [99, 600_001] {
+        let error = load(&format!("timing.disk_stall_ms = {value}")).unwrap_err();
+        assert!(error.contains("must be from 100 to 600000"), "{error}");
+    }
+}

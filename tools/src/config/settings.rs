@@ -1,5 +1,6 @@
 //! Validates `[timing]`, `[limits]` and `[log]`, whose values override the engine's defaults.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use logdrive::api::CoreSettings;
@@ -12,6 +13,8 @@ use super::units::Bytes;
 const PAYLOAD_BYTES_MAX: u64 = 8 << 20;
 /// The minimum that covers the active segments, the preallocated ones and the reserve for votes.
 pub(crate) const SEGMENTS_MIN: u64 = 5;
+/// The range of `timing.disk_stall_ms`. Below it, ordinary writes would count as stalls.
+pub(crate) const DISK_STALL_MS: RangeInclusive<u64> = 100..=600_000;
 const MIB: u64 = 1 << 20;
 /// A larger value is assumed to be a typo.
 const BYTES_MAX: u64 = 1 << 40;
@@ -34,6 +37,9 @@ impl Check<'_> {
         shard.election_spread = Duration::from_millis(spread);
         shard.heartbeat_interval = Duration::from_millis(heartbeat);
         self.timing_fits(timing, base, spread, heartbeat);
+        let (mut stall, (min, max)) = (millis(core.disk_stall), DISK_STALL_MS.into_inner());
+        self.number("timing.disk_stall_ms", &timing.disk_stall_ms, min, max, &mut stall);
+        core.disk_stall = Duration::from_millis(stall);
     }
 
     /// Checks the three intervals against each other. The presets are consistent, so any conflict involves a key in the file.

@@ -1,13 +1,13 @@
 //! The layout of a local cluster: ports, directories, configuration files, and the manifest that allows a directory to be reused.
 
 use std::io;
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use logdrive_tools::memory;
 use serde::{Deserialize, Serialize};
 
 use super::Args;
+use super::ports::Ports;
 use crate::failure::{Exit, Failure};
 
 /// A peer port is the client port plus this offset, if that port is free.
@@ -56,12 +56,14 @@ pub(super) struct Layout {
     temporary: Option<tempfile::TempDir>,
     manifest: Manifest,
     pub(super) nodes: Vec<NodeLayout>,
+    _ports: Ports,
 }
 
 impl Layout {
     /// Chooses ports, creates or reuses the directory, and writes the configuration files.
     pub(super) fn prepare(args: &Args) -> Result<Layout, Failure> {
-        let nodes = choose_ports(args)?;
+        let mut ports = Ports::default();
+        let nodes = choose_ports(args, &mut ports)?;
         let (dir, temporary) = match &args.dir {
             Some(dir) => {
                 std::fs::create_dir_all(dir).map_err(|error| Failure::io(dir.display(), &error))?;
@@ -74,7 +76,7 @@ impl Layout {
             }
         };
         let manifest = load_manifest(&dir, args)?;
-        let mut layout = Layout { dir, temporary, manifest, nodes };
+        let mut layout = Layout { dir, temporary, manifest, nodes, _ports: ports };
         layout.write_note()?;
         layout.write_configs(args)?;
         Ok(layout)
@@ -121,7 +123,7 @@ impl Layout {
                 groups: self.manifest.groups,
                 cores: args.cores,
                 nodes: &entries,
-                timing: Timing { preset: args.timing },
+                timing: Timing { preset: args.timing, disk_stall_ms: args.disk_stall_ms },
                 clients: Clients { memory_bytes_max: memory },
             };
             let text = toml::to_string(&file)
@@ -163,6 +165,7 @@ struct Clients {
 #[derive(Serialize)]
 struct Timing {
     preset: logdrive::api::TimingPreset,
+    disk_stall_ms: Option<u64>,
 }
 
 fn write(path: &Path, text: &str) -> Result<(), Failure> {
@@ -235,18 +238,17 @@ fn is_in_memory(dir: &Path) -> bool {
     rustix::fs::statfs(dir).is_ok_and(|fs| matches!(fs.f_type as u64, TMPFS_MAGIC | RAMFS_MAGIC))
 }
 
-/// Client ports start at `--port`; 0 picks free ones. The other ports use fixed offsets if possible, and any free port otherwise.
-fn choose_ports(args: &Args) -> Result<Vec<NodeLayout>, Failure> {
-    let mut held = Vec::new();
+/// Client ports start at `--port`, and the others are at fixed offsets if possible. With 0, any free ports are used.
+fn choose_ports(args: &Args, ports: &mut Ports) -> Result<Vec<NodeLayout>, Failure> {
     let mut nodes = Vec::new();
     for index in 0..args.nodes {
         let clients = match args.port {
-            0 => hold(0, &mut held),
+            0 => ports.claim(0),
             first => {
                 let port = u32::from(first) + index;
                 u16::try_from(port)
                     .map_err(|_| io::Error::other("there are only 65535 ports"))
-                    .and_then(|port| hold(port, &mut held))
+                    .and_then(|port| ports.claim(port))
                     .map_err(|error| io::Error::new(error.kind(), format!("127.0.0.1:{port}: {error}")))
             }
         };
@@ -256,8 +258,8 @@ fn choose_ports(args: &Args) -> Result<Vec<NodeLayout>, Failure> {
             Failure::with_help(Exit::Machine, format!("cannot listen for clients: {error}"), help)
         })?;
         let mut near = |offset: u16, what: &str| {
-            let port = clients.checked_add(offset).unwrap_or(0);
-            let port = hold(port, &mut held).or_else(|_| hold(0, &mut held));
+            let port = clients.checked_add(offset).filter(|_| args.port != 0).unwrap_or(0);
+            let port = ports.claim(port).or_else(|_| ports.claim(0));
             port.map_err(|error| Failure::io(what, &error))
         };
         let peers = near(PEER_PORT_OFFSET, "a port for peers")?;
@@ -266,12 +268,4 @@ fn choose_ports(args: &Args) -> Result<Vec<NodeLayout>, Failure> {
         nodes.push(NodeLayout { id: index + 1, clients, peers, replicas, metrics, config: PathBuf::new() });
     }
     Ok(nodes)
-}
-
-/// Reserves a port until `held` is dropped. 0 picks a free one.
-fn hold(port: u16, held: &mut Vec<TcpListener>) -> io::Result<u16> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
-    let port = listener.local_addr()?.port();
-    held.push(listener);
-    Ok(port)
 }

@@ -2,6 +2,7 @@
 
 mod layout;
 mod node;
+mod ports;
 mod watch;
 
 use std::path::PathBuf;
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 use logdrive::api::TimingPreset;
 
 use crate::client::NodeReport;
-use crate::config::GROUPS_MAX;
+use crate::config::{DISK_STALL_MS, GROUPS_MAX};
 use crate::failure::{Exit, Failure};
 use crate::os;
 use crate::output::{note, say};
@@ -52,6 +53,9 @@ pub(crate) struct Args {
     /// Raft timing: default, lan, cross-zone or wan.
     #[arg(long, default_value = "default", value_parser = timing_preset)]
     timing: TimingPreset,
+    /// How long a log write may take before its node loses leadership; 1000 by default. Raise it on a slow disk.
+    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(DISK_STALL_MS))]
+    disk_stall_ms: Option<u64>,
     /// Restart a node when it dies, instead of only reporting it.
     #[arg(long)]
     restart: bool,

@@ -68,7 +68,7 @@ fn stalled(cluster: &Cluster) -> Option<Finding> {
         (storage.oldest_write_ms >= STALLED_WRITE_MS && !storage.out_of_space)
             .then(|| format!("a write has been waiting for {}", time(storage.oldest_write_ms)))
     });
-    Critical.finding("disk_stalled", "A disk has stopped writing", evidence, "Look at `dmesg` and `iostat -x 1` on the machine. The node leads nothing until its disk writes again.")
+    Critical.finding("disk_stalled", "A disk has stopped writing", evidence, "Look at `dmesg` and `iostat -x 1` on the machine. After `timing.disk_stall_ms` the node leads nothing until its disk writes again.")
 }
 
 fn slow(cluster: &Cluster) -> Option<Finding> {

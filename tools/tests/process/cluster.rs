@@ -40,7 +40,8 @@ pub(crate) fn temp_dir() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
-/// An unused port below the ephemeral range, so that it is still free when a node restarts.
+/// An unused port below the ephemeral range, so that it is still free when a node restarts. `logdrive dev` and the
+/// engine's tests use lower ports, and the scripts in `.ci` higher ones.
 pub(crate) fn free_port() -> u16 {
     free_listener().local_addr().unwrap().port()
 }
@@ -369,11 +370,12 @@ fn node_entry(id: u32, (clients, peers): (u16, u16)) -> String {
     format!("[[nodes]]\nid = {id}\nclients = \"127.0.0.1:{clients}\"\npeers = \"127.0.0.1:{peers}\"\n")
 }
 
+/// Other tests share the disk, so a slow write must not cost a node its leaders.
 fn node_file(cluster: u64, id: u32, shape: &Shape, list: &str) -> String {
     let Shape { groups, cores, timing, more, .. } = shape;
     format!(
         "cluster = {cluster}\nnode = {id}\ndirectory = \"node-{id}\"\ngroups = {groups}\ncores = {cores}\n{list}\
-         [timing]\npreset = \"{timing}\"\n{more}"
+         [timing]\npreset = \"{timing}\"\ndisk_stall_ms = 60000\n{more}"
     )
 }
 

@@ -47,7 +47,7 @@ impl Dev {
         let output = dir.path().join("output");
         let file = File::create(&output).unwrap();
         let child = Command::new(env!("CARGO_BIN_EXE_logdrive"))
-            .args(["dev", "--port", "0", "--groups", "48", "--timing", "lan"])
+            .args(["dev", "--port", "0", "--groups", "48", "--timing", "lan", "--disk-stall-ms", "60000"])
             .args(arguments)
             .env("NO_COLOR", "1")
             .env("TMPDIR", temporary.path())
@@ -161,6 +161,8 @@ fn a_kept_directory_is_used_again() {
     let dir = kept.path().to_str().unwrap();
     let mut dev = Dev::start(&["--dir", dir]);
     let address = dev.wait_ready().remove(0);
+    let config = std::fs::read_to_string(kept.path().join("node-1.toml")).unwrap();
+    assert!(config.contains("disk_stall_ms = 60000"), "{config}");
     let set = |address: &str, command: &str| -> Option<String> {
         let mut client = RetryingClient::new(&Addresses(vec![format!("redis://{address}")]));
         redis::cmd(command).arg("key").arg((command == "SET").then_some("kept")).query(&mut client).ok()
