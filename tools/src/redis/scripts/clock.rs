@@ -6,7 +6,9 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 
 /// The CPU time that a script may use. It blocks its core meanwhile.
-pub(super) const SCRIPT_TIME: Duration = Duration::from_millis(5);
+///
+/// A debug build gets more, because Lua and its bindings are compiled without optimisation.
+pub(super) const SCRIPT_TIME: Duration = Duration::from_millis(if cfg!(debug_assertions) { 100 } else { 5 });
 
 /// The number of search steps between clock checks.
 const STEPS: u32 = 4_096;

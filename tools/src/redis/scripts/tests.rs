@@ -1,3 +1,4 @@
+use super::clock::SCRIPT_TIME;
 use crate::redis::fake::{Fixture, fixture};
 
 /// A script with its keys and arguments.
@@ -78,6 +79,13 @@ fn scripts_take_no_more_than_their_time_and_memory_and_write_nothing_then() {
         assert_eq!(fixture.ask(key, "EXISTS k"), ":0\r\n", "{script}");
     }
     assert_eq!(eval(&mut fixture, key, "return 'well'", "0"), "$4\r\nwell\r\n");
+}
+
+#[test]
+fn an_endless_script_fails_with_the_time_limit() {
+    let (mut fixture, key) = fixture();
+    let reply = eval(&mut fixture, key, "while true do end", "0");
+    assert!(reply.contains(&format!("took more than {} ms", SCRIPT_TIME.as_millis())), "{reply}");
 }
 
 #[test]
