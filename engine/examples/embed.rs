@@ -71,7 +71,9 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
         settings.listener = Some(Arc::new(listener));
         settings.bootstrap = true;
         settings.core.wal.segment_bytes = 4 << 20;
-        TimingPreset::Lan.apply_to(&mut settings.core.shard);
+        // The nodes share one machine. If it is busy, that should not cause an election.
+        settings.core.disk_stall = Duration::from_secs(60);
+        TimingPreset::Wan.apply_to(&mut settings.core.shard);
         engines.push(Engine::start(settings, |_core| PerGroup::<Ledger>::default(), Vec::new())?);
     }
     for group in (1..=4).map(GroupId) {

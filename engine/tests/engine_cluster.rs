@@ -16,7 +16,7 @@ const LOCAL: ReadPolicy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: 
 #[test]
 fn what_is_proposed_at_the_leader_is_read_under_every_policy_on_every_node() {
     log_to_stderr();
-    let cluster = Cluster::start(3, 1, 8);
+    let cluster = Cluster::steady(3, 1, 8).run();
     for group in 1..=8 {
         cluster.set(group, "color", &format!("blue {group}"));
     }
@@ -36,7 +36,7 @@ fn what_is_proposed_at_the_leader_is_read_under_every_policy_on_every_node() {
 
 #[test]
 fn a_follower_says_who_leads_and_a_read_of_the_future_says_how_far_it_is() {
-    let cluster = Cluster::start(3, 1, 1);
+    let cluster = Cluster::steady(3, 1, 1).run();
     cluster.set(1, "a", "1");
     let leader = cluster.leader(1);
     let follower = 1 + leader % 3;
@@ -53,7 +53,7 @@ fn a_follower_says_who_leads_and_a_read_of_the_future_says_how_far_it_is() {
 
 #[test]
 fn a_batch_is_answered_in_order_and_a_dropped_future_does_no_harm() {
-    let cluster = Cluster::start(3, 1, 1);
+    let cluster = Cluster::steady(3, 1, 1).run();
     cluster.set(1, "n", "0");
     let group = cluster.group(cluster.leader(1), 1);
     let payloads: Vec<_> = (0..100).map(|n| set("n", &n.to_string())).collect();
@@ -77,34 +77,31 @@ fn a_batch_is_answered_in_order_and_a_dropped_future_does_no_harm() {
 fn a_session_goes_on_at_the_next_leader_and_counts_once() {
     let mut cluster = Cluster::start(3, 1, 1);
     cluster.set(1, "n", "0");
-    let leader = cluster.leader(1);
-    let group = cluster.group(leader, 1);
-    let mut session = block_on(group.open_session()).unwrap();
+    let ask = |cluster: &Cluster, call| {
+        cluster.retry_at_leader(1, |group| block_on(group.propose_in_session(call, increment("n"))))
+    };
+    let mut session = cluster.retry_at_leader(1, |group| block_on(group.open_session())).unwrap();
     let first = session.next_call().unwrap();
-    let one = block_on(group.propose_in_session(first, increment("n"))).unwrap();
+    let one = ask(&cluster, first).unwrap();
     assert_eq!(Reply::decode(&one).unwrap(), Reply::Integer(1));
     // The client missed the answer. The leader dies, and the client retries at the next one.
+    let leader = cluster.leader(1);
     cluster.crash(leader);
-    let next = cluster.leader(1);
-    let group = cluster.group(next, 1);
-    let ask = |call, group: &Group| {
-        eventually("the session's command is answered", || {
-            match block_on(group.propose_in_session(call, increment("n"))) {
-                Ok(reply) => Some(reply),
-                Err(Error::NotLeader { .. } | Error::Busy { .. } | Error::Indeterminate) => None,
-                Err(error) => panic!("{error}"),
-            }
-        })
-    };
-    assert_eq!(ask(first, &group), one);
+    assert_eq!(ask(&cluster, first), Ok(one));
     session.answered(first);
     let second = session.next_call().unwrap();
-    let two = ask(second, &group);
+    let two = ask(&cluster, second).unwrap();
     assert_eq!(Reply::decode(&two).unwrap(), Reply::Integer(2));
     assert_eq!(cluster.get(1, "n").as_deref(), Some("2"));
-    block_on(group.keep_session(session.id())).unwrap();
-    block_on(group.close_session(session.id())).unwrap();
-    let ended = block_on(group.propose_in_session(second, increment("n")));
+    cluster.retry_at_leader(1, |group| block_on(group.keep_session(session.id()))).unwrap();
+    let mut attempts = 0;
+    let closed = cluster.retry_at_leader(1, |group| {
+        attempts += 1;
+        block_on(group.close_session(session.id()))
+    });
+    let was_closed_before = attempts > 1 && matches!(closed, Err(Error::UnknownSession { .. }));
+    assert!(closed.is_ok() || was_closed_before, "{closed:?}");
+    let ended = ask(&cluster, second);
     assert_eq!(ended, Err(Error::UnknownSession { session: session.id() }));
     cluster.start_node(leader);
     cluster.await_equal();
@@ -112,11 +109,11 @@ fn a_session_goes_on_at_the_next_leader_and_counts_once() {
 
 #[test]
 fn a_payload_over_the_limit_is_refused_and_nothing_is_appended() {
-    let mut cluster = Cluster::new(3, 1, 1);
+    let mut cluster = Cluster::steady(3, 1, 1);
     for id in 1..=3 {
         cluster.settings(id).core.payload_bytes_max = 1000;
-        cluster.start_node(id);
     }
+    let cluster = cluster.run();
     cluster.set(1, "a", "1");
     let group = cluster.group(cluster.leader(1), 1);
     let before = block_on(group.status()).unwrap();
@@ -127,15 +124,15 @@ fn a_payload_over_the_limit_is_refused_and_nothing_is_appended() {
 
 #[test]
 fn what_does_not_fit_into_the_sockets_at_once_arrives_all_the_same() {
-    let mut cluster = Cluster::new(3, 1, 2);
+    let mut cluster = Cluster::steady(3, 1, 2);
     for id in 1..=3 {
         // A small backlog limit and one write in flight make the readers pause and resume.
         cluster.settings(id).core.log_backlog_bytes_max = 64 << 10;
         cluster.settings(id).core.wal.writes_in_flight = 1;
         cluster.settings(id).runtime.socket_buffer_bytes = 64 << 10;
         cluster.settings(id).core.wal.budget_bytes = 512 << 20;
-        cluster.start_node(id);
     }
+    let cluster = cluster.run();
     cluster.set(1, "k", "first");
     cluster.set(2, "k", "first");
     let value = "v".repeat(250 << 10);
@@ -188,9 +185,8 @@ fn requests_beyond_the_queue_of_a_core_are_busy() {
     assert_eq!(cluster.get(1, "a").as_deref(), Some("1"));
 }
 
-/// Three nodes with one group, whose leader stays where it is.
-fn unbalanced() -> (Cluster, u32, Group) {
-    let mut cluster = Cluster::new(3, 1, 1);
+/// Starts three nodes with one group, whose leader is not moved by balancing.
+fn unbalanced(mut cluster: Cluster) -> (Cluster, u32, Group) {
     for id in 1..=3 {
         cluster.settings(id).core.balance_leaders = false;
         cluster.start_node(id);
@@ -203,12 +199,16 @@ fn unbalanced() -> (Cluster, u32, Group) {
 
 #[test]
 fn leadership_is_transferred_to_a_voter_and_to_nobody_else() {
-    let (cluster, leader, group) = unbalanced();
+    let (cluster, leader, group) = unbalanced(Cluster::steady(3, 1, 1));
+    cluster.await_links();
+    cluster.await_equal();
     let to = NodeId(1 + leader % 3);
     assert_eq!(block_on(group.transfer_leadership(NodeId(9))), Err(Error::BadTransferee { to: NodeId(9) }));
     assert_eq!(block_on(group.transfer_leadership(NodeId(leader))), Ok(()));
     assert_eq!(block_on(group.transfer_leadership(to)), Ok(()));
-    eventually("the new leader says so itself", || (cluster.leader(1) == to.0).then_some(()));
+    eventually("all nodes know the new leader", || {
+        cluster.running().all(|(_, engine)| engine.leader_of(GroupId(1)) == to).then_some(())
+    });
     let refused = block_on(group.transfer_leadership(NodeId(leader)));
     assert_eq!(refused, Err(Error::NotLeader { leader: to }));
     cluster.set(1, "a", "2");
@@ -217,7 +217,7 @@ fn leadership_is_transferred_to_a_voter_and_to_nobody_else() {
 
 #[test]
 fn a_transfer_can_be_called_off() {
-    let (mut cluster, leader, group) = unbalanced();
+    let (mut cluster, leader, group) = unbalanced(Cluster::steady(3, 1, 1));
     let (gone, other) = (NodeId(1 + leader % 3), 1 + (leader + 1) % 3);
     assert_eq!(block_on(group.cancel_transfer()), Ok(None));
     let refused = block_on(cluster.group(other, 1).cancel_transfer());
@@ -241,7 +241,7 @@ fn a_transfer_can_be_called_off() {
 
 #[test]
 fn status_tells_roles_links_and_progress() {
-    let cluster = Cluster::start(3, 1, 6);
+    let cluster = Cluster::steady(3, 1, 6).run();
     cluster.await_leaders();
     for group in 1..=6 {
         cluster.set(group, "k", "v");
@@ -369,10 +369,12 @@ fn an_address_in_use_is_named() {
 
 #[test]
 fn two_of_three_are_enough_and_one_is_not() {
-    let (mut cluster, leader, _) = unbalanced();
+    let (mut cluster, leader, _) = unbalanced(Cluster::new(3, 1, 1));
     let (second, third) = (1 + leader % 3, 1 + (leader + 1) % 3);
     cluster.crash(second);
     cluster.set(1, "a", "2");
+    // The third node may be the leader by now.
+    cluster.await_equal();
     cluster.crash(third);
     let group = cluster.group(leader, 1);
     // The last node cannot commit. Accepted proposals are indeterminate, and later ones are refused.

@@ -84,7 +84,7 @@ async fn exercise(client: CoreClient, done: Sender<(u32, u16, usize)>) {
 }
 
 fn exercised(cores: [u16; 3]) {
-    let mut cluster = Cluster::new(3, 1, 12);
+    let mut cluster = Cluster::steady(3, 1, 12);
     let (sender, done) = channel();
     for id in 1..=3 {
         cluster.settings(id).cores = cores[id as usize - 1];

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic fails the test")]
 
 use std::io::{BufRead, BufReader, Lines, Write};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use crate::engine_common::{CLUSTER, Cluster, eventually, get, small};
@@ -65,31 +65,41 @@ impl Drop for Paused {
     }
 }
 
+/// An unused address below the ephemeral range, where an outgoing connection could take it, and below the
+/// ports of `logdrive dev` and of other tests.
+fn free_address() -> SocketAddr {
+    let mut ports = (9_000..10_000).cycle().skip(std::process::id() as usize % 1_000).take(1_000);
+    let listener = ports.find_map(|port| TcpListener::bind(("127.0.0.1", port)).ok());
+    listener.expect("a free port").local_addr().unwrap()
+}
+
 #[test]
 fn a_leader_that_was_stopped_longer_than_its_lease_does_not_trust_it() {
     let mut cluster = Cluster::new(3, 1, 1);
+    cluster.settings(1).listen = free_address();
     let addresses: Vec<String> = cluster.settings.iter().map(|node| node.listen.to_string()).collect();
     let dir = cluster.path().join("node-1");
-    // The other process owns the address from now on.
-    cluster.settings(1).listener = None;
     for id in [2, 3] {
+        cluster.settings(id).nodes[0].peer = addresses[0].clone();
         cluster.settings(id).core.balance_leaders = false;
         cluster.start_node(id);
     }
     cluster.set(1, "k", "old");
     let mut paused = Paused::start(format!("{};{}", dir.display(), addresses.join(";")));
-    eventually("the node to lead", || {
+    eventually("the node to lead and serve reads", || {
         let leader = cluster.engine(2).leader_of(GroupId(1));
         if [2, 3].contains(&leader.0) {
             // The resulting leader shows whether this worked.
             let _ = block_on(cluster.group(leader.0, 1).transfer_leadership(NodeId(1)));
         }
-        (leader == NodeId(1)).then_some(())
+        let is_served = |_| {
+            paused.ask();
+            let answer = paused.answer();
+            assert!(answer == "old" || answer.starts_with("error: "), "{answer}");
+            answer == "old"
+        };
+        (leader == NodeId(1) && (0..READS).all(is_served)).then_some(())
     });
-    for _ in 0..READS {
-        paused.ask();
-        assert_eq!(paused.answer(), "old");
-    }
 
     paused.signal(Signal::STOP);
     // The others time out, elect a new leader and continue.
@@ -100,7 +110,10 @@ fn a_leader_that_was_stopped_longer_than_its_lease_does_not_trust_it() {
     assert!(answers.iter().all(|answer| answer != "old"), "a stale read: {answers:?}");
     eventually("the node to know who leads", || {
         paused.ask();
-        paused.answer().contains("not the leader").then_some(())
+        let answer = paused.answer();
+        // On a busy machine it may win a later election.
+        let leads_again = answer == "new" && cluster.engine(2).leader_of(GroupId(1)) == NodeId(1);
+        (answer.contains("not the leader") || leads_again).then_some(())
     });
 }
 
@@ -128,7 +141,7 @@ fn the_node_that_is_stopped() {
                 Reply::Value(value) => String::from_utf8(value.to_vec()).unwrap(),
                 other => format!("{other:?}"),
             },
-            Err(error) => error.to_string(),
+            Err(error) => format!("error: {error}"),
         };
         println!("answer: {answer}");
     }

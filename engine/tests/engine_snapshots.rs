@@ -34,6 +34,7 @@ fn a_crashed_node_goes_on_from_its_snapshots_and_a_log_that_was_cut() {
             cluster.set(group, &format!("key {}", n % 50), &format!("value {n}"));
         }
     }
+    cluster.await_equal();
     for group in 1..=4 {
         let taken = block_on(cluster.group(2, group).snapshot()).unwrap();
         assert!(taken > LogIndex(100));

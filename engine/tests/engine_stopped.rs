@@ -4,7 +4,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::engine_common::{Cluster, eventually};
+use crate::engine_common::{Cluster, eventually, small};
 use futures_lite::future::block_on;
 use logdrive::api::{ApplyEntry, BadSnapshot, Error, GroupState, PerGroup, ReadPolicy, exactly};
 use logdrive::runtime::Engine;
@@ -54,8 +54,13 @@ fn add(cluster: &Cluster, group: u64, number: u64) -> u64 {
 
 #[test]
 fn a_panic_of_the_state_machine_stops_one_group_of_a_running_cluster() {
-    let mut cluster = Cluster::new(3, 2, 4);
-    (1..=3).for_each(|id| start(&mut cluster, id));
+    let mut cluster = Cluster::steady(3, 2, 4);
+    for id in 1..=3 {
+        // Without leases, a restarted node need not wait out the long election timeout.
+        cluster.settings(id).core.shard.clock_drift_permille = 1_000;
+        start(&mut cluster, id);
+    }
+    cluster.await_preferred_leaders();
     for group in 1..=4 {
         assert_eq!((add(&cluster, group, 5), add(&cluster, group, 6)), (5, 11));
     }
@@ -89,7 +94,13 @@ fn a_panic_of_the_state_machine_stops_one_group_of_a_running_cluster() {
     IS_REPAIRED.store(true, Ordering::Release);
     for id in 1..=3 {
         cluster.shutdown(id);
+        small(cluster.settings(id));
         start(&mut cluster, id);
     }
-    assert_eq!(add(&cluster, 2, 1), 5_012, "nothing of it was lost, and nothing counts twice");
+    // Elections are quick now, and only a session makes it safe to retry.
+    let mut session = cluster.retry_at_leader(2, |group| block_on(group.open_session())).unwrap();
+    let call = session.next_call().unwrap();
+    let sum = cluster
+        .retry_at_leader(2, |group| block_on(group.propose_in_session(call, 1_u64.to_le_bytes().to_vec())));
+    assert_eq!(sum.unwrap(), 5_012_u64.to_le_bytes(), "nothing of it was lost, and nothing counts twice");
 }

@@ -16,6 +16,10 @@ use logdrive_shard::{GroupId, NodeId};
 use tempfile::TempDir;
 
 pub const CLUSTER: u64 = 0x10_67;
+/// The limit of every wait, long enough for a busy machine.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// The election timeout of [`Cluster::steady`]. The first election takes up to an eighth of it.
+const STEADY_ELECTION: Duration = Duration::from_secs(10);
 
 /// Polls until `done` returns a value, for at most a minute.
 #[track_caller]
@@ -26,7 +30,7 @@ pub fn eventually<T>(what: &str, mut done: impl FnMut() -> Option<T>) -> T {
         if let Some(value) = done() {
             return value;
         }
-        assert!(begin.elapsed() < Duration::from_secs(60), "timed out waiting for: {what}");
+        assert!(begin.elapsed() < PATIENCE, "timed out waiting for: {what}");
         std::thread::sleep(Duration::from_millis(2));
     }
 }
@@ -66,21 +70,41 @@ impl Cluster {
         Cluster { dir, engines: settings.iter().map(|_| None).collect(), settings }
     }
 
-    /// A running cluster whose leaders have settled.
-    pub fn start(nodes: u32, cores: u16, groups: u64) -> Cluster {
+    /// Like [`Cluster::new`], but leaders stay in place even if a node stalls for seconds. For tests that
+    /// need no failover or restart.
+    pub fn steady(nodes: u32, cores: u16, groups: u64) -> Cluster {
         let mut cluster = Cluster::new(nodes, cores, groups);
-        for id in 1..=nodes {
-            cluster.start_node(id);
+        for settings in &mut cluster.settings {
+            let shard = &mut settings.core.shard;
+            (shard.election_base, shard.election_spread) = (STEADY_ELECTION, STEADY_ELECTION / 8);
         }
-        for group in 1..=groups {
+        cluster
+    }
+
+    /// A running cluster that fails over quickly. With several nodes, a leader can change at any moment.
+    pub fn start(nodes: u32, cores: u16, groups: u64) -> Cluster {
+        Cluster::new(nodes, cores, groups).run()
+    }
+
+    /// Starts all nodes and waits until the leaders have settled.
+    pub fn run(mut self) -> Cluster {
+        for id in 1..=self.settings.len() as u32 {
+            self.start_node(id);
+        }
+        self.await_preferred_leaders();
+        self
+    }
+
+    /// Waits until balancing has no leader left to move.
+    pub fn await_preferred_leaders(&self) {
+        for group in 1..=self.settings[0].groups {
             eventually("the group is led where it should be", || {
-                let leader = cluster.leader(group);
-                let status = block_on(cluster.group(leader, group).status()).ok()?;
+                let leader = self.leader(group);
+                let status = block_on(self.group(leader, group).status()).ok()?;
                 let preferred = status.preferred_leader;
                 (!preferred.is_some() || preferred == NodeId(leader)).then_some(())
             });
         }
-        cluster
     }
 
     pub fn path(&self) -> &Path {
@@ -157,7 +181,22 @@ impl Cluster {
         }
     }
 
-    /// Proposes at the leader, retrying refusals that appended nothing.
+    /// Sends a request to the current leader until its outcome is known, so it may execute twice.
+    #[track_caller]
+    pub fn retry_at_leader<T>(
+        &self,
+        group: u64,
+        mut request: impl FnMut(Group) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        eventually("the leader answers", || match request(self.group(self.leader(group), group)) {
+            Err(Error::Indeterminate) => None,
+            Err(error) if matches!(error.retry(), Retry::At(_) | Retry::After(_)) => None,
+            outcome => Some(outcome),
+        })
+    }
+
+    /// Proposes at the leader, retrying refusals that appended nothing. An election in between fails the
+    /// test, so use it with [`Cluster::steady`].
     #[track_caller]
     pub fn propose(&self, group: u64, payload: &[u8]) -> Vec<u8> {
         eventually("the proposal is taken", || {
@@ -174,7 +213,7 @@ impl Cluster {
 
     #[track_caller]
     pub fn set(&self, group: u64, key: &str, value: &str) {
-        let reply = self.propose(group, &set(key, value));
+        let reply = self.retry_at_leader(group, |group| block_on(group.propose(set(key, value)))).unwrap();
         assert_eq!(Reply::decode(&reply).unwrap(), Reply::Ok);
     }
 
@@ -212,6 +251,8 @@ impl Cluster {
 /// Small files and quick elections.
 pub fn small(settings: &mut NodeSettings) {
     TimingPreset::Lan.apply_to(&mut settings.core.shard);
+    // Other tests share the disk.
+    settings.core.disk_stall = PATIENCE;
     settings.core.wal.segment_bytes = 2 << 20;
     settings.core.wal.budget_bytes = 64 << 20;
     settings.runtime.dial_backoff_max = Duration::from_millis(100);
