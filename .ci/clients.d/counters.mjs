@@ -25,20 +25,25 @@ function isRunning() {
   }
 }
 
-// Adds one, with as many attempts as that takes.
-async function add(counter) {
+async function retry(request) {
   const deadline = Date.now() + PATIENCE_MS;
   for (;;) {
-    counter.attempted++;
     try {
-      await client.incr(counter.key);
-      counter.acknowledged++;
-      return;
+      return await request();
     } catch (error) {
       if (Date.now() > deadline) throw error;
       await sleep(50);
     }
   }
+}
+
+// Adds one, with as many attempts as that takes.
+async function add(counter) {
+  await retry(() => {
+    counter.attempted++;
+    return client.incr(counter.key);
+  });
+  counter.acknowledged++;
 }
 
 async function addUntilNodeIsGone(counter) {
@@ -53,7 +58,7 @@ console.log("counting");
 await Promise.all(counters.map(addUntilNodeIsGone));
 
 for (const counter of counters) {
-  const value = Number(await client.get(counter.key));
+  const value = Number(await retry(() => client.get(counter.key)));
   const { attempted, acknowledged } = counter;
   assert(acknowledged <= value && value <= attempted, `${JSON.stringify(counter)}, but its value is ${value}`);
 }

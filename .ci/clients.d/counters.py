@@ -30,6 +30,17 @@ def is_running():
         return False
 
 
+def retry(request):
+    deadline = time.monotonic() + PATIENCE_S
+    while True:
+        try:
+            return request()
+        except (RedisError, RedisClusterException):
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(0.05)
+
+
 class Counter:
     def __init__(self, number):
         self.key = f"redis-py:{number}"
@@ -37,17 +48,12 @@ class Counter:
 
     def add(self):
         """Adds one, with as many attempts as that takes."""
-        deadline = time.monotonic() + PATIENCE_S
-        while True:
-            self.attempted += 1
-            try:
-                client.incr(self.key)
-                self.acknowledged += 1
-                return
-            except (RedisError, RedisClusterException):
-                if time.monotonic() > deadline:
-                    raise
-                time.sleep(0.05)
+        retry(self.attempt)
+        self.acknowledged += 1
+
+    def attempt(self):
+        self.attempted += 1
+        client.incr(self.key)
 
     def add_until_node_is_gone(self):
         while is_running():
@@ -64,7 +70,7 @@ with ThreadPoolExecutor(len(counters)) as threads:
     list(threads.map(Counter.add_until_node_is_gone, counters))
 
 for counter in counters:
-    value = int(client.get(counter.key))
+    value = int(retry(lambda: client.get(counter.key)))
     assert counter.acknowledged <= value <= counter.attempted, f"{vars(counter)}, but its value is {value}"
 attempted, acknowledged = (sum(getattr(c, name) for c in counters) for name in ("attempted", "acknowledged"))
 print(f"redis-py: {attempted} attempted, {acknowledged} acknowledged")

@@ -3,10 +3,16 @@
 import contextlib
 import json
 import pathlib
+import random
+import re
 import socket
 import subprocess
+import sys
 import tempfile
 import time
+
+# Above the ports of the Rust tests, and below the ephemeral range, where any outgoing connection could take one.
+PORTS = range(32_000, 32_400)
 
 
 def wait_for(what, holds):
@@ -17,8 +23,19 @@ def wait_for(what, holds):
 
 
 def free_ports(count):
-    with contextlib.ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
+    ports = []
+    for port in random.sample(PORTS, len(PORTS)):
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            ports.append(port)
+        if len(ports) == count:
+            return ports
+    raise OSError(f"fewer than {count} ports are free in {PORTS}")
+
+
+def output_of(command, **options):
+    done = subprocess.run(command, capture_output=True, text=True, **options)
+    assert done.returncode == 0, f"{command[0]} {command[1]} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
+    return done.stdout
 
 
 class Cluster:
@@ -31,7 +48,7 @@ class Cluster:
         self.ca = str(self.dir / "certs/ca.pem")
 
     def run(self, line):
-        return subprocess.run([self.program, *line.split()], cwd=self.dir, check=True, capture_output=True, text=True).stdout
+        return output_of([self.program, *line.split()], cwd=self.dir)
 
     def prepare(self, groups, preset):
         nodes = "".join(
@@ -41,7 +58,8 @@ class Cluster:
         for node in 1, 2, 3:
             (self.dir / f"{node}.toml").write_text(
                 f"cluster = 7\nnode = {node}\ndirectory = 'data-{node}'\ngroups = {groups}\n{nodes}"
-                f"[timing]\npreset = '{preset}'\n[security]\ntls = '{self.mode}'\naccounts = 'accounts.toml'\n"
+                f"[timing]\npreset = '{preset}'\ndisk_stall_ms = 60000\n"
+                f"[security]\ntls = '{self.mode}'\naccounts = 'accounts.toml'\n"
                 f"ca = 'certs/ca.pem'\ncertificate = 'certs/node-{node}.pem'\nkey = 'certs/node-{node}.key'\n"
             )
         self.run("cert --config 1.toml")
@@ -63,7 +81,7 @@ class Cluster:
 
     def cli(self, user, line, node=0):
         command = ["redis-cli", "-c", "--no-auth-warning", *self.options(user, node), *line.split()]
-        return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout.strip()
+        return output_of(command, timeout=60).strip()
 
     def groups(self, node=0):
         return json.loads(self.cli("ops", "logdrive group list", node))["groups"]
@@ -73,7 +91,7 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def started(program, mode, groups=6, preset="default"):
+def started(program, mode, groups=6, preset="wan"):
     with tempfile.TemporaryDirectory(dir=".") as directory, tempfile.TemporaryFile("a+") as log:
         cluster = Cluster(program, directory, mode)
         cluster.prepare(groups, preset)
@@ -86,7 +104,8 @@ def started(program, mode, groups=6, preset="default"):
             yield cluster
         except Exception:
             log.seek(0)
-            print(log.read()[-8000:])
+            problems = [line for line in log if re.search("warn|error|panicked|×", line, re.IGNORECASE)]
+            print("-- the last warnings and errors of the nodes:\n", *problems[-6:], sep="", file=sys.stderr)
             raise
         finally:
             for node in cluster.nodes:

@@ -45,6 +45,9 @@ with started(sys.argv[1], "require") as cluster:
     subprocess.run(["node", "secured.mjs", str(cluster.ports[0]), cluster.ca, cluster.password], check=True, timeout=120)
 
     with started(sys.argv[1], "require") as copy:
+        # Only the first login to a node hashes the password, which on a busy machine can outlast the import's timeout.
+        for node in range(3):
+            assert copy.cli("app", "ping", node) == "PONG"
         os.environ.update(SSL_CERT_FILE=cluster.ca, LOGDRIVE_CA=copy.ca, LOGDRIVE_USER="app", LOGDRIVE_PASSWORD_FILE="password")
         copy.run(f"import rediss://viewer:{cluster.password}@127.0.0.1:{cluster.ports[0]} --addr 127.0.0.1:{copy.ports[0]} --workers 2")
         assert all(copy.cli("viewer", f"get key:{n}") == str(n) for n in range(6))

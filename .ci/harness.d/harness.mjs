@@ -3,11 +3,11 @@ import assert from "node:assert/strict";
 import { execFile, execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import fs from "node:fs";
-import net from "node:net";
 import { setTimeout as sleep } from "node:timers/promises";
 import { pathToFileURL } from "node:url";
 import { promisify } from "node:util";
 import { chromium } from "playwright-core";
+import { freePorts } from "./ports.mjs";
 
 const [program, logdrive, executablePath] = process.argv.slice(2);
 const bench = (line, ...more) => promisify(execFile)(program, [...line.split(" "), ...more], { timeout: 300_000 });
@@ -21,10 +21,7 @@ function printed(stream, text) {
 }
 
 async function redisWithLoginAndStall() {
-  const free = net.createServer().listen(0, "127.0.0.1");
-  await once(free, "listening");
-  const { port } = free.address();
-  await once(free.close(), "close");
+  const [port] = await freePorts(1);
   const redis = spawn("redis-server", ["-"]);
   redis.stdin.end(`bind 127.0.0.1\nport ${port}\nsave ""\nuser default off\nuser app on >open,sesame ~* +@all\n`);
   try {
@@ -72,7 +69,7 @@ async function redisWithLoginAndStall() {
 
 async function frontend() {
   const load = "--rate 300 --reads 50% --read-policy local --seconds 3 --warmup 0";
-  await bench(`run --on dev --groups 6 ${load} --no-probe --json dev.json --logdrive`, logdrive);
+  await bench(`run --on dev --timing wan --groups 6 ${load} --no-probe --json dev.json --logdrive`, logdrive);
   const { totals } = result("dev.json").points[0].runs[0];
   assert(totals.verified > 100 && totals.wrong === 0 && totals.unanswered === 0);
   const extras = "--extras on --nodes 1 --groups 6 --clients 8 --seconds 2 --warmup 0.5";

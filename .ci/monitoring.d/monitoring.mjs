@@ -3,9 +3,9 @@ import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import fs from "node:fs";
-import net from "node:net";
 import { setTimeout as sleep } from "node:timers/promises";
 import { chromium } from "playwright-core";
+import { freePorts } from "./ports.mjs";
 
 const [logdrive, executablePath, assets] = process.argv.slice(2);
 const PATIENCE_MS = 60_000;
@@ -23,12 +23,22 @@ async function kill(child) {
   if (child.kill("SIGKILL")) await once(child, "exit");
 }
 
-async function freeAddresses(count) {
-  const servers = Array.from({ length: count }, () => net.createServer().listen(0, "127.0.0.1"));
-  await Promise.all(servers.map(server => once(server, "listening")));
-  const addresses = servers.map(server => `127.0.0.1:${server.address().port}`);
-  await Promise.all(servers.map(server => once(server.close(), "close")));
-  return addresses;
+// Keeps a load running during `check`. redis-benchmark exits at the first error reply, even a transient one.
+async function underLoad(node, check) {
+  const begin = () => start("redis-benchmark", "--cluster", "-p", node.clients.split(":")[1], "-t", "set,get", "-n", "1000", "-c", "6", "-l");
+  let load = begin();
+  const watch = setInterval(() => {
+    const end = load.exitCode ?? load.signalCode;
+    if (end === null) return;
+    console.log(`redis-benchmark ended with ${end}; restarting it`);
+    load = begin();
+  }, 1000);
+  try {
+    await check();
+  } finally {
+    clearInterval(watch);
+    await kill(load);
+  }
 }
 
 async function eventually(check) {
@@ -46,7 +56,7 @@ function startNodes(free) {
   const list = nodes.flatMap(node => ["[[nodes]]", ...Object.entries(node).map(([key, value]) => `${key} = ${JSON.stringify(value)}`)]);
   return nodes.map(node => {
     const file = `${dir}/${node.id}.toml`;
-    const top = ["cluster = 7", `node = ${node.id}`, `directory = "${node.id}"`, "groups = 48"];
+    const top = ["cluster = 7", `node = ${node.id}`, `directory = "${node.id}"`, "groups = 48", 'timing = { preset = "wan", disk_stall_ms = 60000 }'];
     fs.writeFileSync(file, [...top, 'log = { segment_bytes = "4 MiB", budget_bytes = "256 MiB" }', ...list].join("\n"));
     return { ...node, process: start(logdrive, "serve", "--bootstrap", "--config", file) };
   });
@@ -87,7 +97,7 @@ async function checkLayout(page, state) {
 }
 
 async function run(page) {
-  const free = await freeAddresses(10);
+  const free = (await freePorts(10)).map(port => `127.0.0.1:${port}`);
   const nodes = startNodes(free);
   const expectData = startPrometheus(free.pop(), nodes);
   const url = `http://${nodes[0].metrics}/`;
@@ -98,9 +108,7 @@ async function run(page) {
   await eventually(async () => assert((await fetch(`${url}ready`)).ok));
   await page.goto(url);
   await page.locator("#totals", { hasText: /3 of 3.*48 of 48/ }).waitFor();
-  const load = start("redis-benchmark", "--cluster", "-p", nodes[0].clients.split(":")[1], "-t", "set,get", "-n", "1000", "-c", "6", "-l");
-  await checkMetrics(nodes[0], expectData);
-  await kill(load);
+  await underLoad(nodes[0], () => checkMetrics(nodes[0], expectData));
   assert((await page.locator(".node").last().innerText()).includes(ZONES[2]));
   assert.equal(await page.locator("img, form, button").count(), 0);
   await checkLayout(page, "healthy");
@@ -123,7 +131,8 @@ const browser = await chromium.launch({ executablePath, args: ["--disable-gpu", 
 try {
   await run(await browser.newPage());
 } catch (error) {
-  console.error(fs.readFileSync(`${dir}/output`, "utf8"));
+  const lines = fs.readFileSync(`${dir}/output`, "utf8").split("\n");
+  console.error(lines.filter(line => /warn|error|panicked|×/i.test(line)).slice(-6).join("\n"));
   throw error;
 } finally {
   await Promise.all([browser.close(), ...children.map(kill)]);
