@@ -1,6 +1,6 @@
 //! Ids and addresses shared by all layers. This module imports nothing else from the engine.
 
-use logdrive_shard::NodeId;
+use logdrive_shard::{GroupId, NodeId};
 
 /// A core of a node, counted from 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -17,6 +17,25 @@ pub struct PortId(pub u32);
 /// A group's dense slot on this core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Slot(pub u32);
+
+/// The highest id that a group can have.
+pub const GROUP_ID_MAX: u64 = (1 << 31) - 1;
+
+impl Slot {
+    const BY_ID: u32 = 1 << 31;
+
+    /// Stands for whichever slot `group` has when the core handles an [`Event`](crate::core::Event). Use it for dynamic groups, whose
+    /// slots are reused. Other methods of a core need the real slot: see [`Core::resolve`](crate::core::Core::resolve).
+    pub fn by_id(group: GroupId) -> Slot {
+        Slot(Slot::BY_ID | if group.0 <= GROUP_ID_MAX { group.0 as u32 } else { 0 })
+    }
+
+    /// The inverse of [`Slot::by_id`].
+    #[inline]
+    pub(crate) fn id(self) -> Option<GroupId> {
+        (self.0 >= Slot::BY_ID).then(|| GroupId(u64::from(self.0 - Slot::BY_ID)))
+    }
+}
 
 /// The id and addresses of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -71,3 +71,31 @@ pub(crate) const APPENDS_TAKE_REPAIR_ROOM: Mutant = Mutant("appends_take_repair_
 pub(crate) const PRESSURE_SILENT: Mutant = Mutant("pressure_silent");
 /// Snapshots leave 64 MiB of the file system free, however small the log is.
 pub(crate) const RESERVE_FIXED: Mutant = Mutant("reserve_fixed");
+/// A dynamic group leaves no tombstone, so its first replica can be created again (tikv#5852).
+pub(crate) const GROUP_FORGOTTEN: Mutant = Mutant("group_forgotten");
+/// Two groups that were created with the same id talk to each other (tikv#15439).
+pub(crate) const ORIGIN_IGNORED: Mutant = Mutant("origin_ignored");
+/// A slot is reused while writes of its previous group are in flight.
+pub(crate) const SLOT_REUSED_EARLY: Mutant = Mutant("slot_reused_early");
+/// A node whose disk may have lost a whole group starts it again as a new founder.
+pub(crate) const LOST_GROUP_IS_NEW: Mutant = Mutant("lost_group_is_new");
+/// A group accepts requests after the entry that removes it.
+pub(crate) const REMOVED_SERVES: Mutant = Mutant("removed_serves");
+/// A child that is heard of before the split is applied can campaign with an empty state (cockroach#21146).
+pub(crate) const CHILD_STARTS_EMPTY: Mutant = Mutant("child_starts_empty");
+/// A split does not wait for the child's id to be reserved.
+pub(crate) const SPLIT_UNRESERVED: Mutant = Mutant("split_unreserved");
+/// A split ends before a majority holds the state of the child.
+pub(crate) const SPLIT_ENDS_EARLY: Mutant = Mutant("split_ends_early");
+/// A parent takes a snapshot while only its log holds the state of the child.
+pub(crate) const SNAPSHOT_DURING_SPLIT: Mutant = Mutant("snapshot_during_split");
+/// Recovery skips splits.
+pub(crate) const SPLIT_NOT_REPLAYED: Mutant = Mutant("split_not_replayed");
+/// A late split seeds a child that has moved on, or has left this node (cockroach#40470).
+pub(crate) const SPLIT_OVERWRITES_CHILD: Mutant = Mutant("split_overwrites_child");
+/// The entries after a split are applied in the same batch as those before it.
+pub(crate) const SPLIT_IN_BATCH: Mutant = Mutant("split_in_batch");
+/// A child starts without the sessions of its parent.
+pub(crate) const SPLIT_DROPS_SESSIONS: Mutant = Mutant("split_drops_sessions");
+/// A parent answers reads of data that has gone to its child.
+pub(crate) const MOVED_READ_SERVED: Mutant = Mutant("moved_read_served");

@@ -170,6 +170,7 @@ mod forward;
 mod group;
 mod history;
 mod inflights;
+mod intent;
 mod joint;
 mod lease;
 mod lost;
@@ -199,6 +200,7 @@ pub use confchange::{BadChange, MemberStep, MembershipChange, Transition};
 pub use config::{Config, HardState, LogState, Setup};
 pub use group::Group;
 pub use history::{HISTORY_MAX, HistoryEntry, HistoryEvent, StepDown, TransferEnd, VoteRefusal};
+pub use intent::{INTENT_BYTES_MAX, Intent, SPLIT_ARGUMENT_BYTES_MAX};
 pub use lease::{LeaseRefused, Support};
 pub use lost::{LogEnd, Lost};
 pub use membership::{

@@ -116,6 +116,12 @@ impl Group {
         }
     }
 
+    /// Whether the current configuration, committed or not, ends the group.
+    #[inline]
+    pub fn is_being_removed(&self) -> bool {
+        self.flags.has(Flags::SLOW_PATH) && self.membership().is_removal()
+    }
+
     /// Whether this replica is a member of the current configuration.
     pub fn is_member(&self) -> bool {
         self.kind_in(self.membership()) != MemberKind::Stranger
@@ -277,6 +283,7 @@ impl Group {
         let is_plain = members.is_settled()
             && !membership.is_joint()
             && membership.learners().is_empty()
+            && !membership.is_removal()
             && self.kind_in(membership) == MemberKind::Voter
             && members.departing.is_empty()
             && !self.lacks_numbers()

@@ -13,6 +13,7 @@
 //! In a configuration stored without numbers, every member has number 1 and no replica is retired, because
 //! the versions that wrote it let removed members vote. New numbers start at 2.
 
+use crate::intent::Intent;
 use crate::{NodeId, ReplicaNumber};
 
 /// The maximum number of voters. The same limit applies to outgoing voters.
@@ -21,7 +22,7 @@ pub const VOTERS_MAX: usize = 9;
 /// The maximum number of members: voters, outgoing voters and learners together.
 pub const MEMBERS_MAX: usize = 14;
 
-/// The maximum size of an encoded configuration.
+/// The maximum size of an encoded configuration without an [`Intent`].
 pub const MEMBERSHIP_BYTES_MAX: usize =
     HEAD_BYTES + 4 * (2 * VOTERS_MAX + 2 * MEMBERS_MAX) + 4 * (1 + MEMBERS_MAX);
 
@@ -30,7 +31,9 @@ const HEAD_BYTES: usize = 6;
 /// Without numbers. First written by commit 251487c, the first release.
 const VERSION_PLAIN: u8 = 1;
 /// With numbers. First written by commit 1a3a87b.
-const VERSION: u8 = 2;
+const VERSION_NUMBERED: u8 = 2;
+/// With an intent.
+const VERSION: u8 = 3;
 const AUTO_LEAVE: u8 = 1;
 /// Replica numbers stay below this, so that incrementing cannot overflow.
 const NUMBER_LIMIT: u32 = 1 << 31;
@@ -48,6 +51,8 @@ pub struct Membership {
     numbers: Vec<(NodeId, ReplicaNumber)>,
     /// The next replica number; `NONE` in an unnumbered configuration.
     next_number: ReplicaNumber,
+    /// Only a numbered configuration that is not joint has one.
+    intent: Option<Box<Intent>>,
 }
 
 /// The unvalidated lists from which a [`Membership`] is built, in any order.
@@ -202,6 +207,21 @@ impl Membership {
         self.auto_leave
     }
 
+    /// The operation that the group is carrying out, if any.
+    pub fn intent(&self) -> Option<&Intent> {
+        self.intent.as_deref()
+    }
+
+    /// The same members, with numbers and this intent.
+    pub fn with_intent(&self, intent: Option<Intent>) -> Membership {
+        Membership { intent: intent.map(Box::new), ..self.with_numbers() }
+    }
+
+    /// Whether this configuration ends the group.
+    pub fn is_removal(&self) -> bool {
+        matches!(self.intent(), Some(Intent::Remove))
+    }
+
     /// Whether decisions need two majorities.
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
@@ -266,12 +286,16 @@ impl Membership {
     /// Whether this configuration, once **committed**, permanently removes a replica: its number has been
     /// assigned, but it is not listed. A replica with a higher number belongs to a future configuration.
     pub fn retires(&self, node: NodeId, number: ReplicaNumber) -> bool {
-        number.is_some() && number < self.next_number && self.number_of(node) != number
+        number.is_some()
+            && (self.is_removal() || (number < self.next_number && self.number_of(node) != number))
     }
 
     /// The lowest valid replica number for `node` once this configuration commits: its own if it is a member,
     /// otherwise the next to be assigned.
     pub fn lowest_number(&self, node: NodeId) -> ReplicaNumber {
+        if self.is_removal() {
+            return ReplicaNumber(u32::MAX);
+        }
         let number = self.number_of(node);
         if number.is_some() { number } else { self.next_number() }
     }
@@ -319,10 +343,18 @@ impl Membership {
     /// The version, the flags and the counts of voters, outgoing voters, learners and future learners take
     /// one byte each. The ids follow in that order. Version 2 adds the next replica number, then the number
     /// of each of [`Membership::members`]. Ids and numbers are 32 bits, little-endian.
+    ///
+    /// An intent adds a prefix to version 2: the byte 3, the length of the intent (16 bits), and the intent (`intent.rs`).
     pub fn encode(&self) -> Vec<u8> {
         let lists = [&self.voters, &self.outgoing, &self.learners, &self.learners_next];
-        let version = if self.is_numbered() { VERSION } else { VERSION_PLAIN };
-        let mut bytes = vec![version, if self.auto_leave { AUTO_LEAVE } else { 0 }];
+        let version = if self.is_numbered() { VERSION_NUMBERED } else { VERSION_PLAIN };
+        let mut bytes = Vec::new();
+        if let Some(intent) = self.intent().map(Intent::encode) {
+            bytes.push(VERSION);
+            bytes.extend((intent.len() as u16).to_le_bytes());
+            bytes.extend(intent);
+        }
+        bytes.extend([version, if self.auto_leave { AUTO_LEAVE } else { 0 }]);
         bytes.extend(lists.map(|list| list.len() as u8));
         bytes.extend(lists.into_iter().flatten().flat_map(|node| node.0.to_le_bytes()));
         if self.is_numbered() {
@@ -338,9 +370,10 @@ impl Membership {
     /// [`InvalidMembership`] for any other input. It never panics.
     pub fn decode(bytes: &[u8]) -> Result<Membership, InvalidMembership> {
         let garbage = InvalidMembership::Garbage { len: bytes.len() };
-        let is_numbered = bytes.first() == Some(&VERSION);
+        let is_numbered = bytes.first() == Some(&VERSION_NUMBERED);
         match bytes.first() {
-            Some(&(VERSION_PLAIN | VERSION)) => {}
+            Some(&(VERSION_PLAIN | VERSION_NUMBERED)) => {}
+            Some(&VERSION) => return Membership::decode_with_intent(&bytes[1..]).ok_or(garbage),
             Some(&version) if version > VERSION => return Err(InvalidMembership::Version { version }),
             _ => return Err(garbage),
         }
@@ -364,6 +397,21 @@ impl Membership {
             membership.take_numbers(ids).ok_or(garbage)?;
         }
         Ok(membership)
+    }
+
+    /// Whether an encoded configuration has an intent, without decoding it.
+    pub fn encodes_intent(bytes: &[u8]) -> bool {
+        bytes.first() == Some(&VERSION)
+    }
+
+    fn decode_with_intent(bytes: &[u8]) -> Option<Membership> {
+        let (len, rest) = bytes.split_first_chunk()?;
+        let (intent, rest) = rest.split_at_checked(usize::from(u16::from_le_bytes(*len)))?;
+        if rest.first() != Some(&VERSION_NUMBERED) {
+            return None;
+        }
+        let membership = Membership::decode(rest).ok().filter(|membership| !membership.is_joint())?;
+        Some(membership.with_intent(Some(Intent::decode(intent)?)))
     }
 
     /// Reads the replica numbers that follow the lists in version 2; `None` if they are invalid.
@@ -399,6 +447,9 @@ impl std::fmt::Display for Membership {
             if !nodes.is_empty() {
                 write!(f, ", {name} {}", list(nodes))?;
             }
+        }
+        if let Some(intent) = self.intent() {
+            write!(f, ", {intent}")?;
         }
         if self.auto_leave { write!(f, ", leaves by itself") } else { Ok(()) }
     }

@@ -310,6 +310,27 @@ impl Group {
         decision
     }
 
+    /// Starts an empty log after a durable snapshot that every founder of the group derives on its own, such as one half of a split.
+    /// The vote stays, and the term never goes back. The caller continues as after [`SnapshotDecision::Replace`].
+    ///
+    /// # Panics
+    /// If the log is not empty.
+    pub fn seed<S: Sink>(&mut self, env: &mut Env<'_, S>, snapshot: &SnapshotMeta) -> SnapshotDecision {
+        assert_eq!(self.tail.last, LogIndex(0), "only an empty log is seeded");
+        if self.term < snapshot.term {
+            self.adopt_term(env, snapshot.term);
+        }
+        self.save(env);
+        self.replace_log(snapshot, snapshot.term);
+        self.members_installed(env, snapshot, false);
+        match self.peer(self.leader) {
+            _ if self.is_in_doubt() => {}
+            Some(peer) => self.answer_snapshot(env, peer, AppendOutcome::Matched(snapshot.index)),
+            None => self.arm_first_campaign(env),
+        }
+        SnapshotDecision::Replace { epoch: self.epoch() }
+    }
+
     /// Whether the snapshot's configuration differs from this log's at the same index. The log must contain
     /// the snapshot's last entry. Configurations before the newest committed one are not kept, so an older
     /// snapshot passes unchecked. Only a member with an unreadable log accepts one that old.

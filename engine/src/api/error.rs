@@ -46,6 +46,12 @@ pub enum Busy {
     /// The previous configuration change is uncommitted, or a new leader does not know yet whether it
     /// committed.
     ChangePending,
+    /// The group is being moved.
+    Moving,
+    /// The group is being split.
+    Splitting,
+    /// The group is being removed.
+    Removing,
 }
 
 /// An entry that made the state machine panic. Its group stops just before it.
@@ -232,6 +238,70 @@ pub enum Error {
     /// The request timed out; a proposal may or may not commit.
     #[error("timed out; a proposal may or may not commit")]
     Timeout,
+    /// A split gave the request's data to another group. Nothing changed; send the request there.
+    #[error("the data has moved to group {group}; nothing changed, retry there")]
+    Moved {
+        /// The group that took the data. It may have split again since.
+        group: GroupId,
+    },
+    /// The id belongs to a group that was created in another way.
+    #[error("node {node} already has a different group {group}: choose an id that no group has had")]
+    GroupExists {
+        /// The id.
+        group: GroupId,
+        /// A node that knows the other group.
+        node: NodeId,
+    },
+    /// The id belonged to a group that was removed.
+    #[error("group {group} was removed, and ids cannot be reused: choose an id that no group has had")]
+    GroupRemoved {
+        /// The id.
+        group: GroupId,
+    },
+    /// The id is outside the range for dynamic groups.
+    #[error(
+        "group {group} cannot be created or removed: use an id from {first} to {}",
+        crate::ids::GROUP_ID_MAX
+    )]
+    BadGroupId {
+        /// The id.
+        group: GroupId,
+        /// The lowest id after the configured groups.
+        first: GroupId,
+    },
+    /// The node is not part of the cluster; nothing changed.
+    #[error("there is no node {node}: add it to the cluster first")]
+    NoSuchNode {
+        /// The node.
+        node: NodeId,
+    },
+    /// A node that the group should move to is out of contact; nothing changed.
+    #[error("node {node} is out of contact: start it, or choose another node")]
+    NodeUnreachable {
+        /// The node.
+        node: NodeId,
+    },
+    /// A node takes no new groups; nothing changed.
+    #[error(
+        "node {node} takes no new groups: its state machine does not support them, or its log is full or has lost \
+         unidentified records"
+    )]
+    NodeRefusesGroups {
+        /// The node.
+        node: NodeId,
+    },
+    /// The state machine does not support the operation; nothing changed.
+    #[error("the state machine does not support this operation: implement `StateMachine::{method}`")]
+    Unsupported {
+        /// The method that must return true.
+        method: &'static str,
+    },
+    /// The state machine refused the argument of a split; nothing changed.
+    #[error("the state machine cannot split the group with this argument; nothing changed")]
+    BadSplit,
+    /// Another request changed the group's members before this move was seen to finish.
+    #[error("another change has superseded this move: check the group's members")]
+    MoveSuperseded,
 }
 
 impl Error {
@@ -245,6 +315,7 @@ impl Error {
             | Error::LearnerUnknown { .. }
             | Error::NoQuorum
             | Error::NobodyToTakeOver
+            | Error::NodeUnreachable { .. }
             | Error::TransferTimedOut { .. } => Retry::After(Duration::from_millis(100)),
             Error::OutOfSpace { .. }
             | Error::GroupCorrupt
@@ -262,6 +333,15 @@ impl Error {
             | Error::SessionSequence { .. }
             | Error::SessionFormat
             | Error::QueryFailed
+            | Error::Moved { .. }
+            | Error::GroupExists { .. }
+            | Error::GroupRemoved { .. }
+            | Error::BadGroupId { .. }
+            | Error::NoSuchNode { .. }
+            | Error::NodeRefusesGroups { .. }
+            | Error::Unsupported { .. }
+            | Error::BadSplit
+            | Error::MoveSuperseded
             | Error::Stopped => Retry::Never,
         }
     }

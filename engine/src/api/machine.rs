@@ -7,7 +7,7 @@ use super::BadSnapshot;
 /// One committed entry.
 #[derive(Clone, Copy, Debug)]
 pub struct ApplyEntry<'a> {
-    /// The group's dense slot on this core, below the number of groups given to [`StateMachine::open`].
+    /// The group's dense slot on this core, from [`StateMachine::open`] or [`StateMachine::add_group`].
     pub slot: u32,
     /// The group.
     pub group: GroupId,
@@ -137,7 +137,7 @@ pub trait StateMachine: 'static {
     /// A state being built from a snapshot, alongside the live one.
     type Loading: 'static;
 
-    /// The groups of this core, by slot; called once before anything else.
+    /// The configured groups of this core, by slot; called once before anything else.
     fn open(&mut self, groups: &[GroupId]);
     /// Discards the state of a group that no longer has a replica on this node. If the node becomes a member
     /// again, the group restarts from its first entry or from a snapshot.
@@ -217,5 +217,45 @@ pub trait StateMachine: 'static {
     /// triggers, budgets and status reports.
     fn state_bytes(&self, _slot: u32) -> u64 {
         0
+    }
+
+    /// Whether the machine implements [`StateMachine::add_group`], so that groups can be created at run time.
+    fn supports_dynamic_groups(&self) -> bool {
+        false
+    }
+
+    /// Gives a slot to a dynamic group, with an empty state. The slot comes after those from `open`. It is either new, possibly
+    /// with a gap before it, or was passed to `forget`. Slots differ between nodes and between runs.
+    fn add_group(&mut self, _slot: u32, _group: GroupId) {}
+
+    /// Whether the machine implements [`StateMachine::split`], [`StateMachine::entry_moved`] and [`StateMachine::query_moved`].
+    /// Splits need dynamic groups too.
+    fn supports_splits(&self) -> bool {
+        false
+    }
+
+    /// Whether `argument` describes a valid split of the group. The leader asks once, before the split begins.
+    fn accepts_split(&self, _slot: u32, _argument: &[u8]) -> bool {
+        true
+    }
+
+    /// Removes the part that `argument` describes from a group's state, and returns it as the bytes of a snapshot of `child`.
+    ///
+    /// This is applied like an entry: on every replica, again after a restart, and with the same effect each time. Live views must not
+    /// change. Both states must remember what they own, in their snapshots too. `None` or a panic stops the group on this node.
+    fn split(&mut self, _slot: u32, _child: GroupId, _argument: &[u8]) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// The group that a payload belongs to, if a split has taken its data from this one. The entry is then skipped, and fails with
+    /// [`Error::Moved`](super::Error::Moved). The answer may depend on earlier splits but not on earlier entries, which may not have
+    /// been applied yet. It must not panic, whatever the payload.
+    fn entry_moved(&self, _slot: u32, _payload: &[u8]) -> Option<GroupId> {
+        None
+    }
+
+    /// Like [`StateMachine::entry_moved`], for a read.
+    fn query_moved(&self, _slot: u32, _request: &[u8]) -> Option<GroupId> {
+        None
     }
 }

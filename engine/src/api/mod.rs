@@ -2,6 +2,7 @@
 
 mod completion;
 mod error;
+mod groups;
 mod machine;
 mod per_group;
 mod session;
@@ -10,6 +11,7 @@ mod snapshot;
 
 pub use completion::{Completion, Completions};
 pub use error::{ApplyFailure, Busy, Error, Retry};
+pub use groups::{GroupCounters, GroupEvent, GroupOperation};
 pub(crate) use machine::COSTLY_PER_CALL_MAX;
 pub use machine::{ApplyEntry, Replies, StateMachine, VIEWS_PER_GROUP_MAX};
 pub use per_group::{GroupState, PerGroup};

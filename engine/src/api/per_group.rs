@@ -11,6 +11,9 @@ pub trait GroupState: Default + 'static {
     /// memory.
     const BYTES_MAX: usize = 1 << 20;
 
+    /// Whether the state implements `split`, `entry_moved` and `query_moved`.
+    const SPLITS: bool = false;
+
     /// Applies an entry and appends the reply. The result must depend only on the entries.
     fn apply(&mut self, entry: &ApplyEntry<'_>, reply: &mut Vec<u8>);
     /// Answers a read; appends the reply.
@@ -21,6 +24,26 @@ pub trait GroupState: Default + 'static {
     /// Restores a saved state. The bytes are untrusted, so validate them; [`exactly`](super::exactly) helps
     /// with fixed sizes.
     fn load(bytes: &[u8]) -> Result<Self, BadSnapshot>;
+
+    /// See [`StateMachine::accepts_split`].
+    fn accepts_split(&self, _argument: &[u8]) -> bool {
+        true
+    }
+
+    /// Removes and returns the part that goes to `child`. See [`StateMachine::split`].
+    fn split(&mut self, _child: GroupId, _argument: &[u8]) -> Option<Self> {
+        None
+    }
+
+    /// See [`StateMachine::entry_moved`].
+    fn entry_moved(&self, _payload: &[u8]) -> Option<GroupId> {
+        None
+    }
+
+    /// See [`StateMachine::query_moved`].
+    fn query_moved(&self, _request: &[u8]) -> Option<GroupId> {
+        None
+    }
 }
 
 /// One [`GroupState`] per group, each starting from its default value.
@@ -99,6 +122,36 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
 
     fn state_bytes(&self, _slot: u32) -> u64 {
         size_of::<S>() as u64
+    }
+
+    fn supports_dynamic_groups(&self) -> bool {
+        true
+    }
+
+    fn add_group(&mut self, slot: u32, _group: GroupId) {
+        self.groups.resize_with(self.groups.len().max(slot as usize + 1), S::default);
+    }
+
+    fn supports_splits(&self) -> bool {
+        S::SPLITS
+    }
+
+    fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
+        self.groups[slot as usize].accepts_split(argument)
+    }
+
+    fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
+        let mut bytes = Vec::new();
+        self.groups[slot as usize].split(child, argument)?.save(&mut bytes);
+        Some(bytes)
+    }
+
+    fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
+        self.groups[slot as usize].entry_moved(payload)
+    }
+
+    fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
+        self.groups[slot as usize].query_moved(request)
     }
 }
 

@@ -7,6 +7,7 @@ use super::procedures::read::ReadRequest;
 use super::state::Core;
 use crate::api::StateMachine;
 use crate::event::Event;
+use crate::ids::Slot;
 use crate::wire::FrameError;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
@@ -21,24 +22,34 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             Event::LinkUp { hello } => self.on_link_up(hello),
             Event::LinkDown { link } => self.on_link_down(link),
             Event::Propose { port, token, slot, payload } => {
-                self.on_propose(port, token, slot, payload);
+                self.on_propose(port, token, self.target(slot), payload);
             }
-            Event::Session { port, token, slot, op } => self.on_session(port, token, slot, op),
+            Event::Session { port, token, slot, op } => self.on_session(port, token, self.target(slot), op),
             Event::Read { port, token, slot, policy, request } => {
-                self.on_read(ReadRequest { port, token, slot, policy, request });
+                self.on_read(ReadRequest { port, token, slot: self.target(slot), policy, request });
             }
             Event::Disk => {}
             Event::SnapshotDisk => self.on_snapshot_disk(),
-            Event::Transfer { port, token, slot, to } => self.on_transfer(port, token, slot, to),
-            Event::CancelTransfer { port, token, slot } => self.on_cancel_transfer(port, token, slot),
-            Event::Change { port, token, slot, change } => self.on_change(port, token, slot, change),
-            Event::Snapshot { port, token, slot } => self.on_snapshot_order(port, token, slot),
-            Event::Campaign { slot } => self.on_campaign(slot),
+            Event::Transfer { port, token, slot, to } => self.on_transfer(port, token, self.target(slot), to),
+            Event::CancelTransfer { port, token, slot } => {
+                self.on_cancel_transfer(port, token, self.target(slot))
+            }
+            Event::Change { port, token, slot, change } => {
+                self.on_change(port, token, self.target(slot), change)
+            }
+            Event::Snapshot { port, token, slot } => self.on_snapshot_order(port, token, self.target(slot)),
+            Event::Campaign { slot } => self.on_campaign(self.target(slot)),
             Event::Drain(draining) => self.on_drain(draining),
             Event::HandOver => self.on_hand_over(),
         }
         self.parts.log.maybe_submit_early(self.parts.now);
         Ok(())
+    }
+
+    /// The slot that a request is for. An unknown id stays out of range, so the request is refused.
+    #[inline(always)]
+    fn target(&self, slot: Slot) -> Slot {
+        self.resolve(slot).unwrap_or(slot)
     }
 
     /// Whether the log's backlog is over its limit. The runtime stops reading from sockets while it is. A log that is out of space

@@ -18,7 +18,7 @@
 //! | layer | modules | |
 //! |---|---|---|
 //! | entry points | `open`, `handle`, `turn`, `report` | start reading at `turn` |
-//! | procedures | `procedures`, `snapshots::procedures` | coordinate several owners; one file per activity |
+//! | procedures | `procedures`, `snapshots::procedures`, `dynamic` | coordinate several owners; one file per activity |
 //! | assembly | `state`, `parts`, `sink` | [`Core`]; the owners that a Raft step can reach; where the step's output goes |
 //! | owners | `snapshots`, `recovery` | snapshots in progress; replaying the log |
 //! | | `leadership`, `membership`, `machine` | leader placement; invitations and retirements; sessions, clocks, panics |
@@ -33,6 +33,7 @@
 //! Clocks, sockets, entropy and threads. Consensus is in `logdrive-shard`, and the log's format in `logdrive-wal`.
 
 mod base;
+mod dynamic;
 mod groups;
 mod handle;
 mod leadership;
@@ -54,7 +55,8 @@ mod turn;
 pub use self::base::counters::Counters;
 pub use self::base::errors::{Fatal, OpenError};
 pub use self::base::options::{CoreOptions, Disks, GroupSetup};
-pub use self::base::replica::LEVEL_WITH_REPLICAS;
+pub use self::base::registry::GroupRegistry;
+pub use self::base::replica::{LEVEL_WITH_GROUPS, LEVEL_WITH_REPLICAS};
 pub use self::groups::timers::TimerWheel;
 pub use self::leadership::elections::{ElectionCause, ElectionCounts, VOTE_REFUSALS};
 pub use self::machine::clocks::LEVEL_WITH_TIME;
@@ -68,7 +70,7 @@ pub use self::snapshots::status::{
 pub use self::state::Core;
 pub use crate::bounded::ResourceUsage;
 pub use crate::event::Event;
-pub use crate::ids::{CoreId, LinkId, PortId, Slot};
+pub use crate::ids::{CoreId, GROUP_ID_MAX, LinkId, PortId, Slot};
 
 /// See [`ResourceUsage`].
 #[deprecated(note = "renamed to `ResourceUsage`")]

@@ -8,6 +8,8 @@ use logdrive_wal::Disk;
 use super::base::errors::OpenError;
 use super::base::options::{CoreOptions, Disks};
 use super::base::replica::LocalReplica;
+use super::base::slot::put;
+use super::dynamic::Dynamic;
 use super::log::promise::Promises;
 use super::machine::clocks::Clocks;
 use super::machine::panic_guard::PanicGuard;
@@ -61,8 +63,19 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     ) -> Result<Self, OpenError> {
         let mut settings = options.settings.clone().checked()?;
         let mut guard = PanicGuard::new(make);
-        let Recovered { groups, log, store, replayed, machine, sessions, promised, applied, has_panicked } =
-            recover(now, &options, &mut settings, disks, machine, &mut guard, progress)?;
+        let Recovered {
+            groups,
+            log,
+            store,
+            replayed,
+            machine,
+            sessions,
+            promised,
+            applied,
+            has_panicked,
+            seeds,
+            has_unknown_losses,
+        } = recover(now, &options, &mut settings, disks, machine, &mut guard, progress)?;
         let config = settings.shard.clone();
         let promises = Promises::new(now, &config, promised);
         // Groups do not vote while a promise from an earlier run may last, whatever the current settings are.
@@ -77,6 +90,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             raft: Vec::with_capacity(replayed.len()),
             config,
             random: Random::new(options.seed),
+            dynamic: Dynamic::new(groups.table().configured(), has_unknown_losses),
             parts: Parts::new(now, &options, settings, groups, log),
             promises,
             retirements: Retirements::default(),
@@ -90,9 +104,15 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             scratch: Scratch::default(),
         };
         core.parts.counters.applied = applied;
-        for (slot, group) in replayed.into_iter().enumerate() {
-            core.create_group(slot as u32, group, &earlier)?;
+        for (slot, group) in (0..).zip(replayed) {
+            if core.parts.groups.table().is_dynamic(slot) {
+                core.init_dynamic_slot(slot);
+            }
+            if !core.parts.groups.table().is_free(slot) {
+                core.start_group(slot, group, &earlier)?;
+            }
         }
+        seeds.into_iter().for_each(|(parent, seed)| core.add_seed(parent, seed));
         core.promises.persist(&mut core.parts.log, now);
         if has_panicked {
             core.parts.counters.panics += 1;
@@ -102,7 +122,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// `earlier`: the settings under which earlier runs made their promises.
-    fn create_group(
+    pub(super) fn start_group(
         &mut self,
         slot: u32,
         mut replayed: RecoveredGroup,
@@ -121,7 +141,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         hard_state.commit = hard_state.commit.max(applied);
         let replica = replayed.replica(self.parts.me, &start.memberships);
         let is_blank = start.memberships.is_empty() && start.log.last == LogIndex(0);
-        if is_blank && self.parts.log.generation(slot).life > 0 && replica == LocalReplica::FIRST {
+        let was_reset =
+            self.parts.log.generation(slot).life > 0 && !self.parts.groups.table().is_dynamic(slot);
+        if is_blank && was_reset && replica == LocalReplica::FIRST {
             hard_state.lost.log = hard_state.lost.log.or(Some(floor_after_legacy_removal(hard_state.term)));
         }
         self.parts.groups[slot].applied = applied;
@@ -137,7 +159,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.groups.set_replica(slot, replica);
         let group_state = Group::of_replica(self.parts.now, earlier, &mut self.random, &setup, number);
         self.parts.groups.arm(slot, group_state.next_deadline());
-        self.raft.push(group_state);
+        put(&mut self.raft, slot, group_state);
         let alone = repairs && self.raft[at].membership().voters() == [self.parts.me];
         if start.log_is_void && !alone {
             self.parts
@@ -160,6 +182,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.update_preferred_leader(slot);
         self.note_numbers(slot);
         self.maybe_retire(slot);
+        self.note_intent(slot);
+        self.note_vacancy(slot);
         if !start.log_is_void {
             // Cache the entries that are not known to be committed: they will be needed first.
             for (n, entry) in replayed.tail.into_iter().enumerate() {

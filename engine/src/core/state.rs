@@ -5,6 +5,7 @@ use std::fmt;
 use logdrive_shard::{Config as ShardConfig, Group, GroupId, Moment, Random};
 use logdrive_wal::{Disk, Wal};
 
+use super::dynamic::Dynamic;
 use super::log::promise::Promises;
 use super::machine::clocks::Clocks;
 use super::machine::panic_guard::PanicGuard;
@@ -30,6 +31,7 @@ pub struct Core<D: Disk, M: StateMachine> {
     pub(super) parts: Parts<D>,
     pub(super) promises: Promises,
     pub(super) retirements: Retirements,
+    pub(super) dynamic: Dynamic,
 
     pub(super) machine: M,
     /// The state machine has background work left.

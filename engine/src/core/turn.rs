@@ -70,7 +70,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     #[inline]
-    fn deadlines(&self) -> [(&'static str, Moment); 17] {
+    fn deadlines(&self) -> [(&'static str, Moment); 18] {
         let at = |nanos: Option<u64>| nanos.map_or(Moment::NEVER, Moment);
         [
             ("a group's timer", self.parts.groups.next_timer()),
@@ -88,6 +88,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             ("balance", self.parts.balancer.next_round()),
             ("retirement", self.retirements.next_deadline()),
             ("missing replicas", self.parts.invitations.next_deadline()),
+            ("operations on groups", self.dynamic.next_poll()),
             ("healing", self.parts.repairs.next_fetch()),
             ("the scrubber", at(self.parts.log.wal().scrub_due_nanos())),
             ("reclaim", at(self.parts.log.wal().reclaim_due_nanos())),
@@ -115,6 +116,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         self.pulse_when_due();
         self.balance_when_due();
+        if self.dynamic.next_poll() <= self.parts.now {
+            self.poll_dynamic();
+        }
         self.retire_when_due();
         self.invite_when_due();
         self.repair_when_due();

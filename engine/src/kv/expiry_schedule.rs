@@ -23,6 +23,10 @@ impl ExpirySchedule {
         ExpirySchedule { next: vec![NEVER; slots], ..ExpirySchedule::default() }
     }
 
+    pub(super) fn grow(&mut self, slots: usize) {
+        self.next.resize(slots, NEVER);
+    }
+
     /// Updates the schedule after a group has changed.
     #[inline]
     pub(super) fn note(&mut self, slot: u32, table: &Table) {

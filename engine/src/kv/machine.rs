@@ -103,6 +103,16 @@ impl StateMachine for KvMachine {
         self.schedule = ExpirySchedule::new(groups.len());
     }
 
+    fn supports_dynamic_groups(&self) -> bool {
+        true
+    }
+
+    fn add_group(&mut self, slot: u32, _group: GroupId) {
+        let slots = self.groups.len().max(slot as usize + 1);
+        self.groups.resize_with(slots, Table::default);
+        self.schedule.grow(slots);
+    }
+
     fn forget(&mut self, slot: u32) {
         self.replace(slot, Table::default());
     }

@@ -4,6 +4,7 @@
 //! - Level 2 adds replica numbers in configurations, and the entry timestamps that some key-value operations
 //!   need.
 //! - Level 3 adds value types other than strings ([`LEVEL_WITH_TYPES`]) and node removal.
+//! - Level 4 adds groups that are created, moved, split and removed at run time.
 //!
 //! Each data directory stores a level. It only increases, for the whole cluster at once, through
 //! `logdrive cluster upgrade`. A node adopts the highest level it hears of and saves it before passing it on.

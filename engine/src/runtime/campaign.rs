@@ -50,8 +50,11 @@ impl Campaigns {
     pub(crate) fn check<D: Disk, M: StateMachine>(&mut self, now: Moment, core: &Core<D, M>) {
         let mut next = 0;
         while let Some(campaign) = self.waiting.get(next) {
-            let result = if core.leader_of(campaign.slot) == campaign.me {
+            let leader = core.resolve(campaign.slot).map(|slot| core.leader_of(slot));
+            let result = if leader == Some(campaign.me) {
                 Ok(())
+            } else if leader.is_none() {
+                Err(Error::NoSuchGroup)
             } else if now >= campaign.give_up {
                 Err(Error::Timeout)
             } else {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use logdrive_shard::{GroupId, LogIndex, MembershipChange, NodeId};
 
-use crate::api::{Completions, Error, ReadPolicy, SessionCall};
+use crate::api::{Completions, Error, GroupCounters, GroupOperation, ReadPolicy, SessionCall};
 use crate::core::{CoreStatus, GroupDigest, GroupStatus, GroupSummary};
 use crate::ids::{CoreId, GroupLocation, PeerAddress};
 use crate::mesh::{Kind, SessionKind};
@@ -65,7 +65,7 @@ impl CoreClient {
         self.base().node.settings.cores
     }
 
-    /// The number of groups of the cluster: ids 1 ..= groups.
+    /// The number of configured groups: ids 1 ..= groups.
     pub fn groups(&self) -> u64 {
         self.base().node.settings.groups
     }
@@ -179,7 +179,22 @@ impl CoreClient {
         let location = self.base().node.hosted(group)?;
         let (sender, waiting) = reply();
         self.base().node.inbox(location.core).put(InboxItem::GroupStatus(location.slot, sender))?;
-        waiting.await.ok_or(Error::Stopped)
+        waiting.await.ok_or(Error::Stopped)?
+    }
+
+    /// As [`super::Group::counters`].
+    pub async fn group_counters(&self, group: GroupId) -> Result<GroupCounters, Error> {
+        super::group::Group::new(self.base().node.clone(), group)?.counters().await
+    }
+
+    /// Creates, removes, moves or splits a group.
+    pub async fn operate(&self, group: GroupId, operation: GroupOperation) -> Result<(), Error> {
+        super::group_admin::operate(self.base().node.clone(), group, operation).await
+    }
+
+    /// As [`super::Engine::events`].
+    pub fn events(&self) -> super::events::GroupEvents {
+        self.base().node.subscribers.subscribe()
     }
 
     /// As [`super::Group::digest`].
@@ -187,7 +202,7 @@ impl CoreClient {
         let location = self.base().node.hosted(group)?;
         let (sender, waiting) = reply();
         self.base().node.inbox(location.core).put(InboxItem::GroupDigest(location.slot, sender))?;
-        waiting.await.ok_or(Error::Stopped)
+        waiting.await.ok_or(Error::Stopped)?
     }
 
     /// Transfers leadership to another voter, or to the best candidate if `to` is `NONE`. Returns the new

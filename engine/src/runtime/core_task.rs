@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use logdrive_shard::{GroupId, MembershipChange, Moment, NodeId};
 
-use crate::api::{Completions, Error, ReadPolicy};
+use crate::api::{Completions, Error, GroupEvent, GroupOperation, ReadPolicy};
 use crate::core::{Core, Event};
 use crate::ids::{CoreId, LinkId, PortId, Slot};
 use crate::mesh::{Batch, Kind, Limits, Mesh, Owner};
@@ -76,8 +76,6 @@ pub(crate) struct CoreTask {
     pub(crate) batches: RefCell<Batches>,
     embedded_port: Cell<PortId>,
     pub(crate) campaigns: RefCell<Campaigns>,
-    /// Group ids by slot.
-    pub(crate) groups: Vec<GroupId>,
 }
 
 /// Buffers of the turn task, reused.
@@ -102,13 +100,10 @@ pub(crate) enum TurnOutcome {
 }
 
 impl CoreTask {
-    pub(crate) fn new(
-        node: Arc<Node>,
-        id: CoreId,
-        mut core: RuntimeCore,
-        groups: Vec<GroupId>,
-    ) -> Rc<CoreTask> {
+    pub(crate) fn new(node: Arc<Node>, id: CoreId, mut core: RuntimeCore) -> Rc<CoreTask> {
         core.time_slices(clock::now);
+        // The first call starts the recording.
+        core.take_group_events();
         core.set_clock(clock::now(), clock::time());
         let embedded_port = core.add_port();
         let limits = Limits {
@@ -139,7 +134,6 @@ impl CoreTask {
             batches: RefCell::default(),
             embedded_port: Cell::new(embedded_port),
             campaigns: RefCell::default(),
-            groups,
         })
     }
 
@@ -155,6 +149,17 @@ impl CoreTask {
     /// Runs `f` with the core, if it is still there.
     pub(crate) fn with_core<R>(&self, f: impl FnOnce(&mut RuntimeCore) -> R) -> Option<R> {
         self.core.borrow_mut().as_mut().map(f)
+    }
+
+    /// Runs `f` with the core and a group's real slot.
+    pub(crate) fn with_group<R>(
+        &self,
+        slot: Slot,
+        f: impl FnOnce(&mut RuntimeCore, Slot) -> R,
+    ) -> Result<R, Error> {
+        self.with_core(|core| core.resolve(slot).map(|slot| f(core, slot)))
+            .ok_or(Error::Stopped)?
+            .ok_or(Error::NoSuchGroup)
     }
 
     /// Takes the core out, to close or to drop it.
@@ -201,11 +206,10 @@ impl CoreTask {
             }
         }
         core.leadership_changes(&mut scratch.leaders);
-        if !scratch.leaders.is_empty() {
-            for (slot, leader) in scratch.leaders.drain(..) {
-                self.base.node.set_leader(now, self.groups[slot.0 as usize], leader);
-            }
-            self.base.node.leaders_changed();
+        let events = core.take_group_events();
+        if !scratch.leaders.is_empty() || !events.is_empty() {
+            self.publish(now, core, &scratch.leaders, events);
+            scratch.leaders.clear();
         }
         core.ports_with_answers(&mut scratch.ports);
         for port in scratch.ports.drain(..) {
@@ -235,6 +239,29 @@ impl CoreTask {
         };
         self.now_is_fresh.set(false);
         self.set_deadline(now, next);
+    }
+
+    /// Records a turn's leader changes, and passes them to the subscribers with its other events.
+    #[cold]
+    fn publish(
+        &self,
+        now: Moment,
+        core: &RuntimeCore,
+        leaders: &[(Slot, NodeId)],
+        mut events: Vec<GroupEvent>,
+    ) {
+        let node = &self.base.node;
+        for &(slot, leader) in leaders {
+            let group = core.group_of(slot);
+            if node.leader_of(group) != leader {
+                node.set_leader(now, group, leader);
+                events.push(GroupEvent::Leader { group, leader });
+            }
+        }
+        if !leaders.is_empty() {
+            node.leaders_changed();
+        }
+        node.subscribers.publish(&events);
     }
 
     fn deliver(&self, port: PortId, core: &mut RuntimeCore, answers: &mut Completions) {
@@ -347,6 +374,18 @@ impl CoreTask {
         let (port, token) = (self.embedded_port.get(), self.batches.borrow_mut().begin(1, reply));
         // Cannot fail; see `change_one`.
         let _ = self.input(Event::CancelTransfer { port, token, slot });
+    }
+
+    /// Submits an operation on a whole group.
+    pub(crate) fn operate(
+        &self,
+        group: GroupId,
+        operation: GroupOperation,
+        reply: ReplySender<Vec<Outcome>>,
+    ) {
+        let (port, token) = (self.embedded_port.get(), self.batches.borrow_mut().begin(1, reply));
+        self.with_core(|core| core.operate(self.now(), port, token, group, operation));
+        self.base.turn.notify();
     }
 
     /// Requests a snapshot.

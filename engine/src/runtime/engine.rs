@@ -32,13 +32,13 @@ use super::tls::PeerTls;
 use super::watchdog::Watchdog;
 use super::{clock, identity, thread};
 
-/// The maximum number of groups in a cluster: as many as one handshake can list for a core.
+/// The maximum number of configured groups: as many as one handshake can list for a core.
 pub const GROUPS_MAX: u64 = crate::wire::handshake::HELLO_GROUPS_MAX as u64;
 
 /// A running node. If dropped without [`Engine::shutdown`], it stops immediately, as if the process had
 /// crashed.
 pub struct Engine {
-    node: Arc<Node>,
+    pub(super) node: Arc<Node>,
     address: SocketAddr,
     threads: Vec<JoinHandle<()>>,
     _watchdog: Watchdog,

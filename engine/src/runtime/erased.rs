@@ -71,6 +71,27 @@ macro_rules! forward_plain_methods {
         fn state_bytes(&self, slot: u32) -> u64 {
             self.0.state_bytes(slot)
         }
+        fn supports_dynamic_groups(&self) -> bool {
+            self.0.supports_dynamic_groups()
+        }
+        fn add_group(&mut self, slot: u32, group: GroupId) {
+            self.0.add_group(slot, group)
+        }
+        fn supports_splits(&self) -> bool {
+            self.0.supports_splits()
+        }
+        fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
+            self.0.accepts_split(slot, argument)
+        }
+        fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
+            self.0.split(slot, child, argument)
+        }
+        fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
+            self.0.entry_moved(slot, payload)
+        }
+        fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
+            self.0.query_moved(slot, request)
+        }
     };
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use logdrive_shard::{GroupId, LogIndex, MembershipChange, NodeId};
 
-use crate::api::{Error, ReadPolicy, Session, SessionCall};
+use crate::api::{Error, GroupCounters, ReadPolicy, Session, SessionCall};
 use crate::core::{GroupDigest, GroupStatus};
 use crate::ids::GroupLocation;
 use crate::mesh::SessionKind;
@@ -137,7 +137,17 @@ impl Group {
         async move {
             let (sender, waiting) = reply();
             group.put(InboxItem::GroupStatus(group.location.slot, sender))?;
-            waiting.await.ok_or(Error::Stopped)
+            waiting.await.ok_or(Error::Stopped)?
+        }
+    }
+
+    /// The group's load on this node. Counting starts with the first call.
+    pub fn counters(&self) -> impl Future<Output = Result<GroupCounters, Error>> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let (sender, waiting) = reply();
+            group.put(InboxItem::GroupCounters(group.location.slot, sender))?;
+            waiting.await.ok_or(Error::Stopped)?
         }
     }
 
@@ -149,7 +159,7 @@ impl Group {
         async move {
             let (sender, waiting) = reply();
             group.put(InboxItem::GroupDigest(group.location.slot, sender))?;
-            waiting.await.ok_or(Error::Stopped)
+            waiting.await.ok_or(Error::Stopped)?
         }
     }
 

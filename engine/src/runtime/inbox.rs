@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use logdrive_shard::{MembershipChange, Moment, NodeId};
+use logdrive_shard::{GroupId, MembershipChange, Moment, NodeId};
 
-use crate::api::{Busy, Error, ReadPolicy};
+use crate::api::{Busy, Error, GroupCounters, GroupOperation, ReadPolicy};
 use crate::core::{CoreStatus, Fatal, GroupDigest, GroupStatus, GroupSummary};
 use crate::ids::{PeerAddress, Slot};
 use crate::mesh::Lane;
@@ -66,9 +66,13 @@ pub(crate) enum InboxItem {
     /// Measurements for monitoring.
     Measure(Scope, ReplySender<CoreReading>),
     /// State of a group.
-    GroupStatus(Slot, ReplySender<GroupStatus>),
+    GroupStatus(Slot, ReplySender<Result<GroupStatus, Error>>),
     /// Digest of a group's state.
-    GroupDigest(Slot, ReplySender<GroupDigest>),
+    GroupDigest(Slot, ReplySender<Result<GroupDigest, Error>>),
+    /// A group's counters.
+    GroupCounters(Slot, ReplySender<Result<GroupCounters, Error>>),
+    /// An operation on a whole group.
+    Operate { group: GroupId, operation: GroupOperation, reply: ReplySender<Vec<Outcome>> },
     /// A peer connection for this core, accepted by core 0, with its greeting.
     Accepted { socket: Detached, greeting: Box<Greeting>, permit: Permit },
     /// Hand over leadership. Answered on completion or timeout.
@@ -97,6 +101,7 @@ impl InboxItem {
             InboxItem::Session { .. }
             | InboxItem::Read { .. }
             | InboxItem::Change { .. }
+            | InboxItem::Operate { .. }
             | InboxItem::Transfer { .. }
             | InboxItem::CancelTransfer { .. }
             | InboxItem::Snapshot { .. } => 1,

@@ -14,6 +14,7 @@
 //! | `links`, `link_task` | sending and receiving frames |
 //! | `identity`, `known_nodes` | the data directory and the node list |
 //! | `gossip`, `node_admin`, `upgrade` | spreading and changing the node list and the cluster level |
+//! | `group_admin`, `events` | operations on whole groups, and their events |
 //! | `watchdog` | waking executors that parked with work to do |
 //!
 //! Deliberately absent: protocol decisions. [`crate::core`] decides what to send, write and answer, and
@@ -32,9 +33,11 @@ mod dial;
 mod embedded;
 mod engine;
 mod erased;
+mod events;
 mod fd;
 mod gossip;
 mod group;
+mod group_admin;
 mod handshake_io;
 mod identity;
 mod inbox;
@@ -69,6 +72,7 @@ pub use crate::panics::abort_on_panics;
 pub use admin_error::{AddNodeError, BlockingNode, RemoveNodeError, UpgradeError};
 pub use client::{CoreClient, Port, Service};
 pub use engine::{Engine, GROUPS_MAX};
+pub use events::GroupEvents;
 pub use group::Group;
 pub use meter::{Meter, Reading};
 pub use settings::{ANSWER_MAX, EXIT_FATAL, Hooks, NodeSettings, RuntimeSettings};

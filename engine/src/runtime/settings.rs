@@ -29,7 +29,7 @@ pub struct NodeSettings {
     pub listener: Option<Arc<TcpListener>>,
     /// All nodes, this one included.
     pub nodes: Vec<PeerAddress>,
-    /// The number of groups. Their ids are `1 ..= groups`.
+    /// The number of configured groups. Their ids are `1 ..= groups`; higher ids are for dynamic groups.
     pub groups: u64,
     /// The number of cores, each with its own executor.
     pub cores: u16,

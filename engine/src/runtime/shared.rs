@@ -7,10 +7,11 @@ use std::time::Duration;
 use logdrive_shard::{GroupId, Moment, NodeId};
 
 use crate::api::Error;
-use crate::core::Fatal;
-use crate::ids::{CoreId, GroupLocation};
+use crate::core::{Fatal, GroupRegistry};
+use crate::ids::{CoreId, GroupLocation, Slot};
 
 use super::clock;
+use super::events::Subscribers;
 use super::inbox::Inbox;
 use super::interrupt::ExecutorThread;
 use super::known_nodes::KnownNodes;
@@ -73,6 +74,9 @@ pub(crate) struct Node {
     /// Leader of each group as last seen here, by group id. Written only by the core that hosts the group.
     leaders: Vec<AtomicU32>,
     last_led: LastLed,
+    /// The cores and leaders of the dynamic groups.
+    pub(crate) registry: Arc<GroupRegistry>,
+    pub(crate) subscribers: Subscribers,
     leadership_epoch: AtomicU64,
     /// By core.
     pub(crate) inboxes: Vec<Inbox>,
@@ -108,6 +112,8 @@ impl Node {
             leaders: (0..locations.len()).map(|_| AtomicU32::new(0)).collect(),
             last_led: LastLed::new(clock::now(), is_preferred),
             locations,
+            registry: Arc::new(GroupRegistry::new(settings.cores, settings.groups)),
+            subscribers: Subscribers::new(),
             leadership_epoch: AtomicU64::new(0),
             inboxes,
             executor_threads,
@@ -122,17 +128,32 @@ impl Node {
     }
 
     pub(crate) fn location(&self, group: GroupId) -> Option<GroupLocation> {
-        *self.locations.get(usize::try_from(group.0.checked_sub(1)?).ok()?)?
+        match self.locations.get(usize::try_from(group.0.checked_sub(1)?).ok()?) {
+            Some(location) => *location,
+            None => self.dynamic_location(group),
+        }
+    }
+
+    #[inline(never)]
+    fn dynamic_location(&self, group: GroupId) -> Option<GroupLocation> {
+        let known = self.registry.get(group).filter(|known| known.is_hosted)?;
+        Some(GroupLocation { core: known.core, slot: Slot::by_id(group) })
     }
 
     pub(crate) fn leader_of(&self, group: GroupId) -> NodeId {
         let index = group.0.wrapping_sub(1);
         let leader = usize::try_from(index).ok().and_then(|index| self.leaders.get(index));
-        NodeId(leader.map_or(0, |leader| leader.load(Ordering::Acquire)))
+        match leader {
+            Some(leader) => NodeId(leader.load(Ordering::Acquire)),
+            None => self.registry.get(group).map_or(NodeId::NONE, |known| known.leader),
+        }
     }
 
     /// Records a group's leader. Called by the core that hosts the group.
     pub(crate) fn set_leader(&self, now: Moment, group: GroupId, leader: NodeId) {
+        if !(1..=self.leaders.len() as u64).contains(&group.0) {
+            return self.registry.update(group, |known| known.leader = leader);
+        }
         let (at, me) = ((group.0 - 1) as usize, self.settings.node);
         if self.leaders[at].load(Ordering::Relaxed) == me.0 && leader != me {
             self.last_led.note(at, now);

@@ -70,7 +70,7 @@ pub(crate) fn run(start: CoreStart, machine: MachineFactory) {
 
 fn open_and_run(start: CoreStart, machine: MachineFactory) {
     let CoreStart { node, connector, id, options, dirs, services, listener, opened, go } = start;
-    let groups = options.groups.iter().map(|group| group.id).collect();
+
     let open = || -> Result<(LocalExecutor, RuntimeCore), StartError> {
         let executor = executor(&node, id, &dirs.log)?;
         let durable_writes = node.settings.runtime.durable_writes;
@@ -99,7 +99,7 @@ fn open_and_run(start: CoreStart, machine: MachineFactory) {
         })?;
         Ok((executor, core))
     };
-    let (executor, core) = match open() {
+    let (executor, mut core) = match open() {
         Ok(open) => open,
         Err(error) => {
             // This fails only if another core failed first.
@@ -107,6 +107,7 @@ fn open_and_run(start: CoreStart, machine: MachineFactory) {
             return;
         }
     };
+    core.set_registry(node.registry.clone());
     let sent = opened.send(Ok(LogEnd { core: id, end: core.log().durable_end() }));
     drop(opened);
     if sent.is_err() || go.recv().is_err() {
@@ -116,7 +117,7 @@ fn open_and_run(start: CoreStart, machine: MachineFactory) {
     let _registration = watched.executor_threads[usize::from(id.0)].begin();
     watched.inbox(id).awake_by(clock::now());
     executor.run(async move {
-        let task = CoreTask::new(node, id, core, groups);
+        let task = CoreTask::new(node, id, core);
         let lifecycle = Rc::new(Lifecycle::default());
         lifecycle.clone().run(task, connector, services, listener).await;
     });
@@ -196,6 +197,7 @@ impl Lifecycle {
         }
         task.base.node.inbox(task.base.id).close();
         task.links.close_all();
+        task.base.node.subscribers.close();
         drop(client);
         tasks.cancel_all().await;
         let core = task.take_core();
@@ -348,15 +350,13 @@ fn take_item(task: &Rc<CoreTask>, connector: &Arc<Connector>, lifecycle: &Rc<Lif
             }
         }
         InboxItem::GroupStatus(slot, reply) => {
-            if let Some(status) = task.with_core(|core| core.group_status(slot)) {
-                reply.send(status);
-            }
+            reply.send(task.with_group(slot, |core, slot| core.group_status(slot)))
         }
         InboxItem::GroupDigest(slot, reply) => {
-            if let Some(digest) = task.with_core(|core| core.group_digest(slot)) {
-                reply.send(digest);
-            }
+            reply.send(task.with_group(slot, |core, slot| core.group_digest(slot)))
         }
+        InboxItem::GroupCounters(slot, reply) => reply.send(task.with_group(slot, Core::group_counters)),
+        InboxItem::Operate { group, operation, reply } => task.operate(group, operation, reply),
         InboxItem::Accepted { socket, greeting, permit } => {
             accept::adopt(task, connector, socket, *greeting, permit);
         }

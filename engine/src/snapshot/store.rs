@@ -128,8 +128,9 @@ impl<D: Disk> SnapshotStore<D> {
     /// read that already has its file open still finishes.
     pub fn forget(&mut self, group: GroupId, life: u32) {
         self.forget_partials(|key| key.group == group && key.life <= life);
-        let keys: Vec<FileKey> =
-            self.files.keys().filter(|k| k.group == group && k.life <= life).copied().collect();
+        let first = FileKey { group, life: 0, index: LogIndex(0), id: SnapshotId(0) };
+        let keys = self.files.range(first..).map(|(key, _)| *key);
+        let keys: Vec<FileKey> = keys.take_while(|key| key.group == group && key.life <= life).collect();
         for key in keys {
             self.remove_file(key);
         }

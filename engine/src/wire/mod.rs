@@ -3,6 +3,7 @@
 //! - [`frame`]: one frame per link and turn carries the messages of all groups that two cores share.
 //! - `view`, `validate`: validating a received frame and reading it in place.
 //! - `replicas`, `snapshots`: replica updates and snapshot transfers, carried in the same frames.
+//! - `groups`: the replica updates of dynamic groups.
 //! - [`handshake`]: the exchange before the first frame. [`boots`]: detecting restored backups.
 //! - `gossip`: the cluster level and node list, sent after a `Hello` and between frames.
 
@@ -12,6 +13,7 @@ pub(crate) mod bytes;
 mod error;
 pub mod frame;
 pub(crate) mod gossip;
+pub(crate) mod groups;
 pub mod handshake;
 mod records;
 mod reject;
@@ -35,5 +37,5 @@ pub use snapshots::{
     PART_BYTES_MAX, RelayWord, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay, SnapshotVerdict,
 };
 pub use version::{VERSION_MAX, VERSION_MIN};
-pub(crate) use version::{VERSION_WITH_LEADERS, VERSION_WITH_NEWS};
+pub(crate) use version::{VERSION_WITH_GROUPS, VERSION_WITH_LEADERS, VERSION_WITH_NEWS};
 pub use view::{FrameView, frame_len};

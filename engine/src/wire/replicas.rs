@@ -14,6 +14,8 @@
 //!     28         the configuration, encoded as in the log
 //! ```
 //!
+//! From version 5, a record of kind 0 with data holds a message about a dynamic group (`groups.rs`). Its slot is 2^32 - 1.
+//!
 //! # Addressing
 //!
 //! Every message identifies the group's creation and both replicas in one word,
@@ -29,6 +31,8 @@ use super::bytes::{Put, Reader};
 const HEAD_BYTES: usize = 12;
 const LIVES: u32 = 0;
 const MEMBERS: u32 = 1;
+/// The slot of a record that names its group by id.
+const NO_SLOT: u32 = u32::MAX;
 /// A flag in the replica number of `Lives`. Real numbers never get this high.
 const LEADS: u32 = 1 << 31;
 
@@ -61,6 +65,8 @@ pub enum ReplicaNews<'a> {
         /// [`logdrive_shard::Membership::encode`].
         membership: &'a [u8],
     },
+    /// An encoded message about a dynamic group. Sent only in frame version 5 or later.
+    Group(&'a [u8]),
 }
 
 impl ReplicaNews<'_> {
@@ -79,6 +85,12 @@ impl ReplicaNews<'_> {
                 out.put_u64(term.0);
                 out.extend_from_slice(membership);
             }
+            ReplicaNews::Group(message) => {
+                out.put_u32(NO_SLOT);
+                out.put_u32((message.len() as u32) << 1 | LIVES);
+                out.put_u32(0);
+                out.extend_from_slice(message);
+            }
         }
     }
 }
@@ -91,6 +103,7 @@ fn take<'a>(area: &mut &'a [u8]) -> Option<ReplicaNews<'a>> {
     let (body, rest) = rest.split_at_checked((what >> 1) as usize)?;
     *area = rest;
     match kind {
+        LIVES if slot == NO_SLOT && !body.is_empty() => Some(ReplicaNews::Group(body)),
         LIVES => {
             let (number, leads) = (ReplicaNumber(number.0 & !LEADS), number.0 & LEADS != 0);
             body.is_empty().then_some(ReplicaNews::Lives { slot, number, leads })

@@ -15,10 +15,13 @@ pub const VERSION_MIN: u16 = 2;
 ///   "behind" flag to pulses. Messages between first replicas are the same as in version 2.
 /// - Version 4 identifies builds that support cluster level 3. Leaders also announce themselves to nodes
 ///   without a replica.
-pub const VERSION_MAX: u16 = 4;
+/// - Version 5 identifies builds that support cluster level 4, and adds messages about dynamic groups.
+pub const VERSION_MAX: u16 = 5;
 
 /// The first version with replica updates.
 pub(crate) const VERSION_WITH_NEWS: u16 = 3;
 
 /// The first version in which leaders announce themselves to nodes without a replica.
 pub(crate) const VERSION_WITH_LEADERS: u16 = 4;
+/// The first version with messages about dynamic groups.
+pub(crate) const VERSION_WITH_GROUPS: u16 = 5;

@@ -22,6 +22,9 @@ pub struct Journal {
     pub kv: KvMachine,
     /// The most reply bytes produced by one `apply`.
     pub reply_bytes_max: usize,
+    /// Supports dynamic groups and splits. A payload or query that starts with `#` has its key in the next byte. A split at a key
+    /// moves that key and all higher ones, and leaves a marker at index 0: the key, then the child.
+    pub is_dynamic: bool,
 }
 
 impl Default for Journal {
@@ -35,6 +38,7 @@ impl Default for Journal {
             loads: (0, 0),
             kv: KvMachine::new(),
             reply_bytes_max: 0,
+            is_dynamic: false,
         }
     }
 }
@@ -46,6 +50,48 @@ impl StateMachine for Journal {
     fn open(&mut self, groups: &[GroupId]) {
         self.entries = groups.iter().map(|_| Vec::new()).collect();
         self.kv.open(groups);
+    }
+
+    fn supports_dynamic_groups(&self) -> bool {
+        self.is_dynamic
+    }
+
+    fn add_group(&mut self, slot: u32, group: GroupId) {
+        self.entries.resize(self.entries.len().max(slot as usize + 1), Vec::new());
+        assert!(self.entries[slot as usize].is_empty(), "group {group} gets a slot that is in use");
+        self.kv.add_group(slot, group);
+    }
+
+    fn supports_splits(&self) -> bool {
+        self.is_dynamic
+    }
+
+    fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
+        matches!(*argument, [key] if self.entry_moved(slot, &[b'#', key]).is_none())
+    }
+
+    fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
+        assert_ne!(self.panics_at.as_deref(), Some(argument), "a bug in splitting");
+        let entries = &mut self.entries[slot as usize];
+        let moved: Vec<_> = entries
+            .iter()
+            .filter(|entry| entry.0 == 0 || key_of(&entry.1) >= Some(argument[0]))
+            .cloned()
+            .collect();
+        entries.retain(|entry| entry.0 == 0 || key_of(&entry.1) < Some(argument[0]));
+        entries.insert(0, (0, [argument, &child.0.to_le_bytes()].concat()));
+        Some(encode(&moved))
+    }
+
+    fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
+        let key = key_of(payload)?;
+        let markers = self.entries[slot as usize].iter().take_while(|entry| entry.0 == 0);
+        let (_, marker) = markers.filter(|marker| marker.1[0] <= key).last()?;
+        Some(GroupId(u64::from_le_bytes(marker[1..].try_into().unwrap())))
+    }
+
+    fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
+        self.entry_moved(slot, request)
     }
 
     fn forget(&mut self, slot: u32) {
@@ -91,6 +137,13 @@ impl StateMachine for Journal {
     }
 
     fn query_at(&self, time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {
+        if self.is_dynamic && key_of(request).is_some() {
+            let writes = self.entries[slot as usize]
+                .iter()
+                .filter(|entry| entry.0 > 0 && key_of(&entry.1) == key_of(request));
+            reply.extend((writes.count() as u64).to_le_bytes());
+            return false;
+        }
         if request == b"all" {
             self.query(slot, request, reply);
             return false;
@@ -123,13 +176,7 @@ impl StateMachine for Journal {
     }
 
     fn freeze(&mut self, slot: u32) -> BytesView {
-        let mut bytes = Vec::new();
-        for (index, payload) in &self.entries[slot as usize] {
-            bytes.extend_from_slice(&index.to_le_bytes());
-            bytes.extend_from_slice(&(payload.len() as u32).to_le_bytes());
-            bytes.extend_from_slice(payload);
-        }
-        BytesView::new(bytes)
+        BytesView::new(encode(&self.entries[slot as usize]))
     }
 
     fn write_view(&self, view: &mut BytesView, bytes_max: usize, out: &mut Vec<u8>) -> bool {
@@ -168,4 +215,18 @@ impl StateMachine for Journal {
         self.entries[slot as usize] = entries;
         Ok(())
     }
+}
+
+fn key_of(bytes: &[u8]) -> Option<u8> {
+    bytes.strip_prefix(b"#")?.first().copied()
+}
+
+fn encode(entries: &[(u64, Vec<u8>)]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for (index, payload) in entries {
+        bytes.extend_from_slice(&index.to_le_bytes());
+        bytes.extend_from_slice(&(payload.len() as u32).to_le_bytes());
+        bytes.extend_from_slice(payload);
+    }
+    bytes
 }

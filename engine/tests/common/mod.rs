@@ -2,6 +2,7 @@
 //! event. The same calls give the same run.
 #![allow(dead_code, unreachable_pub)]
 
+pub mod groups;
 mod journal;
 pub mod members;
 mod network;
@@ -90,6 +91,8 @@ pub struct Setup {
     pub panics_at: Option<&'static [u8]>,
     /// How many recent entries the state machine keeps per group.
     pub keeps: usize,
+    /// The state machines of nodes started from now on support dynamic groups and splits.
+    pub is_dynamic: bool,
 }
 
 impl Default for Setup {
@@ -115,6 +118,7 @@ impl Default for Setup {
             level: LEVEL_WITH_REPLICAS,
             panics_at: None,
             keeps: usize::MAX,
+            is_dynamic: false,
         }
     }
 }
@@ -241,6 +245,7 @@ impl Cluster {
             groups: groups.collect(),
             settings: self.setup.settings.clone(),
         };
+        let is_dynamic = self.setup.is_dynamic;
         let (latency, level) = (self.setup.disk_latency.clone(), self.setup.level);
         let (now, panics_at, keeps) = (self.now, self.setup.panics_at, self.setup.keeps);
         let this = self.node(node);
@@ -251,7 +256,12 @@ impl Cluster {
         this.told.clear();
         let mut tell = |done, total| this.told.push((done, total));
         let panics_at = panics_at.map(<[u8]>::to_vec);
-        let make = Box::new(move || Journal { panics_at: panics_at.clone(), keeps, ..Journal::default() });
+        let make = Box::new(move || Journal {
+            panics_at: panics_at.clone(),
+            keeps,
+            is_dynamic,
+            ..Journal::default()
+        });
         let mut core = Core::open_with(Moment(now), options, disks, make, &mut tell)
             .unwrap_or_else(|error| panic!("node {node} does not open: {error}"));
         core.set_level(level);

@@ -1,7 +1,10 @@
 //! Membership changes on the leader: checking a request, appending it, and the next step after it commits.
 
+use crate::confchange::BadChange;
+use crate::intent::Intent;
 use crate::mutant;
 use crate::progress::State;
+use crate::types::LogIndex;
 use crate::{Env, Group, MemberKind, Membership, MembershipChange, NodeId, Proposed, Refused, Sink};
 
 impl Group {
@@ -18,23 +21,9 @@ impl Group {
         env: &mut Env<'_, S>,
         change: &MembershipChange,
     ) -> Result<Proposed, Refused> {
-        if !self.is_leader() {
-            return Err(Refused::NotLeader { leader: self.leader });
-        }
-        if let Some(to) = self.transferring() {
-            return Err(Refused::Transferring { to });
-        }
-        let actual = self.membership_index();
-        if let Some(expected) = change.expected.filter(|&expected| expected != actual) {
-            return Err(Refused::MembershipMismatch { expected, actual });
-        }
-        let newest = self.cold.members.kept.last().expect("never empty").0;
-        if newest > self.commit && !mutant::TWO_CHANGES.on() {
-            return Err(Refused::ChangePending { index: newest });
-        }
-        let is_known = self.tail.run_term == self.term && self.commit >= self.tail.run_first;
-        if !is_known && !mutant::CHANGE_BEFORE_COMMIT.on() {
-            return Err(Refused::NotCommittedInTerm);
+        self.check_may_change(change.expected)?;
+        if self.membership().intent().is_some_and(Intent::is_exclusive) {
+            return Err(Refused::ChangePending { index: self.membership_index() });
         }
         let next = match self.cold.members.numbers_enabled {
             true => self
@@ -49,6 +38,61 @@ impl Group {
             self.check_new_voters(env, &next)?;
         }
         Ok(self.append_membership(env, next))
+    }
+
+    /// Appends a configuration with the same voters that sets or clears the intent. In the same entry, the nodes of a new
+    /// [`Intent::Move`] become learners, and the learners that only an earlier move needed are removed. Otherwise it works like
+    /// [`Group::change_membership`]. Every node in the cluster must understand intents.
+    ///
+    /// # Errors
+    /// [`Refused`]: nothing was appended.
+    pub fn declare<S: Sink>(
+        &mut self,
+        env: &mut Env<'_, S>,
+        intent: Option<Intent>,
+    ) -> Result<Proposed, Refused> {
+        fn targets(intent: Option<&Intent>) -> &[NodeId] {
+            if let Some(Intent::Move { voters }) = intent { voters } else { &[] }
+        }
+        self.check_may_change(None)?;
+        let before = self.membership().with_numbers().numbered_above(self.cold.members.highest_number);
+        if before.is_joint() {
+            return Err(Refused::BadChange(BadChange::Joint));
+        }
+        if before.is_removal() {
+            return Err(Refused::ChangePending { index: self.membership_index() });
+        }
+        let (old, new) = (targets(before.intent()), targets(intent.as_ref()));
+        let mut members = before.to_members();
+        members.learners.retain(|node| new.contains(node) || !old.contains(node));
+        members.learners.extend(new.iter().filter(|node| !before.contains(**node)));
+        let next = Membership::new(members).map(|next| next.numbered_after(&before).with_intent(intent));
+        // Followers would drop an entry with an invalid intent.
+        let next = next.and_then(|next| Membership::decode(&next.encode()));
+        Ok(self.append_membership(env, next.map_err(|invalid| Refused::BadChange(invalid.into()))?))
+    }
+
+    /// Checks that this member may append a configuration now.
+    fn check_may_change(&self, expected: Option<LogIndex>) -> Result<(), Refused> {
+        if !self.is_leader() {
+            return Err(Refused::NotLeader { leader: self.leader });
+        }
+        if let Some(to) = self.transferring() {
+            return Err(Refused::Transferring { to });
+        }
+        let actual = self.membership_index();
+        if let Some(expected) = expected.filter(|&expected| expected != actual) {
+            return Err(Refused::MembershipMismatch { expected, actual });
+        }
+        let newest = self.cold.members.kept.last().expect("never empty").0;
+        if newest > self.commit && !mutant::TWO_CHANGES.on() {
+            return Err(Refused::ChangePending { index: newest });
+        }
+        let is_known = self.tail.run_term == self.term && self.commit >= self.tail.run_first;
+        if !is_known && !mutant::CHANGE_BEFORE_COMMIT.on() {
+            return Err(Refused::NotCommittedInTerm);
+        }
+        Ok(())
     }
 
     /// Refuses a change that would stall commits: a new voter's acknowledged log lags too far (dissertation,

@@ -29,6 +29,14 @@ pub enum OpenError {
         /// The log's error.
         error: logdrive_wal::AppendError,
     },
+    /// The core has a dynamic group, and the state machine does not support those.
+    #[error(
+        "group {group} was created at run time, which this state machine does not support: run the program that created it"
+    )]
+    DynamicGroup {
+        /// The group.
+        group: u64,
+    },
 }
 
 /// Why a core cannot continue. The process exits with this message, and recovers when it is restarted.

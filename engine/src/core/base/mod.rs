@@ -3,7 +3,9 @@
 pub(super) mod buggify;
 pub(super) mod counters;
 pub(super) mod errors;
+pub(super) mod generation;
 pub(super) mod options;
+pub(super) mod registry;
 pub(super) mod replica;
 pub(super) mod slot;
 pub(super) mod window;

@@ -4,6 +4,8 @@ use logdrive_shard::{LogIndex, Membership, ReplicaNumber};
 
 /// The cluster level from which configurations number their replicas.
 pub const LEVEL_WITH_REPLICAS: u16 = 2;
+/// The cluster level from which groups can be created, moved, split and removed at run time.
+pub const LEVEL_WITH_GROUPS: u16 = 4;
 
 /// A configuration that is committed, with its index.
 pub(crate) type CommittedMembership = (LogIndex, Membership);
@@ -20,6 +22,10 @@ pub(crate) struct LocalReplica {
 }
 
 impl LocalReplica {
+    /// No replica, on a node that has never had one.
+    pub(crate) const NONE: LocalReplica =
+        LocalReplica { number: ReplicaNumber::NONE, lowest: ReplicaNumber::FIRST, retired_by: None };
+
     /// The replica of a founder, and of every member in a cluster without replica numbers.
     pub(crate) const FIRST: LocalReplica =
         LocalReplica { number: ReplicaNumber::FIRST, lowest: ReplicaNumber::FIRST, retired_by: None };

@@ -47,6 +47,11 @@ impl SlotFlags {
     /// The conditions under which it accepts no proposals.
     pub(crate) const REFUSES: SlotFlags = SlotFlags(SlotFlags::LOG_FULL.0 | SlotFlags::STOPPED.0);
 
+    /// Whether the group is in no queue that would act on the slot's next group, and has no I/O in progress.
+    pub(crate) fn is_idle(self) -> bool {
+        self.0 & !(SlotFlags::NUMBERED.0 | SlotFlags::LOG_FULL.0 | SlotFlags::LEADER_CHANGED.0) == 0
+    }
+
     /// Sets a bit. Returns whether it was clear.
     pub(crate) fn set(&mut self, flag: SlotFlags) -> bool {
         let was_clear = self.0 & flag.0 == 0;
@@ -102,5 +107,14 @@ impl SlotState {
             pending_tail: NIL,
             window: CacheWindow::default(),
         }
+    }
+}
+
+/// Sets a slot's element in a table. The slot is either in the table or the next one.
+pub(crate) fn put<T>(table: &mut Vec<T>, slot: u32, value: T) {
+    if slot as usize == table.len() {
+        table.push(value);
+    } else {
+        table[slot as usize] = value;
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! The Raft state is not here, because a step borrows it while its sink changes this table.
 
+pub(super) mod table;
 pub(super) mod timers;
 
 use std::collections::VecDeque;
@@ -10,17 +11,15 @@ use std::time::Duration;
 
 use logdrive_shard::{Group, GroupId, Moment};
 
+use self::table::SlotTable;
 use self::timers::TimerWheel;
 use super::base::replica::LocalReplica;
-use super::base::slot::{SlotFlags, SlotState};
+use super::base::slot::{SlotFlags, SlotState, put};
 use crate::prefetch::{AHEAD, prefetch};
 
 /// The groups of a core. Indexing by slot gives a group's hot state.
 pub(crate) struct Groups {
-    /// By slot.
-    ids: Vec<GroupId>,
-    /// Ids and slots, sorted by id.
-    sorted: Vec<(GroupId, u32)>,
+    table: SlotTable,
     states: Vec<SlotState>,
     /// By slot: the replica on this node.
     replicas: Vec<LocalReplica>,
@@ -34,17 +33,11 @@ pub(crate) struct Groups {
 }
 
 impl Groups {
-    pub(crate) fn new(
-        now: Moment,
-        ids: Vec<GroupId>,
-        sorted: Vec<(GroupId, u32)>,
-        states: Vec<SlotState>,
-    ) -> Groups {
+    pub(crate) fn new(now: Moment, table: SlotTable, states: Vec<SlotState>) -> Groups {
         Groups {
-            replicas: vec![LocalReplica::FIRST; ids.len()],
-            timers: TimerWheel::new(now, ids.len() as u32),
-            ids,
-            sorted,
+            replicas: vec![LocalReplica::FIRST; states.len()],
+            timers: TimerWheel::new(now, states.len() as u32),
+            table,
             states,
             flush: Vec::new(),
             apply: VecDeque::new(),
@@ -55,23 +48,47 @@ impl Groups {
     }
 
     #[inline]
+    pub(crate) fn table(&self) -> &SlotTable {
+        &self.table
+    }
+
+    pub(crate) fn table_mut(&mut self) -> &mut SlotTable {
+        &mut self.table
+    }
+
+    /// Starts the state of a slot that the table has just assigned.
+    pub(crate) fn add_slot(&mut self, slot: u32, mut hot: SlotState) {
+        if self.states.get(slot as usize).is_some_and(|before| before.flags.has(SlotFlags::LEADER_CHANGED)) {
+            hot.flags.set(SlotFlags::LEADER_CHANGED);
+        }
+        put(&mut self.states, slot, hot);
+        put(&mut self.replicas, slot, LocalReplica::NONE);
+        self.timers.grow(self.states.len());
+    }
+
+    /// Whether a slot is free, or only holds the tombstone of a dynamic group.
+    pub(crate) fn is_vacant(&self, slot: u32) -> bool {
+        self.table.is_dynamic(slot) && !self.replica(slot).number.is_some()
+    }
+
+    #[inline]
     pub(crate) fn id(&self, slot: u32) -> GroupId {
-        self.ids[slot as usize]
+        self.table.ids()[slot as usize]
     }
 
     /// All ids, by slot.
     pub(crate) fn ids(&self) -> &[GroupId] {
-        &self.ids
+        self.table.ids()
     }
 
     /// The table that [`find_slot`] searches.
     pub(crate) fn sorted(&self) -> &[(GroupId, u32)] {
-        &self.sorted
+        self.table.sorted()
     }
 
     #[inline]
     pub(crate) fn slot_of(&self, group: GroupId) -> Option<u32> {
-        find_slot(&self.sorted, group)
+        self.table.slot_of(group)
     }
 
     /// The hot state of all groups, by slot.

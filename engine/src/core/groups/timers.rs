@@ -49,6 +49,11 @@ impl TimerWheel {
         }
     }
 
+    /// Adds disarmed slots, up to a total of `slots`.
+    pub(crate) fn grow(&mut self, slots: usize) {
+        self.nodes.resize(slots, TimerNode { tick: DISARMED, previous: NIL, next: NIL });
+    }
+
     /// Arms `slot` to expire at `at` or up to two ticks later, unless it is already armed for an earlier moment.
     pub fn arm(&mut self, slot: u32, at: Moment) {
         // Round up, so that nothing expires early. A deadline in the past expires with the next tick.

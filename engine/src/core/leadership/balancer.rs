@@ -10,7 +10,7 @@ use logdrive_shard::{Group, Moment, NodeId};
 
 use super::eligibility::CAUGHT_UP_AFTER;
 use crate::core::base::options::GroupSetup;
-use crate::core::base::slot::SlotFlags;
+use crate::core::base::slot::{SlotFlags, put};
 use crate::core::groups::Groups;
 
 /// The time between rounds.
@@ -77,6 +77,13 @@ impl Balancer {
             connected: BTreeMap::new(),
             needed_snapshot: BTreeMap::new(),
         }
+    }
+
+    /// Starts the slot of a dynamic group.
+    pub(crate) fn add_slot(&mut self, slot: u32, preferred: NodeId) {
+        put(&mut self.preferred, slot, preferred);
+        put(&mut self.prefers, slot, true);
+        self.declined.retain(|(of, _), _| *of != slot);
     }
 
     /// Starts the backoff after a transfer, whether or not it succeeded.

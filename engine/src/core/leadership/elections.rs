@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use logdrive_shard::{HistoryEvent, Moment, NodeId, StepDown, VoteRefusal};
 
+use crate::core::base::slot::put;
 use crate::core::peers::Peers;
 
 /// Why a member campaigned.
@@ -91,6 +92,12 @@ impl Elections {
             next,
             followed: vec![NodeId::NONE; slots],
         }
+    }
+
+    /// Starts the slot of a dynamic group.
+    pub(crate) fn add_slot(&mut self, slot: u32) {
+        put(&mut self.next, slot, NextCampaign { cause: ElectionCause::Startup, has_campaigned: false });
+        put(&mut self.followed, slot, NodeId::NONE);
     }
 
     pub(crate) fn counts(&self) -> ElectionCounts {

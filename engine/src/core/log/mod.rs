@@ -5,7 +5,6 @@
 pub(super) mod awaiting_durable;
 pub(super) mod cache;
 pub(super) mod cold_reads;
-pub(super) mod generation;
 pub(super) mod promise;
 pub(super) mod read;
 pub(super) mod record;
@@ -22,9 +21,9 @@ use logdrive_wal::{Disk, DiskError, Health, Point, StreamSlot, Wal};
 use self::awaiting_durable::AwaitingDurable;
 use self::cache::EntryCache;
 use self::cold_reads::ColdReads;
-use self::generation::Generation;
 use super::groups::Groups;
 use crate::api::CoreSettings;
+use crate::core::base::generation::Generation;
 use crate::wire::EntryKind;
 
 /// How often a log that is out of space is tried again.
@@ -43,6 +42,8 @@ pub(crate) struct Log<D: Disk> {
     unwritten: Vec<Unwritten>,
     /// Bytes reserved for entries from other leaders; see `space`.
     headroom: u64,
+    /// The most that a live replica's hard state takes in the log.
+    state_record_bytes: u64,
     /// When to retry a log that is out of space.
     retry_at: Moment,
     /// The log has completed something that the next turn must collect.
@@ -82,6 +83,7 @@ impl<D: Disk> Log<D> {
     ) -> Log<D> {
         Log {
             headroom: Self::headroom(settings, wal.space().budget_bytes),
+            state_record_bytes: Self::state_record_bytes(groups.table().dynamic().next().is_some()),
             wal,
             streams: groups.states().iter().map(|hot| hot.stream).collect(),
             generations,

@@ -20,7 +20,7 @@ use super::Log;
 use crate::mutant;
 
 /// The stream that holds the record.
-const STREAM: StreamId = StreamId(1 << 32);
+pub(crate) const STREAM: StreamId = StreamId(1 << 32);
 const VERSION: u8 = 1;
 const BYTES: usize = 8;
 

@@ -11,27 +11,35 @@
 //! place of the last zeros. Then come the lowest replica number still allowed here (4) and 4 bytes of zero. If the last replica was
 //! retired, the configuration that retired it follows: its index (8) and its bytes.
 //!
+//! Version 4 is for dynamic groups: the byte 4, the group's origin (`wire/groups.rs`), and then a state of version 1, 2 or 3.
+//!
 //! Versions 1 and 2 were first written by commit 251487c, the first release; version 3 by 1a3a87b.
 
 use logdrive_shard::{
-    GroupId, HardState, LogEnd, LogIndex, Lost, MEMBERSHIP_BYTES_MAX, Membership, NodeId, Random,
-    ReplicaNumber, Term,
+    GroupId, HardState, INTENT_BYTES_MAX, LogEnd, LogIndex, Lost, MEMBERSHIP_BYTES_MAX, Membership, NodeId,
+    Random, ReplicaNumber, Term,
 };
 
 use crate::core::base::replica::LocalReplica;
+use crate::core::groups::Groups;
 use crate::wire::EntryKind;
+use crate::wire::bytes::Reader;
+use crate::wire::groups::{GroupOrigin, ORIGIN_BYTES_MAX};
 
 /// The overhead of a log record, for admission.
 pub(crate) const RECORD_BYTES: u64 = 64;
 /// Highest version of the state blob.
-pub(crate) const STATE_VERSION: u8 = 3;
+pub(crate) const STATE_VERSION: u8 = 4;
+/// The most that version 4 adds to a state blob.
+pub(super) const ORIGIN_PREFIX_BYTES: usize = 1 + ORIGIN_BYTES_MAX;
 const WHOLE_BYTES: usize = 32;
 const LOST_BYTES: usize = 48;
 const NUMBERED_BYTES: usize = 56;
 /// The largest state blob of a live replica.
 pub(super) const STATE_BYTES: usize = NUMBERED_BYTES;
 /// The largest state blob that includes the configuration that retired a replica.
-const TOMBSTONE_BYTES: usize = NUMBERED_BYTES + 8 + MEMBERSHIP_BYTES_MAX;
+const TOMBSTONE_BYTES: usize =
+    ORIGIN_PREFIX_BYTES + NUMBERED_BYTES + 8 + MEMBERSHIP_BYTES_MAX + INTENT_BYTES_MAX;
 const LOST_STATE: u8 = 1;
 const LOST_LOG: u8 = 2;
 
@@ -95,8 +103,28 @@ pub(crate) fn encode_state(state: HardState, creation_id: u32, replica: &LocalRe
     StateBlob { bytes: blob, len }
 }
 
+/// The state blob of the group in `slot`, with its origin if it is dynamic.
+pub(crate) fn state_of(groups: &Groups, slot: u32, state: HardState, replica: &LocalReplica) -> StateBlob {
+    let mut blob = encode_state(state, groups[slot].creation_id, replica);
+    if let Some(origin) = groups.table().origin(slot) {
+        let mut prefix = vec![4];
+        origin.encode(&mut prefix);
+        blob.bytes.copy_within(..blob.len, prefix.len());
+        blob.bytes[..prefix.len()].copy_from_slice(&prefix);
+        blob.len += prefix.len();
+    }
+    blob
+}
+
+/// Splits the state blob of a dynamic group into its origin and the rest.
+pub(crate) fn decode_origin(blob: &[u8]) -> Option<(GroupOrigin, &[u8])> {
+    let mut from = Reader::new(blob.strip_prefix(&[4])?);
+    Some((GroupOrigin::decode(&mut from)?, from.bytes(from.left())?))
+}
+
 /// Decodes the hard state, the creation id and the replica; `None` if the blob's version is unknown.
 pub(crate) fn decode_state(blob: &[u8]) -> Option<(HardState, u32, LocalReplica)> {
+    let blob = decode_origin(blob).map_or(blob, |(_, rest)| rest);
     let lost = match (blob.first()?, blob.len()) {
         (1, WHOLE_BYTES) => 0,
         (2, LOST_BYTES) | (3, NUMBERED_BYTES..) => blob[1],

@@ -69,6 +69,11 @@ impl Repairs {
         self.damaged.contains_key(&slot)
     }
 
+    /// Whether a repair, or a read for a peer, refers to a slot.
+    pub(crate) fn uses_slot(&self, slot: u32) -> bool {
+        self.is_damaged(slot) || self.serving.values().any(|fetch| fetch.slot == slot)
+    }
+
     #[inline]
     pub(crate) fn is_idle(&self) -> bool {
         self.damaged.is_empty()

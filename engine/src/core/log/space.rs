@@ -13,7 +13,7 @@
 use logdrive_wal::{AppendError, Disk, Health};
 
 use super::Log;
-use super::record::{RECORD_BYTES, STATE_BYTES};
+use super::record::{ORIGIN_PREFIX_BYTES, RECORD_BYTES, STATE_BYTES};
 use crate::api::{Busy, CoreSettings, Error};
 use crate::core::base::errors::busy;
 use crate::core::base::slot::{SlotFlags, SlotState};
@@ -27,14 +27,17 @@ const UNCOMMITTED_DIVISOR: u64 = 4;
 /// Appends from leaders are refused while the log's backlog exceeds its limit by this factor. The runtime should have stopped
 /// reading earlier.
 pub(crate) const BACKLOG_FACTOR: u64 = 4;
-/// The hard state that an append of a new term writes before its entries.
-const STATE_RECORD_BYTES: u64 = STATE_BYTES as u64 + RECORD_BYTES;
-/// The most bytes needed to move a log past a snapshot: two compactions and two states.
-const MOVE_BYTES: u64 = 4 * (STATE_BYTES as u64 + RECORD_BYTES);
+
+/// The most records needed to move a log past a snapshot: two compactions and two states.
+const MOVE_RECORDS: u64 = 4;
 
 impl<D: Disk> Log<D> {
     pub(super) fn headroom(settings: &CoreSettings, budget_bytes: u64) -> u64 {
         (budget_bytes / 16).min(settings.wal.segment_bytes / 2).min(HEADROOM_BYTES_MAX)
+    }
+
+    pub(super) fn state_record_bytes(has_dynamic_groups: bool) -> u64 {
+        (STATE_BYTES + if has_dynamic_groups { ORIGIN_PREFIX_BYTES } else { 0 }) as u64 + RECORD_BYTES
     }
 
     /// Whether the log accepts no more proposals.
@@ -96,8 +99,8 @@ impl<D: Disk> Log<D> {
             && fits
             && wal.backlog_bytes() <= settings.log_backlog_bytes_max.saturating_mul(BACKLOG_FACTOR)
             && (((wal.admit(bytes).is_ok() || only_no_ops())
-                && wal.has_reserve_room(bytes + STATE_RECORD_BYTES))
-                || self.admit_as_repair(hot, prev_index, bytes + STATE_RECORD_BYTES))
+                && wal.has_reserve_room(bytes + self.state_record_bytes))
+                || self.admit_as_repair(hot, prev_index, bytes + self.state_record_bytes))
     }
 
     /// Whether an append may use the room that is reserved for repairs. One that leaves damaged entries in place repairs nothing,
@@ -111,8 +114,8 @@ impl<D: Disk> Log<D> {
 
     /// Whether there is room for the records that restart a group's log after a snapshot.
     pub(crate) fn has_room_to_install(&mut self, slot: u32) -> bool {
-        self.wal.has_reserve_room(MOVE_BYTES)
-            || self.wal.admit_repair(self.streams[slot as usize], MOVE_BYTES)
+        let bytes = MOVE_RECORDS * self.state_record_bytes;
+        self.wal.has_reserve_room(bytes) || self.wal.admit_repair(self.streams[slot as usize], bytes)
     }
 
     fn log_error(&self, error: &AppendError) -> Error {

@@ -1,19 +1,33 @@
 //! The stream that holds each group's log: compacting it, and replacing it with a new generation.
 
-use logdrive_shard::{HardState, LogIndex};
+use logdrive_shard::{GroupId, HardState, LogIndex};
 use logdrive_wal::{AppendError, Disk, StreamId, StreamSlot};
 
 use super::Log;
 use super::cold_reads::ReadPurpose;
-use super::generation::{Generation, generation_of, stream_of};
-use super::record::encode_state;
+use super::record::state_of;
+use crate::core::base::generation::{Generation, generation_of, stream_of};
 use crate::core::base::replica::LocalReplica;
-use crate::core::base::slot::SlotFlags;
+use crate::core::base::slot::{SlotFlags, put};
 use crate::core::groups::Groups;
 
 impl<D: Disk> Log<D> {
     pub(crate) fn generation(&self, slot: u32) -> Generation {
         self.generations[slot as usize]
+    }
+
+    /// Starts the slot of a dynamic group, and returns its stream.
+    pub(crate) fn add_slot(&mut self, slot: u32, group: GroupId, generation: Generation) -> StreamSlot {
+        let stream = self.wal.stream(stream_of(group, generation));
+        put(&mut self.streams, slot, stream);
+        put(&mut self.generations, slot, generation);
+        self.state_record_bytes = Self::state_record_bytes(true);
+        stream
+    }
+
+    /// Drops entries that were read for the slot's group and never applied.
+    pub(crate) fn release_slot(&mut self, slot: u32) {
+        self.cold_reads.discard(slot, ReadPurpose::Apply);
     }
 
     /// Discards a group's entries up to `index` on disk.
@@ -32,7 +46,7 @@ impl<D: Disk> Log<D> {
     ) -> bool {
         let (id, old) = (groups.id(slot), groups[slot].stream);
         let Some(generation) = self.generation(slot).next() else { return false };
-        let state = encode_state(state, groups[slot].creation_id, replica);
+        let state = state_of(groups, slot, state, replica);
         let Ok(new) = self.begin_stream(stream_of(id, generation), &state) else { return false };
         // The new life's record precedes this compaction in the log, so recovery never sees the compaction alone.
         if last > LogIndex(0)
@@ -63,7 +77,7 @@ impl<D: Disk> Log<D> {
             .generation(slot)
             .next_log()
             .expect("a log diverges from its leader's fewer than 65,536 times");
-        let state = encode_state(state, groups[slot].creation_id, groups.replica(slot));
+        let state = state_of(groups, slot, state, groups.replica(slot));
         let new = self.begin_stream(stream_of(id, generation), &state)?;
         for (stream, index) in [(new, index.0), (old, last.0)] {
             if index > 0
@@ -163,7 +177,9 @@ impl<D: Disk> Log<D> {
         let Some((_, last)) = self.wal.entries(stream) else { return };
         let stream_id = self.wal.stream_id(stream);
         let (group, generation) = generation_of(stream_id);
-        if groups.slot_of(group).is_none_or(|slot| generation >= self.generation(slot)) {
+        let buried = groups.table().tombstones().get(&group).map(|tombstone| tombstone.generation);
+        let current = groups.slot_of(group).map(|slot| self.generation(slot)).or(buried);
+        if current.is_none_or(|current| generation >= current) {
             // The group was placed on another core, so this one must not discard its data.
             return;
         }

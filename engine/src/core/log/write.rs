@@ -4,7 +4,7 @@ use logdrive_shard::{HardState, LogIndex, Moment, NodeId};
 use logdrive_wal::{AppendError, Disk, EntryHeader, Ticket};
 
 use super::awaiting_durable::{Deferred, LocalNotice, PendingWrite};
-use super::record::{encode_state, entry_note};
+use super::record::{entry_note, state_of};
 use super::{EntryMeta, LOG_RETRY, Log, Unwritten};
 use crate::core::base::counters::Counters;
 use crate::core::base::slot::{SlotFlags, SlotState};
@@ -84,8 +84,7 @@ impl<D: Disk> Log<D> {
     pub(crate) fn write_state(&mut self, groups: &mut Groups, slot: u32, state: HardState) {
         let hot = &groups[slot];
         if !hot.flags.has(SlotFlags::UNWRITTEN) {
-            match self.wal.put_state(hot.stream, &encode_state(state, hot.creation_id, groups.replica(slot)))
-            {
+            match self.wal.put_state(hot.stream, &state_of(groups, slot, state, groups.replica(slot))) {
                 Ok(_) | Err(AppendError::Poisoned(_)) => return,
                 Err(_) => {}
             }

@@ -103,6 +103,10 @@ impl Clocks {
         (last.time >= time || last.index > group.commit()).then_some((last.index, last.time))
     }
 
+    pub(crate) fn release_slot(&mut self, slot: u32) {
+        self.time_entries.remove(&slot);
+    }
+
     pub(crate) fn on_time_entry(&mut self, slot: u32, index: LogIndex, term: Term, time: u64) {
         self.time_entries.insert(slot, TimeEntry { time, term, index });
     }

@@ -3,3 +3,4 @@
 pub(super) mod clocks;
 pub(super) mod panic_guard;
 pub(super) mod sessions;
+pub(super) mod split;

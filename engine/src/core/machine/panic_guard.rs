@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use logdrive_shard::{Group, GroupId, LogIndex, NodeId};
+use logdrive_shard::{Group, LogIndex, NodeId};
 
 use crate::api::{ApplyEntry, ApplyFailure, Error, Replies, StateMachine};
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
+use crate::core::groups::table::SlotTable;
 use crate::panics::contained;
 
 /// A group that a panic has stopped.
@@ -49,7 +50,7 @@ impl<M: StateMachine> PanicGuard<M> {
         &mut self,
         current: &mut M,
         panicked: Option<String>,
-        ids: &[GroupId],
+        table: &SlotTable,
     ) -> bool {
         let (Some(message), Some(make)) = (panicked, &mut self.make) else { return false };
         tracing::error!(
@@ -57,7 +58,7 @@ impl<M: StateMachine> PanicGuard<M> {
             "the state machine panicked during recovery; applying entries one at a time to find the cause"
         );
         let mut machine = make();
-        machine.open(ids);
+        open_machine(&mut machine, table);
         let broken = std::mem::replace(current, machine);
         if contained(|| drop(broken)).is_err() {
             tracing::warn!("the state machine panicked again while being dropped");
@@ -103,6 +104,11 @@ impl<M: StateMachine> PanicGuard<M> {
         reply: &mut Vec<u8>,
     ) -> Result<bool, Error> {
         reply.clear();
+        if let Some(group) =
+            machine.query_moved(slot, request).filter(|_| !crate::mutant::MOVED_READ_SERVED.on())
+        {
+            return Err(Error::Moved { group });
+        }
         self.call_read_only(|| machine.query_at(time, slot, request, reply)).map_err(|message| {
             tracing::error!(slot, message, "the state machine panicked during a read");
             reply.clear();
@@ -167,9 +173,9 @@ impl<M: StateMachine> PanicGuard<M> {
     }
 
     /// A new, empty state machine; `None` if the core was opened without a factory.
-    pub(crate) fn new_machine(&mut self, ids: &[GroupId]) -> Option<M> {
+    pub(crate) fn new_machine(&mut self, table: &SlotTable) -> Option<M> {
         let mut machine = self.make.as_mut()?();
-        machine.open(ids);
+        open_machine(&mut machine, table);
         Some(machine)
     }
 
@@ -227,4 +233,9 @@ impl<M: StateMachine> PanicGuard<M> {
         }
         self.stopped.keys().copied().collect()
     }
+}
+
+fn open_machine<M: StateMachine>(machine: &mut M, table: &SlotTable) {
+    machine.open(table.configured());
+    table.dynamic().for_each(|(slot, group)| machine.add_group(slot, group));
 }

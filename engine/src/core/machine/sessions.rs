@@ -8,6 +8,7 @@ use logdrive_shard::{
 };
 
 use crate::api::Error;
+use crate::core::base::slot::put;
 
 /// The sessions of one group.
 #[derive(Debug, Default)]
@@ -75,6 +76,20 @@ pub(crate) struct Sessions {
 impl Sessions {
     pub(crate) fn new(slots: usize) -> Sessions {
         Sessions { groups: (0..slots).map(|_| None).collect(), ..Sessions::default() }
+    }
+
+    pub(crate) fn add_slot(&mut self, slot: u32) {
+        put(&mut self.groups, slot, None);
+    }
+
+    /// Adds an entry to the batch that fails without reaching a session or the state machine, so that it is answered in order.
+    pub(crate) fn skip(&mut self, slot: u32, index: u64, before: usize, error: Error) {
+        self.batch.push(BatchEntry {
+            slot,
+            index,
+            before,
+            outcome: SessionOutcome::Known(Err(error), (0, 0)),
+        });
     }
 
     /// Drops the sessions of a group that is reset.

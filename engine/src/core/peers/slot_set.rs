@@ -15,11 +15,14 @@ impl SlotSet {
 
     pub(super) fn insert(&mut self, slot: u32) -> bool {
         let was_absent = !self.has(slot);
-        self.0[slot as usize / 64] |= 1 << (slot % 64);
+        self.set(slot, true);
         was_absent
     }
 
     pub(super) fn set(&mut self, slot: u32, is_in: bool) {
+        if slot as usize / 64 >= self.0.len() {
+            self.0.resize(slot as usize / 64 + 1, 0);
+        }
         let word = &mut self.0[slot as usize / 64];
         *word = *word & !(1 << (slot % 64)) | u64::from(is_in) << (slot % 64);
     }

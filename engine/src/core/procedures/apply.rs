@@ -1,14 +1,15 @@
 //! Applying the entries that are committed and locally durable, in one call to the state machine for all groups.
 
-use logdrive_shard::{Group, LogIndex, SessionEntry, SessionOp};
+use logdrive_shard::{Group, LogIndex, Membership, SessionEntry, SessionOp};
 use logdrive_wal::Disk;
 
-use crate::api::{ApplyEntry, COSTLY_PER_CALL_MAX, StateMachine};
+use crate::api::{ApplyEntry, COSTLY_PER_CALL_MAX, Error, StateMachine};
 use crate::core::base::buggify::APPLY_ONE;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
 use crate::core::log::cold_reads::ReadPurpose;
 use crate::core::machine::sessions::{SessionAnswer, Sessions};
+use crate::core::machine::split::moved_to;
 use crate::core::requests::Requests;
 use crate::core::state::{ApplyRange, Core};
 use crate::mutant;
@@ -37,12 +38,16 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let mut entries = recycle(std::mem::take(&mut self.scratch.entries));
         // Almost always empty.
         let mut configs = Vec::new();
-        let parts = &mut self.parts;
+        let (parts, may_have_split) = (&mut self.parts, self.machine.supports_splits());
         for &ApplyRange { slot, first, last, .. } in &ranges {
             let (hot, group) = (&parts.groups[slot], parts.groups.id(slot));
             for index in first..=last {
                 let entry = parts.log.entry(hot, slot, ReadPurpose::Apply, index);
                 let (kind, payload) = entry.expect("the chosen entries are in memory");
+                if may_have_split && let Some(group) = moved_to(&self.machine, slot, kind, payload) {
+                    self.sessions.skip(slot, index, entries.len(), Error::Moved { group });
+                    continue;
+                }
                 let payload = match kind {
                     EntryKind::Payload => payload,
                     EntryKind::Session => {
@@ -87,21 +92,29 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         self.scratch.entries = recycle(entries);
         replies.clear();
+        self.end_batch(ranges, &configs) && is_cut
+    }
+
+    /// Updates the groups of a batch that was applied. Returns false if the state machine failed at a split.
+    fn end_batch(&mut self, mut ranges: Vec<ApplyRange>, configs: &[(u32, LogIndex, Vec<u8>)]) -> bool {
         for (slot, index, bytes) in configs {
-            self.note_membership(slot, index, &bytes);
-            self.invite_learners(slot);
+            self.note_membership(*slot, *index, bytes);
+            self.invite_learners(*slot);
         }
         for range in ranges.drain(..) {
             self.end_range(range);
         }
         self.scratch.ranges = ranges;
         self.finish_rebuilds();
-        is_cut
+        configs.iter().all(|(slot, index, bytes)| self.maybe_split(*slot, *index, bytes))
     }
 
     /// Dequeues groups and chooses the entries to apply now. Returns true if it stopped because of costly entries.
     fn choose_ranges(&mut self, ranges: &mut Vec<ApplyRange>, budget: &mut u64) -> bool {
-        let (parts, tells_costly) = (&mut self.parts, self.machine.costly());
+        let may_split = || self.machine.supports_splits() || self.dynamic.has_intents();
+        let never: fn(&[u8]) -> bool = |_| false;
+        let tells_costly = self.machine.costly().or_else(|| may_split().then_some(never));
+        let parts = &mut self.parts;
         let mut costly = 0;
         // A group that is queued again is not visited twice.
         for _ in 0..parts.groups.apply_queue_len() {
@@ -124,7 +137,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                     None => parts.log.entry_len(hot, slot, next),
                     Some(is_costly) => {
                         parts.log.entry(hot, slot, ReadPurpose::Apply, next).map(|(kind, payload)| {
-                            costly += u32::from(is_costly_entry(is_costly, kind, payload));
+                            costly += weight(is_costly, kind, payload);
                             payload.len() as u64
                         })
                     }
@@ -156,6 +169,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.raft[slot as usize].on_applied(LogIndex(last));
         self.parts.groups[slot].applied = LogIndex(last);
         self.count_applied(slot, first, last, bytes);
+        if let Some(counters) = self.dynamic.counters(slot) {
+            let entries = last - first + 1;
+            counters.writes += entries;
+            counters.write_bytes += bytes - entries * ENTRY_COST_BYTES;
+        }
         self.parts.requests.on_applied(&mut self.parts.groups, &self.raft, slot, LogIndex(last));
         self.parts.log.on_applied(slot, last);
         self.release_cache(slot);
@@ -180,15 +198,18 @@ fn recycle<'b>(mut entries: Vec<ApplyEntry<'_>>) -> Vec<ApplyEntry<'b>> {
     entries.into_iter().map(|_| unreachable!("the array is empty")).collect()
 }
 
-/// Whether applying an entry may cost far more than its size suggests.
-fn is_costly_entry(is_costly: fn(&[u8]) -> bool, kind: EntryKind, payload: &[u8]) -> bool {
+/// How many costly entries an entry counts as. An intent ends the call, because a split decides where the later entries belong.
+fn weight(is_costly: fn(&[u8]) -> bool, kind: EntryKind, payload: &[u8]) -> u32 {
     match kind {
-        EntryKind::Payload => is_costly(payload),
+        EntryKind::Payload => is_costly(payload).into(),
         EntryKind::Session => match SessionEntry::decode(payload) {
-            Ok(SessionEntry { op: SessionOp::Command { command, .. }, .. }) => is_costly(command),
-            _ => false,
+            Ok(SessionEntry { op: SessionOp::Command { command, .. }, .. }) => is_costly(command).into(),
+            _ => 0,
         },
-        EntryKind::Empty | EntryKind::Config => false,
+        EntryKind::Config if Membership::encodes_intent(payload) && !mutant::SPLIT_IN_BATCH.on() => {
+            COSTLY_PER_CALL_MAX
+        }
+        EntryKind::Empty | EntryKind::Config => 0,
     }
 }
 

@@ -11,9 +11,9 @@ use crate::ids::{CoreId, LinkId};
 use crate::wire::{HelloGroup, PeerHello, VERSION_MAX, VERSION_MIN};
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// The handshake for a peer. It lists every group with its slot, because memberships may change while the connection lasts.
+    /// The handshake for a peer. It lists every configured group with its slot, because memberships may change while the connection lasts.
     pub fn hello(&self) -> PeerHello {
-        let groups = (0..).zip(self.parts.groups.ids()).map(|(slot, &id)| HelloGroup {
+        let groups = (0..).zip(self.parts.groups.table().configured()).map(|(slot, &id)| HelloGroup {
             id,
             slot,
             history: self.parts.groups[slot].creation_id,
@@ -38,7 +38,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     pub(in crate::core) fn on_link_up(&mut self, hello: &PeerHello) {
-        let link = self.parts.peers.find_or_add(hello, self.raft.len(), &self.config, &self.parts.settings);
+        let configured = self.parts.groups.table().configured().len();
+        let link = self.parts.peers.find_or_add(hello, configured, &self.config, &self.parts.settings);
         self.on_link_down(link);
         let at = link.0 as usize;
         self.parts.peers.connect(at, hello.boot, self.parts.now.after(self.config.heartbeat_interval));
@@ -47,7 +48,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         for group in &hello.groups {
             let Some(slot) = self.slot_of(group.id) else { continue };
             let slot = slot.0;
-            if self.parts.groups[slot].creation_id != group.history {
+            if self.parts.groups[slot].creation_id != group.history || slot as usize >= configured {
                 self.parts.counters.ignored += 1;
                 continue;
             }
@@ -55,6 +56,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.update_route(at, slot);
         }
         self.announce_replicas(at);
+        self.share_dynamic_groups(at);
     }
 
     /// Sets the frame version that both ends agreed on. Call it right after [`Event::LinkUp`](crate::core::Event::LinkUp). The default is the highest

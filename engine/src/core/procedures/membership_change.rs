@@ -65,6 +65,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.update_routes(slot);
         self.update_preferred_leader(slot);
         self.maybe_retire(slot);
+        self.share_with_members(slot);
+        self.note_intent(slot);
     }
 
     /// Gives a group the route and contact state of every connected peer.
@@ -83,7 +85,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 }
 
 /// Converts a refusal into the error for the client.
-fn refused_change(refused: Refused) -> Error {
+pub(crate) fn refused_change(refused: Refused) -> Error {
     match refused {
         Refused::NotLeader { leader } => Error::NotLeader { leader },
         Refused::Transferring { .. } => busy(Busy::Transferring),

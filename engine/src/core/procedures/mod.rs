@@ -9,7 +9,7 @@ mod leader_placement;
 mod leader_transfer;
 mod links;
 mod log_space;
-mod membership_change;
+pub(super) mod membership_change;
 mod panics;
 mod propose;
 pub(super) mod read;

@@ -33,7 +33,7 @@ use crate::snapshot::SnapshotHeader;
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// A call of the state machine panicked; `ranges` (slot, last index) were to be applied.
     #[cold]
-    pub(super) fn on_panic(&mut self, panicked: Panicked, ranges: impl Iterator<Item = (u32, u64)>) {
+    pub(in crate::core) fn on_panic(&mut self, panicked: Panicked, ranges: impl Iterator<Item = (u32, u64)>) {
         for (slot, last) in ranges {
             self.guard.rebuild_until(slot, LogIndex(last));
         }
@@ -78,7 +78,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Replaces the state machine with a new one.
     fn replace_machine(&mut self) {
         self.parts.counters.panics += 1;
-        let Some(machine) = self.guard.new_machine(self.parts.groups.ids()) else { return };
+        let Some(machine) = self.guard.new_machine(self.parts.groups.table()) else { return };
         let broken = std::mem::replace(&mut self.machine, machine);
         let views = self.abandon_all_states();
         // Free as much of its memory as possible.
@@ -143,7 +143,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// The error for requests to a stopped group.
-    pub(super) fn stopped_error(&self, slot: u32) -> Option<Error> {
+    pub(in crate::core) fn stopped_error(&self, slot: u32) -> Option<Error> {
         self.guard.failure(slot).map(Error::ApplyFailed)
     }
 

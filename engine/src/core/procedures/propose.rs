@@ -101,6 +101,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if !group.is_leader() || self.parts.eligibility.is_handing_over() {
             return Err(self.not_leader(at));
         }
+        if group.is_being_removed() && !crate::mutant::REMOVED_SERVES.on() {
+            return Err(busy(Busy::Removing));
+        }
         self.parts.requests.check_limits(payload.len())?;
         if self.parts.log.wal().backlog_bytes() > self.parts.settings.log_backlog_bytes_max {
             return Err(busy(Busy::LogBacklog));
@@ -165,7 +168,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// The error for a proposal or read on a node that does not lead.
-    pub(super) fn not_leader(&self, slot: u32) -> Error {
+    pub(in crate::core) fn not_leader(&self, slot: u32) -> Error {
         let leader = self.other_leader(slot);
         if !leader.is_some() {
             if let Some(error) = self.stopped_error(slot) {

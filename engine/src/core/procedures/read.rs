@@ -38,6 +38,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if at as usize >= self.raft.len() {
             return Err(Error::NoSuchGroup);
         }
+        if self.raft[at as usize].is_being_removed() && !mutant::REMOVED_SERVES.on() {
+            return Err(busy(Busy::Removing));
+        }
+        if let Some(counters) = self.dynamic.counters(at) {
+            counters.reads += 1;
+        }
         if let ReadPolicy::Local { min_index, max_wait } = read.policy {
             return self.read_local(read, min_index, max_wait);
         }

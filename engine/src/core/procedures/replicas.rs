@@ -24,6 +24,7 @@ use crate::core::log::awaiting_durable::LocalNotice;
 use crate::core::peers::link::Link;
 use crate::core::state::Core;
 use crate::mutant;
+use crate::wire::groups::GroupMessage;
 use crate::wire::replicas::word;
 use crate::wire::{Address, ReplicaNews};
 
@@ -42,11 +43,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         for slot in 0..self.raft.len() as u32 {
             let group = &self.raft[slot as usize];
             let is_blank = group.membership().is_empty() && group.last_index() == LogIndex(0);
-            if is_blank && *self.parts.groups.replica(slot) == LocalReplica::FIRST {
+            if is_blank
+                && !self.parts.groups.table().is_dynamic(slot)
+                && *self.parts.groups.replica(slot) == LocalReplica::FIRST
+            {
                 // This node is not a member. If it has been added, it will be invited.
-                self.parts
-                    .groups
-                    .set_replica(slot, LocalReplica { number: ReplicaNumber::NONE, ..LocalReplica::FIRST });
+                self.parts.groups.set_replica(slot, LocalReplica::NONE);
                 self.announce(slot);
             }
             self.enable_replica_numbers(slot);
@@ -55,7 +57,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// Makes the group number its replicas, if all nodes support that.
-    pub(super) fn enable_replica_numbers(&mut self, slot: u32) {
+    pub(in crate::core) fn enable_replica_numbers(&mut self, slot: u32) {
         if self.level >= LEVEL_WITH_REPLICAS {
             self.step(slot, |group, env| group.enable_replica_numbers(env));
             self.end_step(slot);
@@ -147,7 +149,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     // -- announcements ------------------------------------------------------------------------------------------------
 
     /// The replica number that may be announced to peers.
-    fn announced_number(&self, slot: u32) -> ReplicaNumber {
+    pub(in crate::core) fn announced_number(&self, slot: u32) -> ReplicaNumber {
         match self.parts.groups[slot].flags.has(SlotFlags::CREATING) {
             true => ReplicaNumber::NONE,
             false => self.parts.groups.replica(slot).number,
@@ -172,20 +174,26 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(super) fn announce(&mut self, slot: u32) {
         self.note_numbers(slot);
         self.recheck_leader(slot);
+        if self.parts.groups.table().is_dynamic(slot) {
+            return self.announce_dynamic(slot);
+        }
         let number = self.announced_number(slot);
         self.parts.peers.announce_replica(slot, number);
     }
 
     pub(super) fn on_replica_news(&mut self, at: usize, news: &ReplicaNews<'_>) {
-        let (ReplicaNews::Lives { slot, .. } | ReplicaNews::Members { slot, .. }) = *news;
-        if !self.parts.peers[at].shares(slot) {
-            self.parts.counters.ignored += 1;
-            return;
-        }
         match *news {
+            ReplicaNews::Group(message) => self.on_group_message(at, message),
+            ReplicaNews::Lives { slot, .. } | ReplicaNews::Members { slot, .. }
+                if !self.parts.peers[at].shares(slot) || self.parts.groups.table().is_dynamic(slot) =>
+            {
+                self.parts.counters.ignored += 1;
+            }
             ReplicaNews::Lives { slot, number, leads } => {
                 self.on_leader_announced(at, slot, leads);
-                self.on_replica(at, slot, number);
+                if self.parts.peers[at].set_number(slot, number) {
+                    self.on_peer_replica_changed(at, slot, number);
+                }
             }
             ReplicaNews::Members { slot, wanted, index, term, membership } => {
                 match Membership::decode(membership) {
@@ -209,10 +217,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// A peer announced its replica. A new replica knows nothing of what its predecessor acknowledged.
-    fn on_replica(&mut self, at: usize, slot: u32, number: ReplicaNumber) {
-        if !self.parts.peers[at].set_number(slot, number) {
-            return;
-        }
+    pub(in crate::core) fn on_peer_replica_changed(&mut self, at: usize, slot: u32, number: ReplicaNumber) {
         let (mine, leads) = (self.parts.groups.replica(slot).number, self.raft[slot as usize].is_leader());
         self.parts.peers[at].announce_leader(slot, mine, leads);
         self.note_numbers(slot);
@@ -238,7 +243,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// Sends a peer the newest committed configuration. If `wanted` is a number, the peer is invited to create that replica.
-    fn send_members(&mut self, at: usize, slot: u32, wanted: ReplicaNumber) {
+    pub(in crate::core) fn send_members(&mut self, at: usize, slot: u32, wanted: ReplicaNumber) {
         let retired_by = self.parts.groups.replica(slot).retired_by.as_deref();
         let known = self.raft[slot as usize].committed_membership();
         let (index, membership) = retired_by.map_or(known, |(index, membership)| (*index, membership));
@@ -258,12 +263,16 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let state = self.raft[slot as usize].hard_state();
         let answers = !self.parts.groups.replica(slot).number.is_some() && !state.lost.state;
         let term = if answers { state.term } else { Term(0) };
+        if self.parts.groups.table().is_dynamic(slot) {
+            let message = GroupMessage::Members { wanted, index, term, membership: membership.clone() };
+            return link.send_group_message(self.parts.groups.id(slot), &message);
+        }
         let membership = &membership.encode();
         link.frame().replica_news(&ReplicaNews::Members { slot: remote, wanted, index, term, membership });
     }
 
     /// Handles a committed configuration that a peer sent.
-    fn on_members_heard(
+    pub(in crate::core) fn on_members_heard(
         &mut self,
         at: usize,
         slot: u32,
@@ -283,6 +292,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.on_removal_reported(slot, committed);
         } else if committed.0 > self.raft[slot as usize].membership_index() {
             for node in committed.1.members().filter(|&node| node != me) {
+                self.share_with(slot, node);
                 self.step(slot, |group, env| group.on_member_heard(env, node));
                 self.end_step(slot);
             }
@@ -311,6 +321,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// one back.
     fn query_removed_nodes(&mut self) {
         for (slot, node) in self.parts.invitations.take_term_queries() {
+            self.share_with(slot, node);
             for at in 0..self.parts.peers.len() {
                 let link = &self.parts.peers[at];
                 if link.node() == node && link.is_up() && !link.number(slot).is_some() {
@@ -375,7 +386,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Creates an empty replica with this number.
     fn create_replica(&mut self, slot: u32, number: ReplicaNumber) {
         let at = slot as usize;
-        if number == ReplicaNumber::FIRST {
+        if number == ReplicaNumber::FIRST && !self.parts.groups.table().is_dynamic(slot) {
             // The configuration predates replica numbers. Whatever this node remembers from an earlier membership stays valid.
             self.parts.groups.set_replica(slot, LocalReplica::FIRST);
             return self.announce(slot);

@@ -5,7 +5,7 @@
 //! A committed configuration removes a replica for good if it does not name it, and it or an earlier configuration issued the replica's number. A
 //! removal that is truncated removes nothing, and neither does a configuration from before the member was added.
 //! The node first writes a **tombstone**: the lowest replica number still allowed here, term and vote, and the configuration. Only when that
-//! is durable are the log and the snapshots deleted. They are named by life (`log/generation.rs`), so a late deletion never hits the next
+//! is durable are the log and the snapshots deleted. They are named by life (`base/generation.rs`), so a late deletion never hits the next
 //! replica. From then on this node neither votes nor acknowledges for the group. A later replica inherits the term and starts empty.
 //!
 //! # Members without numbers
@@ -60,8 +60,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// A peer reported a committed configuration that retires this replica. Only local work in progress can delay that now.
-    pub(super) fn on_removal_reported(&mut self, slot: u32, committed: CommittedMembership) {
-        if self.retirements.report_removal(slot, committed) {
+    pub(in crate::core) fn on_removal_reported(&mut self, slot: u32, committed: CommittedMembership) {
+        // The members of a removed group can still elect a leader until they have retired.
+        let leads_again = committed.1.is_removal() && self.raft[slot as usize].is_leader();
+        if self.retirements.report_removal(slot, committed) || leads_again {
             self.step(slot, |group, env| group.on_removed(env));
             self.end_step(slot);
         }
@@ -207,6 +209,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.groups.queue_leader_change(slot);
         self.enable_replica_numbers(slot);
         self.update_routes(slot);
+        if self.level >= LEVEL_WITH_REPLICAS {
+            self.on_replica_changed(slot);
+        }
         true
     }
 }

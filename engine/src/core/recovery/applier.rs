@@ -1,10 +1,13 @@
 //! Applies recovered entries to the state machine, in large batches.
 
-use logdrive_shard::{GroupId, LogIndex, Moment};
+use std::collections::BTreeMap;
+
+use logdrive_shard::{GroupId, LogIndex, Membership, Moment};
 
 use super::group::TailEntry;
 use crate::api::{ApplyEntry, COSTLY_PER_CALL_MAX, Replies, StateMachine};
 use crate::core::machine::sessions::Sessions;
+use crate::core::machine::split::{Seed, apply_split, moved_to};
 use crate::panics::contained;
 use crate::wire::EntryKind;
 
@@ -26,6 +29,8 @@ pub(super) struct Applier<M> {
     /// Whether panics are caught. After one, nothing more is applied, and `panicked` has its message.
     contains: bool,
     pub(super) panicked: Option<String>,
+    /// The seeds of unfinished splits, by the slot of the parent.
+    pub(super) seeds: BTreeMap<u32, Seed>,
 }
 
 impl<M: StateMachine> Applier<M> {
@@ -41,11 +46,17 @@ impl<M: StateMachine> Applier<M> {
             applied: 0,
             contains,
             panicked: None,
+            seeds: BTreeMap::new(),
         }
     }
 
     pub(super) fn push(&mut self, ids: &[GroupId], slot: u32, index: u64, entry: &TailEntry) {
         if self.panicked.is_some() {
+            return;
+        }
+        if self.machine.supports_splits()
+            && moved_to(&self.machine, slot, entry.kind, &entry.payload).is_some()
+        {
             return;
         }
         let payload = match entry.kind {
@@ -56,7 +67,8 @@ impl<M: StateMachine> Applier<M> {
                     None => return,
                 }
             }
-            EntryKind::Empty | EntryKind::Config => return,
+            EntryKind::Config => return self.apply_config(ids, slot, LogIndex(index), &entry.payload),
+            EntryKind::Empty => return,
         };
         self.bytes.extend_from_slice(payload);
         self.entries.push((slot, index, self.bytes.len()));
@@ -67,8 +79,36 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
+    fn apply_config(&mut self, ids: &[GroupId], slot: u32, index: LogIndex, bytes: &[u8]) {
+        // Any configuration after a split finishes it.
+        self.seeds.remove(&slot);
+        let Some(membership) = Membership::decode(bytes).ok().filter(|known| known.intent().is_some()) else {
+            return;
+        };
+        self.flush(ids);
+        if self.panicked.is_some() || crate::mutant::SPLIT_NOT_REPLAYED.on() {
+            return;
+        }
+        match contained(|| apply_split(&mut self.machine, &self.sessions, slot, index, &membership))
+            .and_then(|split| split)
+        {
+            Ok(seed) => self.seeds.extend(seed.map(|seed| (slot, seed))),
+            Err(message) if self.contains => self.panicked = Some(message),
+            Err(message) => panic!("the state machine failed at entry {index}: {message}"),
+        }
+    }
+
+    /// Starts the slot of a dynamic group.
+    pub(super) fn add_slot(&mut self, slot: u32, group: GroupId) {
+        self.sessions.add_slot(slot);
+        if self.panicked.is_none() {
+            self.machine.add_group(slot, group);
+        }
+    }
+
     /// Drops the state of a group.
     pub(super) fn forget(&mut self, ids: &[GroupId], slot: u32) {
+        self.seeds.remove(&slot);
         self.flush(ids);
         if self.panicked.is_some() {
             return;

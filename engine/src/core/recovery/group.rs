@@ -11,11 +11,12 @@ use logdrive_shard::{
 use logdrive_wal::EntryHeader;
 
 use super::gap::Gap;
+use crate::core::base::generation::Generation;
 use crate::core::base::replica::LocalReplica;
-use crate::core::log::generation::Generation;
 use crate::core::log::record::{RECORD_BYTES, note_commit, note_kind};
 use crate::mutant;
 use crate::wire::EntryKind;
+use crate::wire::groups::GroupOrigin;
 
 /// An entry that is not known to be committed yet.
 pub(crate) struct TailEntry {
@@ -89,6 +90,20 @@ impl RecoveredGroup {
             memberships: founding.into_iter().map(|founding| (LogIndex(0), founding)).collect(),
             generation: Generation::default(),
             log_bytes: 0,
+        }
+    }
+
+    /// A dynamic group of which nothing is known yet.
+    pub(crate) fn dynamic(generation: Generation) -> RecoveredGroup {
+        RecoveredGroup { generation, ..RecoveredGroup::new(0, &[]) }
+    }
+
+    /// Gives the founder of a created group its first configuration. The child of a split gets it with its first snapshot instead, and so
+    /// cannot campaign without its initial state.
+    pub(crate) fn on_origin(&mut self, origin: &GroupOrigin) {
+        let starts_empty = origin.parent.is_none() || mutant::CHILD_STARTS_EMPTY.on();
+        if starts_empty && self.replica == Some(LocalReplica::FIRST) && self.founding().is_none() {
+            self.memberships.insert(0, (LogIndex(0), origin.founding()));
         }
     }
 
@@ -288,7 +303,7 @@ impl RecoveredGroup {
 
     /// Entries `first ..= last` were acknowledged and are unreadable. A follower needs a contiguous log, so it is truncated before
     /// them, and the group learns where it once ended.
-    pub(super) fn damaged(&mut self, first: u64, last: u64) {
+    pub(crate) fn damaged(&mut self, first: u64, last: u64) {
         self.fresh = false;
         let base = self.base_index();
         if self.log.last.0 < base && first <= base {
@@ -445,7 +460,7 @@ impl RecoveredGroup {
     }
 
     /// Takes a state record of the current generation.
-    pub(super) fn on_state(&mut self, state: HardState, creation_id: u32, replica: LocalReplica) {
+    pub(crate) fn on_state(&mut self, state: HardState, creation_id: u32, replica: LocalReplica) {
         (self.fresh, self.has_state) = (false, true);
         (self.state, self.creation_id, self.replica) = (state, creation_id, Some(replica));
         if self.unsure.is_some() && state.lost.log.is_some() {
@@ -465,7 +480,7 @@ impl RecoveredGroup {
     }
 
     /// The newest term and vote may be lost.
-    pub(super) fn doubt_state(&mut self) {
+    pub(crate) fn doubt_state(&mut self) {
         (self.fresh, self.in_doubt) = (false, true);
     }
 

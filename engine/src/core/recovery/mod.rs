@@ -7,6 +7,8 @@ mod gap;
 pub(super) mod group;
 mod replay;
 
+use std::collections::BTreeMap;
+
 use logdrive_shard::{GroupId, LogIndex, Moment};
 use logdrive_wal::{Disk, Wal};
 
@@ -14,15 +16,17 @@ use self::applier::Applier;
 use self::group::RecoveredGroup;
 use self::replay::Replay;
 use super::base::errors::OpenError;
+use super::base::generation::{Generation, stream_of};
 use super::base::options::{CoreOptions, Disks};
 use super::base::slot::SlotState;
 use super::groups::Groups;
+use super::groups::table::SlotTable;
 use super::log::Log;
-use super::log::generation::stream_of;
-use super::log::promise::RecordedPromise;
+use super::log::promise::{self, RecordedPromise};
 use super::log::record::first_creation_id;
 use super::machine::panic_guard::PanicGuard;
 use super::machine::sessions::Sessions;
+use super::machine::split::Seed;
 use super::snapshots::load::load_snapshots;
 use super::snapshots::open_store;
 use crate::api::{CoreSettings, StateMachine};
@@ -42,6 +46,10 @@ pub(super) struct Recovered<D: Disk, M> {
     pub(super) applied: u64,
     /// The state machine panicked, and `machine` is an empty replacement.
     pub(super) has_panicked: bool,
+    /// The seeds of unfinished splits, by the slot of the parent.
+    pub(super) seeds: BTreeMap<u32, Seed>,
+    /// The log may have lost every record of some group.
+    pub(super) has_unknown_losses: bool,
 }
 
 /// Loads the snapshots into `machine` and replays the log on top of them. Lowers the per-group limits in `settings` to fit the log.
@@ -54,60 +62,87 @@ pub(super) fn recover<D: Disk, M: StateMachine>(
     guard: &mut PanicGuard<M>,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Recovered<D, M>, OpenError> {
-    let ids: Vec<GroupId> = options.groups.iter().map(|group| group.id).collect();
-    let mut sorted: Vec<(GroupId, u32)> =
-        ids.iter().enumerate().map(|(slot, &id)| (id, slot as u32)).collect();
-    sorted.sort_unstable();
-    assert!(sorted.windows(2).all(|pair| pair[0].0 != pair[1].0), "a group is named twice");
-    machine.open(&ids);
-    let mut sessions = Sessions::new(ids.len());
+    let table = SlotTable::new(options.groups.iter().map(|group| group.id).collect());
+    machine.open(table.ids());
     let mut store = open_store(disks.snapshots, settings, options.seed)?;
-    let mut groups: Vec<RecoveredGroup> = options
+    let groups = options
         .groups
         .iter()
-        .map(|group| RecoveredGroup::new(first_creation_id(options.cluster, group.id), &group.founders))
-        .collect();
-    let mut loaded = load_snapshots(&mut store, &mut machine, &mut sessions, (&sorted, settings), progress);
-    for (group, loaded) in groups.iter_mut().zip(&mut loaded) {
-        if let Some((life, snapshot)) = loaded.take() {
-            group.on_snapshot(life, snapshot);
-        }
-    }
+        .map(|group| RecoveredGroup::new(first_creation_id(options.cluster, group.id), &group.founders));
     let mut replay = Replay {
-        ids: &ids,
-        sorted: &sorted,
-        groups,
-        applier: Applier::new(machine, sessions, now, guard.catches_panics()),
+        table,
+        groups: groups.collect(),
+        applier: Applier::new(machine, Sessions::new(options.groups.len()), now, guard.catches_panics()),
         promised: RecordedPromise::default(),
         foreign_records: 0,
         unknown: None,
+        unsupported: None,
+        has_unknown_losses: false,
         progress,
     };
+    start_from_snapshots(&mut replay, &mut store, settings);
     let mut wal = Wal::open(disks.log, settings.wal.clone(), now.0, &mut replay)?;
     settings.bound_groups(wal.entry_bytes_max());
     wal.keep_format_of_first_release(true);
     if let Some(unknown) = replay.unknown {
         return Err(unknown.into());
     }
+    if let Some(GroupId(group)) = replay.unsupported {
+        return Err(OpenError::DynamicGroup { group });
+    }
     replay.finish();
-    replay.applier.flush(&ids);
+    replay.applier.flush(replay.table.ids());
     if replay.foreign_records > 0 {
         tracing::warn!(
             records = replay.foreign_records,
             "the log has records of groups that this core does not host"
         );
     }
-    let Replay { groups: replayed, mut applier, promised, .. } = replay;
-    let has_panicked = guard.replace_broken(&mut applier.machine, applier.panicked.take(), &ids);
-
-    let states = ids
-        .iter()
-        .zip(&replayed)
-        .map(|(id, group)| (wal.stream(stream_of(*id, group.generation)), group))
-        .map(|(stream, group)| SlotState::new(stream, group.creation_id, LogIndex(group.applied)));
+    let Replay { table, groups: replayed, mut applier, promised, has_unknown_losses, .. } = replay;
+    for (group, tombstone) in table.tombstones() {
+        store.forget(*group, tombstone.generation.number() - 1);
+    }
+    let has_panicked = guard.replace_broken(&mut applier.machine, applier.panicked.take(), &table);
+    let states = (0..).zip(table.ids()).zip(&replayed).map(|((slot, id), group)| {
+        // A free slot writes nothing, so any stream without entries will do.
+        let stream = if table.is_free(slot) { promise::STREAM } else { stream_of(*id, group.generation) };
+        SlotState::new(wal.stream(stream), group.creation_id, LogIndex(group.applied))
+    });
     let states = states.collect();
-    let groups = Groups::new(now, ids, sorted, states);
+    let groups = Groups::new(now, table, states);
     let log = Log::new(wal, &groups, replayed.iter().map(|group| group.generation).collect(), settings);
-    let Applier { machine, sessions, applied, .. } = applier;
-    Ok(Recovered { groups, log, store, replayed, machine, sessions, promised, applied, has_panicked })
+    let Applier { machine, sessions, applied, seeds, .. } = applier;
+    Ok(Recovered {
+        groups,
+        log,
+        store,
+        replayed,
+        machine,
+        sessions,
+        promised,
+        applied,
+        has_panicked,
+        seeds,
+        has_unknown_losses,
+    })
+}
+
+/// Gives a slot to each dynamic group that has a snapshot, and loads the snapshots of all groups.
+fn start_from_snapshots<D: Disk, M: StateMachine>(
+    replay: &mut Replay<'_, M>,
+    store: &mut SnapshotStore<D>,
+    settings: &CoreSettings,
+) {
+    for header in store.snapshots().filter(|header| header.life >= Generation::FIRST_DYNAMIC.number()) {
+        if replay.table.slot_of(header.group).is_none() {
+            replay.discover(header.group, Generation::FIRST_DYNAMIC);
+        }
+    }
+    let Applier { machine, sessions, .. } = &mut replay.applier;
+    let loaded = load_snapshots(store, machine, sessions, (replay.table.sorted(), settings), replay.progress);
+    for (group, loaded) in replay.groups.iter_mut().zip(loaded) {
+        if let Some((life, snapshot)) = loaded {
+            group.on_snapshot(life, snapshot);
+        }
+    }
 }

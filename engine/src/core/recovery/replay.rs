@@ -1,20 +1,21 @@
 //! Routes the log's records to their groups, and applies the entries that are known to be committed.
 
-use logdrive_shard::GroupId;
+use logdrive_shard::{GroupId, ReplicaNumber};
 use logdrive_wal::{EntryHeader, OpenError, Recovery, StreamId};
 
 use super::applier::Applier;
 use super::group::RecoveredGroup;
 use crate::api::StateMachine;
-use crate::core::groups::find_slot;
-use crate::core::log::generation::generation_of;
+use crate::core::base::generation::{Generation, generation_of};
+use crate::core::base::slot::put;
+use crate::core::groups::table::{SlotTable, Tombstone};
 use crate::core::log::promise::RecordedPromise;
-use crate::core::log::record::{STATE_VERSION, decode_state};
+use crate::core::log::record::{STATE_VERSION, decode_origin, decode_state};
+use crate::ids::GROUP_ID_MAX;
 
 /// Receives the log's records.
 pub(super) struct Replay<'a, M> {
-    pub(super) ids: &'a [GroupId],
-    pub(super) sorted: &'a [(GroupId, u32)],
+    pub(super) table: SlotTable,
     pub(super) groups: Vec<RecoveredGroup>,
     pub(super) applier: Applier<M>,
     /// The promise duration that earlier runs recorded in the log.
@@ -23,6 +24,10 @@ pub(super) struct Replay<'a, M> {
     pub(super) foreign_records: u64,
     /// Set if a record has an unknown format.
     pub(super) unknown: Option<OpenError>,
+    /// A dynamic group that the state machine cannot take.
+    pub(super) unsupported: Option<GroupId>,
+    /// The log may have lost every record of some group.
+    pub(super) has_unknown_losses: bool,
     pub(super) progress: &'a mut dyn FnMut(u64, u64),
 }
 
@@ -33,19 +38,63 @@ impl<M: StateMachine> Replay<'_, M> {
             return None;
         }
         let (group, generation) = generation_of(stream);
-        let Some(slot) = find_slot(self.sorted, group) else {
-            self.foreign_records += 1;
-            return None;
-        };
+        let slot = self.table.slot_of(group).or_else(|| self.discover(group, generation))?;
         let at = slot as usize;
         if generation > self.groups[at].generation {
             if generation.life > self.groups[at].generation.life {
                 // The node had left the group, so its earlier state is void.
-                self.applier.forget(self.ids, slot);
+                self.applier.forget(self.table.ids(), slot);
             }
             self.groups[at].reset_group(generation);
         }
         (generation == self.groups[at].generation).then_some(at)
+    }
+
+    /// Gives a slot to a dynamic group whose stream or snapshot was found, unless a tombstone supersedes that generation.
+    pub(super) fn discover(&mut self, group: GroupId, generation: Generation) -> Option<u32> {
+        if generation < Generation::FIRST_DYNAMIC || !(1..=GROUP_ID_MAX).contains(&group.0) {
+            self.foreign_records += 1;
+            return None;
+        }
+        if self.applier.panicked.is_none() && !self.applier.machine.supports_dynamic_groups() {
+            self.unsupported = Some(group);
+            return None;
+        }
+        let known = self
+            .table
+            .tombstones()
+            .get(&group)
+            .map_or(Generation::FIRST_DYNAMIC, |tombstone| tombstone.generation);
+        if generation < known {
+            return None;
+        }
+        let (slot, tombstone) = self.table.assign(group);
+        put(&mut self.groups, slot, RecoveredGroup::dynamic(known));
+        self.applier.add_slot(slot, group);
+        if let Some(tombstone) = tombstone {
+            self.take_state(slot, &tombstone.state);
+        }
+        Some(slot)
+    }
+
+    /// Passes a state record to its group, and returns the replica that it names. `None` if its format is unknown.
+    fn take_state(&mut self, slot: u32, blob: &[u8]) -> Option<ReplicaNumber> {
+        let (state, creation_id, replica) = decode_state(blob)?;
+        let (group, number) = (&mut self.groups[slot as usize], replica.number);
+        group.on_state(state, creation_id, replica);
+        if let Some((origin, _)) = decode_origin(blob) {
+            group.on_origin(&origin);
+            self.table.set_origin(slot, origin);
+        }
+        Some(number)
+    }
+
+    /// Takes a slot back at once, so that the groups that this node has left do not add up.
+    fn release(&mut self, slot: u32, state: &[u8]) {
+        self.applier.forget(self.table.ids(), slot);
+        let RecoveredGroup { generation, .. } =
+            std::mem::replace(&mut self.groups[slot as usize], RecoveredGroup::new(0, &[]));
+        self.table.release(slot, Tombstone { generation, state: state.into() });
     }
 
     /// Fails recovery because a record has an unknown format.
@@ -57,6 +106,12 @@ impl<M: StateMachine> Replay<'_, M> {
     /// Applies the entries that were held back. The whole log has been read and replaced entries are truncated, so the rest is
     /// certain.
     pub(super) fn finish(&mut self) {
+        let nameless: Vec<_> =
+            self.table.dynamic().filter(|(slot, _)| self.table.origin(*slot).is_none()).collect();
+        for (slot, group) in nameless {
+            tracing::error!(%group, "the disk lost every state record of the group; its other members must restore it");
+            self.release(slot, &[]);
+        }
         for slot in 0..self.groups.len() {
             if self.groups[slot].end_uncertainty() {
                 self.advance(slot);
@@ -68,7 +123,7 @@ impl<M: StateMachine> Replay<'_, M> {
     fn advance(&mut self, slot: usize) {
         let group = &mut self.groups[slot];
         while let Some(entry) = group.pop_committed() {
-            self.applier.push(self.ids, slot as u32, group.applied, &entry);
+            self.applier.push(self.table.ids(), slot as u32, group.applied, &entry);
         }
     }
 }
@@ -76,7 +131,7 @@ impl<M: StateMachine> Replay<'_, M> {
 impl<M: StateMachine> Recovery for Replay<'_, M> {
     fn entry(&mut self, stream: StreamId, header: EntryHeader, payload: &[u8]) {
         if let Some(slot) = self.slot(stream) {
-            if self.groups[slot].entry(self.ids[slot], header, payload).is_err() {
+            if self.groups[slot].entry(self.table.ids()[slot], header, payload).is_err() {
                 return self.refuse(stream, payload);
             }
             self.advance(slot);
@@ -91,20 +146,25 @@ impl<M: StateMachine> Recovery for Replay<'_, M> {
             return;
         }
         let (group, generation) = generation_of(stream);
-        let known = find_slot(self.sorted, group).map(|slot| slot as usize);
+        let known = self.table.slot_of(group).map(|slot| slot as usize);
         if let Some(slot) = known.filter(|&slot| generation < self.groups[slot].generation) {
             // A snapshot of a later life was loaded. Term and vote carry over from life to life.
             if let Some((state, creation_id, _)) = decode_state(state) {
                 self.groups[slot].inherit_state(state, creation_id);
             }
+            if let Some((origin, _)) = decode_origin(state) {
+                self.table.set_origin(slot as u32, origin);
+            }
             return;
         }
         let Some(slot) = self.slot(stream) else { return };
-        let Some((state, creation_id, replica)) = decode_state(state) else {
-            return self.refuse(stream, state);
-        };
-        self.groups[slot].on_state(state, creation_id, replica);
-        self.advance(slot);
+        match self.take_state(slot as u32, state) {
+            None => self.refuse(stream, state),
+            Some(ReplicaNumber::NONE) if self.table.is_dynamic(slot as u32) => {
+                self.release(slot as u32, state)
+            }
+            Some(_) => self.advance(slot),
+        }
     }
 
     fn compacted(&mut self, stream: StreamId, index: u64) {
@@ -113,7 +173,7 @@ impl<M: StateMachine> Recovery for Replay<'_, M> {
             self.groups[slot].committed_if_cut(index);
             self.advance(slot);
             self.groups[slot].compacted(index);
-            if self.groups[slot].close_gap(self.ids[slot]).is_err() {
+            if self.groups[slot].close_gap(self.table.ids()[slot]).is_err() {
                 return self.refuse(stream, &[]);
             }
             self.advance(slot);
@@ -128,7 +188,7 @@ impl<M: StateMachine> Recovery for Replay<'_, M> {
 
     fn repaired(&mut self, stream: StreamId, header: EntryHeader, payload: &[u8]) {
         if let Some(slot) = self.slot(stream) {
-            if self.groups[slot].repaired(self.ids[slot], header, payload).is_err() {
+            if self.groups[slot].repaired(self.table.ids()[slot], header, payload).is_err() {
                 return self.refuse(stream, payload);
             }
             self.advance(slot);
@@ -149,6 +209,7 @@ impl<M: StateMachine> Recovery for Replay<'_, M> {
     }
 
     fn streams_unknown(&mut self) {
+        self.has_unknown_losses = true;
         for group in self.groups.iter_mut().filter(|group| group.fresh) {
             group.damaged(1, u64::MAX);
             group.doubt_state();

@@ -73,11 +73,11 @@ impl StateMachine for Journal {
 /// Feeds records to a replay of two groups and returns what became of them.
 fn replay(feed: impl FnOnce(&mut Replay<'_, Journal>)) -> (Vec<RecoveredGroup>, Applied, u64) {
     let ids = [GroupId(5), GroupId(9)];
-    let sorted = [(GroupId(5), 0), (GroupId(9), 1)];
     let applier = Applier::new(Journal::default(), Sessions::new(ids.len()), Moment(0), false);
     let mut replay = Replay {
-        ids: &ids,
-        sorted: &sorted,
+        table: crate::core::groups::table::SlotTable::new(ids.to_vec()),
+        unsupported: None,
+        has_unknown_losses: false,
         groups: ids.iter().map(|_| RecoveredGroup::new(1, &[NodeId(1)])).collect(),
         applier,
         promised: crate::core::log::promise::RecordedPromise::default(),
@@ -400,7 +400,7 @@ fn what_is_cut_off_and_can_be_read_was_committed_whatever_the_log_knew_then() {
 #[test]
 fn a_log_that_begins_anew_goes_on_from_the_term_of_what_was_applied_and_not_from_that_of_what_was_cut_off() {
     let second =
-        crate::core::log::generation::stream_of(GroupId(5), Generation::default().next_log().unwrap());
+        crate::core::base::generation::stream_of(GroupId(5), Generation::default().next_log().unwrap());
     let (mut groups, applied, _) = replay(|replay| {
         // Entry 1 is applied. The log was compacted for a snapshot of a later term, which is missing.
         entry(replay, 5, 1, 1, 0);
@@ -493,7 +493,7 @@ fn what_was_committed_is_never_another_entry() {
 #[test]
 fn another_log_of_the_same_life_keeps_the_snapshot_and_voids_the_log_before_it() {
     let second =
-        crate::core::log::generation::stream_of(GroupId(5), Generation::default().next_log().unwrap());
+        crate::core::base::generation::stream_of(GroupId(5), Generation::default().next_log().unwrap());
     let (mut groups, applied, _) = replay(|replay| {
         replay.groups[0].on_snapshot(0, snapshot_of(4, 5));
         for index in 1..=9 {

@@ -38,7 +38,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             || self.parts.log.refuses_proposals_of(self.parts.settings.payload_bytes_max.min(LARGE_BYTES));
         CoreStatus {
             core: self.id.0,
-            groups: self.raft.len() as u32,
+            groups: self.parts.groups.sorted().len() as u32,
             applied: counters.applied,
             proposals: counters.proposals,
             reads: counters.reads,
@@ -177,7 +177,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// All groups of the core, by slot, added to `list`.
     pub fn group_list(&self, list: &mut Vec<GroupSummary>) {
         let heard = self.heard_nodes();
-        list.extend((0..self.raft.len()).map(|at| self.group_summary(at, &heard)));
+        let slots = (0..self.raft.len()).filter(|&at| !self.parts.groups.is_vacant(at as u32));
+        list.extend(slots.map(|at| self.group_summary(at, &heard)));
     }
 
     pub(super) fn group_summary(&self, at: usize, heard: &[NodeId]) -> GroupSummary {

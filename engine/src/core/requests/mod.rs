@@ -87,6 +87,16 @@ impl Requests {
         }
     }
 
+    /// Starts the slot of a dynamic group.
+    pub(crate) fn add_slot(&mut self, slot: u32) {
+        self.reads.add_slot(slot);
+    }
+
+    /// Ends the membership changes that a stopped group never applied.
+    pub(crate) fn release_slot(&mut self, slot: u32) {
+        self.fail_changes(slot, LogIndex(0));
+    }
+
     /// The ports, to add or remove one and to collect answers.
     #[inline]
     pub(crate) fn ports(&mut self) -> &mut Ports {

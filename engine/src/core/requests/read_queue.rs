@@ -2,6 +2,7 @@
 
 use logdrive_shard::{LogIndex, Moment};
 
+use crate::core::base::slot::put;
 use crate::core::base::window::NIL;
 use crate::ids::PortId;
 
@@ -31,6 +32,8 @@ struct ReadQueue {
     confirmed_index: u64,
 }
 
+const EMPTY: ReadQueue = ReadQueue { head: NIL, tail: NIL, count: 0, confirmed_round: 0, confirmed_index: 0 };
+
 /// All reads of a core that wait, one queue per group in one slab.
 #[derive(Debug)]
 pub(super) struct ReadQueues {
@@ -41,8 +44,11 @@ pub(super) struct ReadQueues {
 
 impl ReadQueues {
     pub(super) fn new(slots: usize) -> ReadQueues {
-        let empty = ReadQueue { head: NIL, tail: NIL, count: 0, confirmed_round: 0, confirmed_index: 0 };
-        ReadQueues { queues: vec![empty; slots], slab: Vec::new(), free: Vec::new() }
+        ReadQueues { queues: vec![EMPTY; slots], slab: Vec::new(), free: Vec::new() }
+    }
+
+    pub(super) fn add_slot(&mut self, slot: u32) {
+        put(&mut self.queues, slot, EMPTY);
     }
 
     /// Reads that wait for a group.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use logdrive_shard::{LogIndex, Moment, NodeId, SessionTable, Term};
 
-use crate::core::log::generation::Generation;
+use crate::core::base::generation::Generation;
 use crate::snapshot::{ReadId, Share, SnapshotHeader, SnapshotId, WriteId};
 
 /// A snapshot that is being written.
@@ -40,6 +40,8 @@ pub(super) struct Origin {
     pub(super) generation: Generation,
     pub(super) from: NodeId,
     pub(super) leader_term: Term,
+    /// No node sent it: it comes from a split on this core.
+    pub(super) is_seed: bool,
 }
 
 /// A file that is being received.

@@ -97,7 +97,7 @@ fn load_fitting<D: Disk, M: StateMachine>(
         loads: Vec::new(),
         queue: queue.into(),
         bad: Vec::new(),
-        loaded: sorted.iter().map(|_| None).collect(),
+        loaded: vec![None; sorted.iter().map(|(_, slot)| *slot as usize + 1).max().unwrap_or(0)],
         bytes: 0,
     };
     let newest = loader.queue.iter().filter_map(|of| loader.choose(*of));

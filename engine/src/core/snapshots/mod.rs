@@ -22,6 +22,7 @@ use self::jobs::{Incoming, Install, InstallRefusal, Slices, Writing};
 use self::schedule::{FailureBackoff, OVERLAPPING_MAX, check_shift};
 use self::status::SnapshotCounters;
 use self::transfers::Transfers;
+use super::base::slot::put;
 use crate::api::{CoreSettings, StateMachine};
 use crate::ids::PortId;
 use crate::snapshot::{SnapshotFileSettings, SnapshotOpenError, SnapshotStore, StoreEvent};
@@ -166,6 +167,25 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
             check_shift: check_shift(settings.snapshots.every_entries),
             counters: SnapshotCounters::default(),
         }
+    }
+
+    /// Starts the slot of a dynamic group.
+    pub(super) fn add_slot(&mut self, slot: u32) {
+        put(&mut self.groups, slot, GroupSnapshots::default());
+        self.transfers.refused.retain(|(of, _), _| *of != slot);
+        self.transfers.retentions.retain(|retention| retention.slot != slot);
+    }
+
+    /// Whether any work in progress refers to a slot.
+    pub(super) fn uses_slot(&self, slot: u32) -> bool {
+        let (state, transfers) = (&self.groups[slot as usize], &self.transfers);
+        state.is_busy
+            || state.is_due
+            || state.is_uncompacted
+            || self.incoming.iter().any(|incoming| incoming.origin.slot == slot)
+            || transfers.outgoing.iter().any(|outgoing| outgoing.slot == slot)
+            || transfers.queue.range((slot, NodeId(0))..=(slot, NodeId(u32::MAX))).next().is_some()
+            || transfers.receiving.iter().any(|receiving| receiving.slot == slot)
     }
 
     /// Whether the group's last snapshot failed.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use logdrive_shard::{LogIndex, Moment, NodeId, SnapshotWanted, Term};
 
 use super::status::{TransferCounters, TransferStatus, TransferStep};
-use crate::core::log::generation::Generation;
+use crate::core::base::generation::Generation;
 use crate::snapshot::pace::Pace;
 use crate::snapshot::{ReadId, SnapshotHeader, WriteId};
 use crate::wire::{SnapshotAnswer, SnapshotRelay};

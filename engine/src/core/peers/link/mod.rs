@@ -2,9 +2,11 @@
 //!
 //! `liveness` has the pulses, and `replicas` what is known about the peer's replicas.
 
+mod groups;
 pub(crate) mod liveness;
 mod replicas;
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use logdrive_shard::{Moment, NodeId, ReplicaNumber};
@@ -76,6 +78,10 @@ pub(crate) struct Link {
     announced_leader: SlotSet,
     /// Slots whose members were sent to the peer since the last pulse.
     informed: SlotSet,
+    /// The number of configured groups. Later slots belong to dynamic groups.
+    configured: u32,
+    /// Messages about dynamic groups that wait for room in a frame.
+    group_backlog: VecDeque<Vec<u8>>,
     /// The time in the peer's last pulse, kept until the turn has read the clock; 0 if none.
     reported_time: u64,
     /// Both ends hear each other, and the peer is healthy.
@@ -150,6 +156,8 @@ impl Link {
             leads: SlotSet::new(slots),
             announced_leader: SlotSet::new(slots),
             informed: SlotSet::new(slots),
+            configured: slots as u32,
+            group_backlog: VecDeque::new(),
             reported_time: 0,
             contact: false,
             peer_durable_end: 0,
@@ -214,6 +222,7 @@ impl Link {
         self.leads.clear();
         self.announced_leader.clear();
         self.informed.clear();
+        self.group_backlog.clear();
         self.waiting.clear();
         self.is_waiting.clear();
         self.waits_for_frame = false;
@@ -303,6 +312,7 @@ impl Link {
         if self.shared.insert(slot) {
             self.slots.push(slot);
         }
+        self.remotes.resize(self.remotes.len().max(slot as usize + 1), 0);
         self.remotes[slot as usize] = remote;
     }
 
@@ -314,7 +324,7 @@ impl Link {
     /// Whether a message without payload still has room.
     pub(crate) fn has_room(&self) -> bool {
         // Leave room to announce the replicas of all groups at once.
-        let news = self.slots.len() * REPLICA_NEWS_BYTES;
+        let news = self.slots.len().min(self.configured as usize) * REPLICA_NEWS_BYTES;
         self.up && self.builder.bytes() + news < FRAME_BYTES_MAX - FRAME_RESERVE_BYTES
     }
 
@@ -383,6 +393,9 @@ impl Link {
         let builder = if self.builder.is_empty() { &mut self.bulk } else { &mut self.builder };
         self.sent_bytes += builder.bytes() as u64;
         builder.finish(self.boot, self.version, out);
+        if !self.group_backlog.is_empty() {
+            self.drain_group_backlog();
+        }
     }
 }
 

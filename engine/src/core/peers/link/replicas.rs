@@ -18,9 +18,7 @@ impl Link {
         if self.number(slot) == number {
             return false;
         }
-        if self.numbers.is_empty() {
-            self.numbers = vec![ReplicaNumber::FIRST; self.remotes.len()];
-        }
+        self.numbers.resize(self.remotes.len(), ReplicaNumber::FIRST);
         self.numbers[slot as usize] = number;
         true
     }
@@ -65,7 +63,11 @@ impl Link {
     /// Tells a peer without a replica whether this node leads the group, if that has changed.
     pub(crate) fn announce_leader(&mut self, slot: u32, number: ReplicaNumber, leads: bool) {
         let leads = leads && !self.number(slot).is_some();
-        if self.up && self.announces_leaders() && self.announced_leader.has(slot) != leads {
+        if self.up
+            && slot < self.configured
+            && self.announces_leaders()
+            && self.announced_leader.has(slot) != leads
+        {
             self.announced_leader.set(slot, leads);
             self.announce_replica(slot, number);
         }

@@ -73,7 +73,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return Ok(Offered::NoRoom);
         }
         let generation = self.parts.log.generation(slot.0);
-        let origin = Origin { slot: slot.0, generation, from, leader_term };
+        let origin = Origin { slot: slot.0, generation, from, leader_term, is_seed: false };
         self.snapshots.more = true;
         let write = match self.snapshots.store.begin_receive(header, generation.number()) {
             Ok(write) => write,
@@ -114,7 +114,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.begin_install(origin, snapshot);
     }
 
-    fn begin_install(&mut self, origin: Origin, snapshot: SnapshotId) {
+    pub(super) fn begin_install(&mut self, origin: Origin, snapshot: SnapshotId) {
         let at = origin.slot as usize;
         let same = |install: &Install<M::Loading>| install.header.id == snapshot;
         if let Some(install) = self.snapshots.installs.iter_mut().find(|install| same(install)) {
@@ -122,7 +122,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return;
         }
         let Some(header) = self.snapshots.store.header(snapshot).cloned() else { return };
-        let is_needed = self.is_useful(origin.slot, origin.leader_term, header.index);
+        let is_needed = origin.is_seed || self.is_useful(origin.slot, origin.leader_term, header.index);
         if self.parts.log.generation(origin.slot).life != origin.generation.life || !is_needed {
             self.snapshots.store.remove(snapshot);
             return;
@@ -192,7 +192,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// The state is built: the group decides, and everything is moved in this turn.
     fn finish_install(&mut self, at: usize) {
-        let Origin { slot, generation, from, leader_term } = self.snapshots.installs[at].origin;
+        let Origin { slot, generation, from, leader_term, is_seed } = self.snapshots.installs[at].origin;
         let of = slot as usize;
         let has_room =
             self.parts.log.has_room_to_install(slot) && self.parts.log.generation(slot).next_log().is_some();
@@ -224,12 +224,20 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.snapshots.store.remove(header.id);
             return self.resume_postponed_snapshot(slot);
         }
-        let installs = self.would_install(slot, from, leader_term, &meta);
+        let last = self.raft[of].last_index();
+        if is_seed && last > LogIndex(0) {
+            self.snapshots.store.remove(header.id);
+            return;
+        }
+        let installs = is_seed || self.would_install(slot, from, leader_term, &meta);
         if installs && let Err(error) = self.machine.finish_load(slot, loading) {
             return self.refuse_install((slot, from, leader_term), header.id, &error.to_string());
         }
-        let last = self.raft[of].last_index();
-        let decision = self.step(slot, |group, env| group.on_snapshot(env, from, leader_term, &meta));
+
+        let decision = self.step(slot, |group, env| match is_seed {
+            true => group.seed(env, &meta),
+            false => group.on_snapshot(env, from, leader_term, &meta),
+        });
         assert_eq!(decision.installs(), installs, "slot {slot}: the group decides as its copy did");
         if installs {
             self.move_log(slot, meta.index, last, decision);
@@ -292,6 +300,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         tracing::info!(group = %self.parts.groups.id(slot), index = %meta.index, "installed a snapshot from another node");
         self.snapshots.counters.installed += 1;
         self.snapshots.store.accept(header.id);
+        self.on_members_applied(slot, meta.membership_index, &meta.membership);
         let state = &mut self.snapshots.groups[at];
         (state.index, state.file_bytes, state.at) = (meta.index, header.file_bytes(), Some(self.parts.now));
         (state.membership_index, state.membership) = (meta.membership_index, meta.membership);

@@ -49,6 +49,15 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(in crate::core) fn note_membership(&mut self, slot: u32, index: LogIndex, bytes: &[u8]) {
         // It was decoded once before, when it was appended.
         if let Ok(membership) = Membership::decode(bytes) {
+            let state = &self.snapshots.groups[slot as usize];
+            if state.membership.intent().is_some() {
+                self.on_intent_replaced(
+                    slot,
+                    (state.membership_index, &state.membership.clone()),
+                    &membership,
+                );
+            }
+            self.on_members_applied(slot, index, &membership);
             let state = &mut self.snapshots.groups[slot as usize];
             let before = std::mem::replace(&mut state.membership, membership);
             let is_founding = state.membership_index == LogIndex(0) && !before.is_empty();
@@ -184,6 +193,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     fn on_store_event(&mut self, event: StoreEvent) {
         match event {
             StoreEvent::Durable { write, snapshot } => match self.snapshots.writing(write) {
+                Some(at) if self.is_seed(&self.snapshots.writings[at]) => self.on_seed_written(at, snapshot),
                 Some(at) => self.on_written(at),
                 None => self.on_received(write, snapshot),
             },

@@ -7,6 +7,7 @@
 //! | `slices` | dividing the work on a file into slices |
 //! | `writing` | from the frozen state to the durable file; log compaction |
 //! | `install` | replacing a group's log and state with a received file |
+//! | `seed` | the first snapshot of a split's child |
 //! | `transfer` | the transfer protocol, and what both ends share |
 //! | `send`, `send_queue` | the leader's end, and the members that wait for their turn |
 //! | `retention` | keeping the log that a receiver needs after its snapshot |
@@ -20,6 +21,7 @@ mod receive;
 mod relay;
 mod repair_and_refusal;
 mod retention;
+mod seed;
 mod send;
 mod send_queue;
 mod slices;

@@ -44,6 +44,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 return self.answer_stray(link, slot, offer, SnapshotVerdict::NoRoom);
             }
         };
+        if self.is_seeding(slot) {
+            return self.answer_stray(link, slot, offer, SnapshotVerdict::Busy);
+        }
         let group = &self.raft[slot as usize];
         let leader = if offer.is_on_behalf() { group.leader() } else { from };
         if offer.is_on_behalf() && (group.term() != offer.term || !leader.is_some() || leader == from) {

@@ -1,6 +1,6 @@
 //! Writing a frozen state to a durable file, and compacting the log afterwards.
 
-use logdrive_shard::LogIndex;
+use logdrive_shard::{Intent, LogIndex};
 use logdrive_wal::Disk;
 
 use super::triggers::COMPACTION_RETRY;
@@ -23,7 +23,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let at = slot as usize;
         let applied = self.parts.groups[slot].applied;
         let state = &self.snapshots.groups[at];
-        if state.is_busy || self.guard.is_behind(slot) {
+        // The log before a split may be the only copy of the child's state.
+        let is_splitting = matches!(state.membership.intent(), Some(Intent::Split { .. }))
+            && !crate::mutant::SNAPSHOT_DURING_SPLIT.on();
+        if state.is_busy || is_splitting || self.guard.is_behind(slot) {
             return;
         }
         let term = self.raft[at].term_at(applied);
@@ -198,7 +201,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// Schedules a failed snapshot to be retried. Consensus is not affected.
-    fn on_snapshot_failed(&mut self, slot: u32, why: &str) {
+    pub(super) fn on_snapshot_failed(&mut self, slot: u32, why: &str) {
         tracing::error!(
             group = %self.parts.groups.id(slot),
             why,

@@ -18,6 +18,10 @@ pub(crate) struct Generation {
 }
 
 impl Generation {
+    /// The first generation of a dynamic group. Its high life tells recovery that a stream or snapshot belongs to such a group, even
+    /// before the group's state record is read.
+    pub(crate) const FIRST_DYNAMIC: Generation = Generation { life: 1 << 15, log: 0 };
+
     /// The first generation of the next life; `None` on overflow.
     pub(crate) fn next(self) -> Option<Generation> {
         Some(Generation { life: self.life.checked_add(1)?, log: 0 })

@@ -1,0 +1,82 @@
+//! Requests, events and counters that concern whole groups.
+
+use logdrive_shard::{GroupId, LogIndex, Membership, NodeId};
+
+/// An operation on a whole group. Each can be repeated safely after any error.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum GroupOperation {
+    /// See [`Engine::create_group`](crate::runtime::Engine::create_group).
+    Create {
+        /// The first voters.
+        voters: Vec<NodeId>,
+    },
+    /// See [`Engine::remove_group`](crate::runtime::Engine::remove_group).
+    Remove,
+    /// See [`Engine::move_group`](crate::runtime::Engine::move_group).
+    Move {
+        /// The future voters.
+        voters: Vec<NodeId>,
+    },
+    /// See [`Engine::split_group`](crate::runtime::Engine::split_group).
+    Split {
+        /// The new group.
+        child: GroupId,
+        /// For [`StateMachine::split`](super::StateMachine::split).
+        argument: Vec<u8>,
+    },
+}
+
+/// A change that this node has seen. The events of one group arrive in order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum GroupEvent {
+    /// This node now has a replica of the group. It may still be empty.
+    Added {
+        /// The group.
+        group: GroupId,
+    },
+    /// This node has discarded its replica.
+    Dropped {
+        /// The group.
+        group: GroupId,
+        /// The whole group was removed, rather than just this member.
+        is_removed: bool,
+    },
+    /// The known leader changed.
+    Leader {
+        /// The group.
+        group: GroupId,
+        /// `NONE` if unknown.
+        leader: NodeId,
+    },
+    /// A committed configuration was applied. A replica that catches up reports old ones too, and may skip some.
+    Members {
+        /// The group.
+        group: GroupId,
+        /// The index of the configuration.
+        index: LogIndex,
+        /// Its [intent](Membership::intent) shows the phase of a move or a split.
+        membership: Membership,
+    },
+    /// The consumer was too slow, and events were dropped here. Read the current state again.
+    Lagged,
+}
+
+/// A group's load on this node. The totals start at an arbitrary point, so compare two readings.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupCounters {
+    /// Entries applied, including the few that the engine itself appends.
+    pub writes: u64,
+    /// Their payload bytes.
+    pub write_bytes: u64,
+    /// Reads received.
+    pub reads: u64,
+    /// The current [size of the state](super::StateMachine::state_bytes).
+    pub state_bytes: u64,
+    /// Committed entries that this node has yet to apply.
+    pub apply_lag: u64,
+    /// On the leader, the committed entries that its slowest member has not confirmed.
+    pub replication_lag: u64,
+}

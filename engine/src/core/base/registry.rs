@@ -1,0 +1,76 @@
+//! Which core of a node has each dynamic group.
+
+use std::collections::BTreeMap;
+use std::sync::{PoisonError, RwLock};
+
+use logdrive_shard::{GroupId, NodeId};
+
+use crate::ids::{CoreId, GROUP_ID_MAX};
+
+/// The dynamic groups of a node, shared by its cores. It is rebuilt from their logs at each start.
+///
+/// A group's origin determines its core, so no two cores can create the same replica. The registry routes requests, and keeps two
+/// cores from using one id for different groups.
+#[derive(Debug)]
+pub struct GroupRegistry {
+    cores: u16,
+    configured: u64,
+    groups: RwLock<BTreeMap<GroupId, Registration>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Registration {
+    pub(crate) core: CoreId,
+    /// The core has a replica, and not just a tombstone.
+    pub(crate) is_hosted: bool,
+    pub(crate) leader: NodeId,
+}
+
+impl GroupRegistry {
+    /// An empty registry for a node with `cores` cores, whose configured groups have ids up to `configured`.
+    pub fn new(cores: u16, configured: u64) -> GroupRegistry {
+        GroupRegistry { cores: cores.max(1), configured, groups: RwLock::default() }
+    }
+
+    /// The core that handles the operations on a dynamic group, whether or not the group exists yet.
+    pub fn core_of(&self, group: GroupId) -> CoreId {
+        self.get(group).map_or(self.home(group), |known| known.core)
+    }
+
+    /// The core of a created group and of all that is split from it. Stored data depends on this rule.
+    pub(crate) fn home(&self, root: GroupId) -> CoreId {
+        // Preferred leaders rotate with the id, so a plain remainder could put all of a node's leaders on one core.
+        CoreId(((root.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) % u64::from(self.cores)) as u16)
+    }
+
+    pub(crate) fn first_dynamic(&self) -> GroupId {
+        GroupId(self.configured.saturating_add(1))
+    }
+
+    pub(crate) fn is_dynamic(&self, group: GroupId) -> bool {
+        self.configured < group.0 && group.0 <= GROUP_ID_MAX
+    }
+
+    pub(crate) fn get(&self, group: GroupId) -> Option<Registration> {
+        self.groups.read().unwrap_or_else(PoisonError::into_inner).get(&group).copied()
+    }
+
+    /// Gives an id to `core` for good. Returns false if another core has it.
+    pub(crate) fn claim(&self, group: GroupId, core: CoreId) -> bool {
+        let mut groups = self.groups.write().unwrap_or_else(PoisonError::into_inner);
+        groups.entry(group).or_insert(Registration { core, is_hosted: false, leader: NodeId::NONE }).core
+            == core
+    }
+
+    pub(crate) fn update(&self, group: GroupId, change: impl FnOnce(&mut Registration)) {
+        if let Some(known) = self.groups.write().unwrap_or_else(PoisonError::into_inner).get_mut(&group) {
+            change(known);
+        }
+    }
+
+    /// The groups with a replica on this node, ascending.
+    pub fn hosted(&self) -> Vec<GroupId> {
+        let groups = self.groups.read().unwrap_or_else(PoisonError::into_inner);
+        groups.iter().filter(|(_, known)| known.is_hosted).map(|(group, _)| *group).collect()
+    }
+}

@@ -1,0 +1,221 @@
+//! Carrying out the intent in a group's configuration. Whichever node leads takes the next step.
+//!
+//! A **move** has added its new nodes as learners. Once they have caught up, one membership change makes them the voters.
+//!
+//! A **removal** retires every replica once it is committed, so it spreads like the removal of a member.
+//!
+//! A **split** takes three entries:
+//!
+//! 1. `Reserve`: the voters bind the child's id. If it turns out to be taken, the split is called off, and no data has moved.
+//! 2. `Split`: each replica cuts its state, and writes the child's part, the *seed*, as the child's first snapshot. Until then the
+//!    child's replica is empty: it votes, but cannot campaign. One that is no longer empty, or is gone, ignores the seed.
+//! 3. No intent: the child has committed an entry, so a majority holds its state. Until this entry, the parent takes no snapshot and
+//!    keeps its members. So a majority can always derive the seed again from the parent's log.
+
+use logdrive_shard::{
+    GroupId, INTENT_BYTES_MAX, Intent, LogIndex, MEMBERSHIP_BYTES_MAX, MemberStep, Membership,
+    MembershipChange, NodeId, ReplicaNumber,
+};
+use logdrive_wal::Disk;
+
+use crate::api::{Error, GroupEvent, StateMachine};
+use crate::core::base::slot::SlotFlags;
+use crate::core::machine::panic_guard::Panicked;
+use crate::core::machine::split::{Seed, apply_split};
+use crate::core::procedures::membership_change::refused_change;
+use crate::core::state::Core;
+use crate::mutant;
+use crate::panics::contained;
+use crate::wire::groups::{GroupOrigin, Parent, Stage};
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// Starts to watch a group if its configuration has an intent.
+    pub(in crate::core) fn note_intent(&mut self, slot: u32) {
+        if self.raft[slot as usize].membership().intent().is_some() {
+            self.dynamic.intents.insert(slot);
+            self.poll_dynamic_now();
+        }
+    }
+
+    /// Appends a configuration that sets or clears the intent, and returns its index.
+    pub(super) fn declare(&mut self, slot: u32, intent: Option<Intent>) -> Result<LogIndex, Error> {
+        self.admit_intent(slot)?;
+        let appended = self.step(slot, |group, env| group.declare(env, intent));
+        self.end_step(slot);
+        self.parts.groups.queue_flush(slot);
+        appended.map(|appended| appended.first).map_err(refused_change)
+    }
+
+    /// These entries may use the headroom and exceed the group's limit, because they lead to space being freed.
+    fn admit_intent(&self, slot: u32) -> Result<(), Error> {
+        if self.parts.groups[slot].flags.has(SlotFlags::UNWRITTEN) {
+            return Err(self.parts.log.out_of_space());
+        }
+        self.parts.log.admit_into_headroom((MEMBERSHIP_BYTES_MAX + INTENT_BYTES_MAX) as u64)
+    }
+
+    pub(super) fn poll_intents(&mut self) {
+        self.dynamic.intents.retain(|&slot| self.raft[slot as usize].membership().intent().is_some());
+        for slot in self.dynamic.intents.clone() {
+            let raft = &self.raft[slot as usize];
+            if raft.membership_index() > raft.commit() || !(raft.is_leader() || raft.is_being_removed()) {
+                continue;
+            }
+            let (index, membership) = (raft.membership_index(), raft.membership().clone());
+            let advanced = match membership.intent() {
+                Some(Intent::Move { voters }) => self.advance_move(slot, membership.voters(), voters),
+                Some(Intent::Remove) => {
+                    self.on_removal_reported(slot, (index, membership));
+                    Ok(())
+                }
+                _ => self.advance_split(slot, index, &membership),
+            };
+            if let Err(error) = advanced {
+                tracing::trace!(group = %self.parts.groups.id(slot), %error, "the next step has to wait");
+            }
+        }
+    }
+
+    /// Replaces the voters. The group refuses until the new ones have caught up.
+    fn advance_move(&mut self, slot: u32, from: &[NodeId], to: &[NodeId]) -> Result<(), Error> {
+        self.admit_intent(slot)?;
+        let promoted = to.iter().filter(|node| !from.contains(node)).map(|node| MemberStep::Promote(*node));
+        let removed = from.iter().filter(|node| !to.contains(node)).map(|node| MemberStep::Remove(*node));
+        let change = MembershipChange::of(&promoted.chain(removed).collect::<Vec<_>>());
+        let appended = self.step(slot, |group, env| group.change_membership(env, &change));
+        self.end_step(slot);
+        appended.map_err(refused_change)?;
+        self.parts.groups.queue_flush(slot);
+        Ok(())
+    }
+
+    fn advance_split(&mut self, slot: u32, index: LogIndex, membership: &Membership) -> Result<(), Error> {
+        let Some((child, origin)) = self.child_of(slot, index, membership) else { return Ok(()) };
+        let is_ours = |other: &GroupOrigin| *other == origin;
+        let findings = self.inquire(child, &origin.founders, Some(&origin));
+        let next = if let Some(Intent::Reserve { argument, .. }) = membership.intent() {
+            let is_possible =
+                findings.check(child, is_ours).is_ok() && 2 * findings.unable.len() < origin.founders.len();
+            let is_reserved = is_possible && 2 * findings.used.len() > origin.founders.len();
+            if is_reserved || mutant::SPLIT_UNRESERVED.on() {
+                Some(Intent::Split { child, argument: argument.clone(), reserved_at: index })
+            } else if is_possible {
+                return Ok(());
+            } else {
+                None
+            }
+        } else if findings.stage(is_ours) >= Some(Stage::Established) || mutant::SPLIT_ENDS_EARLY.on() {
+            None
+        } else {
+            return Ok(());
+        };
+        self.declare(slot, next).map(drop)
+    }
+
+    /// The id and origin of the child, if the configuration at `index` belongs to a split.
+    fn child_of(
+        &self,
+        slot: u32,
+        index: LogIndex,
+        membership: &Membership,
+    ) -> Option<(GroupId, GroupOrigin)> {
+        let intent = membership.intent()?;
+        let (child, argument) = intent.split()?;
+        let index = if let Intent::Split { reserved_at, .. } = intent { *reserved_at } else { index };
+        let group = self.parts.groups.id(slot);
+        let root = self.parts.groups.table().origin(slot).map_or(group, |origin| origin.root(group));
+        let parent = Some(Parent { group, root, index, argument_crc: crc32c::crc32c(argument) });
+        Some((child, GroupOrigin { founders: membership.voters().to_vec(), parent }))
+    }
+
+    /// The applied configuration is about to change from `before` to the one in the next configuration entry.
+    pub(in crate::core) fn on_intent_replaced(
+        &mut self,
+        slot: u32,
+        (index, before): (LogIndex, &Membership),
+        next: &Membership,
+    ) {
+        match (before.intent(), next.intent()) {
+            (Some(Intent::Reserve { .. }), None) => {
+                if let Some((child, origin)) = self.child_of(slot, index, before) {
+                    self.discard_unborn(child, &origin);
+                }
+            }
+            (Some(Intent::Split { .. }), _) => self.resume_postponed_snapshot(slot),
+            _ => {}
+        }
+    }
+
+    /// A configuration was applied, from the log or from a snapshot.
+    pub(in crate::core) fn on_members_applied(
+        &mut self,
+        slot: u32,
+        index: LogIndex,
+        membership: &Membership,
+    ) {
+        let group = self.parts.groups.id(slot);
+        self.dynamic.emit(|| GroupEvent::Members { group, index, membership: membership.clone() });
+        if self.parts.groups.table().is_dynamic(slot) {
+            self.inform_retired(slot);
+        }
+        if membership.is_removal() && !mutant::REMOVED_SERVES.on() {
+            // A follower may have accepted them before it received the removal.
+            self.parts.requests.fail_all_reads(&mut self.parts.groups, slot);
+        }
+        if !self.dynamic.is_idle() {
+            self.poll_dynamic_now();
+        }
+    }
+
+    /// Splits the state if the configuration entry that was just applied says so. Returns false if the state machine failed at that,
+    /// and was replaced.
+    #[cold]
+    pub(in crate::core) fn maybe_split(&mut self, slot: u32, index: LogIndex, bytes: &[u8]) -> bool {
+        let Ok(membership) = Membership::decode(bytes) else { return true };
+        match contained(|| apply_split(&mut self.machine, &self.sessions, slot, index, &membership))
+            .and_then(|split| split)
+        {
+            Ok(None) => {}
+            Ok(Some(seed)) => self.add_seed(slot, seed),
+            Err(message) => {
+                assert!(self.guard.catches_panics(), "the state machine failed at entry {index}: {message}");
+                self.on_panic(Panicked { at: Some((slot, index)), message }, std::iter::empty());
+                return false;
+            }
+        }
+        true
+    }
+
+    pub(in crate::core) fn add_seed(&mut self, parent: u32, seed: Seed) {
+        if seed.membership.is_voter(self.parts.me) {
+            self.dynamic.seeds.insert((self.parts.groups.id(parent), seed.index), seed);
+            self.poll_dynamic_now();
+        }
+    }
+
+    pub(super) fn poll_seeds(&mut self) {
+        let mut seeds = std::mem::take(&mut self.dynamic.seeds);
+        seeds.retain(|&(parent, _), seed| {
+            let Some(slot) = self.empty_child(parent, seed) else { return false };
+            // Recovery cannot use a snapshot without the state record that names the group's origin.
+            if seed.retry_at <= self.parts.now
+                && !self.dynamic.binding.contains_key(&slot)
+                && self.begin_seeding(slot, seed)
+            {
+                seed.retry_at = self.after_elections(1);
+            }
+            true
+        });
+        self.dynamic.seeds = seeds;
+    }
+
+    /// The slot of the child, if its replica on this node still needs the seed.
+    fn empty_child(&mut self, parent: GroupId, seed: &Seed) -> Option<u32> {
+        let (child, origin) =
+            self.child_of(self.parts.groups.slot_of(parent)?, seed.index, &seed.membership)?;
+        let slot = self.slot_for(child, &origin, true)?;
+        let raft = &self.raft[slot as usize];
+        let is_first = raft.number() == ReplicaNumber::FIRST || mutant::SPLIT_OVERWRITES_CHILD.on();
+        (is_first && raft.last_index() == LogIndex(0)).then_some(slot)
+    }
+}

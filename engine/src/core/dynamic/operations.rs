@@ -1,0 +1,311 @@
+//! A client's request to create, remove, move or split a group.
+//!
+//! A request checks that the operation is possible, starts it, and then only watches. The operation finishes without it: founders
+//! tell each other of a new group (`sharing.rs`), and leaders carry out intents (`intents.rs`). A repeated request finds the
+//! operation in progress or done.
+
+use logdrive_shard::{GroupId, Intent, LogIndex, Membership, Moment, NodeId, SPLIT_ARGUMENT_BYTES_MAX};
+use logdrive_wal::Disk;
+
+use crate::api::{Busy, Error, GroupOperation, StateMachine};
+use crate::core::base::errors::busy;
+use crate::core::base::replica::LEVEL_WITH_GROUPS;
+use crate::core::state::Core;
+use crate::ids::PortId;
+use crate::wire::groups::{GroupMessage, GroupOrigin, IdStatus, Stage};
+
+/// The most requests that wait on one core.
+const OPERATIONS_MAX: usize = 1024;
+/// A request ends after this many election timeouts in which its operation could not advance.
+const STALL_ELECTIONS: u32 = 5;
+/// A request ends after this many election timeouts in any case.
+const WAIT_ELECTIONS: u32 = 300;
+
+/// A request that waits.
+pub(super) struct Pending {
+    from: (PortId, u64),
+    group: GroupId,
+    operation: GroupOperation,
+    progress: Progress,
+    ends_at: Moment,
+}
+
+struct Progress {
+    /// Set once the operation may take effect: the index of its first entry, or 0 for a creation.
+    started: Option<LogIndex>,
+    stalls_at: Moment,
+}
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// Requests an operation on a whole group. It is answered on `port`, with index 0 and no reply. As after an event, a turn must
+    /// follow.
+    pub fn operate(
+        &mut self,
+        now: Moment,
+        port: PortId,
+        token: u64,
+        group: GroupId,
+        mut operation: GroupOperation,
+    ) {
+        self.advance_clock(now);
+        if !self.parts.requests.is_open(port) {
+            return;
+        }
+        if let GroupOperation::Create { voters } | GroupOperation::Move { voters } = &mut operation {
+            voters.sort_unstable();
+        }
+        if let Err(error) = self.admit_operation(group, &operation) {
+            return self.refuse(port, token, error);
+        }
+        self.parts.requests.begin(port, 0);
+        // Reports from before this request may be outdated.
+        let subject = if let GroupOperation::Split { child, .. } = operation { child } else { group };
+        self.dynamic.inquiries.remove(&subject);
+        let progress = Progress { started: None, stalls_at: self.after_elections(STALL_ELECTIONS) };
+        let ends_at = self.after_elections(WAIT_ELECTIONS);
+        self.dynamic.operations.push(Pending { from: (port, token), group, operation, progress, ends_at });
+        self.poll_dynamic_now();
+    }
+
+    fn admit_operation(&self, group: GroupId, operation: &GroupOperation) -> Result<(), Error> {
+        if self.level < LEVEL_WITH_GROUPS {
+            return Err(Error::NeedsLevel { level: LEVEL_WITH_GROUPS });
+        }
+        self.parts.requests.check_limits(0)?;
+        if self.dynamic.operations.len() >= OPERATIONS_MAX {
+            return Err(busy(Busy::CoreRequests));
+        }
+        let check_voters = |voters| {
+            Membership::founding(voters).map(drop).map_err(|invalid| Error::BadChange(invalid.into()))
+        };
+        match operation {
+            GroupOperation::Create { voters } => self.check_dynamic(group).and(check_voters(voters)),
+            GroupOperation::Remove => self.check_dynamic(group),
+            GroupOperation::Move { voters } => check_voters(voters),
+            GroupOperation::Split { .. } if !self.machine.supports_splits() => {
+                Err(Error::Unsupported { method: "supports_splits" })
+            }
+            GroupOperation::Split { argument, .. } if argument.len() > SPLIT_ARGUMENT_BYTES_MAX => {
+                Err(Error::PayloadTooLarge {
+                    bytes: argument.len() as u64,
+                    limit: SPLIT_ARGUMENT_BYTES_MAX as u64,
+                })
+            }
+            GroupOperation::Split { child, .. } => self.check_dynamic(*child),
+        }
+    }
+
+    fn check_dynamic(&self, group: GroupId) -> Result<(), Error> {
+        if !self.machine.supports_dynamic_groups() {
+            return Err(Error::Unsupported { method: "supports_dynamic_groups" });
+        }
+        if !self.dynamic.registry.is_dynamic(group) {
+            return Err(Error::BadGroupId { group, first: self.dynamic.registry.first_dynamic() });
+        }
+        Ok(())
+    }
+
+    pub(super) fn poll_operations(&mut self) {
+        let mut operations = std::mem::take(&mut self.dynamic.operations);
+        operations.retain_mut(|Pending { from, group, operation, progress, ends_at }| {
+            // Each of these returns whether the operation is complete.
+            let polled = match operation {
+                GroupOperation::Create { voters } => self.poll_create(*group, voters, progress),
+                GroupOperation::Remove => self.poll_remove(*group, progress),
+                GroupOperation::Move { voters } => self.poll_move(*group, voters, progress),
+                GroupOperation::Split { child, argument } => {
+                    self.poll_split(*group, *child, argument, progress)
+                }
+            };
+            let waits = self.parts.now < progress.stalls_at.min(*ends_at)
+                && !self.parts.eligibility.is_handing_over();
+            let result = match polled {
+                Ok(true) => Ok(LogIndex(0)),
+                Ok(false) | Err(Error::Busy { why: Busy::ChangePending | Busy::Transferring, .. })
+                    if waits =>
+                {
+                    return true;
+                }
+                Ok(false) => Err(Error::Indeterminate),
+                Err(Error::NoSuchGroup) if progress.started.is_some() => Err(Error::Indeterminate),
+                Err(error) => Err(error),
+            };
+            self.parts.requests.finish(*from, 0, result, &[]);
+            false
+        });
+        self.dynamic.operations = operations;
+    }
+
+    fn poll_create(
+        &mut self,
+        group: GroupId,
+        voters: &[NodeId],
+        progress: &mut Progress,
+    ) -> Result<bool, Error> {
+        let origin = GroupOrigin { founders: voters.to_vec(), parent: None };
+        let is_ours = |other: &GroupOrigin| *other == origin;
+        if progress.started.is_none() && !voters.contains(&self.parts.me) {
+            self.inquire(group, &[self.parts.me], None).check(group, is_ours)?;
+        }
+        let findings = self.inquire(group, voters, progress.started.map(|_| &origin));
+        if findings.is_incomplete {
+            return Ok(false);
+        }
+        if 2 * findings.used.iter().filter(|used| !is_ours(&used.1)).count() >= voters.len() {
+            // Another creation took so many founders that this one can never elect a leader.
+            self.discard_unborn(group, &origin);
+            for at in 0..self.parts.peers.len() {
+                let link = &mut self.parts.peers[at];
+                if voters.contains(&link.node()) {
+                    link.send_group_message(group, &GroupMessage::Discard(origin.clone()));
+                }
+            }
+        }
+        findings.check(group, is_ours)?;
+        if findings.stage(is_ours) == Some(Stage::Established) {
+            return Ok(true);
+        }
+        if progress.started.is_none() && 2 * findings.unreachable.len() < voters.len() {
+            if findings.used.is_empty() {
+                findings.check_able()?;
+            }
+            progress.started = Some(LogIndex(0));
+            self.poll_dynamic_now();
+        }
+        Ok(false)
+    }
+
+    fn poll_remove(&mut self, group: GroupId, progress: &mut Progress) -> Result<bool, Error> {
+        let Some(slot) = self.hosted_slot(group) else {
+            let is_removed = matches!(self.id_status(group), Some(IdStatus::Used(_, Stage::Removed)));
+            return if is_removed { Ok(true) } else { Err(Error::NoSuchGroup) };
+        };
+        let raft = &self.raft[slot as usize];
+        if raft.is_being_removed() {
+            progress.started = Some(raft.membership_index());
+        } else if progress.started.is_none() {
+            self.check_may_start(slot)?;
+            progress.started = Some(self.declare(slot, Some(Intent::Remove))?);
+        }
+        Ok(false)
+    }
+
+    fn poll_move(
+        &mut self,
+        group: GroupId,
+        voters: &[NodeId],
+        progress: &mut Progress,
+    ) -> Result<bool, Error> {
+        let slot = self.parts.groups.slot_of(group).ok_or(Error::NoSuchGroup)?;
+        let intent = Intent::Move { voters: voters.to_vec() };
+        let is_under_way = |known: &Membership| {
+            known.intent() == Some(&intent) || (known.auto_leave() && known.voters() == voters)
+        };
+        let has_arrived = |known: &Membership| {
+            known.voters() == voters
+                && !known.is_joint()
+                && !matches!(known.intent(), Some(Intent::Move { .. } | Intent::Remove))
+        };
+        let raft = &self.raft[slot as usize];
+        let is_in_contact = |node: NodeId| {
+            node == self.parts.me
+                || self.parts.peers.iter().any(|link| link.node() == node && link.in_contact())
+        };
+        let added: Vec<NodeId> =
+            voters.iter().copied().filter(|node| !raft.membership().is_voter(*node)).collect();
+        let unreachable = added.iter().copied().find(|node| !is_in_contact(*node));
+        if let Some(started) = progress.started {
+            let retired_by = self.parts.groups.replica(slot).retired_by.as_deref();
+            let (index, committed) =
+                retired_by.map_or(raft.committed_membership(), |(index, known)| (*index, known));
+            if index >= started && !is_under_way(committed) {
+                return if has_arrived(committed) { Ok(true) } else { Err(Error::MoveSuperseded) };
+            }
+            if is_under_way(raft.membership()) && is_in_contact(raft.leader()) && unreachable.is_none() {
+                progress.stalls_at = self.after_elections(STALL_ELECTIONS);
+            }
+            return Ok(false);
+        }
+        if raft.is_leader() && is_under_way(raft.membership()) {
+            progress.started = Some(raft.membership_index());
+            return Ok(false);
+        }
+        // A move to the current voters appends an entry too: it cancels any other move, and proves that this node still leads.
+        let intent = (raft.membership().voters() != voters).then_some(intent);
+        self.check_may_start(slot)?;
+        if let Some(node) = unreachable {
+            return Err(Error::NodeUnreachable { node });
+        }
+        if let Some(origin) = self.parts.groups.table().origin(slot).cloned() {
+            let findings = self.inquire(group, &added, None);
+            findings.check(group, |other| *other == origin).and(findings.check_able())?;
+            if findings.is_incomplete {
+                return Ok(false);
+            }
+        }
+        progress.started = Some(self.declare(slot, intent)?);
+        Ok(false)
+    }
+
+    fn poll_split(
+        &mut self,
+        group: GroupId,
+        child: GroupId,
+        argument: &[u8],
+        progress: &mut Progress,
+    ) -> Result<bool, Error> {
+        let slot = self.hosted_slot(group).ok_or(Error::NoSuchGroup)?;
+        let raft = &self.raft[slot as usize];
+        let is_under_way =
+            |known: &Membership| known.intent().and_then(Intent::split) == Some((child, argument));
+        if is_under_way(raft.membership()) || is_under_way(raft.committed_membership().1) {
+            progress.started.get_or_insert(raft.membership_index());
+            if raft.is_leader() || self.hears(raft.leader()) {
+                progress.stalls_at = self.after_elections(STALL_ELECTIONS);
+            }
+            return Ok(false);
+        }
+        let voters = raft.membership().voters().to_vec();
+        let crc = crc32c::crc32c(argument);
+        let is_ours = |origin: &GroupOrigin| {
+            origin.parent.is_some_and(|parent| (parent.group, parent.argument_crc) == (group, crc))
+        };
+        let findings = self.inquire(child, &voters, None);
+        if findings.stage(is_ours) == Some(Stage::Established) {
+            return Ok(true);
+        }
+        findings.check(child, is_ours)?;
+        if progress.started.is_some() || findings.is_incomplete || !findings.used.is_empty() {
+            return Ok(false);
+        }
+        self.check_may_start(slot)?;
+        findings.check_able()?;
+        let raft = &self.raft[slot as usize];
+        if raft.membership().intent().is_some() {
+            return Err(busy(Busy::Moving));
+        }
+        if self.parts.groups[slot].applied < raft.membership_index() {
+            // The state machine must judge the argument after all earlier splits.
+            return Err(self.stopped_error(slot).unwrap_or(busy(Busy::ChangePending)));
+        }
+        if self.guard.call_read_only(|| self.machine.accepts_split(slot, argument)) != Ok(true) {
+            return Err(Error::BadSplit);
+        }
+        progress.started =
+            Some(self.declare(slot, Some(Intent::Reserve { child, argument: argument.to_vec() }))?);
+        Ok(false)
+    }
+
+    /// Checks that this node leads the group, and that no operation has to finish first.
+    fn check_may_start(&self, slot: u32) -> Result<(), Error> {
+        let raft = &self.raft[slot as usize];
+        match raft.membership().intent() {
+            _ if self.parts.groups.is_vacant(slot) => Err(Error::NoSuchGroup),
+            _ if !raft.is_leader() || self.parts.eligibility.is_handing_over() => Err(self.not_leader(slot)),
+            _ if raft.membership().auto_leave() => Err(busy(Busy::ChangePending)),
+            Some(Intent::Remove) => Err(busy(Busy::Removing)),
+            Some(intent) if intent.is_exclusive() => Err(busy(Busy::Splitting)),
+            _ => Ok(()),
+        }
+    }
+}

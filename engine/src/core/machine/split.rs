@@ -1,0 +1,56 @@
+//! Applying a split, and the entries after it. A running core and recovery do this in the same way.
+
+use logdrive_shard::{GroupId, Intent, LogIndex, Membership, Moment, SessionEntry, SessionOp, Term};
+
+use super::sessions::Sessions;
+use crate::api::StateMachine;
+use crate::mutant;
+use crate::wire::EntryKind;
+
+/// The term of a child's first snapshot. All its leaders have higher terms.
+pub(crate) const SEED_TERM: Term = Term(1);
+
+/// The initial state of a child, kept until its replica on this node has a snapshot.
+#[derive(Debug)]
+pub(crate) struct Seed {
+    /// The parent's entry that made the split. The child's log begins after it, so that session ids stay unique.
+    pub(crate) index: LogIndex,
+    pub(crate) membership: Membership,
+    pub(crate) state: Vec<u8>,
+    pub(crate) sessions: Vec<u8>,
+    /// The earliest time for the next attempt to write it.
+    pub(crate) retry_at: Moment,
+}
+
+/// Splits a group's state if the configuration at `index` says so. An error stops the group.
+pub(crate) fn apply_split<M: StateMachine>(
+    machine: &mut M,
+    sessions: &Sessions,
+    slot: u32,
+    index: LogIndex,
+    membership: &Membership,
+) -> Result<Option<Seed>, String> {
+    let Some(Intent::Split { child, argument, .. }) = membership.intent() else { return Ok(None) };
+    let state =
+        machine.split(slot, *child, argument).ok_or_else(|| format!("it cannot split off group {child}"))?;
+    let sessions = if mutant::SPLIT_DROPS_SESSIONS.on() { Vec::new() } else { sessions.encoded(slot) };
+    Ok(Some(Seed { index, membership: membership.clone(), state, sessions, retry_at: Moment(0) }))
+}
+
+/// The group that an entry belongs to, if that is not the one in `slot`.
+#[inline(never)]
+pub(crate) fn moved_to<M: StateMachine>(
+    machine: &M,
+    slot: u32,
+    kind: EntryKind,
+    payload: &[u8],
+) -> Option<GroupId> {
+    match kind {
+        EntryKind::Payload => machine.entry_moved(slot, payload),
+        EntryKind::Session => match SessionEntry::decode(payload).ok()?.op {
+            SessionOp::Command { command, .. } => machine.entry_moved(slot, command),
+            _ => None,
+        },
+        EntryKind::Empty | EntryKind::Config => None,
+    }
+}

@@ -1,0 +1,328 @@
+//! Groups that are created, moved and removed at run time.
+
+use logdrive::api::GroupOperation::Remove;
+use logdrive::api::{Busy, Error, GroupEvent, ReadPolicy};
+use logdrive::core::{Event, GROUP_ID_MAX, LEVEL_WITH_GROUPS};
+use logdrive_shard::{BadChange, GroupId, LogIndex, NodeId};
+
+use crate::common::groups::{by_id, create, dynamic, move_to, split};
+use crate::common::{Cluster, MS, Setup, ms};
+
+const NOBODY: [u32; 0] = [];
+
+#[test]
+fn a_created_group_lives_only_on_its_voters_and_survives_a_power_loss() {
+    let mut cluster = Cluster::with_group(dynamic(5));
+    assert_eq!(cluster.operate(1, 11, create(&[5, 3, 4])), Ok(()));
+    assert_eq!(cluster.operate(1, 12, create(&[2])), Ok(()));
+    assert_eq!(cluster.core(1).slot_of(GroupId(11)), None);
+    cluster.put(11, 7);
+    cluster.put(12, 7);
+    cluster.power_cycle();
+    assert_eq!(cluster.operate(2, 11, create(&[3, 4, 5])), Ok(()));
+    assert_eq!((cluster.count(11, 7), cluster.count(12, 7)), (Ok(1), Ok(1)));
+    assert_eq!(cluster.settle_group(11), [3, 4, 5]);
+    cluster.run_for(ms(5_000));
+    let steps = cluster.core(3).counters().steps;
+    cluster.run_for(ms(5_000));
+    assert_eq!(cluster.core(3).counters().steps, steps, "idle groups cost nothing");
+}
+
+#[test]
+fn bad_requests_get_a_clear_error_and_leave_nothing_behind() {
+    let mut cluster = Cluster::with_group(dynamic(5));
+    for id in [0, 1, GROUP_ID_MAX + 1, u64::MAX] {
+        let error = Err(Error::BadGroupId { group: GroupId(id), first: GroupId(2) });
+        assert_eq!(cluster.operate(1, id, create(&[1])), error);
+        assert_eq!(cluster.operate(1, id, Remove), error);
+        assert_eq!(cluster.operate(1, 10, split(id, 5)), error);
+    }
+    assert_eq!(cluster.operate(1, 11, create(&[])), Err(Error::BadChange(BadChange::NoVoters)));
+    assert_eq!(
+        cluster.operate(1, 10, move_to(&[2, 2])),
+        Err(Error::BadChange(BadChange::NamedTwice { node: NodeId(2) }))
+    );
+    assert_eq!(
+        cluster.operate(4, 10, create(&[3, 4, 5])),
+        Err(Error::GroupExists { group: GroupId(10), node: NodeId(3) })
+    );
+    assert_eq!(cluster.operate(2, 10, Remove), Err(Error::NotLeader { leader: NodeId(1) }));
+    assert_eq!(cluster.operate(4, 10, Remove), Err(Error::NoSuchGroup));
+    assert_eq!(cluster.operate(1, 10, move_to(&[1, 2, 8])), Err(Error::NodeUnreachable { node: NodeId(8) }));
+    cluster.must_operate(10, move_to(&[3, 4, 5]));
+    assert_eq!(cluster.settle_group(10), [3, 4, 5]);
+}
+
+#[test]
+fn the_operations_need_the_cluster_level() {
+    let mut cluster = Cluster::new(Setup { level: LEVEL_WITH_GROUPS - 1, ..dynamic(3) });
+    for operation in [create(&[1]), Remove, move_to(&[1]), split(11, 5)] {
+        assert_eq!(cluster.operate(1, 10, operation), Err(Error::NeedsLevel { level: LEVEL_WITH_GROUPS }));
+    }
+}
+
+#[test]
+fn a_machine_without_dynamic_groups_can_only_move_configured_ones() {
+    let mut cluster = Cluster::with_group(dynamic(4));
+    cluster.kill(4);
+    cluster.setup.is_dynamic = false;
+    cluster.start(4);
+    cluster.run_for(ms(500));
+    assert_eq!(
+        cluster.operate(4, 11, create(&[4])),
+        Err(Error::Unsupported { method: "supports_dynamic_groups" })
+    );
+    assert_eq!(cluster.operate(4, 1, split(11, 5)), Err(Error::Unsupported { method: "supports_splits" }));
+    let refused = Err(Error::NodeRefusesGroups { node: NodeId(4) });
+    assert_eq!(cluster.operate(1, 11, create(&[2, 3, 4])), refused);
+    assert_eq!(cluster.operate(1, 10, move_to(&[2, 3, 4])), refused);
+    cluster.must_operate(1, move_to(&[4]));
+    cluster.must_operate(1, move_to(&[3, 4]));
+    assert_eq!(cluster.settle_group(1), [3, 4]);
+}
+
+#[test]
+#[should_panic(expected = "group 10 was created at run time")]
+fn a_machine_without_dynamic_groups_does_not_open_a_log_that_has_one() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    cluster.kill(2);
+    cluster.setup.is_dynamic = false;
+    cluster.start(2);
+}
+
+#[test]
+fn a_creation_without_a_quorum_is_indeterminate_and_can_be_repeated() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    cluster.partition(&[&[1], &[2, 3]]);
+    assert_eq!(cluster.operate(1, 11, create(&[1, 2, 3])), Err(Error::Indeterminate));
+    cluster.heal();
+    assert_eq!(cluster.operate(1, 11, create(&[1, 2, 3])), Ok(()));
+}
+
+#[test]
+fn a_node_that_was_down_learns_of_creations_and_removals() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    let token = cluster.ask(3, |port, token| Event::Snapshot { port, token, slot: by_id(10) });
+    cluster.wait(3, token).result.unwrap();
+    cluster.kill(3);
+    assert_eq!(cluster.operate(1, 11, create(&[1, 2, 3])), Ok(()));
+    cluster.put(11, 4);
+    cluster.must_operate(10, Remove);
+    assert_eq!(cluster.settle_group(10), NOBODY);
+    cluster.power_cycle();
+    cluster.start(3);
+    assert_eq!(cluster.settle_group(11), [1, 2, 3]);
+    assert_eq!(cluster.settle_group(10), NOBODY);
+    assert_eq!(cluster.operate(3, 10, Remove), Ok(()));
+    assert_eq!(cluster.operate(3, 10, create(&[1, 2, 3])), Err(Error::GroupRemoved { group: GroupId(10) }));
+}
+
+#[test]
+fn a_stale_replica_follows_the_tombstones_to_its_removal() {
+    let mut cluster = Cluster::with_group(dynamic(5));
+    cluster.kill(3);
+    cluster.must_operate(10, move_to(&[3, 4, 5]));
+    assert_eq!(cluster.settle_group(10), [4, 5]);
+    cluster.must_operate(10, Remove);
+    assert_eq!(cluster.settle_group(10), NOBODY);
+    cluster.start(3);
+    assert_eq!(cluster.settle_group(10), NOBODY);
+}
+
+#[test]
+fn two_callers_with_the_same_voters_create_one_group() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    for (node, token) in [1, 2].map(|node| (node, cluster.begin(node, 11, create(&[1, 2, 3])))) {
+        cluster.wait(node, token).result.unwrap();
+    }
+    assert_eq!(cluster.settle_group(11), [1, 2, 3]);
+}
+
+#[test]
+fn two_creations_of_one_id_never_mix_and_both_can_be_cleaned_up() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    let tokens = [(1, cluster.begin(1, 11, create(&[1, 2]))), (2, cluster.begin(2, 11, create(&[1, 2, 3])))];
+    for (node, token) in tokens {
+        assert!(matches!(
+            cluster.wait(node, token).result,
+            Err(Error::GroupExists { .. } | Error::GroupRemoved { .. })
+        ));
+    }
+    cluster.put(11, 1);
+    assert_eq!(cluster.hosts(11), [2, 3], "the creation without a majority is discarded");
+    cluster.must_operate(11, Remove);
+    assert_eq!(cluster.settle_group(11), NOBODY);
+}
+
+#[test]
+fn nothing_is_accepted_after_the_entry_that_removes_a_group() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    cluster.begin(1, 10, Remove);
+    cluster.run_until(ms(100), |cluster| cluster.intent(1, 10).is_some());
+    for token in [cluster.begin_put(1, 10, 1), cluster.begin_count(1, 10, 1, ReadPolicy::LeaderLease)] {
+        assert!(matches!(cluster.wait(1, token).result, Err(Error::Busy { why: Busy::Removing, .. })));
+    }
+}
+
+#[test]
+fn slots_and_log_space_are_reused() {
+    let mut setup = dynamic(3);
+    setup.settings.wal.budget_bytes = 8 << 20;
+    let mut cluster = Cluster::with_group(setup);
+    let payload = &vec![7; 100 << 10];
+    for group in 11..41 {
+        assert_eq!(cluster.operate(1, group, create(&[1, 2, 3])), Ok(()));
+        assert_eq!(cluster.core(1).slot_of(GroupId(group)).unwrap().0, 2);
+        for _ in 0..4 {
+            let ask = |cluster: &mut Cluster, node| {
+                cluster.ask(node, |port, token| Event::Propose { port, token, slot: by_id(group), payload })
+            };
+            cluster.at_leader(group, ask).result.unwrap();
+        }
+        cluster.must_operate(group, Remove);
+        assert_eq!(cluster.settle_group(group), NOBODY);
+    }
+    cluster.power_cycle();
+    assert_eq!(cluster.core(1).status().groups, 2);
+    assert!(cluster.core(1).machine().entries.len() < 10, "tombstones take no slots at a start");
+    assert_eq!(cluster.operate(1, 11, create(&[1, 2, 3])), Err(Error::GroupRemoved { group: GroupId(11) }));
+    assert_eq!(cluster.count(10, 9), Ok(1));
+}
+
+#[test]
+fn a_slot_is_not_reused_while_its_writes_are_in_flight() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    let slot = cluster.core(3).slot_of(GroupId(10));
+    cluster.begin(1, 10, Remove);
+    cluster.run_until(ms(100), |cluster| {
+        cluster
+            .replica_status(3, 10)
+            .is_some_and(|it| it.raft.membership.is_removal() && it.raft.durable == it.raft.last)
+    });
+    cluster.core(3).wal().disk().set_latency(3_000 * MS..3_001 * MS);
+    cluster.run_for(ms(2_000));
+    assert_eq!(cluster.hosts(10), NOBODY);
+    assert_eq!(cluster.core(3).slot_of(GroupId(10)), slot);
+    assert_eq!(cluster.settle_group(10), NOBODY);
+}
+
+#[test]
+fn late_messages_and_requests_do_not_reach_the_next_group_in_a_slot() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    let slot = cluster.core(3).slot_of(GroupId(10));
+    cluster.hold(1, 3);
+    cluster.put(10, 5);
+    cluster.must_operate(10, Remove);
+    assert_eq!(cluster.settle_group(10), NOBODY);
+    assert_eq!(cluster.operate(2, 11, create(&[1, 2, 3])), Ok(()));
+    assert_eq!(cluster.core(3).slot_of(GroupId(11)), slot);
+    cluster.unhold(1, 3);
+    let token = cluster.begin_put(3, 10, 5);
+    assert_eq!(cluster.wait(3, token).result, Err(Error::NoSuchGroup));
+    cluster.run_for(ms(1_000));
+    assert_eq!(cluster.settle_group(11), [1, 2, 3]);
+    assert_eq!(cluster.count(11, 5), Ok(0));
+}
+
+#[test]
+fn a_founder_whose_disk_lost_the_whole_group_elects_no_empty_leader() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    cluster.kill(3);
+    let from = cluster.core(2).log().durable_end();
+    assert_eq!(cluster.operate(1, 13, create(&[1, 2, 3])), Ok(()));
+    cluster.put(13, 4);
+    cluster.run_for(ms(100));
+    let to = cluster.core(2).log().durable_end();
+    (0..3).for_each(|_| cluster.put(10, 1));
+    // Node 3 hears of the group from node 2, and gets no entries.
+    cluster.kill(1);
+    cluster.start(3);
+    cluster.run_for(ms(20));
+    assert_eq!(cluster.replica_status(3, 13).unwrap().raft.last, LogIndex(0));
+    cluster.kill(2);
+    let platter = &cluster.node(2).platter;
+    let (segment, _) = platter.list().into_iter().find(|(name, _)| name.ends_with(".seg")).unwrap();
+    platter.overwrite(&segment, 4096 + from, &vec![0; (to - from) as usize + 4096]);
+    cluster.start(2);
+    assert_eq!(cluster.hosts(13), [3]);
+    cluster.run_for(ms(5_000));
+    assert_eq!(cluster.leading(13), None);
+    cluster.start(1);
+    assert_eq!(cluster.count(13, 4), Ok(1));
+    assert_eq!(cluster.settle_group(13), [1, 2, 3]);
+}
+
+#[test]
+fn a_group_moves_to_other_nodes_and_back() {
+    let mut cluster = Cluster::with_group(dynamic(6));
+    for group in [1, 10] {
+        for voters in [&[4, 5, 6][..], &[1], &[1, 2, 3], &[1, 2, 3]] {
+            cluster.put(group, 5);
+            cluster.must_operate(group, move_to(voters));
+            assert_eq!(cluster.settle_group(group), voters);
+            cluster.power_cycle();
+        }
+        assert_eq!(cluster.count(group, 5), Ok(4));
+    }
+}
+
+/// Starts to move group 10 to nodes 2 to 4, and stops node 4 before it catches up.
+fn stalled_move() -> (Cluster, u64) {
+    let mut cluster = Cluster::with_group(dynamic(4));
+    let token = cluster.begin(1, 10, move_to(&[2, 3, 4]));
+    cluster.run_until(ms(100), |cluster| cluster.intent(2, 10).is_some());
+    cluster.kill(4);
+    (cluster, token)
+}
+
+#[test]
+fn the_next_leader_finishes_a_move() {
+    let (mut cluster, token) = stalled_move();
+    assert_eq!(cluster.wait(1, token).result, Err(Error::Indeterminate));
+    cluster.kill(1);
+    cluster.start(4);
+    assert_eq!(cluster.settle_group(10), [2, 3, 4]);
+    cluster.start(1);
+    assert_eq!(cluster.settle_group(10), [2, 3, 4]);
+}
+
+#[test]
+fn a_move_to_the_current_voters_cancels_a_move() {
+    let (mut cluster, token) = stalled_move();
+    assert!(matches!(cluster.operate(1, 10, split(11, 5)), Err(Error::Busy { why: Busy::Moving, .. })));
+    cluster.must_operate(10, move_to(&[1, 2, 3]));
+    assert_eq!(cluster.wait(1, token).result, Err(Error::MoveSuperseded));
+    cluster.start(4);
+    assert_eq!(cluster.settle_group(10), [1, 2, 3]);
+}
+
+#[test]
+fn events_and_counters_follow_a_replica() {
+    let mut cluster = Cluster::with_group(dynamic(4));
+    let group = GroupId(10);
+    let slot = cluster.core(1).slot_of(group).unwrap();
+    assert_eq!(cluster.core(1).group_counters(slot).writes, 0, "nobody had asked");
+    cluster.put(10, 1);
+    assert_eq!(cluster.count(10, 1), Ok(2));
+    let counters = cluster.core(1).group_counters(slot);
+    assert_eq!((counters.writes, counters.write_bytes, counters.reads), (1, 2, 1));
+
+    assert_eq!(cluster.core(4).take_group_events(), []);
+    cluster.must_operate(10, move_to(&[1, 2, 3, 4]));
+    cluster.settle_group(10);
+    let events = cluster.core(4).take_group_events();
+    let [added, GroupEvent::Members { membership: first, .. }, GroupEvent::Members { membership: last, .. }] =
+        &events[..]
+    else {
+        panic!("{events:?}")
+    };
+    assert_eq!(*added, GroupEvent::Added { group });
+    assert_eq!(first.to_string(), "voters 1 2 3, learners 4, moving to 1 2 3 4");
+    assert_eq!(last.to_string(), "voters 1 2 3 4");
+    cluster.must_operate(10, Remove);
+    cluster.settle_group(10);
+    assert_eq!(
+        cluster.core(4).take_group_events().pop(),
+        Some(GroupEvent::Dropped { group, is_removed: true })
+    );
+}

@@ -1,0 +1,220 @@
+//! Splitting groups. Group 10 starts with the keys 1 and 9, and gives the keys from 5 on to group 11.
+
+use logdrive::api::GroupOperation::Remove;
+use logdrive::api::{Busy, Error, ReadPolicy};
+use logdrive::core::Event;
+use logdrive_shard::{GroupId, Intent, LogIndex, MemberStep, MembershipChange, NodeId, SessionOp};
+
+use crate::common::groups::{by_id, create, dynamic, move_to, split};
+use crate::common::{Answer, Cluster, MS, Setup, ms};
+
+const MOVED: Error = Error::Moved { group: GroupId(11) };
+
+#[track_caller]
+fn assert_split(cluster: &mut Cluster) {
+    cluster.settle_group(10);
+    cluster.settle_group(11);
+    assert_eq!((cluster.count(10, 1), cluster.count(10, 9)), (Ok(1), Err(MOVED)));
+    assert_eq!((cluster.count(11, 1), cluster.count(11, 9)), (Ok(0), Ok(1)));
+}
+
+/// Runs until the leader has appended the entry that cuts the state.
+fn begin_split(cluster: &mut Cluster) -> u64 {
+    let token = cluster.begin(1, 10, split(11, 5));
+    cluster.run_until(ms(1_000), |cluster| matches!(cluster.intent(1, 10), Some(Intent::Split { .. })));
+    token
+}
+
+fn snapshot(cluster: &mut Cluster, node: u32) -> u64 {
+    cluster.ask(node, |port, token| Event::Snapshot { port, token, slot: by_id(10) })
+}
+
+#[test]
+fn a_split_divides_the_keys_within_one_election_and_sends_no_snapshot() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    let began = cluster.now;
+    cluster.must_operate(10, split(11, 5));
+    assert!(cluster.now - began < 150 * MS, "{} ms", (cluster.now - began) / MS);
+    assert_split(&mut cluster);
+    assert!((1..=3).all(|node| cluster.core(node).transfer_counters().bytes_sent == 0));
+    cluster.power_cycle();
+    cluster.must_operate(10, split(11, 5));
+    assert_split(&mut cluster);
+    for (operation, error) in [
+        (split(12, 7), Error::BadSplit),
+        (split(11, 3), Error::GroupExists { group: GroupId(11), node: NodeId(1) }),
+    ] {
+        cluster.run_until(ms(10_000), |cluster| cluster.leading(10) == Some(1));
+        assert_eq!(cluster.operate(1, 10, operation), Err(error));
+    }
+}
+
+#[test]
+fn a_write_ordered_after_the_split_changes_nothing() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    // Node 3 later applies all these entries at once.
+    cluster.kill(3);
+    begin_split(&mut cluster);
+    let (moved, kept) = (cluster.begin_put(1, 10, 9), cluster.begin_put(1, 10, 2));
+    assert_eq!(cluster.wait(1, moved).result, Err(MOVED));
+    cluster.wait(1, kept).result.unwrap();
+    cluster.kill(2);
+    cluster.start(3);
+    assert_split(&mut cluster);
+    cluster.start(2);
+    cluster.power_cycle();
+    assert_split(&mut cluster);
+}
+
+#[test]
+fn no_read_policy_serves_a_key_that_has_moved() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    cluster.must_operate(10, split(11, 5));
+    let local = ReadPolicy::Local { min_index: LogIndex(0), max_wait: ms(0) };
+    for (node, policy) in [(1, ReadPolicy::LeaderLease), (2, ReadPolicy::Follower), (2, local)] {
+        let token = cluster.begin_count(node, 10, 9, policy);
+        assert_eq!(cluster.wait(node, token).result, Err(MOVED));
+    }
+}
+
+#[test]
+fn a_session_command_executes_once_across_a_split() {
+    fn call(cluster: &mut Cluster, group: u64, op: SessionOp<'_>) -> Answer {
+        cluster.at_leader(group, |cluster, node| {
+            cluster.ask(node, |port, token| Event::Session { port, token, slot: by_id(group), op })
+        })
+    }
+    let mut cluster = Cluster::with_group(dynamic(3));
+    let session = call(&mut cluster, 10, SessionOp::Open).result.unwrap().0;
+    let command = |sequence, command| SessionOp::Command { session, sequence, answered_below: 1, command };
+    let first = call(&mut cluster, 10, command(1, b"#\x07"));
+    cluster.must_operate(10, split(11, 5));
+    assert_eq!(call(&mut cluster, 10, command(1, b"#\x07")).result, Err(MOVED));
+    assert_eq!(call(&mut cluster, 11, command(1, b"#\x07")), first);
+    call(&mut cluster, 11, command(2, b"#\x07")).result.unwrap();
+    call(&mut cluster, 10, command(3, b"#\x02")).result.unwrap();
+    assert_eq!(cluster.count(11, 7), Ok(2));
+    assert!(call(&mut cluster, 11, SessionOp::Open).result.unwrap().0 > session);
+}
+
+#[test]
+fn a_split_survives_a_power_loss_at_any_moment() {
+    for events in (0..160).step_by(if crate::sweep::is_full() { 1 } else { 7 }) {
+        let mut cluster = Cluster::with_group(Setup { seed: events, ..dynamic(3) });
+        cluster.begin(1, 10, split(11, 5));
+        for _ in 0..events {
+            cluster.advance(u64::MAX);
+        }
+        cluster.power_cycle();
+        cluster.must_operate(10, split(11, 5));
+        assert_split(&mut cluster);
+    }
+}
+
+/// A split that cannot finish, because the child's snapshots cannot be written.
+fn stalled_split() -> Cluster {
+    let mut cluster = Cluster::with_group(dynamic(4));
+    (1..=3).for_each(|node| cluster.node(node).snapshots.set_capacity(0));
+    begin_split(&mut cluster);
+    cluster.run_for(ms(1_000));
+    cluster
+}
+
+#[test]
+fn a_parent_keeps_its_members_until_its_child_is_safe() {
+    let mut cluster = stalled_split();
+    assert_eq!(cluster.leading(11), None);
+    for operation in [Remove, move_to(&[4]), split(12, 3)] {
+        assert!(matches!(cluster.operate(1, 10, operation), Err(Error::Busy { why: Busy::Splitting, .. })));
+    }
+    let change = &MembershipChange::of(&[MemberStep::Remove(NodeId(3))]);
+    let token = cluster.ask(1, |port, token| Event::Change { port, token, slot: by_id(10), change });
+    assert!(matches!(cluster.wait(1, token).result, Err(Error::Busy { .. })));
+    cluster.put(10, 2);
+    (1..=3).for_each(|node| cluster.node(node).snapshots.set_capacity(256 << 20));
+    assert_split(&mut cluster);
+}
+
+#[test]
+fn the_state_of_a_child_survives_the_loss_of_the_only_node_that_wrote_it() {
+    let mut cluster = stalled_split();
+    cluster.node(1).snapshots.set_capacity(256 << 20);
+    let token = snapshot(&mut cluster, 1);
+    cluster.run_for(ms(5_000));
+    assert_eq!(
+        cluster.answer(1, token),
+        None,
+        "a snapshot of the parent could replace the log of another member"
+    );
+    cluster.kill(1);
+    (2..=3).for_each(|node| cluster.node(node).snapshots.set_capacity(256 << 20));
+    cluster.power_cycle();
+    assert_split(&mut cluster);
+}
+
+#[test]
+fn a_member_that_never_sees_the_split_gets_both_halves_as_snapshots() {
+    let mut setup = dynamic(3);
+    setup.settings.snapshots.keep_trailing_entries = 0;
+    let mut cluster = Cluster::with_group(setup);
+    cluster.kill(3);
+    begin_split(&mut cluster);
+    cluster.run_for(ms(2));
+    let token = snapshot(&mut cluster, 1);
+    cluster.wait(1, token).result.unwrap();
+    cluster.start(3);
+    assert_split(&mut cluster);
+    assert_eq!(cluster.core(3).snapshot_counters().installed, 2);
+}
+
+#[test]
+fn a_replayed_split_leaves_a_child_alone_that_has_advanced_moved_or_ended() {
+    let mut cluster = Cluster::with_group(dynamic(4));
+    cluster.must_operate(10, split(11, 5));
+    cluster.put(11, 8);
+    for (operation, hosts) in
+        [(move_to(&[1, 2, 3]), &[1, 2, 3][..]), (move_to(&[1, 2, 4]), &[1, 2, 4]), (Remove, &[])]
+    {
+        assert_eq!(cluster.count(11, 8), Ok(1));
+        cluster.must_operate(11, operation);
+        cluster.must_operate(10, move_to(&[1, 2]));
+        cluster.settle_group(11);
+        let installed = cluster.core(3).snapshot_counters().installed;
+        // The new replica on node 3 applies the parent's whole log.
+        cluster.must_operate(10, move_to(&[1, 2, 3]));
+        cluster.run_for(ms(1_000));
+        assert_eq!(cluster.core(3).snapshot_counters().installed, installed);
+        assert_eq!(cluster.settle_group(11), hosts);
+    }
+}
+
+#[test]
+fn a_split_is_called_off_if_another_caller_takes_the_id() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    let token = cluster.begin(1, 10, split(11, 5));
+    cluster.begin(2, 11, create(&[2, 3]));
+    assert!(matches!(cluster.wait(1, token).result, Err(Error::GroupExists { .. })));
+    assert_eq!(cluster.settle_group(11), [2, 3]);
+    assert_eq!(cluster.count(10, 9), Ok(1));
+    cluster.must_operate(10, split(12, 5));
+}
+
+#[test]
+fn a_panic_in_a_split_stops_only_the_parent_until_the_program_is_fixed() {
+    let mut cluster = Cluster::with_group(Setup { panics_at: Some(&[5]), ..dynamic(3) });
+    cluster.put(1, 8);
+    cluster.must_operate(1, split(12, 7));
+    begin_split(&mut cluster);
+    for _ in 0..2 {
+        cluster.run_for(ms(2_000));
+        assert!((1..=3).all(|node| cluster.replica_status(node, 10).unwrap().stopped.is_some()));
+        assert_eq!(
+            (cluster.count(1, 8), cluster.count(12, 8)),
+            (Err(Error::Moved { group: GroupId(12) }), Ok(1))
+        );
+        cluster.power_cycle();
+    }
+    cluster.setup.panics_at = None;
+    cluster.power_cycle();
+    assert_split(&mut cluster);
+}

@@ -1,0 +1,142 @@
+//! Operations on a whole group that a configuration records, so that any later leader can finish them.
+
+use crate::{GroupId, LogIndex, Membership, NodeId};
+
+/// The maximum length of a split's argument.
+pub const SPLIT_ARGUMENT_BYTES_MAX: usize = 256;
+/// The most bytes that an intent adds to an encoded configuration.
+pub const INTENT_BYTES_MAX: usize = 3 + 17 + SPLIT_ARGUMENT_BYTES_MAX;
+
+const MOVE: u8 = 1;
+const REMOVE: u8 = 2;
+const RESERVE: u8 = 3;
+const SPLIT: u8 = 4;
+
+/// An operation in progress. The group only stores it; the caller carries it out. See [`crate::Group::declare`].
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub enum Intent {
+    /// The group is moving. Any membership change ends this intent.
+    Move {
+        /// The future voters, ascending.
+        voters: Vec<NodeId>,
+    },
+    /// The group ends here. Once committed, this configuration retires every replica.
+    Remove,
+    /// The group will split once a majority of its voters have reserved the child's id.
+    Reserve {
+        /// The new group.
+        child: GroupId,
+        /// Tells the state machine where to split.
+        argument: Vec<u8>,
+    },
+    /// The state is split at this entry. The intent lasts until the child has committed an entry of its own.
+    Split {
+        /// The new group.
+        child: GroupId,
+        /// Tells the state machine where to split.
+        argument: Vec<u8>,
+        /// The index of the preceding [`Intent::Reserve`].
+        reserved_at: LogIndex,
+    },
+}
+
+impl Intent {
+    /// Whether the members cannot change while this intent lasts.
+    pub fn is_exclusive(&self) -> bool {
+        !matches!(self, Intent::Move { .. })
+    }
+
+    /// The child and the argument, in either phase of a split.
+    pub fn split(&self) -> Option<(GroupId, &[u8])> {
+        match self {
+            Intent::Reserve { child, argument } | Intent::Split { child, argument, .. } => {
+                Some((*child, argument))
+            }
+            Intent::Move { .. } | Intent::Remove => None,
+        }
+    }
+
+    /// One byte for the kind, then the fields, little-endian. The voters or the argument come last and take the remaining bytes.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        match self {
+            Intent::Move { voters } => {
+                [MOVE].into_iter().chain(voters.iter().flat_map(|node| node.0.to_le_bytes())).collect()
+            }
+            Intent::Remove => vec![REMOVE],
+            Intent::Reserve { child, argument } => {
+                [&[RESERVE][..], &child.0.to_le_bytes(), argument].concat()
+            }
+            Intent::Split { child, argument, reserved_at } => {
+                [&[SPLIT][..], &child.0.to_le_bytes(), &reserved_at.0.to_le_bytes(), argument].concat()
+            }
+        }
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Intent> {
+        fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
+            bytes.split_first_chunk().map(|(number, rest)| (u64::from_le_bytes(*number), rest))
+        }
+        let argument = |bytes: &[u8]| (bytes.len() <= SPLIT_ARGUMENT_BYTES_MAX).then(|| bytes.to_vec());
+        match bytes.split_first()? {
+            (&MOVE, rest) => {
+                let (ids, rest) = rest.as_chunks();
+                let voters: Vec<_> = ids.iter().map(|id| NodeId(u32::from_le_bytes(*id))).collect();
+                (rest.is_empty() && Membership::founding(&voters).ok()?.voters() == voters)
+                    .then_some(Intent::Move { voters })
+            }
+            (&REMOVE, []) => Some(Intent::Remove),
+            (&RESERVE, rest) => {
+                let (child, rest) = number(rest)?;
+                Some(Intent::Reserve { child: GroupId(child), argument: argument(rest)? })
+            }
+            (&SPLIT, rest) => {
+                let (child, rest) = number(rest)?;
+                let (index, rest) = number(rest)?;
+                Some(Intent::Split {
+                    child: GroupId(child),
+                    argument: argument(rest)?,
+                    reserved_at: LogIndex(index),
+                })
+            }
+            _ => None,
+        }
+    }
+}
+
+impl std::fmt::Display for Intent {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Intent::Move { voters } => {
+                write!(f, "moving to")?;
+                voters.iter().try_for_each(|node| write!(f, " {node}"))
+            }
+            Intent::Remove => write!(f, "being removed"),
+            Intent::Reserve { child, .. } => write!(f, "reserving group {child}"),
+            Intent::Split { child, .. } => write!(f, "splitting off group {child}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn intents_round_trip_and_truncated_ones_are_refused() {
+        let plain = Membership::founding(&[NodeId(1), NodeId(2)]).unwrap().with_numbers();
+        let (child, argument) = (GroupId(9), vec![7; SPLIT_ARGUMENT_BYTES_MAX]);
+        for intent in [
+            Intent::Move { voters: vec![NodeId(2), NodeId(5)] },
+            Intent::Remove,
+            Intent::Reserve { child, argument: Vec::new() },
+            Intent::Split { child, argument, reserved_at: LogIndex(4) },
+        ] {
+            let membership = plain.with_intent(Some(intent));
+            let bytes = membership.encode();
+            assert!(bytes.len() <= plain.encode().len() + INTENT_BYTES_MAX);
+            assert_eq!(Membership::decode(&bytes), Ok(membership));
+            assert!((0..bytes.len()).all(|len| Membership::decode(&bytes[..len]).is_err()));
+        }
+    }
+}
