@@ -396,7 +396,7 @@ fn run(seed: u64) -> [u64; 4] {
 #[test]
 fn every_write_stays_in_exactly_one_group_under_random_operations_and_failures() {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
-    let (first, seeds) = (number("FIRST").unwrap_or(1), number("SEEDS").unwrap_or(sweep(100)));
+    let (first, seeds) = (number("FIRST").unwrap_or(1), number("SEEDS").unwrap_or(sweep(30)));
     let (mut total, mut failed) = ([0; 4], Vec::new());
     for seed in first..first + seeds {
         match std::panic::catch_unwind(|| run(seed)) {

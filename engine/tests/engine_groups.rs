@@ -1,63 +1,104 @@
 //! Operations on whole groups, with real engines.
 
-use std::collections::BTreeMap;
 use std::process::Command;
 
 use futures_lite::future::block_on;
-use logdrive::api::{ApplyEntry, BadSnapshot, Error, GroupEvent, GroupState, PerGroup, ReadPolicy, Retry};
+use logdrive::api::{
+    ApplyEntry, BadSnapshot, Error, GroupEvent, PerGroup, ReadPolicy, Replies, Retry, StateMachine,
+};
 use logdrive::core::LEVEL_WITH_GROUPS;
+use logdrive::kv::KvMachine;
 use logdrive::runtime::Engine;
-use logdrive_shard::{GroupId, NodeId};
+use logdrive_shard::{GroupId, LogIndex, NodeId};
 
 use crate::engine_common::{Cluster, eventually, set};
 
-/// Keys and values of one byte. A split at a key gives that key and all higher ones to the child.
+#[path = "../examples/groups/range.rs"]
+mod range;
+
+/// The key-value machine of the released fixture, with one possible split: the keys `key:1500` and above go to the child.
 #[derive(Default)]
-struct Range {
-    values: BTreeMap<u8, u8>,
-    /// By first key.
-    children: BTreeMap<u8, u64>,
+struct SplitKv(KvMachine);
+
+fn upper_keys() -> impl Iterator<Item = String> {
+    (1500..3000).map(|n| format!("key:{n}"))
 }
 
-impl GroupState for Range {
-    const SPLITS: bool = true;
+impl StateMachine for SplitKv {
+    type View = <KvMachine as StateMachine>::View;
+    type Loading = <KvMachine as StateMachine>::Loading;
 
-    fn apply(&mut self, entry: &ApplyEntry<'_>, _reply: &mut Vec<u8>) {
-        if let [key, value] = *entry.payload {
-            self.values.insert(key, value);
+    fn open(&mut self, groups: &[GroupId]) {
+        self.0.open(groups)
+    }
+
+    fn forget(&mut self, slot: u32) {
+        self.0.forget(slot)
+    }
+
+    fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
+        self.0.apply(entries, replies)
+    }
+
+    fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {
+        self.0.query(slot, request, reply)
+    }
+
+    fn digest(&self, slot: u32) -> u64 {
+        self.0.digest(slot)
+    }
+
+    fn freeze(&mut self, slot: u32) -> Self::View {
+        self.0.freeze(slot)
+    }
+
+    fn write_view(&self, view: &mut Self::View, bytes_max: usize, out: &mut Vec<u8>) -> bool {
+        self.0.write_view(view, bytes_max, out)
+    }
+
+    fn release(&mut self, view: Self::View) {
+        self.0.release(view)
+    }
+
+    fn begin_load(&mut self, slot: u32) -> Self::Loading {
+        self.0.begin_load(slot)
+    }
+
+    fn load_part(&mut self, loading: &mut Self::Loading, bytes: &[u8]) -> Result<(), BadSnapshot> {
+        self.0.load_part(loading, bytes)
+    }
+
+    fn finish_load(&mut self, slot: u32, loading: Self::Loading) -> Result<(), BadSnapshot> {
+        self.0.finish_load(slot, loading)
+    }
+
+    fn supports_dynamic_groups(&self) -> bool {
+        self.0.supports_dynamic_groups()
+    }
+
+    fn add_group(&mut self, slot: u32, group: GroupId) {
+        self.0.add_group(slot, group)
+    }
+
+    fn supports_splits(&self) -> bool {
+        true
+    }
+
+    fn split(&mut self, slot: u32, group: GroupId, _argument: &[u8]) -> Option<Vec<u8>> {
+        let apply = |machine: &mut KvMachine, payload: &[u8]| {
+            machine.apply(&[ApplyEntry { slot, group, index: LogIndex(1), payload }], &mut Replies::default())
+        };
+        let mut child = KvMachine::new();
+        child.add_group(slot, group);
+        for key in upper_keys() {
+            if let Some(value) = self.0.get(slot, key.as_bytes()) {
+                apply(&mut child, &set(&key, str::from_utf8(value).ok()?));
+                apply(&mut self.0, &set(&key, "moved"));
+            }
         }
-    }
-
-    fn query(&self, request: &[u8], reply: &mut Vec<u8>) {
-        reply.extend(request.first().and_then(|key| self.values.get(key)));
-    }
-
-    fn save(&self, out: &mut Vec<u8>) {
-        serde_json::to_writer(out, &(&self.values, &self.children)).unwrap();
-    }
-
-    fn load(bytes: &[u8]) -> Result<Range, BadSnapshot> {
-        let (values, children) = serde_json::from_slice(bytes)
-            .map_err(|_| BadSnapshot::Truncated { bytes: bytes.len() as u64 })?;
-        Ok(Range { values, children })
-    }
-
-    fn accepts_split(&self, argument: &[u8]) -> bool {
-        argument.len() == 1 && self.entry_moved(argument).is_none()
-    }
-
-    fn split(&mut self, child: GroupId, argument: &[u8]) -> Option<Range> {
-        let upper = Range { values: self.values.split_off(&argument[0]), children: self.children.clone() };
-        self.children.insert(argument[0], child.0);
-        Some(upper)
-    }
-
-    fn entry_moved(&self, payload: &[u8]) -> Option<GroupId> {
-        self.children.range(..=payload.first()?).next_back().map(|(_, child)| GroupId(*child))
-    }
-
-    fn query_moved(&self, request: &[u8]) -> Option<GroupId> {
-        self.entry_moved(request)
+        let (mut view, mut bytes) = (child.freeze(slot), Vec::new());
+        while !child.write_view(&mut view, 1 << 16, &mut bytes) {}
+        Some(bytes)
     }
 }
 
@@ -83,11 +124,10 @@ fn read(cluster: &Cluster, group: GroupId, key: u8) -> Result<Vec<u8>, Error> {
     call(cluster, |engine| block_on(engine.group(group)?.read(ReadPolicy::Linearizable, vec![key])))
 }
 
-fn restart_all(cluster: &mut Cluster) {
+fn restart_all<M: StateMachine + Default>(cluster: &mut Cluster) {
     cluster.engines.fill_with(|| None);
     for (settings, engine) in cluster.settings.iter_mut().zip(&mut cluster.engines) {
-        *engine =
-            Some(Engine::start(settings.clone(), |_| PerGroup::<Range>::default(), Vec::new()).unwrap());
+        *engine = Some(Engine::start(settings.clone(), |_| M::default(), Vec::new()).unwrap());
         settings.bootstrap = false;
     }
 }
@@ -96,7 +136,7 @@ fn restart_all(cluster: &mut Cluster) {
 fn groups_are_created_split_moved_and_removed_on_nodes_with_different_core_counts() {
     let mut cluster = Cluster::new(3, 1, 2);
     (1..=3).for_each(|id| cluster.settings(id).cores = id as u16);
-    restart_all(&mut cluster);
+    restart_all::<PerGroup<range::Range>>(&mut cluster);
     let [configured, created, first, second] = [2, 10, 11, 12].map(GroupId);
     assert_eq!(
         block_on(cluster.engine(1).create_group(created, &[NodeId(9)])),
@@ -109,7 +149,7 @@ fn groups_are_created_split_moved_and_removed_on_nodes_with_different_core_count
         call(&cluster, |engine| block_on(engine.split_group(parent, child, &[5]))).unwrap();
         call(&cluster, |engine| block_on(engine.move_group(child, &[NodeId(2), NodeId(3)]))).unwrap();
     }
-    restart_all(&mut cluster);
+    restart_all::<PerGroup<range::Range>>(&mut cluster);
     for (parent, child) in [(configured, first), (created, second)] {
         assert_eq!(read(&cluster, parent, 1), Ok(vec![10]));
         assert_eq!(read(&cluster, parent, 9), Err(Error::Moved { group: child }));
@@ -148,7 +188,7 @@ fn a_subscriber_sees_a_group_come_and_go() {
 }
 
 #[test]
-fn the_directories_of_the_first_release_take_new_groups_and_move_their_own() {
+fn the_directories_of_the_first_release_take_new_groups_and_move_and_split_their_own() {
     let mut cluster = Cluster::new(3, 1, 8);
     let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/tests/fixtures/cluster-251487c.tar.gz");
     assert!(Command::new("tar").args(["xzf", fixture, "-C"]).arg(cluster.path()).status().unwrap().success());
@@ -174,4 +214,18 @@ fn the_directories_of_the_first_release_take_new_groups_and_move_their_own() {
     eventually("node 3 discards the group", || (digest() != before).then_some(()));
     call(&cluster, |engine| block_on(engine.move_group(old, &all[2..]))).unwrap();
     eventually("node 3 has the group again", || (digest() == before).then_some(()));
+
+    let (parent, child) = (GroupId(4), GroupId(10));
+    let values: Vec<_> =
+        upper_keys().take(100).filter_map(|key| Some((cluster.get(parent.0, &key)?, key))).collect();
+    assert!(!values.is_empty());
+    restart_all::<SplitKv>(&mut cluster);
+    call(&cluster, |engine| block_on(engine.split_group(parent, child, &[]))).unwrap();
+    restart_all::<SplitKv>(&mut cluster);
+    for (value, key) in values {
+        assert_eq!(
+            (cluster.get(parent.0, &key).as_deref(), cluster.get(child.0, &key)),
+            (Some("moved"), Some(value))
+        );
+    }
 }
