@@ -37,8 +37,8 @@ pub enum Event<'a> {
         /// Payload.
         payload: &'a [u8],
     },
-    /// A client opens, uses or ends a session. The answer to [`SessionOp::Open`] is the session's number, as the index and as 8 bytes
-    /// little-endian.
+    /// A client opens, uses or ends a session. The answer to [`SessionOp::Open`] is the session's number, as 8 bytes
+    /// little-endian. In a configured group, it equals the index.
     Session {
         /// Where the answer goes.
         port: PortId,

@@ -51,6 +51,13 @@ fn bad_requests_get_a_clear_error_and_leave_nothing_behind() {
     assert_eq!(cluster.operate(1, 10, move_to(&[1, 2, 8])), Err(Error::NodeUnreachable { node: NodeId(8) }));
     cluster.must_operate(10, move_to(&[3, 4, 5]));
     assert_eq!(cluster.settle_group(10), [3, 4, 5]);
+    let leader = cluster.leading(10).unwrap();
+    let down = if leader == 3 { 4 } else { 3 };
+    cluster.kill(down);
+    assert_eq!(
+        cluster.operate(leader, 10, move_to(&[leader, down])),
+        Err(Error::NodeUnreachable { node: NodeId(down) })
+    );
 }
 
 #[test]
@@ -145,11 +152,12 @@ fn two_creations_of_one_id_never_mix_and_both_can_be_cleaned_up() {
     for (node, token) in tokens {
         assert!(matches!(
             cluster.wait(node, token).result,
-            Err(Error::GroupExists { .. } | Error::GroupRemoved { .. })
+            Err(Error::GroupExists { .. } | Error::GroupContested { .. })
         ));
     }
     cluster.put(11, 1);
     assert_eq!(cluster.hosts(11), [2, 3], "the creation without a majority is discarded");
+    assert_eq!(cluster.operate(1, 11, Remove), Err(Error::NoSuchGroup));
     cluster.must_operate(11, Remove);
     assert_eq!(cluster.settle_group(11), NOBODY);
 }
@@ -224,6 +232,37 @@ fn late_messages_and_requests_do_not_reach_the_next_group_in_a_slot() {
     assert_eq!(cluster.count(11, 5), Ok(0));
 }
 
+/// Zeroes the log of node 2 between two positions, and the next batch, which says what was there.
+fn erase_log(cluster: &mut Cluster, from: u64, to: u64) {
+    let platter = &cluster.node(2).platter;
+    let (segment, _) = platter.list().into_iter().find(|(name, _)| name.ends_with(".seg")).unwrap();
+    platter.overwrite(&segment, 4096 + from, &vec![0; (to - from) as usize + 4096]);
+}
+
+#[test]
+fn a_sole_founder_whose_disk_lost_the_whole_group_asks_the_later_voters() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    let from = cluster.core(2).log().durable_end();
+    assert_eq!(cluster.operate(2, 13, create(&[2])), Ok(()));
+    cluster.must_operate(13, move_to(&[1, 2, 3]));
+    cluster.run_for(ms(2_000));
+    cluster.kill(3);
+    cluster.put(13, 4);
+    let to = cluster.core(2).log().durable_end();
+    (0..3).for_each(|_| cluster.put(10, 1));
+    (1..=2).for_each(|node| cluster.kill(node));
+    erase_log(&mut cluster, from, to);
+    (2..=3).for_each(|node| cluster.start(node));
+    for _ in 0..2 {
+        cluster.run_for(ms(5_000));
+        assert_eq!(cluster.leading(13), None);
+        cluster.power_cycle();
+    }
+    cluster.start(1);
+    assert_eq!(cluster.count(13, 4), Ok(1));
+    assert_eq!(cluster.settle_group(13), [1, 2, 3]);
+}
+
 #[test]
 fn a_founder_whose_disk_lost_the_whole_group_elects_no_empty_leader() {
     let mut cluster = Cluster::with_group(dynamic(3));
@@ -240,9 +279,7 @@ fn a_founder_whose_disk_lost_the_whole_group_elects_no_empty_leader() {
     cluster.run_for(ms(20));
     assert_eq!(cluster.replica_status(3, 13).unwrap().raft.last, LogIndex(0));
     cluster.kill(2);
-    let platter = &cluster.node(2).platter;
-    let (segment, _) = platter.list().into_iter().find(|(name, _)| name.ends_with(".seg")).unwrap();
-    platter.overwrite(&segment, 4096 + from, &vec![0; (to - from) as usize + 4096]);
+    erase_log(&mut cluster, from, to);
     cluster.start(2);
     assert_eq!(cluster.hosts(13), [3]);
     cluster.run_for(ms(5_000));

@@ -286,16 +286,21 @@ impl Run {
             16..18 => cluster.core(node).wal().disk().set_latency(1..2 + random.below(30 * MS)),
             18..20 => cluster.core(node).snapshot_disk().set_latency(1..2 + random.below(100 * MS)),
             20 => cluster.node(node).snapshots.set_capacity(0),
-            21 if self.has_damage && cluster.is_up(1) => self.damage(),
+            30..33 if self.has_damage && cluster.is_up(1) => self.damage(),
             22..30 => self.heal(),
             _ => {}
         }
     }
 
-    /// Stops node 1, and flips a bit in one batch of its log.
+    /// Stops node 1, and flips a bit in one batch of its log or deletes one of its snapshots.
     fn damage(&mut self) {
         self.cluster.node(1).core.take().unwrap().close(Moment(self.cluster.now)).unwrap();
         self.cluster.kill(1);
+        let snapshots = self.cluster.node(1).snapshots.list();
+        if let Some((name, _)) = snapshots.get(self.random.below(2 * snapshots.len() as u64) as usize) {
+            self.cluster.node(1).snapshots.remove(name);
+            return;
+        }
         let platter = &self.cluster.node(1).platter;
         let segments: Vec<_> =
             platter.list().into_iter().filter(|(name, _)| name.ends_with(".seg")).collect();

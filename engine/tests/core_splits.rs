@@ -85,7 +85,10 @@ fn a_session_command_executes_once_across_a_split() {
         })
     }
     let mut cluster = Cluster::with_group(dynamic(3));
-    let session = call(&mut cluster, 10, SessionOp::Open).result.unwrap().0;
+    let open = |cluster: &mut Cluster, group| {
+        u64::from_le_bytes(call(cluster, group, SessionOp::Open).reply.try_into().unwrap())
+    };
+    let session = open(&mut cluster, 10);
     let command = |sequence, command| SessionOp::Command { session, sequence, answered_below: 1, command };
     let first = call(&mut cluster, 10, command(1, b"#\x07"));
     cluster.must_operate(10, split(11, 5));
@@ -94,7 +97,14 @@ fn a_session_command_executes_once_across_a_split() {
     call(&mut cluster, 11, command(2, b"#\x07")).result.unwrap();
     call(&mut cluster, 10, command(3, b"#\x02")).result.unwrap();
     assert_eq!(cluster.count(11, 7), Ok(2));
-    assert!(call(&mut cluster, 11, SessionOp::Open).result.unwrap().0 > session);
+
+    // Both logs use the same indexes from the split on.
+    let later: Vec<u64> = (0..8).map(|_| open(&mut cluster, 11)).collect();
+    let session = open(&mut cluster, 10);
+    cluster.power_cycle();
+    let command = |session| SessionOp::Command { session, sequence: 1, answered_below: 1, command: b"#\x07" };
+    call(&mut cluster, 11, command(later[0])).result.unwrap();
+    assert_eq!(call(&mut cluster, 11, command(session)).result, Err(Error::UnknownSession { session }));
 }
 
 #[test]
@@ -217,4 +227,52 @@ fn a_panic_in_a_split_stops_only_the_parent_until_the_program_is_fixed() {
     cluster.setup.panics_at = None;
     cluster.power_cycle();
     assert_split(&mut cluster);
+}
+
+#[test]
+fn a_panic_while_routing_fails_one_read_or_stops_one_group() {
+    let mut cluster = Cluster::with_group(Setup { panics_at: Some(b"#\x03"), ..dynamic(3) });
+    assert_eq!(cluster.count(10, 3), Err(Error::QueryFailed));
+    cluster.begin_put(1, 10, 3);
+    for _ in 0..3 {
+        cluster.run_for(ms(2_000));
+        assert!((1..=3).all(|node| cluster.replica_status(node, 10).unwrap().stopped.is_some()));
+        cluster.put(1, 1);
+        cluster.power_cycle();
+    }
+}
+
+#[test]
+fn a_split_is_called_off_if_most_voters_cannot_split() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    (2..=3).for_each(|node| cluster.core(node).machine().cannot_split.set(true));
+    assert_eq!(cluster.operate(1, 10, split(11, 5)), Err(Error::SplitCancelled { child: GroupId(11) }));
+    assert_eq!(cluster.count(10, 9), Ok(1));
+}
+
+#[test]
+fn an_unreadable_snapshot_costs_a_child_nothing_whether_or_not_it_has_other_copies() {
+    for voters in [&[1][..], &[1, 2, 3]] {
+        let mut cluster = Cluster::with_group(dynamic(3));
+        cluster.must_operate(10, move_to(&[1]));
+        cluster.must_operate(10, split(11, 5));
+        cluster.must_operate(11, move_to(voters));
+        cluster.put(11, 8);
+        cluster.put(10, 2);
+        cluster.kill(1);
+        let backup = cluster.node(1).snapshots.copy(1);
+        for (name, _) in backup.list() {
+            cluster.node(1).snapshots.remove(&name);
+        }
+        cluster.start(1);
+        cluster.run_for(ms(2_000));
+        if voters == [1] {
+            assert_eq!(cluster.leading(11), None);
+            cluster.kill(1);
+            cluster.node(1).snapshots = backup;
+            cluster.start(1);
+        }
+        assert_eq!(cluster.settle_group(11), voters);
+        assert_eq!((cluster.count(11, 8), cluster.count(11, 9)), (Ok(1), Ok(1)));
+    }
 }

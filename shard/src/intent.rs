@@ -122,6 +122,24 @@ impl std::fmt::Display for Intent {
 mod tests {
     use super::*;
 
+    /// This encoding is stored in logs and snapshots, so it must stay readable.
+    #[test]
+    fn the_bytes_of_version_three() {
+        let plain = Membership::founding(&[NodeId(1)]).unwrap().with_numbers();
+        let (child, reserved_at) = (GroupId(9), LogIndex(5));
+        for (intent, prefix) in [
+            (Intent::Move { voters: vec![NodeId(2)] }, &[3, 5, 0, 1, 2, 0, 0, 0][..]),
+            (Intent::Remove, &[3, 1, 0, 2]),
+            (Intent::Reserve { child, argument: vec![7] }, &[3, 10, 0, 3, 9, 0, 0, 0, 0, 0, 0, 0, 7]),
+            (
+                Intent::Split { child, argument: vec![7], reserved_at },
+                &[3, 18, 0, 4, 9, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 7],
+            ),
+        ] {
+            assert_eq!(plain.with_intent(Some(intent)).encode(), [prefix, &plain.encode()].concat());
+        }
+    }
+
     #[test]
     fn intents_round_trip_and_truncated_ones_are_refused() {
         let plain = Membership::founding(&[NodeId(1), NodeId(2)]).unwrap().with_numbers();

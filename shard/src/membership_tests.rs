@@ -55,7 +55,7 @@ fn the_bytes_of_version_one() {
     let bytes = [1, 1, 2, 2, 1, 1, 1, 0, 0, 0, 44, 1, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 5, 0, 0, 0, 2, 0, 0, 0];
     assert_eq!(membership.encode(), bytes);
     assert_eq!(Membership::decode(&bytes), Ok(membership));
-    assert_eq!(Membership::decode(&[3, 0]), Err(InvalidMembership::Version { version: 3 }));
+    assert_eq!(Membership::decode(&[4, 0]), Err(InvalidMembership::Version { version: 4 }));
     for len in 0..bytes.len() {
         assert!(Membership::decode(&bytes[..len]).is_err(), "{len} bytes of it");
     }

@@ -68,7 +68,7 @@ pub enum SessionRefused {
 /// The result of admitting an entry.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Admitted<'t, 'e> {
-    /// A session was opened; its number is the index of the entry.
+    /// A session was opened with this number.
     Opened(u64),
     /// The session was closed.
     Closed,
@@ -169,6 +169,11 @@ impl SessionTable {
 
     /// Processes the entry at `index`.
     pub fn admit<'t, 'e>(&'t mut self, index: u64, entry: &'e [u8]) -> Admitted<'t, 'e> {
+        self.admit_with_id(index, index, entry)
+    }
+
+    /// Like [`SessionTable::admit`], but a session that the entry opens gets the number `id`, which no earlier one may have had.
+    pub fn admit_with_id<'t, 'e>(&'t mut self, index: u64, id: u64, entry: &'e [u8]) -> Admitted<'t, 'e> {
         let entry = match SessionEntry::decode(entry) {
             Ok(entry) => entry,
             Err(error) => return Admitted::Refused(SessionRefused::Malformed(error)),
@@ -177,8 +182,8 @@ impl SessionTable {
         self.expire(entry.expires_after_millis);
         match entry.op {
             SessionOp::Open => {
-                self.open(index);
-                Admitted::Opened(index)
+                self.open(id, index);
+                Admitted::Opened(id)
             }
             SessionOp::Close { session } => match self.end(session) {
                 true => Admitted::Closed,
@@ -272,7 +277,8 @@ impl SessionTable {
         })
     }
 
-    fn open(&mut self, index: u64) {
+    fn open(&mut self, id: u64, index: u64) {
+        self.end(id);
         while self.sessions.len() >= SESSIONS_MAX {
             let Some((_, &oldest)) = self.by_use.first_key_value() else { break };
             self.end(oldest);
@@ -283,8 +289,8 @@ impl SessionTable {
             answered_below: 1,
             kept: BTreeMap::new(),
         };
-        self.sessions.insert(index, session);
-        self.by_use.insert(index, index);
+        self.sessions.insert(id, session);
+        self.by_use.insert(index, id);
     }
 
     /// Marks the session as used at `index`. Returns false if it does not exist.

@@ -323,6 +323,9 @@ impl Group {
         self.save(env);
         self.replace_log(snapshot, snapshot.term);
         self.members_installed(env, snapshot, false);
+        if self.has_losses() {
+            self.maybe_log_recovered(env);
+        }
         match self.peer(self.leader) {
             _ if self.is_in_doubt() => {}
             Some(peer) => self.answer_snapshot(env, peer, AppendOutcome::Matched(snapshot.index)),

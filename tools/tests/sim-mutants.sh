@@ -19,7 +19,8 @@ logdrive=${CARGO_TARGET_DIR:-$PWD/target}/debug/logdrive
 export RUST_BACKTRACE=0
 
 names() {
-    sed -n 's/.*= Mutant("\([a-z_]*\)");$/\1/p' wal/src/mutant.rs shard/src/mutant.rs engine/src/mutant.rs
+    sed -n 's/.*= Mutant("\([a-z_]*\)");$/\1/p' wal/src/mutant.rs shard/src/mutant.rs engine/src/mutant.rs |
+        sed '/^group_forgotten$/,/^moved_read_served$/d' # The simulator has no dynamic groups.
 }
 
 cargo build --locked --quiet --bin logdrive || exit 2

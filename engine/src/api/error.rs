@@ -302,6 +302,24 @@ pub enum Error {
     /// Another request changed the group's members before this move was seen to finish.
     #[error("another change has superseded this move: check the group's members")]
     MoveSuperseded,
+    /// The split was called off before it moved any data, or its child has been removed since.
+    #[error(
+        "the split was called off, or its child {child} was removed: check that all voters support the split, and retry \
+         with another id"
+    )]
+    SplitCancelled {
+        /// The id of the child, which cannot be used again.
+        child: GroupId,
+    },
+    /// Two callers created different groups with one id at the same time. This one may exist without some of its voters.
+    #[error(
+        "another caller created a different group {group} at the same time, and both may exist: remove them, and choose \
+         another id"
+    )]
+    GroupContested {
+        /// The id.
+        group: GroupId,
+    },
 }
 
 impl Error {
@@ -341,6 +359,8 @@ impl Error {
             | Error::NodeRefusesGroups { .. }
             | Error::Unsupported { .. }
             | Error::BadSplit
+            | Error::SplitCancelled { .. }
+            | Error::GroupContested { .. }
             | Error::MoveSuperseded
             | Error::Stopped => Retry::Never,
         }

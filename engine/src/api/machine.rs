@@ -234,7 +234,8 @@ pub trait StateMachine: 'static {
         false
     }
 
-    /// Whether `argument` describes a valid split of the group. The leader asks once, before the split begins.
+    /// Whether `argument` describes a valid split of the group. Only the leader asks. Entries may be applied after that, and
+    /// `split` must succeed whatever they did, with a state that the child can load.
     fn accepts_split(&self, _slot: u32, _argument: &[u8]) -> bool {
         true
     }
@@ -249,12 +250,12 @@ pub trait StateMachine: 'static {
 
     /// The group that a payload belongs to, if a split has taken its data from this one. The entry is then skipped, and fails with
     /// [`Error::Moved`](super::Error::Moved). The answer may depend on earlier splits but not on earlier entries, which may not have
-    /// been applied yet. It must not panic, whatever the payload.
+    /// been applied yet. A panic counts as one in `apply`.
     fn entry_moved(&self, _slot: u32, _payload: &[u8]) -> Option<GroupId> {
         None
     }
 
-    /// Like [`StateMachine::entry_moved`], for a read.
+    /// Like [`StateMachine::entry_moved`], for a read. A panic counts as one in `query`.
     fn query_moved(&self, _slot: u32, _request: &[u8]) -> Option<GroupId> {
         None
     }

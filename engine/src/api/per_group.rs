@@ -137,7 +137,8 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
     }
 
     fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
-        self.groups[slot as usize].accepts_split(argument)
+        // The child of a larger state might be unable to load its part.
+        self.groups[slot as usize].accepts_split(argument) && self.saved(slot).len() <= S::BYTES_MAX
     }
 
     fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {

@@ -18,6 +18,8 @@ pub struct SessionCall {
 
 /// The client side of a session with one group. It numbers the commands and tracks which are answered.
 ///
+/// After a split, number the calls to both halves from this one value. A clone would give two commands the same number.
+///
 /// A session belongs to the client, not to a node, so it survives leader changes. It ends when it has been
 /// idle for [`super::CoreSettings::session_expiry`], or when it is evicted because the group has too many
 /// ([`logdrive_shard::SESSIONS_MAX`]). Commands then fail with [`super::Error::UnknownSession`].

@@ -130,10 +130,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     ) -> Result<(), OpenError> {
         let at = slot as usize;
         let (last, saved, group) = (replayed.log_last(), replayed.saved_term(), self.parts.groups.id(slot).0);
-        let (start, repairs) = match replayed.start() {
+        let (mut start, repairs) = match replayed.start() {
             Ok(start) => (start, false),
             Err(error) => (self.start_damaged(slot, &mut replayed, &error), true),
         };
+        let is_dynamic = self.parts.groups.table().is_dynamic(slot);
+        if is_dynamic {
+            self.distrust_sole_founder(&mut start);
+        }
         let mut hard_state = start.hard_state;
         tracing::debug!(group, ?start, log_last = ?last, "opens");
         let applied =
@@ -141,8 +145,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         hard_state.commit = hard_state.commit.max(applied);
         let replica = replayed.replica(self.parts.me, &start.memberships);
         let is_blank = start.memberships.is_empty() && start.log.last == LogIndex(0);
-        let was_reset =
-            self.parts.log.generation(slot).life > 0 && !self.parts.groups.table().is_dynamic(slot);
+        let was_reset = self.parts.log.generation(slot).life > 0 && !is_dynamic;
         if is_blank && was_reset && replica == LocalReplica::FIRST {
             hard_state.lost.log = hard_state.lost.log.or(Some(floor_after_legacy_removal(hard_state.term)));
         }
@@ -160,7 +163,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let group_state = Group::of_replica(self.parts.now, earlier, &mut self.random, &setup, number);
         self.parts.groups.arm(slot, group_state.next_deadline());
         put(&mut self.raft, slot, group_state);
-        let alone = repairs && self.raft[at].membership().voters() == [self.parts.me];
+        let alone = repairs && (is_dynamic || self.raft[at].membership().voters() == [self.parts.me]);
+        if alone && is_dynamic {
+            self.keep_log_untouched(slot, last);
+        }
         if start.log_is_void && !alone {
             self.parts
                 .log
@@ -213,7 +219,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// Records a group's losses before the group does anything: the log reports damage only until it is overwritten.
-    fn write_losses(&mut self, slot: u32, state: HardState) {
+    pub(super) fn write_losses(&mut self, slot: u32, state: HardState) {
         let (id, lost) = (self.parts.groups.id(slot), state.lost);
         if lost.state || !self.raft[slot as usize].membership().is_empty() {
             tracing::error!(

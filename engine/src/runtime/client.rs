@@ -136,6 +136,7 @@ impl CoreClient {
     }
 
     /// Whether this node leads a group or led it within the last `time`, as far as this process knows.
+    /// For a dynamic group, only the present counts.
     pub fn led_within(&self, group: GroupId, time: Duration) -> bool {
         self.base().node.led_within(clock::now(), group, time)
     }

@@ -255,7 +255,8 @@ impl CoreTask {
             let group = core.group_of(slot);
             if node.leader_of(group) != leader {
                 node.set_leader(now, group, leader);
-                events.push(GroupEvent::Leader { group, leader });
+                // Nothing follows `Dropped` for a dynamic group.
+                events.extend(node.location(group).map(|_| GroupEvent::Leader { group, leader }));
             }
         }
         if !leaders.is_empty() {

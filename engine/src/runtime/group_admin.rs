@@ -26,6 +26,7 @@ impl Engine {
     ///
     /// - `GroupExists`, `GroupRemoved`, `BadGroupId`: the id cannot be used.
     /// - `NoSuchNode`, `NodeRefusesGroups`, `BadChange`: the voters cannot be used.
+    /// - `GroupContested`: another caller used the id at the same time.
     /// - `Unsupported`: the state machine has no dynamic groups.
     /// - `Indeterminate`: a majority of the voters did not respond in time.
     pub fn create_group(
@@ -42,7 +43,7 @@ impl Engine {
     /// # Errors
     ///
     /// - `NotLeader`, `NoSuchGroup`: ask another node.
-    /// - `BadGroupId`: it is a configured group.
+    /// - `BadGroupId`, `Unsupported`: it is not a dynamic group.
     /// - `Busy`: the group is being split.
     pub fn remove_group(&self, group: GroupId) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         operate(self.node.clone(), group, GroupOperation::Remove)
@@ -76,6 +77,7 @@ impl Engine {
     /// - `NotLeader`, `NoSuchGroup`: ask another node.
     /// - `GroupExists`, `GroupRemoved`, `BadGroupId`: the child's id cannot be used.
     /// - `Unsupported`, `BadSplit`, `PayloadTooLarge`: the state machine cannot split, or not with this argument.
+    /// - `SplitCancelled`: the voters could not carry out the split.
     /// - `Busy`: the group is being moved or removed, or another split is in progress.
     pub fn split_group(
         &self,

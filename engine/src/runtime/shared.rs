@@ -77,6 +77,7 @@ pub(crate) struct Node {
     /// The cores and leaders of the dynamic groups.
     pub(crate) registry: Arc<GroupRegistry>,
     pub(crate) subscribers: Subscribers,
+    cores_running: AtomicU16,
     leadership_epoch: AtomicU64,
     /// By core.
     pub(crate) inboxes: Vec<Inbox>,
@@ -114,6 +115,7 @@ impl Node {
             locations,
             registry: Arc::new(GroupRegistry::new(settings.cores, settings.groups)),
             subscribers: Subscribers::new(),
+            cores_running: AtomicU16::new(settings.cores),
             leadership_epoch: AtomicU64::new(0),
             inboxes,
             executor_threads,
@@ -225,6 +227,13 @@ impl Node {
             writes_blocked: read(&self.counters.writes_blocked),
             reads_paused: read(&self.counters.reads_paused),
             executors_roused: read(&self.counters.executors_roused),
+        }
+    }
+
+    /// The last core to stop ends the event streams.
+    pub(crate) fn on_core_stopped(&self) {
+        if self.cores_running.fetch_sub(1, Ordering::AcqRel) == 1 {
+            self.subscribers.close();
         }
     }
 

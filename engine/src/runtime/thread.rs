@@ -197,7 +197,7 @@ impl Lifecycle {
         }
         task.base.node.inbox(task.base.id).close();
         task.links.close_all();
-        task.base.node.subscribers.close();
+        task.base.node.on_core_stopped();
         drop(client);
         tasks.cancel_all().await;
         let core = task.take_core();

@@ -38,6 +38,7 @@ const LEADS: u32 = 1 << 31;
 
 /// An update about a group's replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ReplicaNews<'a> {
     /// The sender's current replica of the group, effective from this frame. The default is the first
     /// replica.

@@ -25,6 +25,8 @@ pub struct Journal {
     /// Supports dynamic groups and splits. A payload or query that starts with `#` has its key in the next byte. A split at a key
     /// moves that key and all higher ones, and leaves a marker at index 0: the key, then the child.
     pub is_dynamic: bool,
+    /// Supports dynamic groups only.
+    pub cannot_split: Cell<bool>,
 }
 
 impl Default for Journal {
@@ -39,6 +41,7 @@ impl Default for Journal {
             kv: KvMachine::new(),
             reply_bytes_max: 0,
             is_dynamic: false,
+            cannot_split: Cell::new(false),
         }
     }
 }
@@ -63,7 +66,7 @@ impl StateMachine for Journal {
     }
 
     fn supports_splits(&self) -> bool {
-        self.is_dynamic
+        self.is_dynamic && !self.cannot_split.get()
     }
 
     fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
@@ -84,6 +87,7 @@ impl StateMachine for Journal {
     }
 
     fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
+        assert!(!self.is_dynamic || self.panics_at.as_deref() != Some(payload), "a bug in routing");
         let key = key_of(payload)?;
         let markers = self.entries[slot as usize].iter().take_while(|entry| entry.0 == 0);
         let (_, marker) = markers.filter(|marker| marker.1[0] <= key).last()?;

@@ -41,7 +41,7 @@ impl Group {
     }
 
     /// Appends a configuration with the same voters that sets or clears the intent. In the same entry, the nodes of a new
-    /// [`Intent::Move`] become learners, and the learners that only an earlier move needed are removed. Otherwise it works like
+    /// [`Intent::Move`] become learners, and the other learners that an earlier move named are removed. Otherwise it works like
     /// [`Group::change_membership`]. Every node in the cluster must understand intents.
     ///
     /// # Errors

@@ -15,8 +15,15 @@ use crate::ids::{CoreId, GROUP_ID_MAX};
 pub struct GroupRegistry {
     cores: u16,
     configured: u64,
-    groups: RwLock<BTreeMap<GroupId, Registration>>,
+    stripes: Vec<Stripe>,
 }
+
+/// Every request looks its group up, so the cores must not all meet at one lock.
+const STRIPES: u64 = 256;
+
+#[derive(Debug, Default)]
+#[repr(align(64))]
+struct Stripe(RwLock<BTreeMap<GroupId, Registration>>);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Registration {
@@ -29,7 +36,11 @@ pub(crate) struct Registration {
 impl GroupRegistry {
     /// An empty registry for a node with `cores` cores, whose configured groups have ids up to `configured`.
     pub fn new(cores: u16, configured: u64) -> GroupRegistry {
-        GroupRegistry { cores: cores.max(1), configured, groups: RwLock::default() }
+        GroupRegistry {
+            cores: cores.max(1),
+            configured,
+            stripes: (0..STRIPES).map(|_| Stripe::default()).collect(),
+        }
     }
 
     /// The core that handles the operations on a dynamic group, whether or not the group exists yet.
@@ -51,26 +62,37 @@ impl GroupRegistry {
         self.configured < group.0 && group.0 <= GROUP_ID_MAX
     }
 
+    fn stripe(&self, group: GroupId) -> &RwLock<BTreeMap<GroupId, Registration>> {
+        &self.stripes[(group.0 % STRIPES) as usize].0
+    }
+
     pub(crate) fn get(&self, group: GroupId) -> Option<Registration> {
-        self.groups.read().unwrap_or_else(PoisonError::into_inner).get(&group).copied()
+        self.stripe(group).read().unwrap_or_else(PoisonError::into_inner).get(&group).copied()
     }
 
     /// Gives an id to `core` for good. Returns false if another core has it.
     pub(crate) fn claim(&self, group: GroupId, core: CoreId) -> bool {
-        let mut groups = self.groups.write().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = self.stripe(group).write().unwrap_or_else(PoisonError::into_inner);
         groups.entry(group).or_insert(Registration { core, is_hosted: false, leader: NodeId::NONE }).core
             == core
     }
 
     pub(crate) fn update(&self, group: GroupId, change: impl FnOnce(&mut Registration)) {
-        if let Some(known) = self.groups.write().unwrap_or_else(PoisonError::into_inner).get_mut(&group) {
+        if let Some(known) =
+            self.stripe(group).write().unwrap_or_else(PoisonError::into_inner).get_mut(&group)
+        {
             change(known);
         }
     }
 
     /// The groups with a replica on this node, ascending.
     pub fn hosted(&self) -> Vec<GroupId> {
-        let groups = self.groups.read().unwrap_or_else(PoisonError::into_inner);
-        groups.iter().filter(|(_, known)| known.is_hosted).map(|(group, _)| *group).collect()
+        let mut hosted = Vec::new();
+        for Stripe(groups) in &self.stripes {
+            let groups = groups.read().unwrap_or_else(PoisonError::into_inner);
+            hosted.extend(groups.iter().filter(|(_, known)| known.is_hosted).map(|(group, _)| *group));
+        }
+        hosted.sort_unstable();
+        hosted
     }
 }

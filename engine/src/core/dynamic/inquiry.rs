@@ -15,6 +15,9 @@ use crate::core::machine::split::SEED_TERM;
 use crate::core::state::Core;
 use crate::wire::groups::{GroupMessage, GroupOrigin, IdStatus, Stage};
 
+/// The index of the removal of a group that never had a leader. A real one follows at least a leader's no-op.
+const UNBORN: LogIndex = LogIndex(1);
+
 /// The open questions about one id.
 #[derive(Default)]
 pub(super) struct Inquiry {
@@ -70,12 +73,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let mut findings = Findings::default();
         for &node in nodes {
             let reports = if node == self.parts.me {
-                if let Some(origin) = bind {
-                    self.slot_for(group, origin, true);
-                }
                 findings.other_core =
                     self.dynamic.registry.get(group).filter(|known| known.core != self.id).map(|_| node);
-                vec![self.id_status(group)]
+                vec![self.answer_inquiry(group, bind)]
             } else {
                 self.ask_node(group, node, bind)
             };
@@ -125,8 +125,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.dynamic.inquiries.retain(|_, inquiry| std::mem::take(&mut inquiry.is_needed));
     }
 
-    pub(super) fn send_report(&mut self, at: usize, group: GroupId) {
-        if let Some(status) = self.id_status(group).filter(|_| self.parts.peers[at].has_room()) {
+    pub(super) fn send_report(&mut self, at: usize, group: GroupId, bind: Option<&GroupOrigin>) {
+        if let Some(status) = self.answer_inquiry(group, bind).filter(|_| self.parts.peers[at].has_room()) {
             self.parts.peers[at].send_group_message(group, &GroupMessage::Report(status));
         }
     }
@@ -134,8 +134,31 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(super) fn on_report(&mut self, at: usize, group: GroupId, status: IdStatus) {
         let Some(inquiry) = self.dynamic.inquiries.get_mut(&group) else { return };
         if inquiry.reports.insert(at, status.clone()) != Some(status) {
-            self.poll_dynamic_now();
+            self.poll_dynamic_soon();
         }
+    }
+
+    fn answer_inquiry(&mut self, group: GroupId, bind: Option<&GroupOrigin>) -> Option<IdStatus> {
+        match (self.id_status(group)?, bind) {
+            (IdStatus::Free, Some(origin)) if origin.parent.is_some() && !self.machine.supports_splits() => {
+                Some(IdStatus::Unable)
+            }
+            (IdStatus::Free, Some(origin)) => {
+                self.slot_for(group, origin, true);
+                self.id_status(group)
+            }
+            (status, _) => Some(status),
+        }
+    }
+
+    /// Whether this core's replica ended with the group's removal. A discarded creation does not count: its rival may be alive.
+    pub(super) fn has_committed_removal(&self, group: GroupId) -> bool {
+        let groups = &self.parts.groups;
+        let replica = groups
+            .slot_of(group)
+            .map(|slot| groups.replica(slot).clone())
+            .or_else(|| Some(decode_state(&groups.table().tombstones().get(&group)?.state)?.2));
+        replica.and_then(|replica| replica.retired_by).is_some_and(|by| by.0 > UNBORN && by.1.is_removal())
     }
 
     /// What this core knows about an id; `None` while its binding is not durable.
@@ -175,10 +198,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if self.parts.groups.table().origin(slot) == Some(origin)
             && self.raft[slot as usize].last_index() == LogIndex(0)
         {
-            self.on_removal_reported(
-                slot,
-                (LogIndex(1), origin.founding().with_intent(Some(Intent::Remove))),
-            );
+            self.on_removal_reported(slot, (UNBORN, origin.founding().with_intent(Some(Intent::Remove))));
         }
     }
 }

@@ -9,7 +9,7 @@
 //! 1. `Reserve`: the voters bind the child's id. If it turns out to be taken, the split is called off, and no data has moved.
 //! 2. `Split`: each replica cuts its state, and writes the child's part, the *seed*, as the child's first snapshot. Until then the
 //!    child's replica is empty: it votes, but cannot campaign. One that is no longer empty, or is gone, ignores the seed.
-//! 3. No intent: the child has committed an entry, so a majority holds its state. Until this entry, the parent takes no snapshot and
+//! 3. No intent: the child has committed an entry, so a majority holds its state. Until then, the parent takes no snapshot and
 //!    keeps its members. So a majority can always derive the seed again from the parent's log.
 
 use logdrive_shard::{
@@ -26,14 +26,14 @@ use crate::core::procedures::membership_change::refused_change;
 use crate::core::state::Core;
 use crate::mutant;
 use crate::panics::contained;
-use crate::wire::groups::{GroupOrigin, Parent, Stage};
+use crate::wire::groups::{GroupOrigin, IdStatus, Parent, Stage};
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Starts to watch a group if its configuration has an intent.
     pub(in crate::core) fn note_intent(&mut self, slot: u32) {
         if self.raft[slot as usize].membership().intent().is_some() {
             self.dynamic.intents.insert(slot);
-            self.poll_dynamic_now();
+            self.poll_dynamic_soon();
         }
     }
 
@@ -94,8 +94,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let is_ours = |other: &GroupOrigin| *other == origin;
         let findings = self.inquire(child, &origin.founders, Some(&origin));
         let next = if let Some(Intent::Reserve { argument, .. }) = membership.intent() {
-            let is_possible =
-                findings.check(child, is_ours).is_ok() && 2 * findings.unable.len() < origin.founders.len();
+            // The state may have changed since the request. A leader that lags behind its log cannot judge that.
+            let is_accepted = self.parts.groups[slot].applied < index
+                || self.guard.call_read_only(|| self.machine.accepts_split(slot, argument)) == Ok(true);
+            let is_possible = is_accepted
+                && findings.check(child, is_ours).is_ok()
+                && 2 * findings.unable.len() < origin.founders.len();
             let is_reserved = is_possible && 2 * findings.used.len() > origin.founders.len();
             if is_reserved || mutant::SPLIT_UNRESERVED.on() {
                 Some(Intent::Split { child, argument: argument.clone(), reserved_at: index })
@@ -128,6 +132,16 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Some((child, GroupOrigin { founders: membership.voters().to_vec(), parent }))
     }
 
+    /// Whether the log before this applied configuration may be needed to derive a child's state.
+    pub(in crate::core) fn is_child_at_risk(&self, slot: u32, index: LogIndex, applied: &Membership) -> bool {
+        let split = self
+            .child_of(slot, index, applied)
+            .filter(|_| matches!(applied.intent(), Some(Intent::Split { .. })));
+        // Waiting for the closing entry could deadlock: a full log has room for it only after a snapshot.
+        split.is_some_and(|(child, origin)| !matches!(self.id_status(child), Some(IdStatus::Used(known, stage)) if known == origin && stage >= Stage::Established))
+&& !mutant::SNAPSHOT_DURING_SPLIT.on()
+    }
+
     /// The applied configuration is about to change from `before` to the one in the next configuration entry.
     pub(in crate::core) fn on_intent_replaced(
         &mut self,
@@ -141,7 +155,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                     self.discard_unborn(child, &origin);
                 }
             }
-            (Some(Intent::Split { .. }), _) => self.resume_postponed_snapshot(slot),
+            (Some(Intent::Split { .. }), _) => self.resume_snapshot_after_split(slot),
             _ => {}
         }
     }
@@ -163,7 +177,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.parts.requests.fail_all_reads(&mut self.parts.groups, slot);
         }
         if !self.dynamic.is_idle() {
-            self.poll_dynamic_now();
+            self.poll_dynamic_soon();
         }
     }
 
@@ -178,7 +192,6 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             Ok(None) => {}
             Ok(Some(seed)) => self.add_seed(slot, seed),
             Err(message) => {
-                assert!(self.guard.catches_panics(), "the state machine failed at entry {index}: {message}");
                 self.on_panic(Panicked { at: Some((slot, index)), message }, std::iter::empty());
                 return false;
             }
@@ -189,7 +202,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(in crate::core) fn add_seed(&mut self, parent: u32, seed: Seed) {
         if seed.membership.is_voter(self.parts.me) {
             self.dynamic.seeds.insert((self.parts.groups.id(parent), seed.index), seed);
-            self.poll_dynamic_now();
+            self.poll_dynamic_soon();
         }
     }
 
@@ -200,6 +213,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             // Recovery cannot use a snapshot without the state record that names the group's origin.
             if seed.retry_at <= self.parts.now
                 && !self.dynamic.binding.contains_key(&slot)
+                && !self.dynamic.untouched.contains_key(&slot)
                 && self.begin_seeding(slot, seed)
             {
                 seed.retry_at = self.after_elections(1);
@@ -216,6 +230,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let slot = self.slot_for(child, &origin, true)?;
         let raft = &self.raft[slot as usize];
         let is_first = raft.number() == ReplicaNumber::FIRST || mutant::SPLIT_OVERWRITES_CHILD.on();
-        (is_first && raft.last_index() == LogIndex(0)).then_some(slot)
+        // See `Core::distrust_sole_founder`.
+        let would_end_doubt = raft.lost().state && origin.founders.len() == 1;
+        (is_first && !would_end_doubt && raft.last_index() == LogIndex(0)).then_some(slot)
     }
 }

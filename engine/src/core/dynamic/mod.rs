@@ -9,8 +9,10 @@
 //! | `inquiry` | asking nodes what they know about an id |
 //! | `operations` | a client's request, from its checks to its answer |
 //! | `intents` | carrying out what a configuration declares, whoever asked for it |
+//! | `damage` | starting a group whose disk lost data |
 //! | `observe` | events and per-group counters |
 
+mod damage;
 mod inquiry;
 mod intents;
 mod observe;
@@ -25,6 +27,7 @@ use std::time::Duration;
 use logdrive_shard::{GroupId, LogIndex, Moment};
 use logdrive_wal::{Disk, Ticket};
 
+use self::damage::UntouchedLog;
 use self::inquiry::Inquiry;
 use self::operations::Pending;
 use super::base::registry::GroupRegistry;
@@ -32,12 +35,18 @@ use super::machine::split::Seed;
 use super::state::Core;
 use crate::api::{GroupCounters, GroupEvent, StateMachine};
 
+/// The pause between two polls, for each request, intent and seed that a poll visits.
+const REST_PER_ITEM: Duration = Duration::from_micros(10);
+
 /// The work on whole groups that a core has in progress. While there is any, it is checked a few times per heartbeat interval.
 pub(super) struct Dynamic {
     registry: Arc<GroupRegistry>,
     /// The log may have lost every record of some group, so no id is known to be new to this core.
     has_unknown_losses: bool,
     next_poll: Moment,
+    /// The earliest time for the next poll. The more work there is, the more news one poll handles.
+    rests_until: Moment,
+    untouched: BTreeMap<u32, UntouchedLog>,
     operations: Vec<Pending>,
     inquiries: BTreeMap<GroupId, Inquiry>,
     /// Slots whose configuration has an intent.
@@ -60,6 +69,8 @@ impl Dynamic {
             registry: Arc::new(GroupRegistry::new(1, configured.iter().max().map_or(0, |last| last.0))),
             has_unknown_losses,
             next_poll: Moment::NEVER,
+            rests_until: Moment(0),
+            untouched: BTreeMap::new(),
             operations: Vec::new(),
             inquiries: BTreeMap::new(),
             intents: BTreeSet::new(),
@@ -88,6 +99,7 @@ impl Dynamic {
             && self.seeds.is_empty()
             && self.binding.is_empty()
             && self.vacant.is_empty()
+            && self.untouched.is_empty()
     }
 }
 
@@ -95,8 +107,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Advances all work on whole groups. Call it after the log's completions were handled, and before groups are flushed.
     #[cold]
     pub(super) fn poll_dynamic(&mut self) {
+        let items = self.dynamic.operations.len() + self.dynamic.intents.len() + self.dynamic.seeds.len();
+        self.dynamic.rests_until = self.parts.now.after(REST_PER_ITEM * items as u32);
         self.dynamic.next_poll = self.parts.now.after(self.poll_interval());
         self.poll_bindings();
+        self.poll_untouched_logs();
         self.poll_seeds();
         self.poll_intents();
         self.poll_operations();
@@ -107,8 +122,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    fn poll_dynamic_now(&mut self) {
-        self.dynamic.next_poll = self.parts.now;
+    fn poll_dynamic_soon(&mut self) {
+        self.dynamic.next_poll = self.dynamic.next_poll.min(self.parts.now.max(self.dynamic.rests_until));
     }
 
     fn poll_interval(&self) -> Duration {

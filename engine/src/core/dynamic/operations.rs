@@ -12,11 +12,11 @@ use crate::core::base::errors::busy;
 use crate::core::base::replica::LEVEL_WITH_GROUPS;
 use crate::core::state::Core;
 use crate::ids::PortId;
-use crate::wire::groups::{GroupMessage, GroupOrigin, IdStatus, Stage};
+use crate::wire::groups::{GroupMessage, GroupOrigin, Stage};
 
 /// The most requests that wait on one core.
 const OPERATIONS_MAX: usize = 1024;
-/// A request ends after this many election timeouts in which its operation could not advance.
+/// A request ends after this many election timeouts without a leader or a node that it needs.
 const STALL_ELECTIONS: u32 = 5;
 /// A request ends after this many election timeouts in any case.
 const WAIT_ELECTIONS: u32 = 300;
@@ -64,7 +64,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let progress = Progress { started: None, stalls_at: self.after_elections(STALL_ELECTIONS) };
         let ends_at = self.after_elections(WAIT_ELECTIONS);
         self.dynamic.operations.push(Pending { from: (port, token), group, operation, progress, ends_at });
-        self.poll_dynamic_now();
+        self.poll_dynamic_soon();
     }
 
     fn admit_operation(&self, group: GroupId, operation: &GroupOperation) -> Result<(), Error> {
@@ -148,7 +148,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.inquire(group, &[self.parts.me], None).check(group, is_ours)?;
         }
         let findings = self.inquire(group, voters, progress.started.map(|_| &origin));
-        if findings.is_incomplete {
+        let is_established = findings.stage(is_ours) == Some(Stage::Established);
+        if findings.is_incomplete && !is_established {
             return Ok(false);
         }
         if 2 * findings.used.iter().filter(|used| !is_ours(&used.1)).count() >= voters.len() {
@@ -160,9 +161,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                     link.send_group_message(group, &GroupMessage::Discard(origin.clone()));
                 }
             }
+        } else if findings.used.iter().any(|used| !is_ours(&used.1))
+            && findings.stage(is_ours).is_some_and(|stage| stage < Stage::Removed)
+        {
+            return Err(Error::GroupContested { group });
         }
         findings.check(group, is_ours)?;
-        if findings.stage(is_ours) == Some(Stage::Established) {
+        if is_established {
             return Ok(true);
         }
         if progress.started.is_none() && 2 * findings.unreachable.len() < voters.len() {
@@ -170,15 +175,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 findings.check_able()?;
             }
             progress.started = Some(LogIndex(0));
-            self.poll_dynamic_now();
+            self.poll_dynamic_soon();
         }
         Ok(false)
     }
 
     fn poll_remove(&mut self, group: GroupId, progress: &mut Progress) -> Result<bool, Error> {
         let Some(slot) = self.hosted_slot(group) else {
-            let is_removed = matches!(self.id_status(group), Some(IdStatus::Used(_, Stage::Removed)));
-            return if is_removed { Ok(true) } else { Err(Error::NoSuchGroup) };
+            return if self.has_committed_removal(group) { Ok(true) } else { Err(Error::NoSuchGroup) };
         };
         let raft = &self.raft[slot as usize];
         if raft.is_being_removed() {
@@ -213,7 +217,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         };
         let added: Vec<NodeId> =
             voters.iter().copied().filter(|node| !raft.membership().is_voter(*node)).collect();
-        let unreachable = added.iter().copied().find(|node| !is_in_contact(*node));
+        let absent: Vec<NodeId> = voters.iter().copied().filter(|node| !is_in_contact(*node)).collect();
+        let unreachable =
+            absent.iter().copied().find(|node| added.contains(node) || 2 * absent.len() >= voters.len());
         if let Some(started) = progress.started {
             let retired_by = self.parts.groups.replica(slot).retired_by.as_deref();
             let (index, committed) =
@@ -274,7 +280,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if findings.stage(is_ours) == Some(Stage::Established) {
             return Ok(true);
         }
-        findings.check(child, is_ours)?;
+        findings.check(child, is_ours).map_err(|error| match error {
+            Error::GroupRemoved { .. } if progress.started.is_some() => Error::SplitCancelled { child },
+            other => other,
+        })?;
         if progress.started.is_some() || findings.is_incomplete || !findings.used.is_empty() {
             return Ok(false);
         }

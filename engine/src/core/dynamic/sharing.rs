@@ -33,11 +33,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 self.on_members_heard(at, slot, (wanted, term), (index, membership))
             }
             (GroupMessage::Unshare | GroupMessage::Members { .. }, None) => self.parts.counters.ignored += 1,
-            (GroupMessage::Query, _) => self.send_report(at, group),
-            (GroupMessage::Create(origin), _) => {
-                self.slot_for(group, &origin, true);
-                self.send_report(at, group);
-            }
+            (GroupMessage::Query, _) => self.send_report(at, group, None),
+            (GroupMessage::Create(origin), _) => self.send_report(at, group, Some(&origin)),
             (GroupMessage::Discard(origin), _) => self.discard_unborn(group, &origin),
             (GroupMessage::Report(status), _) => self.on_report(at, group, status),
         }
@@ -45,6 +42,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     fn on_share(&mut self, at: usize, group: GroupId, share: &Share) {
         let Some(slot) = self.slot_for(group, &share.origin, share.is_member) else { return };
+        if share.number.is_some() && !self.give_up_untouched_log(slot) {
+            if self.parts.peers[at].shares(slot) {
+                self.unshare(at, slot);
+            }
+            return;
+        }
         let link = &mut self.parts.peers[at];
         let is_new = link.remote(slot) != Some(share.slot);
         link.share(slot, share.slot);
@@ -59,7 +62,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    fn send_share(&mut self, at: usize, slot: u32, is_member: bool) {
+    pub(super) fn send_share(&mut self, at: usize, slot: u32, is_member: bool) {
         let Some(origin) = self.parts.groups.table().origin(slot).cloned() else { return };
         let (number, wants_reply) = (self.announced_number(slot), !self.parts.peers[at].shares(slot));
         let message = GroupMessage::Share(Share { slot, number, is_member, wants_reply, origin });

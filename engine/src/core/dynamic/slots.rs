@@ -65,7 +65,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(super) fn slot_for(&mut self, group: GroupId, origin: &GroupOrigin, may_bind: bool) -> Option<u32> {
         let table = self.parts.groups.table();
         if let Some(slot) = table.slot_of(group) {
-            return (table.origin(slot) == Some(origin) || mutant::ORIGIN_IGNORED.on()).then_some(slot);
+            if table.origin(slot) == Some(origin) || mutant::ORIGIN_IGNORED.on() {
+                return Some(slot);
+            }
+            tracing::warn!(%group, founders = ?origin.founders, "a different group has the same id as this node's; remove one of them");
+            return None;
         }
         let tombstone = table.tombstones().get(&group);
         if let Some(tombstone) = tombstone
@@ -118,7 +122,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         // Votes and acknowledgements wait for this record, like for any earlier write.
         self.parts.log.write_state(&mut self.parts.groups, slot, self.raft[slot as usize].hard_state());
         self.dynamic.binding.insert(slot, None);
-        self.poll_dynamic_now();
+        self.poll_dynamic_soon();
         if is_founder {
             self.on_replica_changed(slot);
         }
@@ -131,7 +135,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.groups.table_mut().set_origin(slot, origin.clone());
         let stream = self.parts.log.add_slot(slot, group, generation);
         self.parts.groups.add_slot(slot, SlotState::new(stream, origin.creation_id(group), LogIndex(0)));
-        self.sessions.add_slot(slot);
+        self.sessions.add_slot(slot, group);
         self.snapshots.add_slot(slot);
         self.machine.add_group(slot, group);
         self.init_dynamic_slot(slot);
@@ -168,6 +172,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// This node has created or discarded its replica of a group.
     pub(in crate::core) fn on_replica_changed(&mut self, slot: u32) {
+        self.dynamic.untouched.remove(&slot);
         let (group, replica) = (self.parts.groups.id(slot), self.parts.groups.replica(slot));
         let is_hosted = replica.number.is_some();
         let is_removed = replica.retired_by.as_ref().is_some_and(|by| by.1.is_removal());
@@ -184,7 +189,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.dynamic
                 .vacant
                 .insert(slot, (self.after_elections(VACANT_ELECTIONS), self.parts.log.wal().last_ticket()));
-            self.poll_dynamic_now();
+            self.poll_dynamic_soon();
         } else {
             self.dynamic.vacant.remove(&slot);
         }

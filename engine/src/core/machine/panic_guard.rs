@@ -104,15 +104,14 @@ impl<M: StateMachine> PanicGuard<M> {
         reply: &mut Vec<u8>,
     ) -> Result<bool, Error> {
         reply.clear();
-        if let Some(group) =
-            machine.query_moved(slot, request).filter(|_| !crate::mutant::MOVED_READ_SERVED.on())
-        {
-            return Err(Error::Moved { group });
-        }
-        self.call_read_only(|| machine.query_at(time, slot, request, reply)).map_err(|message| {
+        let answer = || match machine.query_moved(slot, request) {
+            Some(group) if !crate::mutant::MOVED_READ_SERVED.on() => Err(Error::Moved { group }),
+            _ => Ok(machine.query_at(time, slot, request, reply)),
+        };
+        self.call_read_only(answer).unwrap_or_else(|message| {
             tracing::error!(slot, message, "the state machine panicked during a read");
             reply.clear();
-            Error::QueryFailed
+            Err(Error::QueryFailed)
         })
     }
 

@@ -4,7 +4,8 @@
 //! command that must be executed joins the call like any other entry. After the call, the other entries are answered and the replies are saved.
 
 use logdrive_shard::{
-    Admitted, LogIndex, Moment, SessionEntry, SessionKey, SessionOp, SessionRefused, SessionTable,
+    Admitted, GroupId, LogIndex, Moment, Random, SessionEntry, SessionKey, SessionOp, SessionRefused,
+    SessionTable,
 };
 
 use crate::api::Error;
@@ -66,6 +67,9 @@ pub(crate) struct SessionAnswer<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
     groups: Vec<Option<Box<GroupSessions>>>,
+    /// By slot: what is added to an entry's index to make a session id. The halves of a split use the same indexes, and a client that is
+    /// sent from one to the other must not find a stranger's session under its id. So each dynamic group has a range of its own.
+    id_offsets: Vec<u64>,
     /// The session entries of the current batch, in order.
     batch: Vec<BatchEntry>,
     /// How many of them are settled.
@@ -75,10 +79,22 @@ pub(crate) struct Sessions {
 
 impl Sessions {
     pub(crate) fn new(slots: usize) -> Sessions {
-        Sessions { groups: (0..slots).map(|_| None).collect(), ..Sessions::default() }
+        Sessions {
+            groups: (0..slots).map(|_| None).collect(),
+            id_offsets: vec![0; slots],
+            ..Sessions::default()
+        }
     }
 
-    pub(crate) fn add_slot(&mut self, slot: u32) {
+    /// Drops the sessions of all groups.
+    pub(crate) fn clear(&mut self) {
+        *self =
+            Sessions { id_offsets: std::mem::take(&mut self.id_offsets), ..Sessions::new(self.groups.len()) };
+    }
+
+    pub(crate) fn add_slot(&mut self, slot: u32, group: GroupId) {
+        // Indexes are below 2^62, so the sum cannot overflow.
+        put(&mut self.id_offsets, slot, (1 << 62) + (Random::new(group.0).next_u64() >> 1));
         put(&mut self.groups, slot, None);
     }
 
@@ -142,7 +158,7 @@ impl Sessions {
         let group = self.groups[slot as usize].get_or_insert_default();
         let start = self.replies.len();
         let mut execute = None;
-        let outcome = match group.table.admit(index, entry) {
+        let outcome = match group.table.admit_with_id(index, index + self.id_offsets[slot as usize], entry) {
             Admitted::Execute { key, command } => {
                 execute = Some(command);
                 SessionOutcome::Execute(key)

@@ -5,6 +5,7 @@ use logdrive_shard::{GroupId, Intent, LogIndex, Membership, Moment, SessionEntry
 use super::sessions::Sessions;
 use crate::api::StateMachine;
 use crate::mutant;
+use crate::panics::contained;
 use crate::wire::EntryKind;
 
 /// The term of a child's first snapshot. All its leaders have higher terms.
@@ -13,7 +14,7 @@ pub(crate) const SEED_TERM: Term = Term(1);
 /// The initial state of a child, kept until its replica on this node has a snapshot.
 #[derive(Debug)]
 pub(crate) struct Seed {
-    /// The parent's entry that made the split. The child's log begins after it, so that session ids stay unique.
+    /// The parent's entry that made the split. The child's log begins after it, because the sessions refer to earlier indexes.
     pub(crate) index: LogIndex,
     pub(crate) membership: Membership,
     pub(crate) state: Vec<u8>,
@@ -37,20 +38,20 @@ pub(crate) fn apply_split<M: StateMachine>(
     Ok(Some(Seed { index, membership: membership.clone(), state, sessions, retry_at: Moment(0) }))
 }
 
-/// The group that an entry belongs to, if that is not the one in `slot`.
+/// The group that an entry belongs to, if that is not the one in `slot`. An error is the message of a panic.
 #[inline(never)]
 pub(crate) fn moved_to<M: StateMachine>(
     machine: &M,
     slot: u32,
     kind: EntryKind,
     payload: &[u8],
-) -> Option<GroupId> {
-    match kind {
+) -> Result<Option<GroupId>, String> {
+    contained(|| match kind {
         EntryKind::Payload => machine.entry_moved(slot, payload),
         EntryKind::Session => match SessionEntry::decode(payload).ok()?.op {
             SessionOp::Command { command, .. } => machine.entry_moved(slot, command),
             _ => None,
         },
         EntryKind::Empty | EntryKind::Config => None,
-    }
+    })
 }

@@ -8,6 +8,7 @@ use crate::core::base::buggify::APPLY_ONE;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
 use crate::core::log::cold_reads::ReadPurpose;
+use crate::core::machine::panic_guard::Panicked;
 use crate::core::machine::sessions::{SessionAnswer, Sessions};
 use crate::core::machine::split::moved_to;
 use crate::core::requests::Requests;
@@ -39,13 +40,22 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         // Almost always empty.
         let mut configs = Vec::new();
         let (parts, may_have_split) = (&mut self.parts, self.machine.supports_splits());
-        for &ApplyRange { slot, first, last, .. } in &ranges {
+        let mut failure = None;
+        'batch: for &ApplyRange { slot, first, last, .. } in &ranges {
             let (hot, group) = (&parts.groups[slot], parts.groups.id(slot));
             for index in first..=last {
                 let entry = parts.log.entry(hot, slot, ReadPurpose::Apply, index);
                 let (kind, payload) = entry.expect("the chosen entries are in memory");
-                if may_have_split && let Some(group) = moved_to(&self.machine, slot, kind, payload) {
-                    self.sessions.skip(slot, index, entries.len(), Error::Moved { group });
+                if may_have_split
+                    && let Some(moved) = moved_to(&self.machine, slot, kind, payload).transpose()
+                {
+                    match moved {
+                        Ok(group) => self.sessions.skip(slot, index, entries.len(), Error::Moved { group }),
+                        Err(message) => {
+                            failure = Some(Panicked { at: Some((slot, LogIndex(index))), message });
+                            break 'batch;
+                        }
+                    }
                     continue;
                 }
                 let payload = match kind {
@@ -65,9 +75,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
         }
         let replies = &mut self.scratch.replies;
-        if !entries.is_empty()
-            && let Err(panicked) = self.guard.apply(&mut self.machine, &entries, replies)
-        {
+        if failure.is_none() && !entries.is_empty() {
+            failure = self.guard.apply(&mut self.machine, &entries, replies).err();
+        }
+        if let Some(panicked) = failure {
             replies.clear();
             self.scratch.entries = recycle(entries);
             self.on_panic(panicked, ranges.drain(..).map(|range| (range.slot, range.last)));

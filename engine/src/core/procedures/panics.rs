@@ -23,7 +23,7 @@ use logdrive_wal::Disk;
 use crate::api::{ApplyFailure, Error, StateMachine};
 use crate::core::base::slot::SlotFlags;
 use crate::core::machine::panic_guard::Panicked;
-use crate::core::machine::sessions::Sessions;
+
 use crate::core::state::Core;
 use crate::ids::Slot;
 use crate::mutant;
@@ -34,6 +34,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// A call of the state machine panicked; `ranges` (slot, last index) were to be applied.
     #[cold]
     pub(in crate::core) fn on_panic(&mut self, panicked: Panicked, ranges: impl Iterator<Item = (u32, u64)>) {
+        assert!(self.guard.catches_panics(), "the state machine failed: {}", panicked.message);
         for (slot, last) in ranges {
             self.guard.rebuild_until(slot, LogIndex(last));
         }
@@ -90,7 +91,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// Loads this core's snapshots into a new state machine, and queues the later entries to be applied again.
     pub(in crate::core) fn rebuild_states(&mut self) {
-        self.sessions = Sessions::new(self.raft.len());
+        self.sessions.clear();
         let loaded = self.load_own_snapshots();
         for (slot, loaded) in (0..).zip(loaded) {
             let (at, meta) = (slot as usize, loaded);

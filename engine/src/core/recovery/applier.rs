@@ -54,10 +54,12 @@ impl<M: StateMachine> Applier<M> {
         if self.panicked.is_some() {
             return;
         }
-        if self.machine.supports_splits()
-            && moved_to(&self.machine, slot, entry.kind, &entry.payload).is_some()
-        {
-            return;
+        if self.machine.supports_splits() {
+            match moved_to(&self.machine, slot, entry.kind, &entry.payload) {
+                Ok(None) => {}
+                Ok(Some(_)) => return,
+                Err(message) => return self.fail(message),
+            }
         }
         let payload = match entry.kind {
             EntryKind::Payload => &entry.payload[..],
@@ -79,6 +81,12 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
+    fn fail(&mut self, message: String) {
+        assert!(self.contains, "the state machine failed: {message}");
+        self.panicked = Some(message);
+        self.entries.clear();
+    }
+
     fn apply_config(&mut self, ids: &[GroupId], slot: u32, index: LogIndex, bytes: &[u8]) {
         // Any configuration after a split finishes it.
         self.seeds.remove(&slot);
@@ -93,14 +101,13 @@ impl<M: StateMachine> Applier<M> {
             .and_then(|split| split)
         {
             Ok(seed) => self.seeds.extend(seed.map(|seed| (slot, seed))),
-            Err(message) if self.contains => self.panicked = Some(message),
-            Err(message) => panic!("the state machine failed at entry {index}: {message}"),
+            Err(message) => self.fail(message),
         }
     }
 
     /// Starts the slot of a dynamic group.
     pub(super) fn add_slot(&mut self, slot: u32, group: GroupId) {
-        self.sessions.add_slot(slot);
+        self.sessions.add_slot(slot, group);
         if self.panicked.is_none() {
             self.machine.add_group(slot, group);
         }

@@ -60,6 +60,8 @@ struct GroupSnapshots {
     is_busy: bool,
     /// Is in [`Snapshots::uncompacted`].
     is_uncompacted: bool,
+    /// A snapshot was due during a split.
+    awaits_split: bool,
     /// The log has asked for old entries, so none are kept for slow followers.
     under_pressure: bool,
     /// The requests that wait for a snapshot.

@@ -1,6 +1,6 @@
 //! Writing a frozen state to a durable file, and compacting the log afterwards.
 
-use logdrive_shard::{Intent, LogIndex};
+use logdrive_shard::LogIndex;
 use logdrive_wal::Disk;
 
 use super::triggers::COMPACTION_RETRY;
@@ -23,10 +23,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let at = slot as usize;
         let applied = self.parts.groups[slot].applied;
         let state = &self.snapshots.groups[at];
-        // The log before a split may be the only copy of the child's state.
-        let is_splitting = matches!(state.membership.intent(), Some(Intent::Split { .. }))
-            && !crate::mutant::SNAPSHOT_DURING_SPLIT.on();
-        if state.is_busy || is_splitting || self.guard.is_behind(slot) {
+        if self.is_child_at_risk(slot, state.membership_index, &state.membership) {
+            self.snapshots.groups[at].awaits_split = true;
+            return;
+        }
+        if state.is_busy || self.guard.is_behind(slot) {
             return;
         }
         let term = self.raft[at].term_at(applied);
