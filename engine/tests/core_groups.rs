@@ -240,10 +240,19 @@ fn erase_log(cluster: &mut Cluster, from: u64, to: u64) {
 }
 
 #[test]
-fn a_sole_founder_whose_disk_lost_the_whole_group_asks_the_later_voters() {
+fn a_sole_founder_whose_disk_lost_the_later_configurations_asks_the_later_voters() {
+    lose_later_configurations(false);
+    lose_later_configurations(true);
+}
+
+fn lose_later_configurations(keeps_first: bool) {
     let mut cluster = Cluster::with_group(dynamic(3));
-    let from = cluster.core(2).log().durable_end();
+    let mut from = cluster.core(2).log().durable_end();
     assert_eq!(cluster.operate(2, 13, create(&[2])), Ok(()));
+    if keeps_first {
+        cluster.must_operate(13, move_to(&[2]));
+        from = cluster.core(2).log().durable_end();
+    }
     cluster.must_operate(13, move_to(&[1, 2, 3]));
     cluster.run_for(ms(2_000));
     cluster.kill(3);

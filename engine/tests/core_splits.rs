@@ -52,10 +52,14 @@ fn a_split_divides_the_keys_within_one_election_and_sends_no_snapshot() {
 #[test]
 fn a_write_ordered_after_the_split_changes_nothing() {
     let mut cluster = Cluster::with_group(dynamic(3));
-    // Node 3 later applies all these entries at once.
+
     cluster.kill(3);
     begin_split(&mut cluster);
     let (moved, kept) = (cluster.begin_put(1, 10, 9), cluster.begin_put(1, 10, 2));
+    // The leader commits all three entries at once.
+    cluster.hold(2, 1);
+    cluster.run_for(ms(10));
+    cluster.unhold(2, 1);
     assert_eq!(cluster.wait(1, moved).result, Err(MOVED));
     cluster.wait(1, kept).result.unwrap();
     cluster.kill(2);
@@ -238,14 +242,17 @@ fn a_panic_while_routing_fails_one_read_or_stops_one_group() {
         cluster.run_for(ms(2_000));
         assert!((1..=3).all(|node| cluster.replica_status(node, 10).unwrap().stopped.is_some()));
         cluster.put(1, 1);
+        let leader = cluster.leading(10).unwrap();
+        assert!(cluster.operate(leader, 10, split(11, 5)).is_err());
+        assert_eq!(cluster.intent(leader, 10), None, "a stopped group begins no split");
         cluster.power_cycle();
     }
 }
 
 #[test]
-fn a_split_is_called_off_if_most_voters_cannot_split() {
+fn a_split_is_called_off_if_a_voter_cannot_split() {
     let mut cluster = Cluster::with_group(dynamic(3));
-    (2..=3).for_each(|node| cluster.core(node).machine().cannot_split.set(true));
+    cluster.core(3).machine().cannot_split.set(true);
     assert_eq!(cluster.operate(1, 10, split(11, 5)), Err(Error::SplitCancelled { child: GroupId(11) }));
     assert_eq!(cluster.count(10, 9), Ok(1));
 }
@@ -253,10 +260,19 @@ fn a_split_is_called_off_if_most_voters_cannot_split() {
 #[test]
 fn an_unreadable_snapshot_costs_a_child_nothing_whether_or_not_it_has_other_copies() {
     for voters in [&[1][..], &[1, 2, 3]] {
-        let mut cluster = Cluster::with_group(dynamic(3));
+        let mut cluster = Cluster::with_group(dynamic(4));
         cluster.must_operate(10, move_to(&[1]));
         cluster.must_operate(10, split(11, 5));
         cluster.must_operate(11, move_to(voters));
+        // A learner is not a copy that could restore the group.
+        let change = &MembershipChange::of(&[MemberStep::AddLearner(NodeId(4))]);
+        cluster
+            .at_leader(11, |cluster, node| {
+                cluster.ask(node, |port, token| Event::Change { port, token, slot: by_id(11), change })
+            })
+            .result
+            .unwrap();
+        cluster.settle_group(11);
         cluster.put(11, 8);
         cluster.put(10, 2);
         cluster.kill(1);
@@ -272,7 +288,7 @@ fn an_unreadable_snapshot_costs_a_child_nothing_whether_or_not_it_has_other_copi
             cluster.node(1).snapshots = backup;
             cluster.start(1);
         }
-        assert_eq!(cluster.settle_group(11), voters);
+        assert_eq!(cluster.settle_group(11), [voters, &[4]].concat());
         assert_eq!((cluster.count(11, 8), cluster.count(11, 9)), (Ok(1), Ok(1)));
     }
 }

@@ -160,6 +160,8 @@ pub(crate) struct Recovering {
     reported_term: Term,
     /// The voters listed in those reports.
     named: Vec<NodeId>,
+    /// See [`Group::distrust_damaged_configuration`].
+    is_distrustful: bool,
 }
 
 impl Recovering {
@@ -172,6 +174,16 @@ impl Group {
     /// Data that this member's disk lost and that is not recovered yet.
     pub fn lost(&self) -> Lost {
         if self.has_losses() { self.cold.recovering.lost } else { Lost::NOTHING }
+    }
+
+    /// Makes this member draw no conclusions from its configuration while its log is incomplete. As the only voter that it knows, it stays
+    /// in doubt until a leader names the others, because the group may have grown. Without a configuration, it does not count as removed.
+    pub fn distrust_damaged_configuration(&mut self) {
+        self.cold.recovering.is_distrustful = true;
+    }
+
+    fn distrusts_configuration(&self) -> bool {
+        self.cold.recovering.is_distrustful && self.lost().log.is_some()
     }
 
     /// Reports whether the caller can read all of this member's entries. Pass false while entries that the
@@ -284,7 +296,8 @@ impl Group {
 
     /// Whether a member in doubt has a configuration to start from: its own, or one that was reported.
     fn knows_voters(&self) -> bool {
-        !self.membership().is_empty() || !self.cold.recovering.named.is_empty()
+        let is_suspect = self.distrusts_configuration() && self.is_quorum(PeerSet::EMPTY);
+        !(self.membership().is_empty() || is_suspect) || !self.cold.recovering.named.is_empty()
     }
 
     /// A member in doubt takes no entries, so it cannot learn its first configuration from the log. It asks
@@ -352,7 +365,7 @@ impl Group {
         let Some(peer) = self.sender_position(env, from, message.term.max(self.term)) else { return };
         let route = self.route(peer);
         // A removed member has discarded its log and configurations, but still knows its term.
-        let is_over = self.membership().is_empty() && !self.is_in_doubt();
+        let is_over = self.membership().is_empty() && !self.is_in_doubt() && !self.distrusts_configuration();
         let is_sound = !self.has_losses() || is_over || mutant::DOUBT_IGNORED.on();
         if is_sound && route != Route::NONE {
             let membership = self.membership();

@@ -50,7 +50,8 @@ pub enum GroupEvent {
         /// `NONE` if unknown.
         leader: NodeId,
     },
-    /// A committed configuration was applied. A replica that catches up reports old ones too, and may skip some.
+    /// A committed configuration was applied. A replica that catches up or is rebuilt reports old ones too, and may skip some,
+    /// so compare the indexes.
     Members {
         /// The group.
         group: GroupId,

@@ -130,14 +130,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     ) -> Result<(), OpenError> {
         let at = slot as usize;
         let (last, saved, group) = (replayed.log_last(), replayed.saved_term(), self.parts.groups.id(slot).0);
-        let (mut start, repairs) = match replayed.start() {
+        let (start, repairs) = match replayed.start() {
             Ok(start) => (start, false),
             Err(error) => (self.start_damaged(slot, &mut replayed, &error), true),
         };
         let is_dynamic = self.parts.groups.table().is_dynamic(slot);
-        if is_dynamic {
-            self.distrust_sole_founder(&mut start);
-        }
+
         let mut hard_state = start.hard_state;
         tracing::debug!(group, ?start, log_last = ?last, "opens");
         let applied =
@@ -163,6 +161,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let group_state = Group::of_replica(self.parts.now, earlier, &mut self.random, &setup, number);
         self.parts.groups.arm(slot, group_state.next_deadline());
         put(&mut self.raft, slot, group_state);
+        if is_dynamic {
+            self.raft[at].distrust_damaged_configuration();
+        }
         let alone = repairs && (is_dynamic || self.raft[at].membership().voters() == [self.parts.me]);
         if alone && is_dynamic {
             self.keep_log_untouched(slot, last);

@@ -15,7 +15,8 @@ use super::shared::Node;
 /// Operations on whole groups; see `docs/groups.md`. They need cluster level 4.
 ///
 /// Each future sends its request when first polled. After [`Error::Indeterminate`], or if the future is dropped, the operation may
-/// still finish by itself. Repeating the call is always safe, and waits for it again.
+/// still finish by itself. Repeating the call is safe, and waits for it again. Settle a split before you move its parent: other
+/// nodes do not know the child.
 impl Engine {
     /// Creates an empty group with these voters, and waits until it has had a leader. Call it on any node.
     ///

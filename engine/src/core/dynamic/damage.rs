@@ -1,31 +1,44 @@
 //! Dynamic groups whose disk lost data. They often start on one node and grow, or shrink to one. So the configuration that survives
 //! the damage does not tell whether there are other copies.
 
-use logdrive_shard::{LogIndex, Start};
+use logdrive_shard::LogIndex;
 use logdrive_wal::Disk;
 
 use crate::api::StateMachine;
 use crate::core::state::Core;
+use crate::wire::FrameView;
 
 /// A log that does not match its snapshot. It may be the only copy, which restoring the snapshot would bring back.
 pub(super) struct UntouchedLog {
-    last: LogIndex,
-    /// Another replica has appeared, but there was no room to restart the log.
+    pub(super) last: LogIndex,
+    /// A leader has appeared, but there was no room to restart the log.
     is_given_up: bool,
 }
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
-    /// Drops the founding configuration of a sole founder that lost both entries and votes. The group may have grown since, and with
-    /// that configuration the member would resolve its doubt without asking anybody.
-    pub(in crate::core) fn distrust_sole_founder(&self, start: &mut Start) {
-        let lost = start.hard_state.lost;
-        let is_sole = matches!(&start.memberships[..], [(LogIndex(0), founding)] if founding.voters() == [self.parts.me]);
-        if is_sole && lost.state && lost.log.is_some() {
-            start.memberships.clear();
+    /// Gives up the untouched logs that a frame would write to. Learners and stale replicas send no such messages.
+    #[cold]
+    pub(in crate::core) fn give_up_logs_for(&mut self, at: usize, frame: &FrameView<'_>) {
+        let appends = frame.appends().map(|(to, message, _)| (to, message.term));
+        let heartbeats = frame.heartbeats().map(|(to, message)| (to, message.term));
+        let offers = frame.snapshot_offers().map(|(to, offer, _)| (to, offer.term));
+        let votes = frame
+            .vote_requests()
+            .filter(|(_, request)| !request.pre_vote)
+            .map(|(to, request)| (to, request.term));
+        for (to, term) in appends.chain(heartbeats).chain(offers).chain(votes) {
+            if self.dynamic.untouched.contains_key(&to.slot)
+                && let Some(slot) = self.addressed_slot(at, to)
+                && term >= self.raft[slot as usize].term()
+                && !self.give_up_untouched_log(slot)
+            {
+                // Ignore the peer until there is room.
+                self.unshare(at, slot);
+            }
         }
     }
 
-    /// Leaves a log that ends at `last` on the disk until another replica of the group appears.
+    /// Leaves a log that ends at `last` on the disk until another node leads the group, or campaigns with a majority behind it.
     pub(in crate::core) fn keep_log_untouched(&mut self, slot: u32, last: LogIndex) {
         self.dynamic.untouched.insert(slot, UntouchedLog { last, is_given_up: false });
     }

@@ -57,6 +57,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(super) fn poll_intents(&mut self) {
         self.dynamic.intents.retain(|&slot| self.raft[slot as usize].membership().intent().is_some());
         for slot in self.dynamic.intents.clone() {
+            self.resume_snapshot_after_split(slot);
             let raft = &self.raft[slot as usize];
             if raft.membership_index() > raft.commit() || !(raft.is_leader() || raft.is_being_removed()) {
                 continue;
@@ -94,20 +95,17 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let is_ours = |other: &GroupOrigin| *other == origin;
         let findings = self.inquire(child, &origin.founders, Some(&origin));
         let next = if let Some(Intent::Reserve { argument, .. }) = membership.intent() {
-            // The state may have changed since the request. A leader that lags behind its log cannot judge that.
-            let is_accepted = self.parts.groups[slot].applied < index
-                || self.guard.call_read_only(|| self.machine.accepts_split(slot, argument)) == Ok(true);
-            let is_possible = is_accepted
-                && findings.check(child, is_ours).is_ok()
-                && 2 * findings.unable.len() < origin.founders.len();
-            let is_reserved = is_possible && 2 * findings.used.len() > origin.founders.len();
-            if is_reserved || mutant::SPLIT_UNRESERVED.on() {
-                Some(Intent::Split { child, argument: argument.clone(), reserved_at: index })
-            } else if is_possible {
+            let is_possible = findings.check(child, is_ours).and(findings.check_able()).is_ok()
+                && self.stopped_error(slot).is_none();
+            let is_ready =
+                2 * findings.used.len() > origin.founders.len() && self.parts.groups[slot].applied >= index;
+            if is_possible && !is_ready && !mutant::SPLIT_UNRESERVED.on() {
                 return Ok(());
-            } else {
-                None
             }
+            // The state may have changed since the request.
+            let proceeds = is_possible
+                && self.guard.call_read_only(|| self.machine.accepts_split(slot, argument)) == Ok(true);
+            proceeds.then(|| Intent::Split { child, argument: argument.clone(), reserved_at: index })
         } else if findings.stage(is_ours) >= Some(Stage::Established) || mutant::SPLIT_ENDS_EARLY.on() {
             None
         } else {
@@ -213,7 +211,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             // Recovery cannot use a snapshot without the state record that names the group's origin.
             if seed.retry_at <= self.parts.now
                 && !self.dynamic.binding.contains_key(&slot)
-                && !self.dynamic.untouched.contains_key(&slot)
+                && self.dynamic.untouched.get(&slot).is_none_or(|untouched| untouched.last <= seed.index)
+                && self.give_up_untouched_log(slot)
                 && self.begin_seeding(slot, seed)
             {
                 seed.retry_at = self.after_elections(1);
@@ -230,8 +229,6 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let slot = self.slot_for(child, &origin, true)?;
         let raft = &self.raft[slot as usize];
         let is_first = raft.number() == ReplicaNumber::FIRST || mutant::SPLIT_OVERWRITES_CHILD.on();
-        // See `Core::distrust_sole_founder`.
-        let would_end_doubt = raft.lost().state && origin.founders.len() == 1;
-        (is_first && !would_end_doubt && raft.last_index() == LogIndex(0)).then_some(slot)
+        (is_first && raft.last_index() == LogIndex(0)).then_some(slot)
     }
 }

@@ -92,6 +92,11 @@ impl Dynamic {
         !self.intents.is_empty()
     }
 
+    #[inline]
+    pub(super) fn has_untouched_logs(&self) -> bool {
+        !self.untouched.is_empty()
+    }
+
     fn is_idle(&self) -> bool {
         self.operations.is_empty()
             && self.inquiries.is_empty()

@@ -293,9 +293,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if raft.membership().intent().is_some() {
             return Err(busy(Busy::Moving));
         }
+        if let Some(error) = self.stopped_error(slot) {
+            return Err(error);
+        }
         if self.parts.groups[slot].applied < raft.membership_index() {
             // The state machine must judge the argument after all earlier splits.
-            return Err(self.stopped_error(slot).unwrap_or(busy(Busy::ChangePending)));
+            return Err(busy(Busy::ChangePending));
         }
         if self.guard.call_read_only(|| self.machine.accepts_split(slot, argument)) != Ok(true) {
             return Err(Error::BadSplit);

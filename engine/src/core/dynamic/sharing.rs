@@ -42,12 +42,6 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     fn on_share(&mut self, at: usize, group: GroupId, share: &Share) {
         let Some(slot) = self.slot_for(group, &share.origin, share.is_member) else { return };
-        if share.number.is_some() && !self.give_up_untouched_log(slot) {
-            if self.parts.peers[at].shares(slot) {
-                self.unshare(at, slot);
-            }
-            return;
-        }
         let link = &mut self.parts.peers[at];
         let is_new = link.remote(slot) != Some(share.slot);
         link.share(slot, share.slot);
@@ -143,7 +137,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    fn unshare(&mut self, at: usize, slot: u32) {
+    pub(super) fn unshare(&mut self, at: usize, slot: u32) {
         let node = self.parts.peers[at].node();
         self.step(slot, |group, env| {
             group.on_route(env, node, Route::NONE);

@@ -29,6 +29,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         for news in frame.replica_news() {
             self.on_replica_news(at, &news);
         }
+        if self.dynamic.has_untouched_logs() {
+            self.give_up_logs_for(at, &frame);
+        }
         self.on_replies(at, &frame);
         self.on_requests(at, &frame);
         Ok(())
@@ -36,7 +39,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// The slot that a message addresses, if both ends share the group and it is meant for this node's replica.
     #[inline]
-    fn addressed_slot(&mut self, link: usize, to: Address) -> Option<u32> {
+    pub(in crate::core) fn addressed_slot(&mut self, link: usize, to: Address) -> Option<u32> {
         let is_shared = self.parts.peers[link].shares(to.slot);
         let hot = self.parts.groups.states().get(to.slot as usize).filter(|_| is_shared);
         let ours = match hot {

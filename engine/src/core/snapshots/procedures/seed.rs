@@ -51,7 +51,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         true
     }
 
-    /// Takes the snapshot that a parent had to put off.
+    /// Retries the snapshot that a parent had to put off.
     pub(in crate::core) fn resume_snapshot_after_split(&mut self, slot: u32) {
         if std::mem::take(&mut self.snapshots.groups[slot as usize].awaits_split) {
             self.want_snapshot(slot, true);
