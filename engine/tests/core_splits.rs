@@ -56,10 +56,8 @@ fn a_write_ordered_after_the_split_changes_nothing() {
     cluster.kill(3);
     begin_split(&mut cluster);
     let (moved, kept) = (cluster.begin_put(1, 10, 9), cluster.begin_put(1, 10, 2));
-    // The leader commits all three entries at once.
-    cluster.hold(2, 1);
-    cluster.run_for(ms(10));
-    cluster.unhold(2, 1);
+    // The leader sends the split again with the writes, and commits all three at once.
+    cluster.lose(1, 2);
     assert_eq!(cluster.wait(1, moved).result, Err(MOVED));
     cluster.wait(1, kept).result.unwrap();
     cluster.kill(2);
