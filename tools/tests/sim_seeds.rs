@@ -46,6 +46,7 @@ fn seeds_with_rare_sequences_run_clean() {
         (Profile::Disk, 700_126),       // A refused snapshot waits in the queue again.
         (Profile::Disk, 500_228),       // No node wants the group of a leader that cannot read its log.
         (Profile::Swarm, 200_464),      // A node has its last snapshot, but not the entries after it.
+        (Profile::Swarm, 1_000_910),    // The level rises during a membership change.
     ] {
         let outcome = run(&Plan { ticks: 3_000, ..Plan::new(profile, seed) });
         assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));

@@ -152,6 +152,7 @@ impl World {
         for at in self.nodes[node].cores.clone() {
             if let Some(live) = &mut self.cores[at].live {
                 live.core.set_level(LEVEL_WITH_REPLICAS);
+                self.note_upgraded_changes(CoreAt(at));
                 self.wake(CoreAt(at));
             }
         }

@@ -33,6 +33,8 @@ pub(super) struct Operators {
     waiting: Vec<(GroupId, u32)>,
     /// Changes given to a core and not answered.
     open: Vec<(CoreAt, GroupId)>,
+    /// Those that were outstanding when their core's level rose. The leader appends the result again, with replica numbers.
+    upgraded: Vec<(CoreAt, GroupId)>,
 }
 
 /// What follows a membership change request.
@@ -119,6 +121,12 @@ impl World {
     /// Forgets the changes outstanding at a stopped core.
     pub(super) fn forget_changes(&mut self, at: CoreAt) {
         self.operators.open.retain(|open| open.0 != at);
+        self.operators.upgraded.retain(|open| open.0 != at);
+    }
+
+    /// Notes the changes outstanding at a core whose level rises.
+    pub(super) fn note_upgraded_changes(&mut self, at: CoreAt) {
+        self.operators.upgraded.extend(self.operators.open.iter().filter(|open| open.0 == at));
     }
 
     /// Checks the answer to a change.
@@ -137,7 +145,8 @@ impl World {
             return Ok(());
         };
         self.reach("changes answered");
-        let others = self.operators.open.contains(&(at, group));
+        let is_renumbered = self.operators.upgraded.extract_if(.., |open| *open == (at, group)).count() > 0;
+        let others = is_renumbered || self.operators.open.contains(&(at, group));
         let (_, slot) = self.home(self.node_of(at), group);
         let Some(core) = self.core(at) else { return Ok(()) };
         let (_, in_force) = core.membership(slot);

@@ -53,9 +53,10 @@ const TIMELY: Nanos = 3 * SECOND;
 
 /// Raises the rate limits until snapshots of this size are written and sent within `TIMELY`.
 pub(super) fn ensure_minimum_rates(settings: &mut SnapshotSettings, plan: &Plan, filler_bytes: u32) {
-    let node_bytes = (u64::from(filler_bytes) + 4096) * u64::from(plan.groups);
+    let group_bytes = u64::from(filler_bytes) + 4096;
+    let node_bytes = group_bytes * u64::from(plan.groups);
     let interval = settings.slice_interval.as_nanos() as Nanos;
-    let core_bytes = node_bytes / u64::from(plan.cores.max(1));
+    let core_bytes = group_bytes * u64::from(plan.groups.div_ceil(plan.cores.max(1)));
     let slice_bytes = core_bytes / (TIMELY / interval.max(1)).max(1);
     settings.slice_bytes = settings.slice_bytes.max(u32::try_from(slice_bytes).unwrap_or(u32::MAX));
     if settings.transfer_bytes_per_s > 0 {
