@@ -13,6 +13,7 @@ use logdrive_wal::Disk;
 use super::triggers::COMPACTION_RETRY;
 use crate::api::StateMachine;
 use crate::core::base::slot::SlotFlags;
+use crate::core::peers::Peers;
 use crate::core::snapshots::Snapshots;
 use crate::core::snapshots::jobs::{
     Incoming, Install, InstallRefusal, Origin, REFUSE_MAX, REFUSE_MIN, SliceProgress,
@@ -270,8 +271,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     ) -> bool {
         let mut copy: Group = self.raft[slot as usize].clone();
         let mut random = self.random.clone();
-        let mut env =
-            Env { now: self.parts.now, config: &self.config, random: &mut random, sink: &mut NullSink };
+        let sink = &mut TrialSink { peers: &self.parts.peers, slot };
+        let mut env = Env { now: self.parts.now, config: &self.config, random: &mut random, sink };
         copy.on_snapshot(&mut env, from, leader_term, meta).installs()
     }
 
@@ -376,10 +377,21 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 }
 
-/// A sink that discards everything, for stepping a copy of a group.
-struct NullSink;
+/// A sink for stepping a copy of a group. It discards all output, but must answer a follower's queries as the real sink does.
+struct TrialSink<'a> {
+    peers: &'a Peers,
+    slot: u32,
+}
 
-impl Sink for NullSink {
+impl Sink for TrialSink<'_> {
+    fn way_to(&mut self, node: NodeId) -> (Route, bool) {
+        self.peers.route_to_node(self.slot, node)
+    }
+
+    fn promised(&mut self, to: NodeId) -> Moment {
+        self.peers.promised(to)
+    }
+
     fn append(&mut self, _: Route, _: Append) {}
 
     fn heartbeat(&mut self, _: Route, _: Heartbeat) {}
