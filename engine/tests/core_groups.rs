@@ -241,22 +241,30 @@ fn erase_log(cluster: &mut Cluster, from: u64, to: u64) {
 
 #[test]
 fn a_sole_founder_whose_disk_lost_the_later_configurations_asks_the_later_voters() {
-    lose_later_configurations(false);
-    lose_later_configurations(true);
+    lose_later_configurations(13, false);
+    lose_later_configurations(13, true);
 }
 
-fn lose_later_configurations(keeps_first: bool) {
+#[test]
+fn a_configured_group_that_grew_from_one_voter_survives_the_loss_of_its_later_configurations() {
+    lose_later_configurations(1, true);
+}
+
+fn lose_later_configurations(group: u64, keeps_first: bool) {
     let mut cluster = Cluster::with_group(dynamic(3));
     let mut from = cluster.core(2).log().durable_end();
-    assert_eq!(cluster.operate(2, 13, create(&[2])), Ok(()));
+    if group > 1 {
+        assert_eq!(cluster.operate(2, group, create(&[2])), Ok(()));
+    }
     if keeps_first {
-        cluster.must_operate(13, move_to(&[2]));
+        cluster.must_operate(group, move_to(&[2]));
+        cluster.run_for(ms(2_000));
         from = cluster.core(2).log().durable_end();
     }
-    cluster.must_operate(13, move_to(&[1, 2, 3]));
+    cluster.must_operate(group, move_to(&[1, 2, 3]));
     cluster.run_for(ms(2_000));
     cluster.kill(3);
-    cluster.put(13, 4);
+    cluster.put(group, 4);
     let to = cluster.core(2).log().durable_end();
     (0..3).for_each(|_| cluster.put(10, 1));
     (1..=2).for_each(|node| cluster.kill(node));
@@ -264,12 +272,12 @@ fn lose_later_configurations(keeps_first: bool) {
     (2..=3).for_each(|node| cluster.start(node));
     for _ in 0..2 {
         cluster.run_for(ms(5_000));
-        assert_eq!(cluster.leading(13), None);
+        assert_eq!(cluster.leading(group), None);
         cluster.power_cycle();
     }
     cluster.start(1);
-    assert_eq!(cluster.count(13, 4), Ok(1));
-    assert_eq!(cluster.settle_group(13), [1, 2, 3]);
+    assert_eq!(cluster.count(group, 4), Ok(1));
+    assert_eq!(cluster.settle_group(group), [1, 2, 3]);
 }
 
 #[test]

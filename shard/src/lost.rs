@@ -176,8 +176,8 @@ impl Group {
         if self.has_losses() { self.cold.recovering.lost } else { Lost::NOTHING }
     }
 
-    /// Makes this member draw no conclusions from its configuration while its log is incomplete. As the only voter that it knows, it stays
-    /// in doubt until a leader names the others, because the group may have grown. Without a configuration, it does not count as removed.
+    /// Keeps this member from counting as removed while it has an incomplete log and no configuration. Call it unless the group
+    /// may predate replica numbers, when removed members looked like that.
     pub fn distrust_damaged_configuration(&mut self) {
         self.cold.recovering.is_distrustful = true;
     }
@@ -296,7 +296,8 @@ impl Group {
 
     /// Whether a member in doubt has a configuration to start from: its own, or one that was reported.
     fn knows_voters(&self) -> bool {
-        let is_suspect = self.distrusts_configuration() && self.is_quorum(PeerSet::EMPTY);
+        // A sole voter may have lost the entries that added the others.
+        let is_suspect = self.lost().log.is_some() && self.is_quorum(PeerSet::EMPTY);
         !(self.membership().is_empty() || is_suspect) || !self.cold.recovering.named.is_empty()
     }
 
