@@ -54,3 +54,5 @@ mod prefetch;
 pub mod runtime;
 pub mod snapshot;
 pub mod wire;
+
+pub use logdrive_shard::{GroupId, LogIndex, NodeId, Term};

@@ -25,6 +25,11 @@ pub trait GroupState: Default + 'static {
     /// with fixed sizes.
     fn load(bytes: &[u8]) -> Result<Self, BadSnapshot>;
 
+    /// See [`StateMachine::state_bytes`]. The default ignores memory on the heap.
+    fn state_bytes(&self) -> u64 {
+        size_of::<Self>() as u64
+    }
+
     /// See [`StateMachine::accepts_split`].
     fn accepts_split(&self, _argument: &[u8]) -> bool {
         true
@@ -120,8 +125,8 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
         Ok(())
     }
 
-    fn state_bytes(&self, _slot: u32) -> u64 {
-        size_of::<S>() as u64
+    fn state_bytes(&self, slot: u32) -> u64 {
+        self.state(slot).map_or(0, S::state_bytes)
     }
 
     fn supports_dynamic_groups(&self) -> bool {

@@ -15,7 +15,7 @@ pub const VERSION_MIN: u16 = 2;
 ///   "behind" flag to pulses. Messages between first replicas are the same as in version 2.
 /// - Version 4 identifies builds that support cluster level 3. Leaders also announce themselves to nodes
 ///   without a replica.
-/// - Version 5 identifies builds that support cluster level 4, and adds messages about dynamic groups.
+/// - Version 5 (commit 8cc5c81) identifies builds that support cluster level 4, and adds messages about dynamic groups.
 pub const VERSION_MAX: u16 = 5;
 
 /// The first version with replica updates.
