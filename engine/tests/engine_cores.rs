@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -60,11 +60,12 @@ enum Request {
 }
 
 /// Sets and reads a key of every group that this node leads, from every core.
-async fn exercise(client: CoreClient, done: Sender<(u32, u16, usize)>) {
+async fn exercise(client: CoreClient, is_settled: Arc<AtomicBool>, done: Sender<(u32, u16, usize)>) {
     let (node, core) = (client.node(), client.core());
     let led: Vec<GroupId> = loop {
         let groups: Vec<GroupId> = (1..=client.groups()).map(GroupId).collect();
-        if groups.iter().all(|group| client.leader_of(*group).is_some()) {
+        if is_settled.load(Ordering::Acquire) && groups.iter().all(|group| client.leader_of(*group).is_some())
+        {
             break groups.into_iter().filter(|group| client.leader_of(*group) == node).collect();
         }
         client.sleep(Duration::from_millis(5)).await;
@@ -91,11 +92,18 @@ fn exercised(cores: [u16; 3]) {
         // Leaders stay where they are while they are counted.
         cluster.settings(id).core.balance_leaders = false;
     }
+    let is_settled = Arc::new(AtomicBool::new(false));
     for id in 1..=3 {
-        let sender = Mutex::new(sender.clone());
-        let run = service(move |client| exercise(client, sender.lock().unwrap().clone()));
+        let (is_settled, sender) = (is_settled.clone(), Mutex::new(sender.clone()));
+        let run = service(move |client| exercise(client, is_settled.clone(), sender.lock().unwrap().clone()));
         cluster.try_start(id, vec![run]).unwrap();
     }
+    // A rival from the first election can depose a leader until all nodes follow it.
+    for group in 1..=12 {
+        cluster.set(group, "first", "write");
+    }
+    cluster.await_equal();
+    is_settled.store(true, Ordering::Release);
     let total: u16 = cores.iter().sum();
     let mut led = BTreeMap::new();
     for _ in 0..total {

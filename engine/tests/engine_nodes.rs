@@ -2,9 +2,10 @@
 
 use crate::engine_common::{Cluster, eventually};
 use futures_lite::future::block_on;
+use logdrive::api::Error;
 use logdrive::node::LEVEL_MAX;
 use logdrive::runtime::{AddNodeError, PeerAddress, RemoveNodeError};
-use logdrive_shard::{MemberStep, MembershipChange, NodeId};
+use logdrive_shard::{BadChange, MemberStep, MembershipChange, NodeId};
 
 /// Three founders that know only each other; the others join, and are not started.
 fn founders_and(joining: u32) -> Cluster {
@@ -171,12 +172,14 @@ fn a_member_cannot_be_removed_and_a_removal_wins_over_the_configuration() {
     for group in [1, 2] {
         eventually("it is no member", || {
             let change = MembershipChange::of(&[MemberStep::Remove(NodeId(gone))]);
-            block_on(cluster.group(cluster.leader(group), group).change_membership(change)).ok()
+            let result = block_on(cluster.group(cluster.leader(group), group).change_membership(change));
+            // An earlier attempt that ended as `Indeterminate` may have removed it.
+            matches!(result, Ok(_) | Err(Error::BadChange(BadChange::WrongKind { .. }))).then_some(())
         });
     }
     let stays: Vec<u32> = (1..=3).filter(|id| *id != gone).collect();
     cluster.shutdown(gone);
-    cluster.engine(stays[0]).remove_node(NodeId(gone)).unwrap();
+    eventually("the node is removed", || cluster.engine(stays[0]).remove_node(NodeId(gone)).ok());
     // They list it in their configurations.
     stays.iter().for_each(|id| cluster.shutdown(*id));
     stays.iter().for_each(|id| cluster.start_node(*id));

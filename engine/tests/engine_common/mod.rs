@@ -102,7 +102,10 @@ impl Cluster {
                 let leader = self.leader(group);
                 let status = block_on(self.group(leader, group).status()).ok()?;
                 let preferred = status.preferred_leader;
-                (!preferred.is_some() || preferred == NodeId(leader)).then_some(())
+                // A rival from the first election can depose a leader until all nodes follow it.
+                let is_followed =
+                    self.running().all(|(_, engine)| engine.leader_of(GroupId(group)) == NodeId(leader));
+                (is_followed && (!preferred.is_some() || preferred == NodeId(leader))).then_some(())
             });
         }
     }
