@@ -5,7 +5,6 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use super::admin::wait_for_output;
 use super::cluster::{Cluster, Shape, logdrive, text, wait_for};
 use super::retry::RetryingClient;
 
@@ -211,7 +210,18 @@ fn at_the_end_of_the_budget_writes_are_refused_and_reads_go_on() {
     };
     check(&mut client);
     let held = "KiB of it, and automatic snapshots are off: run `logdrive group snapshot ";
-    wait_for_output(&cluster.nodes[0], &["status"], UNWELL, &["out of space", held]);
+    // Reclaim may have freed a little space since, so keep filling it.
+    for n in 0.. {
+        let status = logdrive(&["status", "--timeout-ms", "60000", "--addr", &cluster.nodes[0].clients]);
+        let said = text(&status.stdout);
+        if status.status.code() == Some(UNWELL) && said.contains("out of space") && said.contains(held) {
+            break;
+        }
+        assert!(n < 500, "{said}");
+        let set: redis::RedisResult<()> =
+            redis::cmd("SET").arg(format!("filler:{n}")).arg(&value).query(&mut client);
+        assert!(set.as_ref().err().is_none_or(|error| error.code() == Some("OUTOFSPACE")), "{set:?}");
+    }
 
     // After a restart there are still leaders, reads work, and writes are refused.
     cluster.nodes.iter_mut().for_each(|node| node.stop());
