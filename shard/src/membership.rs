@@ -345,6 +345,7 @@ impl Membership {
     /// of each of [`Membership::members`]. Ids and numbers are 32 bits, little-endian.
     ///
     /// An intent adds a prefix to version 2: the byte 3, the length of the intent (16 bits), and the intent (`intent.rs`).
+    /// Commit 8cc5c81 first wrote it.
     pub fn encode(&self) -> Vec<u8> {
         let lists = [&self.voters, &self.outgoing, &self.learners, &self.learners_next];
         let version = if self.is_numbered() { VERSION_NUMBERED } else { VERSION_PLAIN };

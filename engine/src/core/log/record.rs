@@ -13,7 +13,7 @@
 //!
 //! Version 4 is for dynamic groups: the byte 4, the group's origin (`wire/groups.rs`), and then a state of version 1, 2 or 3.
 //!
-//! Versions 1 and 2 were first written by commit 251487c, the first release; version 3 by 1a3a87b.
+//! Versions 1 and 2 were first written by commit 251487c, the first release; version 3 by 1a3a87b; version 4 by 8cc5c81.
 
 use logdrive_shard::{
     GroupId, HardState, INTENT_BYTES_MAX, LogEnd, LogIndex, Lost, MEMBERSHIP_BYTES_MAX, Membership, NodeId,
