@@ -23,17 +23,13 @@ fn commit() -> String {
 
 fn main() {
     println!("cargo::rerun-if-env-changed=LOGDRIVE_COMMIT");
-    for source in ["src", "../tools/build.rs", "../engine/src", "../shard/src", "../wal/src", "../Cargo.lock"]
-    {
-        println!("cargo::rerun-if-changed={source}");
-    }
-    for name in ["HEAD", "logs/HEAD"] {
-        // A path that does not exist would make cargo run this script at every build.
-        if let Some(path) = git(&["rev-parse", "--git-path", name])
-            && std::path::Path::new(&path).exists()
-        {
-            println!("cargo::rerun-if-changed={path}");
-        }
+    println!("cargo::rerun-if-changed=src");
+    let root = git(&["rev-parse", "--show-cdup"]).unwrap_or_default();
+    let sources = ["engine/src", "shard/src", "wal/src", "Cargo.lock"].map(|path| format!("{root}{path}"));
+    let heads = ["HEAD", "logs/HEAD"].into_iter().filter_map(|name| git(&["rev-parse", "--git-path", name]));
+    // A path that does not exist would make cargo run this script at every build.
+    for path in heads.chain(sources).filter(|path| std::path::Path::new(path).exists()) {
+        println!("cargo::rerun-if-changed={path}");
     }
     println!("cargo::rustc-env=LOGDRIVE_BUILT_COMMIT={}", commit());
 }

@@ -3,4 +3,5 @@
 pub mod memory;
 pub mod redis;
 pub mod security;
-pub mod sim;
+
+pub use logdrive_sim as sim;

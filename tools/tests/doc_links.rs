@@ -66,7 +66,7 @@ fn links_and_source_paths_in_markdown_files_exist() {
     for directory in SOURCE_DIRECTORIES.iter().filter(|directory| **directory != ".ci/") {
         find_pages(&root().join(directory), &mut pages);
     }
-    assert!(pages.contains(&root().join("tools/src/sim/README.md")));
+    assert!(pages.contains(&root().join("tools/sim/README.md")));
     let mut missing = Vec::new();
     for page in pages {
         let targets = dangling(&page, &fs::read_to_string(&page).unwrap());

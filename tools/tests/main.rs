@@ -9,17 +9,3 @@ mod redis_common;
 mod redis_expiry;
 mod redis_held;
 mod redis_tools;
-mod sim_coverage;
-mod sim_disk;
-mod sim_extremes;
-mod sim_idle;
-mod sim_mesh;
-mod sim_reports;
-mod sim_runs;
-mod sim_seeds;
-mod sim_snapshots;
-mod sim_stories;
-mod sim_traps;
-
-#[path = "../../shard/tests/sweep.rs"]
-mod sweep;

@@ -1,0 +1,217 @@
+//! Commands and answers across all nodes and restarts. A group's state is its count of applied commands, so
+//! every reply names a position in the group's single command sequence.
+
+use std::collections::BTreeMap;
+
+use logdrive::api::Error;
+use logdrive_shard::{GroupId, LogIndex};
+
+use crate::machine::{Applied, next_digest};
+use crate::node::CoreAt;
+use crate::observer::{CheckResult, Observer, Violation, ensure};
+use crate::ops::{ClientOpKind, counter_of};
+use crate::world::World;
+
+/// One group.
+#[derive(Default)]
+struct Sequence {
+    /// Commands in the order first applied: index, attempt, checksum.
+    applied: Vec<(LogIndex, u64, u32)>,
+    /// The highest counter that a client has been shown.
+    floor: u64,
+}
+
+/// What the check knows about an operation.
+#[derive(Clone, Copy, Default)]
+struct TrackedOp {
+    /// The highest counter returned before the operation began.
+    floor: u64,
+    /// Its place in the group's sequence, once some node applied it.
+    place: Option<u64>,
+}
+
+/// Checks applied commands against client answers.
+#[derive(Default)]
+pub struct Commands {
+    groups: BTreeMap<GroupId, Sequence>,
+    /// Indexed by operation number.
+    ops: Vec<TrackedOp>,
+}
+
+impl Commands {
+    fn fits(&mut self, world: &World, applied: &Applied) -> CheckResult {
+        let Applied { group, place, index, attempt, crc, .. } = *applied;
+        let Some(attempt) =
+            attempt.filter(|&attempt| (attempt as usize) < world.client_history().attempts.len())
+        else {
+            return Err(Violation::new(
+                "only proposed commands are applied",
+                format!("index {index}: {attempt:?}"),
+            ));
+        };
+        let sequence = self.groups.entry(group).or_default();
+        if let Some(known) = sequence.applied.get(place as usize) {
+            return ensure(*known == (index, attempt, crc), "all nodes apply the same commands", || {
+                format!("position {place}: first applied {:?}, now {:?}", known, (index, attempt, crc))
+            });
+        }
+        ensure(sequence.applied.len() as u64 == place, "no entry is skipped", || {
+            format!("position {place} is applied after {}", sequence.applied.len())
+        })?;
+        ensure(
+            sequence.applied.last().is_none_or(|last| last.0 < index),
+            "applied indexes increase",
+            || format!("{index} after {:?}", sequence.applied.last()),
+        )?;
+        sequence.applied.push((index, attempt, crc));
+        let op = world.client_history().op_of(attempt);
+        ensure(op.kind.is_write() && op.group == group, "a command is applied in its group", || {
+            format!("attempt {attempt} is a {:?} in group {}", op.kind, op.group)
+        })?;
+        let refused = world.client_history().attempts[attempt as usize]
+            .answer
+            .is_some_and(|answer| answer.is_err_and(|error| error != Error::Indeterminate));
+        ensure(!refused, "a refused command is not applied", || format!("attempt {attempt}"))?;
+        let number = world.client_history().attempts[attempt as usize].op;
+        let known = &mut self.ops[number as usize];
+        ensure(known.place.is_none(), "a command is executed once", || {
+            format!("attempt {attempt} of operation {number}, already applied at position {:?}", known.place)
+        })?;
+        known.place = Some(place);
+        Ok(())
+    }
+
+    fn answer_fits(&mut self, world: &World, attempt: u64, reply: &[u8]) -> CheckResult {
+        let number = world.client_history().attempts[attempt as usize].op;
+        let op = world.client_history().op_of(attempt);
+        let known = self.ops[number as usize];
+        let Some(answer) = world.client_history().attempts[attempt as usize].answer else { return Ok(()) };
+        let sequence = self.groups.entry(op.group).or_default();
+        let index = match answer {
+            Ok(index) => index,
+            Err(Error::Indeterminate) => {
+                return ensure(
+                    op.kind.is_write() || op.kind == ClientOpKind::OpenSession,
+                    "reads are not indeterminate",
+                    || format!("attempt {attempt}"),
+                );
+            }
+            Err(error) => {
+                let executed = known.place.and_then(|place| sequence.applied.get(place as usize));
+                return ensure(
+                    executed.is_none_or(|executed| executed.1 != attempt),
+                    "an applied command is not refused",
+                    || format!("attempt {attempt}: {error}"),
+                );
+            }
+        };
+        if op.kind == ClientOpKind::OpenSession {
+            return Ok(());
+        }
+        let Some(counter) = counter_of(reply) else {
+            return Err(Violation::new("an answer has a counter", format!("attempt {attempt}")));
+        };
+        if op.kind.is_write() {
+            let Some(place) = known.place else {
+                return Err(Violation::new(
+                    "an acknowledged command was applied",
+                    format!("attempt {attempt}"),
+                ));
+            };
+            let applied_at = sequence.applied[place as usize].0;
+            ensure(
+                (place + 1, applied_at) == (counter, index),
+                "an answer reports the command's position",
+                || {
+                    format!(
+                        "attempt {attempt}: position {place} at {applied_at}, reported {counter} at {index}"
+                    )
+                },
+            )?;
+            ensure(counter > known.floor, "a command takes effect after it began", || {
+                format!(
+                    "attempt {attempt} has position {counter}, but {} was returned before it began",
+                    known.floor
+                )
+            })?;
+        } else if op.kind.is_fresh_read() {
+            ensure(counter >= known.floor, "a read sees all earlier acknowledged writes", || {
+                format!(
+                    "attempt {attempt} ({:?}) saw {counter}, but {} was returned before it began",
+                    op.kind, known.floor
+                )
+            })?;
+        }
+        ensure(counter <= sequence.applied.len() as u64, "no answer is ahead of the commands", || {
+            format!("attempt {attempt} saw {counter} of {}", sequence.applied.len())
+        })?;
+        if op.kind != ClientOpKind::ReadLocal {
+            sequence.floor = sequence.floor.max(counter);
+        }
+        Ok(())
+    }
+}
+
+impl Observer for Commands {
+    fn name(&self) -> &'static str {
+        "commands"
+    }
+
+    fn asked(&mut self, world: &World, attempt: u64) -> CheckResult {
+        let number = world.client_history().attempts[attempt as usize].op as usize;
+        if self.ops.len() <= number {
+            self.ops.resize(number + 1, TrackedOp::default());
+            let group = world.client_history().ops[number].group;
+            self.ops[number].floor = self.groups.get(&group).map_or(0, |sequence| sequence.floor);
+        }
+        Ok(())
+    }
+
+    fn applied(&mut self, world: &World, core: CoreAt, applied: &Applied) -> CheckResult {
+        if world.has_lost_data(world.node_of(core)) {
+            return Ok(());
+        }
+        self.fits(world, applied)
+            .map_err(|broken| broken.in_group(applied.group).on_node(world.node_id(core)))
+    }
+
+    fn answered(&mut self, world: &World, attempt: u64, reply: &[u8]) -> CheckResult {
+        let group = world.client_history().op_of(attempt).group;
+        self.answer_fits(world, attempt, reply).map_err(|broken| broken.in_group(group))
+    }
+
+    /// Everything that was acknowledged or applied anywhere is applied everywhere, in one order.
+    fn finished(&mut self, world: &World) -> CheckResult {
+        for (number, op) in (0..).zip(&world.client_history().ops) {
+            let acknowledged = op.kind.is_write() && op.answer.is_some_and(|answer| answer.is_ok());
+            let known: Option<&TrackedOp> = self.ops.get::<usize>(number);
+            let is_there = known.is_some_and(|known| known.place.is_some());
+            ensure(!acknowledged || is_there, "acknowledged writes survive", || {
+                format!("operation {number}: {:?}", op.answer)
+            })
+            .map_err(|broken| broken.in_group(op.group))?;
+        }
+        for (group, sequence) in &self.groups {
+            let crcs = sequence.applied.iter().map(|applied| applied.2);
+            let expected = (sequence.applied.len() as u64, crcs.fold(0, next_digest));
+            let Some(leader) = world.leader_of(*group) else { continue };
+            let (at, slot) = world.home(leader, *group);
+            let Some(core) = world.core(at) else { continue };
+            let members = core.membership(slot).0.members().map(|node| node.0 as usize - 1);
+            let is_whole = |node: &usize| {
+                world.is_up(*node)
+                    && !world.has_lost_data(*node)
+                    && !world.waits_for_lost_voter(*node, *group)
+            };
+            for node in members.filter(is_whole) {
+                let (at, slot) = world.home(node, *group);
+                let counted = world.core(at).map_or((0, 0), |core| core.machine().counted(slot.0));
+                ensure(counted == expected, "all members end with every applied command", || {
+                    format!("expected count and digest {expected:x?}, found {counted:x?}")
+                })
+                .map_err(|broken| broken.in_group(*group).on_node(world.node_id(at)))?;
+            }
+        }
+        Ok(())
+    }
+}

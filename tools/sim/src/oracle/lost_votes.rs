@@ -1,0 +1,139 @@
+//! A member that may have lost its term and vote acknowledges nothing until every node it might have voted
+//! for has reported its term. That includes every voter named in any report.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use logdrive::core::Slot;
+use logdrive::wire::{FrameView, ReplicaNews};
+use logdrive_shard::{GroupId, Membership, NodeId, Term};
+
+use super::acknowledged;
+use crate::node::CoreAt;
+use crate::observer::{ChangedSlot, CheckResult, Observer, ensure};
+use crate::world::World;
+
+/// The term reports that such a member has received.
+#[derive(Clone, Debug, Default)]
+struct TermReports {
+    reported: BTreeSet<NodeId>,
+    named: BTreeSet<NodeId>,
+}
+
+impl TermReports {
+    fn take(&mut self, from: NodeId, voters: &[NodeId]) {
+        self.reported.insert(from);
+        self.named.extend(voters);
+    }
+
+    /// Checks that the member may participate again.
+    fn settles(&self, me: NodeId) -> CheckResult {
+        let missing: Vec<NodeId> =
+            self.named.difference(&self.reported).copied().filter(|&node| node != me).collect();
+        ensure(missing.is_empty(), "a member that lost its vote hears from every voter", || {
+            format!("{missing:?} did not report; {self:?}")
+        })
+    }
+}
+
+/// Checks members that may have lost their vote.
+#[derive(Default)]
+pub struct LostVotes {
+    /// Members that have been in doubt since startup.
+    members: BTreeMap<(CoreAt, Slot), (GroupId, TermReports)>,
+}
+
+impl LostVotes {
+    fn is_in_doubt(&self, world: &World, at: CoreAt, slot: Slot) -> bool {
+        self.members.contains_key(&(at, slot))
+            && world.core(at).is_some_and(|core| core.group_status(slot).raft.lost.state)
+    }
+}
+
+impl Observer for LostVotes {
+    fn name(&self) -> &'static str {
+        "doubts"
+    }
+
+    fn opened(&mut self, world: &World, at: CoreAt) -> CheckResult {
+        self.members.retain(|(core, _), _| *core != at);
+        let Some(core) = world.core(at).filter(|_| !world.has_lost_data(world.node_of(at))) else {
+            return Ok(());
+        };
+        for (slot, setup) in (0..).map(Slot).zip(world.groups_of(at)) {
+            if core.group_status(slot).raft.lost.state {
+                self.members.insert((at, slot), (setup.id, TermReports::default()));
+            }
+        }
+        Ok(())
+    }
+
+    fn frame_comes(&mut self, world: &World, from: CoreAt, to: CoreAt, bytes: &[u8]) -> CheckResult {
+        if self.members.is_empty() {
+            return Ok(());
+        }
+        let Ok(frame) = World::read_own(bytes) else { return Ok(()) };
+        for (address, report) in frame.term_reports() {
+            if let Some((_, reports)) = self.members.get_mut(&(to, Slot(address.slot))) {
+                reports.take(world.node_id(from), &report.voters);
+            }
+        }
+        // A node answers on behalf of its removed replica.
+        for news in frame.replica_news() {
+            let ReplicaNews::Members { slot, term, membership, .. } = news else { continue };
+            if let Some((_, reports)) = self.members.get_mut(&(to, Slot(slot)))
+                && term > Term(0)
+                && let Ok(membership) = Membership::decode(membership)
+            {
+                let voters: Vec<NodeId> =
+                    membership.members().filter(|&node| membership.is_voter(node)).collect();
+                reports.take(world.node_id(from), &voters);
+            }
+        }
+        Ok(())
+    }
+
+    fn turned(&mut self, world: &World, at: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
+        for changed in changed {
+            let place = (at, changed.slot);
+            if !self.members.contains_key(&place) || self.is_in_doubt(world, at, changed.slot) {
+                continue;
+            }
+            let Some((group, reports)) = self.members.remove(&place) else { continue };
+            if changed.now.last.0 > 0 {
+                let me = world.node_id(at);
+                reports.settles(me).map_err(|broken| broken.in_group(group).on_node(me))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
+        if self.members.is_empty() {
+            return Ok(());
+        }
+        for (group, slot, term, index) in acknowledged(world, (from, to), frame) {
+            ensure(
+                !self.is_in_doubt(world, from, slot),
+                "a member that lost its vote acknowledges nothing",
+                || format!("{index} is acknowledged in term {term}"),
+            )
+            .map_err(|broken| broken.in_group(group).on_node(world.node_id(from)))?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn whoever_takes_part_again_before_all_who_are_named_have_reported_is_seen() {
+        let mut reports = TermReports::default();
+        reports.take(NodeId(2), &[NodeId(1), NodeId(2), NodeId(4)]);
+        let broken = reports.settles(NodeId(1)).unwrap_err();
+        assert_eq!(broken.assertion, "a member that lost its vote hears from every voter");
+        reports.take(NodeId(4), &[NodeId(1), NodeId(2), NodeId(4)]);
+        reports.settles(NodeId(1)).unwrap();
+    }
+}

@@ -1,0 +1,17 @@
+//! All integration tests of the crate. They share one binary, because each binary links everything again.
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+
+mod sim_coverage;
+mod sim_disk;
+mod sim_extremes;
+mod sim_idle;
+mod sim_mesh;
+mod sim_reports;
+mod sim_runs;
+mod sim_seeds;
+mod sim_snapshots;
+mod sim_stories;
+mod sim_traps;
+
+#[path = "../../../shard/tests/sweep.rs"]
+mod sweep;

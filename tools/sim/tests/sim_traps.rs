@@ -1,0 +1,20 @@
+//! Simulated runs cover every trap, every buggify point and some rare paths.
+
+use crate::sim_coverage::cover;
+use logdrive_sim::buggify::PLACES;
+use logdrive_sim::plan::{Plan, Profile};
+use logdrive_sim::traps::Trap;
+
+/// Paths that the seeds below must reach.
+const PATHS: [&str; 3] = ["crashes while starting", "sockets full", "cache evictions"];
+
+#[test]
+fn every_trap_strikes_and_every_place_does_its_worst_and_nothing_is_lost() {
+    let plan = |seed| Plan {
+        ticks: 9_000,
+        ..Plan::new([Profile::Membership, Profile::Disk][seed as usize % 2], seed)
+    };
+    let places = PLACES.iter().map(|(_, path, _)| *path);
+    let wanted: Vec<&str> = Trap::ALL.map(Trap::name).into_iter().chain(places).chain(PATHS).collect();
+    cover(164..192, plan, &wanted);
+}
