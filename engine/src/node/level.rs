@@ -5,6 +5,7 @@
 //!   need.
 //! - Level 3 adds value types other than strings ([`LEVEL_WITH_TYPES`]) and node removal.
 //! - Level 4 adds groups that are created, moved, split and removed at run time.
+//! - Level 5 ([`LEVEL_WITH_FORWARDING`]) ensures that every node takes requests that others forward to it.
 //!
 //! Each data directory stores a level. It only increases, for the whole cluster at once, through
 //! `logdrive cluster upgrade`. A node adopts the highest level it hears of and saves it before passing it on.
@@ -21,6 +22,8 @@ pub const LEVEL_MAX: u16 = VERSION_MAX - 1;
 
 /// The first level with collection types and transactions.
 pub const LEVEL_WITH_TYPES: u16 = 3;
+/// The first level at which every node takes forwarded requests.
+pub const LEVEL_WITH_FORWARDING: u16 = 5;
 
 /// The frame versions allowed at a level. Each level requires its own minimum version.
 pub fn versions_at(level: u16) -> Versions {
