@@ -1,6 +1,7 @@
 //! The types that an embedding program uses: results, state machines and settings.
 
 mod completion;
+mod disk;
 mod error;
 mod groups;
 mod machine;
@@ -10,6 +11,7 @@ mod settings;
 mod snapshot;
 
 pub use completion::{Completion, Completions};
+pub use disk::{DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};
 pub use error::{ApplyFailure, Busy, Error, Retry};
 pub use groups::{GroupCounters, GroupEvent, GroupOperation};
 pub(crate) use machine::COSTLY_PER_CALL_MAX;

@@ -1,0 +1,186 @@
+//! The contract for a state machine that keeps its state on disk.
+
+use std::time::Duration;
+
+use logdrive_shard::GroupId;
+
+use super::{ApplyEntry, Replies};
+
+/// The result of a call to a [`DiskMachine`]. `?` converts any error, and `"text".into()` makes one.
+pub type DiskResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+/// The bytes of a snapshot, in pieces of any size. The engine holds about a megabyte of them at a time.
+pub type SnapshotStream = Box<dyn Iterator<Item = DiskResult<Vec<u8>>> + Send>;
+
+/// A key of the engine's records, and its new value. `None` deletes the key.
+pub type RecordWrite = (Vec<u8>, Option<Vec<u8>>);
+
+/// A deterministic state machine whose state lives in a store on disk: **one for all groups of a node**.
+///
+/// Pass it to `Engine::start_on_disk`. `docs/state-machines.md` is the manual, and `examples/range_store.rs` is a complete program.
+///
+/// # Writing
+///
+/// `apply` executes one group's entries and only *stages* their changes, in that group's [handle](DiskMachine::Group). `commit` then
+/// writes the staged changes of many groups in one atomic batch, together with the engine's *records*: a few opaque keys that hold each
+/// group's index, term, configuration and sessions. Every call that stages is followed by a `commit` before the handle is used again.
+///
+/// Neither waits for the disk, because the Raft log is the durable copy. The engine calls `sync` in the background, and then cuts the log.
+/// After a restart, it reads its records and applies the entries after them.
+///
+/// # Threads
+///
+/// Calls run on the engine's worker threads and may block. Those for one group never overlap, but may come from different threads. Those
+/// for different groups, `sync` and snapshot streams run concurrently. Only the methods that say so run on a core, and must not block.
+///
+/// # Errors
+///
+/// An error or a panic discards the handle with all that it has staged. The engine opens another, and repeats the entries one at a time.
+/// If one fails again, its group stops on this node until a restart or a snapshot from its leader. So answer an invalid command with a
+/// reply, not an error. A failed `query` or snapshot stream fails only that read or snapshot.
+///
+/// # What the store must guarantee
+///
+/// - A crash may lose the latest commits, but never part of one, one before another that survives, or one before a `sync`.
+/// - Groups are independent. A parent and its child may both hold a key for a while, so put the group's id in front of its keys.
+pub trait DiskMachine: Send + Sync + 'static {
+    /// The handle of one group: its staged changes, and whatever the machine caches about it.
+    type Group: Send + 'static;
+
+    /// The engine's committed records whose keys start with `prefix`, as keys and values in any order.
+    fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>>;
+    /// Opens a group at its committed state. An unknown group is empty.
+    fn open(&self, group: GroupId) -> DiskResult<Self::Group>;
+    /// Stages consecutive entries of one group, and pushes one reply for each. An entry must see the changes of those before it.
+    fn apply(
+        &self,
+        group: &mut Self::Group,
+        entries: &[ApplyEntry<'_>],
+        replies: &mut Replies,
+    ) -> DiskResult<()>;
+    /// Takes the staged changes out of `groups` and writes them with `records`, atomically. Either list may be empty.
+    fn commit(&self, groups: &mut [&mut Self::Group], records: &[RecordWrite]) -> DiskResult<()>;
+    /// Makes everything that was written before this call durable. After an error it is not called again, and groups stop as they
+    /// need it.
+    fn sync(&self) -> DiskResult<()>;
+    /// Answers a read by appending to `reply`.
+    fn query(&self, group: &Self::Group, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<()>;
+
+    /// The group's current data, without the records, for a peer that needs it. Later writes, even `destroy`, must not change the stream.
+    fn snapshot(&self, group: &Self::Group) -> DiskResult<SnapshotStream>;
+    /// Stages or writes the next bytes of a snapshot, in a group that began empty. Returns how many it used. The rest is passed again,
+    /// with more bytes after it if none were used.
+    ///
+    /// This need not be atomic. The engine serves nothing from the group meanwhile, and starts over after a crash.
+    fn load(&self, group: &mut Self::Group, bytes: &[u8]) -> DiskResult<usize>;
+    /// Ends a load whose bytes were all used. It may stage or write.
+    fn finish_load(&self, _group: &mut Self::Group) -> DiskResult<()> {
+        Ok(())
+    }
+    /// Deletes a group's data, but no records. The group has no handle. This need not be atomic: it is repeated after a crash.
+    fn destroy(&self, group: GroupId) -> DiskResult<()>;
+
+    /// See [`StateMachine::digest`](super::StateMachine::digest). The default is a checksum of the snapshot, which is right if equal states
+    /// give equal bytes.
+    fn digest(&self, group: &Self::Group) -> DiskResult<u64> {
+        self.snapshot(group)?.try_fold(0, |crc, piece| Ok(crc32c::crc32c_append(crc, &piece?))).map(u64::from)
+    }
+    /// Roughly the size of the group's data, or 0 if unknown. Asked after every commit.
+    fn state_bytes(&self, _group: &Self::Group) -> u64 {
+        0
+    }
+    /// Whether an entry may cost far more than its length. One `apply` gets only a few of those. Runs on a core.
+    fn is_costly(&self, _payload: &[u8]) -> bool {
+        false
+    }
+    /// Whether the group has work for [`DiskMachine::tidy`]. Asked after every commit.
+    fn needs_tidying(&self, _group: &Self::Group) -> bool {
+        false
+    }
+    /// Stages a little background work, such as deleting expired keys. It must change no reply and no digest.
+    fn tidy(&self, _group: &mut Self::Group) -> DiskResult<()> {
+        Ok(())
+    }
+
+    /// See [`StateMachine::time_at`](super::StateMachine::time_at). Runs on a core.
+    fn time_at(&self, _payload: &[u8]) -> Option<usize> {
+        None
+    }
+    /// A payload whose only effect is to advance the time. Reads get the time unless it is empty. Runs on a core.
+    fn time_entry(&self) -> &[u8] {
+        &[]
+    }
+    /// See [`StateMachine::query_at`](super::StateMachine::query_at).
+    fn query_at(
+        &self,
+        _time: u64,
+        group: &Self::Group,
+        request: &[u8],
+        reply: &mut Vec<u8>,
+    ) -> DiskResult<bool> {
+        self.query(group, request, reply).map(|()| false)
+    }
+    /// The time of the group's next expiry. Asked after every commit.
+    fn next_expiry(&self, _group: &Self::Group) -> Option<u64> {
+        None
+    }
+
+    /// Whether the machine implements `fork`, `split`, `entry_moved` and `query_moved`. Runs on a core.
+    fn supports_splits(&self) -> bool {
+        false
+    }
+    /// See [`StateMachine::accepts_split`](super::StateMachine::accepts_split).
+    fn accepts_split(&self, _group: &Self::Group, _argument: &[u8]) -> bool {
+        true
+    }
+    /// The first half of a split: gives the empty `child` the part of `parent` that `argument` describes, by copying or linking. It may
+    /// stage or write, and need not be atomic. It is skipped on a node whose child has its state already, or that has no child.
+    fn fork(&self, _parent: &Self::Group, _child: &mut Self::Group, _argument: &[u8]) -> DiskResult<()> {
+        Err("this state machine cannot split".into())
+    }
+    /// The second half, once the child is durable: stages that `parent` no longer owns the part. `tidy` can delete the data later.
+    fn split(&self, _parent: &mut Self::Group, _child: GroupId, _argument: &[u8]) -> DiskResult<()> {
+        Err("this state machine cannot split".into())
+    }
+    /// See [`StateMachine::entry_moved`](super::StateMachine::entry_moved).
+    fn entry_moved(&self, _group: &Self::Group, _payload: &[u8]) -> Option<GroupId> {
+        None
+    }
+    /// See [`StateMachine::query_moved`](super::StateMachine::query_moved).
+    fn query_moved(&self, _group: &Self::Group, _request: &[u8]) -> Option<GroupId> {
+        None
+    }
+
+    /// How the engine drives this machine. Asked once, at the start.
+    fn settings(&self) -> DiskSettings {
+        DiskSettings::default()
+    }
+}
+
+/// How each core drives a [`DiskMachine`]. A count of 0 is taken as 1.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DiskSettings {
+    /// How many calls run at once, not counting those that have taken more than 2 ms. Default: 2.
+    pub concurrency: u32,
+    /// The number of worker threads. Groups wait for each other only if that many calls are slow. Default: 16.
+    pub threads: u32,
+    /// How long commits may stay unsynced, which bounds the replay after a power failure. Default: 1 s.
+    pub sync_interval: Duration,
+    /// A group refuses proposals while this many committed entries wait for the machine. Default: 4,096.
+    pub queue_entries_max: u64,
+    /// The same limit in bytes. Default: 8 MiB.
+    pub queue_bytes_max: u64,
+}
+
+impl Default for DiskSettings {
+    fn default() -> DiskSettings {
+        DiskSettings {
+            concurrency: 2,
+            threads: 16,
+            sync_interval: Duration::from_secs(1),
+            queue_entries_max: 4096,
+            queue_bytes_max: 8 << 20,
+        }
+    }
+}
