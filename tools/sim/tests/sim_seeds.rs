@@ -48,6 +48,7 @@ fn seeds_with_rare_sequences_run_clean() {
         (Profile::Swarm, 200_464),      // A node has its last snapshot, but not the entries after it.
         (Profile::Swarm, 1_000_910),    // The level rises during a membership change.
         (Profile::Membership, 2_000_725), // A snapshot comes from a leader that has no position in the group.
+        (Profile::Disk, 7_000_103), // An order to campaign waits behind a full socket, long after its transfer.
     ] {
         let outcome = run(&Plan { ticks: 3_000, ..Plan::new(profile, seed) });
         assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use logdrive::core::{GroupSummary, TransferStep};
 use logdrive::wire::FrameView;
-use logdrive_shard::{GroupId, LogIndex, NodeId};
+use logdrive_shard::{GroupId, HistoryEvent, LogIndex, NodeId};
 
 use crate::clock::Nanos;
 use crate::faults::{Fault, FaultKind};
@@ -66,7 +66,7 @@ impl Observer for LeaderTransfers {
             let is_ordered =
                 self.ordered.get(&group).is_some_and(|at| at + ORDER_LASTS * patience > world.now());
             let behind_for = self.behind.get(&(to, from)).map_or(0, |since| world.now() - since);
-            let is_free = !is_ordered && !must_go(world, from, group);
+            let is_free = !is_ordered && is_transferring(world, from, group) && !must_go(world, from, group);
             ensure(
                 !is_free || behind_for < IS_KNOWN_AFTER * patience,
                 "leadership moves only to caught-up nodes",
@@ -134,6 +134,18 @@ fn refuses_snapshot(world: &World, node: usize, summary: &GroupSummary) -> bool 
     let transfers = world.core(at).map(|core| core.transfer_status(slot)).unwrap_or_default();
     let to = NodeId(node as u32 + 1);
     transfers.iter().any(|transfer| transfer.peer == to && transfer.step == TransferStep::Refused)
+}
+
+/// Whether a transfer is in progress. Its order can wait behind a full socket until long after it has ended.
+fn is_transferring(world: &World, from: CoreAt, group: GroupId) -> bool {
+    let (_, slot) = world.home(world.node_of(from), group);
+    let history = world.core(from).map(|core| core.group_status(slot).history).unwrap_or_default();
+    let latest = history.iter().rev().find_map(|(_, entry)| match entry.event {
+        HistoryEvent::TransferBegan { .. } => Some(true),
+        HistoryEvent::TransferEnded { .. } => Some(false),
+        _ => None,
+    });
+    latest.unwrap_or(true)
 }
 
 /// Whether the leader must hand over even to a lagging node.
