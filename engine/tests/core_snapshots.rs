@@ -1,8 +1,9 @@
 //! Local snapshots keep logs short, and a restart recovers the state after any crash.
 
+use crate::common::groups::move_to;
 use crate::common::{Cluster, Setup, ms, payload};
 use logdrive::api::Error;
-use logdrive::core::{Event, Slot};
+use logdrive::core::{Event, LEVEL_WITH_GROUPS, Slot};
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId, SessionOp};
 
 const SLOT: Slot = Slot(0);
@@ -206,6 +207,20 @@ fn field_14_a_gap_between_snapshot_and_log_after_a_restart_is_noticed() {
 fn field_30_a_state_older_than_the_start_of_the_log_is_noticed_and_the_only_copy_is_left_as_it_is() {
     let mut cluster = Cluster::new(setup());
     cluster.elect();
+    lose_and_restore_snapshots(cluster);
+}
+
+#[test]
+fn a_group_that_shrank_to_one_voter_keeps_its_log_while_its_snapshots_are_missing() {
+    let mut cluster = Cluster::new(Setup { nodes: 3, level: LEVEL_WITH_GROUPS, ..setup() });
+    cluster.elect();
+    cluster.must_operate(1, move_to(&[1]));
+    assert_eq!(cluster.settle_group(1), [1]);
+    (2..=3).for_each(|node| cluster.kill(node));
+    lose_and_restore_snapshots(cluster);
+}
+
+fn lose_and_restore_snapshots(mut cluster: Cluster) {
     write_much(&mut cluster);
     cluster.kill(1);
     let backup = cluster.node(1).snapshots.copy(9);

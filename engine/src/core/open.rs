@@ -130,7 +130,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     ) -> Result<(), OpenError> {
         let at = slot as usize;
         let (last, saved, group) = (replayed.log_last(), replayed.saved_term(), self.parts.groups.id(slot).0);
-        let (start, repairs) = match replayed.start() {
+        let (start, is_damaged) = match replayed.start() {
             Ok(start) => (start, false),
             Err(error) => (self.start_damaged(slot, &mut replayed, &error), true),
         };
@@ -164,24 +164,22 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if is_dynamic {
             self.raft[at].distrust_damaged_configuration();
         }
-        let alone = repairs && (is_dynamic || self.raft[at].membership().voters() == [self.parts.me]);
-        if alone && is_dynamic {
+        if is_damaged {
             self.keep_log_untouched(slot, last);
-        }
-        if start.log_is_void && !alone {
+        } else if start.log_is_void {
             self.parts
                 .log
                 .restart_after(&mut self.parts.groups, slot, start.applied, last, hard_state)
                 .map_err(|error| OpenError::NoRoom { group, error })?;
-        } else if !alone {
+        } else {
             self.parts
                 .log
                 .skip_lost_tail(slot, start.log.last)
                 .map_err(|error| OpenError::NoRoom { group, error })?;
         }
-        if hard_state.lost.is_any() && !alone {
+        if hard_state.lost.is_any() && !is_damaged {
             self.write_losses(slot, hard_state);
-        } else if hard_state.term > saved && !alone {
+        } else if hard_state.term > saved && !is_damaged {
             // A snapshot becomes durable before its term does. The log must have that term before the member sends anything in it.
             self.parts.log.write_state(&mut self.parts.groups, slot, hard_state);
         }
@@ -201,8 +199,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Ok(())
     }
 
-    /// Starts a group whose snapshot and log do not match. It serves nothing from them. If it has other members, the local data is
-    /// discarded and they restore it. The only copy of a group is left untouched.
+    /// Starts a group whose snapshot and log do not match. It serves nothing from them. They may be the only copy, so they
+    /// stay untouched until another member leads.
     fn start_damaged(&mut self, slot: u32, replayed: &mut RecoveredGroup, error: &StartError) -> Start {
         let is_gap = matches!(error, StartError::Gap { .. });
         let start = replayed.start_without_log(is_gap);

@@ -1,5 +1,5 @@
-//! Dynamic groups whose disk lost data. They often start on one node and grow, or shrink to one. So the configuration that survives
-//! the damage does not tell whether there are other copies.
+//! Groups whose log does not match their snapshot. Any group may have grown from one node, or shrunk to one. So the configuration
+//! that survives the damage does not tell whether there are other copies.
 
 use logdrive_shard::LogIndex;
 use logdrive_wal::Disk;
@@ -30,10 +30,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             if self.dynamic.untouched.contains_key(&to.slot)
                 && let Some(slot) = self.addressed_slot(at, to)
                 && term >= self.raft[slot as usize].term()
-                && !self.give_up_untouched_log(slot)
             {
-                // Ignore the peer until there is room.
-                self.unshare(at, slot);
+                self.give_up_untouched_log(slot);
             }
         }
     }
@@ -49,21 +47,37 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let (index, state) = (self.raft[slot as usize].last_index(), self.raft[slot as usize].hard_state());
         if self.parts.log.restart_after(&mut self.parts.groups, slot, index, untouched.last, state).is_err() {
             if !std::mem::replace(&mut untouched.is_given_up, true) {
+                self.note_numbers(slot);
                 self.poll_dynamic_soon();
             }
             return false;
         }
         self.dynamic.untouched.remove(&slot);
+        self.note_numbers(slot);
         self.write_losses(slot, state);
         true
+    }
+
+    /// Whether a group must ignore its peers, because there is no room to restart its log yet.
+    pub(in crate::core) fn awaits_log_restart(&self, slot: u32) -> bool {
+        self.dynamic.untouched.get(&slot).is_some_and(|untouched| untouched.is_given_up)
+    }
+
+    /// The last entry on the disk, which Raft does not know of if the log is untouched.
+    pub(in crate::core) fn last_stored_index(&self, slot: u32) -> LogIndex {
+        let untouched = self.dynamic.untouched.get(&slot).map(|untouched| untouched.last);
+        self.raft[slot as usize].last_index().max(untouched.unwrap_or_default())
+    }
+
+    /// A group's log was discarded with its replica.
+    pub(in crate::core) fn on_log_discarded(&mut self, slot: u32) {
+        self.dynamic.untouched.remove(&slot);
     }
 
     pub(super) fn poll_untouched_logs(&mut self) {
         let due = self.dynamic.untouched.iter().filter(|(_, untouched)| untouched.is_given_up);
         for slot in due.map(|(slot, _)| *slot).collect::<Vec<_>>() {
-            if self.give_up_untouched_log(slot) {
-                (0..self.parts.peers.len()).for_each(|at| self.send_share(at, slot, false));
-            }
+            self.give_up_untouched_log(slot);
         }
     }
 }

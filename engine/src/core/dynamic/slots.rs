@@ -172,7 +172,6 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// This node has created or discarded its replica of a group.
     pub(in crate::core) fn on_replica_changed(&mut self, slot: u32) {
-        self.dynamic.untouched.remove(&slot);
         let (group, replica) = (self.parts.groups.id(slot), self.parts.groups.replica(slot));
         let is_hosted = replica.number.is_some();
         let is_removed = replica.retired_by.as_ref().is_some_and(|by| by.1.is_removal());

@@ -69,6 +69,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let at = slot as usize;
         let is_plain = self.parts.groups.replica(slot).number == ReplicaNumber::FIRST
             && !self.raft[at].membership().has_later_replicas()
+            && !self.awaits_log_restart(slot)
             && self.parts.peers.iter().all(|link| link.number(slot) == ReplicaNumber::FIRST);
         let flags = &mut self.parts.groups[slot].flags;
         flags.clear(SlotFlags::NUMBERED);
@@ -83,6 +84,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Whether a message is for this node's replica, and from a replica that is not superseded.
     pub(super) fn is_for_replica(&mut self, at: usize, to: Address) -> bool {
         let (slot, link) = (to.slot, &self.parts.peers[at]);
+        if self.awaits_log_restart(slot) {
+            return false;
+        }
         let mine = self.parts.groups.replica(slot).number;
         let expected = word(self.parts.groups[slot].creation_id, link.number(slot), mine);
         if mutant::BURIED_SPEAKS.on()

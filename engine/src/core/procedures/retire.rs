@@ -179,10 +179,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Resets the group to an empty `replica`. Returns false if the log has no room for that now.
     pub(super) fn reset_group(&mut self, slot: u32, state: HardState, replica: LocalReplica) -> bool {
         let at = slot as usize;
-        let last = self.raft[at].last_index();
+        let last = self.last_stored_index(slot);
         if !self.parts.log.begin_generation(&mut self.parts.groups, slot, last, state, &replica) {
             return false;
         }
+        self.on_log_discarded(slot);
         self.parts.groups[slot].applied = LogIndex(0);
         self.parts.balancer.clear_preferred(slot);
         self.parts.requests.abandon_transfers(slot);
