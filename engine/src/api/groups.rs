@@ -2,6 +2,16 @@
 
 use logdrive_shard::{GroupId, LogIndex, Membership, NodeId};
 
+/// The highest group ids are for groups that hold the cluster's own metadata, such as its catalog. Group counts, lists and surveys
+/// leave them out, and they do not keep a node from being removed.
+pub const SYSTEM_GROUPS: std::ops::Range<u64> = (1 << 31) - 256..1 << 31;
+
+/// Whether a group is one of the [`SYSTEM_GROUPS`].
+#[inline]
+pub fn is_system_group(group: GroupId) -> bool {
+    SYSTEM_GROUPS.contains(&group.0)
+}
+
 /// An operation on a whole group. Each can be repeated safely after any error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

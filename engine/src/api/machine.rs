@@ -234,6 +234,11 @@ pub trait StateMachine: 'static {
         false
     }
 
+    /// Whether any group here may have been part of a split. While this is false, the engine may skip [`StateMachine::entry_moved`].
+    fn has_split(&self) -> bool {
+        self.supports_splits()
+    }
+
     /// Whether `argument` describes a valid split of the group. Only the leader asks. Entries may be applied after that, and
     /// `split` must succeed whatever they did, with a state that the child can load.
     /// Refuse a split that was already made: its caller may repeat it after the group has moved away from the child.

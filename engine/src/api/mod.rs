@@ -13,7 +13,7 @@ mod snapshot;
 pub use completion::{Completion, Completions};
 pub use disk::{DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};
 pub use error::{ApplyFailure, Busy, Error, Retry};
-pub use groups::{GroupCounters, GroupEvent, GroupOperation};
+pub use groups::{GroupCounters, GroupEvent, GroupOperation, SYSTEM_GROUPS, is_system_group};
 pub(crate) use machine::COSTLY_PER_CALL_MAX;
 pub use machine::{ApplyEntry, Replies, StateMachine, VIEWS_PER_GROUP_MAX};
 pub use per_group::{GroupState, PerGroup};

@@ -8,11 +8,15 @@ use super::query::AnyQueryView;
 use super::read_context::ReadContext;
 use super::record::{Content, Record};
 use super::reply::{Failure, Reply, put_scanned, put_values};
+use super::slots::OWNERSHIP_QUERY;
 
 /// Answers an encoded query about a group.
 pub(super) fn answer(context: &ReadContext<'_>, request: &[u8], reply: &mut Vec<u8>) {
     match AnyQueryView::decode(request) {
         Ok(query) => answer_query(context, query, reply),
+        Err(_) if request == OWNERSHIP_QUERY => {
+            reply.extend(context.group.ownership.iter().flat_map(|own| own.encode()))
+        }
         Err(_) => Reply::Failed(Failure::Malformed).encode(reply),
     }
 }

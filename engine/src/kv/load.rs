@@ -7,10 +7,11 @@ use super::object::{Kind, Object, Value};
 use super::order::order_of;
 use super::pack::{Unpacked, unpack};
 use super::record::ObjectDigest;
+use super::slots::Ownership;
 use super::table::Table;
 use super::view::{
     CLOCK_BYTES, END_OF_RECORDS, HAS_EXPIRY, HEADER_BYTES, IS_OBJECT, MAGIC, RECORD_HEADER_BYTES,
-    TRAILER_BYTES, VERSION, VERSION_UNTIMED, clock_digest,
+    TRAILER_BYTES, VERSION, VERSION_SPLIT, VERSION_UNTIMED, clock_digest,
 };
 
 /// The maximum size of a key plus value, equal to the log's payload limit.
@@ -144,11 +145,19 @@ impl KvLoading {
         if magic != u32::from_le_bytes(MAGIC) {
             return Err(BadSnapshot::Malformed { at: 0, what: "the wrong magic", found: u64::from(magic) });
         }
-        if !(VERSION_UNTIMED..=VERSION).contains(&version) {
-            return Err(BadSnapshot::Version { found: version, known: VERSION });
+        if !(VERSION_UNTIMED..=VERSION_SPLIT).contains(&version) {
+            return Err(BadSnapshot::Version { found: version, known: VERSION_SPLIT });
         }
         let keys = u64::from(u32_at(header, 12)) << 32 | u64::from(u32_at(header, 8));
+        if version == VERSION_SPLIT {
+            let invalid = BadSnapshot::Malformed { at: self.at, what: "invalid slots", found: keys };
+            self.table.ownership =
+                Some(Ownership::decode(&header[8..]).filter(|_| self.at == 0).ok_or(invalid)?);
+            return Ok(());
+        }
+        let ownership = self.table.ownership;
         self.table = Table::with_keys(keys);
+        self.table.ownership = ownership;
         if version == VERSION {
             self.table.set_typed();
         }
@@ -262,6 +271,7 @@ impl KvLoading {
 
     fn read_trailer(&mut self, trailer: &[u8; TRAILER_BYTES]) -> Result<(), BadSnapshot> {
         let expected = u64::from_le_bytes(*trailer);
+        self.digest = self.digest.wrapping_add(self.table.ownership.map_or(0, Ownership::digest));
         if self.digest != expected {
             return Err(BadSnapshot::Digest { expected, found: self.digest });
         }

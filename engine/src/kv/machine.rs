@@ -13,6 +13,7 @@ use super::garbage::Garbage;
 use super::load::KvLoading;
 use super::read_context::ReadContext;
 use super::reply::{Failure, Reply};
+use super::slots::{Ownership, Split};
 use super::table::{PREFETCH_BATCH, Table, prefetch_keys};
 use super::view::KvView;
 use crate::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
@@ -31,6 +32,8 @@ pub struct KvMachine {
     garbage: Garbage,
     /// A read counter that seeds random choices.
     reads: Cell<u64>,
+    /// Some group here has been part of a split.
+    has_split: bool,
 }
 
 impl KvMachine {
@@ -61,6 +64,12 @@ impl KvMachine {
         self.len(slot) == 0
     }
 
+    /// A group's hash slots, if it was part of a [split](super::slots::Split).
+    #[inline]
+    pub fn ownership(&self, slot: u32) -> Option<Ownership> {
+        if self.has_split { self.groups.get(slot as usize)?.ownership } else { None }
+    }
+
     /// Whether anything waits to be freed.
     #[cfg(test)]
     pub(super) fn has_garbage(&self) -> bool {
@@ -76,6 +85,7 @@ impl KvMachine {
         if command == AnyCommandView::Clear {
             let mut empty = Table::default();
             empty.advance_clock(self.groups[slot as usize].clock());
+            empty.ownership = self.ownership(slot);
             self.replace(slot, empty);
         }
         let group = &mut self.groups[slot as usize];
@@ -85,6 +95,7 @@ impl KvMachine {
 
     /// Replaces a group's state. Existing views keep the old one.
     fn replace(&mut self, slot: u32, table: Table) {
+        self.has_split |= table.ownership.is_some();
         let before = std::mem::replace(&mut self.groups[slot as usize], table);
         self.schedule.note(slot, &self.groups[slot as usize]);
         if let Some(table) = before.retire() {
@@ -111,6 +122,37 @@ impl StateMachine for KvMachine {
         let slots = self.groups.len().max(slot as usize + 1);
         self.groups.resize_with(slots, Table::default);
         self.schedule.grow(slots);
+    }
+
+    fn supports_splits(&self) -> bool {
+        true
+    }
+
+    fn has_split(&self) -> bool {
+        self.has_split
+    }
+
+    fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
+        Split::decode(argument).is_some_and(|split| split.fits(self.ownership(slot)))
+    }
+
+    fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
+        let parent = &mut self.groups[slot as usize];
+        let mut half = parent.split_off(Split::decode(argument)?, child);
+        self.schedule.note(slot, parent);
+        self.has_split = true;
+        let (mut view, mut state) = (KvView::new(slot, half.freeze()), Vec::new());
+        while !view.write(&half, 1 << 20, &mut state) {}
+        self.garbage.add_table(half);
+        Some(state)
+    }
+
+    fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
+        self.ownership(slot)?.entry_moved(payload)
+    }
+
+    fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
+        self.ownership(slot)?.query_moved(request)
     }
 
     fn forget(&mut self, slot: u32) {

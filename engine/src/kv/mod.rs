@@ -5,6 +5,7 @@
 //!   [`Operation`] covers hashes, sets, lists and sorted sets.
 //! - [`KvMachine`] is the [`StateMachine`](crate::api::StateMachine) that holds the keys of all groups on one
 //!   core. [`KvView`] is a frozen group, and [`KvLoading`] is one being loaded from a snapshot.
+//! - [`slots`] has the hash slots by which groups split.
 //! - [`DigestMachine`] keeps only a count and a digest, for benchmarks and simulations.
 //!
 //! # Time
@@ -39,6 +40,7 @@ mod read_context;
 mod record;
 mod reply;
 mod saved;
+pub mod slots;
 mod table;
 mod transaction;
 mod view;

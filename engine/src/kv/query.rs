@@ -19,6 +19,7 @@ const TYPE: u8 = 40;
 const VERSIONS: u8 = 41;
 const MEMORY: u8 = 42;
 const CALL: u8 = 43;
+// 44 is `slots::OWNERSHIP_QUERY`.
 
 /// A read of one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,6 +11,7 @@ use crate::api::VIEWS_PER_GROUP_MAX;
 use super::expiry::NEVER;
 use super::order::{address, hash_of, order};
 use super::record::{Content, Record};
+use super::slots::Ownership;
 use super::view::{Overlay, RECORD_HEADER_BYTES, clock_digest};
 
 /// The average number of keys per chunk that triggers a split. A split moves one chunk's keys, so smaller
@@ -39,6 +40,7 @@ const EPOCHS_MAX: u32 = u32::MAX / 2;
 
 mod edit;
 mod prefetch;
+mod split_off;
 
 pub(super) use prefetch::{PREFETCH_BATCH, prefetch_keys};
 
@@ -106,6 +108,8 @@ pub(super) struct Table {
     ends: Expiries,
     /// The work accumulated for `take_copied`.
     copied: u64,
+    /// `None` unless the group was part of a split.
+    pub(super) ownership: Option<Ownership>,
 }
 
 impl Table {
@@ -490,7 +494,10 @@ impl Table {
 
     /// A sum over all keys, so that their order in the table does not matter. Costs a pass over the group.
     pub(super) fn digest(&self) -> u64 {
-        self.iter().map(Record::digest).fold(clock_digest(self.clock), u64::wrapping_add)
+        self.iter()
+            .map(Record::digest)
+            .chain(self.ownership.map(Ownership::digest))
+            .fold(clock_digest(self.clock), u64::wrapping_add)
     }
 
     /// Takes the table apart for incremental freeing.

@@ -9,6 +9,7 @@ use super::query::AnyQueryView;
 use super::read_context::ReadContext;
 use super::record::Record;
 use super::reply::{Failure, Reply, VALUES_BYTES_MAX, put_values};
+use super::slots::slot_of;
 use super::table::Table;
 
 /// The encoding overhead per item of a reply.
@@ -32,7 +33,9 @@ fn is_deterministic(query: &AnyQueryView<'_>) -> bool {
 pub(super) fn transact(group: &mut Table, watched: Pairs<'_>, steps: Strings<'_>, reply: &mut Vec<u8>) {
     for (key, version) in watched {
         let now = group.record(key).map_or(0, Record::version);
-        if now.to_le_bytes() != version {
+        // A key in the other half of a split may have changed there.
+        let is_elsewhere = group.ownership.is_some_and(|own| !own.slots().contains(&slot_of(key)));
+        if now.to_le_bytes() != version || is_elsewhere {
             return Reply::Nil.encode(reply);
         }
     }

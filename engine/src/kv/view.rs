@@ -30,6 +30,13 @@
 //! sorted set, it is the score, as eight bytes that sort numerically, followed by the member. These items are
 //! sorted by name. List items have empty names and keep their list order.
 //!
+//! Version 4 (cluster level 5) is written for a group that was part of a split. The digest covers its slots:
+//!
+//! ```text
+//! header    magic "LDKV", version (u32), first slot (u16), end of the slots (u16), next group (u32) or 0
+//! state     in version 1, 2 or 3, with its own header
+//! ```
+//!
 //! Other integers are little-endian, and times are milliseconds since 1970. A key's order is bits 25 to 56 of
 //! its XXH3 hash, reversed. It is the same on every machine, so equal states give equal bytes.
 
@@ -41,12 +48,14 @@ use super::digest::mix;
 use super::expiry::NEVER;
 use super::record::{Content, ObjectDigest, Record};
 use super::saved::SavedRecords;
+use super::slots::Ownership;
 use super::table::{Chunk, Table};
 
 pub(super) const MAGIC: [u8; 4] = *b"LDKV";
 pub(super) const VERSION_UNTIMED: u32 = 1;
 pub(super) const VERSION_TIMED: u32 = 2;
 pub(super) const VERSION: u32 = 3;
+pub(super) const VERSION_SPLIT: u32 = 4;
 pub(super) const HEADER_BYTES: usize = 16;
 pub(super) const CLOCK_BYTES: usize = 8;
 /// The key length bit that marks an expiring key.
@@ -89,6 +98,7 @@ pub(super) struct Overlay {
     /// The clock at the freeze. Keys expired by then are invisible. Version 1 does not store it.
     clock: u64,
     version: u32,
+    ownership: Option<Ownership>,
     /// All keys of a lower order are written.
     next: u64,
     saved: SavedRecords,
@@ -109,6 +119,7 @@ impl Overlay {
                 (false, true) => VERSION_TIMED,
                 (false, false) => VERSION_UNTIMED,
             },
+            ownership: table.ownership,
             next: 0,
             saved: SavedRecords::new(keys),
             detached: None,
@@ -210,6 +221,11 @@ impl KvView {
         let start = out.len();
         if !self.begun {
             self.begun = true;
+            if let Some(ownership) = overlay.ownership {
+                out.extend_from_slice(&MAGIC);
+                out.extend_from_slice(&VERSION_SPLIT.to_le_bytes());
+                out.extend_from_slice(&ownership.encode());
+            }
             out.extend_from_slice(&MAGIC);
             out.extend_from_slice(&overlay.version.to_le_bytes());
             out.extend_from_slice(&overlay.keys.to_le_bytes());
@@ -245,7 +261,8 @@ impl KvView {
         }
         let is_complete = self.keys == overlay.keys || (overlay.is_timed() && self.keys < overlay.keys);
         assert!(is_complete, "a view writes what was there when it was frozen");
-        out.extend_from_slice(&self.digest.to_le_bytes());
+        let digest = self.digest.wrapping_add(overlay.ownership.map_or(0, Ownership::digest));
+        out.extend_from_slice(&digest.to_le_bytes());
         true
     }
 

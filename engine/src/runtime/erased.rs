@@ -77,6 +77,9 @@ macro_rules! forward_plain_methods {
         fn add_group(&mut self, slot: u32, group: GroupId) {
             self.0.add_group(slot, group)
         }
+        fn has_split(&self) -> bool {
+            self.0.has_split()
+        }
         fn supports_splits(&self) -> bool {
             self.0.supports_splits()
         }

@@ -39,7 +39,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let mut entries = recycle(std::mem::take(&mut self.scratch.entries));
         // Almost always empty.
         let mut configs = Vec::new();
-        let (parts, may_have_split) = (&mut self.parts, self.machine.supports_splits());
+        let (parts, may_have_split) = (&mut self.parts, self.machine.has_split());
         let mut failure = None;
         'batch: for &ApplyRange { slot, first, last, .. } in &ranges {
             let (hot, group) = (&parts.groups[slot], parts.groups.id(slot));

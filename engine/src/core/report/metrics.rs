@@ -139,7 +139,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         survey.next_slot = slots.end;
         self.count_roles(slots.clone(), &mut survey.status);
         let heard = self.heard_nodes();
-        for at in slots.filter(|&at| self.raft[at].is_member()) {
+        for at in slots.filter(|&at| self.raft[at].is_member() && !self.is_system(at)) {
             survey.groups.push(self.group_summary(at, &heard));
             survey.state_bytes.push(self.machine.state_bytes(at as u32));
             for (peer, lag) in self.raft[at].peer_lags() {

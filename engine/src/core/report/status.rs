@@ -6,7 +6,7 @@ use logdrive_shard::{Group, GroupId, LogIndex, Membership, NodeId, ReplicaNumber
 use logdrive_wal::{Disk, Health, Wal};
 
 use super::types::{CoreStatus, GroupDigest, GroupStatus, GroupSummary};
-use crate::api::StateMachine;
+use crate::api::{StateMachine, is_system_group};
 use crate::bounded::ResourceUsage;
 use crate::core::base::counters::Counters;
 use crate::core::log::cache::CHUNK_BYTES;
@@ -36,9 +36,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let transfers = self.transfer_counters();
         let is_refusing = *self.parts.log.wal().health() == Health::OutOfSpace
             || self.parts.log.refuses_proposals_of(self.parts.settings.payload_bytes_max.min(LARGE_BYTES));
+        let system_groups =
+            self.parts.groups.sorted().iter().rev().take_while(|(id, _)| is_system_group(*id)).count();
         CoreStatus {
             core: self.id.0,
-            groups: self.parts.groups.sorted().len() as u32,
+            groups: (self.parts.groups.sorted().len() - system_groups) as u32,
             applied: counters.applied,
             proposals: counters.proposals,
             reads: counters.reads,
@@ -83,7 +85,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let heard = self.heard_nodes();
         for at in slots {
             let (slot, group, hot) = (at as u32, &self.raft[at], &self.parts.groups[at as u32]);
-            if !group.is_member() {
+            if !group.is_member() || self.is_system(at) {
                 continue;
             }
             match group.role() {
@@ -101,6 +103,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             );
             status.apply_lag += group.commit().0 - hot.applied.0;
         }
+    }
+
+    pub(super) fn is_system(&self, at: usize) -> bool {
+        is_system_group(self.parts.groups.id(at as u32))
     }
 
     /// One group's state.
@@ -171,13 +177,18 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// The groups that have `member`, as far as this core knows. It learns late about groups that others lead.
     pub fn groups_with_member(&self, member: NodeId) -> impl Iterator<Item = GroupId> {
         let groups = self.parts.groups.ids().iter().zip(&self.raft);
-        groups.filter(move |(_, group)| group.is_member() && has_member(group, member)).map(|(id, _)| *id)
+        groups
+            .filter(move |(id, group)| {
+                !is_system_group(**id) && group.is_member() && has_member(group, member)
+            })
+            .map(|(id, _)| *id)
     }
 
     /// All groups of the core, by slot, added to `list`.
     pub fn group_list(&self, list: &mut Vec<GroupSummary>) {
         let heard = self.heard_nodes();
-        let slots = (0..self.raft.len()).filter(|&at| !self.parts.groups.is_vacant(at as u32));
+        let slots =
+            (0..self.raft.len()).filter(|&at| !self.parts.groups.is_vacant(at as u32) && !self.is_system(at));
         list.extend(slots.map(|at| self.group_summary(at, &heard)));
     }
 

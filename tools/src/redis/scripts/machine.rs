@@ -56,6 +56,42 @@ impl StateMachine for Machine {
         self.kv.open(groups);
     }
 
+    fn supports_dynamic_groups(&self) -> bool {
+        true
+    }
+
+    fn add_group(&mut self, slot: u32, group: GroupId) {
+        self.kv.add_group(slot, group);
+    }
+
+    fn supports_splits(&self) -> bool {
+        true
+    }
+
+    fn has_split(&self) -> bool {
+        self.kv.has_split()
+    }
+
+    fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
+        self.kv.accepts_split(slot, argument)
+    }
+
+    fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
+        self.kv.split(slot, child, argument)
+    }
+
+    fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
+        self.kv.entry_moved(slot, payload)
+    }
+
+    fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
+        let ownership = self.kv.ownership(slot)?;
+        match ScriptRequest::decode(request) {
+            Some(script) => ownership.key_moved(script.keys.first()?),
+            None => ownership.query_moved(request),
+        }
+    }
+
     fn forget(&mut self, slot: u32) {
         self.kv.forget(slot);
     }
@@ -114,7 +150,13 @@ impl StateMachine for Machine {
 
     fn query_at(&self, time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {
         match ScriptRequest::decode(request) {
-            Some(script) => self.run(time, slot, &script, reply),
+            Some(mut script) => {
+                if let Some(ownership) = self.kv.ownership(slot) {
+                    // The frontend may not know of the latest split.
+                    script.slots = (ownership.slots().start, ownership.slots().end - 1);
+                }
+                self.run(time, slot, &script, reply)
+            }
             None => self.kv.query_at(time, slot, request, reply),
         }
     }

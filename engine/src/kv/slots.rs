@@ -1,0 +1,232 @@
+//! Hash slots: the slot of a key, and the slots that a group owns after a split.
+//!
+//! As in the Redis Cluster specification, a key's slot is the CRC16/XMODEM of the key or of its hash tag, modulo 16,384.
+//!
+//! A split leaves the lower slots with the parent, so a group's first slot never changes. Each group remembers its upper
+//! neighbour. A request that was routed by an outdated map therefore finds its group by following neighbours.
+
+use std::ops::Range;
+
+use logdrive_shard::GroupId;
+
+use super::basic::{CommandView, QueryView};
+use super::codec::AnyCommandView;
+use super::digest::mix;
+use super::encoding::Strings;
+use super::operations::Operation;
+use super::query::AnyQueryView;
+
+/// The number of hash slots.
+pub const SLOTS: u16 = 16_384;
+
+/// The query for a group's [`Ownership`]. The reply is its encoding, or empty if the group was never part of a split.
+pub const OWNERSHIP_QUERY: &[u8] = &[1, 44, 0];
+
+const SPLIT_VERSION: u8 = 1;
+
+/// The slot of a key.
+#[inline]
+pub fn slot_of(key: &[u8]) -> u16 {
+    crc16(hash_tag(key)) & (SLOTS - 1)
+}
+
+/// The slots that a configured group starts with: an equal share, in the order of the ids. Empty for any other group.
+pub fn initial_slots(group: GroupId, groups: u64) -> Range<u16> {
+    let boundary = |count: u64| (u128::from(count) * u128::from(SLOTS) / u128::from(groups)) as u16;
+    if (1..=groups).contains(&group.0) { boundary(group.0 - 1)..boundary(group.0) } else { 0..0 }
+}
+
+/// The argument of a split. It names all of the parent's slots, which a group does not know before its first split.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Split {
+    first: u16,
+    at: u16,
+    end: u16,
+}
+
+impl Split {
+    /// Gives the child the slots from `at` on. `None` unless both groups get at least one.
+    pub fn new(slots: Range<u16>, at: u16) -> Option<Split> {
+        (slots.start < at && at < slots.end && slots.end <= SLOTS).then_some(Split {
+            first: slots.start,
+            at,
+            end: slots.end,
+        })
+    }
+
+    /// A version byte, then the first slot, the child's first slot and the end, each a little-endian u16.
+    pub fn encode(self) -> Vec<u8> {
+        [SPLIT_VERSION]
+            .into_iter()
+            .chain([self.first, self.at, self.end].into_iter().flat_map(u16::to_le_bytes))
+            .collect()
+    }
+
+    /// Reads an argument, if it is valid.
+    pub fn decode(argument: &[u8]) -> Option<Split> {
+        let &[SPLIT_VERSION, a, b, c, d, e, f] = argument else { return None };
+        Split::new(u16::from_le_bytes([a, b])..u16::from_le_bytes([e, f]), u16::from_le_bytes([c, d]))
+    }
+
+    /// Whether a group still has the slots that this split divides. A repeated split does not fit.
+    pub fn fits(self, parent: Option<Ownership>) -> bool {
+        parent.is_none_or(|parent| parent.slots() == (self.first..self.end))
+    }
+
+    /// Whether a key goes to the child.
+    pub fn takes(self, key: &[u8]) -> bool {
+        slot_of(key) >= self.at
+    }
+
+    /// What the parent and the child own afterwards.
+    pub fn halves(self, parent: Option<Ownership>, child: GroupId) -> (Ownership, Ownership) {
+        (
+            // The engine refuses ids that need more than 31 bits.
+            Ownership { first: self.first, end: self.at, next: child.0 as u32 },
+            Ownership { first: self.at, end: self.end, next: parent.map_or(0, |parent| parent.next) },
+        )
+    }
+}
+
+/// The slots of a group that was part of a split.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ownership {
+    first: u16,
+    end: u16,
+    /// 0 for none.
+    next: u32,
+}
+
+impl Ownership {
+    /// The group's slots.
+    pub fn slots(self) -> Range<u16> {
+        self.first..self.end
+    }
+
+    /// The group that was split off where these slots end, if any.
+    pub fn next(self) -> Option<GroupId> {
+        (self.next != 0).then_some(GroupId(self.next.into()))
+    }
+
+    /// The group to ask for a key that a split has taken. That group may pass it on again.
+    pub fn key_moved(self, key: &[u8]) -> Option<GroupId> {
+        self.next().filter(|_| slot_of(key) >= self.end)
+    }
+
+    /// [`Ownership::key_moved`] for an encoded command. Its first key decides, so all its keys must share a slot.
+    pub fn entry_moved(self, payload: &[u8]) -> Option<GroupId> {
+        self.next()?;
+        self.key_moved(match AnyCommandView::decode(payload).ok()? {
+            AnyCommandView::Transaction { mut watched, mut steps } => steps
+                .find_map(|step| AnyCommandView::decode(step).map_or_else(|_| query_key(step), command_key))
+                .or_else(|| Some(watched.next()?.0))?,
+            command => command_key(command)?,
+        })
+    }
+
+    /// The same for an encoded query.
+    pub fn query_moved(self, request: &[u8]) -> Option<GroupId> {
+        self.next()?;
+        self.key_moved(query_key(request)?)
+    }
+
+    /// The first slot (u16), the end (u16) and the next group (u32), little-endian.
+    pub fn encode(self) -> [u8; 8] {
+        (u64::from(self.first) | u64::from(self.end) << 16 | u64::from(self.next) << 32).to_le_bytes()
+    }
+
+    /// Reads an encoding, if it is valid.
+    pub fn decode(bytes: &[u8]) -> Option<Ownership> {
+        let bits = u64::from_le_bytes(bytes.try_into().ok()?);
+        let (first, end) = (bits as u16, (bits >> 16) as u16);
+        (first < end && end <= SLOTS).then_some(Ownership { first, end, next: (bits >> 32) as u32 })
+    }
+
+    /// What it adds to the group's digest.
+    pub fn digest(self) -> u64 {
+        mix(u64::from_le_bytes(self.encode()))
+    }
+}
+
+fn command_key(command: AnyCommandView<'_>) -> Option<&[u8]> {
+    match command {
+        AnyCommandView::Basic(CommandView::Set { key, .. } | CommandView::Increment { key, .. })
+        | AnyCommandView::SetFor { key, .. }
+        | AnyCommandView::Expire { key, .. }
+        | AnyCommandView::GetExpire { key, .. }
+        | AnyCommandView::GetDelete { key }
+        | AnyCommandView::Append { key, .. }
+        | AnyCommandView::SetRange { key, .. }
+        | AnyCommandView::IncrementDecimal { key, .. } => Some(key),
+        AnyCommandView::Basic(CommandView::Delete { mut keys }) => keys.next(),
+        AnyCommandView::Basic(CommandView::SetMany { mut pairs })
+        | AnyCommandView::SetManyIfAbsent { mut pairs } => Some(pairs.next()?.0),
+        AnyCommandView::Call { operation, arguments } => call_key(operation, arguments),
+        AnyCommandView::Clear | AnyCommandView::Time | AnyCommandView::Transaction { .. } => None,
+    }
+}
+
+fn query_key(request: &[u8]) -> Option<&[u8]> {
+    match AnyQueryView::decode(request).ok()? {
+        AnyQueryView::Basic(QueryView::Get { key })
+        | AnyQueryView::End { key }
+        | AnyQueryView::TimeLeft { key }
+        | AnyQueryView::Type { key }
+        | AnyQueryView::Memory { key } => Some(key),
+        AnyQueryView::Basic(QueryView::GetMany { mut keys } | QueryView::Exists { mut keys })
+        | AnyQueryView::Versions { mut keys } => keys.next(),
+        AnyQueryView::Call { operation, arguments } => call_key(operation, arguments),
+        AnyQueryView::Basic(QueryView::Count | QueryView::Digest) | AnyQueryView::Scan { .. } => None,
+    }
+}
+
+fn call_key(operation: Operation, mut arguments: Strings<'_>) -> Option<&[u8]> {
+    use Operation::{LMPop, SInterCard, ZDiff, ZInter, ZInterCard, ZMPop, ZUnion};
+    if matches!(operation, SInterCard | LMPop | ZMPop | ZUnion | ZInter | ZDiff | ZInterCard) {
+        // Any group can reject a wrong key count.
+        let count = super::decimal::integer(arguments.next()?)?;
+        if !(1..=arguments.clone().count() as i64).contains(&count) {
+            return None;
+        }
+    }
+    arguments.next()
+}
+
+/// CRC16/XMODEM: polynomial 0x1021, initial value 0, not reflected.
+const CRC_TABLE: [u16; 256] = crc_table();
+
+const fn crc_table() -> [u16; 256] {
+    let mut table = [0u16; 256];
+    let mut byte = 0;
+    while byte < 256 {
+        let mut crc = (byte as u16) << 8;
+        let mut bit = 0;
+        while bit < 8 {
+            crc = if crc & 0x8000 != 0 { (crc << 1) ^ 0x1021 } else { crc << 1 };
+            bit += 1;
+        }
+        table[byte] = crc;
+        byte += 1;
+    }
+    table
+}
+
+#[inline]
+fn crc16(bytes: &[u8]) -> u16 {
+    bytes.iter().fold(0, |crc, &byte| (crc << 8) ^ CRC_TABLE[usize::from((crc >> 8) as u8 ^ byte)])
+}
+
+/// The part of a key that decides its slot: what is between the first `{` and the first `}` after it, if that is not empty.
+#[inline]
+fn hash_tag(key: &[u8]) -> &[u8] {
+    let Some(open) = key.iter().position(|&byte| byte == b'{') else { return key };
+    let tail = &key[open + 1..];
+    match tail.iter().position(|&byte| byte == b'}') {
+        Some(len) if len > 0 => &tail[..len],
+        _ => key,
+    }
+}
+
+#[cfg(test)]
+#[path = "slots_tests.rs"]
+mod tests;
