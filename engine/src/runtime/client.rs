@@ -46,7 +46,7 @@ impl CoreClient {
         CoreClient { core }
     }
 
-    fn base(&self) -> &TaskContext {
+    pub(super) fn base(&self) -> &TaskContext {
         self.core.base()
     }
 

@@ -23,8 +23,11 @@ pub(crate) async fn learn(
     task: &CoreTask,
     connector: &Connector,
     by: NodeId,
-    gossip: Gossip,
+    mut gossip: Gossip,
 ) -> Result<(), LearnError> {
+    if let Some(bulletin) = gossip.bulletin.take() {
+        task.base.node.bulletins.set(by, bulletin);
+    }
     if connector.identity.learn(by, gossip).await? {
         spread(&task.base.node);
     }
@@ -73,6 +76,7 @@ pub(crate) fn send_to(task: &CoreTask, connector: &Connector, link: &Link) {
     let with_nodes = (task.base.id, link.peer.1) == (CoreId(0), CoreId(0));
     let gossip = if with_nodes { connector.identity.to_gossip() } else { Gossip::default() };
     let mut bytes = Vec::new();
-    Gossip { level, ..gossip }.encode(&mut bytes);
+    let bulletin = task.base.node.bulletins.get(task.base.node.settings.node).filter(|_| with_nodes);
+    Gossip { level, bulletin, ..gossip }.encode(&mut bytes);
     link.send_gossip(Rc::from(bytes));
 }

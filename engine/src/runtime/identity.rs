@@ -437,6 +437,7 @@ impl NodeIdentity {
         let configured = self.known_nodes.configured();
         let saved_nodes = self.known.saved_nodes();
         Gossip {
+            bulletin: None,
             level: self.level(),
             nodes: saved_nodes.to_gossip(&configured),
             removed: saved_nodes.removed().iter().copied().collect(),

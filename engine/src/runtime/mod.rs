@@ -22,6 +22,7 @@
 
 mod accept;
 mod admin_error;
+mod bulletins;
 mod campaign;
 mod client;
 mod clock;

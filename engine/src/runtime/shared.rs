@@ -10,6 +10,7 @@ use crate::api::Error;
 use crate::core::{Fatal, GroupRegistry};
 use crate::ids::{CoreId, GroupLocation, Slot};
 
+use super::bulletins::Bulletins;
 use super::clock;
 use super::events::Subscribers;
 use super::inbox::Inbox;
@@ -74,6 +75,7 @@ pub(crate) struct Node {
     /// Leader of each group as last seen here, by group id. Written only by the core that hosts the group.
     leaders: Vec<AtomicU32>,
     last_led: LastLed,
+    pub(crate) bulletins: Bulletins,
     /// The cores and leaders of the dynamic groups.
     pub(crate) registry: Arc<GroupRegistry>,
     pub(crate) subscribers: Subscribers,
@@ -113,6 +115,7 @@ impl Node {
             leaders: (0..locations.len()).map(|_| AtomicU32::new(0)).collect(),
             last_led: LastLed::new(clock::now(), is_preferred),
             locations,
+            bulletins: Bulletins::default(),
             registry: Arc::new(GroupRegistry::new(settings.cores, settings.groups)),
             subscribers: Subscribers::new(),
             cores_running: AtomicU16::new(settings.cores),

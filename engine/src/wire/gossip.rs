@@ -9,6 +9,7 @@
 //! Introduction  level (u16), flags (u16), list version (u64), peer address, client address
 //! Gossip        level (u16), count (u16), and per node: id (u32), version (u32), peer address, client address
 //!               at level 3 and above: count (u16), and per removed node: id (u32)
+//!               at level 5 and above: length (u32) and bytes of the sender's bulletin; 0 for none
 //! ```
 //!
 //! An address is a length (u16) followed by text.
@@ -26,7 +27,9 @@ use super::handshake::{
 /// The maximum number of nodes in one message.
 pub(crate) const GOSSIP_NODES_MAX: usize = 256;
 /// The maximum body length.
-const GOSSIP_BYTES_MAX: usize = 1 << 20;
+const GOSSIP_BYTES_MAX: usize = BULLETIN_BYTES_MAX + (1 << 20);
+pub(crate) const BULLETIN_BYTES_MAX: usize = 3 << 20;
+const LEVEL_WITH_BULLETINS: u16 = 5;
 /// The maximum address length in an introduction: a 253-byte name (RFC 1035) and a port.
 const INTRODUCED_BYTES_MAX: usize = 259;
 /// See [`Introduction::is_announcement`].
@@ -75,6 +78,8 @@ pub(crate) struct Gossip {
     pub(crate) nodes: Vec<GossipNode>,
     /// Nodes that were removed, as far as the sender knows.
     pub(crate) removed: Vec<NodeId>,
+    /// What the sender's services have published.
+    pub(crate) bulletin: Option<std::sync::Arc<[u8]>>,
 }
 
 impl Introduction {
@@ -134,6 +139,11 @@ impl Gossip {
             out.put_u16(self.removed.len() as u16);
             self.removed.iter().for_each(|node| out.put_u32(node.0));
         }
+        if self.level >= LEVEL_WITH_BULLETINS {
+            let bulletin = self.bulletin.as_deref().unwrap_or_default();
+            out.put_u32(bulletin.len() as u32);
+            out.extend_from_slice(bulletin);
+        }
         seal_message(out, start);
     }
 
@@ -184,7 +194,9 @@ fn gossip(body: &mut Reader<'_>) -> Option<Gossip> {
             removed.push(NodeId(body.u32()?));
         }
     }
-    Some(Gossip { level, nodes, removed })
+    let len = if level >= LEVEL_WITH_BULLETINS { body.u32()? as usize } else { 0 };
+    let bulletin = if len > 0 { Some(body.bytes(len)?.into()) } else { None };
+    Some(Gossip { level, nodes, removed, bulletin })
 }
 
 fn put_text(out: &mut Vec<u8>, text: &str) {

@@ -58,7 +58,8 @@ proptest! {
         level in 1..6_u16, nodes in vec(node(), 0..20), removed in vec(any::<u32>(), 0..20),
     ) {
         let removed = if level >= 3 { removed.into_iter().map(NodeId).collect() } else { Vec::new() };
-        let gossip = Gossip { level, nodes, removed };
+        let bulletin = (level >= LEVEL_WITH_BULLETINS).then(|| b"news"[..].into());
+        let gossip = Gossip { level, nodes, removed, bulletin };
         let mut bytes = Vec::new();
         gossip.encode(&mut bytes);
         let len = bytes.len();
@@ -73,7 +74,7 @@ proptest! {
         nodes in vec(node(), 1..4), at in any::<prop::sample::Index>(), flip in 1..=255_u8,
     ) {
         let mut bytes = Vec::new();
-        Gossip { level: 1, nodes, removed: Vec::new() }.encode(&mut bytes);
+        Gossip { level: 1, nodes, ..Gossip::default() }.encode(&mut bytes);
         let at = at.index(bytes.len());
         bytes[at] ^= flip;
         let crc_or_later = at >= 4;
@@ -111,7 +112,7 @@ fn a_list_longer_than_the_limit_is_refused_and_never_sent() {
     let address = PeerAddress { node: NodeId(7), peer: "h:1".to_owned(), client: "h:2".to_owned() };
     let nodes = vec![GossipNode { address, version: 1 }; GOSSIP_NODES_MAX + 5];
     let mut bytes = Vec::new();
-    Gossip { level: 1, nodes, removed: Vec::new() }.encode(&mut bytes);
+    Gossip { level: 1, nodes, ..Gossip::default() }.encode(&mut bytes);
     assert_eq!(Gossip::decode(&bytes).unwrap().nodes.len(), GOSSIP_NODES_MAX);
     bytes[HANDSHAKE_HEADER_LEN + 2..][..2].copy_from_slice(&u16::MAX.to_le_bytes());
     seal_message(&mut bytes, 0);
