@@ -1,0 +1,99 @@
+//! Carrying out the operations on this node's groups, and creating the catalog.
+//!
+//! A node may act on an outdated overview. That is safe: the engine refuses to repeat a split or to reuse an id, and a late move is
+//! an ordinary membership change, which the catalog then indexes.
+
+use logdrive::api::{Error, GroupOperation, Retry};
+use logdrive::kv::slots::Split;
+use logdrive_shard::{GroupId, NodeId};
+
+use super::{Agent, Job};
+use crate::CATALOG_GROUPS;
+use crate::operation::{Change, Operation, Outcome, Phase};
+
+impl Agent {
+    /// The leader of group 1 creates the catalog once every node has said that it knows of none. A silent node might hold one.
+    pub(super) fn maybe_found(&mut self) {
+        let Some(first) =
+            self.own.leads.get(&1).filter(|first| first.is_settled && self.own.catalog.is_none())
+        else {
+            return;
+        };
+        if self.nodes.keys().all(|node| self.bulletin(*node).is_some() || self.excused.contains(node)) {
+            let voters = node_ids(&first.record.voters);
+            self.operate(Job::Found, CATALOG_GROUPS.start, GroupOperation::Create { voters });
+        }
+    }
+
+    pub(super) fn run_operations(&mut self) {
+        let Some(running) = self.directory.overview.as_ref().map(|overview| overview.running.clone()) else {
+            return;
+        };
+        let oldest = self.own.leads.range(CATALOG_GROUPS).next().map(|(group, _)| *group);
+        if let Some(replaced) = oldest.filter(|_| oldest < self.own.catalog) {
+            self.operate(Job::Retire, replaced, GroupOperation::Remove);
+        }
+        self.own.outcomes.retain(|id, _| running.iter().any(|operation| operation.id == *id));
+        for operation in &running {
+            if !self.own.outcomes.contains_key(&operation.id)
+                && let Some((job, group, step)) = self.next_step(operation)
+            {
+                self.operate(job, group, step);
+            }
+        }
+    }
+
+    /// What this node has to do for an operation, if anything.
+    fn next_step(&self, operation: &Operation) -> Option<(Job, u64, GroupOperation)> {
+        let (id, me) = (operation.id, self.options.node);
+        let group = operation.change.group().or(operation.new_group)?;
+        let led = self.own.leads.get(&group);
+        let (job, step) = match &operation.change {
+            Change::Create { voters } if voters.contains(&me) => {
+                (Job::Run(id), GroupOperation::Create { voters: node_ids(voters) })
+            }
+            // A removed group has no leader, but its last members can confirm the removal.
+            Change::Remove { .. } if led.is_some() || operation.before.voters.contains(&me) => {
+                (Job::Remove(id), GroupOperation::Remove)
+            }
+            Change::Move { .. } if matches!(operation.phase, Phase::Cancelling(_)) => {
+                (Job::Cancel(id), GroupOperation::Move { voters: node_ids(&led?.record.voters) })
+            }
+            Change::Move { voters, .. } if led?.record.voters != *voters => {
+                (Job::Run(id), GroupOperation::Move { voters: node_ids(voters) })
+            }
+            Change::Split { at, .. } if led?.next != operation.new_group => {
+                let argument = Split::new(operation.before.slots.clone(), *at)?.encode();
+                (Job::Run(id), GroupOperation::Split { child: GroupId(operation.new_group?), argument })
+            }
+            _ => return None,
+        };
+        Some((job, group, step))
+    }
+}
+
+/// What to tell the catalog about a result. Other successes show in the index, and other errors lead to a retry.
+pub(super) fn outcome(job: Job, result: Result<(), Error>) -> Option<(u64, Outcome)> {
+    match (job, result) {
+        (Job::Remove(id), Ok(())) => Some((id, Outcome::Removed)),
+        (Job::Cancel(id), Ok(())) => Some((id, Outcome::Cancelled)),
+        (
+            _,
+            Err(
+                Error::NoSuchGroup
+                | Error::NoSuchNode { .. }
+                | Error::MoveSuperseded
+                | Error::NeedsLevel { .. }
+                | Error::Stopped,
+            ),
+        ) => None,
+        (Job::Run(id) | Job::Remove(id) | Job::Cancel(id), Err(error)) if error.retry() == Retry::Never => {
+            Some((id, Outcome::Refused(error.to_string())))
+        }
+        _ => None,
+    }
+}
+
+pub(super) fn node_ids(nodes: &[u32]) -> Vec<NodeId> {
+    nodes.iter().copied().map(NodeId).collect()
+}

@@ -1,0 +1,151 @@
+//! The work of the catalog's leader: keeping the index in step with the groups, and publishing the overview.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use logdrive::api::GroupOperation;
+use logdrive_shard::Moment;
+
+use super::executor::node_ids;
+use super::{Action, Agent, Job, Reports};
+use crate::CATALOG_GROUPS;
+use crate::bulletin::{NodeOverview, Overview};
+use crate::command::{Command, Update};
+use crate::operation::{Change, Operation, Phase};
+use crate::state::{Catalog, NodeRecord};
+
+/// The most groups in one entry, about 10 KiB.
+const RECORDS_MAX: usize = 128;
+/// A move is called off once it has lacked a new voter or a leader for this long.
+const STALL_MAX: Duration = Duration::from_secs(30);
+/// Each rebuilt catalog allocates from a new block of ids, because it cannot know all that were given out before.
+const IDS_PER_CATALOG: u64 = 1_000_000;
+
+impl Agent {
+    pub(super) fn lead_catalog(&mut self, now: Moment) {
+        let (Some(group), Some(catalog)) = (self.led_catalog(), &self.catalog) else {
+            self.own.overview = None;
+            return self.stalls.clear();
+        };
+        let reports = self.reports();
+        let mut update = self.missing_from(catalog, &reports);
+        let reserved = self.options.groups + (group.0 - CATALOG_GROUPS.start) * IDS_PER_CATALOG;
+        update.last_group = if catalog.last_group < reserved { reserved } else { 0 };
+        let mut stalls = BTreeMap::new();
+        for operation in catalog.under_way() {
+            let Some(obstacle) = self.obstacle(operation, &reports) else { continue };
+            let since = self.stalls.get(&operation.id).copied().unwrap_or(now);
+            stalls.insert(operation.id, since);
+            if now >= since.after(STALL_MAX) && update.stalled.len() < RECORDS_MAX {
+                update.stalled.insert(operation.id, obstacle);
+            }
+        }
+        let own = &self.own.leads[&group.0];
+        let followed =
+            reports.get(&1).map(|(_, first)| first).filter(|first| first.is_settled && !catalog.is_pinned);
+        let misplaced = followed.filter(|first| first.record.voters != own.record.voters || !own.is_settled);
+        let target = misplaced.map(|first| node_ids(&first.record.voters));
+        let is_indexed = update == Update::default();
+        let overview = Overview {
+            voters: own.record.voters.clone(),
+            is_current: is_indexed && own.is_settled && target.is_none(),
+            ..self.summarise(catalog, &reports)
+        };
+        self.own.overview = Some(overview);
+        self.due = stalls.values().map(|since| since.after(STALL_MAX)).fold(self.due, Moment::min);
+        self.stalls = stalls;
+        if !is_indexed {
+            self.start(Job::Update, |task| Action::Propose(task, group, Command::Update(update).encode()));
+        }
+        if let Some(voters) = target {
+            self.operate(Job::Follow, group.0, GroupOperation::Move { voters });
+        }
+    }
+
+    /// What the nodes report and the catalog does not have yet.
+    fn missing_from(&self, catalog: &Catalog, reports: &Reports<'_>) -> Update {
+        let mut update = Update::default();
+        for (&node, peer) in &self.nodes {
+            let known = catalog.nodes.get(&node);
+            let mut record =
+                NodeRecord { address: peer.address.clone(), ..known.cloned().unwrap_or_default() };
+            if let Some(bulletin) = self.bulletin(node) {
+                record.zone.clone_from(&bulletin.zone);
+                let is_awaited = |id| {
+                    bulletin.catalog == self.own.catalog
+                        && catalog.under_way().any(|operation| operation.id == id)
+                };
+                update
+                    .outcomes
+                    .extend(bulletin.outcomes.clone().into_iter().filter(|(id, _)| is_awaited(*id)));
+            }
+            if known != Some(&record) {
+                update.nodes.insert(node, Some(record));
+            }
+        }
+        update.nodes.extend(
+            catalog.nodes.keys().filter(|node| !self.nodes.contains_key(node)).map(|node| (*node, None)),
+        );
+        let changed = reports
+            .iter()
+            .filter(|(group, (_, report))| report.is_settled && catalog.lacks(**group, &report.record));
+        update.groups =
+            changed.take(RECORDS_MAX).map(|(group, (_, report))| (*group, report.record.clone())).collect();
+        update
+    }
+
+    /// Why a move cannot make progress.
+    fn obstacle(&self, operation: &Operation, reports: &Reports<'_>) -> Option<String> {
+        let (Change::Move { group, voters }, Phase::Queued | Phase::Running) =
+            (&operation.change, &operation.phase)
+        else {
+            return None;
+        };
+        let down: Vec<u32> = voters.iter().copied().filter(|node| self.bulletin(*node).is_none()).collect();
+        match down
+            .iter()
+            .find(|node| !operation.before.voters.contains(node) || 2 * down.len() >= voters.len())
+        {
+            Some(node) => Some(format!("node {node} is down")),
+            None => (!reports.contains_key(group)).then(|| "the group has no leader".to_owned()),
+        }
+    }
+
+    fn summarise(&self, catalog: &Catalog, reports: &Reports<'_>) -> Overview {
+        let mut overview =
+            Overview { leader: self.options.node, replicas: catalog.replicas(), ..Overview::default() };
+        for (&node, record) in &catalog.nodes {
+            let bulletin = self.bulletin(node);
+            let transfer_bytes_per_s = bulletin.map_or(0, |bulletin| bulletin.transfer_bytes_per_s);
+            overview.nodes.insert(
+                node,
+                NodeOverview {
+                    record: record.clone(),
+                    is_up: bulletin.is_some(),
+                    replicas: 0,
+                    leaders: 0,
+                    transfer_bytes_per_s,
+                },
+            );
+        }
+        for (id, group) in catalog.data_groups() {
+            let (leader, mut up) = (reports.get(&id).map(|(leader, _)| leader), 0);
+            for voter in &group.voters {
+                let Some(node) = overview.nodes.get_mut(voter) else { continue };
+                node.replicas += 1;
+                node.leaders += u64::from(leader == Some(voter));
+                up += usize::from(node.is_up);
+            }
+            if up < overview.replicas.into() {
+                overview.under_replicated.push(id);
+            }
+            if id > self.options.groups {
+                overview.dynamic_groups.insert(id, group.slots.clone());
+            }
+        }
+        overview.running =
+            catalog.under_way().filter(|operation| operation.phase != Phase::Queued).cloned().collect();
+        overview.queued = (catalog.under_way().count() - overview.running.len()) as u64;
+        overview
+    }
+}

@@ -1,0 +1,323 @@
+//! A node's part in placing groups, free of I/O.
+//!
+//! Every node reports the groups that it leads. The catalog's leader indexes those reports, and publishes the running operations
+//! (`indexer.rs`). Each group's leader carries out the operation on its own group (`executor.rs`), and the catalog ends it when the
+//! index shows the result. All of this depends only on the present state, so a new leader of either kind simply continues.
+
+mod executor;
+mod indexer;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use logdrive::api::{Error, GroupOperation};
+use logdrive::kv::slots::initial_slots;
+use logdrive::runtime::NodeSettings;
+use logdrive_shard::{GroupId, Moment};
+
+use crate::CATALOG_GROUPS;
+use crate::bulletin::{Bulletin, GroupReport, Overview};
+use crate::directory::Directory;
+use crate::state::Catalog;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// The settings of one node.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Options {
+    /// This node.
+    pub node: u32,
+    /// The number of configured groups.
+    pub groups: u64,
+    /// This node's failure domain.
+    pub zone: Option<String>,
+    /// Whether the state machine uses [`logdrive::kv::slots`]. Without them, groups can be created, moved and removed, but not split.
+    pub has_slots: bool,
+    /// For estimates of how long moves take.
+    pub transfer_bytes_per_s: u64,
+}
+
+impl Options {
+    /// The options for a node with hash slots and no zone.
+    pub fn new(settings: &NodeSettings) -> Options {
+        Options {
+            node: settings.node.0,
+            groups: settings.groups,
+            zone: None,
+            has_slots: true,
+            transfer_bytes_per_s: settings.core.snapshots.transfer_bytes_per_s,
+        }
+    }
+}
+
+/// A node that the engine knows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Peer {
+    address: String,
+    is_up: bool,
+}
+
+impl Peer {
+    /// A node with this client address, which is heard or not.
+    pub fn new(address: &str, is_up: bool) -> Peer {
+        Peer { address: address.to_owned(), is_up }
+    }
+}
+
+/// Names a request to the engine, whose result goes to [`Agent::on_done`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Task {
+    catalog: Option<u64>,
+    job: Job,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Job {
+    Found,
+    Update,
+    Follow,
+    Retire,
+    Run(u64),
+    Remove(u64),
+    Cancel(u64),
+}
+
+/// What an [`Agent`] asks of its node's engine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Action {
+    /// Send this to all other agents, now and whenever one connects.
+    Publish(Vec<u8>),
+    /// Propose this payload.
+    Propose(Task, GroupId, Vec<u8>),
+    /// Request this operation.
+    Operate(Task, GroupId, GroupOperation),
+}
+
+/// One node's logic. Feed it what has changed, call [`Agent::poll`], and perform the actions. It keeps nothing that must survive a
+/// restart. [`CatalogService`](crate::CatalogService) does this for a running engine.
+#[derive(Debug)]
+pub struct Agent {
+    options: Options,
+    nodes: BTreeMap<u32, Peer>,
+    bulletins: BTreeMap<u32, Bulletin>,
+    own: Bulletin,
+    published: Option<Bulletin>,
+    /// Only while this node leads it.
+    catalog: Option<Catalog>,
+    /// Nodes that need not confirm that there is no catalog yet.
+    excused: BTreeSet<u32>,
+    /// When each task may run again: never while it is in flight.
+    tasks: BTreeMap<Task, Moment>,
+    /// Since when each move has lacked a node or a leader.
+    stalls: BTreeMap<u64, Moment>,
+    directory: Directory,
+    actions: Vec<Action>,
+    due: Moment,
+}
+
+impl Agent {
+    /// An agent that knows only the configured groups.
+    pub fn new(options: Options) -> Agent {
+        let configured = (1..=options.groups).filter(|_| options.has_slots);
+        let first_slots =
+            configured.map(|group| (initial_slots(GroupId(group), options.groups).start, group)).collect();
+        Agent {
+            nodes: BTreeMap::new(),
+            bulletins: BTreeMap::new(),
+            own: Bulletin {
+                zone: options.zone.clone(),
+                transfer_bytes_per_s: options.transfer_bytes_per_s,
+                ..Bulletin::default()
+            },
+            published: None,
+            catalog: None,
+            excused: BTreeSet::new(),
+            tasks: BTreeMap::new(),
+            stalls: BTreeMap::new(),
+            directory: Directory { first_slots, ..Directory::default() },
+            actions: Vec::new(),
+            due: Moment(0),
+            options,
+        }
+    }
+
+    /// Sets the cluster's nodes, this one included.
+    pub fn set_nodes(&mut self, nodes: BTreeMap<u32, Peer>) {
+        self.wake_if(self.nodes != nodes);
+        self.bulletins.retain(|node, _| nodes.contains_key(node));
+        self.nodes = nodes;
+    }
+
+    /// Sets the report of a group that this node leads, or withdraws it.
+    pub fn set_report(&mut self, now: Moment, group: GroupId, report: Option<GroupReport>) {
+        self.wake_if(self.own.leads.get(&group.0) != report.as_ref());
+        if let Some(report) = report {
+            self.own.leads.insert(group.0, report);
+        } else if self.own.leads.remove(&group.0).is_some_and(|report| !report.record.slots.is_empty()) {
+            self.directory.last_led.insert(group.0, now);
+        }
+        if self.led_catalog().is_none() {
+            self.catalog = None;
+        }
+    }
+
+    /// Notes that a group exists. Before the first poll, name all [`CATALOG_GROUPS`] that this node has a replica of.
+    pub fn on_group(&mut self, group: GroupId) {
+        if CATALOG_GROUPS.contains(&group.0) && self.own.catalog < Some(group.0) {
+            self.own.catalog = Some(group.0);
+            self.own.outcomes.clear();
+            self.catalog = None;
+            self.wake_if(true);
+        }
+    }
+
+    /// Takes what another agent has published.
+    pub fn on_bulletin(&mut self, node: u32, bytes: &[u8]) {
+        let Some(bulletin) = Bulletin::decode(bytes) else {
+            return tracing::warn!(node, "ignoring a bulletin that is not from a catalog of this version");
+        };
+        self.on_group(GroupId(bulletin.catalog.unwrap_or(0)));
+        self.bulletins.insert(node, bulletin);
+        self.wake_if(true);
+    }
+
+    /// The catalog's group, if this node leads it.
+    pub fn led_catalog(&self) -> Option<GroupId> {
+        self.own.catalog.filter(|group| self.own.leads.contains_key(group)).map(GroupId)
+    }
+
+    /// Sets the state of [`Agent::led_catalog`], with the whole log applied.
+    pub fn set_catalog(&mut self, catalog: Catalog) {
+        self.wake_if(self.catalog.as_ref() != Some(&catalog));
+        self.catalog = Some(catalog);
+    }
+
+    /// Lets the first catalog be created without these nodes. The caller knows that they cannot have one.
+    pub fn excuse(&mut self, nodes: &[u32]) {
+        self.excused.extend(nodes);
+        self.wake_if(!nodes.is_empty());
+    }
+
+    /// Takes the result of an action.
+    pub fn on_done(&mut self, now: Moment, task: Task, result: Result<(), Error>) {
+        let pause = if task.job == Job::Update && result.is_ok() { Duration::ZERO } else { RETRY_PAUSE };
+        self.tasks.insert(task, now.after(pause));
+        if let Err(error) = result {
+            tracing::debug!(?task, %error, "a step of the catalog failed");
+        }
+        if task.catalog == self.own.catalog {
+            self.own.outcomes.extend(executor::outcome(task.job, result));
+        }
+        self.wake_if(true);
+    }
+
+    /// Whether [`Agent::poll`] has anything to do. In an idle cluster, it has not.
+    pub fn is_due(&self, now: Moment) -> bool {
+        self.due <= now
+    }
+
+    /// Updates the directory, and returns what to do.
+    pub fn poll(&mut self, now: Moment) -> Vec<Action> {
+        if !self.is_due(now) {
+            return Vec::new();
+        }
+        self.tasks.retain(|_, retry_at| *retry_at > now);
+        self.due = self.tasks.values().copied().min().unwrap_or(Moment::NEVER);
+        self.maybe_found();
+        self.lead_catalog(now);
+        self.update_directory(now);
+        self.run_operations();
+        if self.published.as_ref() != Some(&self.own) {
+            self.published = Some(self.own.clone());
+            self.actions.push(Action::Publish(self.own.encode()));
+        }
+        std::mem::take(&mut self.actions)
+    }
+
+    /// Where groups are, as of the last poll.
+    pub fn directory(&self) -> &Directory {
+        &self.directory
+    }
+
+    fn wake_if(&mut self, has_changed: bool) {
+        if has_changed {
+            self.due = Moment(0);
+        }
+    }
+
+    /// Starts a job, unless it is in flight or pausing.
+    fn start(&mut self, job: Job, action: impl FnOnce(Task) -> Action) {
+        let task = Task { catalog: self.own.catalog, job };
+        self.tasks.entry(task).or_insert_with(|| {
+            self.actions.push(action(task));
+            Moment::NEVER
+        });
+    }
+
+    fn operate(&mut self, job: Job, group: u64, operation: GroupOperation) {
+        self.start(job, |task| Action::Operate(task, GroupId(group), operation));
+    }
+
+    /// A node's bulletin, if the node is up.
+    fn bulletin(&self, node: u32) -> Option<&Bulletin> {
+        if node == self.options.node {
+            return Some(&self.own);
+        }
+        self.nodes.get(&node).filter(|peer| peer.is_up).and(self.bulletins.get(&node))
+    }
+
+    /// The newest report of each group, and its author.
+    fn reports(&self) -> Reports<'_> {
+        let mut newest = Reports::new();
+        for &node in self.nodes.keys() {
+            for (&group, report) in self.bulletin(node).iter().flat_map(|bulletin| &bulletin.leads) {
+                let known = newest.entry(group).or_insert((node, report));
+                if known.1.record.version < report.record.version {
+                    *known = (node, report);
+                }
+            }
+        }
+        newest.retain(|group, _| *group < CATALOG_GROUPS.start || Some(*group) == self.own.catalog);
+        newest
+    }
+
+    fn overview(&self, reports: &Reports<'_>) -> Option<&Overview> {
+        self.bulletin(reports.get(&self.own.catalog?)?.0)?.overview.as_ref()
+    }
+
+    fn update_directory(&mut self, now: Moment) {
+        let mut directory = std::mem::take(&mut self.directory);
+        let (reports, me) = (self.reports(), self.options.node);
+        let overview = self.overview(&reports);
+        let dynamic = self.options.groups + 1..CATALOG_GROUPS.start;
+        let reported =
+            reports.range(dynamic.clone()).map(|(group, (_, report))| (group, &report.record.slots));
+        let known = reported.chain(overview.iter().flat_map(|overview| &overview.dynamic_groups));
+        let beginnings =
+            known.clone().filter(|(_, slots)| !slots.is_empty()).map(|(group, slots)| (slots.start, *group));
+        let neighbours =
+            reports.values().filter_map(|(_, report)| Some((report.record.slots.end, report.next?)));
+        for (at, child) in beginnings.chain(neighbours).collect::<BTreeMap<_, _>>() {
+            directory.learn_split(now, at, child, |parent| self.own.leads.contains_key(&parent));
+        }
+        if overview.is_some() {
+            // Only the catalog can tell a removed group from one without a leader.
+            directory.dynamic_groups.clear();
+        }
+        let groups = known.map(|(group, _)| group).chain(directory.first_slots.values());
+        directory.dynamic_groups.extend(groups.filter(|group| dynamic.contains(group)));
+        let remote = reports
+            .iter()
+            .filter(|(_, (leader, report))| *leader != me && !report.record.voters.contains(&me));
+        directory.remote_leaders = remote.map(|(group, (leader, _))| (*group, *leader)).collect();
+        let with_slots = reports.values().filter(|(_, report)| !report.record.slots.is_empty());
+        directory.voters_min = with_slots.map(|(_, report)| report.record.voters.len()).min();
+        (directory.catalog, directory.overview) = (self.own.catalog, overview.cloned());
+        self.directory = directory;
+    }
+}
+
+/// By group: its leader, and that node's report.
+type Reports<'a> = BTreeMap<u64, (u32, &'a GroupReport)>;

@@ -1,0 +1,112 @@
+//! What each node tells all others. A bulletin describes the present, so missing one does no harm.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use logdrive::core::GroupStatus;
+use logdrive::kv::slots::{Ownership, initial_slots};
+use logdrive_shard::Role;
+use serde::{Deserialize, Serialize};
+
+use crate::agent::Options;
+use crate::operation::{Operation, Outcome};
+use crate::state::{GroupRecord, NodeRecord};
+
+const PREFIX: &[u8] = b"LDCATBU1";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Bulletin {
+    pub(crate) zone: Option<String>,
+    pub(crate) transfer_bytes_per_s: u64,
+    /// The newest catalog group that the node has or has heard of.
+    pub(crate) catalog: Option<u64>,
+    /// The groups that it leads.
+    pub(crate) leads: BTreeMap<u64, GroupReport>,
+    /// By operation of that catalog.
+    pub(crate) outcomes: BTreeMap<u64, Outcome>,
+    /// Only from the catalog's leader.
+    pub(crate) overview: Option<Overview>,
+}
+
+impl Bulletin {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        [PREFIX, &crate::to_json(self)].concat()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Bulletin> {
+        serde_json::from_slice(bytes.strip_prefix(PREFIX)?).ok()
+    }
+}
+
+/// What a leader says about its group.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct GroupReport {
+    pub(crate) record: GroupRecord,
+    /// The group that was split off where its slots end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) next: Option<u64>,
+    /// The configuration is applied, and no change is in progress. Only such reports are indexed.
+    pub(crate) is_settled: bool,
+}
+
+impl GroupReport {
+    /// `None` unless this node leads the group. Read `ownership` after `status`.
+    pub fn new(status: &GroupStatus, ownership: Option<Ownership>, options: &Options) -> Option<GroupReport> {
+        let (raft, members) = (&status.raft, &status.raft.membership);
+        let initial = if options.has_slots { initial_slots(status.id, options.groups) } else { 0..0 };
+        (raft.role == Role::Leader).then(|| GroupReport {
+            record: GroupRecord {
+                slots: ownership.map_or(initial, Ownership::slots),
+                voters: members.voters().iter().map(|node| node.0).collect(),
+                version: (raft.term.0, raft.membership_index.0),
+            },
+            next: ownership.and_then(Ownership::next).map(|group| group.0),
+            is_settled: status.applied.0 >= raft.membership_index.0.max(1)
+                && !members.is_joint()
+                && members.intent().is_none(),
+        })
+    }
+}
+
+/// The catalog in brief, as its leader tells every node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Overview {
+    /// The catalog's leader.
+    pub leader: u32,
+    /// The catalog's voters.
+    pub voters: Vec<u32>,
+    /// The index has all that the groups have reported, and the catalog's group is where it belongs.
+    pub is_current: bool,
+    /// By id.
+    pub nodes: BTreeMap<u32, NodeOverview>,
+    /// The slots of the groups that were created or split off.
+    pub dynamic_groups: BTreeMap<u64, Range<u16>>,
+    /// The number of voters that a group should have.
+    pub replicas: u8,
+    /// The groups with fewer reachable voters than that.
+    pub under_replicated: Vec<u64>,
+    /// The operations that have begun and not ended.
+    pub running: Vec<Operation>,
+    /// The number of moves that wait for their turn.
+    pub queued: u64,
+}
+
+/// A node and its share of the groups.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[non_exhaustive]
+pub struct NodeOverview {
+    /// Its entry in the catalog.
+    #[serde(flatten)]
+    pub record: NodeRecord,
+    /// Whether the catalog's leader hears it.
+    pub is_up: bool,
+    /// The number of groups that it votes in.
+    pub replicas: u64,
+    /// The number of groups that it leads.
+    pub leaders: u64,
+    /// The limit on each core's snapshot traffic; 0 if unlimited or unknown.
+    pub transfer_bytes_per_s: u64,
+}

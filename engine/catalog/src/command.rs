@@ -1,0 +1,107 @@
+//! The entries of the catalog's log, and their replies.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::operation::{Change, Operation, Outcome};
+use crate::state::{GroupRecord, NodeRecord};
+
+/// The start of every entry, ending with the format's version.
+pub(crate) const PREFIX: &[u8; 8] = b"LDCATOP1";
+
+/// An entry of the catalog's log.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Command {
+    /// Accepted or refused as a whole.
+    Request(Request),
+    /// Drops the queued moves, and calls off those that are still copying.
+    Stop,
+    /// Proposed by the catalog's leader.
+    Update(Update),
+}
+
+impl Command {
+    /// The payload to propose. The reply is a [`Reply`] in JSON.
+    pub fn encode(&self) -> Vec<u8> {
+        [&PREFIX[..], &crate::to_json(self)].concat()
+    }
+
+    pub(crate) fn decode(payload: &[u8]) -> Option<Command> {
+        serde_json::from_slice(payload.strip_prefix(PREFIX)?).ok()
+    }
+}
+
+/// What an operator asks for. Start from [`Catalog::request`](crate::Catalog::request). Repeating a request is safe.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Request {
+    pub(crate) token: u64,
+    pub(crate) revision: u64,
+    /// At most one for each group.
+    pub changes: Vec<Change>,
+    /// New weights, by node.
+    pub weights: BTreeMap<u32, u16>,
+    /// Whether to keep replicas off a node.
+    pub draining: BTreeMap<u32, bool>,
+    /// The number of voters that groups should have from now on.
+    pub replicas: Option<u8>,
+    /// How many moves may run at once from now on.
+    pub moves_max: Option<u16>,
+}
+
+/// What the catalog's leader has learned from the nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Update {
+    /// Ids up to this one are taken.
+    pub(crate) last_group: u64,
+    /// `None` for a node that was removed. Only the address and the zone count.
+    pub(crate) nodes: BTreeMap<u32, Option<NodeRecord>>,
+    pub(crate) groups: BTreeMap<u64, GroupRecord>,
+    pub(crate) outcomes: BTreeMap<u64, Outcome>,
+    /// Moves to call off, with the reasons.
+    pub(crate) stalled: BTreeMap<u64, String>,
+}
+
+/// The operations that a command started, or why it changed nothing.
+pub type Reply = Result<Vec<Operation>, Refusal>;
+
+/// Why the catalog refused a command.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum Refusal {
+    #[error(
+        "another operator came first: the catalog is at revision {actual}, not {expected}; check the cluster and try again"
+    )]
+    Outdated { expected: u64, actual: u64 },
+    #[error("group {group} is already part of operation {operation}: wait until that has ended")]
+    InProgress { group: u64, operation: u64 },
+    #[error("the catalog has no group {group}: check the id")]
+    NoSuchGroup { group: u64 },
+    #[error("the catalog has no node {node}: add the node first")]
+    NoSuchNode { node: u32 },
+    #[error("node {node} is being drained of its replicas: choose another, or undo that")]
+    Draining { node: u32 },
+    #[error("a group needs 1 to 9 voters, all different")]
+    BadVoters,
+    #[error("weights and the number of moves at once must be at least 1")]
+    Zero,
+    #[error("group {group} is too small to split: it needs two hash slots and has {slots}")]
+    TooSmall { group: u64, slots: u16 },
+    #[error("group {group} cannot be split at slot {at}: choose a slot from {lowest} to {highest}")]
+    BadSlot { group: u64, at: u16, lowest: u16, highest: u16 },
+    #[error(
+        "group {group} holds hash slots or the catalog, which no other group can take over: move it instead"
+    )]
+    Needed { group: u64 },
+    #[error("no group ids are left: use the existing groups")]
+    OutOfIds,
+    #[error("not a catalog command of a known version")]
+    Malformed,
+}

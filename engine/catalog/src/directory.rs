@@ -1,0 +1,48 @@
+//! What a node knows about where groups are.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use logdrive::kv::slots::SLOTS;
+use logdrive_shard::Moment;
+
+use crate::bulletin::Overview;
+
+/// A node's routing table. It combines the catalog's overview with what the groups' leaders report, and either is enough. It may be
+/// outdated: a group refuses keys that it has given away.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Directory {
+    /// The group that begins at each slot. Entries are only ever added.
+    pub first_slots: BTreeMap<u16, u64>,
+    /// The groups that were created or split off.
+    pub dynamic_groups: BTreeSet<u64>,
+    /// The reachable leaders of the groups that this node does not vote in.
+    pub remote_leaders: BTreeMap<u64, u32>,
+    /// When this node last stopped leading a group, or the group that had its slots.
+    pub last_led: BTreeMap<u64, Moment>,
+    /// The fewest voters of any group with slots.
+    pub voters_min: Option<usize>,
+    /// The catalog's group, once one is known to exist.
+    pub catalog: Option<u64>,
+    /// `None` while the catalog has no reachable leader.
+    pub overview: Option<Overview>,
+}
+
+impl Directory {
+    /// The group to ask for a hash slot.
+    pub fn group_of(&self, slot: u16) -> Option<u64> {
+        self.first_slots.range(..=slot).next_back().map(|(_, group)| *group)
+    }
+
+    /// Notes that `child` was split off at slot `at`. `leads` says whether this node leads a group.
+    pub(crate) fn learn_split(&mut self, now: Moment, at: u16, child: u64, leads: impl Fn(u64) -> bool) {
+        if at >= SLOTS || self.first_slots.contains_key(&at) {
+            return;
+        }
+        let last_led = self
+            .group_of(at)
+            .and_then(|parent| if leads(parent) { Some(now) } else { self.last_led.get(&parent).copied() });
+        self.last_led.extend(last_led.map(|at| (child, at)));
+        self.first_slots.insert(at, child);
+    }
+}

@@ -1,0 +1,118 @@
+//! Operations on groups. The catalog holds all their state, so any node can finish them.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::state::GroupRecord;
+
+/// A change to one group.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the variants describe their fields")]
+pub enum Change {
+    /// Creates an empty group without slots.
+    Create { voters: Vec<u32> },
+    /// Gives the slots from `at` on to a new group.
+    Split { group: u64, at: u16 },
+    /// Replaces the voters.
+    Move { group: u64, voters: Vec<u32> },
+    /// Removes a group that has no slots.
+    Remove { group: u64 },
+}
+
+impl Change {
+    /// The existing group that it changes.
+    pub fn group(&self) -> Option<u64> {
+        match *self {
+            Change::Create { .. } => None,
+            Change::Split { group, .. } | Change::Move { group, .. } | Change::Remove { group } => {
+                Some(group)
+            }
+        }
+    }
+}
+
+/// The progress of an operation.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Phase {
+    /// A move waits for its turn.
+    Queued,
+    /// The group is carrying it out.
+    Running,
+    /// A move is being called off, for this reason.
+    Cancelling(String),
+    /// The index shows its result.
+    Done,
+    /// It was refused or called off, for this reason.
+    Failed(String),
+}
+
+/// A change that the catalog has accepted.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[non_exhaustive]
+pub struct Operation {
+    /// Counts up from 1.
+    pub id: u64,
+    /// What it does.
+    pub change: Change,
+    /// The id allocated for the group that it creates or splits off.
+    pub new_group: Option<u64>,
+    /// The group when the change was accepted.
+    pub before: GroupRecord,
+    /// Its progress.
+    pub phase: Phase,
+}
+
+impl Operation {
+    /// Whether it is done or has failed.
+    pub fn has_ended(&self) -> bool {
+        matches!(self.phase, Phase::Done | Phase::Failed(_))
+    }
+
+    pub(crate) fn is_move(&self) -> bool {
+        matches!(self.change, Change::Move { .. })
+    }
+
+    /// A split or a removal cannot be called off. A creation is only abandoned: if the group appears after all, it is indexed.
+    pub(crate) fn cancel(&mut self, reason: &str) {
+        self.phase = match (&self.phase, &self.change) {
+            (Phase::Queued, _) | (Phase::Running, Change::Create { .. }) => Phase::Failed(reason.to_owned()),
+            (Phase::Running, Change::Move { .. }) => Phase::Cancelling(reason.to_owned()),
+            _ => return,
+        };
+    }
+}
+
+impl fmt::Display for Operation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let new = self.new_group.unwrap_or(0);
+        match &self.change {
+            Change::Create { voters } => write!(f, "create group {new} on nodes {voters:?}"),
+            Change::Split { group, at } => write!(f, "split group {new} off group {group} at slot {at}"),
+            Change::Move { group, voters } => {
+                write!(f, "move group {group} from nodes {:?} to {voters:?}", self.before.voters)
+            }
+            Change::Remove { group } => write!(f, "remove group {group}"),
+        }?;
+        match &self.phase {
+            Phase::Queued => write!(f, ": queued"),
+            Phase::Running => write!(f, ": running"),
+            Phase::Cancelling(reason) => write!(f, ": cancelling, {reason}"),
+            Phase::Done => write!(f, ": done"),
+            Phase::Failed(reason) => write!(f, ": failed, {reason}"),
+        }
+    }
+}
+
+/// An end of an operation that the index cannot show, as reported by the node that saw it.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Outcome {
+    Removed,
+    Cancelled,
+    Refused(String),
+}

@@ -1,0 +1,350 @@
+//! The replicated state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use logdrive::api::BadSnapshot;
+use logdrive::kv::slots::Split;
+use logdrive_shard::VOTERS_MAX;
+use serde::{Deserialize, Serialize};
+
+use crate::command::{Command, Refusal, Reply, Request, Update};
+use crate::operation::{Change, Operation, Outcome, Phase};
+use crate::{CATALOG_GROUPS, to_json};
+
+const MAGIC: [u8; 4] = *b"LDCA";
+const VERSION: u32 = 1;
+/// How many operations are remembered after they are done, and how many after they have failed.
+const HISTORY_MAX: usize = 64;
+const MOVES_DEFAULT: u16 = 4;
+
+/// A node of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[non_exhaustive]
+pub struct NodeRecord {
+    /// Where clients reach it.
+    pub address: String,
+    /// Its failure domain, as the node last reported it.
+    pub zone: Option<String>,
+    /// Its share of the replicas, relative to the other nodes. Default: 100.
+    pub weight: u16,
+    /// It should hold no replicas.
+    pub draining: bool,
+}
+
+impl Default for NodeRecord {
+    fn default() -> NodeRecord {
+        NodeRecord { address: String::new(), zone: None, weight: 100, draining: false }
+    }
+}
+
+/// A group, as its leader reported it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[non_exhaustive]
+pub struct GroupRecord {
+    /// Its hash slots; possibly none.
+    pub slots: Range<u16>,
+    /// Ascending.
+    pub voters: Vec<u32>,
+    /// The leader's term and the index of the configuration. A later report has a higher pair.
+    pub version: (u64, u64),
+}
+
+/// The nodes, groups and operations of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Catalog {
+    /// The number of accepted requests.
+    pub revision: u64,
+    /// By id.
+    pub nodes: BTreeMap<u32, NodeRecord>,
+    /// By id, the catalog's own group included.
+    pub groups: BTreeMap<u64, GroupRecord>,
+    /// Those under way, and the latest that have ended, in the order of their ids.
+    pub operations: Vec<Operation>,
+    /// An operator has placed the catalog's group. Until then, it follows the voters of group 1.
+    pub is_pinned: bool,
+    replicas: Option<u8>,
+    moves_max: Option<u16>,
+    pub(crate) last_group: u64,
+    last_operation: u64,
+    /// The token of the latest request, and the last operation before it.
+    last_request: Option<(u64, u64)>,
+    /// A late report must not bring these back.
+    removed: BTreeSet<u64>,
+}
+
+impl Catalog {
+    /// An empty request that is refused if any other is accepted first. A random `token` tells its repetitions from those others.
+    pub fn request(&self, token: u64) -> Request {
+        Request { token, revision: self.revision, ..Request::default() }
+    }
+
+    /// All groups except the catalog's own.
+    pub fn data_groups(&self) -> impl Iterator<Item = (u64, &GroupRecord)> {
+        self.groups.range(..CATALOG_GROUPS.start).map(|(id, group)| (*id, group))
+    }
+
+    /// The operations that have not ended.
+    pub fn under_way(&self) -> impl Iterator<Item = &Operation> {
+        self.operations.iter().filter(|operation| !operation.has_ended())
+    }
+
+    /// The number of voters that a group should have: as last requested, or else what most groups have.
+    pub fn replicas(&self) -> u8 {
+        let groups_with = |voters: &u8| {
+            self.data_groups().filter(|(_, group)| group.voters.len() == usize::from(*voters)).count()
+        };
+        self.replicas
+            .or_else(|| {
+                (1..=VOTERS_MAX as u8).filter(|voters| groups_with(voters) > 0).max_by_key(groups_with)
+            })
+            .unwrap_or(1)
+    }
+
+    /// How many moves may run at once.
+    pub fn moves_max(&self) -> u16 {
+        self.moves_max.unwrap_or(MOVES_DEFAULT)
+    }
+
+    /// Applies an encoded [`Command`], and returns the [`Reply`] in JSON.
+    pub fn apply(&mut self, payload: &[u8]) -> Vec<u8> {
+        to_json(&Command::decode(payload).ok_or(Refusal::Malformed).and_then(|command| self.execute(command)))
+    }
+
+    /// Applies a command. On a copy, this previews its effect.
+    pub fn execute(&mut self, command: Command) -> Reply {
+        let mut started = Vec::new();
+        match command {
+            Command::Request(request) => started = self.accept(request)?,
+            Command::Stop => {
+                self.operations.iter_mut().for_each(|operation| operation.cancel("an operator stopped it"))
+            }
+            Command::Update(update) => self.update(update),
+        }
+        self.advance();
+        Ok(started)
+    }
+
+    /// The bytes of a snapshot, which are also the reply to every query.
+    pub fn encode(&self) -> Vec<u8> {
+        let json = to_json(self);
+        [&MAGIC[..], &VERSION.to_le_bytes(), &crc32c::crc32c(&json).to_le_bytes(), &json].concat()
+    }
+
+    /// Reads what [`Catalog::encode`] wrote.
+    pub fn decode(bytes: &[u8]) -> Result<Catalog, BadSnapshot> {
+        let (header, json) =
+            bytes.split_first_chunk::<12>().ok_or(BadSnapshot::Truncated { bytes: bytes.len() as u64 })?;
+        let [magic, version, crc] = [0, 1, 2].map(|at| u32::from_le_bytes(header.as_chunks().0[at]));
+        if magic.to_le_bytes() != MAGIC {
+            return Err(BadSnapshot::Malformed { at: 0, what: "the wrong magic", found: magic.into() });
+        }
+        if version != VERSION {
+            return Err(BadSnapshot::Version { found: version, known: VERSION });
+        }
+        if crc != crc32c::crc32c(json) {
+            return Err(BadSnapshot::Digest { expected: crc.into(), found: crc32c::crc32c(json).into() });
+        }
+        serde_json::from_slice(json).map_err(|error| BadSnapshot::Malformed {
+            at: 12,
+            what: "invalid JSON in column",
+            found: error.column() as u64,
+        })
+    }
+
+    /// Equal for equal states.
+    pub fn digest(&self) -> u64 {
+        crc32c::crc32c(&to_json(self)).into()
+    }
+
+    /// Whether a report would change the index.
+    pub(crate) fn lacks(&self, group: u64, report: &GroupRecord) -> bool {
+        let is_behind = |known: &GroupRecord| {
+            known.version <= report.version && (known.slots != report.slots || known.voters != report.voters)
+        };
+        !self.removed.contains(&group) && self.groups.get(&group).is_none_or(is_behind)
+    }
+
+    fn accept(&mut self, request: Request) -> Reply {
+        let after = match self.last_request {
+            Some((token, after))
+                if (token, self.revision) == (request.token, request.revision.wrapping_add(1)) =>
+            {
+                after
+            }
+            _ if request.revision != self.revision => {
+                return Err(Refusal::Outdated { expected: request.revision, actual: self.revision });
+            }
+            _ => {
+                let next = self.clone().with_request(request)?;
+                std::mem::replace(self, next).last_operation
+            }
+        };
+        Ok(self.operations.iter().filter(|operation| operation.id > after).cloned().collect())
+    }
+
+    fn with_request(mut self, request: Request) -> Result<Catalog, Refusal> {
+        if request.moves_max == Some(0) || request.weights.values().any(|weight| *weight == 0) {
+            return Err(Refusal::Zero);
+        }
+        if request.replicas.is_some_and(|replicas| !(1..=VOTERS_MAX).contains(&replicas.into())) {
+            return Err(Refusal::BadVoters);
+        }
+        self.revision += 1;
+        self.last_request = Some((request.token, self.last_operation));
+        self.replicas = request.replicas.or(self.replicas);
+        self.moves_max = request.moves_max.or(self.moves_max);
+        for (node, weight) in request.weights {
+            self.nodes.get_mut(&node).ok_or(Refusal::NoSuchNode { node })?.weight = weight;
+        }
+        for (node, draining) in request.draining {
+            self.nodes.get_mut(&node).ok_or(Refusal::NoSuchNode { node })?.draining = draining;
+        }
+        let mut busy = BTreeMap::new();
+        for operation in self.under_way() {
+            busy.extend(
+                operation
+                    .change
+                    .group()
+                    .into_iter()
+                    .chain(operation.new_group)
+                    .map(|group| (group, operation.id)),
+            );
+        }
+        for change in request.changes {
+            if let Some(group) = change.group()
+                && let Some(operation) = busy.insert(group, self.last_operation + 1)
+            {
+                return Err(Refusal::InProgress { group, operation });
+            }
+            self.begin(change)?;
+        }
+        Ok(self)
+    }
+
+    fn begin(&mut self, mut change: Change) -> Result<(), Refusal> {
+        let before = match change.group() {
+            Some(group) => self.groups.get(&group).ok_or(Refusal::NoSuchGroup { group })?.clone(),
+            None => GroupRecord::default(),
+        };
+        let (slots, is_catalog) = (before.slots.clone(), change.group() >= Some(CATALOG_GROUPS.start));
+        match change {
+            Change::Create { ref mut voters } | Change::Move { ref mut voters, .. } => {
+                voters.sort_unstable();
+                self.check_voters(voters, &before.voters)?;
+            }
+            Change::Split { group, .. } if slots.len() < 2 => {
+                return Err(Refusal::TooSmall { group, slots: slots.len() as u16 });
+            }
+            Change::Split { group, at } if Split::new(slots.clone(), at).is_none() => {
+                return Err(Refusal::BadSlot { group, at, lowest: slots.start + 1, highest: slots.end - 1 });
+            }
+            Change::Remove { group } if is_catalog || !slots.is_empty() => {
+                return Err(Refusal::Needed { group });
+            }
+            Change::Split { .. } | Change::Remove { .. } => {}
+        }
+        let new_group = matches!(change, Change::Create { .. } | Change::Split { .. })
+            .then_some(self.last_group.saturating_add(1));
+        if new_group >= Some(CATALOG_GROUPS.start) {
+            return Err(Refusal::OutOfIds);
+        }
+        self.last_group = new_group.unwrap_or(self.last_group);
+        self.last_operation += 1;
+        self.is_pinned |= is_catalog;
+        let phase = if matches!(change, Change::Move { .. }) { Phase::Queued } else { Phase::Running };
+        self.operations.push(Operation { id: self.last_operation, change, new_group, before, phase });
+        Ok(())
+    }
+
+    fn check_voters(&self, voters: &[u32], before: &[u32]) -> Result<(), Refusal> {
+        if !(1..=VOTERS_MAX).contains(&voters.len()) || !voters.is_sorted_by(|a, b| a < b) {
+            return Err(Refusal::BadVoters);
+        }
+        for &node in voters.iter().filter(|node| !before.contains(node)) {
+            if self.nodes.get(&node).ok_or(Refusal::NoSuchNode { node })?.draining {
+                return Err(Refusal::Draining { node });
+            }
+        }
+        Ok(())
+    }
+
+    fn update(&mut self, update: Update) {
+        for (node, record) in update.nodes {
+            if let Some(NodeRecord { address, zone, .. }) = record {
+                let known = self.nodes.entry(node).or_default();
+                (known.address, known.zone) = (address, zone);
+            } else {
+                self.nodes.remove(&node);
+            }
+        }
+        for (group, record) in update.groups {
+            if self.lacks(group, &record) {
+                self.groups.insert(group, record);
+            }
+        }
+        let indexed = self.groups.range(..CATALOG_GROUPS.start).next_back().map_or(0, |(id, _)| *id);
+        self.last_group = self.last_group.max(update.last_group).max(indexed);
+        self.end_indexed_operations();
+        for operation in self.operations.iter_mut().filter(|operation| !operation.has_ended()) {
+            match (update.outcomes.get(&operation.id), &operation.phase, &operation.change) {
+                (Some(Outcome::Refused(reason)), ..)
+                | (Some(Outcome::Cancelled), Phase::Cancelling(reason), _) => {
+                    operation.phase = Phase::Failed(reason.clone());
+                }
+                (Some(Outcome::Removed), _, Change::Remove { group }) => {
+                    self.groups.remove(group);
+                    self.removed.insert(*group);
+                    operation.phase = Phase::Done;
+                }
+                _ => {}
+            }
+            if let Some(reason) = update.stalled.get(&operation.id) {
+                operation.cancel(reason);
+            }
+        }
+    }
+
+    fn end_indexed_operations(&mut self) {
+        for operation in self.operations.iter_mut().filter(|operation| !operation.has_ended()) {
+            let has_new_group = operation.new_group.is_some_and(|group| self.groups.contains_key(&group));
+            let is_done = match &operation.change {
+                Change::Create { .. } => has_new_group,
+                Change::Split { group, at } => {
+                    has_new_group && self.groups.get(group).is_some_and(|parent| parent.slots.end <= *at)
+                }
+                Change::Move { group, voters } => {
+                    self.groups.get(group).is_some_and(|group| group.voters == *voters)
+                }
+                Change::Remove { .. } => false,
+            };
+            if is_done {
+                operation.phase = Phase::Done;
+            }
+        }
+    }
+
+    /// Starts as many moves as may run, and trims the history.
+    fn advance(&mut self) {
+        self.end_indexed_operations();
+        let running = self
+            .operations
+            .iter()
+            .filter(|operation| operation.is_move() && operation.phase == Phase::Running)
+            .count();
+        let room = usize::from(self.moves_max()).saturating_sub(running);
+        let queued = self.operations.iter_mut().filter(|operation| operation.phase == Phase::Queued);
+        queued.take(room).for_each(|operation| operation.phase = Phase::Running);
+        for is_done in [true, false] {
+            let counts =
+                |operation: &Operation| operation.has_ended() && (operation.phase == Phase::Done) == is_done;
+            let first_kept = self
+                .operations
+                .iter()
+                .filter(|operation| counts(operation))
+                .nth_back(HISTORY_MAX - 1)
+                .map_or(0, |operation| operation.id);
+            self.operations.retain(|operation| operation.id >= first_kept || !counts(operation));
+        }
+    }
+}
