@@ -95,6 +95,30 @@ pub(crate) const SPLIT_NOT_REPLAYED: Mutant = Mutant("split_not_replayed");
 pub(crate) const SPLIT_OVERWRITES_CHILD: Mutant = Mutant("split_overwrites_child");
 /// The entries after a split are applied in the same batch as those before it.
 pub(crate) const SPLIT_IN_BATCH: Mutant = Mutant("split_in_batch");
+/// A machine on disk commits its data and the engine's record separately.
+pub(crate) const RECORD_APART: Mutant = Mutant("record_apart");
+/// The log is cut without a sync of the store.
+pub(crate) const LOG_CUT_UNSYNCED: Mutant = Mutant("log_cut_unsynced");
+/// A sync of the store is taken to cover what was committed after it began.
+pub(crate) const SYNC_COVERS_LATER: Mutant = Mutant("sync_covers_later");
+/// A failed sync of the store is retried.
+pub(crate) const STORE_SYNC_RETRIED: Mutant = Mutant("store_sync_retried");
+/// A start takes what it reads from the store as durable.
+pub(crate) const STORE_TRUSTED_AT_START: Mutant = Mutant("store_trusted_at_start");
+/// The engine's record lacks the sessions.
+pub(crate) const SESSIONS_UNRECORDED: Mutant = Mutant("sessions_unrecorded");
+/// Half-loaded data is not marked in the store.
+pub(crate) const LOAD_UNMARKED: Mutant = Mutant("load_unmarked");
+/// A loaded or forked state counts before its record is durable.
+pub(crate) const LOAD_UNSYNCED: Mutant = Mutant("load_unsynced");
+/// A half-loaded state answers reads.
+pub(crate) const READ_DURING_LOAD: Mutant = Mutant("read_during_load");
+/// What a failed call has staged is committed with the next.
+pub(crate) const FAILED_HANDLE_KEPT: Mutant = Mutant("failed_handle_kept");
+/// A job counts although its state was replaced meanwhile.
+pub(crate) const STALE_JOB_COUNTS: Mutant = Mutant("stale_job_counts");
+/// A group's data is deleted before its tombstone is durable.
+pub(crate) const WIPED_EARLY: Mutant = Mutant("wiped_early");
 /// A child starts without the sessions of its parent.
 pub(crate) const SPLIT_DROPS_SESSIONS: Mutant = Mutant("split_drops_sessions");
 /// A parent answers reads of data that has gone to its child.

@@ -17,13 +17,13 @@ pub type RecordWrite = (Vec<u8>, Option<Vec<u8>>);
 
 /// A deterministic state machine whose state lives in a store on disk: **one for all groups of a node**.
 ///
-/// Pass it to `Engine::start_on_disk`. `docs/state-machines.md` is the manual, and `examples/range_store.rs` is a complete program.
+/// Pass it to [`Engine::start_on_disk`](crate::runtime::Engine::start_on_disk). `docs/state-machines.md` is the manual, and `examples/range_store.rs` is a complete program.
 ///
 /// # Writing
 ///
 /// `apply` executes one group's entries and only *stages* their changes, in that group's [handle](DiskMachine::Group). `commit` then
 /// writes the staged changes of many groups in one atomic batch, together with the engine's *records*: a few opaque keys that hold each
-/// group's index, term, configuration and sessions. Every call that stages is followed by a `commit` before the handle is used again.
+/// group's index, term, configuration and sessions. Except during a load, a `commit` follows every call that stages before the handle is used again.
 ///
 /// Neither waits for the disk, because the Raft log is the durable copy. The engine calls `sync` in the background, and then cuts the log.
 /// After a restart, it reads its records and applies the entries after them.

@@ -52,11 +52,16 @@ pub enum Busy {
     Splitting,
     /// The group is being removed.
     Removing,
+    /// Committed entries of this group that wait for a state machine on disk.
+    ApplyQueue,
 }
 
-/// An entry that made the state machine panic. Its group stops just before it.
+/// Starts the message of a failure on disk, which need not be a panic.
+pub(crate) const FROM_STORE: &str = "in its store: ";
+
+/// An entry that made the state machine panic, or fail on disk. Its group stops just before it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the state machine panicked at entry {index} of group {group}: {message}")]
+#[error("the state machine {} at entry {index} of group {group}: {message}", if message.starts_with(FROM_STORE) { "failed" } else { "panicked" })]
 pub struct ApplyFailure {
     /// The group.
     pub group: GroupId,
@@ -212,8 +217,8 @@ pub enum Error {
          was appended"
     )]
     ApplyFailed(&'static ApplyFailure),
-    /// The state machine panicked during the read. Nothing changed.
-    #[error("the state machine panicked during this read; see the node's log")]
+    /// The state machine failed or panicked during the read. Nothing changed.
+    #[error("the state machine failed or panicked during this read; see the node's log")]
     QueryFailed,
     /// A snapshot could not be written, or cannot be taken now. The group keeps running and its log keeps
     /// growing.

@@ -1,5 +1,6 @@
 //! The types that an embedding program uses: results, state machines and settings.
 
+mod checkpoint;
 mod completion;
 mod disk;
 mod error;
@@ -10,8 +11,10 @@ mod session;
 mod settings;
 mod snapshot;
 
+pub use checkpoint::{CheckpointLoader, stream_checkpoint};
 pub use completion::{Completion, Completions};
 pub use disk::{DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};
+pub(crate) use error::FROM_STORE;
 pub use error::{ApplyFailure, Busy, Error, Retry};
 pub use groups::{GroupCounters, GroupEvent, GroupOperation, SYSTEM_GROUPS, is_system_group};
 pub(crate) use machine::COSTLY_PER_CALL_MAX;

@@ -18,7 +18,7 @@
 //! | layer | modules | |
 //! |---|---|---|
 //! | entry points | `open`, `handle`, `turn`, `report` | start reading at `turn` |
-//! | procedures | `procedures`, `snapshots::procedures`, `dynamic` | coordinate several owners; one file per activity |
+//! | procedures | `procedures`, `snapshots::procedures`, `dynamic`, `disk` | coordinate several owners; one file per activity |
 //! | assembly | `state`, `parts`, `sink` | [`Core`]; the owners that a Raft step can reach; where the step's output goes |
 //! | owners | `snapshots`, `recovery` | snapshots in progress; replaying the log |
 //! | | `leadership`, `membership`, `machine` | leader placement; invitations and retirements; sessions, clocks, panics |
@@ -33,6 +33,7 @@
 //! Clocks, sockets, entropy and threads. Consensus is in `logdrive-shard`, and the log's format in `logdrive-wal`.
 
 mod base;
+mod disk;
 mod dynamic;
 mod groups;
 mod handle;
@@ -57,6 +58,9 @@ pub use self::base::errors::{Fatal, OpenError};
 pub use self::base::options::{CoreOptions, Disks, GroupSetup};
 pub use self::base::registry::GroupRegistry;
 pub use self::base::replica::{LEVEL_WITH_GROUPS, LEVEL_WITH_REPLICAS};
+pub use self::disk::front::DiskFront;
+pub use self::disk::worker::job::DiskJob;
+pub use self::disk::worker::store::DiskStore;
 pub use self::groups::timers::TimerWheel;
 pub use self::leadership::elections::{ElectionCause, ElectionCounts, VOTE_REFUSALS};
 pub use self::machine::clocks::LEVEL_WITH_TIME;

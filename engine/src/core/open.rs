@@ -1,7 +1,10 @@
 //! Opening a core: load the snapshots, replay the log on top of them, and create the groups.
 
+use std::collections::BTreeMap;
+
 use logdrive_shard::{
-    Config as ShardConfig, Group, HardState, LogEnd, LogIndex, Moment, Random, Setup, Start, StartError, Term,
+    Config as ShardConfig, Group, GroupId, HardState, LogEnd, LogIndex, Moment, Random, Setup, Start,
+    StartError, Term,
 };
 use logdrive_wal::Disk;
 
@@ -9,6 +12,8 @@ use super::base::errors::OpenError;
 use super::base::options::{CoreOptions, Disks};
 use super::base::replica::LocalReplica;
 use super::base::slot::put;
+use super::disk::OnDisk;
+use super::disk::worker::record::Record;
 use super::dynamic::Dynamic;
 use super::log::promise::Promises;
 use super::machine::clocks::Clocks;
@@ -34,7 +39,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         machine: M,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, OpenError> {
-        Core::open_on(now, options, disks, (machine, None), progress)
+        Core::open_on(now, options, disks, (machine, None), None, progress)
     }
 
     /// Like [`Core::open`], but with a factory for state machines. A panic in [`StateMachine::apply`] then stops only the group
@@ -51,17 +56,19 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, OpenError> {
         let machine = make();
-        Core::open_on(now, options, disks, (machine, Some(make)), progress)
+        Core::open_on(now, options, disks, (machine, Some(make)), None, progress)
     }
 
-    fn open_on(
+    pub(super) fn open_on(
         now: Moment,
         options: CoreOptions,
         disks: Disks<D>,
         (machine, make): (M, Option<Box<dyn FnMut() -> M>>),
+        on_disk: Option<(OnDisk, &BTreeMap<GroupId, Record>)>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, OpenError> {
         let mut settings = options.settings.clone().checked()?;
+        let (disk, records) = on_disk.unzip();
         let mut guard = PanicGuard::new(make);
         let Recovered {
             groups,
@@ -75,7 +82,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             has_panicked,
             seeds,
             has_unknown_losses,
-        } = recover(now, &options, &mut settings, disks, machine, &mut guard, progress)?;
+        } = recover(now, &options, &mut settings, disks, (machine, records), &mut guard, progress)?;
         let config = settings.shard.clone();
         let promises = Promises::new(now, &config, promised);
         // Groups do not vote while a promise from an earlier run may last, whatever the current settings are.
@@ -95,6 +102,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             promises,
             retirements: Retirements::default(),
             machine,
+            disk: disk.map(Box::new),
             machine_has_work: false,
             sessions,
             guard,
@@ -132,6 +140,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let (last, saved, group) = (replayed.log_last(), replayed.saved_term(), self.parts.groups.id(slot).0);
         let (start, is_damaged) = match replayed.start() {
             Ok(start) => (start, false),
+            Err(error) if self.disk.is_some() && !matches!(error, StartError::Gap { .. }) => {
+                let why = format!(
+                    "group {group} has another history in the store ({error}): restore the right store, or empty it"
+                );
+                return Err(OpenError::Store { why });
+            }
             Err(error) => (self.start_damaged(slot, &mut replayed, &error), true),
         };
         let is_dynamic = self.parts.groups.table().is_dynamic(slot);

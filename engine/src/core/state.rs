@@ -5,6 +5,7 @@ use std::fmt;
 use logdrive_shard::{Config as ShardConfig, Group, GroupId, Moment, Random};
 use logdrive_wal::{Disk, Wal};
 
+use super::disk::OnDisk;
 use super::dynamic::Dynamic;
 use super::log::promise::Promises;
 use super::machine::clocks::Clocks;
@@ -34,6 +35,8 @@ pub struct Core<D: Disk, M: StateMachine> {
     pub(super) dynamic: Dynamic,
 
     pub(super) machine: M,
+    /// Set if the state is on disk. `machine` is then only a stand-in.
+    pub(super) disk: Option<Box<OnDisk>>,
     /// The state machine has background work left.
     pub(super) machine_has_work: bool,
     pub(super) sessions: Sessions,

@@ -25,13 +25,21 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.log.submit(&self.parts.groups, self.parts.now);
         let backlog_bytes = self.parts.log.wal().backlog_bytes();
         self.parts.log.buggify_cache(&mut self.parts.groups);
-        self.apply_committed();
-        self.serve_reads();
+        if self.disk.is_some() {
+            self.queue_committed();
+            self.queue_ready_reads();
+        } else {
+            self.apply_committed();
+            self.serve_reads();
+        }
         self.machine_has_work = self.machine.tidy();
         self.parts.requests.expire_local_reads(&self.parts.groups, self.parts.now);
         self.parts.requests.expire_doubts(&mut self.parts.groups, &self.raft, self.parts.now);
         self.expire_stalled_reads();
         self.poll_snapshots();
+        if self.disk.is_some() {
+            self.dispatch_disk_jobs();
+        }
         self.release_deferred();
         if self.parts.log.wal().backlog_bytes() != backlog_bytes {
             // Work after the submit caused new writes: for example, a single voter won its election.
@@ -70,7 +78,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     #[inline]
-    fn deadlines(&self) -> [(&'static str, Moment); 18] {
+    fn deadlines(&self) -> [(&'static str, Moment); 19] {
         let at = |nanos: Option<u64>| nanos.map_or(Moment::NEVER, Moment);
         [
             ("a group's timer", self.parts.groups.next_timer()),
@@ -92,6 +100,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             ("healing", self.parts.repairs.next_fetch()),
             ("the scrubber", at(self.parts.log.wal().scrub_due_nanos())),
             ("reclaim", at(self.parts.log.wal().reclaim_due_nanos())),
+            ("the machine on disk", self.next_disk_work()),
             ("snapshots", self.next_snapshot_work()),
             ("an expiry in the state machine", self.next_expiry_scan()),
         ]

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use logdrive_shard::{GroupId, MembershipChange, Moment, NodeId};
 
 use crate::api::{Completions, Error, GroupEvent, GroupOperation, ReadPolicy};
-use crate::core::{Core, Event};
+use crate::core::{Core, DiskJob, Event};
 use crate::ids::{CoreId, LinkId, PortId, Slot};
 use crate::mesh::{Batch, Kind, Limits, Mesh, Owner};
 use crate::wire::FrameError;
@@ -28,6 +28,7 @@ use super::reply::ReplySender;
 use super::session::SessionRequest;
 use super::shared::{Node, count};
 use super::tasks::TaskSet;
+use super::workers::Pool;
 
 /// The part of a [`CoreTask`] that does not depend on the state machine type.
 pub(crate) struct TaskContext {
@@ -59,6 +60,8 @@ pub(crate) struct CoreTask {
     pub(crate) base: TaskContext,
     /// `None` once the core has been closed or abandoned.
     core: RefCell<Option<RuntimeCore>>,
+    /// The workers of a machine on disk.
+    pool: Option<Arc<Pool>>,
     now: Cell<Moment>,
     now_is_fresh: Cell<bool>,
     /// The core's latest deadline, and the deadline that the timer task is armed for.
@@ -86,6 +89,7 @@ pub(crate) struct TurnBuffers {
     leaders: Vec<(Slot, NodeId)>,
     answers: Completions,
     batch: Batch,
+    jobs: Vec<DiskJob>,
 }
 
 /// How a turn ended.
@@ -100,7 +104,12 @@ pub(crate) enum TurnOutcome {
 }
 
 impl CoreTask {
-    pub(crate) fn new(node: Arc<Node>, id: CoreId, mut core: RuntimeCore) -> Rc<CoreTask> {
+    pub(crate) fn new(
+        node: Arc<Node>,
+        id: CoreId,
+        mut core: RuntimeCore,
+        pool: Option<Arc<Pool>>,
+    ) -> Rc<CoreTask> {
         core.time_slices(clock::now);
         // The first call starts the recording.
         core.take_group_events();
@@ -121,6 +130,7 @@ impl CoreTask {
                 stopping: Gate::default(),
             },
             core: RefCell::new(Some(core)),
+            pool,
             now: Cell::new(clock::now()),
             now_is_fresh: Cell::new(false),
             next_deadline: Cell::new(Moment::NEVER),
@@ -175,6 +185,11 @@ impl CoreTask {
         result.unwrap_or(Ok(()))
     }
 
+    pub(crate) fn complete_disk_jobs(&self, jobs: Vec<DiskJob>) {
+        self.with_core(|core| jobs.into_iter().for_each(|job| core.complete_disk_job(self.now(), job)));
+        self.base.turn.notify();
+    }
+
     /// Waits while the core is over its bounds.
     pub(crate) async fn admitted(&self) {
         let saturated = || {
@@ -204,6 +219,10 @@ impl CoreTask {
             if self.links.flush(link, core) {
                 count(&self.base.node.counters.writes_blocked);
             }
+        }
+        if let Some(pool) = &self.pool {
+            core.take_disk_jobs(&mut scratch.jobs);
+            pool.submit(&mut scratch.jobs);
         }
         core.leadership_changes(&mut scratch.leaders);
         let events = core.take_group_events();

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use logdrive_shard::{GroupId, NodeId, VOTERS_MAX};
 
-use crate::api::{Error, StateMachine};
-use crate::core::{CoreOptions, CoreStatus, Fatal};
+use crate::api::{DiskMachine, Error, StateMachine};
+use crate::core::{CoreOptions, CoreStatus, DiskStore, Fatal};
 use crate::ids::{CoreId, PeerAddress};
 
 use super::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
@@ -30,6 +30,7 @@ use super::status::{PeerStatus, RuntimeCounters};
 use super::thread::{CoreStart, LogEnd};
 use super::tls::PeerTls;
 use super::watchdog::Watchdog;
+use super::workers::Workers;
 use super::{clock, identity, thread};
 
 /// The maximum number of configured groups: as many as one handshake can list for a core.
@@ -41,9 +42,32 @@ pub struct Engine {
     pub(super) node: Arc<Node>,
     address: SocketAddr,
     threads: Vec<JoinHandle<()>>,
+    workers: Workers,
     _watchdog: Watchdog,
     /// Dropped last: it holds the lock of the directory.
     _writer: DirectoryWriter,
+}
+
+/// Where a node's state lives.
+enum NodeMachine {
+    InMemory(thread::MachineFactory),
+    OnDisk(DiskStore),
+}
+
+impl NodeMachine {
+    fn for_core(
+        &self,
+        node: &Arc<Node>,
+        core: CoreId,
+        workers: &mut Workers,
+    ) -> Result<thread::Machine, StartError> {
+        match self {
+            NodeMachine::InMemory(make) => Ok(thread::Machine::InMemory(make.clone())),
+            NodeMachine::OnDisk(store) => {
+                workers.add_pool(node, core, store.clone()).map(thread::Machine::OnDisk)
+            }
+        }
+    }
 }
 
 impl fmt::Debug for Engine {
@@ -78,13 +102,25 @@ impl Engine {
         machine: impl Fn(CoreId) -> M + Send + Sync + 'static,
         services: Vec<Box<Service>>,
     ) -> Result<Engine, StartError> {
-        Engine::start_erased(settings, tls, Arc::new(move |core| ErasedMachine::new(machine(core))), services)
+        let make = Arc::new(move |core| ErasedMachine::new(machine(core)));
+        Engine::start_erased(settings, tls, NodeMachine::InMemory(make), services)
+    }
+
+    /// As [`Engine::start_with_tls`], with the state of all groups in one machine on disk. It returns without applying anything: each
+    /// group catches up from the index that the store holds. The machine is dropped with the engine.
+    pub fn start_on_disk(
+        settings: NodeSettings,
+        tls: Option<Arc<dyn PeerTls>>,
+        machine: impl DiskMachine,
+        services: Vec<Box<Service>>,
+    ) -> Result<Engine, StartError> {
+        Engine::start_erased(settings, tls, NodeMachine::OnDisk(DiskStore::new(machine)), services)
     }
 
     fn start_erased(
         settings: NodeSettings,
         tls: Option<Arc<dyn PeerTls>>,
-        machine: thread::MachineFactory,
+        machine: NodeMachine,
         services: Vec<Box<Service>>,
     ) -> Result<Engine, StartError> {
         check(&settings)?;
@@ -104,6 +140,7 @@ impl Engine {
         let connector = Arc::new(Connector::new(memory, tls));
         let services = Arc::new(services);
         let mut listener = Some(listener);
+        let mut workers = Workers::default();
         let mut starting = Starting::new(node.clone());
         for (core, dirs) in (0..node.settings.cores).zip(dirs) {
             let options = CoreOptions {
@@ -127,7 +164,7 @@ impl Engine {
                 opened: starting.opened_sender.clone(),
                 go,
             };
-            let machine = machine.clone();
+            let machine = machine.for_core(&node, CoreId(core), &mut workers)?;
             starting.spawn(core, go_sender, move || thread::run(start, machine))?;
         }
         let watchdog =
@@ -136,7 +173,7 @@ impl Engine {
         // This must precede every log write and handshake of this boot.
         connector.identity.begin(writer.begin_logs(ends)?);
         let threads = starting.go();
-        let engine = Engine { node, address, threads, _writer: writer, _watchdog: watchdog };
+        let engine = Engine { node, address, threads, workers, _writer: writer, _watchdog: watchdog };
         engine.await_turns();
         Ok(engine)
     }
@@ -286,6 +323,7 @@ impl Engine {
             }
         }
         self.join();
+        std::mem::take(&mut self.workers).close();
         result
     }
 

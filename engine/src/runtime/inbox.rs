@@ -9,7 +9,7 @@ use std::time::Duration;
 use logdrive_shard::{GroupId, MembershipChange, Moment, NodeId};
 
 use crate::api::{Busy, Error, GroupCounters, GroupOperation, ReadPolicy};
-use crate::core::{CoreStatus, Fatal, GroupDigest, GroupStatus, GroupSummary};
+use crate::core::{CoreStatus, DiskJob, Fatal, GroupDigest, GroupStatus, GroupSummary};
 use crate::ids::{PeerAddress, Slot};
 use crate::mesh::Lane;
 use crate::wire::gossip::Greeting;
@@ -59,6 +59,8 @@ pub(crate) enum InboxItem {
     Drain(bool, ReplySender<()>),
     /// All groups of the core.
     GroupList(ReplySender<Vec<GroupSummary>>),
+    /// Jobs of a machine on disk that are done.
+    DiskJobs(Vec<DiskJob>),
     /// Check that the core is running.
     Ping(ReplySender<()>),
     /// The core's status.

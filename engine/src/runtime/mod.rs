@@ -67,6 +67,7 @@ mod tls;
 mod unidentified;
 mod upgrade;
 mod watchdog;
+mod workers;
 
 pub use crate::ids::PeerAddress;
 pub use crate::panics::abort_on_panics;

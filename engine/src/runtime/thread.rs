@@ -27,10 +27,17 @@ use super::settings::print_before_exit;
 use super::shared::Node;
 use super::start_error::StartError;
 use super::status::LedGroups;
+use super::workers::Pool;
 use super::{accept, clock, fd, gossip, meter, node_admin, upgrade};
 
 /// Creates a core's state machine, on that core's thread.
 pub(crate) type MachineFactory = Arc<dyn Fn(CoreId) -> ErasedMachine + Send + Sync>;
+
+/// Where a core's state lives.
+pub(crate) enum Machine {
+    InMemory(MachineFactory),
+    OnDisk(Arc<Pool>),
+}
 
 /// What a core's thread starts with.
 pub(crate) struct CoreStart {
@@ -56,7 +63,7 @@ pub(crate) struct LogEnd {
 
 /// The body of a core's thread. A panic here would leave the node half alive, so it aborts the process. The
 /// core catches state machine panics in `apply` before they get here.
-pub(crate) fn run(start: CoreStart, machine: MachineFactory) {
+pub(crate) fn run(start: CoreStart, machine: Machine) {
     let core = start.id.0;
     let result = catch_unwind(AssertUnwindSafe(|| open_and_run(start, machine)));
     if let Err(payload) = result {
@@ -68,9 +75,10 @@ pub(crate) fn run(start: CoreStart, machine: MachineFactory) {
     }
 }
 
-fn open_and_run(start: CoreStart, machine: MachineFactory) {
+fn open_and_run(start: CoreStart, machine: Machine) {
     let CoreStart { node, connector, id, options, dirs, services, listener, opened, go } = start;
 
+    let pool = if let Machine::OnDisk(pool) = &machine { Some(pool.clone()) } else { None };
     let open = || -> Result<(LocalExecutor, RuntimeCore), StartError> {
         let executor = executor(&node, id, &dirs.log)?;
         let durable_writes = node.settings.runtime.durable_writes;
@@ -88,9 +96,21 @@ fn open_and_run(start: CoreStart, machine: MachineFactory) {
         };
         let disks = Disks { log, snapshots: open(&dirs.snapshots, snapshot_ring)? };
         let progress = &mut |done, total| (node.settings.hooks.on_progress)(id, done, total);
-        // Called again if the state machine panics.
-        let make = Box::new(move || machine(id));
-        let core = Core::open_with(clock::now(), options, disks, make, progress).map_err(|error| {
+        let core = match machine {
+            // The factory is called again if the state machine panics.
+            Machine::InMemory(make) => {
+                Core::open_with(clock::now(), options, disks, Box::new(move || make(id)), progress)
+            }
+            Machine::OnDisk(pool) => Core::open_on_disk(
+                clock::now(),
+                options,
+                disks,
+                pool.store.clone(),
+                ErasedMachine::new,
+                progress,
+            ),
+        };
+        let core = core.map_err(|error| {
             let dir = match &error {
                 OpenError::Snapshots(_) => dirs.snapshots.clone(),
                 _ => dirs.log.clone(),
@@ -117,7 +137,7 @@ fn open_and_run(start: CoreStart, machine: MachineFactory) {
     let _registration = watched.executor_threads[usize::from(id.0)].begin();
     watched.inbox(id).awake_by(clock::now());
     executor.run(async move {
-        let task = CoreTask::new(node, id, core);
+        let task = CoreTask::new(node, id, core, pool);
         let lifecycle = Rc::new(Lifecycle::default());
         lifecycle.clone().run(task, connector, services, listener).await;
     });
@@ -353,8 +373,10 @@ fn take_item(task: &Rc<CoreTask>, connector: &Arc<Connector>, lifecycle: &Rc<Lif
             reply.send(task.with_group(slot, |core, slot| core.group_status(slot)))
         }
         InboxItem::GroupDigest(slot, reply) => {
-            reply.send(task.with_group(slot, |core, slot| core.group_digest(slot)))
+            task.with_core(|core| core.request_digest(slot, |digest| reply.send(digest)));
+            task.base.turn.notify();
         }
+        InboxItem::DiskJobs(jobs) => task.complete_disk_jobs(jobs),
         InboxItem::GroupCounters(slot, reply) => reply.send(task.with_group(slot, Core::group_counters)),
         InboxItem::Operate { group, operation, reply } => task.operate(group, operation, reply),
         InboxItem::Accepted { socket, greeting, permit } => {

@@ -29,6 +29,12 @@ pub enum OpenError {
         /// The log's error.
         error: logdrive_wal::AppendError,
     },
+    /// The store of a machine on disk cannot be read, or does not belong to this log.
+    #[error("the state machine's store cannot be used with it: {why}")]
+    Store {
+        /// The store's error, or what does not match.
+        why: String,
+    },
     /// The core has a dynamic group, and the state machine does not support those.
     #[error(
         "group {group} was created at run time, which this state machine does not support: run the program that created it"

@@ -103,8 +103,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 return Ok(());
             }
             // The state may have changed since the request.
-            let proceeds = is_possible
-                && self.guard.call_read_only(|| self.machine.accepts_split(slot, argument)) == Ok(true);
+            let verdict = if is_possible { self.accepts_split(slot, argument) } else { Some(false) };
+            let Some(proceeds) = verdict else { return Ok(()) };
             proceeds.then(|| Intent::Split { child, argument: argument.clone(), reserved_at: index })
         } else if findings.stage(is_ours) >= Some(Stage::Established) || mutant::SPLIT_ENDS_EARLY.on() {
             None
@@ -207,12 +207,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(super) fn poll_seeds(&mut self) {
         let mut seeds = std::mem::take(&mut self.dynamic.seeds);
         seeds.retain(|&(parent, _), seed| {
-            let Some(slot) = self.empty_child(parent, seed) else { return false };
-            // Recovery cannot use a snapshot without the state record that names the group's origin.
+            let Some(slot) = self.empty_child(parent, seed.index, &seed.membership) else { return false };
             if seed.retry_at <= self.parts.now
-                && !self.dynamic.binding.contains_key(&slot)
-                && self.dynamic.untouched.get(&slot).is_none_or(|untouched| untouched.last <= seed.index)
-                && self.give_up_untouched_log(slot)
+                && !self.has_outgrown_seed(slot, seed.index)
+                && self.prepare_for_seed(slot)
                 && self.begin_seeding(slot, seed)
             {
                 seed.retry_at = self.after_elections(1);
@@ -222,10 +220,25 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.dynamic.seeds = seeds;
     }
 
+    /// Whether a child that lost its state had entries after its seed.
+    pub(in crate::core) fn has_outgrown_seed(&self, slot: u32, seed: LogIndex) -> bool {
+        self.dynamic.untouched.get(&slot).is_some_and(|untouched| untouched.last > seed)
+    }
+
+    /// Readies an empty child's log for its seed. Returns false if that has to wait.
+    pub(in crate::core) fn prepare_for_seed(&mut self, slot: u32) -> bool {
+        // Recovery cannot use a snapshot without the state record that names the group's origin.
+        !self.dynamic.binding.contains_key(&slot) && self.give_up_untouched_log(slot)
+    }
+
     /// The slot of the child, if its replica on this node still needs the seed.
-    fn empty_child(&mut self, parent: GroupId, seed: &Seed) -> Option<u32> {
-        let (child, origin) =
-            self.child_of(self.parts.groups.slot_of(parent)?, seed.index, &seed.membership)?;
+    pub(in crate::core) fn empty_child(
+        &mut self,
+        parent: GroupId,
+        index: LogIndex,
+        split: &Membership,
+    ) -> Option<u32> {
+        let (child, origin) = self.child_of(self.parts.groups.slot_of(parent)?, index, split)?;
         let slot = self.slot_for(child, &origin, true)?;
         let raft = &self.raft[slot as usize];
         let is_first = raft.number() == ReplicaNumber::FIRST || mutant::SPLIT_OVERWRITES_CHILD.on();

@@ -300,7 +300,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             // The state machine must judge the argument after all earlier splits.
             return Err(busy(Busy::ChangePending));
         }
-        if self.guard.call_read_only(|| self.machine.accepts_split(slot, argument)) != Ok(true) {
+        let Some(is_accepted) = self.accepts_split(slot, argument) else { return Ok(false) };
+        if !is_accepted {
             return Err(Error::BadSplit);
         }
         progress.started =

@@ -138,6 +138,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.sessions.add_slot(slot, group);
         self.snapshots.add_slot(slot);
         self.machine.add_group(slot, group);
+        if let Some(disk) = &mut self.disk {
+            disk.add_slot(slot);
+        }
         self.init_dynamic_slot(slot);
         slot
     }
@@ -218,6 +221,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             || self.dynamic.binding.contains_key(&slot)
             || self.parts.repairs.uses_slot(slot)
             || self.snapshots.uses_slot(slot)
+            || self.disk.as_ref().is_some_and(|disk| disk.uses_slot(slot))
     }
 
     fn release_slot(&mut self, slot: u32) {

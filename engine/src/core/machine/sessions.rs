@@ -17,6 +17,8 @@ struct GroupSessions {
     table: SessionTable,
     /// A time of the table, and the local moment at which it was seen. This node's clock extrapolates from there.
     base: Option<(u64, Moment)>,
+    /// The length of the real table, if that is with a machine on disk.
+    mirrored_len: usize,
 }
 
 impl GroupSessions {
@@ -115,7 +117,8 @@ impl Sessions {
 
     /// Replaces a group's sessions with those from a snapshot.
     pub(crate) fn install(&mut self, slot: u32, table: Option<SessionTable>) {
-        self.groups[slot as usize] = table.map(|table| Box::new(GroupSessions { table, base: None }));
+        self.groups[slot as usize] =
+            table.map(|table| Box::new(GroupSessions { table, ..GroupSessions::default() }));
     }
 
     /// The bytes of a group's sessions for a snapshot; none if it never had any.
@@ -237,9 +240,23 @@ impl Sessions {
         table.filter(|table| table.now_millis() > 0 || !table.is_empty()).map_or(0, |table| table.digest())
     }
 
+    /// The time and the length of a group's table, if it has one.
+    pub(crate) fn extent(&self, slot: u32) -> Option<(u64, usize)> {
+        self.groups[slot as usize].as_ref().map(|group| (group.table.now_millis(), group.table.len()))
+    }
+
+    /// Follows the [extent](Sessions::extent) of a table that is with a machine on disk.
+    pub(crate) fn mirror(&mut self, slot: u32, now: Moment, (time, len): (u64, usize)) {
+        let group = self.group(slot);
+        if group.time(now) < time {
+            group.base = Some((time, now));
+        }
+        (group.table, group.mirrored_len) = (SessionTable::default(), len);
+    }
+
     /// Sessions open in a group.
     pub(crate) fn open(&self, slot: u32) -> usize {
-        self.groups[slot as usize].as_ref().map_or(0, |group| group.table.len())
+        self.groups[slot as usize].as_ref().map_or(0, |group| group.table.len() + group.mirrored_len)
     }
 }
 

@@ -17,7 +17,7 @@ use crate::mutant;
 use crate::wire::EntryKind;
 
 /// An entry's cost against the turn's budget, in addition to its payload.
-const ENTRY_COST_BYTES: u64 = 64;
+pub(in crate::core) const ENTRY_COST_BYTES: u64 = 64;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Applies entries up to the turn's budget. The rest waits for the next turn.
@@ -175,7 +175,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// Updates a group after a range of its entries was applied.
-    fn end_range(&mut self, range: ApplyRange) {
+    #[inline(always)]
+    pub(in crate::core) fn end_range(&mut self, range: ApplyRange) {
         let ApplyRange { slot, first, last, bytes } = range;
         self.raft[slot as usize].on_applied(LogIndex(last));
         self.parts.groups[slot].applied = LogIndex(last);

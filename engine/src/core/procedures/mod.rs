@@ -3,7 +3,7 @@
 //! A write passes through `propose` on the leader, `receive` on the followers, `durable` on all of them, `receive` on the leader again,
 //! and `apply`. Each of them drives the Raft group through `step`.
 
-mod apply;
+pub(super) mod apply;
 mod durable;
 mod leader_placement;
 mod leader_transfer;

@@ -53,13 +53,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// Stops a group before the entry at `index`.
-    fn stop(&mut self, slot: u32, index: LogIndex, message: String) {
+    pub(in crate::core) fn stop(&mut self, slot: u32, index: LogIndex, message: String) {
         let group = self.parts.groups.id(slot);
         tracing::error!(
             %group,
             %index,
             message,
-            "the state machine panicked at this entry; this group stops here and the others continue. Its log is intact, and a \
+            "the state machine failed at this entry; this group stops here and the others continue. Its log is intact, and a \
              program that can apply the entry will resume the group"
         );
         self.guard.stop(&mut self.parts.groups, slot, ApplyFailure { group, index, message });

@@ -128,6 +128,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             if let Some(error) = self.stopped_error(slot.0) {
                 return Err(error);
             }
+            if self.is_backlogged(slot.0) {
+                return Err(busy(Busy::ApplyQueue));
+            }
             // The snapshot that was due may have failed. Nothing is being applied, so nothing else would trigger another.
             self.want_snapshot(slot.0, true);
             return Err(busy(Busy::GroupLog));

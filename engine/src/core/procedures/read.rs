@@ -156,6 +156,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if have < min_index {
             return Err(Error::CommitLagging { have, want: min_index });
         }
+        if self.disk.is_some() {
+            return self.read_local_on_disk(read.slot.0, (read.port, read.token), read.request);
+        }
         let at = (read.slot.0, self.time_to_read(read.slot.0));
         self.guard.query(&self.machine, at, read.request, &mut self.scratch.reply)?;
         self.parts.counters.reads += 1;

@@ -187,17 +187,23 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     fn admit_append(&mut self, slot: u32, prev_index: LogIndex, entries: &Entries<'_>) -> bool {
         let bytes = entries.payload_bytes() as u64 + entries.len() as u64 * RECORD_BYTES;
         let hot = &self.parts.groups[slot];
-        let is_stopped = hot.flags.has(SlotFlags::STOPPED);
-        let is_at_limit =
-            is_stopped && !self.guard.takes_entries(slot, self.parts.settings.snapshots.group_log_bytes_max);
+        let is_held_up = hot.flags.has(SlotFlags::REFUSES);
+        let is_at_limit = is_held_up && self.has_used_its_share(slot);
         let taken = !is_at_limit
             && self.parts.log.accepts_append(hot, prev_index.0, entries, bytes, &self.parts.settings);
         if !taken {
             self.parts.counters.appends_refused += 1;
-        } else if is_stopped {
+        } else if is_held_up {
             self.guard.on_taken(slot, bytes);
         }
         taken
+    }
+
+    /// Whether a member whose state machine has stopped, or lags, stores no more entries.
+    #[cold]
+    fn has_used_its_share(&self, slot: u32) -> bool {
+        let bytes_max = self.parts.settings.snapshots.group_log_bytes_max;
+        !self.guard.takes_entries(slot, bytes_max) || self.backlog_bytes(slot) > bytes_max
     }
 
     fn on_append(&mut self, link: usize, slot: u32, message: &Append, mut entries: Entries<'_>) {

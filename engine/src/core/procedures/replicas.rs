@@ -348,7 +348,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// A configuration is committed: its leader invites the learners that it adds.
-    pub(super) fn invite_learners(&mut self, slot: u32) {
+    pub(in crate::core) fn invite_learners(&mut self, slot: u32) {
         let group = &self.raft[slot as usize];
         if group.is_leader() && !group.membership().learners().is_empty() {
             self.invite(slot);

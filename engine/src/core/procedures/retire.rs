@@ -192,6 +192,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.machine.forget(slot);
         self.sessions.forget(slot);
         self.forget_snapshots(slot);
+        self.forget_on_disk(slot);
         let setup = Setup {
             me: self.parts.me,
             memberships: &[],

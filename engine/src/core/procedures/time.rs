@@ -39,7 +39,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// The time for a read; 0 if the state machine does not need one.
-    pub(super) fn time_to_read(&self, slot: u32) -> u64 {
+    pub(in crate::core) fn time_to_read(&self, slot: u32) -> u64 {
         let matters = self.machine.reads_time() || self.machine.next_end(None).is_some();
         if matters { self.time_of(slot) } else { 0 }
     }
@@ -95,8 +95,17 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     #[cold]
     pub(super) fn read_after_time(&mut self, slot: u32, read: u32, time: u64) {
         let waiting = self.parts.requests.take_read(read);
-        let (from, request, has_waited) = ((waiting.port, waiting.token), waiting.request, waiting.time > 0);
+        self.repeat_after_time(slot, (waiting.port, waiting.token), &waiting.request, time, waiting.time > 0);
+    }
 
+    pub(in crate::core) fn repeat_after_time(
+        &mut self,
+        slot: u32,
+        from: (PortId, u64),
+        request: &[u8],
+        time: u64,
+        has_waited: bool,
+    ) {
         // If it has waited before, its entry was replaced, and the client must ask the new leader.
         let time_entries =
             if has_waited { Err(self.not_leader(slot)) } else { self.append_time_entry(slot, time) };
@@ -108,7 +117,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                     slot,
                     from,
                     entry,
-                    &request,
+                    request,
                 );
             }
             Err(error) => self.parts.requests.finish(from, request.len(), Err(error), &[]),

@@ -17,6 +17,8 @@ const REPLAY_BYTES: usize = 256 << 10;
 /// The state machine during recovery, and the entries that wait to be applied.
 pub(super) struct Applier<M> {
     pub(super) machine: M,
+    /// The machine is on disk. Entries stay in the log, and the running core applies them.
+    pub(super) is_deferred: bool,
     bytes: Vec<u8>,
     /// Slot, index, end of the payload in `bytes`.
     pub(super) entries: Vec<(u32, u64, usize)>,
@@ -37,6 +39,7 @@ impl<M: StateMachine> Applier<M> {
     pub(super) fn new(machine: M, sessions: Sessions, now: Moment, contains: bool) -> Applier<M> {
         Applier {
             machine,
+            is_deferred: false,
             bytes: Vec::new(),
             entries: Vec::new(),
             costly: 0,

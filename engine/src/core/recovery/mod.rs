@@ -19,6 +19,7 @@ use super::base::errors::OpenError;
 use super::base::generation::{Generation, stream_of};
 use super::base::options::{CoreOptions, Disks};
 use super::base::slot::SlotState;
+use super::disk::worker::record::Record;
 use super::groups::Groups;
 use super::groups::table::SlotTable;
 use super::log::Log;
@@ -30,7 +31,7 @@ use super::machine::split::Seed;
 use super::snapshots::load::load_snapshots;
 use super::snapshots::open_store;
 use crate::api::{CoreSettings, StateMachine};
-use crate::snapshot::SnapshotStore;
+use crate::snapshot::{SnapshotHeader, SnapshotStore};
 
 /// Everything that was found on a core's disks.
 pub(super) struct Recovered<D: Disk, M> {
@@ -53,12 +54,13 @@ pub(super) struct Recovered<D: Disk, M> {
 }
 
 /// Loads the snapshots into `machine` and replays the log on top of them. Lowers the per-group limits in `settings` to fit the log.
+/// With the `records` of a machine on disk, groups start from those or from newer snapshots, and nothing is applied.
 pub(super) fn recover<D: Disk, M: StateMachine>(
     now: Moment,
     options: &CoreOptions,
     settings: &mut CoreSettings,
     disks: Disks<D>,
-    mut machine: M,
+    (mut machine, records): (M, Option<&BTreeMap<GroupId, Record>>),
     guard: &mut PanicGuard<M>,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Recovered<D, M>, OpenError> {
@@ -80,7 +82,8 @@ pub(super) fn recover<D: Disk, M: StateMachine>(
         has_unknown_losses: false,
         progress,
     };
-    start_from_snapshots(&mut replay, &mut store, settings);
+    replay.applier.is_deferred = records.is_some();
+    start_from_snapshots(&mut replay, &mut store, settings, records.unwrap_or(&BTreeMap::new()));
     let mut wal = Wal::open(disks.log, settings.wal.clone(), now.0, &mut replay)?;
     settings.bound_groups(wal.entry_bytes_max());
     wal.keep_format_of_first_release(true);
@@ -132,14 +135,36 @@ fn start_from_snapshots<D: Disk, M: StateMachine>(
     replay: &mut Replay<'_, M>,
     store: &mut SnapshotStore<D>,
     settings: &CoreSettings,
+    records: &BTreeMap<GroupId, Record>,
 ) {
+    for (&group, record) in records {
+        if let Some(base) = &record.base
+            && let Some(slot) = replay
+                .table
+                .slot_of(group)
+                .or_else(|| replay.discover(group, Generation { life: record.life, log: 0 }))
+        {
+            replay.groups[slot as usize].on_snapshot(record.life, base.clone());
+        }
+    }
     for header in store.snapshots().filter(|header| header.life >= Generation::FIRST_DYNAMIC.number()) {
         if replay.table.slot_of(header.group).is_none() {
             replay.discover(header.group, Generation::FIRST_DYNAMIC);
         }
     }
     let Applier { machine, sessions, .. } = &mut replay.applier;
-    let loaded = load_snapshots(store, machine, sessions, (replay.table.sorted(), settings), replay.progress);
+    let is_newer = |slot: u32, header: &SnapshotHeader| {
+        let group = &replay.groups[slot as usize];
+        group.applied == 0 || (header.life, header.index.0) > (group.generation.number(), group.applied)
+    };
+    let loaded = load_snapshots(
+        store,
+        machine,
+        sessions,
+        (replay.table.sorted(), settings),
+        &is_newer,
+        replay.progress,
+    );
     for (group, loaded) in replay.groups.iter_mut().zip(loaded) {
         if let Some((life, snapshot)) = loaded {
             group.on_snapshot(life, snapshot);

@@ -122,6 +122,9 @@ impl<M: StateMachine> Replay<'_, M> {
     /// Applies a group's entries that are known to be committed.
     fn advance(&mut self, slot: usize) {
         let group = &mut self.groups[slot];
+        if self.applier.is_deferred {
+            return group.tail.clear();
+        }
         while let Some(entry) = group.pop_committed() {
             self.applier.push(self.table.ids(), slot as u32, group.applied, &entry);
         }

@@ -137,6 +137,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// The digest of a group's state. Blocks the core for a time proportional to the state's size.
+    /// A machine on disk needs [`Core::request_digest`] instead.
     pub fn group_digest(&self, slot: Slot) -> GroupDigest {
         let applied = self.parts.groups[slot.0].applied;
         GroupDigest { applied, digest: self.machine.digest(slot.0) ^ self.sessions.digest(slot.0) }

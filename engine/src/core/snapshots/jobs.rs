@@ -12,6 +12,8 @@ pub(super) struct Writing<V> {
     pub(super) slot: u32,
     /// `None` once the state machine has produced all its bytes.
     pub(super) view: Option<V>,
+    /// More bytes will come from a machine on disk.
+    pub(super) is_streaming: bool,
     pub(super) write: WriteId,
     pub(super) index: LogIndex,
     /// The size of the group's log when the state was frozen.
@@ -29,7 +31,11 @@ pub(super) struct Writing<V> {
 
 impl<V> Writing<V> {
     pub(super) fn wants_slice(&self) -> bool {
-        !self.is_stuck && !self.is_finished
+        !self.is_stuck && !self.is_finished && !self.awaits_stream()
+    }
+
+    pub(super) fn awaits_stream(&self) -> bool {
+        self.is_streaming && self.from == self.rest.len()
     }
 }
 

@@ -53,10 +53,11 @@ pub(crate) fn load_snapshots<D: Disk, M: StateMachine>(
     machine: &mut M,
     sessions: &mut Sessions,
     groups: (&[(GroupId, u32)], &CoreSettings),
+    fits: Fits<'_>,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Vec<Loaded> {
     // The store has no other work while a core opens.
-    load_fitting(store, machine, sessions, groups, &|_, _| true, &mut Vec::new(), progress)
+    load_fitting(store, machine, sessions, groups, fits, &mut Vec::new(), progress)
 }
 
 impl<D: Disk, M: StateMachine> Snapshots<D, M> {
@@ -218,7 +219,7 @@ impl<D: Disk, M: StateMachine> Loader<'_, D, M> {
 }
 
 /// The sessions of a snapshot; none if the group never had any.
-pub(super) fn decode_sessions(bytes: &[u8]) -> Result<Option<SessionTable>, String> {
+pub(crate) fn decode_sessions(bytes: &[u8]) -> Result<Option<SessionTable>, String> {
     match bytes {
         [] => Ok(None),
         bytes => SessionTable::decode(bytes).map(Some).map_err(|error| error.to_string()),

@@ -11,6 +11,7 @@ pub(super) mod load;
 pub(super) mod procedures;
 mod schedule;
 pub(super) mod status;
+mod stored;
 mod transfers;
 
 use std::collections::VecDeque;
@@ -21,6 +22,7 @@ use logdrive_wal::{Disk, Ticket};
 use self::jobs::{Incoming, Install, InstallRefusal, Slices, Writing};
 use self::schedule::{FailureBackoff, OVERLAPPING_MAX, check_shift};
 use self::status::SnapshotCounters;
+use self::stored::StoreWork;
 use self::transfers::Transfers;
 use super::base::slot::put;
 use crate::api::{CoreSettings, StateMachine};
@@ -94,6 +96,8 @@ pub(super) struct Snapshots<D: Disk, M: StateMachine> {
     transfer_events: Vec<StoreEvent>,
     /// The snapshots being sent or received.
     transfers: Transfers,
+    /// Unused unless the machine is on disk.
+    stored: StoreWork,
     /// Lives that have ended. Their files are deleted once the ticket that records the end is durable.
     ended_lives: Vec<(GroupId, u32, Ticket)>,
     /// When to check next whether the log is half full.
@@ -164,6 +168,7 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
             events: Vec::new(),
             transfer_events: Vec::new(),
             transfers: Transfers::new(settings.snapshots.transfer_bytes_per_s),
+            stored: StoreWork::default(),
             next_reclaim: Moment(0),
             seed,
             check_shift: check_shift(settings.snapshots.every_entries),

@@ -195,9 +195,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     fn finish_install(&mut self, at: usize) {
         let Origin { slot, generation, from, leader_term, is_seed } = self.snapshots.installs[at].origin;
         let of = slot as usize;
-        let has_room =
-            self.parts.log.has_room_to_install(slot) && self.parts.log.generation(slot).next_log().is_some();
-        if !has_room || self.parts.groups[slot].flags.has(SlotFlags::UNWRITTEN) {
+        if !self.can_move_log(slot) {
             self.snapshots.installs[at].not_before = self.parts.now.after(COMPACTION_RETRY);
             return;
         }
@@ -242,12 +240,36 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         assert_eq!(decision.installs(), installs, "slot {slot}: the group decides as its copy did");
         if installs {
             self.move_log(slot, meta.index, last, decision);
-            self.swap_state(slot, &header, meta, sessions);
+            tracing::info!(group = %self.parts.groups.id(slot), index = %meta.index, "installed a snapshot from another node");
+            self.snapshots.counters.installed += 1;
+            self.snapshots.store.accept(header.id);
+            self.swap_state(slot, header.file_bytes(), meta, sessions);
+            if self.disk.is_some() {
+                self.begin_restore(slot, header);
+            }
         } else {
             self.snapshots.store.remove(header.id);
             self.resume_postponed_snapshot(slot);
         }
         self.end_step(slot);
+    }
+
+    fn can_move_log(&mut self, slot: u32) -> bool {
+        self.parts.log.has_room_to_install(slot)
+            && self.parts.log.generation(slot).next_log().is_some()
+            && !self.parts.groups[slot].flags.has(SlotFlags::UNWRITTEN)
+    }
+
+    /// Starts an empty log after a state that a machine on disk holds durably. Returns false if that has to wait.
+    pub(in crate::core) fn seed_log(&mut self, slot: u32, base: &logdrive_shard::SnapshotMeta) -> bool {
+        if !self.can_move_log(slot) || self.raft[slot as usize].last_index() > LogIndex(0) {
+            return false;
+        }
+        let decision = self.step(slot, |group, env| group.seed(env, base));
+        self.move_log(slot, base.index, LogIndex(0), decision);
+        self.swap_state(slot, 0, base.clone(), None);
+        self.end_step(slot);
+        true
     }
 
     /// Requests a snapshot that an installation or rebuild had displaced. Requests may be waiting for it. Or the group's log has
@@ -288,7 +310,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     fn swap_state(
         &mut self,
         slot: u32,
-        header: &SnapshotHeader,
+        file_bytes: u64,
         meta: logdrive_shard::SnapshotMeta,
         sessions: Option<SessionTable>,
     ) {
@@ -298,15 +320,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.requests.on_snapshot_installed(&mut self.parts.groups, slot, meta.index);
         self.parts.groups[slot].flags.clear(SlotFlags::LOG_FULL);
         self.raft[at].on_applied(meta.index);
-        tracing::info!(group = %self.parts.groups.id(slot), index = %meta.index, "installed a snapshot from another node");
-        self.snapshots.counters.installed += 1;
-        self.snapshots.store.accept(header.id);
         self.on_members_applied(slot, meta.membership_index, &meta.membership);
         let state = &mut self.snapshots.groups[at];
-        (state.index, state.file_bytes, state.at) = (meta.index, header.file_bytes(), Some(self.parts.now));
+        (state.index, state.file_bytes, state.at) = (meta.index, file_bytes, Some(self.parts.now));
         (state.membership_index, state.membership) = (meta.membership_index, meta.membership);
         (state.log_bytes, state.failure, state.refusal) = (0, None, None);
-        self.answer_waiters(slot, Ok(header.index));
+        self.answer_waiters(slot, Ok(meta.index));
         self.guard.resume(&mut self.parts.groups, slot);
         if self.raft[at].applicable() > meta.index {
             self.parts.groups.queue_apply(slot);

@@ -214,11 +214,16 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             StoreEvent::Readable { read } => {
                 if let Some(at) = self.snapshots.install(read) {
                     self.snapshots.installs[at].is_stuck = false;
+                } else if let Some(slot) = self.restored_from(read) {
+                    self.on_disk().wake(slot);
                 }
             }
             StoreEvent::ReadFailed { read, ref failure, .. } => match self.snapshots.install(read) {
                 Some(at) => self.fail_install(at, &failure.to_string()),
-                None => self.snapshots.transfer_events.push(event),
+                None => match self.restored_from(read) {
+                    Some(slot) => self.fail_restore(slot, &failure.to_string()),
+                    None => self.snapshots.transfer_events.push(event),
+                },
             },
             StoreEvent::Chunk { .. } => self.snapshots.transfer_events.push(event),
         }

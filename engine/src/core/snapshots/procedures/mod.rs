@@ -14,17 +14,21 @@
 //! | `repair_and_refusal` | members that request a snapshot, or refuse one |
 //! | `relay` | a follower sends on behalf of a busy leader |
 //! | `receive` | the receiver's end |
+//! | `store_sync`, `export`, `restore` | for a machine on disk: syncs in place of snapshots; from the store to a file, and back |
 
+mod export;
 pub(crate) mod install;
 mod lifecycle;
 mod receive;
 mod relay;
 mod repair_and_refusal;
+mod restore;
 mod retention;
 mod seed;
 mod send;
 mod send_queue;
 mod slices;
+mod store_sync;
 mod transfer;
 mod triggers;
 mod writing;

@@ -44,7 +44,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 return self.answer_stray(link, slot, offer, SnapshotVerdict::NoRoom);
             }
         };
-        if self.is_seeding(slot) {
+        if self.is_seeding(slot) || self.is_store_busy(slot) {
             return self.answer_stray(link, slot, offer, SnapshotVerdict::Busy);
         }
         let group = &self.raft[slot as usize];

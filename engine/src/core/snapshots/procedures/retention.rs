@@ -80,7 +80,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let relayed = transfers.queue.range((slot, NodeId(0))..=(slot, NodeId(u32::MAX)));
         let relayed = relayed.filter(|(of, _)| transfers.relays.contains_key(*of));
         let relayed = relayed.map(|(_, waiting)| waiting.wanted.at_least);
-        held.chain(sent).chain(relayed).min().unwrap_or(LogIndex(u64::MAX))
+        held.chain(sent)
+            .chain(relayed)
+            .chain(self.retained_on_disk(slot, is_asked))
+            .min()
+            .unwrap_or(LogIndex(u64::MAX))
     }
 
     /// Nodes that have just received a snapshot, and none of the entries after it yet.
@@ -126,7 +130,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// The approximate size of a group's entries after `index`.
-    fn bytes_after(&self, slot: u32, index: LogIndex) -> u64 {
+    pub(in crate::core) fn bytes_after(&self, slot: u32, index: LogIndex) -> u64 {
         let stream = self.parts.groups[slot].stream;
         let Some((first, last)) = self.parts.log.wal().entries(stream) else { return 0 };
         let behind = u128::from(last.saturating_sub(index.0.max(first - 1)));

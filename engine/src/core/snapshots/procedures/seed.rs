@@ -36,6 +36,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 self.snapshots.writings.push(Writing {
                     slot,
                     view: None,
+                    is_streaming: false,
                     write,
                     index: seed.index,
                     log_bytes: 0,

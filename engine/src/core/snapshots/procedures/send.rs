@@ -257,7 +257,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if let Some(file) = outgoing.file.as_deref_mut() {
             let reaches = file.header.index.next() >= group.first_index();
             let left = file.total() - file.arrived.bytes(&file.header).min(file.total());
-            let newer_bytes = self.snapshots.groups[slot].file_bytes;
+            // A machine on disk has no newer file, and makes one only if it must.
+            let newer_bytes =
+                if self.disk.is_some() { u64::MAX } else { self.snapshots.groups[slot].file_bytes };
             let supersedes = newest > file.header.index && file.step != SendPhase::Here && !is_on_behalf;
             if supersedes && is_cheaper(newer_bytes, left, reaches) {
                 let superseded = self.remove_outgoing(at);
@@ -292,6 +294,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.snapshots.store.newest(self.parts.groups.id(slot), self.parts.log.generation(slot).number());
         let newest = newest.ok().flatten().cloned();
         let Some(header) = newest.clone().filter(|header| header.index >= needed) else {
+            if self.disk.is_some() {
+                self.want_export(slot);
+                return None;
+            }
             // A file that turned out to be damaged is not there any more.
             let state = &mut self.snapshots.groups[of];
             state.index = state.index.min(newest.map_or(LogIndex(0), |header| header.index));

@@ -39,6 +39,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return self
                 .answer_waiters(slot, if is_newest { Ok(newest) } else { Err(Error::SnapshotFailed) });
         };
+        if self.disk.is_some() {
+            return self.sync_store_by(slot, self.parts.now);
+        }
         let meta = SnapshotMeta {
             group: self.parts.groups.id(slot),
             life: self.parts.log.generation(slot).number(),
@@ -58,6 +61,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.snapshots.writings.push(Writing {
             slot,
             view: Some(self.machine.freeze(slot)),
+            is_streaming: false,
             write,
             index: applied,
             log_bytes,
@@ -102,7 +106,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         };
         writing.from += taken;
         writing.is_stuck = writing.from < writing.rest.len();
-        if !writing.is_stuck && writing.view.is_none() {
+        if !writing.is_stuck && writing.view.is_none() && !writing.is_streaming {
             writing.is_finished = true;
             // As above.
             let _ = snapshots.store.finish(writing.write);

@@ -1,0 +1,296 @@
+//! The work that a core hands to its workers. A job comes back with its results in it.
+
+use std::fmt;
+
+use logdrive_shard::{GroupId, LogIndex, SnapshotMeta, Term};
+
+use super::record::Identity;
+use super::replica::{Replica, wipe};
+use super::store::{DiskStore, attempt};
+use crate::api::{DiskResult, Error, RecordWrite, Replies, SnapshotStream};
+use crate::ids::PortId;
+use crate::mutant;
+use crate::panics::contained;
+use crate::snapshot::WriteId;
+use crate::wire::EntryKind;
+
+/// A piece of work for a [`DiskMachine`](crate::api::DiskMachine), from [`Core::take_disk_jobs`](crate::core::Core::take_disk_jobs).
+///
+/// Call [`DiskJob::run`], then [`DiskJob::commit`] on any number of jobs that have run, and hand them back to their core. Jobs are
+/// independent of each other: any order and any thread will do.
+pub struct DiskJob(pub(crate) Work);
+
+pub(crate) enum Work {
+    Group(Box<GroupJob>),
+    Sync(Result<(), String>),
+    Pull(Box<Pull>),
+    /// Drops a stream, which may delete files.
+    Discard(Option<SnapshotStream>),
+}
+
+/// Takes the next bytes from a snapshot stream.
+pub(crate) struct Pull {
+    pub(crate) slot: u32,
+    pub(crate) write: WriteId,
+    /// Comes back unless it has ended.
+    pub(crate) stream: Option<SnapshotStream>,
+    pub(crate) bytes_max: usize,
+    pub(crate) bytes: Result<Vec<u8>, String>,
+}
+
+/// A group's state, on loan from the core.
+pub(crate) struct Loan {
+    pub(crate) slot: u32,
+    pub(crate) epoch: u64,
+    pub(crate) id: Identity,
+    pub(crate) replica: Option<Box<Replica>>,
+}
+
+/// Some reads of a group, and then one task.
+pub(crate) struct GroupJob {
+    pub(crate) loan: Loan,
+    pub(crate) applied: LogIndex,
+    pub(crate) reads: Vec<Read>,
+    pub(crate) task: Task,
+    /// It repeats work that failed, so it shares no commit.
+    pub(crate) is_isolated: bool,
+    /// The records to commit, if the task has staged anything.
+    pub(crate) staged: Option<Vec<RecordWrite>>,
+    pub(crate) outcome: Result<Option<Summary>, String>,
+}
+
+/// Receives the index and the digest of a group's state.
+pub(crate) type DigestReply = Box<dyn FnOnce(Result<(LogIndex, u64), Error>) + Send>;
+
+pub(crate) enum Task {
+    /// Only opens the group, if it is not open.
+    Open,
+    Apply(Batch),
+    Tidy,
+    Digest(Vec<DigestReply>),
+    JudgeSplit {
+        argument: Vec<u8>,
+        is_accepted: bool,
+    },
+    Fork {
+        child: Loan,
+        argument: Vec<u8>,
+        base: Box<SnapshotMeta>,
+    },
+    /// Yields a snapshot stream and the sessions.
+    Freeze(Option<(SnapshotStream, Vec<u8>)>),
+    BeginLoad,
+    Load(Vec<u8>),
+    FinishLoad {
+        base: Box<SnapshotMeta>,
+        sessions: Vec<u8>,
+    },
+    Wipe,
+}
+
+/// Consecutive entries, and their answers.
+#[derive(Default)]
+pub(crate) struct Batch {
+    pub(crate) kinds: Vec<EntryKind>,
+    pub(crate) payloads: Replies,
+    /// The term of the last entry.
+    pub(crate) term: Term,
+    /// Their approximate size in the log.
+    pub(crate) bytes: u64,
+    /// With a group's first entry: the configuration before it, empty if unknown.
+    pub(crate) founding: Option<Vec<u8>>,
+    pub(crate) executed: u64,
+    pub(crate) results: Vec<(u64, Result<LogIndex, Error>)>,
+    pub(crate) replies: Replies,
+}
+
+/// A read whose index is applied.
+pub(crate) struct Read {
+    pub(crate) from: (PortId, u64),
+    pub(crate) request: Vec<u8>,
+    pub(crate) time: u64,
+    pub(crate) kind: ReadKind,
+    /// Whether the reply depends on an expiry that no entry has reached.
+    pub(crate) result: Result<bool, Error>,
+    pub(crate) reply: Vec<u8>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadKind {
+    Local,
+    Linearizable,
+    /// It has waited for a time entry.
+    Repeated,
+}
+
+/// What the core needs to know of a group between jobs.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Summary {
+    pub(crate) state_bytes: u64,
+    pub(crate) next_expiry: Option<u64>,
+    pub(crate) needs_tidying: bool,
+    /// The time of the session table, and its length.
+    pub(crate) sessions: Option<(u64, usize)>,
+}
+
+impl fmt::Debug for DiskJob {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DiskJob").field("group", &self.group()).finish_non_exhaustive()
+    }
+}
+
+impl DiskJob {
+    /// The group that waits for this job, if any does.
+    pub fn group(&self) -> Option<GroupId> {
+        if let Work::Group(job) = &self.0 { Some(job.loan.id.group) } else { None }
+    }
+
+    /// Does the work, except for committing what it stages. Blocks on the store, and contains its panics.
+    pub fn run(&mut self, store: &DiskStore) {
+        match &mut self.0 {
+            Work::Group(job) => {
+                if let Err(why) = attempt(|| job.run(store)) {
+                    job.fail(why);
+                }
+                if job.is_isolated {
+                    commit_staged(store, &mut [&mut **job]);
+                }
+            }
+            Work::Sync(_) if mutant::LOG_CUT_UNSYNCED.on() => {}
+            Work::Sync(result) => *result = store.sync(),
+            Work::Pull(pull) => pull.bytes = attempt(|| pull.run(store)),
+            Work::Discard(stream) => discard(stream.take()),
+        }
+    }
+
+    /// Commits all that `jobs` have staged, in one batch.
+    pub fn commit(store: &DiskStore, jobs: &mut [DiskJob]) {
+        let of_groups = jobs.iter_mut().filter_map(|job| match &mut job.0 {
+            Work::Group(job) if job.staged.is_some() => Some(&mut **job),
+            _ => None,
+        });
+        commit_staged(store, &mut of_groups.collect::<Vec<_>>());
+    }
+}
+
+fn commit_staged(store: &DiskStore, jobs: &mut [&mut GroupJob]) {
+    if jobs.iter().all(|job| job.staged.is_none()) {
+        return;
+    }
+    let mut records: Vec<_> = jobs.iter_mut().filter_map(|job| job.staged.take()).flatten().collect();
+    let mut handles: Vec<_> =
+        jobs.iter_mut().filter_map(|job| Some(&mut job.loan.replica.as_mut()?.handle)).collect();
+    let committed = attempt(|| {
+        if mutant::RECORD_APART.on() {
+            store.machine().commit(&mut [], &std::mem::take(&mut records))?;
+        }
+        store.machine().commit(&mut handles, &records)
+    });
+    for job in jobs {
+        if let Err(why) = committed.clone().and_then(|()| contained(|| job.summarise(store))) {
+            job.fail(why);
+        }
+    }
+}
+
+fn discard<T>(value: T) {
+    if let Err(message) = contained(|| drop(value)) {
+        tracing::warn!(message, "the state machine panicked while a handle or a stream was dropped");
+    }
+}
+
+impl Pull {
+    fn run(&mut self, store: &DiskStore) -> DiskResult<Vec<u8>> {
+        let (mut stream, mut bytes) = (self.stream.take().ok_or("the stream has ended")?, Vec::new());
+        while bytes.len() < self.bytes_max {
+            let Some(piece) = stream.next() else {
+                // A start would load a file that is ahead of the store, and the file is deleted once it is sent.
+                store.sync()?;
+                return Ok(bytes);
+            };
+            bytes.extend_from_slice(&piece?);
+        }
+        self.stream = Some(stream);
+        Ok(bytes)
+    }
+}
+
+impl Task {
+    /// Whether it syncs, or passes over a whole group. Only a few such tasks run at once.
+    pub(crate) fn is_heavy(&self) -> bool {
+        matches!(self, Task::Digest(_) | Task::Fork { .. } | Task::Wipe)
+    }
+}
+
+impl GroupJob {
+    fn run(&mut self, store: &DiskStore) -> DiskResult<()> {
+        let (machine, Loan { slot, id, replica, .. }) = (store.machine(), &mut self.loan);
+        let open = replica.take().filter(|_| !matches!(self.task, Task::Wipe | Task::BeginLoad));
+        let replica = replica.insert(match (open, &self.task) {
+            (_, Task::Wipe) => return wipe(store, *id),
+            (_, Task::BeginLoad) => Replica::create(store, *id)?,
+            (Some(open), _) => open,
+            (None, _) => Replica::open(store, *id, self.applied)?,
+        });
+        self.reads.iter_mut().for_each(|read| read.run(store, id.group, replica));
+        match &mut self.task {
+            Task::Open => {}
+            Task::Apply(batch) => self.staged = Some(replica.apply(store, *slot, self.applied, batch)?),
+            Task::Tidy => self.staged = Some(machine.tidy(&mut replica.handle).map(|()| Vec::new())?),
+            Task::Digest(replies) => {
+                let digest = machine.digest(&replica.handle)? ^ replica.sessions.live.digest(0);
+                replies.drain(..).for_each(|reply| reply(Ok((self.applied, digest))));
+            }
+            Task::JudgeSplit { argument, is_accepted } => {
+                *is_accepted = machine.accepts_split(&replica.handle, argument)
+            }
+            Task::Fork { child, argument, base } => {
+                child.replica = None;
+                let mut forked = Replica::create(store, child.id)?;
+                machine.fork(&replica.handle, &mut forked.handle, argument)?;
+                forked.seal(store, base, replica.sessions.live.encoded(0))?;
+                child.replica = Some(forked);
+            }
+            Task::Freeze(frozen) => {
+                *frozen = Some((machine.snapshot(&replica.handle)?, replica.sessions.live.encoded(0)))
+            }
+            Task::Wipe | Task::BeginLoad => return Ok(()),
+            Task::Load(bytes) => return replica.load(store, &std::mem::take(bytes)),
+            Task::FinishLoad { base, sessions } => {
+                replica.finish_load(store)?;
+                replica.seal(store, base, std::mem::take(sessions))?;
+            }
+        }
+        if self.staged.is_none() {
+            self.summarise(store);
+        }
+        Ok(())
+    }
+
+    fn summarise(&mut self, store: &DiskStore) {
+        self.outcome = Ok(self.loan.replica.as_ref().map(|replica| replica.summary(store)));
+    }
+
+    fn fail(&mut self, why: String) {
+        if !mutant::FAILED_HANDLE_KEPT.on() {
+            discard(self.loan.replica.take());
+        }
+        self.outcome = Err(why);
+    }
+}
+
+impl Read {
+    fn run(&mut self, store: &DiskStore, group: GroupId, replica: &Replica) {
+        let answered = attempt(|| match store.machine().query_moved(&replica.handle, &self.request) {
+            Some(group) => Ok(Err(Error::Moved { group })),
+            None => {
+                store.machine().query_at(self.time, &replica.handle, &self.request, &mut self.reply).map(Ok)
+            }
+        });
+        self.result = answered.unwrap_or_else(|why| {
+            tracing::error!(%group, why, "the state machine failed during a read");
+            self.reply.clear();
+            Err(Error::QueryFailed)
+        });
+    }
+}

@@ -1,0 +1,114 @@
+//! The engine's records in the store. `../FORMAT.md` has the layout.
+
+use std::collections::BTreeMap;
+
+use logdrive_shard::{GroupId, LogIndex, Membership, NodeId, SnapshotMeta, Term};
+
+use super::store::DiskStore;
+use crate::api::{DiskResult, RecordWrite};
+use crate::ids::CoreId;
+
+const VERSION: u64 = 1;
+const HEAD: u8 = 0;
+const CONFIGURATION: u8 = 1;
+/// The session table. Its changes are in the parts after it.
+pub(super) const SESSIONS: u8 = 2;
+pub(super) const DAMAGED: &str =
+    "one of the engine's records is damaged: restore the store, or empty it if other nodes have its groups";
+
+/// Whose records these are.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Owner {
+    pub(crate) cluster: u64,
+    pub(crate) node: NodeId,
+    pub(crate) core: CoreId,
+}
+
+/// One life of a group on this node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Identity {
+    pub(crate) owner: Owner,
+    pub(crate) group: GroupId,
+    pub(crate) life: u16,
+}
+
+/// What the store says about a group.
+#[derive(Debug)]
+pub(crate) struct Record {
+    pub(crate) life: u16,
+    /// Where the data stands in the log; `None` if a start cannot build on it.
+    pub(crate) base: Option<SnapshotMeta>,
+    pub(super) index: LogIndex,
+    pub(super) session_changes: u8,
+    pub(super) parts: BTreeMap<u8, Vec<u8>>,
+}
+
+impl Owner {
+    /// The records of all groups of the core, or of one.
+    pub(crate) fn read(
+        self,
+        store: &DiskStore,
+        group: Option<GroupId>,
+    ) -> DiskResult<BTreeMap<GroupId, Record>> {
+        let mut prefix = self.core.0.to_be_bytes().to_vec();
+        prefix.extend(group.into_iter().flat_map(|group| group.0.to_be_bytes()));
+        let mut groups = BTreeMap::<_, BTreeMap<_, _>>::new();
+        for (key, value) in store.machine().records(&prefix)? {
+            let [_, _, id @ .., part] = <[u8; 11]>::try_from(key).map_err(|_| DAMAGED)?;
+            groups.entry(GroupId(u64::from_be_bytes(id))).or_default().insert(part, value);
+        }
+        let decode =
+            |(group, parts)| Ok((group, self.decode(parts).map_err(|why| format!("group {group}: {why}"))?));
+        groups.into_iter().map(decode).collect()
+    }
+
+    fn decode(self, parts: BTreeMap<u8, Vec<u8>>) -> DiskResult<Record> {
+        let mut head = &parts.get(&HEAD).ok_or(DAMAGED)?[..];
+        let [version] = take_numbers(&mut head)?;
+        if version != VERSION {
+            return Err(format!("its record has version {version}, but this build reads {VERSION}: run the build that wrote it").into());
+        }
+        let [life, index, term, changes] = take_numbers(&mut head)?;
+        let mut configuration = &parts.get(&CONFIGURATION).ok_or(DAMAGED)?[..];
+        let [cluster, node, membership_index] = take_numbers(&mut configuration)?;
+        if (cluster, node) != (self.cluster, u64::from(self.node.0)) {
+            return Err(format!("the store belongs to node {node} of cluster {cluster}: give this node its own store, or an empty one").into());
+        }
+        let (index, term, membership_index) = (LogIndex(index), Term(term), LogIndex(membership_index));
+        let base = match configuration {
+            [] => None,
+            bytes => {
+                Some(SnapshotMeta { index, term, membership: Membership::decode(bytes)?, membership_index })
+            }
+        };
+        let (life, session_changes) =
+            u16::try_from(life).ok().zip(u8::try_from(changes).ok()).ok_or(DAMAGED)?;
+        Ok(Record { life, base, index, session_changes, parts })
+    }
+}
+
+impl Identity {
+    pub(super) fn key(self, part: u8) -> Vec<u8> {
+        [&self.owner.core.0.to_be_bytes()[..], &self.group.0.to_be_bytes(), &[part]].concat()
+    }
+
+    pub(super) fn head(self, index: LogIndex, term: Term, session_changes: u8) -> RecordWrite {
+        let numbers = [VERSION, self.life.into(), index.0, term.0, session_changes.into()];
+        (self.key(HEAD), Some(numbers.map(u64::to_le_bytes).concat()))
+    }
+
+    pub(super) fn configuration(self, index: LogIndex, membership: &[u8]) -> RecordWrite {
+        let numbers = [self.owner.cluster, self.owner.node.0.into(), index.0].map(u64::to_le_bytes);
+        (self.key(CONFIGURATION), Some([numbers.as_flattened(), membership].concat()))
+    }
+
+    /// Marks the group's data as incomplete.
+    pub(super) fn marker(self) -> [RecordWrite; 2] {
+        [self.head(LogIndex(0), Term(0), 0), self.configuration(LogIndex(0), &[])]
+    }
+}
+
+pub(super) fn take_numbers<const N: usize>(bytes: &mut &[u8]) -> DiskResult<[u64; N]> {
+    let (numbers, _) = bytes.split_off(..8 * N).ok_or(DAMAGED)?.as_chunks();
+    Ok(std::array::from_fn(|n| u64::from_le_bytes(numbers[n])))
+}

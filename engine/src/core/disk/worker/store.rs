@@ -1,0 +1,163 @@
+//! Any [`DiskMachine`] behind one type, so that the code that drives it is compiled once.
+
+use std::any::Any;
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use logdrive_shard::GroupId;
+
+use crate::api::{ApplyEntry, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream};
+use crate::mutant;
+use crate::panics::contained;
+
+/// The handle of a group, of the wrapped machine's own type.
+pub(crate) type Handle = Box<dyn Any + Send>;
+
+const SAME_MACHINE: &str = "handles return to the machine that made them";
+
+/// A node's [`DiskMachine`], shared by its cores and their workers.
+#[derive(Clone)]
+pub struct DiskStore(Arc<Shared>);
+
+struct Shared {
+    machine: Box<dyn DiskMachine<Group = Handle>>,
+    settings: DiskSettings,
+    /// Held during a sync, so that none can succeed over data that a failed one has dropped.
+    sync_failure: Mutex<Option<String>>,
+}
+
+impl fmt::Debug for DiskStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("DiskStore").field(self.settings()).finish()
+    }
+}
+
+impl DiskStore {
+    /// Wraps a machine.
+    pub fn new(machine: impl DiskMachine) -> DiskStore {
+        let settings = machine.settings();
+        DiskStore(Arc::new(Shared {
+            machine: Box::new(Boxing(machine)),
+            settings,
+            sync_failure: Mutex::new(None),
+        }))
+    }
+
+    pub(crate) fn machine(&self) -> &dyn DiskMachine<Group = Handle> {
+        &*self.0.machine
+    }
+
+    pub(crate) fn settings(&self) -> &DiskSettings {
+        &self.0.settings
+    }
+
+    /// Syncs the store, unless that has ever failed.
+    pub(crate) fn sync(&self) -> Result<(), String> {
+        let mut failure = self.0.sync_failure.lock().unwrap_or_else(PoisonError::into_inner);
+        if failure.is_none() || mutant::STORE_SYNC_RETRIED.on() {
+            *failure =
+                attempt(|| self.machine().sync()).err().map(|why| format!("the store cannot sync: {why}"));
+        }
+        failure.clone().map_or(Ok(()), Err)
+    }
+}
+
+/// Calls the machine, and turns an error or a panic into its message.
+pub(crate) fn attempt<T>(call: impl FnOnce() -> DiskResult<T>) -> Result<T, String> {
+    contained(|| call().map_err(|error| error.to_string())).and_then(|result| result)
+}
+
+struct Boxing<M>(M);
+
+fn shared<G: 'static>(handle: &Handle) -> &G {
+    handle.downcast_ref().expect(SAME_MACHINE)
+}
+
+fn exclusive<G: 'static>(handle: &mut Handle) -> &mut G {
+    handle.downcast_mut().expect(SAME_MACHINE)
+}
+
+// A method left out would silently use the trait's default instead of the machine's own.
+#[deny(clippy::missing_trait_methods)]
+impl<M: DiskMachine> DiskMachine for Boxing<M> {
+    type Group = Handle;
+
+    fn open(&self, group: GroupId) -> DiskResult<Handle> {
+        Ok(Box::new(self.0.open(group)?))
+    }
+    fn commit(&self, groups: &mut [&mut Handle], records: &[RecordWrite]) -> DiskResult<()> {
+        self.0.commit(&mut groups.iter_mut().map(|group| exclusive(group)).collect::<Vec<_>>(), records)
+    }
+    fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>> {
+        self.0.records(prefix)
+    }
+    fn apply(&self, group: &mut Handle, entries: &[ApplyEntry<'_>], replies: &mut Replies) -> DiskResult<()> {
+        self.0.apply(exclusive(group), entries, replies)
+    }
+    fn sync(&self) -> DiskResult<()> {
+        self.0.sync()
+    }
+    fn query(&self, group: &Handle, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<()> {
+        self.0.query(shared(group), request, reply)
+    }
+    fn snapshot(&self, group: &Handle) -> DiskResult<SnapshotStream> {
+        self.0.snapshot(shared(group))
+    }
+    fn load(&self, group: &mut Handle, bytes: &[u8]) -> DiskResult<usize> {
+        self.0.load(exclusive(group), bytes)
+    }
+    fn finish_load(&self, group: &mut Handle) -> DiskResult<()> {
+        self.0.finish_load(exclusive(group))
+    }
+    fn destroy(&self, group: GroupId) -> DiskResult<()> {
+        self.0.destroy(group)
+    }
+    fn digest(&self, group: &Handle) -> DiskResult<u64> {
+        self.0.digest(shared(group))
+    }
+    fn state_bytes(&self, group: &Handle) -> u64 {
+        self.0.state_bytes(shared(group))
+    }
+    fn is_costly(&self, payload: &[u8]) -> bool {
+        self.0.is_costly(payload)
+    }
+    fn needs_tidying(&self, group: &Handle) -> bool {
+        self.0.needs_tidying(shared(group))
+    }
+    fn tidy(&self, group: &mut Handle) -> DiskResult<()> {
+        self.0.tidy(exclusive(group))
+    }
+    fn time_at(&self, payload: &[u8]) -> Option<usize> {
+        self.0.time_at(payload)
+    }
+    fn time_entry(&self) -> &[u8] {
+        self.0.time_entry()
+    }
+    fn query_at(&self, time: u64, group: &Handle, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<bool> {
+        self.0.query_at(time, shared(group), request, reply)
+    }
+    fn next_expiry(&self, group: &Handle) -> Option<u64> {
+        self.0.next_expiry(shared(group))
+    }
+    fn supports_splits(&self) -> bool {
+        self.0.supports_splits()
+    }
+    fn accepts_split(&self, group: &Handle, argument: &[u8]) -> bool {
+        self.0.accepts_split(shared(group), argument)
+    }
+    fn fork(&self, parent: &Handle, child: &mut Handle, argument: &[u8]) -> DiskResult<()> {
+        self.0.fork(shared(parent), exclusive(child), argument)
+    }
+    fn split(&self, parent: &mut Handle, child: GroupId, argument: &[u8]) -> DiskResult<()> {
+        self.0.split(exclusive(parent), child, argument)
+    }
+    fn entry_moved(&self, group: &Handle, payload: &[u8]) -> Option<GroupId> {
+        self.0.entry_moved(shared(group), payload)
+    }
+    fn query_moved(&self, group: &Handle, request: &[u8]) -> Option<GroupId> {
+        self.0.query_moved(shared(group), request)
+    }
+    fn settings(&self) -> DiskSettings {
+        self.0.settings()
+    }
+}

@@ -1,0 +1,42 @@
+//! The state of syncs and snapshots for a machine on disk.
+//!
+//! Here a sync of the store takes the place of a snapshot: `GroupSnapshots::index` is the index that a restart is sure to find. Files
+//! exist only while a peer needs them, or until the store has loaded them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use logdrive_shard::{LogIndex, Moment};
+
+use crate::api::SnapshotStream;
+use crate::snapshot::{ReadId, SnapshotHeader, SnapshotMeta, WriteId};
+
+#[derive(Default)]
+pub(super) struct StoreWork {
+    /// Groups with commits for the next sync, and when it is due.
+    pub(super) unsynced: BTreeSet<u32>,
+    pub(super) sync_due: Option<Moment>,
+    /// By slot: the applied index and the bytes of log that the sync in flight covers.
+    pub(super) syncing: Option<BTreeMap<u32, (LogIndex, u64)>>,
+    pub(super) exports: BTreeMap<u32, Export>,
+    pub(super) restores: BTreeMap<u32, Restore>,
+    /// How many of the restores have a file open.
+    pub(super) restores_reading: usize,
+    /// Groups that may have files, with the index of the latest.
+    pub(super) files: BTreeMap<u32, LogIndex>,
+    pub(super) next_sweep: Moment,
+}
+
+/// A snapshot on its way from the store to a file.
+pub(super) enum Export {
+    Wanted,
+    Freezing(SnapshotMeta),
+    /// A job has the stream while it is `None`.
+    Writing(WriteId, Option<SnapshotStream>),
+}
+
+/// A snapshot on its way from a file to the store.
+pub(super) struct Restore {
+    pub(super) header: SnapshotHeader,
+    pub(super) read: Option<ReadId>,
+    pub(super) sessions: Vec<u8>,
+}
