@@ -88,7 +88,7 @@ impl<D: Disk> Parts<D> {
             repairs: Repairs::new(),
             peers: Peers::new(),
             balancer: Balancer::new(&options.groups),
-            eligibility: Eligibility::new(),
+            eligibility: Eligibility::new(settings.shard.election_base),
             elections: Elections::new(slots),
             invitations: Invitations::default(),
             effects: StepEffects::default(),

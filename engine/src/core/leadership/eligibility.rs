@@ -1,7 +1,7 @@
 //! Whether this core should lead. A core that cannot accept writes hands its groups to members that can, if there are any.
 //!
 //! **A full log** often has room again a moment later, when old segments are freed, and every transfer pauses its group. So a core sheds its
-//! leaders only after its log has been full for [`FULL_GRACE`], and accepts them again after it has had ample room for [`COOLDOWN_MIN`]. Its pulses
+//! leaders only after its log has been full for a grace period, and accepts them again after it has had ample room for [`COOLDOWN_MIN`]. Its pulses
 //! announce both, so nothing has to be written. If all members are full, leaders stay where they are and keep serving reads.
 //!
 //! **A disk that stalls** for [`disk_stall`](crate::api::CoreSettings::disk_stall) puts its core out of contact with all peers, so it loses all
@@ -17,8 +17,8 @@ use logdrive_shard::Moment;
 
 use crate::ids::CoreId;
 
-/// How long the log may be full before the core sheds its leaders.
-const FULL_GRACE: Duration = Duration::from_millis(500);
+/// How long the log may be full before the core sheds its leaders, unless two election timeouts are shorter.
+const FULL_GRACE_MAX: Duration = Duration::from_millis(500);
 /// How long the core must be healthy before leaders return. It doubles each time that the problem recurs soon afterwards.
 const COOLDOWN_MIN: Duration = Duration::from_secs(10);
 /// The longest cooldown.
@@ -35,6 +35,7 @@ pub(crate) struct Eligibility {
     draining: bool,
     /// Whether the log was full in the last turn.
     was_full: bool,
+    full_grace: Duration,
     /// The log has been full for longer than the grace period.
     out_of_room: bool,
     /// Since when the log has been full or, if `out_of_room`, has had ample room. `NEVER` otherwise.
@@ -48,11 +49,12 @@ pub(crate) struct Eligibility {
 }
 
 impl Eligibility {
-    pub(crate) fn new() -> Eligibility {
+    pub(crate) fn new(election_timeout: Duration) -> Eligibility {
         Eligibility {
             handing_over: false,
             draining: false,
             was_full: false,
+            full_grace: FULL_GRACE_MAX.min(election_timeout.saturating_mul(2)),
             out_of_room: false,
             room_changed_at: Moment::NEVER,
             after_full_log: Cooldown::new(),
@@ -115,7 +117,7 @@ impl Eligibility {
     /// When [`Eligibility::watch_room`] next has something to decide.
     #[inline]
     pub(crate) fn next_room_decision(&self) -> Moment {
-        let after = if self.out_of_room { self.after_full_log.length } else { FULL_GRACE };
+        let after = if self.out_of_room { self.after_full_log.length } else { self.full_grace };
         match self.room_changed_at {
             Moment::NEVER => Moment::NEVER,
             since => since.after(after),
