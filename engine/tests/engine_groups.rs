@@ -14,7 +14,7 @@ use logdrive_shard::{GroupId, LogIndex, NodeId};
 use crate::engine_common::{Cluster, eventually, set};
 
 #[path = "../examples/groups/range.rs"]
-mod range;
+pub(crate) mod range;
 
 /// The key-value machine of the released fixture, with one possible split: the keys `key:1500` and above go to the child.
 #[derive(Default)]
@@ -124,7 +124,7 @@ fn read(cluster: &Cluster, group: GroupId, key: u8) -> Result<Vec<u8>, Error> {
     call(cluster, |engine| block_on(engine.group(group)?.read(ReadPolicy::Linearizable, vec![key])))
 }
 
-fn restart_all<M: StateMachine + Default>(cluster: &mut Cluster) {
+pub(crate) fn restart_all<M: StateMachine + Default>(cluster: &mut Cluster) {
     cluster.engines.fill_with(|| None);
     for (settings, engine) in cluster.settings.iter_mut().zip(&mut cluster.engines) {
         *engine = Some(Engine::start(settings.clone(), |_| M::default(), Vec::new()).unwrap());

@@ -14,7 +14,7 @@ use logdrive::wire::{
 use logdrive_shard::NodeId;
 
 /// Node 2's greeting under the first release, which speaks only frame version 2.
-fn released(boot: u64) -> Handshake {
+pub(crate) fn released(boot: u64) -> Handshake {
     Handshake::Hello(Hello {
         versions: Versions { min: 2, max: 2 },
         cluster: CLUSTER,

@@ -1,8 +1,22 @@
-//! Batches of answers.
+//! Answers, singly and in batches.
 
-use logdrive_shard::LogIndex;
+use logdrive_shard::{GroupId, LogIndex, NodeId};
 
 use super::Error;
+
+/// The result of a proposal or read through a [`GroupClient`](crate::runtime::GroupClient).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Answer {
+    /// The group that served it. After a split, that may not be the group that was asked.
+    pub group: GroupId,
+    /// The node that served it.
+    pub node: NodeId,
+    /// For a proposal, the index of its entry. For a read, the applied index that it saw.
+    pub index: LogIndex,
+    /// The reply of the state machine.
+    pub reply: Vec<u8>,
+}
 
 /// The answer to one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -243,6 +243,27 @@ pub enum Error {
     /// The request timed out; a proposal may or may not commit.
     #[error("timed out; a proposal may or may not commit")]
     Timeout,
+    /// No leader served the request before its deadline; nothing was appended.
+    #[error(
+        "no leader served the request in time; nothing was appended. Check that a majority of the group is reachable"
+    )]
+    Unavailable,
+    /// The group is stopped or damaged on another node, and no leader served the request; nothing was appended.
+    #[error("the group is stopped or damaged on node {node}: check its status there; nothing was appended")]
+    ReplicaFailed {
+        /// The node.
+        node: NodeId,
+    },
+    /// The request was executed on another node, but its reply is too large to send.
+    #[error(
+        "the request was executed, but its reply of {bytes} bytes is over the limit of {limit} between nodes"
+    )]
+    ReplyTooLarge {
+        /// Its size.
+        bytes: u64,
+        /// The limit.
+        limit: u64,
+    },
     /// A split gave the request's data to another group. Nothing changed; send the request there.
     #[error("the data has moved to group {group}; nothing changed, retry there")]
     Moved {
@@ -337,15 +358,18 @@ impl Error {
             Error::LearnerBehind { .. }
             | Error::LearnerUnknown { .. }
             | Error::NoQuorum
+            | Error::Unavailable
             | Error::NobodyToTakeOver
             | Error::NodeUnreachable { .. }
             | Error::TransferTimedOut { .. } => Retry::After(Duration::from_millis(100)),
             Error::OutOfSpace { .. }
+            | Error::ReplicaFailed { .. }
             | Error::GroupCorrupt
             | Error::ApplyFailed(_)
             | Error::SnapshotFailed => Retry::After(Duration::from_secs(1)),
             Error::Indeterminate | Error::Timeout => Retry::OnlyIfIdempotent,
             Error::PayloadTooLarge { .. }
+            | Error::ReplyTooLarge { .. }
             | Error::NeedsLevel { .. }
             | Error::BadTransferee { .. }
             | Error::TransferCancelled { .. }

@@ -12,7 +12,7 @@ mod settings;
 mod snapshot;
 
 pub use checkpoint::{CheckpointLoader, stream_checkpoint};
-pub use completion::{Completion, Completions};
+pub use completion::{Answer, Completion, Completions};
 pub use disk::{DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};
 pub(crate) use error::FROM_STORE;
 pub use error::{ApplyFailure, Busy, Error, Retry};

@@ -19,6 +19,7 @@ use crate::mesh::{Kind, SessionKind};
 use super::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
 use super::clock;
 use super::core_task::{LocalCore, TaskContext};
+use super::group_client::GroupClient;
 use super::inbox::InboxItem;
 use super::meter::Reading;
 use super::port::PortState;
@@ -186,6 +187,11 @@ impl CoreClient {
     /// As [`super::Group::counters`].
     pub async fn group_counters(&self, group: GroupId) -> Result<GroupCounters, Error> {
         super::group::Group::new(self.base().node.clone(), group)?.counters().await
+    }
+
+    /// As [`super::Engine::client`].
+    pub fn client(&self, group: GroupId) -> GroupClient {
+        GroupClient::new(self.base().node.clone(), group)
     }
 
     /// Creates, removes, moves or splits a group.
@@ -380,7 +386,7 @@ impl Port {
         self.ask(token, group, Kind::Read(policy), request);
     }
 
-    fn ask(&self, token: u64, group: GroupId, kind: Kind, bytes: &[u8]) {
+    pub(super) fn ask(&self, token: u64, group: GroupId, kind: Kind, bytes: &[u8]) {
         let base = self.core.base();
         let taken = match base.node.location(group) {
             None => Err(Error::NoSuchGroup),

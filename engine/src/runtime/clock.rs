@@ -1,5 +1,7 @@
 //! The only place where the engine reads clocks.
 
+use std::time::Instant;
+
 use logdrive_shard::Moment;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -15,4 +17,10 @@ pub(crate) fn now() -> Moment {
 pub(crate) fn time() -> u64 {
     let time = clock_gettime(ClockId::Realtime);
     u64::try_from(time.tv_sec).unwrap_or(0) * 1_000 + time.tv_nsec as u64 / 1_000_000
+}
+
+/// Converts a caller's deadline.
+#[allow(clippy::disallowed_methods, reason = "the runtime reads the clock")]
+pub(crate) fn moment_of(deadline: Instant) -> Moment {
+    now().after(deadline.saturating_duration_since(Instant::now()))
 }

@@ -76,7 +76,7 @@ fn highest_common_level(theirs: Versions) -> u16 {
 }
 
 /// The durable end of this core's log.
-fn durable_end(task: &CoreTask) -> u64 {
+pub(super) fn durable_end(task: &CoreTask) -> u64 {
     task.with_core(|core| core.wal().durable_end()).unwrap_or(0)
 }
 

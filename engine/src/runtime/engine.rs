@@ -19,6 +19,7 @@ use super::client::Service;
 use super::connector::Connector;
 use super::erased::ErasedMachine;
 use super::group::Group;
+use super::group_client::GroupClient;
 use super::identity::{DirectoryWriter, OpenedNode};
 use super::inbox::InboxItem;
 use super::meter::Meter;
@@ -201,6 +202,11 @@ impl Engine {
     /// Returns a handle to a group, usable from any thread.
     pub fn group(&self, id: GroupId) -> Result<Group, Error> {
         Group::new(self.node.clone(), id)
+    }
+
+    /// Returns a client that takes requests to a group's leader, whether or not this node has a replica.
+    pub fn client(&self, group: GroupId) -> GroupClient {
+        GroupClient::new(self.node.clone(), group)
     }
 
     /// Returns a handle for reading this node's metrics from any thread.

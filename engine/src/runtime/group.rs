@@ -2,14 +2,16 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Instant;
 
 use logdrive_shard::{GroupId, LogIndex, MembershipChange, NodeId};
 
-use crate::api::{Error, GroupCounters, ReadPolicy, Session, SessionCall};
+use crate::api::{Answer, Error, GroupCounters, ReadPolicy, Session, SessionCall};
 use crate::core::{GroupDigest, GroupStatus};
 use crate::ids::GroupLocation;
 use crate::mesh::SessionKind;
 
+use super::group_client::GroupClient;
 use super::inbox::{InboxItem, Outcome};
 use super::reply::{ReplyReceiver, reply};
 use super::session::SessionRequest;
@@ -41,6 +43,30 @@ impl Group {
     /// The leader, as last known here. `NONE` if unknown.
     pub fn leader(&self) -> NodeId {
         self.node.leader_of(self.id)
+    }
+
+    /// A client that takes requests to the group's leader, on whichever node that is.
+    pub fn client(&self) -> GroupClient {
+        GroupClient::new(self.node.clone(), self.id)
+    }
+
+    /// Proposes at the leader, waiting through elections until `deadline`. See [`GroupClient::propose_by`].
+    pub fn propose_by(
+        &self,
+        payload: Vec<u8>,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Answer, Error>> + Send + use<> {
+        self.client().propose_by(payload, deadline)
+    }
+
+    /// Reads on a node that can serve `policy`, waiting through elections until `deadline`. See [`GroupClient::read_by`].
+    pub fn read_by(
+        &self,
+        policy: ReadPolicy,
+        request: Vec<u8>,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Answer, Error>> + Send + use<> {
+        self.client().read_by(policy, request, deadline)
     }
 
     /// Proposes and waits for the reply of the state machine. Fails with `NotLeader` unless this node leads the group.

@@ -414,6 +414,7 @@ impl NodeIdentity {
         Introduction {
             level: self.level(),
             is_announcement,
+            forwards_requests: false,
             is_new: self.is_new(),
             wants_echo_delay: true,
             list_version,

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use logdrive_shard::{GroupId, MembershipChange, Moment, NodeId};
 
-use crate::api::{Busy, Error, GroupCounters, GroupOperation, ReadPolicy};
+use crate::api::{Answer, Busy, Error, GroupCounters, GroupOperation, ReadPolicy};
 use crate::core::{CoreStatus, DiskJob, Fatal, GroupDigest, GroupStatus, GroupSummary};
 use crate::ids::{PeerAddress, Slot};
 use crate::mesh::Lane;
 use crate::wire::gossip::Greeting;
+use crate::wire::requests::Action;
 
 use super::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
 use super::connection::Detached;
@@ -25,8 +26,31 @@ use super::status::{CoreReading, LedGroups, Scope};
 /// The reply of a state machine, or why there is none.
 pub(crate) type Outcome = Result<Vec<u8>, Error>;
 
+/// A request of a [`GroupClient`](super::GroupClient).
+pub(crate) struct Call {
+    pub(crate) group: GroupId,
+    pub(crate) members: Vec<NodeId>,
+    pub(crate) action: Action,
+    pub(crate) payload: Vec<u8>,
+    pub(crate) deadline: Moment,
+}
+
+impl Call {
+    /// The size of its payload or arguments.
+    pub(crate) fn bytes(&self) -> u64 {
+        let bytes = match &self.action {
+            Action::Operate { operation: GroupOperation::Split { argument, .. } } => argument.len(),
+            Action::Operate { operation: GroupOperation::Move { voters } } => size_of_val(&voters[..]),
+            _ => self.payload.len(),
+        };
+        bytes as u64
+    }
+}
+
 /// A message to a core from any thread.
 pub(crate) enum InboxItem {
+    /// A request to take to whichever node can serve it.
+    Call(Box<Call>, ReplySender<Result<Answer, Error>>),
     /// Proposals to one group, answered together.
     Propose { slot: Slot, payloads: Vec<Vec<u8>>, reply: ReplySender<Vec<Outcome>> },
     /// An operation on a session of one group.
@@ -91,6 +115,7 @@ impl InboxItem {
     fn payload_bytes(&self) -> u64 {
         match self {
             InboxItem::Propose { payloads, .. } => payloads.iter().map(|p| p.len() as u64).sum(),
+            InboxItem::Call(call, _) => call.bytes(),
             InboxItem::Session { op, .. } => op.command.len() as u64,
             InboxItem::Read { request, .. } => request.len() as u64,
             _ => 0,
@@ -101,6 +126,7 @@ impl InboxItem {
         match self {
             InboxItem::Propose { payloads, .. } => payloads.len() as u32,
             InboxItem::Session { .. }
+            | InboxItem::Call(..)
             | InboxItem::Read { .. }
             | InboxItem::Change { .. }
             | InboxItem::Operate { .. }

@@ -2,6 +2,7 @@
 //! for embedding programs, the Redis frontend and the benchmarks.
 //!
 //! - [`Engine`] starts and stops a node. [`Group`] is a thread-safe handle to one group.
+//! - [`GroupClient`] takes requests to a group's leader from any node.
 //! - [`CoreClient`] and [`Port`] are the batched API for a [`Service`] that runs on a core's executor.
 //!
 //! | modules | job |
@@ -15,6 +16,7 @@
 //! | `identity`, `known_nodes` | the data directory and the node list |
 //! | `gossip`, `node_admin`, `upgrade` | spreading and changing the node list and the cluster level |
 //! | `group_admin`, `events` | operations on whole groups, and their events |
+//! | `group_client`, `routing` | finding the leader, and forwarding requests to it |
 //! | `watchdog` | waking executors that parked with work to do |
 //!
 //! Deliberately absent: protocol decisions. [`crate::core`] decides what to send, write and answer, and
@@ -39,6 +41,7 @@ mod fd;
 mod gossip;
 mod group;
 mod group_admin;
+mod group_client;
 mod handshake_io;
 mod identity;
 mod inbox;
@@ -55,6 +58,7 @@ mod read_buffer;
 mod reply;
 mod resolve;
 mod retransmit;
+mod routing;
 mod session;
 mod settings;
 mod shared;
@@ -76,6 +80,7 @@ pub use client::{CoreClient, Port, Service};
 pub use engine::{Engine, GROUPS_MAX};
 pub use events::GroupEvents;
 pub use group::Group;
+pub use group_client::GroupClient;
 pub use meter::{Meter, Reading};
 pub use settings::{ANSWER_MAX, EXIT_FATAL, Hooks, NodeSettings, RuntimeSettings};
 pub use start_error::{SettingsError, StartError};

@@ -43,6 +43,11 @@ pub(crate) fn reply<T>() -> (ReplySender<T>, ReplyReceiver<T>) {
 }
 
 impl<T> ReplySender<T> {
+    /// Whether the receiver still exists.
+    pub(crate) fn is_awaited(&self) -> bool {
+        Arc::strong_count(&self.shared) > 1
+    }
+
     pub(crate) fn send(self, value: T) {
         self.shared.with(|state| state.value = Some(value));
         // Dropping `self` wakes the receiver.

@@ -23,6 +23,7 @@ use super::erased::{ErasedMachine, RuntimeCore};
 use super::inbox::InboxItem;
 use super::notify::Notify;
 use super::reply::ReplySender;
+use super::routing::Router;
 use super::settings::print_before_exit;
 use super::shared::Node;
 use super::start_error::StartError;
@@ -302,6 +303,7 @@ async fn completions(task: Rc<CoreTask>, lifecycle: Rc<Lifecycle>, of_snapshots:
 async fn inbox(task: Rc<CoreTask>, connector: Arc<Connector>, lifecycle: Rc<Lifecycle>) {
     let mut scratch = TurnBuffers::default();
     let mut items = Vec::new();
+    let router = Router::new(task.clone(), connector.clone());
     let node = task.base.node.clone();
     loop {
         let inbox = node.inbox(task.base.id);
@@ -309,13 +311,20 @@ async fn inbox(task: Rc<CoreTask>, connector: Arc<Connector>, lifecycle: Rc<Life
         task.take_lanes(&mut scratch);
         inbox.take(&mut items);
         for item in items.drain(..) {
-            take_item(&task, &connector, &lifecycle, item);
+            take_item(&task, &connector, &lifecycle, &router, item);
         }
     }
 }
 
-fn take_item(task: &Rc<CoreTask>, connector: &Arc<Connector>, lifecycle: &Rc<Lifecycle>, item: InboxItem) {
+fn take_item(
+    task: &Rc<CoreTask>,
+    connector: &Arc<Connector>,
+    lifecycle: &Rc<Lifecycle>,
+    router: &Rc<Router>,
+    item: InboxItem,
+) {
     match item {
+        InboxItem::Call(call, reply) => router.start(*call, reply),
         InboxItem::Propose { slot, payloads, reply } => task.propose_batch(slot, &payloads, reply),
         InboxItem::Session { slot, op, reply } => task.session_one(slot, &op, reply),
         InboxItem::Read { slot, policy, request, reply } => task.read_one(slot, policy, &request, reply),
@@ -379,6 +388,9 @@ fn take_item(task: &Rc<CoreTask>, connector: &Arc<Connector>, lifecycle: &Rc<Lif
         InboxItem::DiskJobs(jobs) => task.complete_disk_jobs(jobs),
         InboxItem::GroupCounters(slot, reply) => reply.send(task.with_group(slot, Core::group_counters)),
         InboxItem::Operate { group, operation, reply } => task.operate(group, operation, reply),
+        InboxItem::Accepted { socket, greeting, permit } if greeting.forwards_requests() => {
+            router.adopt(socket, greeting, permit)
+        }
         InboxItem::Accepted { socket, greeting, permit } => {
             accept::adopt(task, connector, socket, *greeting, permit);
         }

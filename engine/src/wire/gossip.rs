@@ -38,6 +38,8 @@ const FLAG_ANNOUNCEMENT: u16 = 1;
 const FLAG_NEW: u16 = 2;
 /// See [`Introduction::wants_echo_delay`].
 const FLAG_ECHO_DELAY: u16 = 4;
+/// See [`Introduction::forwards_requests`].
+const FLAG_REQUESTS: u16 = 0x100;
 
 /// Information about the sender that follows its `Hello`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,6 +48,8 @@ pub(crate) struct Introduction {
     pub(crate) level: u16,
     /// The sender is only announcing itself; the connection closes after the reply.
     pub(crate) is_announcement: bool,
+    /// The connection of this announcement stays open for [forwarded requests](super::requests).
+    pub(crate) forwards_requests: bool,
     /// The sender is a founder that has never connected to a peer. Two such nodes start a cluster at the
     /// highest level that both support.
     pub(crate) is_new: bool,
@@ -88,6 +92,7 @@ impl Introduction {
         message.put_u16(self.level);
         message.put_u16(
             (u16::from(self.is_announcement) * FLAG_ANNOUNCEMENT)
+                | (u16::from(self.forwards_requests) * FLAG_REQUESTS)
                 | (u16::from(self.is_new) * FLAG_NEW)
                 | (u16::from(self.wants_echo_delay) * FLAG_ECHO_DELAY),
         );
@@ -113,6 +118,7 @@ impl Introduction {
         Some(Introduction {
             level,
             is_announcement: flags & FLAG_ANNOUNCEMENT != 0,
+            forwards_requests: flags & FLAG_REQUESTS != 0,
             is_new: flags & FLAG_NEW != 0,
             wants_echo_delay: flags & FLAG_ECHO_DELAY != 0,
             list_version: body.u64()?,
@@ -214,6 +220,12 @@ pub(crate) struct Greeting {
     pub(crate) hello: Hello,
     /// `None` from older builds.
     pub(crate) introduction: Option<Introduction>,
+}
+
+impl Greeting {
+    pub(crate) fn forwards_requests(&self) -> bool {
+        self.introduction.as_ref().is_some_and(|introduction| introduction.forwards_requests)
+    }
 }
 
 /// The first level at which nodes can be removed. A build that does not know about removals would bring them

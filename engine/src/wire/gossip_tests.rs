@@ -46,7 +46,7 @@ proptest! {
         wants_echo_delay in any::<bool>(),
         peer in "[a-z.]{0,250}:17001", client in "[a-z.]{0,250}:7001",
     ) {
-        let introduction = Introduction { level, is_announcement, is_new, wants_echo_delay, list_version, peer, client };
+        let introduction = Introduction { level, is_announcement, forwards_requests: is_announcement && is_new, is_new, wants_echo_delay, list_version, peer, client };
         let bytes = introduced(&introduction);
         prop_assert!(bytes.len() <= HELLO_BYTES_MAX);
         prop_assert_eq!(Handshake::decode(&bytes), Ok(Handshake::Hello(a_hello())));

@@ -6,6 +6,7 @@
 //! - `groups`: the replica updates of dynamic groups.
 //! - [`handshake`]: the exchange before the first frame. [`boots`]: detecting restored backups.
 //! - `gossip`: the cluster level and node list, sent after a `Hello` and between frames.
+//! - `requests`: client requests that one node forwards to another.
 
 mod appends;
 pub mod boots;
@@ -18,6 +19,7 @@ pub mod handshake;
 mod records;
 mod reject;
 pub(crate) mod replicas;
+pub(crate) mod requests;
 mod snapshots;
 mod validate;
 mod version;

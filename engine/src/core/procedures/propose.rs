@@ -170,6 +170,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.requests.refuse(port, token, error);
     }
 
+    /// Fails as a proposal would if this node does not lead the group.
+    pub(crate) fn check_leader(&self, slot: Slot) -> Result<(), Error> {
+        if self.raft[slot.0 as usize].is_leader() { Ok(()) } else { Err(self.not_leader(slot.0)) }
+    }
+
     /// The error for a proposal or read on a node that does not lead.
     pub(in crate::core) fn not_leader(&self, slot: u32) -> Error {
         let leader = self.other_leader(slot);

@@ -1,0 +1,77 @@
+//! Sends and receives the messages of a connection for forwarded requests.
+
+use std::cell::RefCell;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use crate::api::{Busy, Error};
+use crate::runtime::connection::Connection;
+use crate::runtime::handshake_io::HandshakeFailed;
+use crate::runtime::notify::{Notify, yield_once};
+use crate::wire::requests::Message;
+
+/// How often the acceptor sends a pulse.
+pub(super) const PULSE_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const QUEUE_FULL: Error = Error::Busy { why: Busy::Queue, retry_after: Duration::from_millis(1) };
+
+/// With this many unsent bytes, a connection takes no more requests.
+const UNSENT_BYTES_MAX: usize = 4 << 20;
+const READ_BYTES: usize = 64 << 10;
+
+/// The result of a loop that runs until its connection ends.
+pub(super) type Ended = Result<Infallible, HandshakeFailed>;
+
+/// Unsent messages. All that are queued before the writer runs share one write.
+#[derive(Default)]
+pub(super) struct Outbox {
+    bytes: RefCell<Vec<u8>>,
+    queued: Notify,
+}
+
+impl Outbox {
+    pub(super) fn push(&self, message: &Message, data: &[u8]) {
+        message.encode(data, &mut self.bytes.borrow_mut());
+        self.queued.notify();
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes.borrow().len() >= UNSENT_BYTES_MAX
+    }
+
+    pub(super) fn clear(&self) {
+        self.bytes.take();
+    }
+
+    pub(super) async fn write_to(&self, connection: &Connection) -> Ended {
+        loop {
+            self.queued.notified().await;
+            connection.write_all(self.bytes.take()).await?;
+        }
+    }
+}
+
+/// Passes each received message and its data to `handle`.
+pub(super) async fn read_from(
+    connection: &Connection,
+    mut handle: impl AsyncFnMut(Message, &[u8]) -> Result<(), HandshakeFailed>,
+) -> Ended {
+    let (mut chunk, mut received) = (vec![0; READ_BYTES], Vec::new());
+    loop {
+        match connection.read(&mut chunk).await? {
+            0 => return Err(HandshakeFailed::Io(std::io::ErrorKind::UnexpectedEof.into())),
+            count => received.extend_from_slice(&chunk[..count]),
+        }
+        let mut taken = 0;
+        while let Some(len) = Message::complete_len(&received[taken..])? {
+            let (message, data) = Message::decode(&received[taken..][..len])?;
+            handle(message, data).await?;
+            taken += len;
+        }
+        if taken > 0 {
+            received.drain(..taken);
+            received.shrink_to(4 * READ_BYTES);
+        }
+        // A fast sender must not keep the turn from running.
+        yield_once().await;
+    }
+}

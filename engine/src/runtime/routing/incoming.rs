@@ -1,0 +1,120 @@
+//! Serves the requests that another node forwards.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_lite::FutureExt;
+use glommio::timer::sleep;
+use logdrive_shard::NodeId;
+
+use super::Outcome;
+use super::channel::{Ended, Outbox, PULSE_INTERVAL, read_from};
+use super::local::Local;
+use crate::api::Error;
+use crate::runtime::clock;
+use crate::runtime::connect::{admit_peer, send_greeting};
+use crate::runtime::connection::{Connection, Detached};
+use crate::runtime::connector::{Connector, Permit};
+use crate::runtime::core_task::CoreTask;
+use crate::runtime::handshake_io::{HandshakeFailed, within};
+use crate::runtime::shared::count;
+use crate::wire::Reject;
+use crate::wire::gossip::Greeting;
+use crate::wire::requests::{Message, REPLY_BYTES_MAX};
+
+/// The most requests of one connection that execute at once. The cores limit their bytes.
+const EXECUTING_MAX: u32 = 16_384;
+/// How long reading pauses while the connection is over a limit.
+const FULL_PAUSE: Duration = Duration::from_millis(1);
+
+struct Incoming {
+    task: Rc<CoreTask>,
+    local: Rc<Local>,
+    outbox: Outbox,
+    executing: Cell<u32>,
+}
+
+/// Completes the handshake, and serves the connection until it ends.
+pub(super) async fn serve(
+    task: Rc<CoreTask>,
+    local: Rc<Local>,
+    socket: Detached,
+    greeting: Box<Greeting>,
+    permit: Permit,
+) {
+    let (node, connector, peer) = (&task.base.node, permit.connector.clone(), greeting.hello.node);
+    let handshake = async {
+        let connection = socket.attach(&node.settings.runtime)?;
+        admit_peer(&task, &connector, &connection, &greeting, None).await?;
+        send_greeting(&task, &connector, &connection, (peer, greeting.hello.core), false).await?;
+        Ok(connection)
+    };
+    let connection = match within(node.settings.runtime.handshake_timeout, handshake).await {
+        Ok(connection) => connection,
+        Err(error) => {
+            count(&node.counters.handshakes_failed);
+            return tracing::debug!(peer = peer.0, %error, "refused a connection for forwarded requests");
+        }
+    };
+    drop(permit);
+    let incoming =
+        Rc::new(Incoming { task: task.clone(), local, outbox: Outbox::default(), executing: Cell::new(0) });
+    let Err(error) = incoming
+        .pulse(&connector, &connection, peer)
+        .or(read_from(&connection, async |message, payload| incoming.take(message, payload).await))
+        .or(incoming.outbox.write_to(&connection))
+        .await;
+    connection.shut();
+    if matches!(error, HandshakeFailed::InvalidMessage(_) | HandshakeFailed::Unexpected) {
+        count(&node.counters.frames_refused);
+        tracing::warn!(peer = peer.0, %error, "a peer forwarded an invalid request; closing the connection");
+    }
+}
+
+impl Incoming {
+    /// Sends pulses for as long as the peer would be admitted.
+    async fn pulse(&self, connector: &Connector, connection: &Connection, peer: NodeId) -> Ended {
+        while !self.task.base.node.known_nodes.is_removed(peer) {
+            if connection.is_plain() {
+                connector.authenticate(connection, peer).map_err(HandshakeFailed::Refused)?;
+            }
+            if !self.outbox.is_full() {
+                self.outbox.push(&Message::Pulse { now: clock::now() }, &[]);
+            }
+            sleep(PULSE_INTERVAL).await;
+        }
+        Err(HandshakeFailed::Refused(Reject::Removed { node: peer }))
+    }
+
+    async fn take(self: &Rc<Incoming>, message: Message, payload: &[u8]) -> Result<(), HandshakeFailed> {
+        let Message::Request { id, expires, group, action } = message else {
+            return Err(HandshakeFailed::Unexpected);
+        };
+        while self.outbox.is_full() || self.executing.get() >= EXECUTING_MAX {
+            sleep(FULL_PAUSE).await;
+        }
+        self.executing.update(|count| count + 1);
+        let (incoming, payload) = (self.clone(), payload.to_vec());
+        self.task.base.tasks.spawn(async move {
+            let outcome = match clock::now() < expires {
+                true => incoming.local.execute(group, action, &payload).await,
+                false => Err(Error::Unavailable),
+            };
+            incoming.executing.update(|count| count - 1);
+            incoming.answer(id, outcome);
+        });
+        Ok(())
+    }
+
+    fn answer(&self, id: u64, outcome: Outcome) {
+        let error = match outcome {
+            Ok((_, reply)) if reply.len() > REPLY_BYTES_MAX => {
+                Error::ReplyTooLarge { bytes: reply.len() as u64, limit: REPLY_BYTES_MAX as u64 }
+            }
+            Ok((index, reply)) => return self.outbox.push(&Message::Answer { id, index }, &reply),
+            Err(error) => error,
+        };
+        self.outbox.push(&Message::Failure { id, error }, &[]);
+    }
+}

@@ -1,0 +1,60 @@
+//! Executes requests on this node, whichever core has their group.
+
+use std::rc::Rc;
+
+use logdrive_shard::{GroupId, LogIndex};
+
+use super::Outcome;
+use super::pending::Pending;
+use crate::api::Completions;
+use crate::mesh::{Kind, SessionKind};
+use crate::runtime::client::{CoreClient, Port};
+use crate::runtime::core_task::CoreTask;
+use crate::wire::requests::Action;
+
+pub(super) struct Local {
+    client: CoreClient,
+    port: Port,
+    pending: Pending,
+}
+
+impl Local {
+    pub(super) fn start(task: &Rc<CoreTask>) -> Rc<Local> {
+        let client = CoreClient::new(task.clone());
+        let local = Rc::new(Local { port: client.open_port(), client, pending: Pending::default() });
+        task.base.tasks.spawn(local.clone().deliver());
+        local
+    }
+
+    /// Makes one attempt.
+    pub(super) async fn execute(&self, group: GroupId, action: Action, payload: &[u8]) -> Outcome {
+        let kind = match action {
+            Action::Propose => Kind::Propose,
+            Action::Read { policy } => Kind::Read(policy),
+            Action::OpenSession => Kind::Session(SessionKind::Open),
+            Action::Command { call } => Kind::Session(SessionKind::Command(call)),
+            Action::KeepSession { session } => Kind::Session(SessionKind::KeepAlive(session)),
+            Action::CloseSession { session } => Kind::Session(SessionKind::Close(session)),
+            Action::Operate { operation } => {
+                return self.client.operate(group, operation).await.map(|()| (LogIndex(0), Vec::new()));
+            }
+            Action::Transfer { to } => {
+                // A repeated transfer finds its target leading.
+                let is_done = to == self.client.node() && self.client.leader_of(group) == to;
+                let leader = if is_done { to } else { self.client.transfer_leadership(group, to).await? };
+                return Ok((LogIndex(0), leader.0.to_le_bytes().to_vec()));
+            }
+        };
+        self.pending.ask(|token| self.port.ask(token, group, kind, payload)).await
+    }
+
+    async fn deliver(self: Rc<Local>) {
+        let mut answers = Completions::default();
+        loop {
+            self.port.answers(&mut answers).await;
+            for (completion, reply) in answers.iter() {
+                self.pending.answer(completion.token, completion.result.map(|index| (index, reply.to_vec())));
+            }
+        }
+    }
+}

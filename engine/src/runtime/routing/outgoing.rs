@@ -1,0 +1,228 @@
+//! A core's connection for forwarding requests to one node. It is dialled on demand and closed when idle.
+
+use std::cell::Cell;
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_lite::FutureExt;
+use glommio::net::TcpStream;
+use glommio::timer::sleep;
+use logdrive_shard::{GroupId, Moment};
+
+use super::Outcome;
+use super::channel::{Ended, Outbox, PULSE_INTERVAL, QUEUE_FULL, read_from};
+use super::pending::Pending;
+use crate::api::Error;
+use crate::ids::CoreId;
+use crate::node::LEVEL_WITH_FORWARDING;
+use crate::runtime::connect::{admit_peer, durable_end};
+use crate::runtime::connection::Connection;
+use crate::runtime::connector::Connector;
+use crate::runtime::core_task::CoreTask;
+use crate::runtime::handshake_io::{HandshakeFailed, receive_greeting, within};
+use crate::runtime::notify::Gate;
+use crate::runtime::peer::Peer;
+use crate::runtime::resolve::look_up;
+use crate::runtime::tls::TlsMode;
+use crate::runtime::{clock, fd};
+use crate::wire::Handshake;
+use crate::wire::gossip::Introduction;
+use crate::wire::requests::{Action, Message, VERSION_WITH_REQUESTS};
+
+/// How long calls wait for a dial before they try other nodes. The dial continues.
+const DIAL_PATIENCE: Duration = Duration::from_millis(100);
+/// An unused connection closes after this time.
+const IDLE_MAX: Duration = Duration::from_secs(30);
+/// After this much silence no request is sent, because its outcome would probably stay unknown.
+const SUSPECT_AFTER: Duration = Duration::from_millis(300);
+/// The shortest silence that ends a connection. A longer election timeout replaces it.
+const SILENCE_MIN: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Dialling,
+    /// The last pulse, which says that the peer's clock had passed `theirs` when this node's showed `ours`.
+    Up {
+        theirs: Moment,
+        ours: Moment,
+    },
+    Down(Error),
+}
+
+pub(super) struct Outgoing {
+    task: Rc<CoreTask>,
+    connector: Arc<Connector>,
+    peer: Arc<Peer>,
+    state: Cell<State>,
+    state_changed: Gate,
+    /// New calls dial a new connection.
+    is_retired: Cell<bool>,
+    /// Failed dials in a row. Each moves on to the next address of the peer's name.
+    failures: Cell<usize>,
+    dialled_at: Moment,
+    used_at: Cell<Moment>,
+    silence: Cell<Duration>,
+    outbox: Outbox,
+    pending: Pending,
+}
+
+impl Outgoing {
+    pub(super) fn dial(
+        task: Rc<CoreTask>,
+        connector: Arc<Connector>,
+        peer: Arc<Peer>,
+        failures: usize,
+    ) -> Rc<Outgoing> {
+        let now = clock::now();
+        let outgoing = Rc::new(Outgoing {
+            task,
+            connector,
+            peer,
+            state: Cell::new(State::Dialling),
+            state_changed: Gate::default(),
+            is_retired: Cell::new(false),
+            failures: Cell::new(failures),
+            dialled_at: now,
+            used_at: Cell::new(now),
+            silence: Cell::default(),
+            outbox: Outbox::default(),
+            pending: Pending::default(),
+        });
+        outgoing.task.base.tasks.spawn(outgoing.clone().run());
+        outgoing
+    }
+
+    pub(super) fn is_retired(&self) -> bool {
+        self.is_retired.get()
+    }
+
+    pub(super) fn failures(&self) -> usize {
+        self.failures.get()
+    }
+
+    /// Waits briefly for a dial in progress, and fails unless a request can be sent now.
+    pub(super) async fn ready(&self) -> Result<(), Error> {
+        let is_dialling = || self.state.get() == State::Dialling;
+        if is_dialling() {
+            let patience = self.dialled_at.after(DIAL_PATIENCE).since(clock::now());
+            if !patience.is_zero() {
+                self.state_changed.wait_while(is_dialling).or(sleep(patience)).await;
+            }
+        }
+        match self.state.get() {
+            State::Down(error) => Err(error),
+            _ if is_dialling() || self.silence.get() >= SUSPECT_AFTER => Err(Error::Unavailable),
+            _ if self.outbox.is_full() => Err(QUEUE_FULL),
+            _ => Ok(()),
+        }
+    }
+
+    /// Makes one attempt. The peer drops the request if it arrives after `deadline`.
+    pub(super) async fn forward(
+        &self,
+        group: GroupId,
+        action: Action,
+        payload: &[u8],
+        deadline: Moment,
+    ) -> Outcome {
+        let State::Up { theirs, ours } = self.state.get() else { return Err(Error::Unavailable) };
+        self.used_at.set(ours);
+        let expires = theirs.after(deadline.since(ours));
+        self.pending
+            .ask(|id| self.outbox.push(&Message::Request { id, expires, group, action }, payload))
+            .await
+    }
+
+    async fn run(self: Rc<Outgoing>) {
+        let runtime = &self.task.base.node.settings.runtime;
+        let (error, pause) = match within(runtime.handshake_timeout, self.connect()).await {
+            Ok((connection, VERSION_WITH_REQUESTS..)) => {
+                self.failures.set(0);
+                let Err(error) = read_from(&connection, async |message, reply| self.take(message, reply))
+                    .or(self.outbox.write_to(&connection))
+                    .or(self.watch(&connection))
+                    .await;
+                connection.shut();
+                tracing::debug!(peer = self.peer.node.0, %error, "a connection for forwarded requests ended");
+                (Error::Unavailable, runtime.dial_backoff_min)
+            }
+            Ok(_) => (Error::NeedsLevel { level: LEVEL_WITH_FORWARDING }, runtime.dial_backoff_max),
+            Err(error) => {
+                self.failures.update(|failures| failures + 1);
+                if self.failures.get() == 1 {
+                    tracing::info!(peer = self.peer.node.0, %error, "cannot forward requests to a peer");
+                }
+                (Error::Unavailable, runtime.dial_backoff_min)
+            }
+        };
+        self.set_state(State::Down(error));
+        self.outbox.clear();
+        self.pending.abandon();
+        sleep(pause).await;
+        self.is_retired.set(true);
+    }
+
+    /// Returns the connection and its frame version.
+    async fn connect(&self) -> Result<(Connection, u16), HandshakeFailed> {
+        let (task, connector, to) = (&self.task, &self.connector, self.peer.node);
+        let runtime = &task.base.node.settings.runtime;
+        let name = task.base.node.known_nodes.peer_address(to).unwrap_or_default();
+        let addresses = look_up(&task.base.tasks, &self.peer.addresses, name, DIAL_PATIENCE).await?;
+        let address = addresses[self.failures.get() % addresses.len()];
+        let stream =
+            TcpStream::connect_timeout(address, runtime.connect_timeout).await.map_err(io::Error::from)?;
+        let mut connection = Connection::new(fd::socket_of(&stream)?, runtime)?;
+        connector.secure_dialled(&mut connection, to).await?;
+
+        // Any core will do. This choice spreads the load, and between equal nodes it is usually the core that has the group.
+        let core = CoreId(task.base.id.0 % self.peer.cores.load(Ordering::Relaxed).max(1));
+        let mut hello = Vec::new();
+        Handshake::Hello(connector.identity.hello(task.base.id, durable_end(task), to, core))
+            .encode(&mut hello);
+        // An older build sees only the announcement, and answers with its versions.
+        Introduction { forwards_requests: true, ..connector.identity.introduction(true) }
+            .append_to(&mut hello);
+        connection.write_all(hello).await?;
+        let greeting = receive_greeting(&connection).await?;
+        let version = admit_peer(task, connector, &connection, &greeting, Some((to, core))).await?;
+        Ok((connection, version))
+    }
+
+    fn take(&self, message: Message, reply: &[u8]) -> Result<(), HandshakeFailed> {
+        match message {
+            Message::Answer { id, index } => self.pending.answer(id, Ok((index, reply.to_vec()))),
+            Message::Failure { id, error } => self.pending.answer(id, Err(error)),
+            Message::Pulse { now } => self.set_state(State::Up { theirs: now, ours: clock::now() }),
+            Message::Request { .. } => return Err(HandshakeFailed::Unexpected),
+        }
+        Ok(())
+    }
+
+    /// Ends a connection that is silent or no longer needed. A pause of this process counts as only one interval of silence.
+    async fn watch(&self, connection: &Connection) -> Ended {
+        let node = &self.task.base.node;
+        while self.silence.get() < node.settings.core.shard.election_base.max(SILENCE_MIN) {
+            let before = connection.received_bytes();
+            sleep(PULSE_INTERVAL).await;
+            let is_silent = connection.received_bytes() == before;
+            self.silence.update(|silence| if is_silent { silence + PULSE_INTERVAL } else { Duration::ZERO });
+            let needs_tls = connection.is_plain() && self.connector.tls_from(TlsMode::Dial).is_some();
+            let is_idle = self.pending.is_empty() && clock::now().since(self.used_at.get()) >= IDLE_MAX;
+            if needs_tls || is_idle || node.known_nodes.is_removed(self.peer.node) {
+                self.is_retired.set(true);
+            }
+            if self.is_retired() && self.pending.is_empty() {
+                return Err(io::Error::other("no longer needed").into());
+            }
+        }
+        Err(io::Error::from(io::ErrorKind::TimedOut).into())
+    }
+
+    fn set_state(&self, state: State) {
+        self.state.set(state);
+        self.state_changed.open();
+    }
+}

@@ -1,0 +1,206 @@
+//! Decides where a call goes next, and when it ends.
+//!
+//! A call proceeds in rounds with a pause between them. A round asks each node at most once: the presumed leader, the known members,
+//! and, if none of them answers, all other nodes.
+
+use std::time::Duration;
+
+use logdrive_shard::{GroupId, NodeId};
+
+use crate::api::{Error, GroupOperation, ReadPolicy, Retry};
+use crate::node::LEVEL_WITH_FORWARDING;
+use crate::wire::requests::Action;
+
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// Every so many rounds all nodes are asked, because the members that answer may be stale.
+const SEARCH_EVERY: u32 = 16;
+/// How many rounds in a row all nodes must deny the group. One is not enough, because the group may move while they are asked.
+const DENIALS_NEEDED: u32 = 2;
+/// How many splits a call follows.
+const HOPS_MAX: u32 = 1024;
+
+/// What this node currently knows about a group.
+pub(super) struct View {
+    pub(super) me: NodeId,
+    pub(super) has_slot: bool,
+    /// The leader according to this node's replica, or `NONE`.
+    pub(super) leader: NodeId,
+    /// The node that served the last call, or `NONE`.
+    pub(super) last_served: NodeId,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Ask(NodeId),
+    Pause(Duration),
+    Fail(Error),
+}
+
+/// The search of one call.
+pub(super) struct Route {
+    pub(super) group: GroupId,
+    pub(super) action: Action,
+    /// Nodes that probably have a replica.
+    members: Vec<NodeId>,
+    /// The leader that the last answer named.
+    hint: NodeId,
+    round: Round,
+    rounds: u32,
+    denials: u32,
+    hops: u32,
+    /// An attempt has no answer yet.
+    is_in_flight: bool,
+    /// An earlier attempt may have taken effect.
+    is_in_doubt: bool,
+    /// The best explanation if the deadline passes.
+    reason: Error,
+}
+
+#[derive(Default)]
+struct Round {
+    asked: Vec<NodeId>,
+    /// The node that was asked last is the presumed leader.
+    is_at_leader: bool,
+    denied: usize,
+    has_met_member: bool,
+    /// Ends the round with at least this pause.
+    pause: Option<Duration>,
+}
+
+impl Route {
+    pub(super) fn new(group: GroupId, action: Action, members: Vec<NodeId>) -> Route {
+        Route {
+            group,
+            action,
+            members,
+            hint: NodeId::NONE,
+            round: Round::default(),
+            rounds: 0,
+            denials: 0,
+            hops: 0,
+            is_in_flight: false,
+            is_in_doubt: false,
+            reason: Error::Unavailable,
+        }
+    }
+
+    /// The next step. `nodes` lists the whole cluster.
+    pub(super) fn next(&mut self, view: &View, nodes: impl FnOnce() -> Vec<NodeId>) -> Step {
+        if self.round.pause.is_none()
+            && let Some(node) = self.choose(view, nodes)
+        {
+            self.round.asked.push(node);
+            self.round.is_at_leader = [self.hint, view.leader].contains(&node);
+            self.hint = NodeId::NONE;
+            return Step::Ask(node);
+        }
+        let round = std::mem::take(&mut self.round);
+        self.denials = if round.denied == round.asked.len() { self.denials + 1 } else { 0 };
+        if self.denials >= DENIALS_NEEDED {
+            self.reason = Error::NoSuchGroup;
+            // The child of a split may not exist yet.
+            if self.hops == 0 {
+                return Step::Fail(self.on_deadline());
+            }
+        } else if self.reason == Error::NoSuchGroup {
+            self.reason = Error::Unavailable;
+        }
+        let backoff = PAUSE_MIN.saturating_mul(2u32.saturating_pow(self.rounds)).min(PAUSE_MAX);
+        self.rounds += 1;
+        Step::Pause(backoff.max(round.pause.unwrap_or_default()))
+    }
+
+    fn choose(&self, view: &View, nodes: impl FnOnce() -> Vec<NodeId>) -> Option<NodeId> {
+        let is_new = |node: &NodeId| node.is_some() && !self.round.asked.contains(node);
+        let replica = if view.has_slot { view.me } else { NodeId::NONE };
+        let first = match self.action {
+            Action::Operate { operation: GroupOperation::Create { .. } } => {
+                return Some(view.me).filter(is_new);
+            }
+            Action::Read { policy: ReadPolicy::Follower | ReadPolicy::Local { .. } } => replica,
+            _ => NodeId::NONE,
+        };
+        let likely = [self.hint, first, view.leader, replica, view.last_served];
+        likely.iter().chain(&self.members).copied().find(is_new).or_else(|| {
+            let searches = !self.round.has_met_member || self.rounds % SEARCH_EVERY == SEARCH_EVERY - 1;
+            searches.then(nodes)?.into_iter().find(is_new)
+        })
+    }
+
+    /// Call this when the request leaves for the chosen node.
+    pub(super) fn on_sent(&mut self) {
+        self.is_in_flight = true;
+    }
+
+    /// Takes the failure of an attempt. Returns an error if that ends the call.
+    pub(super) fn on_failure(&mut self, node: NodeId, error: Error) -> Result<(), Error> {
+        self.is_in_flight = false;
+        match error {
+            _ if error.retry() == Retry::OnlyIfIdempotent => {
+                self.is_in_doubt = true;
+                if matches!(self.action, Action::Propose | Action::Transfer { to: NodeId::NONE }) {
+                    return Err(Error::Indeterminate);
+                }
+            }
+            Error::NotLeader { leader } => self.meet(node, leader),
+            Error::Busy { retry_after, .. } => {
+                self.meet(node, node);
+                (self.reason, self.round.pause) = (error, Some(retry_after));
+            }
+            Error::NoSuchGroup => {
+                self.members.retain(|member| *member != node);
+                self.round.denied += 1;
+            }
+            Error::Unavailable | Error::Stopped => {}
+            Error::NeedsLevel { level: LEVEL_WITH_FORWARDING } if self.round.is_at_leader => {
+                return Err(self.unless_in_doubt(error));
+            }
+            // Another member may serve, and a new cluster gets its level only when its founders meet.
+            Error::NeedsLevel { .. } | Error::GroupCorrupt | Error::ApplyFailed(_) => self.reason = error,
+            Error::ReplicaFailed { .. } => self.reason = Error::ReplicaFailed { node },
+            Error::Moved { group } if self.follows_splits() => {
+                (self.group, self.round) = (group, Round::default());
+                self.hops += 1;
+                // The parent's leader is the first to campaign in the child.
+                self.hint = node;
+            }
+            Error::UnknownSession { .. } | Error::SessionSequence { .. } | Error::ReplyTooLarge { .. } => {
+                return Err(error);
+            }
+            // An operation's verdict covers its earlier attempts.
+            _ if matches!(self.action, Action::Operate { .. }) && error.retry() == Retry::Never => {
+                return Err(error);
+            }
+            _ => return Err(self.unless_in_doubt(error)),
+        }
+        Ok(())
+    }
+
+    /// The result of a call whose time is up.
+    pub(super) fn on_deadline(&self) -> Error {
+        self.unless_in_doubt(self.reason)
+    }
+
+    /// An error that says that nothing was appended must hold for every attempt.
+    pub(super) fn unless_in_doubt(&self, error: Error) -> Error {
+        let is_read = matches!(self.action, Action::Read { .. });
+        if (self.is_in_flight || self.is_in_doubt) && !is_read { Error::Indeterminate } else { error }
+    }
+
+    fn meet(&mut self, member: NodeId, leader: NodeId) {
+        (self.hint, self.round.has_met_member) = (leader, true);
+        if !self.members.contains(&member) {
+            self.members.push(member);
+        }
+    }
+
+    fn follows_splits(&self) -> bool {
+        let names_index = matches!(self.action, Action::Read { policy: ReadPolicy::Local { min_index, .. } } if min_index.0 > 0);
+        self.hops < HOPS_MAX && !names_index
+    }
+}
+
+#[cfg(test)]
+#[path = "route_tests.rs"]
+mod tests;

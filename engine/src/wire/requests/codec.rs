@@ -1,0 +1,241 @@
+//! The codes and fields of forwarded requests and their answers. A code is never reused, and a new one needs a new frame version.
+//!
+//! An enum is its code (u16) followed by its fields, in the order listed here. Integers are little-endian, times are nanoseconds,
+//! and a list begins with its length (u32).
+
+use std::time::Duration;
+
+use logdrive_shard::{BadChange, GroupId, LogIndex, MemberKind, Moment, NodeId};
+
+use super::{Action, Message};
+use crate::api::{Busy, Error, GroupOperation, ReadPolicy, Retry, SessionCall};
+use crate::wire::bytes::Reader;
+
+pub(super) trait Field: Sized {
+    fn put(&self, out: &mut Vec<u8>);
+    fn get(from: &mut Reader<'_>) -> Option<Self>;
+}
+
+/// Implements [`Field`] from a table of variants. With `else`, an unlisted variant is sent as the listed one that replaces it.
+macro_rules! variants {
+    ($name:ident { $($code:literal $variant:ident $(($inner:ident))? $({ $($field:ident),* })?,)* } $(else $replace:expr)?) => {
+        impl Field for $name {
+            fn put(&self, out: &mut Vec<u8>) {
+                match self {
+                    $($name::$variant $(($inner))? $({ $($field),* })? => {
+                        u16::put(&$code, out);
+                        $($inner.put(out);)?
+                        $($($field.put(out);)*)?
+                    })*
+                    $(#[allow(unreachable_patterns, reason = "the table may be complete")]
+                    other => $replace(other).put(out),)?
+                }
+            }
+
+            fn get(from: &mut Reader<'_>) -> Option<$name> {
+                match from.u16()? {
+                    $($code => {
+                        $(let $inner = Field::get(from)?;)?
+                        Some($name::$variant $(($inner))? $({ $($field: Field::get(from)?),* })?)
+                    })*
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+
+variants!(Message {
+    1 Request { id, expires, group, action },
+    2 Answer { id, index },
+    3 Failure { id, error },
+    4 Pulse { now },
+});
+
+variants!(Action {
+    1 Propose,
+    2 Read { policy },
+    3 OpenSession,
+    4 Command { call },
+    5 KeepSession { session },
+    6 CloseSession { session },
+    7 Operate { operation },
+    8 Transfer { to },
+});
+
+variants!(ReadPolicy {
+    1 Linearizable,
+    2 LeaderLease,
+    3 Follower,
+    4 Local { min_index, max_wait },
+});
+
+variants!(GroupOperation {
+    1 Create { voters },
+    2 Remove,
+    3 Move { voters },
+    4 Split { child, argument },
+});
+
+variants!(Error {
+    1 NotLeader { leader },
+    2 Busy { why, retry_after },
+    3 Indeterminate,
+    4 CommitLagging { have, want },
+    5 PayloadTooLarge { bytes, limit },
+    6 NeedsLevel { level },
+    7 BadTransferee { to },
+    8 NobodyToTakeOver,
+    9 TransferTimedOut { to },
+    10 TransferCancelled { to },
+    11 TransferElsewhere { to, leader },
+    12 MembershipMismatch { expected, actual },
+    13 LearnerBehind { node, lag, limit },
+    14 LearnerUnknown { node },
+    15 NoQuorum,
+    16 BadChange(why),
+    17 NoSuchGroup,
+    18 UnknownSession { session },
+    19 SessionSequence { sequence, from },
+    20 SessionFormat,
+    21 QueryFailed,
+    22 OutOfSpace { used, budget },
+    23 Stopped,
+    24 Moved { group },
+    25 GroupExists { group, node },
+    26 GroupRemoved { group },
+    27 BadGroupId { group, first },
+    28 NoSuchNode { node },
+    29 NodeUnreachable { node },
+    30 NodeRefusesGroups { node },
+    31 Unsupported { method },
+    32 BadSplit,
+    33 MoveSuperseded,
+    34 SplitCancelled { child },
+    35 GroupContested { group },
+    36 Unavailable,
+    37 ReplicaFailed { node },
+    38 ReplyTooLarge { bytes, limit },
+} else summary);
+
+/// Replaces an error whose details make sense only on the node that had it. The receiver knows which node that is.
+fn summary(error: &Error) -> Error {
+    match error.retry() {
+        Retry::OnlyIfIdempotent => Error::Indeterminate,
+        _ => Error::ReplicaFailed { node: NodeId::NONE },
+    }
+}
+
+variants!(Busy {
+    1 GroupUncommitted,
+    2 CoreRequests,
+    3 CoreBytes,
+    4 GroupLog,
+    5 GroupReads,
+    6 LogBacklog,
+    7 Mesh,
+    8 Queue,
+    9 Transferring,
+    10 Clocks,
+    11 ChangePending,
+    12 Moving,
+    13 Splitting,
+    14 Removing,
+} else |_| Busy::Queue);
+
+variants!(BadChange {
+    1 WrongKind { node, kind },
+    2 NamedTwice { node },
+    3 NoVoters,
+    4 TooMany { voters, members },
+    5 Joint,
+    6 NotJoint,
+} else |_| BadChange::NamedTwice { node: NodeId::NONE });
+
+variants!(MemberKind {
+    1 Voter,
+    2 Outgoing,
+    3 Learner,
+    4 Stranger,
+});
+
+macro_rules! integers {
+    ($($name:ty),*) => {$(
+        impl Field for $name {
+            fn put(&self, out: &mut Vec<u8>) {
+                out.extend_from_slice(&self.to_le_bytes());
+            }
+
+            fn get(from: &mut Reader<'_>) -> Option<$name> {
+                from.bytes(size_of::<$name>())?.try_into().ok().map(<$name>::from_le_bytes)
+            }
+        }
+    )*};
+}
+
+integers!(u8, u16, u32, u64);
+
+/// Implements [`Field`] for a struct, as its fields in this order.
+macro_rules! fields {
+    ($name:ident: $($field:tt),*) => {
+        impl Field for $name {
+            fn put(&self, out: &mut Vec<u8>) {
+                $(self.$field.put(out);)*
+            }
+
+            fn get(from: &mut Reader<'_>) -> Option<$name> {
+                Some($name { $($field: Field::get(from)?),* })
+            }
+        }
+    };
+}
+
+fields!(GroupId: 0);
+fields!(NodeId: 0);
+fields!(LogIndex: 0);
+fields!(Moment: 0);
+fields!(SessionCall: session, sequence, answered_below);
+
+impl Field for usize {
+    fn put(&self, out: &mut Vec<u8>) {
+        u32::try_from(*self).unwrap_or(u32::MAX).put(out);
+    }
+
+    fn get(from: &mut Reader<'_>) -> Option<usize> {
+        from.u32()?.try_into().ok()
+    }
+}
+
+impl Field for Duration {
+    fn put(&self, out: &mut Vec<u8>) {
+        u64::try_from(self.as_nanos()).unwrap_or(u64::MAX).put(out);
+    }
+
+    fn get(from: &mut Reader<'_>) -> Option<Duration> {
+        from.u64().map(Duration::from_nanos)
+    }
+}
+
+impl<T: Field> Field for Vec<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.len().put(out);
+        self.iter().for_each(|item| item.put(out));
+    }
+
+    fn get(from: &mut Reader<'_>) -> Option<Vec<T>> {
+        (0..from.u32()?).map(|_| T::get(from)).collect()
+    }
+}
+
+/// The methods that [`Error::Unsupported`] names. They are sent by position.
+const METHODS: [&str; 3] = ["supports_*", "supports_dynamic_groups", "supports_splits"];
+
+impl Field for &'static str {
+    fn put(&self, out: &mut Vec<u8>) {
+        METHODS.iter().position(|method| method == self).unwrap_or(0).put(out);
+    }
+
+    fn get(from: &mut Reader<'_>) -> Option<&'static str> {
+        METHODS.get(usize::get(from)?).copied()
+    }
+}
