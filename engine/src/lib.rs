@@ -6,11 +6,12 @@
 //! Implement [`api::StateMachine`] (or use [`kv::KvMachine`]), fill in [`runtime::NodeSettings`], and call
 //! [`runtime::Engine::start`]. Then, from any thread and under any async runtime:
 //!
-//! 1. [`runtime::Engine::group`] returns a handle to a group. [`runtime::Group::propose`] replicates a
-//!    payload and returns the state machine's reply. [`runtime::Group::read`] queries the state machine under
-//!    an [`api::ReadPolicy`].
-//! 2. A failed request returns an [`api::Error`], and [`api::Error::retry`] says whether and where to retry.
-//!    Only the leader accepts proposals; [`api::Retry::At`] names it.
+//! 1. [`runtime::Engine::client`] returns a client of a group. [`runtime::GroupClient::propose_by`] takes a
+//!    payload to the leader and returns its index and the state machine's reply.
+//!    [`runtime::GroupClient::read_by`] queries the state machine under an [`api::ReadPolicy`].
+//! 2. [`runtime::Engine::group`] returns a handle to this node's replica. [`runtime::Group::changes`] follows
+//!    its writes. [`runtime::Group::propose`] makes a single attempt, and [`api::Error::retry`] says whether
+//!    and where to retry.
 //! 3. [`runtime::Engine::shutdown`] hands over leadership, answers pending requests and closes the logs.
 //!
 //! Code that keeps thousands of requests in flight should run on the cores themselves, as a
@@ -33,7 +34,7 @@
 //! - [`kv`]: the key-value state machine.
 //!
 //! `logdrive-shard` implements consensus for one group and `logdrive-wal` implements the log. Neither depends
-//! on the other.
+//! on the other. They are re-exported as [`shard`] and [`wal`].
 //!
 //! # What is deliberately absent
 //!
@@ -55,4 +56,7 @@ pub mod runtime;
 pub mod snapshot;
 pub mod wire;
 
-pub use logdrive_shard::{GroupId, LogIndex, NodeId, Term};
+pub use logdrive_shard::{
+    GroupId, Intent, LogIndex, MemberStep, Membership, MembershipChange, NodeId, Role, Term,
+};
+pub use {logdrive_shard as shard, logdrive_wal as wal};

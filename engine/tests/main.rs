@@ -35,6 +35,7 @@ mod core_stopped;
 mod core_stranded_reads;
 mod core_time;
 mod core_transfer_load;
+mod engine_changes;
 mod engine_client;
 mod engine_cluster;
 mod engine_common;

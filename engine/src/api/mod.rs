@@ -1,5 +1,6 @@
 //! The types that an embedding program uses: results, state machines and settings.
 
+mod changes;
 mod checkpoint;
 mod completion;
 mod disk;
@@ -11,6 +12,7 @@ mod session;
 mod settings;
 mod snapshot;
 
+pub use changes::{Change, ChangesError};
 pub use checkpoint::{CheckpointLoader, stream_checkpoint};
 pub use completion::{Answer, Completion, Completions};
 pub use disk::{DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};

@@ -35,6 +35,7 @@
 mod base;
 mod disk;
 mod dynamic;
+mod feeds;
 mod groups;
 mod handle;
 mod leadership;
@@ -61,6 +62,7 @@ pub use self::base::replica::{LEVEL_WITH_GROUPS, LEVEL_WITH_REPLICAS};
 pub use self::disk::front::DiskFront;
 pub use self::disk::worker::job::DiskJob;
 pub use self::disk::worker::store::DiskStore;
+pub(crate) use self::feeds::{ChangeBatch, FeedRequest};
 pub use self::groups::timers::TimerWheel;
 pub use self::leadership::elections::{ElectionCause, ElectionCounts, VOTE_REFUSALS};
 pub use self::machine::clocks::LEVEL_WITH_TIME;

@@ -15,6 +15,7 @@ use super::base::slot::put;
 use super::disk::OnDisk;
 use super::disk::worker::record::Record;
 use super::dynamic::Dynamic;
+use super::feeds::Feeds;
 use super::log::promise::Promises;
 use super::machine::clocks::Clocks;
 use super::machine::panic_guard::PanicGuard;
@@ -99,6 +100,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             random: Random::new(options.seed),
             dynamic: Dynamic::new(groups.table().configured(), has_unknown_losses),
             parts: Parts::new(now, &options, settings, groups, log),
+            feeds: Feeds::default(),
             promises,
             retirements: Retirements::default(),
             machine,
@@ -162,6 +164,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             hard_state.lost.log = hard_state.lost.log.or(Some(floor_after_legacy_removal(hard_state.term)));
         }
         self.parts.groups[slot].applied = applied;
+        self.sessions.skipped.forget_until(slot, start.applied.0);
         let setup = Setup {
             fresh: replayed.fresh,
             preferred_leader: self.parts.balancer.preferred(slot),

@@ -7,6 +7,7 @@ use logdrive_wal::{Disk, Wal};
 
 use super::disk::OnDisk;
 use super::dynamic::Dynamic;
+use super::feeds::Feeds;
 use super::log::promise::Promises;
 use super::machine::clocks::Clocks;
 use super::machine::panic_guard::PanicGuard;
@@ -33,6 +34,7 @@ pub struct Core<D: Disk, M: StateMachine> {
     pub(super) promises: Promises,
     pub(super) retirements: Retirements,
     pub(super) dynamic: Dynamic,
+    pub(super) feeds: Feeds,
 
     pub(super) machine: M,
     /// Set if the state is on disk. `machine` is then only a stand-in.

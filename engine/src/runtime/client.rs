@@ -17,6 +17,7 @@ use crate::ids::{CoreId, GroupLocation, PeerAddress};
 use crate::mesh::{Kind, SessionKind};
 
 use super::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
+use super::changes::Changes;
 use super::clock;
 use super::core_task::{LocalCore, TaskContext};
 use super::group_client::GroupClient;
@@ -187,6 +188,11 @@ impl CoreClient {
     /// As [`super::Group::counters`].
     pub async fn group_counters(&self, group: GroupId) -> Result<GroupCounters, Error> {
         super::group::Group::new(self.base().node.clone(), group)?.counters().await
+    }
+
+    /// As [`super::Group::changes`].
+    pub fn changes(&self, group: GroupId, from: LogIndex) -> Changes {
+        Changes::new(self.base().node.clone(), group, from)
     }
 
     /// As [`super::Engine::client`].

@@ -11,6 +11,7 @@ use crate::core::{GroupDigest, GroupStatus};
 use crate::ids::GroupLocation;
 use crate::mesh::SessionKind;
 
+use super::changes::Changes;
 use super::group_client::GroupClient;
 use super::inbox::{InboxItem, Outcome};
 use super::reply::{ReplyReceiver, reply};
@@ -155,6 +156,14 @@ impl Group {
             group.put(InboxItem::Read { slot: group.location.slot, policy, request, reply: sender })?;
             waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped))
         }
+    }
+
+    /// The group's committed changes from index `from` on, in order, as this replica applies them. Any replica will do.
+    ///
+    /// The feed reads the log one batch at a time, as it is polled. It delays neither writes nor compaction:
+    /// [`SnapshotSettings::keep_trailing_entries`](crate::api::SnapshotSettings::keep_trailing_entries) sets how far it may lag.
+    pub fn changes(&self, from: LogIndex) -> Changes {
+        Changes::new(self.node.clone(), self.id, from)
     }
 
     /// The group's state on this node.

@@ -107,7 +107,7 @@ pub(super) async fn operate(node: Arc<Node>, group: GroupId, operation: GroupOpe
             return Err(Error::NoSuchNode { node });
         }
     }
-    let core = node.location(group).map_or_else(|| node.registry.core_of(group), |location| location.core);
+    let core = node.core_for(group);
     let (sender, waiting) = reply();
     node.inbox(core).put(InboxItem::Operate { group, operation, reply: sender })?;
     waiting.await.and_then(|mut outcomes| outcomes.pop()).unwrap_or(Err(Error::Stopped)).map(drop)

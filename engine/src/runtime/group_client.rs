@@ -163,8 +163,7 @@ impl GroupClient {
         if bytes > limit {
             return Err(Error::PayloadTooLarge { bytes, limit });
         }
-        let core =
-            node.location(group).map_or_else(|| node.registry.core_of(group), |location| location.core);
+        let core = node.core_for(group);
         let (sender, waiting) = reply();
         node.inbox(core).put(InboxItem::Call(Box::new(call), sender))?;
         // A call that has begun always answers, even when its core stops.

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use logdrive_shard::{GroupId, MembershipChange, Moment, NodeId};
+use logdrive_shard::{GroupId, LogIndex, MembershipChange, Moment, NodeId};
 
 use crate::api::{Answer, Busy, Error, GroupCounters, GroupOperation, ReadPolicy};
-use crate::core::{CoreStatus, DiskJob, Fatal, GroupDigest, GroupStatus, GroupSummary};
+use crate::core::{ChangeBatch, CoreStatus, DiskJob, Fatal, GroupDigest, GroupStatus, GroupSummary};
 use crate::ids::{PeerAddress, Slot};
 use crate::mesh::Lane;
 use crate::wire::gossip::Greeting;
@@ -95,6 +95,8 @@ pub(crate) enum InboxItem {
     GroupStatus(Slot, ReplySender<Result<GroupStatus, Error>>),
     /// Digest of a group's state.
     GroupDigest(Slot, ReplySender<Result<GroupDigest, Error>>),
+    /// The next batch of a change feed.
+    Changes { group: GroupId, from: LogIndex, reply: ReplySender<ChangeBatch> },
     /// A group's counters.
     GroupCounters(Slot, ReplySender<Result<GroupCounters, Error>>),
     /// An operation on a whole group.

@@ -16,6 +16,7 @@
 //! | `identity`, `known_nodes` | the data directory and the node list |
 //! | `gossip`, `node_admin`, `upgrade` | spreading and changing the node list and the cluster level |
 //! | `group_admin`, `events` | operations on whole groups, and their events |
+//! | `changes` | change feeds |
 //! | `group_client`, `routing` | finding the leader, and forwarding requests to it |
 //! | `watchdog` | waking executors that parked with work to do |
 //!
@@ -26,6 +27,7 @@ mod accept;
 mod admin_error;
 mod bulletins;
 mod campaign;
+mod changes;
 mod client;
 mod clock;
 mod connect;
@@ -76,6 +78,7 @@ mod workers;
 pub use crate::ids::PeerAddress;
 pub use crate::panics::abort_on_panics;
 pub use admin_error::{AddNodeError, BlockingNode, RemoveNodeError, UpgradeError};
+pub use changes::Changes;
 pub use client::{CoreClient, Port, Service};
 pub use engine::{Engine, GROUPS_MAX};
 pub use events::GroupEvents;

@@ -258,6 +258,11 @@ impl Node {
         self.fatal.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// The core that handles requests for a group, whether or not this node has a replica.
+    pub(crate) fn core_for(&self, group: GroupId) -> CoreId {
+        self.location(group).map_or_else(|| self.registry.core_of(group), |location| location.core)
+    }
+
     /// A group's location, or `NoSuchGroup`.
     pub(crate) fn hosted(&self, group: GroupId) -> Result<GroupLocation, Error> {
         self.location(group).ok_or(Error::NoSuchGroup)

@@ -29,7 +29,7 @@ use super::shared::Node;
 use super::start_error::StartError;
 use super::status::LedGroups;
 use super::workers::Pool;
-use super::{accept, clock, fd, gossip, meter, node_admin, upgrade};
+use super::{accept, changes, clock, fd, gossip, meter, node_admin, upgrade};
 
 /// Creates a core's state machine, on that core's thread.
 pub(crate) type MachineFactory = Arc<dyn Fn(CoreId) -> ErasedMachine + Send + Sync>;
@@ -372,6 +372,9 @@ fn take_item(
             }
         }
         InboxItem::Measure(scope, reply) => task.base.tasks.spawn(meter::answer(task.clone(), scope, reply)),
+        InboxItem::Changes { group, from, reply } => {
+            task.base.tasks.spawn(changes::fetch(task.clone(), group, from, reply))
+        }
         InboxItem::Ping(reply) => reply.send(()),
         InboxItem::Status(reply) => {
             if let Some(status) = task.with_core(|core| core.status()) {

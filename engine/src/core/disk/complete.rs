@@ -93,6 +93,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     fn on_batch_applied(&mut self, slot: u32, before: LogIndex, batch: &Batch) {
         for (n, &(index, result)) in batch.results.iter().enumerate() {
+            if result != Ok(LogIndex(index)) {
+                self.sessions.skipped.insert(slot, index);
+            }
             self.parts.requests.answer_proposal(
                 &mut self.parts.groups,
                 &self.raft,
@@ -108,6 +111,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         self.parts.counters.applied += batch.executed;
         let (first, last) = (before.0 + 1, before.0 + batch.kinds.len() as u64);
+        self.wake_feeds(slot, LogIndex(last));
         self.end_range(ApplyRange { slot, first, last, bytes: batch.bytes });
         let due = self.parts.now.after(self.on_disk().sync_interval());
         self.sync_store_by(slot, due);

@@ -152,7 +152,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// Whether this core's replica ended with the group's removal. A discarded creation does not count: its rival may be alive.
-    pub(super) fn has_committed_removal(&self, group: GroupId) -> bool {
+    pub(in crate::core) fn has_committed_removal(&self, group: GroupId) -> bool {
         let groups = &self.parts.groups;
         let replica = groups
             .slot_of(group)

@@ -14,6 +14,8 @@ use crate::wire::EntryKind;
 
 /// Payload bytes read back at once to be applied.
 const APPLY_READ_BYTES_MAX: u32 = 1 << 20;
+/// The first token of reads for change feeds, above all others.
+const FIRST_FEED_TOKEN: u64 = 1 << 63;
 
 /// A read that the disk has completed.
 pub(crate) enum FinishedRead {
@@ -21,6 +23,8 @@ pub(crate) enum FinishedRead {
     Cold { want: ColdRange, entries: u64, result: Result<(), ReadError> },
     /// For a peer that is repairing its log.
     ForPeer(ReadDone),
+    /// For a change feed. The token is the id of its request.
+    ForFeed(ReadDone),
 }
 
 impl<D: Disk> Log<D> {
@@ -113,8 +117,23 @@ impl<D: Disk> Log<D> {
         }
     }
 
+    /// The entry at `index`, if it is cached.
+    pub(crate) fn cached(&self, hot: &SlotState, index: u64) -> Option<(EntryKind, &[u8])> {
+        self.cache.get(&hot.window, index)
+    }
+
+    /// Starts reading `first..=last` for a change feed.
+    pub(crate) fn read_for_feed(&mut self, id: u64, slot: u32, first: u64, last: u64, bytes_max: u32) {
+        self.wal.read(FIRST_FEED_TOKEN + id, self.streams[slot as usize], first, last, bytes_max);
+        // This turn may have submitted already, so ask for another.
+        self.has_completions = true;
+    }
+
     pub(crate) fn poll_read(&mut self) -> Option<FinishedRead> {
         let done = self.wal.poll_read()?;
+        if let Some(token) = done.token.checked_sub(FIRST_FEED_TOKEN) {
+            return Some(FinishedRead::ForFeed(ReadDone { token, ..done }));
+        }
         if Repairs::is_token(done.token) {
             return Some(FinishedRead::ForPeer(done));
         }

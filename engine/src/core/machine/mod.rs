@@ -3,4 +3,5 @@
 pub(super) mod clocks;
 pub(super) mod panic_guard;
 pub(super) mod sessions;
+mod skipped;
 pub(super) mod split;

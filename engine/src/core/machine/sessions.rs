@@ -8,6 +8,7 @@ use logdrive_shard::{
     SessionTable,
 };
 
+use super::skipped::SkippedEntries;
 use crate::api::Error;
 use crate::core::base::slot::put;
 
@@ -77,6 +78,8 @@ pub(crate) struct Sessions {
     /// How many of them are settled.
     done: usize,
     replies: Vec<u8>,
+    /// Kept for change feeds, by whoever applies entries on the core.
+    pub(crate) skipped: SkippedEntries,
 }
 
 impl Sessions {
@@ -90,14 +93,18 @@ impl Sessions {
 
     /// Drops the sessions of all groups.
     pub(crate) fn clear(&mut self) {
-        *self =
-            Sessions { id_offsets: std::mem::take(&mut self.id_offsets), ..Sessions::new(self.groups.len()) };
+        *self = Sessions {
+            id_offsets: std::mem::take(&mut self.id_offsets),
+            skipped: std::mem::take(&mut self.skipped),
+            ..Sessions::new(self.groups.len())
+        };
     }
 
     pub(crate) fn add_slot(&mut self, slot: u32, group: GroupId) {
         // Indexes are below 2^62, so the sum cannot overflow.
         put(&mut self.id_offsets, slot, (1 << 62) + (Random::new(group.0).next_u64() >> 1));
         put(&mut self.groups, slot, None);
+        self.skipped.reset(slot);
     }
 
     /// Adds an entry to the batch that fails without reaching a session or the state machine, so that it is answered in order.
@@ -113,6 +120,7 @@ impl Sessions {
     /// Drops the sessions of a group that is reset.
     pub(crate) fn forget(&mut self, slot: u32) {
         self.groups[slot as usize] = None;
+        self.skipped.reset(slot);
     }
 
     /// Replaces a group's sessions with those from a snapshot.

@@ -56,13 +56,17 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                             break 'batch;
                         }
                     }
+                    self.sessions.skipped.insert(slot, index);
                     continue;
                 }
                 let payload = match kind {
                     EntryKind::Payload => payload,
                     EntryKind::Session => {
                         let command = self.sessions.admit(slot, index, payload, entries.len(), parts.now);
-                        let Some(command) = command else { continue };
+                        let Some(command) = command else {
+                            self.sessions.skipped.insert(slot, index);
+                            continue;
+                        };
                         command
                     }
                     EntryKind::Config => {
@@ -111,6 +115,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         for (slot, index, bytes) in configs {
             self.note_membership(*slot, *index, bytes);
             self.invite_learners(*slot);
+        }
+        if self.feeds.has_parked() {
+            ranges.iter().for_each(|range| self.wake_feeds(range.slot, LogIndex(range.last)));
         }
         for range in ranges.drain(..) {
             self.end_range(range);

@@ -64,6 +64,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         while let Some(read) = self.parts.log.poll_read() {
             let (want, entries, result) = match read {
                 FinishedRead::Cold { want, entries, result } => (want, entries, result),
+                FinishedRead::ForFeed(done) => {
+                    self.on_feed_read(done);
+                    continue;
+                }
                 FinishedRead::ForPeer(done) => {
                     self.on_fetch_read(done);
                     continue;

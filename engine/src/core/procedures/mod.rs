@@ -4,6 +4,7 @@
 //! and `apply`. Each of them drives the Raft group through `step`.
 
 pub(super) mod apply;
+mod changes;
 mod durable;
 mod leader_placement;
 mod leader_transfer;

@@ -139,7 +139,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// Whether this node has a replica that knows a configuration.
-    fn is_hosted(&self, slot: u32) -> bool {
+    pub(super) fn is_hosted(&self, slot: u32) -> bool {
         self.parts.groups.replica(slot).number.is_some() && !self.raft[slot as usize].membership().is_empty()
     }
 

@@ -60,7 +60,7 @@ impl<M: StateMachine> Applier<M> {
         if self.machine.supports_splits() {
             match moved_to(&self.machine, slot, entry.kind, &entry.payload) {
                 Ok(None) => {}
-                Ok(Some(_)) => return,
+                Ok(Some(_)) => return self.sessions.skipped.insert(slot, index),
                 Err(message) => return self.fail(message),
             }
         }
@@ -69,7 +69,7 @@ impl<M: StateMachine> Applier<M> {
             EntryKind::Session => {
                 match self.sessions.admit(slot, index, &entry.payload, self.entries.len(), self.now) {
                     Some(command) => command,
-                    None => return,
+                    None => return self.sessions.skipped.insert(slot, index),
                 }
             }
             EntryKind::Config => return self.apply_config(ids, slot, LogIndex(index), &entry.payload),

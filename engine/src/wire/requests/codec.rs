@@ -141,6 +141,7 @@ variants!(Busy {
     12 Moving,
     13 Splitting,
     14 Removing,
+    15 ApplyQueue,
 } else |_| Busy::Queue);
 
 variants!(BadChange {

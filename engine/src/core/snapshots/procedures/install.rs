@@ -317,6 +317,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let at = slot as usize;
         self.sessions.install(slot, sessions);
         self.parts.groups[slot].applied = meta.index;
+        self.sessions.skipped.forget_until(slot, meta.index.0);
         self.parts.requests.on_snapshot_installed(&mut self.parts.groups, slot, meta.index);
         self.parts.groups[slot].flags.clear(SlotFlags::LOG_FULL);
         self.raft[at].on_applied(meta.index);

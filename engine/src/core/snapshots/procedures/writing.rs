@@ -176,6 +176,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return;
         }
         self.raft[at].compacted(index);
+        self.sessions.skipped.forget_until(slot, index.0);
         self.parts.log.release_cached(&mut self.parts.groups[slot], index.next());
         self.snapshots.counters.logs_cut += 1;
     }

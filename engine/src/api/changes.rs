@@ -1,0 +1,79 @@
+//! The items and errors of a change feed.
+
+use logdrive_shard::{GroupId, LogIndex};
+
+use super::SessionCall;
+
+/// A committed change to a group's state. See [`Group::changes`](crate::runtime::Group::changes).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Change {
+    /// A payload for the state machine.
+    #[non_exhaustive]
+    Write {
+        /// The index of its entry.
+        index: LogIndex,
+        /// The bytes that the state machine received, including any timestamp.
+        payload: Vec<u8>,
+        /// Set for a session command.
+        call: Option<SessionCall>,
+        /// Whether this replica knows that the payload was executed.
+        ///
+        /// The log also holds payloads that were not: repeated or refused session commands, and writes to data that a split had
+        /// moved. A feed leaves them out. But a replica that has restarted or received a snapshot does not remember which of its
+        /// older entries they were, so it delivers every entry that could be one, unconfirmed.
+        is_confirmed: bool,
+    },
+    /// Part of the state went to a new group, whose feed begins at the next index.
+    #[non_exhaustive]
+    Split {
+        /// The index of its entry.
+        index: LogIndex,
+        /// The new group.
+        child: GroupId,
+        /// The argument of the split.
+        argument: Vec<u8>,
+    },
+}
+
+impl Change {
+    /// The index of its entry. It is the same on every replica.
+    pub fn index(&self) -> LogIndex {
+        match self {
+            Change::Write { index, .. } | Change::Split { index, .. } => *index,
+        }
+    }
+}
+
+/// Why a change feed cannot continue on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ChangesError {
+    /// The entry is not in this replica's log.
+    #[error(
+        "entry {wanted} is not in this replica's log, which begins at {first}: read the state, and resume after that read's index"
+    )]
+    Compacted {
+        /// The next index of the feed.
+        wanted: LogIndex,
+        /// The first index available.
+        first: LogIndex,
+    },
+    /// This node is not, or no longer, a member of the group.
+    #[error("this node has no replica of the group: resume the feed on a member")]
+    NoReplica,
+    /// The group was removed, and its log with it.
+    #[error("the group was removed, along with any changes that were not read yet")]
+    Removed,
+    /// This replica cannot read or apply its log from this index.
+    #[error(
+        "this replica cannot read or apply its log from entry {index}: check the group's status, and resume on another member"
+    )]
+    ReplicaFailed {
+        /// The next index of the feed.
+        index: LogIndex,
+    },
+    /// The engine has stopped.
+    #[error("the engine has stopped")]
+    Stopped,
+}

@@ -1,0 +1,139 @@
+//! Change feeds, with real engines.
+
+use futures_lite::StreamExt;
+use futures_lite::future::{block_on, poll_once};
+use logdrive::api::{Change, ChangesError, GroupOperation, PerGroup, ReadPolicy};
+use logdrive::runtime::{Changes, GroupClient};
+use logdrive::{GroupId, LogIndex, NodeId};
+
+use crate::engine_client::{create, later, operate};
+use crate::engine_common::{Cluster, eventually, get, set};
+use crate::engine_groups::{range::Range, restart_all};
+
+/// A write's index and payload, and whether it is confirmed.
+type Write = (LogIndex, Vec<u8>, bool);
+
+fn write(client: &GroupClient, payload: Vec<u8>) -> Write {
+    (block_on(client.propose_by(payload.clone(), later())).unwrap().index, payload, true)
+}
+
+#[track_caller]
+fn next(feed: &mut Changes) -> Result<Change, ChangesError> {
+    eventually("a change", || block_on(poll_once(feed.recv())))
+}
+
+fn writes(feed: &mut Changes, count: usize) -> Vec<Write> {
+    let write = |_| match next(feed) {
+        Ok(Change::Write { index, payload, is_confirmed, .. }) => (index, payload, is_confirmed),
+        other => panic!("{other:?}"),
+    };
+    (0..count).map(write).collect()
+}
+
+#[test]
+fn a_feed_resumes_on_another_replica_after_its_leader_dies() {
+    let mut cluster = Cluster::start(3, 2, 2);
+    let (leader, mut written) = (cluster.leader(2), Vec::new());
+    let other = cluster.group(leader % 3 + 1, 2);
+    let mut session = block_on(other.client().open_session_by(later())).unwrap();
+    let mut feed = cluster.group(leader, 2).changes(LogIndex(0));
+    for n in 0..20 {
+        if n == 10 {
+            cluster.crash(leader);
+            assert_eq!([(); 2].map(|()| block_on(feed.next())), [Some(Err(ChangesError::Stopped)), None]);
+            feed = other.changes(feed.position());
+        }
+        assert_eq!(block_on(poll_once(feed.recv())), None);
+        let (call, payload) = (session.next_call().unwrap(), set("key", &n.to_string()));
+        let [index, again] = [(); 2].map(|()| {
+            block_on(other.client().propose_in_session_by(call, payload.clone(), later())).unwrap().index
+        });
+        assert_eq!(index, again);
+        written.push((index, payload, true));
+        assert_eq!(writes(&mut feed, 1), written[n..]);
+    }
+    cluster.start_node(leader);
+    assert_eq!(writes(&mut cluster.group(leader, 2).changes(LogIndex(1)), 20), written);
+}
+
+#[test]
+fn slow_consumers_hold_up_no_write_and_catch_up_from_the_disk() {
+    let cluster = Cluster::start(1, 1, 1);
+    let group = cluster.group(1, 1);
+    let mut feeds: Vec<_> = (0..8).map(|_| group.changes(LogIndex(1))).collect();
+    let payloads: Vec<_> =
+        (0..1500).map(|n| set(&n.to_string(), &"v".repeat(if n < 3 { 200_000 } else { 1 }))).collect();
+    for chunk in payloads.chunks(100) {
+        assert!(block_on(group.propose_batch(chunk.to_vec())).iter().all(Result::is_ok));
+    }
+    std::thread::scope(|scope| {
+        for feed in &mut feeds {
+            scope.spawn(|| assert!(writes(feed, 1500).iter().map(|write| &write.1).eq(&payloads)));
+        }
+    });
+}
+
+#[test]
+fn a_compacted_feed_names_the_first_index_and_resumes_after_a_read() {
+    let mut cluster = Cluster::new(1, 1, 1);
+    cluster.settings(1).core.snapshots.keep_trailing_entries = 3;
+    let cluster = cluster.run();
+    let group = cluster.group(1, 1);
+    let written: Vec<_> = (0..20).map(|n| write(&group.client(), set("key", &n.to_string()))).collect();
+    block_on(group.snapshot()).unwrap();
+    let error = eventually("the log is cut", || next(&mut group.changes(LogIndex(1))).err());
+    assert_eq!(error, ChangesError::Compacted { wanted: LogIndex(1), first: written[17].0 });
+    assert_eq!(writes(&mut group.changes(written[17].0), 3), written[17..]);
+
+    let read = block_on(group.read_by(ReadPolicy::Linearizable, get("key"), later())).unwrap();
+    let last = write(&group.client(), set("key", "last"));
+    assert_eq!(writes(&mut group.changes(read.index.next()), 1), [last]);
+    assert_eq!(block_on(poll_once(group.changes(LogIndex(u64::MAX)).recv())), None);
+}
+
+#[test]
+fn session_commands_before_the_snapshot_of_a_restart_are_unconfirmed() {
+    let mut cluster = Cluster::start(1, 1, 1);
+    let (client, payload) = (cluster.engine(1).client(GroupId(1)), set("key", "value"));
+    let mut session = block_on(client.open_session_by(later())).unwrap();
+    let mut twice = || {
+        let call = session.next_call().unwrap();
+        (0..2).for_each(|_| {
+            drop(block_on(client.propose_in_session_by(call, payload.clone(), later())).unwrap())
+        });
+    };
+    twice();
+    write(&client, payload.clone());
+    block_on(cluster.group(1, 1).snapshot()).unwrap();
+    twice();
+    let last = write(&client, payload.clone());
+    cluster.crash(1);
+    cluster.start_node(1);
+    let seen = writes(&mut cluster.group(1, 1).changes(LogIndex(1)), 5);
+    assert_eq!(seen.iter().map(|write| write.2).collect::<Vec<_>>(), [false, false, true, true, true]);
+    assert_eq!(seen[4], last);
+}
+
+#[test]
+fn a_feed_reports_a_split_leaves_out_moved_writes_and_ends_with_its_replica() {
+    let mut cluster = Cluster::steady(2, 1, 1);
+    restart_all::<PerGroup<Range>>(&mut cluster);
+    let (parent, upper) = (create(&cluster, 1, &[1]), GroupId(11));
+    let before = write(&parent, vec![9, 1]);
+    operate(&parent, GroupOperation::Split { child: upper, argument: vec![5] });
+    let (moved, kept) = (write(&parent, vec![9, 2]), write(&parent, vec![1, 3]));
+
+    let mut feed = cluster.group(1, parent.id().0).changes(LogIndex(1));
+    assert_eq!(writes(&mut feed, 1), [before]);
+    let Ok(Change::Split { index, child, argument, .. }) = next(&mut feed) else { panic!("no split") };
+    assert_eq!((child, argument), (upper, vec![5]));
+    assert_eq!(writes(&mut feed, 1), [kept]);
+    let mut child_feed = cluster.group(1, upper.0).changes(index.next());
+    assert_eq!(writes(&mut child_feed, 1), [moved]);
+
+    assert_eq!(block_on(poll_once(feed.recv())), None);
+    operate(&parent, GroupOperation::Remove);
+    operate(&parent.for_group(upper), GroupOperation::Move { voters: vec![NodeId(2)] });
+    assert_eq!(next(&mut feed), Err(ChangesError::Removed));
+    assert_eq!(next(&mut child_feed), Err(ChangesError::NoReplica));
+}
