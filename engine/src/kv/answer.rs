@@ -71,15 +71,17 @@ pub(super) fn answer_query(context: &ReadContext<'_>, query: AnyQueryView<'_>, r
     answer.encode(reply);
 }
 
-/// The type name that TYPE reports.
 fn name_of(content: Content<'_>) -> &'static [u8] {
-    match content {
-        Content::String(_) => b"string",
-        Content::Object(object) => match object.value.kind() {
-            Kind::Hash => b"hash",
-            Kind::Set => b"set",
-            Kind::List => b"list",
-            Kind::Sorted => b"zset",
-        },
+    type_name(content.object().ok().map(|object| object.value.kind()))
+}
+
+/// The name that TYPE reports for a kind of collection, or for a string.
+pub(super) fn type_name(kind: Option<Kind>) -> &'static [u8] {
+    match kind {
+        None => b"string",
+        Some(Kind::Hash) => b"hash",
+        Some(Kind::Set) => b"set",
+        Some(Kind::List) => b"list",
+        Some(Kind::Sorted) => b"zset",
     }
 }

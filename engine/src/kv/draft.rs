@@ -8,6 +8,9 @@ use super::record::Record;
 use super::reply::{Failure, Reply};
 use super::table::Table;
 
+/// Reads a key that is not in memory.
+type Fetch<'a> = &'a dyn Fn(&[u8]) -> Option<Record>;
+
 /// Runs commands on copies of their keys, leaving the group unchanged.
 ///
 /// A program uses a draft to decide what to write. It tries commands, inspects the replies, and proposes the
@@ -15,6 +18,7 @@ use super::table::Table;
 /// a key is cheap unless it holds a long string.
 pub struct Draft<'a> {
     group: &'a Table,
+    fetch: Option<Fetch<'a>>,
     copy: Table,
     /// The keys accessed, with their original versions.
     watched: Vec<(Vec<u8>, u64)>,
@@ -28,7 +32,12 @@ impl<'a> Draft<'a> {
         let mut copy = Table::default();
         copy.begin(group.index() + 1);
         copy.advance_clock(time.max(group.clock()));
-        Draft { group, copy, watched: Vec::new(), saw_expired: false, seed: mix(seed) }
+        Draft { group, fetch: None, copy, watched: Vec::new(), saw_expired: false, seed: mix(seed) }
+    }
+
+    /// Takes the group's keys from `fetch`.
+    pub(super) fn reading_from(self, fetch: Fetch<'a>) -> Draft<'a> {
+        Draft { fetch: Some(fetch), ..self }
     }
 
     /// Runs an encoded command on these keys and appends the reply.
@@ -67,7 +76,8 @@ impl<'a> Draft<'a> {
             if self.watched.iter().any(|(known, _)| known == key) {
                 continue;
             }
-            let record = self.group.record(key);
+            let fetched = self.fetch.and_then(|fetch| fetch(key));
+            let record = fetched.as_ref().or_else(|| self.group.record(key));
             self.watched.push((key.to_vec(), record.map_or(0, Record::version)));
             if let Some(record) = record {
                 self.saw_expired |= !record.is_live(self.copy.clock());

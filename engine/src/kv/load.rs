@@ -88,6 +88,11 @@ impl KvLoading {
         Ok(())
     }
 
+    /// The keys read so far. The caller may take them, but must leave the rest of the table's state.
+    pub(super) fn table_mut(&mut self) -> &mut Table {
+        &mut self.table
+    }
+
     /// The table, if it is complete.
     pub(super) fn finish(self) -> Result<Table, BadSnapshot> {
         match self.expect {

@@ -6,6 +6,7 @@
 //! - [`KvMachine`] is the [`StateMachine`](crate::api::StateMachine) that holds the keys of all groups on one
 //!   core. [`KvView`] is a frozen group, and [`KvLoading`] is one being loaded from a snapshot.
 //! - [`slots`] has the hash slots by which groups split.
+//! - [`stored`] runs the same commands on keys in a store on disk.
 //! - [`DigestMachine`] keeps only a count and a digest, for benchmarks and simulations.
 //!
 //! # Time
@@ -41,6 +42,7 @@ mod record;
 mod reply;
 mod saved;
 pub mod slots;
+pub mod stored;
 mod table;
 mod transaction;
 mod view;

@@ -14,6 +14,17 @@ pub(super) enum Kind {
     Sorted = 4,
 }
 
+impl Kind {
+    /// The length of the prefix that every packed name has.
+    pub(super) fn name_bytes_min(self) -> usize {
+        match self {
+            Kind::Hash | Kind::Set => ORDER_BYTES,
+            Kind::List => 0,
+            Kind::Sorted => SCORE_BYTES,
+        }
+    }
+}
+
 /// Items with unique names, sorted by a hash of the name (its *order*) and then by the name. A scan resumes
 /// from an order, so insertions and removals do not disturb it.
 ///
@@ -288,6 +299,26 @@ impl Value {
             Kind::Set => Value::Set(NamedItems::default()),
             Kind::List => Value::List(Pack::default()),
             Kind::Sorted => Value::Sorted(Box::default()),
+        }
+    }
+
+    /// The reverse of [`Value::pack`].
+    pub(super) fn from_pack(kind: Kind, pack: Pack) -> Value {
+        match kind {
+            Kind::Hash => Value::Hash(NamedItems(pack)),
+            Kind::Set => Value::Set(NamedItems(pack)),
+            Kind::List => Value::List(pack),
+            Kind::Sorted => {
+                let items = pack.iter().map(|item| item.name.split_at(SCORE_BYTES));
+                let mut items: Vec<_> =
+                    items.map(|(score, member)| (order_of(member), member, score)).collect();
+                items.sort_unstable();
+                let mut members = NamedItems::default();
+                for (order, member, score) in items {
+                    members.0.push_back([&order.to_be_bytes(), member], score);
+                }
+                Value::Sorted(Box::new(Sorted { scores: pack, members }))
+            }
         }
     }
 

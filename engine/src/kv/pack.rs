@@ -89,6 +89,32 @@ impl Pack {
         self.parts.get(n).map(|part| &part.items[..])
     }
 
+    /// Appends one of the [`Pack::pieces`] as a part of its own. `None` unless it consists of items whose names are long enough.
+    pub(super) fn push_piece(&mut self, piece: &[u8], name_bytes_min: usize) -> Option<()> {
+        let (mut rest, mut count) = (piece, 0);
+        while count == 0 || !rest.is_empty() {
+            match unpack(rest) {
+                Unpacked::Item(item, len) if item.name.len() >= name_bytes_min => rest = &rest[len..],
+                _ => return None,
+            }
+            count += 1;
+        }
+        self.parts.push_back(Part { items: Rc::new(piece.to_vec()), count });
+        self.len += count as usize;
+        self.bytes += piece.len();
+        Some(())
+    }
+
+    /// For each piece, its position in an earlier clone if it is known to be unchanged since. The positions ascend.
+    pub(super) fn shared_with(&self, earlier: &Pack) -> Vec<Option<usize>> {
+        let mut candidates = earlier.parts.iter().enumerate();
+        let origin = |part: &Part| match Rc::strong_count(&part.items) {
+            1 => None,
+            _ => candidates.find(|(_, old)| Rc::ptr_eq(&old.items, &part.items)).map(|(at, _)| at),
+        };
+        self.parts.iter().map(origin).collect()
+    }
+
     /// Finds the first item for which `order` is not `Less`, and whether it is `Equal`. The items must be
     /// sorted accordingly.
     pub(super) fn search(&self, order: impl Fn(&[u8]) -> Ordering) -> (Place, bool) {

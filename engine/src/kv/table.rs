@@ -30,10 +30,10 @@ const KEY_OVERHEAD_BYTES: u64 = 64;
 const EXPIRY_OVERHEAD_BYTES: u64 = 24;
 
 /// The size limit for the keys that one scan returns. The last key may exceed it.
-const SCAN_BYTES_MAX: usize = 1 << 20;
+pub(super) const SCAN_BYTES_MAX: usize = 1 << 20;
 
 /// How many pattern-matching steps cost as much as examining one short key.
-const MATCH_STEPS_PER_ITEM: usize = 1 << 10;
+pub(super) const MATCH_STEPS_PER_ITEM: usize = 1 << 10;
 
 /// Past this value, epochs restart from 0 once no view is live.
 const EPOCHS_MAX: u32 = u32::MAX / 2;

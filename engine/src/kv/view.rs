@@ -330,7 +330,7 @@ impl KvView {
 }
 
 /// Writes a record, excluding a collection's items.
-fn put_head(record: &Record, out: &mut Vec<u8>) {
+pub(super) fn put_head(record: &Record, out: &mut Vec<u8>) {
     let (key, end) = (record.key(), record.end());
     let ends = if end == NEVER { 0 } else { HAS_EXPIRY };
     let (flag, second) = match record.content() {

@@ -1,1 +1,26 @@
-//! The key-value state machine on disk.
+//! The key-value state machine on disk, on [fjall](https://docs.rs/fjall).
+//!
+//! [`KvStore`] is a [`DiskMachine`](logdrive::api::DiskMachine) with the commands, replies, digests and snapshots of
+//! [`KvMachine`](logdrive::kv::KvMachine), so the two can replicate the same groups. Pass it to `Engine::start_on_disk`.
+//!
+//! | module | job |
+//! |---|---|
+//! | `machine` | the engine's contract, in terms of [`logdrive::kv::stored`] |
+//! | `cache` | one memory limit for the decoded collections of all groups |
+//! | `buffer` | merges many small commits into one batch |
+//! | `tree` | everything that knows fjall |
+//!
+//! `FORMAT.md` describes the rows. Deliberately absent: a sync per write, because the Raft log is the durable copy.
+
+mod buffer;
+mod cache;
+mod error;
+mod machine;
+mod options;
+mod tree;
+
+pub use cache::KvGroup;
+pub use error::StoreError;
+pub use machine::KvStore;
+pub use options::Options;
+pub use tree::Tree;

@@ -1,0 +1,181 @@
+//! A key-value group whose keys live in an ordered store. The crate `logdrive-store` supplies the store and documents the format.
+//!
+//! There is no second implementation of the commands. A [`StoredGroup`] reads the keys that a request names into a scratch table, runs
+//! the code of [`KvMachine`](super::KvMachine) on it, and stages the rows that differ afterwards. Replies, digests and snapshots are
+//! therefore interchangeable between the two.
+//!
+//! After each call that stages, write [`StoredGroup::take_staged`] atomically before using the group again. If such a call fails, drop
+//! the group and open it again.
+
+mod keys;
+mod layout;
+mod query;
+mod tidy;
+mod transfer;
+mod working_set;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+
+use logdrive_shard::GroupId;
+
+use self::layout::Summary;
+use self::working_set::{Collection, WorkingSet};
+use super::codec::{self, AnyCommandView};
+use super::expiry::NEVER;
+use super::load::KvLoading;
+use super::reply::{Failure, Reply};
+use super::slots::Ownership;
+use crate::api::{ApplyEntry, DiskResult, RecordWrite, Replies};
+
+/// Keys and values in ascending order of the keys.
+pub type RowIter = Box<dyn Iterator<Item = DiskResult<(Vec<u8>, Vec<u8>)>> + Send>;
+
+/// An ordered map of byte strings, shared by all groups. Their keys start with 1 or 2, and are shorter than 512 bytes.
+pub trait Rows {
+    /// The value of a row.
+    fn get(&self, key: &[u8]) -> DiskResult<Option<Vec<u8>>>;
+    /// The rows in a range as they are now. Later writes must not affect the iterator.
+    fn range(&self, keys: Range<Vec<u8>>) -> DiskResult<RowIter>;
+    /// Writes and deletes rows atomically.
+    fn write(&self, rows: Vec<RecordWrite>) -> DiskResult<()>;
+    /// A collision-resistant hash that stands in for a long key. It must never change.
+    fn hash(&self, key: &[u8]) -> [u8; 32];
+}
+
+/// One group in a store of [`Rows`].
+pub struct StoredGroup {
+    summary: Summary,
+    /// The summary as last staged.
+    saved: Summary,
+    staged: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    /// Large collections in decoded form, least recently used first.
+    cache: VecDeque<Collection>,
+    loading: Option<Box<KvLoading>>,
+    /// Where tidying resumes, so that it does not step over its own tombstones again.
+    expired_cursor: Vec<u8>,
+    garbage_cursor: Vec<u8>,
+    /// The rows and bytes that the last batch added. Tidying deletes that much more per step, so that it keeps up.
+    last_batch: (usize, u64),
+    /// The last entry applied and a read counter, which seed random choices.
+    index: u64,
+    reads: u64,
+}
+
+// SAFETY: only `cache` and `loading` are not `Send`, because they contain `Rc`s. Between calls, all clones of those belong to this
+// group, so they move together: no method returns one or passes one to another group, and a `Draft` cannot leave its closure.
+unsafe impl Send for StoredGroup {}
+
+impl StoredGroup {
+    /// See [`StateMachine::time_entry`](crate::api::StateMachine::time_entry).
+    pub const TIME_ENTRY: &[u8] = codec::TIME_ENTRY;
+
+    /// See [`StateMachine::time_at`](crate::api::StateMachine::time_at).
+    pub fn time_at(payload: &[u8]) -> Option<usize> {
+        codec::time_at(payload)
+    }
+
+    /// See [`StateMachine::costly`](crate::api::StateMachine::costly).
+    pub fn is_costly(payload: &[u8]) -> bool {
+        codec::is_costly(payload)
+    }
+
+    /// Opens a group, which reads one row. An unknown group is empty.
+    pub fn open(rows: &dyn Rows, group: GroupId) -> DiskResult<StoredGroup> {
+        let summary = Summary::read(rows, group)?;
+        Ok(StoredGroup {
+            summary,
+            saved: summary,
+            staged: BTreeMap::new(),
+            cache: VecDeque::new(),
+            loading: None,
+            expired_cursor: Vec::new(),
+            garbage_cursor: Vec::new(),
+            last_batch: (0, 0),
+            index: 0,
+            reads: 0,
+        })
+    }
+
+    /// Stages consecutive entries, and pushes a reply for each.
+    pub fn apply(
+        &mut self,
+        rows: &dyn Rows,
+        entries: &[ApplyEntry<'_>],
+        replies: &mut Replies,
+    ) -> DiskResult<()> {
+        let mut set = WorkingSet::new(self, rows);
+        for entry in entries {
+            let Ok((time, command)) = AnyCommandView::decode_timed(entry.payload) else {
+                replies.push_with(|reply| Reply::Failed(Failure::Malformed).encode(reply));
+                continue;
+            };
+            if set.is_full() {
+                set.stage()?;
+            }
+            set.table.advance_clock(time);
+            if command == AnyCommandView::Clear {
+                set.clear();
+            }
+            set.table.begin(entry.index.0);
+            keys::of_command(command.clone(), &mut |key, need| set.fetch(key, need))?;
+            replies.push_with(|reply| set.table.execute(command, reply));
+        }
+        set.stage()?;
+        self.last_batch = (self.staged.len(), self.summary.bytes.saturating_sub(self.saved.bytes));
+        self.index = entries.last().map_or(self.index, |entry| entry.index.0);
+        self.update_next_expiry(rows)
+    }
+
+    /// Moves the staged rows to `out`.
+    pub fn take_staged(&mut self, out: &mut Vec<RecordWrite>) {
+        out.extend(std::iter::from_fn(|| self.staged.pop_first()));
+        if std::mem::replace(&mut self.saved, self.summary) != self.summary {
+            out.push((Summary::key(self.summary.group), Some(self.summary.encode())));
+        }
+    }
+
+    /// The size of the keys and values, before compression.
+    pub fn bytes(&self) -> u64 {
+        self.summary.bytes
+    }
+
+    /// No key expires before this time. The key that was due then may have been changed or deleted since.
+    pub fn next_expiry(&self) -> Option<u64> {
+        Some(self.summary.next_expiry).filter(|time| *time != NEVER)
+    }
+
+    /// The group's hash slots, if it was part of a split.
+    pub fn ownership(&self) -> Option<Ownership> {
+        self.summary.ownership
+    }
+
+    /// The memory of the large collections that are kept decoded between calls.
+    pub fn cached_bytes(&self) -> usize {
+        self.cache.iter().map(|collection| collection.record.len()).sum()
+    }
+
+    /// Drops all but the `keep` most recently used of those collections. This is allowed at any time.
+    pub fn shrink_cache(&mut self, keep: usize) {
+        self.cache.drain(..self.cache.len().saturating_sub(keep));
+    }
+
+    /// Reads a row, which may be staged.
+    fn row(&self, rows: &dyn Rows, key: &[u8]) -> DiskResult<Option<Vec<u8>>> {
+        self.staged.get(key).map_or_else(|| rows.get(key), |staged| Ok(staged.clone()))
+    }
+
+    /// Drops all keys in constant time, and leaves their rows to [`StoredGroup::tidy`].
+    fn begin_generation(&mut self) {
+        let Summary { group, generation, clock, ownership, .. } = self.summary;
+        self.summary = Summary {
+            generation: generation + 1,
+            clock,
+            ownership,
+            has_garbage: true,
+            ..Summary::new(group)
+        };
+        self.staged.clear();
+        self.cache.clear();
+    }
+}

@@ -1,0 +1,139 @@
+//! Reads and drafts.
+
+use std::cell::RefCell;
+
+use super::keys::{self, Need};
+use super::layout::{HEADS, Head, suffix};
+use super::working_set::WorkingSet;
+use super::{Rows, StoredGroup};
+use crate::api::DiskResult;
+use crate::kv::answer::{answer, type_name};
+use crate::kv::glob::matches;
+use crate::kv::order::order_of;
+use crate::kv::read_context::ReadContext;
+use crate::kv::reply::{VALUES_BYTES_MAX, put_scanned};
+use crate::kv::table::{MATCH_STEPS_PER_ITEM, SCAN_BYTES_MAX};
+use crate::kv::{AnyQueryView, Draft, QueryView, Reply};
+
+/// A scan reads values along with their keys. This many bytes count as one more key.
+const SCAN_BYTES_PER_LOOK: usize = 16 << 10;
+
+impl StoredGroup {
+    /// See [`StateMachine::query_at`](crate::api::StateMachine::query_at).
+    pub fn query_at(
+        &mut self,
+        rows: &dyn Rows,
+        time: u64,
+        request: &[u8],
+        reply: &mut Vec<u8>,
+    ) -> DiskResult<bool> {
+        let number = match AnyQueryView::decode(request) {
+            Ok(AnyQueryView::Basic(QueryView::Count)) => self.summary.keys,
+            Ok(AnyQueryView::Basic(QueryView::Digest)) => self.digest(rows)?,
+            Ok(AnyQueryView::Scan { from, looks, pattern, type_name }) => {
+                return self.scan(rows, time, (from, looks as usize), (pattern, type_name), reply);
+            }
+            _ => return self.query_keys(rows, time, request, reply),
+        };
+        Reply::Integer(number as i64).encode(reply);
+        Ok(false)
+    }
+
+    /// Passes `run` a draft of the group at `time`. `keys` are read beforehand, and any others as the draft needs them.
+    pub fn draft<R>(
+        &mut self,
+        rows: &dyn Rows,
+        time: u64,
+        keys: &[&[u8]],
+        run: impl FnOnce(Draft<'_>) -> R,
+    ) -> DiskResult<R> {
+        let (mut empty, seed) = (self.summary.empty_table(), self.next_seed());
+        empty.begin(self.index);
+        let mut set = WorkingSet::new(self, rows);
+        keys.iter().try_for_each(|key| set.fetch_to_read(key, Need::Value))?;
+        let state = RefCell::new((set, Ok(())));
+        let fetch = |key: &[u8]| {
+            let (set, outcome) = &mut *state.borrow_mut();
+            if outcome.is_ok() {
+                *outcome = set.fetch(key.to_vec(), Need::Value);
+            }
+            set.table.record(key).cloned()
+        };
+        let result = run(Draft::new(&empty, time, seed).reading_from(&fetch));
+        let (set, outcome) = state.into_inner();
+        set.release();
+        outcome.map(|()| result)
+    }
+
+    fn query_keys(
+        &mut self,
+        rows: &dyn Rows,
+        time: u64,
+        request: &[u8],
+        reply: &mut Vec<u8>,
+    ) -> DiskResult<bool> {
+        let (seed, mut reply_bytes) = (self.next_seed(), 0);
+        let mut set = WorkingSet::new(self, rows);
+        if let Ok(query) = AnyQueryView::decode(request) {
+            keys::of_query(query, &mut |key, need| {
+                // An MGET whose reply is too large fails whatever its other keys hold.
+                if reply_bytes <= VALUES_BYTES_MAX {
+                    set.fetch_to_read(key, need)?;
+                }
+                if need == Need::String
+                    && let Some(found) = set.table.find(key).filter(|found| found.end > time)
+                {
+                    reply_bytes += found.value.string().map_or(0, <[u8]>::len);
+                }
+                Ok(())
+            })?;
+        }
+        let context = ReadContext::new(&set.table, time, seed);
+        answer(&context, request, reply);
+        let saw_expired = context.saw_expired();
+        set.release();
+        Ok(saw_expired)
+    }
+
+    /// The counterpart of `Table::scan`, with the same cursors.
+    fn scan(
+        &self,
+        rows: &dyn Rows,
+        time: u64,
+        (from, looks_max): (u32, usize),
+        (pattern, wanted_type): (&[u8], &[u8]),
+        reply: &mut Vec<u8>,
+    ) -> DiskResult<bool> {
+        let empty = self.summary.empty_table();
+        let context = ReadContext::new(&empty, time, 0);
+        let (mut keys, mut looks, mut bytes, mut last, mut next) = (Vec::new(), 0, 0, None, None);
+        for row in rows.range(self.summary.section(HEADS, &from.to_be_bytes()))? {
+            let (key, row) = row?;
+            let head = Head::decode(suffix(&key), &row)?;
+            let order = Some(order_of(head.key));
+            if order != last && (looks >= looks_max || bytes >= SCAN_BYTES_MAX) {
+                next = order;
+                break;
+            }
+            last = order;
+            looks += 1
+                + head.key.len().saturating_mul(pattern.len()) / MATCH_STEPS_PER_ITEM
+                + row.len() / SCAN_BYTES_PER_LOOK;
+            if head.end > self.summary.clock
+                && (wanted_type.is_empty() || wanted_type == type_name(head.kind))
+                && (pattern.is_empty() || matches(pattern, head.key))
+                && context.is_live(head.end)
+            {
+                bytes += head.key.len();
+                keys.push(head.key.to_vec());
+            }
+        }
+        put_scanned(reply, next, &keys.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        Ok(context.saw_expired())
+    }
+
+    fn next_seed(&mut self) -> u64 {
+        self.reads = self.reads.wrapping_add(1);
+        self.reads
+    }
+}

@@ -1,0 +1,125 @@
+//! Measures a node in memory, a node on disk and the store alone, then a restart and a soak. See `docs/performance.md`.
+//!
+//! Each measurement runs in a process of its own, which ends without closing anything. The data is removed afterwards.
+
+#![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
+
+mod alone;
+mod node;
+mod workload;
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use clap::{Parser, ValueEnum};
+use logdrive::api::DiskResult;
+
+use self::workload::Workload;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+#[derive(Clone, Parser)]
+struct Args {
+    /// Where to create the temporary directory. It must be on the disk to be measured.
+    #[arg(long, default_value = ".")]
+    dir: PathBuf,
+    /// The number of groups.
+    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u64).range(1..=16_384))]
+    groups: u64,
+    /// The number of unacknowledged writes.
+    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u64).range(1..=16_384))]
+    in_flight: u64,
+    /// The store's memory.
+    #[arg(long, default_value_t = 512)]
+    memory_mib: u32,
+    /// The duration of each throughput measurement; 0 skips them.
+    #[arg(long, default_value_t = 10)]
+    seconds: u32,
+    /// The number of keys that those measurements choose from.
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+    keys: u64,
+    /// The size of the state for the restart and the soak, in values of 1 KiB; 0 skips both.
+    #[arg(long, default_value_t = 1024)]
+    state_mib: u32,
+    /// The duration of the soak.
+    #[arg(long, default_value_t = 60)]
+    soak_seconds: u32,
+    /// The soak's requests per second: half overwrites, half checked reads.
+    #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..))]
+    soak_rate: u32,
+    #[arg(long, hide = true)]
+    phase: Option<Phase>,
+    #[arg(long, hide = true, default_value_t = 1024)]
+    value_bytes: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
+enum Phase {
+    Memory,
+    Disk,
+    Alone,
+    AloneReading,
+    Fill,
+    Restart,
+    Soak,
+}
+
+fn main() -> DiskResult<()> {
+    let args = Args::parse();
+    if let Some(phase) = args.phase {
+        let workload = Workload::new(args, phase);
+        return if matches!(phase, Phase::Alone | Phase::AloneReading) {
+            alone::run(&workload)
+        } else {
+            node::run(workload)
+        };
+    }
+    let new_dir = || tempfile::tempdir_in(&args.dir);
+    println!("{} groups, {} in flight, {} MiB for the store", args.groups, args.in_flight, args.memory_mib);
+    for bytes in [128, 1024].into_iter().filter(|_| args.seconds > 0) {
+        let rate = |phase| measure(new_dir()?.path(), phase, bytes, "writes/s");
+        rate("memory")?;
+        let percent = 100.0 * rate("disk")?;
+        let (blind, reading) = (percent / rate("alone")?, percent / rate("alone-reading")?);
+        println!(
+            "the disk node reaches {blind:.0} % of the store alone, or {reading:.0} % if that also reads each key first"
+        );
+    }
+    if args.state_mib > 0 {
+        let dir = new_dir()?;
+        println!("{} MiB of state", args.state_mib);
+        measure(dir.path(), "fill", 1024, "writes/s")?;
+        measure(dir.path(), "restart", 1024, "ms until every group has answered a read")?;
+        if args.soak_seconds > 0 {
+            measure(dir.path(), "soak", 1024, "requests/s")?;
+            measure(dir.path(), "restart", 1024, "ms until every group has answered a read")?;
+        }
+    }
+    Ok(())
+}
+
+/// Runs a phase in a child process, and prints and returns its figure.
+fn measure(dir: &Path, phase: &str, bytes: usize, unit: &str) -> DiskResult<f64> {
+    let output = Command::new(std::env::current_exe()?)
+        .args(std::env::args_os().skip(1))
+        .args(["--phase", phase, "--value-bytes", &bytes.to_string()])
+        .current_dir(dir)
+        .stderr(Stdio::inherit())
+        .output()?;
+    let text = String::from_utf8(output.stdout)?;
+    let (figure, usage) = text.trim().split_once(' ').ok_or(format!("{phase} failed ({})", output.status))?;
+    println!("{phase:<14}{bytes:>5} B {figure:>9} {unit}; {usage}");
+    Ok(figure.parse()?)
+}
+
+/// Reports a phase's figure to the parent. Exits without destructors, so the files are as after `kill -9`.
+fn finish(figure: f64) -> ! {
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    let (status, stat) = (read("/proc/self/status"), read("/proc/self/stat"));
+    let peak = status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1);
+    let peak_kib: u64 = peak.and_then(|kib| kib.parse().ok()).unwrap_or(0);
+    let ticks: f64 = stat.split(' ').skip(13).take(2).flat_map(str::parse::<f64>).sum();
+    println!("{figure:.0} peak memory {} MiB; CPU {:.1} s", peak_kib >> 10, ticks / 100.0);
+    std::process::exit(0)
+}

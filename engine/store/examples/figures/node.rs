@@ -1,0 +1,87 @@
+//! A cluster of one node with one core, and its load. A write is acknowledged once it is durable in the log and applied.
+
+use std::time::{Duration, Instant};
+
+use logdrive::api::{Completions, DiskResult, ReadPolicy};
+use logdrive::kv::{Command, Condition, KvMachine, Query, Reply};
+use logdrive::runtime::{CoreClient, Engine, NodeSettings, PeerAddress, Port, Service};
+use logdrive_shard::{GroupId, NodeId};
+use logdrive_store::KvStore;
+
+use crate::workload::Workload;
+use crate::{Phase, finish};
+
+const PAUSE: Duration = Duration::from_millis(10);
+/// A phase fails if all requests are refused for this long.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+pub(crate) fn run(workload: Workload) -> DiskResult<()> {
+    let (booted, phase, store) = (Instant::now(), workload.phase, KvStore::new(workload.options()));
+    let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let address = listener.local_addr()?;
+    let nodes = vec![PeerAddress { node: NodeId(1), peer: address.to_string(), client: address.to_string() }];
+    let mut settings =
+        NodeSettings::new(1, NodeId(1), std::path::absolute("node")?, address, nodes, workload.args.groups);
+    (settings.listener, settings.bootstrap) = (Some(listener.into()), true);
+    let (sender, outcome) = std::sync::mpsc::channel();
+    let load: Box<Service> = Box::new(move |client| {
+        let (workload, sender) = (workload.clone(), sender.clone());
+        Box::pin(async move { drop(sender.send(drive(&client, &workload).await)) })
+    });
+    let _engine = match phase {
+        Phase::Memory => Engine::start(settings, |_| KvMachine::new(), vec![load])?,
+        _ => Engine::start_on_disk(settings, None, store, vec![load])?,
+    };
+    let rate = outcome.recv()??;
+    finish(if phase == Phase::Restart { booted.elapsed().as_secs_f64() * 1e3 } else { rate })
+}
+
+/// Sends the phase's requests, checks their replies, and returns their rate.
+async fn drive(client: &CoreClient, workload: &Workload) -> DiskResult<f64> {
+    let args = &workload.args;
+    while !(1..=args.groups).all(|group| client.leader_of(GroupId(group)).is_some()) {
+        client.sleep(PAUSE).await;
+    }
+    let (port, mut answers, mut buffer) = (client.open_port(), Completions::default(), Vec::new());
+    let (started, mut progressed, mut sent, mut done) = (Instant::now(), Duration::ZERO, 0, 0);
+    loop {
+        let elapsed = started.elapsed();
+        let due = if workload.phase == Phase::Soak { (elapsed * args.soak_rate).as_secs() } else { u64::MAX };
+        while sent < due.min(done + args.in_flight) && workload.includes(sent, elapsed) {
+            send(&port, workload, sent, &mut buffer);
+            sent += 1;
+        }
+        if sent == done && !workload.includes(sent, elapsed) {
+            return Ok(done as f64 / elapsed.as_secs_f64());
+        }
+        answers.clear();
+        if sent > done {
+            port.answers(&mut answers).await;
+        }
+        if workload.phase == Phase::Soak || answers.iter().all(|(answer, _)| answer.result.is_err()) {
+            client.sleep(PAUSE).await;
+        }
+        for (answer, reply) in answers.iter() {
+            let n = answer.token;
+            let expected = if workload.is_read(n) { Reply::Value(workload.request(n).2) } else { Reply::Ok };
+            match answer.result {
+                Ok(_) if Reply::decode(reply) == Ok(expected) => (done, progressed) = (done + 1, elapsed),
+                Ok(_) => return Err(format!("request {n} got a wrong reply").into()),
+                Err(error) if elapsed > progressed + PATIENCE => return Err(error.into()),
+                Err(_) => send(&port, workload, n, &mut buffer),
+            }
+        }
+    }
+}
+
+fn send(port: &Port, workload: &Workload, n: u64, buffer: &mut Vec<u8>) {
+    let (group, key, value) = workload.request(n);
+    buffer.clear();
+    if workload.is_read(n) {
+        Query::Get { key: &key }.encode(buffer);
+        port.read(n, GroupId(group), ReadPolicy::Linearizable, buffer);
+    } else {
+        Command::Set { key: &key, value, condition: Condition::Always, get: false }.encode(buffer);
+        port.propose(n, GroupId(group), buffer);
+    }
+}

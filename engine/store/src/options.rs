@@ -1,0 +1,50 @@
+//! The store's settings, and how it divides its memory.
+
+use std::path::PathBuf;
+
+use logdrive::api::DiskSettings;
+
+/// The settings of a store. They may change between starts.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Options {
+    /// The store's own directory, which is created if it is missing.
+    pub dir: PathBuf,
+    /// The memory for caches and write buffers. Default: 512 MiB. Less than [`Options::MEMORY_BYTES_MIN`] counts as that.
+    pub memory_bytes: u64,
+    /// How the engine drives the store.
+    pub engine: DiskSettings,
+}
+
+impl Options {
+    /// The least memory that a store works with.
+    pub const MEMORY_BYTES_MIN: u64 = 4 << 20;
+    /// The number of files that a store keeps open, not counting the few that it is writing or compacting.
+    pub const OPEN_FILES: u64 = 256;
+
+    /// The defaults for a store in `dir`.
+    pub fn new(dir: impl Into<PathBuf>) -> Options {
+        Options { dir: dir.into(), memory_bytes: 512 << 20, engine: DiskSettings::default() }
+    }
+
+    pub(crate) fn block_cache_bytes(&self) -> u64 {
+        self.share(3)
+    }
+
+    pub(crate) fn collection_cache_bytes(&self) -> usize {
+        self.share(8) as usize
+    }
+
+    /// Up to four memtables are alive at once. The cap bounds the journal that a restart replays.
+    pub(crate) fn memtable_bytes(&self) -> u64 {
+        self.share(12).min(64 << 20)
+    }
+
+    pub(crate) fn buffer_bytes(&self) -> usize {
+        self.share(64).min(4 << 20) as usize
+    }
+
+    fn share(&self, divisor: u64) -> u64 {
+        self.memory_bytes.max(Options::MEMORY_BYTES_MIN) / divisor
+    }
+}

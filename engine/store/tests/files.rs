@@ -1,0 +1,130 @@
+//! The store on real files.
+
+use std::path::Path;
+
+use logdrive::api::{ApplyEntry, DiskMachine, Replies};
+use logdrive::kv::{AnyCommand, Command, Expiry, Query, Reply};
+use logdrive_shard::{GroupId, LogIndex};
+use logdrive_store::{KvGroup, KvStore, Options, Tree};
+
+use crate::requests::{Random, encode, request, set};
+
+fn options(dir: &Path) -> Options {
+    let mut options = Options::new(dir.join("store"));
+    options.memory_bytes = Options::MEMORY_BYTES_MIN;
+    options
+}
+
+/// Applies and commits an entry, with its index as the record named `id`.
+fn apply(store: &KvStore, group: &mut KvGroup, (id, index): (u8, u64), payload: &[u8]) -> Vec<u8> {
+    let mut replies = Replies::default();
+    let entry = ApplyEntry { slot: 0, group: GroupId(id.into()), index: LogIndex(index), payload };
+    store.apply(group, &[entry], &mut replies).unwrap();
+    store.commit(&mut [group], &[(vec![id], Some(index.to_string().into_bytes()))]).unwrap();
+    replies.get(0).to_vec()
+}
+
+fn get(store: &KvStore, group: &KvGroup, key: &[u8]) -> Option<Vec<u8>> {
+    let mut reply = Vec::new();
+    store.query(group, &request(Query::Get { key }), &mut reply).unwrap();
+    if let Reply::Value(value) = Reply::decode(&reply).unwrap() { Some(value.to_vec()) } else { None }
+}
+
+/// Writes 2 MiB that do not compress, which is several memtables.
+fn fill(store: &KvStore, group: &mut KvGroup, seed: u64) {
+    let mut random = Random(seed);
+    let value: Vec<u8> = (0..8192).map(|_| random.below(256) as u8).collect();
+    (0..=255).for_each(|key| drop(apply(store, group, (1, 1), &set(&[key], &value, Expiry::Never))));
+}
+
+#[test]
+fn concurrent_groups_reopen_with_data_that_matches_their_records() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, ids) = (KvStore::new(options(dir.path())), [1, 2, 254, 255]);
+    let count = |id: u8| {
+        let mut group = store.open(GroupId(id.into())).unwrap();
+        for n in 1..=300 {
+            let reply = apply(&store, &mut group, (id, n), &encode(Command::Increment { key: b"n", by: 1 }));
+            assert_eq!(Reply::decode(&reply), Ok(Reply::Integer(n as i64)));
+            apply(&store, &mut group, (id, n), &set(&n.to_be_bytes(), &[0; 1000], Expiry::Never));
+            if n == 200 {
+                store.sync().unwrap();
+            }
+        }
+    };
+    std::thread::scope(|scope| drop(ids.map(|id| scope.spawn(move || count(id)))));
+    // This loses the write buffer, as a crash would.
+    drop(store);
+    let store = KvStore::new(options(dir.path()));
+    for id in ids {
+        let counter = get(&store, &store.open(GroupId(id.into())).unwrap(), b"n").unwrap();
+        assert!(str::from_utf8(&counter).unwrap().parse::<u64>().unwrap() >= 200);
+        assert_eq!(store.records(&[id]).unwrap(), [(vec![id], counter)]);
+    }
+}
+
+#[test]
+fn a_snapshot_outlasts_writes_destruction_and_compaction() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = KvStore::new(options(dir.path()));
+    let (mut group, longer_than_a_row_key) = (store.open(GroupId(1)).unwrap(), vec![1; 70_000]);
+    fill(&store, &mut group, 1);
+    apply(&store, &mut group, (1, 1), &set(&longer_than_a_row_key, b"v", Expiry::Never));
+    let (digest, stream) = (store.digest(&group).unwrap(), store.snapshot(&group).unwrap());
+    fill(&store, &mut group, 2);
+    drop(group);
+    store.destroy(GroupId(1)).unwrap();
+    (0..3).for_each(|_| _ = store.reclaim(u64::MAX).unwrap());
+    let mut copy = store.open(GroupId(1)).unwrap();
+    assert_eq!(get(&store, &copy, &[0]), None);
+    for piece in stream {
+        store.load(&mut copy, &piece.unwrap()).unwrap();
+        store.commit(&mut [&mut copy], &[]).unwrap();
+    }
+    store.finish_load(&mut copy).unwrap();
+    assert_eq!(store.digest(&copy).unwrap(), digest);
+    assert_eq!(get(&store, &copy, &longer_than_a_row_key).unwrap(), b"v");
+}
+
+fn size_of(path: &Path) -> u64 {
+    match path.read_dir() {
+        Ok(entries) => entries.flatten().map(|entry| size_of(&entry.path())).sum(),
+        Err(_) => path.metadata().map_or(0, |file| file.len()),
+    }
+}
+
+#[test]
+fn an_idle_store_returns_the_space_of_deleted_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, tables) = (KvStore::new(options(dir.path())), dir.path().join("store/keyspaces"));
+    let mut group = store.open(GroupId(1)).unwrap();
+    fill(&store, &mut group, 1);
+    assert!((0..3).all(|_| !store.reclaim(u64::MAX).unwrap()), "all keys are alive");
+    apply(&store, &mut group, (1, 2), &encode(AnyCommand::Clear));
+    apply(&store, &mut group, (1, 3), &set(b"kept", b"v", Expiry::Never));
+    while store.needs_tidying(&group) {
+        store.tidy(&mut group).unwrap();
+        store.commit(&mut [&mut group], &[]).unwrap();
+    }
+    assert!((0..3).all(|_| !store.reclaim(0).unwrap()), "there is no room to compact");
+    let has_shrunk = (0..6000).any(|_| {
+        store.reclaim(u64::MAX).unwrap();
+        std::thread::sleep(std::time::Duration::from_millis(10));
+        size_of(&tables) < 512 << 10
+    });
+    assert!(has_shrunk, "{} bytes", size_of(&tables));
+    assert_eq!(get(&store, &group, b"kept").unwrap(), b"v");
+}
+
+#[test]
+fn an_interrupted_creation_is_repeated_and_a_newer_format_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(dir.path().join("store.new")).unwrap();
+    std::fs::write(dir.path().join("store.new/0.jnl"), "torn").unwrap();
+    let tree = Tree::open(&options(dir.path())).unwrap();
+    let error = || KvStore::new(options(dir.path())).records(&[]).unwrap_err().to_string();
+    assert!(error().contains("another process"));
+    tree.write(&[(&[0], Some(&[2]))]).and_then(|()| tree.sync()).unwrap();
+    drop(tree);
+    assert!(error().contains("has format 2, but this build reads format 1"));
+}

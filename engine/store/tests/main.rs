@@ -1,0 +1,8 @@
+//! The store against the machine in memory, and on real files.
+
+#![allow(clippy::unwrap_used, reason = "the helpers of tests fail the test")]
+
+mod equivalence;
+mod files;
+mod pair;
+mod requests;

@@ -1,0 +1,153 @@
+//! Random commands and queries on a few keys.
+
+use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, ExpireIf, Expiry, Operation, Query};
+
+pub(crate) fn encode<'a>(command: impl Into<AnyCommand<'a>>) -> Vec<u8> {
+    let mut payload = Vec::new();
+    command.into().encode_timed(&mut payload);
+    payload
+}
+
+pub(crate) fn request<'a>(query: impl Into<AnyQuery<'a>>) -> Vec<u8> {
+    let mut request = Vec::new();
+    query.into().encode(&mut request);
+    request
+}
+
+pub(crate) fn set(key: &[u8], value: &[u8], expiry: Expiry) -> Vec<u8> {
+    encode(AnyCommand::SetFor { key, value, condition: Condition::Always, get: false, expiry })
+}
+
+/// The arguments of an operation: `k` is a key, `m` a member, `n` a small number, and what follows `*` is repeated.
+fn template(operation: Operation) -> &'static str {
+    match operation.name() {
+        "hset" | "hmset" => "k * m m",
+        "sadd" | "lpush" | "rpush" | "hdel" | "srem" | "zrem" => "k * m",
+        "zadd" => "k * n m",
+        "hsetnx" => "k m m",
+        "hincrby" | "hincrbyfloat" => "k m n",
+        "lset" | "lrem" | "zincrby" => "k n m",
+        "linsert" => "k BEFORE m m",
+        "hscan" | "sscan" | "zscan" => "k 0",
+        "smove" => "k k m",
+        "lmove" => "k k LEFT RIGHT",
+        "rpoplpush" => "k k",
+        "sinter" | "sunion" | "sdiff" | "sinterstore" | "sunionstore" | "sdiffstore" => "k k k",
+        "sintercard" | "zunion" | "zinter" | "zdiff" | "zintercard" => "2 k k",
+        "zunionstore" | "zinterstore" | "zdiffstore" => "k 2 k k",
+        "lmpop" => "2 k k LEFT",
+        "zmpop" => "2 k k MIN",
+        "zrangestore" => "k k n n",
+        name if name.contains("lex") => "k - +",
+        _ => match operation.arity() {
+            2 => "k",
+            -2 => "k n",
+            3 if operation == Operation::LIndex => "k n",
+            3 | -3 => "k m",
+            _ => "k n n",
+        },
+    }
+}
+
+pub(crate) struct Random(pub(crate) u64);
+
+impl Random {
+    pub(crate) fn below(&mut self, bound: usize) -> usize {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.0 >> 33) as usize % bound
+    }
+
+    pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len())]
+    }
+
+    /// Usually one of the keys for the type with this initial.
+    pub(crate) fn key(&mut self, initial: u8) -> Vec<u8> {
+        let initial = if self.below(6) == 0 { self.pick(b"hslzt") } else { initial };
+        vec![initial; self.pick(&[0, 1, 1, 1, 254, 254, 255, 255])]
+    }
+
+    fn member(&mut self) -> Vec<u8> {
+        let n = self.below(60);
+        n.to_string().repeat(if n == 0 { 3000 } else { 1 + n % 4 * 100 }).into_bytes()
+    }
+
+    /// An operation as a command, or as a query.
+    pub(crate) fn call(&mut self, operation: Operation, is_query: bool) -> Vec<u8> {
+        let (once, repeated) = template(operation).split_once('*').unwrap_or((template(operation), ""));
+        let words = once.to_owned() + &repeated.repeat(self.pick(&[1, 2, 40]));
+        let initial = operation.name().replace('r', "l").as_bytes()[0];
+        let mut arguments = Vec::new();
+        for word in words.split_whitespace() {
+            arguments.push(match word {
+                _ if self.below(200) == 0 => continue,
+                "k" => self.key(initial),
+                "m" => self.member(),
+                "n" => (self.below(30) as i64 - 8).to_string().into_bytes(),
+                word => word.into(),
+            });
+        }
+        let arguments = &arguments.iter().map(Vec::as_slice).collect::<Vec<_>>();
+        if is_query {
+            request(AnyQuery::Call { operation, arguments })
+        } else {
+            encode(AnyCommand::Call { operation, arguments })
+        }
+    }
+
+    pub(crate) fn command(&mut self) -> Vec<u8> {
+        let (key, other, value) = (&self.key(b't')[..], &self.key(b't')[..], &self.member()[..]);
+        let expiry =
+            self.pick(&[Expiry::Never, Expiry::Keep, Expiry::After(2), Expiry::After(40), Expiry::At(100)]);
+        let condition = self.pick(&[Condition::Always, Condition::IfAbsent, Condition::IfPresent]);
+        let (get, pairs) = (self.below(3) == 0, &[(key, value), (other, &[][..])]);
+        let (any, initial) = (self.pick(Operation::ALL), self.pick(b"hslzt"));
+        let growing = self.pick(&[Operation::HSet, Operation::SAdd, Operation::RPush, Operation::ZAdd]);
+        match self.below(40) {
+            0 => encode(Command::Set { key, value, condition, get }),
+            1 => encode(AnyCommand::SetFor { key, value, condition, get, expiry }),
+            2 => encode(Command::Delete { keys: &[key, &self.key(initial)] }),
+            3 => encode(Command::Increment { key, by: 3 }),
+            4 => encode(Command::SetMany { pairs }),
+            5 => encode(AnyCommand::SetManyIfAbsent { pairs }),
+            6 | 7 => {
+                encode(AnyCommand::Expire { key: &self.key(initial), expiry, condition: ExpireIf::default() })
+            }
+            8 => encode(AnyCommand::GetExpire { key, expiry }),
+            9 => encode(AnyCommand::GetDelete { key }),
+            10 => encode(AnyCommand::Append { key, value }),
+            11 => encode(AnyCommand::SetRange { key, offset: 9, value }),
+            12 => encode(AnyCommand::IncrementDecimal { key, by: b"0.5" }),
+            13 if self.below(6) == 0 => encode(AnyCommand::Clear),
+            13 => value.to_vec(),
+            14..=16 => {
+                let steps: &[&[u8]] = &[&self.query(), &self.command(), &self.command(), &self.query()];
+                encode(AnyCommand::Transaction { watched: &[(key, 0)][..self.below(2)], steps })
+            }
+            17..=22 => self.call(growing, false),
+            _ => self.call(any, false),
+        }
+    }
+
+    /// A query that all replicas answer alike.
+    pub(crate) fn query(&mut self) -> Vec<u8> {
+        let (operation, initial) = (self.pick(Operation::ALL), self.pick(b"hslzt"));
+        let (key, other) = (&self.key(initial)[..], &self.key(b't')[..]);
+        match self.below(14) {
+            0 => request(Query::Get { key }),
+            1 => request(Query::GetMany { keys: &[key, other] }),
+            2 => request(Query::Exists { keys: &[key, other] }),
+            3 => request(AnyQuery::End { key }),
+            4 => request(AnyQuery::TimeLeft { key }),
+            5 => request(AnyQuery::Type { key }),
+            6 => request(AnyQuery::Scan {
+                from: 0,
+                looks: 1000,
+                pattern: self.pick(&[b"", &b"[hl]*"[..]]),
+                type_name: self.pick(&[b"", &b"list"[..]]),
+            }),
+            7.. if !operation.is_write() && !operation.name().contains("rand") => self.call(operation, true),
+            _ => request(AnyQuery::Versions { keys: &[key, other] }),
+        }
+    }
+}
