@@ -37,6 +37,7 @@ mod core_time;
 mod core_transfer_load;
 mod engine_changes;
 mod engine_client;
+mod disk;
 mod engine_cluster;
 mod engine_common;
 mod engine_cores;

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 
 use logdrive::api::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, Replies, StateMachine};
+use logdrive::core::DiskFront;
 use logdrive::kv::{AnyCommandView, KvMachine};
 use logdrive_shard::GroupId;
 
@@ -27,6 +28,14 @@ pub struct Journal {
     pub is_dynamic: bool,
     /// Supports dynamic groups only.
     pub cannot_split: Cell<bool>,
+    pub front: Option<DiskFront>,
+}
+
+impl Journal {
+    /// Wraps the stand-in of a machine on disk, so that the tests compile only one type of core.
+    pub fn around(front: DiskFront) -> Journal {
+        Journal { front: Some(front), is_dynamic: true, ..Journal::default() }
+    }
 }
 
 impl Default for Journal {
@@ -42,6 +51,7 @@ impl Default for Journal {
             reply_bytes_max: 0,
             is_dynamic: false,
             cannot_split: Cell::new(false),
+            front: None,
         }
     }
 }
@@ -156,15 +166,32 @@ impl StateMachine for Journal {
     }
 
     fn time_at(&self, payload: &[u8]) -> Option<usize> {
+        if let Some(front) = &self.front {
+            return front.time_at(payload);
+        }
         self.kv.time_at(payload).filter(|_| AnyCommandView::decode(payload).is_ok())
     }
 
     fn time_entry(&self) -> &[u8] {
+        if let Some(front) = &self.front {
+            return front.time_entry();
+        }
         self.kv.time_entry()
     }
 
     fn next_end(&self, behind: Option<(u64, u32)>) -> Option<(u64, u32)> {
+        if let Some(front) = &self.front {
+            return front.next_end(behind);
+        }
         self.kv.next_end(behind)
+    }
+
+    fn reads_time(&self) -> bool {
+        self.front.as_ref().is_some_and(DiskFront::reads_time)
+    }
+
+    fn state_bytes(&self, slot: u32) -> u64 {
+        self.front.as_ref().map_or(0, |front| front.state_bytes(slot))
     }
 
     fn tidy(&mut self) -> bool {
@@ -196,7 +223,7 @@ impl StateMachine for Journal {
     }
 
     fn load_part(&mut self, loading: &mut BytesLoading, bytes: &[u8]) -> Result<(), BadSnapshot> {
-        loading.push(bytes)
+        if self.front.is_some() { Ok(()) } else { loading.push(bytes) }
     }
 
     fn finish_load(&mut self, slot: u32, loading: BytesLoading) -> Result<(), BadSnapshot> {

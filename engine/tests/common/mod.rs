@@ -2,17 +2,19 @@
 //! event. The same calls give the same run.
 #![allow(dead_code, unreachable_pub)]
 
+pub mod counters;
 pub mod groups;
 mod journal;
 pub mod members;
 mod network;
+pub mod store;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use logdrive::api::{Completions, CoreSettings, Error, ReadPolicy, TimingPreset};
+use logdrive::api::{Completions, CoreSettings, DiskSettings, Error, ReadPolicy, TimingPreset};
 use logdrive::core::{
     Core, CoreId, CoreOptions, Disks, Event, Fatal, GroupSetup, LEVEL_WITH_REPLICAS, PortId, Slot,
 };
@@ -20,6 +22,7 @@ use logdrive_shard::{GroupId, LogIndex, Moment, NodeId, SessionOp};
 use logdrive_wal::{SimDisk, SimOptions, SimPlatter};
 
 pub use journal::Journal;
+use store::{SimStore, SimWorkers};
 
 /// A recorded answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +39,8 @@ pub struct Node {
     pub platter: SimPlatter,
     /// The disk of its snapshots.
     pub snapshots: SimPlatter,
+    pub store: SimStore,
+    pub workers: Option<SimWorkers>,
     pub boot: u64,
     pub port: PortId,
     /// By token.
@@ -93,6 +98,8 @@ pub struct Setup {
     pub keeps: usize,
     /// The state machines of nodes started from now on support dynamic groups and splits.
     pub is_dynamic: bool,
+    /// The nodes run a machine on disk.
+    pub on_disk: Option<DiskSettings>,
 }
 
 impl Default for Setup {
@@ -119,6 +126,7 @@ impl Default for Setup {
             panics_at: None,
             keeps: usize::MAX,
             is_dynamic: false,
+            on_disk: None,
         }
     }
 }
@@ -166,6 +174,8 @@ impl Cluster {
             core: None,
             platter: platter(node),
             snapshots: platter(500 + node),
+            store: SimStore::default(),
+            workers: None,
             boot: 0,
             port: PortId(0),
             answers: BTreeMap::new(),
@@ -245,7 +255,7 @@ impl Cluster {
             groups: groups.collect(),
             settings: self.setup.settings.clone(),
         };
-        let is_dynamic = self.setup.is_dynamic;
+        let (is_dynamic, on_disk) = (self.setup.is_dynamic, self.setup.on_disk.clone());
         let (latency, level) = (self.setup.disk_latency.clone(), self.setup.level);
         let (now, panics_at, keeps) = (self.now, self.setup.panics_at, self.setup.keeps);
         let this = self.node(node);
@@ -262,8 +272,12 @@ impl Cluster {
             is_dynamic,
             ..Journal::default()
         });
-        let mut core = Core::open_with(Moment(now), options, disks, make, &mut tell)
-            .unwrap_or_else(|error| panic!("node {node} does not open: {error}"));
+        this.workers = on_disk.map(|settings| SimWorkers::new(this.store.clone(), settings, options.seed));
+        let core = match this.workers.as_ref().map(|workers| workers.store.clone()) {
+            Some(store) => Core::open_on_disk(Moment(now), options, disks, store, Journal::around, &mut tell),
+            None => Core::open_with(Moment(now), options, disks, make, &mut tell),
+        };
+        let mut core = core.unwrap_or_else(|error| panic!("node {node} does not open: {error}"));
         core.set_level(level);
         core.wal().disk().advance(now);
         core.wal().disk().set_latency(latency.clone());
@@ -290,6 +304,7 @@ impl Cluster {
         self.kill(node);
         self.node(node).platter.power_loss();
         self.node(node).snapshots.power_loss();
+        self.store(node).power_loss();
     }
 
     // -- clients ------------------------------------------------------------------------------------------------------
@@ -455,6 +470,7 @@ impl Cluster {
             }
             next = next.min(core.next_deadline().0).min(node.disk_due.unwrap_or(u64::MAX));
             next = next.min(node.snapshot_due.unwrap_or(u64::MAX));
+            next = next.min(node.workers.as_ref().map_or(u64::MAX, SimWorkers::next_due));
         }
         for (direction, wire) in &self.wires {
             if let Some((at, _)) = wire.front()
@@ -498,6 +514,7 @@ impl Cluster {
 
     /// One turn of a node, if it has anything to do.
     pub fn turn(&mut self, node: u32) {
+        self.run_workers(node);
         let now = self.now;
         let time = self.clocks.get(&node).map(|ahead| (BEGINNING + now / MS).saturating_add_signed(*ahead));
         let this = self.node(node);
@@ -523,6 +540,7 @@ impl Cluster {
         assert_eq!(looks, this.timed.as_ref().map(|timed| timed.clock.get()), "a slice within a turn");
         this.disk_due = core.wal().disk().next_due();
         this.snapshot_due = core.snapshot_disk().next_due();
+        this.workers.iter_mut().for_each(|workers| workers.collect(now, core));
         let frames = self.collect(node);
         self.slice(node, frames);
     }

@@ -1,0 +1,206 @@
+//! What a machine on disk gets while nothing fails.
+
+use logdrive::api::{Busy, StateMachine};
+use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId};
+
+use super::*;
+use crate::common::groups::split;
+
+fn lazy(mut setup: Setup) -> Setup {
+    setup.on_disk.as_mut().unwrap().sync_interval = ms(3_600_000);
+    setup
+}
+
+#[test]
+fn the_log_is_cut_without_a_snapshot_and_a_restart_applies_only_what_the_store_lacks() {
+    let mut cluster = started(lazy(on_disk(1)));
+    (0..20).for_each(|_| cluster.put(1, 1));
+    let token = cluster.ask(1, |port, token| Event::Snapshot { port, token, slot: by_id(1) });
+    let synced = cluster.wait(1, token).result.unwrap();
+    (0..3).for_each(|_| cluster.put(1, 1));
+    assert_eq!(cluster.replica_status(1, 1).unwrap().snapshot.log_first, synced.next());
+    assert_eq!(cluster.core(1).snapshot_counters().begun, 0);
+    cluster.power_cycle();
+    assert_eq!(cluster.replica_status(1, 1).unwrap().applied, synced);
+    assert_eq!(cluster.count(1, 1), Ok(23));
+    assert_eq!(cluster.core(1).counters().applied, 3);
+}
+
+#[test]
+fn the_entries_of_many_groups_share_one_unsynced_write() {
+    let mut cluster = started(lazy(Setup { groups: 128, ..on_disk(1) }));
+    cluster.workers(1).latency = 1;
+    let before = cluster.store(1).clone();
+    let tokens: Vec<_> = (1..=128).map(|group| cluster.begin_put(1, group, 1)).collect();
+    assert!(tokens.into_iter().all(|token| cluster.wait(1, token).result.is_ok()));
+    let after = cluster.store(1).clone();
+    assert_eq!((after.writes, after.syncs), (before.writes + 1, before.syncs));
+}
+
+#[test]
+fn a_stalled_group_fills_its_own_queue_and_delays_no_other() {
+    for (entries_max, bytes_max) in [(10, u64::MAX), (u64::MAX, 10_000)] {
+        let mut setup = Setup { groups: 2, ..on_disk(1) };
+        let disk = setup.on_disk.as_mut().unwrap();
+        (disk.queue_entries_max, disk.queue_bytes_max) = (entries_max, bytes_max);
+        setup.settings.group_reads_max = 1;
+        let mut cluster = started(setup);
+        cluster.workers(1).stalled.insert(1);
+        let mut tokens = Vec::new();
+        for _ in 0..15 {
+            tokens.push(cluster.propose(1, 1, &[b'#'; 1_000]));
+            let began = cluster.now;
+            cluster.put(2, 1);
+            assert!(cluster.now - began < 2 * MS);
+        }
+        cluster.begin_count(1, 1, 1, ReadPolicy::Local { min_index: LogIndex(0), max_wait: ms(0) });
+        assert!(matches!(cluster.local_count(1, 1, 1), Err(Error::Busy { why: Busy::GroupReads, .. })));
+        cluster.workers(1).stalled.clear();
+        let results: Vec<_> = tokens.into_iter().map(|token| cluster.wait(1, token).result).collect();
+        assert!(results[..10].iter().all(Result::is_ok), "{results:?}");
+        assert!(
+            results[10..]
+                .iter()
+                .all(|result| matches!(result, Err(Error::Busy { why: Busy::ApplyQueue, .. }))),
+            "{results:?}"
+        );
+        cluster.put(1, b'#');
+        assert_eq!(cluster.count(1, b'#'), Ok(11));
+    }
+}
+
+#[test]
+fn a_follower_with_a_stalled_store_takes_only_its_share_and_then_a_snapshot() {
+    let mut cluster = started(with_short_logs(3));
+    let mut client = Client::new(&mut cluster, 1);
+    cluster.run_for(ms(50));
+    cluster.workers(3).stalled.insert(1);
+    client.write(&mut cluster, 0..30);
+    assert!(cluster.replica_status(3, 1).unwrap().raft.last < LogIndex(15));
+    cluster.run_until(ms(20_000), |cluster| cluster.core(3).snapshot_counters().installed > 0);
+    cluster.workers(3).stalled.clear();
+    assert_eq!(cluster.local_count(3, 1, 5), Ok(1), "a read waits for the load");
+    cluster.converge(1);
+}
+
+#[test]
+fn a_linearizable_read_waits_for_a_slow_store() {
+    let mut cluster = started(on_disk(3));
+    cluster.workers(3).latency = 30 * MS;
+    for count in 1..=10 {
+        cluster.put(1, 1);
+        let token = cluster.begin_count(3, 1, 1, ReadPolicy::Follower);
+        assert_eq!(number(&cluster.wait(3, token).reply), count);
+    }
+}
+
+#[test]
+fn a_member_gets_entries_within_its_share_and_otherwise_a_snapshot_whose_files_go_again() {
+    for (setup, snapshots) in [(on_disk(3), 0), (with_short_logs(3), 1)] {
+        let (mut cluster, _) = with_member_behind(setup);
+        cluster.start(3);
+        cluster.converge(1);
+        assert_eq!([1, 2, 3].map(|node| cluster.core(node).snapshot_counters().begun), [0, snapshots, 0]);
+        assert_eq!(cluster.core(3).machine().state_bytes(0), 9 * 1500);
+        cluster.run_until(ms(20_000), |cluster| {
+            cluster.nodes.iter().all(|node| node.snapshots.list().is_empty())
+        });
+        cluster.power_loss(3);
+        cluster.start_alone(3);
+        assert_eq!(cluster.local_count(3, 1, 7), Ok(1));
+    }
+}
+
+#[test]
+fn a_transfer_resumes_after_a_crash_while_the_group_is_written_to() {
+    let mut setup = with_short_logs(3);
+    setup.settings.snapshots.transfer_window_bytes = 8 << 10;
+    let (mut cluster, mut client) = with_member_behind(setup);
+    client.write(&mut cluster, 0..200);
+    cluster.set_delay(2, 3, ms(10));
+    cluster.start(3);
+    while cluster.core(2).transfer_counters().bytes_sent < 150_000 {
+        client.write(&mut cluster, [1]);
+        cluster.run_for(ms(5));
+    }
+    cluster.kill(3);
+    client.write(&mut cluster, 0..20);
+    cluster.start(3);
+    cluster.converge(1);
+    assert!(cluster.core(2).transfer_counters().resumed > 0);
+    assert_eq!(cluster.core(2).snapshot_counters().begun, 1);
+}
+
+#[test]
+fn a_large_session_table_is_stored_as_changes_and_survives_a_restart() {
+    let mut cluster = started(on_disk(1));
+    let mut clients: Vec<_> = (0..100).map(|_| Client::new(&mut cluster, 1)).collect();
+    let before = cluster.store(1).written_bytes;
+    (0..).zip(&mut clients).for_each(|(key, client)| client.write(&mut cluster, [key]));
+    assert!(cluster.store(1).written_bytes - before < 100 * 400, "the table alone has 4,000 bytes");
+    let digest = cluster.stored_digest(1, 1).unwrap().digest;
+    cluster.run_for(ms(50));
+    cluster.power_cycle();
+    assert_eq!(cluster.stored_digest(1, 1).unwrap().digest, digest);
+    assert_eq!(cluster.replica_status(1, 1).unwrap().sessions, 100);
+    (0..).zip(&clients).for_each(|(key, client)| client.repeat(&mut cluster, key));
+}
+
+#[test]
+fn an_expiry_is_committed_before_a_read_shows_it_and_without_any_read() {
+    let mut cluster = started(on_disk(1));
+    cluster.clocks.insert(1, 0);
+    cluster.put(1, 1);
+    let is_held = |cluster: &mut Cluster| {
+        let (slot, policy) = (by_id(1), ReadPolicy::Linearizable);
+        let token = cluster.ask(1, |port, token| Event::Read { port, token, slot, policy, request: b"T" });
+        let answer = cluster.wait(1, token);
+        (answer.result.unwrap(), answer.reply == [1])
+    };
+    let index = cluster.write(1, b"T........\x0a").result.unwrap();
+    assert_eq!(is_held(&mut cluster), (index, true));
+    cluster.run_for(ms(50));
+    cluster.power_cycle();
+    cluster.run_until(ms(100), |cluster| cluster.core(1).machine().next_end(None).is_some());
+    cluster.run_until(ms(2_000), |cluster| cluster.core(1).machine().next_end(None).is_none());
+    // The next scan is a second away.
+    let index = cluster.write(1, b"T........\x01").result.unwrap();
+    cluster.run_for(ms(200));
+    assert_eq!(cluster.replica_status(1, 1).unwrap().applied, index);
+    assert_eq!(is_held(&mut cluster), (index.next(), false));
+}
+
+#[test]
+fn a_split_happens_inside_the_store_and_a_removal_leaves_nothing() {
+    let mut cluster = started(on_disk(3));
+    let mut client = Client::new(&mut cluster, 1);
+    client.write(&mut cluster, 0..10);
+    cluster.insist_on(1, split(10, 5));
+    client.repeat(&mut cluster, 9);
+    client.verify(&mut cluster);
+    [1, 10].into_iter().for_each(|group| cluster.converge(group));
+    assert_eq!(cluster.operate(2, 1, split(11, 7)), Err(Error::BadSplit));
+    for node in 1..=3 {
+        assert_eq!(cluster.core(node).snapshot_counters().installed, 0);
+        assert_eq!(
+            cluster.node(node).store.scan(&[&data_prefix(1)[..], b"#"].concat()).len(),
+            5,
+            "the rest is tidied away"
+        );
+    }
+    cluster.insist_on(10, GroupOperation::Remove);
+    assert_eq!(cluster.settle_group(10), [0_u32; 0]);
+    assert!((1..=3).all(|node| !cluster.has_stored(node, 10)));
+}
+
+#[test]
+fn a_new_member_restarts_before_it_has_applied_a_configuration() {
+    let mut cluster = started(lazy(on_disk(4)));
+    cluster.put(1, 1);
+    cluster.workers(4).stalled.insert(1);
+    cluster.must_change(1, &MembershipChange::of(&[MemberStep::AddLearner(NodeId(4))]));
+    cluster.run_until(ms(5_000), |cluster| cluster.has_stored(4, 1));
+    cluster.kill(4);
+    cluster.start(4);
+    cluster.converge(1);
+}

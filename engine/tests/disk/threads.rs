@@ -1,0 +1,184 @@
+//! Real engines, worker threads and `kill -9`.
+
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, RwLock};
+
+use futures_lite::future::block_on;
+use logdrive::api::{DiskResult, DiskSettings, ReadPolicy, RecordWrite};
+use logdrive::runtime::{Engine, Group, NodeSettings, PeerAddress};
+use logdrive::{GroupId, NodeId};
+
+use crate::common::counters::{Backend, Counters, number};
+use crate::common::ms;
+use crate::common::store::SimStore;
+use crate::engine_common::{CLUSTER, Cluster, eventually, small};
+
+fn count(group: &Group) -> u64 {
+    number(&eventually("a read", || block_on(group.read(ReadPolicy::Linearizable, b"#k".to_vec())).ok()))
+}
+
+/// A store in which the payload `#sleep` waits for a gate.
+#[derive(Default)]
+struct Gated {
+    store: SimStore,
+    gate: RwLock<()>,
+    sleepers: AtomicU32,
+}
+
+impl Backend for Arc<Gated> {
+    fn scan(&self, prefix: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
+        self.store.scan(prefix)
+    }
+    fn write(&self, batch: Vec<RecordWrite>) -> DiskResult<()> {
+        self.store.write(batch)
+    }
+    fn sync(&self) -> DiskResult<()> {
+        self.store.sync()
+    }
+    fn check(&self, what: &[u8]) -> DiskResult<()> {
+        if what == b"#sleep" {
+            self.sleepers.fetch_add(1, Ordering::Relaxed);
+            drop(self.gate.read());
+        }
+        Ok(())
+    }
+}
+
+#[test]
+#[allow(clippy::disallowed_methods, reason = "the time is printed, not judged")]
+fn groups_that_sleep_in_apply_hold_up_no_other() {
+    let (mut cluster, gated) = (Cluster::new(1, 2, 20), Arc::new(Gated::default()));
+    let mut settings = DiskSettings::default();
+    settings.concurrency = 1;
+    let engine = Engine::start_on_disk(
+        cluster.settings(1).clone(),
+        None,
+        Counters(gated.clone(), settings),
+        Vec::new(),
+    )
+    .unwrap();
+    let groups: Vec<_> = (1..=20).map(|group| engine.group(GroupId(group)).unwrap()).collect();
+    assert!(groups.iter().all(|group| count(group) == 0));
+    let (closed, mut sleeping) = (gated.gate.write().unwrap(), Vec::new());
+    for (round, sleeper) in (1..).zip(&groups[4..]) {
+        let began = std::time::Instant::now();
+        // On each core, one write comes before the sleeper's and one after it.
+        let mut writes: Vec<_> = groups[..2].iter().map(|group| group.propose(b"#k".to_vec())).collect();
+        sleeping.push(sleeper.propose(b"#sleep".to_vec()));
+        writes.extend(groups[2..4].iter().map(|group| group.propose(b"#k".to_vec())));
+        let writer = std::thread::spawn(move || {
+            assert!(writes.into_iter().all(|write| number(&block_on(write).unwrap()) == round));
+            println!("writes beside sleeper {round} took {:?}", began.elapsed());
+        });
+        eventually("the other groups", || writer.is_finished().then_some(()));
+        writer.join().unwrap();
+    }
+    eventually("all sleep", || (gated.sleepers.load(Ordering::Relaxed) == 16).then_some(()));
+    assert_eq!(count(&groups[0]), 16);
+    drop(closed);
+    assert!(sleeping.into_iter().all(|write| block_on(write).is_ok()));
+    engine.shutdown().unwrap();
+    assert_eq!(Arc::strong_count(&gated), 1, "the machine is dropped with the engine");
+}
+
+/// Its unsynced writes stay in the process, so `kill -9` loses them.
+struct Fjall(fjall::Database, fjall::Keyspace);
+
+impl Backend for Fjall {
+    fn scan(&self, prefix: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
+        self.1
+            .prefix(prefix)
+            .map(|pair| pair.into_inner().unwrap())
+            .map(|(key, value)| (key.to_vec(), value.to_vec()))
+            .collect()
+    }
+
+    fn write(&self, writes: Vec<RecordWrite>) -> DiskResult<()> {
+        let mut batch = self.0.batch().durability(None);
+        for (key, value) in writes {
+            match value {
+                Some(value) => batch.insert(&self.1, key, value),
+                None => batch.remove(&self.1, key),
+            }
+        }
+        Ok(batch.commit()?)
+    }
+
+    fn sync(&self) -> DiskResult<()> {
+        Ok(self.0.persist(fjall::PersistMode::SyncData)?)
+    }
+}
+
+const GROUPS: usize = 4;
+/// Set in the process that is killed.
+const VICTIM_DIR: &str = "LOGDRIVE_TEST_VICTIM_DIR";
+
+/// Prints each group's count at the start, and after every write. It ends when nobody reads that.
+fn write_until_killed(dir: &Path) -> ! {
+    let nodes = vec![PeerAddress { node: NodeId(1), peer: "127.0.0.1:0".to_owned(), client: String::new() }];
+    let mut settings = NodeSettings::new(
+        CLUSTER,
+        NodeId(1),
+        dir.join("node"),
+        "127.0.0.1:0".parse().unwrap(),
+        nodes,
+        GROUPS as u64,
+    );
+    small(&mut settings);
+    settings.bootstrap = !dir.join("node").exists();
+    settings.core.snapshots.keep_trailing_entries = 0;
+    let db = fjall::Database::builder(dir.join("store")).open().unwrap();
+    let rows = db.keyspace("rows", Default::default).unwrap();
+    let mut disk = DiskSettings::default();
+    disk.sync_interval = ms(10);
+    let engine = Engine::start_on_disk(settings, None, Counters(Fjall(db, rows), disk), Vec::new()).unwrap();
+    let groups: [_; GROUPS] = std::array::from_fn(|n| engine.group(GroupId(n as u64 + 1)).unwrap());
+    let mut counts = groups.each_ref().map(count);
+    loop {
+        println!("\ncounts {counts:?}");
+        counts = groups
+            .each_ref()
+            .map(|group| group.propose(b"#k".to_vec()))
+            .map(|write| number(&block_on(write).unwrap()));
+    }
+}
+
+#[test]
+fn after_kill_9_no_entry_is_applied_twice_or_left_out() {
+    if let Some(dir) = std::env::var_os(VICTIM_DIR) {
+        write_until_killed(Path::new(&dir));
+    }
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let mut known = [0; GROUPS];
+    for writes in [60, 1, 23, 90, 7, 41, 2, 1] {
+        let mut victim = Command::new(std::env::current_exe().unwrap())
+            .args([
+                "disk::threads::after_kill_9_no_entry_is_applied_twice_or_left_out",
+                "--exact",
+                "--nocapture",
+            ])
+            .env(VICTIM_DIR, dir.path())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let lines = BufReader::new(victim.stdout.take().unwrap()).lines().map(Result::unwrap);
+        let mut lines = lines
+            .filter_map(|line| serde_json::from_str::<[u64; GROUPS]>(line.strip_prefix("counts ")?).ok());
+        let mut reports: Vec<_> = lines.by_ref().take(writes).collect();
+        // This only varies where the signal lands.
+        std::thread::sleep(ms(writes as u64) / 20);
+        victim.kill().unwrap();
+        victim.wait().unwrap();
+        reports.extend(lines);
+        assert!(reports.len() >= writes, "the node ended by itself");
+        for (n, counts) in reports.into_iter().enumerate() {
+            // One write per group was in flight at the kill.
+            let follows = |(count, known): (&u64, u64)| *count == known + 1 || (n == 0 && *count == known);
+            assert!(counts.iter().zip(known).all(follows), "{counts:?} after {known:?}");
+            known = counts;
+        }
+    }
+}
