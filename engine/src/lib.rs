@@ -18,6 +18,8 @@
 //! [`runtime::Service`]. Its [`runtime::CoreClient`] opens a [`runtime::Port`], which accepts requests tagged
 //! with tokens and returns answers in batches, with no allocation or future per request.
 //!
+//! For state that is larger than memory, implement [`api::DiskMachine`] and call [`runtime::Engine::start_on_disk`].
+//!
 //! Groups can be created, moved, split and removed at run time: see [`runtime::Engine::create_group`].
 //!
 //! `examples/embed.rs` is a three-node cluster in one process in under a hundred lines.

@@ -229,7 +229,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             group = self.parts.groups.id(slot).0,
             %error,
             "the group is unavailable on this node until its leader has sent the missing data. If this is its only member, \
-             restore the missing files in the snapshot directory and restart; neither that directory nor the log was changed"
+             restore the missing files in the snapshot directory and restart; neither that directory nor the log was changed. \
+             A state machine on disk needs its latest store instead"
         );
         start
     }

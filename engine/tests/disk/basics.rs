@@ -197,10 +197,29 @@ fn a_split_happens_inside_the_store_and_a_removal_leaves_nothing() {
 fn a_new_member_restarts_before_it_has_applied_a_configuration() {
     let mut cluster = started(lazy(on_disk(4)));
     cluster.put(1, 1);
-    cluster.workers(4).stalled.insert(1);
+    cluster.workers(4).latency = 20 * MS;
     cluster.must_change(1, &MembershipChange::of(&[MemberStep::AddLearner(NodeId(4))]));
     cluster.run_until(ms(5_000), |cluster| cluster.has_stored(4, 1));
     cluster.kill(4);
     cluster.start(4);
     cluster.converge(1);
+}
+
+#[test]
+fn a_small_log_takes_many_times_its_size_while_a_member_is_away() {
+    let mut setup = Setup { groups: 24, ..on_disk(3) };
+    setup.settings.snapshots = Default::default();
+    setup.settings.wal.budget_bytes = 4 << 20;
+    let mut cluster = started(lazy(setup));
+    cluster.kill(3);
+    for group in (1..=24).cycle().take(24 * 40) {
+        cluster.insist(group, |cluster, node| cluster.propose(node, group, &[b'#'; 12_000])).result.unwrap();
+    }
+    assert_eq!([1, 2].map(|node| cluster.core(node).snapshot_counters().begun), [0, 0]);
+    cluster.start(3);
+    cluster.power_cycle();
+    for group in 1..=24 {
+        cluster.converge(group);
+        assert_eq!(cluster.local_count(3, group, b'#'), Ok(40));
+    }
 }

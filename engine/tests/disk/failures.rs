@@ -200,3 +200,28 @@ fn a_foreign_or_damaged_store_is_refused() {
         assert!(refusal.starts_with("node 1 does not open") && refusal.contains(expected), "{refusal}");
     }
 }
+
+#[test]
+fn a_damaged_log_is_repaired_whether_or_not_the_store_has_the_entries() {
+    for (sync_ms, eighth) in
+        [5, 3_600_000].into_iter().flat_map(|sync_ms| (1..8).map(move |eighth| (sync_ms, eighth)))
+    {
+        let mut setup = on_disk(3);
+        setup.on_disk.as_mut().unwrap().sync_interval = ms(sync_ms);
+        setup.settings.snapshots.keep_trailing_entries = 12;
+        let mut cluster = started(setup);
+        let mut client = Client::new(&mut cluster, 1);
+        client.write(&mut cluster, 0..20);
+        cluster.power_loss(3);
+        let platter = &cluster.node(3).platter;
+        let (name, _) = platter.list().into_iter().find(|(name, _)| name.ends_with(".seg")).unwrap();
+        let end = platter.read_file(&name).unwrap().iter().rposition(|byte| *byte != 0).unwrap() as u64;
+        assert!(platter.flip(&name, end * eighth / 8 / 4096 * 4096 + 100, 0x10));
+        for _ in 0..2 {
+            restart(&mut cluster, 3);
+            client.write(&mut cluster, [1]);
+            cluster.converge(1);
+        }
+        assert_eq!(cluster.core(3).status().damaged, 0);
+    }
+}

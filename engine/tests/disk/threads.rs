@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, RwLock};
 
-use futures_lite::future::block_on;
-use logdrive::api::{DiskResult, DiskSettings, ReadPolicy, RecordWrite};
+use futures_lite::future::{block_on, poll_once};
+use logdrive::api::{DiskResult, DiskSettings, Error, ReadPolicy, RecordWrite};
 use logdrive::runtime::{Engine, Group, NodeSettings, PeerAddress};
 use logdrive::{GroupId, NodeId};
 
@@ -18,6 +18,13 @@ use crate::engine_common::{CLUSTER, Cluster, eventually, small};
 
 fn count(group: &Group) -> u64 {
     number(&eventually("a read", || block_on(group.read(ReadPolicy::Linearizable, b"#k".to_vec())).ok()))
+}
+
+/// Proposes now, rather than when the result is first polled.
+fn submit(group: &Group, payload: &[u8]) -> impl Future<Output = Result<Vec<u8>, Error>> + use<> {
+    let mut write = Box::pin(group.propose(payload.to_vec()));
+    let early = block_on(poll_once(&mut write));
+    async move { if let Some(answer) = early { answer } else { write.await } }
 }
 
 /// A store in which the payload `#sleep` waits for a gate.
@@ -66,9 +73,9 @@ fn groups_that_sleep_in_apply_hold_up_no_other() {
     for (round, sleeper) in (1..).zip(&groups[4..]) {
         let began = std::time::Instant::now();
         // On each core, one write comes before the sleeper's and one after it.
-        let mut writes: Vec<_> = groups[..2].iter().map(|group| group.propose(b"#k".to_vec())).collect();
-        sleeping.push(sleeper.propose(b"#sleep".to_vec()));
-        writes.extend(groups[2..4].iter().map(|group| group.propose(b"#k".to_vec())));
+        let mut writes: Vec<_> = groups[..2].iter().map(|group| submit(group, b"#k")).collect();
+        sleeping.push(submit(sleeper, b"#sleep"));
+        writes.extend(groups[2..4].iter().map(|group| submit(group, b"#k")));
         let writer = std::thread::spawn(move || {
             assert!(writes.into_iter().all(|write| number(&block_on(write).unwrap()) == round));
             println!("writes beside sleeper {round} took {:?}", began.elapsed());
@@ -141,7 +148,7 @@ fn write_until_killed(dir: &Path) -> ! {
         println!("\ncounts {counts:?}");
         counts = groups
             .each_ref()
-            .map(|group| group.propose(b"#k".to_vec()))
+            .map(|group| submit(group, b"#k"))
             .map(|write| number(&block_on(write).unwrap()));
     }
 }

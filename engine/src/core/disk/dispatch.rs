@@ -107,7 +107,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// The task for a group's next committed entries, if they are in memory.
     fn entry_task(&mut self, slot: u32) -> Option<Task> {
         let (first, limit) = (self.parts.groups[slot].applied.next(), self.raft[slot as usize].applicable());
-        if first > limit || self.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
+        if first > limit {
+            return None;
+        }
+        if self.parts.groups[slot].flags.has(SlotFlags::STOPPED) {
+            // Frees the entries that were read back for it.
+            self.parts.log.on_applied(slot, limit.0);
             return None;
         }
         let is_isolated = first <= self.disk_group(slot).isolated_until;
@@ -116,8 +121,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.parts.log.read_for_apply(&mut self.parts.groups[slot], slot, first.0, limit.0);
             return None;
         }
-        // A slow group must not hold one of the few buffers for cold entries. What it has left in there is read again.
-        self.parts.log.on_applied(slot, limit.0);
+        let last = first.plus(batch.kinds.len() as u64 - 1);
+        // A slow group should not hold one of the few buffers for cold entries.
+        self.parts.log.on_applied(slot, last.0);
         if batch.kinds[0] == EntryKind::Config
             && let Ok(membership) = Membership::decode(batch.payloads.get(0))
         {
@@ -127,7 +133,6 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 ChildState::Empty(child) => return self.fork_task(child, first, &membership),
             }
         }
-        let last = first.plus(batch.kinds.len() as u64 - 1);
         batch.term = self.raft[slot as usize].term_at(last).expect("unapplied entries are in the log");
         batch.founding = (first == LogIndex(1)).then(|| self.applied_membership_bytes(slot));
         Some(Task::Apply(batch))

@@ -104,11 +104,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             .is_some();
         let exported = self.snapshots.stored.files.get(&slot).copied().filter(|_| is_awaited);
         let (raft, wal) = (&self.raft[slot as usize], self.parts.log.wal());
+        // This is 0 while a member is disconnected.
         let matched = LogIndex(raft.needed_from().0 - 1);
         let share = (wal.entry_bytes_max() / (2 * self.raft.len() as u64))
             .min(self.parts.settings.snapshots.group_log_bytes_max);
-        let keeps =
-            !is_asked && matched.next() >= raft.first_index() && self.bytes_after(slot, matched) < share;
+        let keeps = !is_asked && self.bytes_after(slot, matched) < share;
         exported.into_iter().chain(keeps.then_some(matched)).min()
     }
 
