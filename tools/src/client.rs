@@ -2,6 +2,7 @@
 
 pub(crate) mod login;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
@@ -14,6 +15,15 @@ pub(crate) struct NodeReport {
     pub(crate) node: u32,
     /// The number of groups in the cluster.
     pub(crate) groups: u64,
+    /// Those of them that were created or split off.
+    #[serde(default, skip_serializing)]
+    pub(crate) dynamic_groups: Vec<u64>,
+    /// The node knows that the cluster has a catalog.
+    #[serde(default, skip_serializing)]
+    pub(crate) has_catalog: bool,
+    /// What it last heard from the catalog's leader.
+    #[serde(default, skip_serializing)]
+    pub(crate) placement: Option<logdrive_catalog::Overview>,
     /// One entry per core.
     pub(crate) cores: Vec<CoreReport>,
     /// One entry per other node.
@@ -76,6 +86,13 @@ pub(crate) struct CoreReport {
 }
 
 impl NodeReport {
+    /// The ids of all groups.
+    pub(crate) fn group_ids(&self) -> BTreeSet<u64> {
+        (1..=self.groups.saturating_sub(self.dynamic_groups.len() as u64))
+            .chain(self.dynamic_groups.iter().copied())
+            .collect()
+    }
+
     /// A counter's total over all cores.
     pub(crate) fn sum(&self, of: impl Fn(&CoreReport) -> u64) -> u64 {
         self.cores.iter().map(of).sum()

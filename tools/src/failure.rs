@@ -21,7 +21,7 @@ pub(crate) enum Exit {
     Machine = 4,
     /// A problem was found: unreachable nodes, groups without a leader, or a damaged log or snapshot.
     Unhealthy = 5,
-    /// A group's configuration does not match `--expect`.
+    /// A group's configuration does not match `--expect`, or another operator came first.
     Mismatch = 6,
     /// Timed out; the operation may still complete.
     TimedOut = 7,
@@ -36,7 +36,7 @@ Exit codes:
   3  the data directory was refused (locked, foreign, wiped or damaged); it was not changed
   4  the machine lacks a requirement (io_uring, locked memory or a free address)
   5  a problem was found (unreachable nodes, groups without a leader or damaged files)
-  6  a group's configuration does not match --expect; it was not changed
+  6  a group's configuration does not match --expect, or another operator came first; nothing was changed
   7  timed out; the operation may still complete";
 
 impl From<Exit> for ExitCode {

@@ -16,6 +16,7 @@ mod monitor;
 mod node;
 mod os;
 mod output;
+mod placement;
 mod secrets;
 mod serve;
 mod simulate;
@@ -51,13 +52,17 @@ enum Command {
     Doctor(doctor::Args),
     /// Check a running cluster against a production checklist. (`serve --check` checks a configuration file.)
     Check(doctor::Target),
-    /// Inspect groups, and change their leaders and members.
+    /// Inspect, create, split, move and remove groups, and change their leaders and members.
     #[command(subcommand)]
     Group(group::Command),
-    /// Add, remove and drain nodes.
+    /// List, add, remove and drain nodes.
     #[command(subcommand)]
     Node(node::Command),
-    /// Upgrade the cluster once all nodes run this version.
+    /// Spread replicas and leaders evenly over nodes and zones, and restore those of nodes that are down.
+    ///
+    /// Prints the plan with its cost, and applies it. The cluster finishes the moves even if this command is interrupted.
+    Rebalance(placement::rebalance::Args),
+    /// Upgrade the cluster once all nodes run this version, or rebuild its catalog.
     #[command(subcommand)]
     Cluster(upgrade::Command),
     /// Copy the keys of a running Redis into the cluster.
@@ -103,6 +108,7 @@ fn run(command: &Command) -> Result<Exit, Failure> {
         Command::Check(args) => doctor::check(args),
         Command::Group(command) => group::run(command),
         Command::Node(command) => node::run(command),
+        Command::Rebalance(args) => placement::rebalance::run(args),
         Command::Cluster(command) => upgrade::run(command),
         Command::Import(args) => import::run(args),
         Command::Cert(args) => cert::run(args),

@@ -10,11 +10,27 @@ use crate::client::RequestError;
 use crate::config::split_address;
 use crate::failure::{Exit, Failure};
 use crate::group::{CommonArgs, Wait, node_number, to_json, words};
-use crate::output;
+use crate::{output, placement};
 
 /// `logdrive node ...`
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
+    /// List the nodes with their zones, weights, replicas and leaders.
+    List {
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+    /// Set a node's share of replicas and leaders for the next rebalance.
+    Weight {
+        /// The node's id.
+        #[arg(value_name = "NODE", value_parser = node_number())]
+        node: u32,
+        /// Relative to the other nodes, which start at 100.
+        #[arg(value_name = "WEIGHT", value_parser = clap::value_parser!(u16).range(1..))]
+        weight: u16,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
     /// Move all leaders off a node and keep them off, before a shutdown or during maintenance.
     ///
     /// The node still replicates and votes. It stays drained until `--undo` or a restart. It still leads any group that no other
@@ -23,7 +39,10 @@ pub(crate) enum Command {
         /// The node's id.
         #[arg(value_name = "NODE", value_parser = node_number())]
         node: u32,
-        /// Allow the node to lead again.
+        /// Move its replicas to other nodes too, as `logdrive rebalance --drain` does. This lasts until `--undo`. The node may be down.
+        #[arg(long, conflicts_with = "undo")]
+        replicas: bool,
+        /// Allow the node to lead, and to hold replicas, again.
         #[arg(long)]
         undo: bool,
         #[command(flatten)]
@@ -94,7 +113,12 @@ struct Drained {
 /// Runs the command and returns its exit code.
 pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     match command {
-        Command::Drain { node, undo, wait, common } => drain(*node, *undo, wait, common),
+        Command::List { common } => placement::nodes::list(common),
+        Command::Weight { node, weight, common } => placement::nodes::set_weight(*node, *weight, common),
+        Command::Drain { node, replicas: true, wait, common, .. } => {
+            placement::rebalance::drain(*node, wait.seconds_or(0), common)
+        }
+        Command::Drain { node, undo, wait, common, .. } => drain(*node, *undo, wait, common),
         Command::Add { node, peers, clients, common } => add(*node, peers, clients, common),
         Command::Remove { node, common } => remove::remove(*node, common),
     }
@@ -160,6 +184,13 @@ fn drain(node: u32, undo: bool, wait: &Wait, common: &CommonArgs) -> Result<Exit
     loop {
         let status = cluster.status(&address).map_err(|error| unhealthy(&address, &error))?;
         drained.leaders = status.sum(|core| core.leaders);
+        if undo
+            && status
+                .placement
+                .is_some_and(|overview| overview.nodes.get(&node).is_some_and(|node| node.record.draining))
+        {
+            placement::nodes::end_drain(node, common)?;
+        }
         if undo || drained.leaders == 0 || !deadline.pause() {
             break;
         }

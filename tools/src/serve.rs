@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use logdrive::core::{CoreId, Fatal};
 use logdrive::node::NodeError;
 use logdrive::runtime::{Engine, Hooks, StartError};
+use logdrive_catalog::{CatalogService, WithCatalog};
 use logdrive_tools::memory;
 use logdrive_tools::redis::{self, FrontDoorError};
 use miette::Report;
@@ -52,8 +53,8 @@ pub(crate) struct Args {
     bootstrap: bool,
     /// Start a node that joins an existing cluster for the first time, creating its data directory if needed.
     ///
-    /// Register the node first with `logdrive node add`. It belongs to no group until you run `logdrive group add-learner`,
-    /// `add-voter` or `replace`.
+    /// Register the node first with `logdrive node add`. It belongs to no group until you run `logdrive rebalance`,
+    /// or add it with `logdrive group`.
     #[arg(long, conflicts_with = "bootstrap")]
     join: bool,
     /// Validate the configuration and exit.
@@ -86,16 +87,28 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     reloader.check_exposure(&config)?;
     let (tls, security) = (reloader.tls.clone(), reloader.security.clone());
     reloader.spawn(args.config.clone(), config.security.clone())?;
-    let monitor = Monitor::start(&config, open_files_wanted)?;
+    let mut placement = logdrive_catalog::Options::new(&config.engine);
+    placement.zone = config.monitoring.zones.get(&placement.node).cloned();
+    let catalog = CatalogService::new(placement);
+    let monitor = Monitor::start(&config, open_files_wanted, catalog.clone())?;
 
     let (node, groups, cores) = (config.engine.node, config.engine.groups, config.engine.cores);
     let clients = config.frontend.listen;
-    let frontend =
-        redis::service_with_security(config.frontend, config.replicas, security, Some(monitor.clone()));
-    let frontend = frontend.map_err(|error| frontend_failure(&error))?;
-    let engine =
-        Engine::start_with_tls(config.engine, Some(tls), |_: CoreId| redis::Machine::new(), vec![frontend])
-            .map_err(|error| start_failure(&error))?;
+    let frontend = redis::service_with_security(
+        config.frontend,
+        config.replicas,
+        security,
+        Some(monitor.clone()),
+        Some(catalog.clone()),
+    );
+    let services = vec![frontend.map_err(|error| frontend_failure(&error))?, catalog.service()];
+    let engine = Engine::start_with_tls(
+        config.engine,
+        Some(tls),
+        |_: CoreId| WithCatalog::new(redis::Machine::new()),
+        services,
+    )
+    .map_err(|error| start_failure(&error))?;
     monitor.watch(engine.meter()).map_err(|error| Failure::io("the monitoring thread", &error))?;
     warn(config.listed.warnings(&engine.removed_nodes()));
     let peers = engine.peer_address();

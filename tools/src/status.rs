@@ -39,6 +39,8 @@ struct ClusterStatus {
     /// The highest level that all reachable nodes support.
     level_max: u16,
     nodes: Vec<Node>,
+    /// Where groups are and what moves, if the catalog has a leader.
+    placement: Option<logdrive_catalog::Overview>,
 }
 
 /// One node; `report` or `error`.
@@ -124,6 +126,14 @@ impl ClusterStatus {
         // An unreachable node may still lead groups, so rely on what the others report.
         let groups_without_leader = match nodes_unreachable {
             0 => groups.saturating_sub(led),
+            // No node sees all groups, so none can count for the others.
+            _ if reports().all(|report| {
+                report.has_catalog
+                    && report.sum(|core| core.leaders + core.followers + core.candidates) < groups
+            }) =>
+            {
+                groups.saturating_sub(led)
+            }
             _ => reports().map(|report| report.sum(|core| core.leaderless)).max().unwrap_or(0),
         };
         let out_of_space = reports().any(|report| report.cores.iter().any(|core| core.log_out_of_space));
@@ -137,6 +147,7 @@ impl ClusterStatus {
             out_of_space,
             level,
             level_max,
+            placement: reports().find_map(|report| report.placement.clone()),
             nodes,
         }
     }
@@ -241,6 +252,12 @@ impl ClusterStatus {
             ),
             false => writeln!(text, "the cluster is at level {}", self.level),
         };
+        if let Some(overview) = &self.placement {
+            text += &crate::placement::nodes::summary(overview);
+        } else if self.nodes.iter().flat_map(|node| &node.report).any(|report| report.has_catalog) {
+            text +=
+                "the catalog has no leader: data is served without it, but groups cannot be moved or split\n";
+        }
         text + &self.backpressure() + &self.problems()
     }
 

@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use logdrive_catalog::LEVEL_WITH_CATALOG;
 use serde::{Deserialize, Serialize};
 
 use crate::client::{RequestError, UpgradeBlocker};
 use crate::failure::{Exit, Failure};
 use crate::group::{ClusterClient, CommonArgs, Deadline, to_json};
 use crate::output;
+use crate::placement::{self, CatalogClient};
 
 /// How long the other nodes have to adopt the new level.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,6 +27,13 @@ pub(crate) enum Command {
         /// Nodes to ignore, because they are gone or will get this version before they restart.
         #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..))]
         without: Vec<u32>,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+    /// Replace a catalog whose majority is lost with one that is built from the groups.
+    ///
+    /// No data is touched. Weights, drains, queued moves and the settings of `rebalance` are forgotten.
+    RebuildCatalog {
         #[command(flatten)]
         common: CommonArgs,
     },
@@ -60,7 +69,13 @@ struct Upgraded {
 
 /// Runs the command and returns its exit code.
 pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
-    let Command::Upgrade { without, common } = command;
+    match command {
+        Command::Upgrade { without, common } => upgrade(without, common),
+        Command::RebuildCatalog { common } => placement::rebuild(common),
+    }
+}
+
+fn upgrade(without: &[u32], common: &CommonArgs) -> Result<Exit, Failure> {
     let mut cluster = common.cluster()?;
     let nodes = query_levels(&mut cluster);
     // The newest version determines the level that the others must support.
@@ -92,12 +107,26 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
             return Err(Failure::with_help(Exit::Failed, format!("node {}: {error}", first.node), ""));
         }
     };
+    let lacked_catalog = nodes.iter().all(|node| node.level < LEVEL_WITH_CATALOG);
     let is_done = held_back_by.is_empty();
     let expected: Vec<u32> =
         nodes.iter().map(|node| node.node).filter(|node| is_done && !without.contains(node)).collect();
     let (nodes, followed) = wait_for_level(&mut cluster, level, &expected);
     let outcome = Outcome { level, nodes, held_back_by };
     output::print(&if common.json { to_json(&outcome)? } else { outcome.text() })?;
+    if is_done && lacked_catalog && level >= LEVEL_WITH_CATALOG {
+        // The nodes create it themselves, but would wait for those that were left out.
+        let excuse = ["CATALOG".to_owned(), "WITHOUT".to_owned(), format!("{without:?}")];
+        outcome
+            .nodes
+            .iter()
+            .for_each(|node| _ = cluster.ask::<serde::de::IgnoredAny>(&node.address, &excuse));
+        if CatalogClient::open(common).is_err() {
+            output::note(
+                "the catalog is not ready yet: it is created once group 1 has a leader that hears all nodes",
+            );
+        }
+    }
     Ok(match (is_done, followed) {
         (false, _) => Exit::Unhealthy,
         (true, false) => Exit::TimedOut,

@@ -1,5 +1,6 @@
 //! Operations on groups. The catalog holds all their state, so any node can finish them.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -71,6 +72,19 @@ impl Operation {
     /// Whether it is done or has failed.
     pub fn has_ended(&self) -> bool {
         matches!(self.phase, Phase::Done | Phase::Failed(_))
+    }
+
+    /// Whether an index shows its result.
+    pub(crate) fn shows_in(&self, groups: &BTreeMap<u64, GroupRecord>) -> bool {
+        let has_new_group = self.new_group.is_some_and(|group| groups.contains_key(&group));
+        match &self.change {
+            Change::Create { .. } => has_new_group,
+            Change::Split { group, at } => {
+                has_new_group && groups.get(group).is_some_and(|parent| parent.slots.end <= *at)
+            }
+            Change::Move { group, voters } => groups.get(group).is_some_and(|group| group.voters == *voters),
+            Change::Remove { group } => !groups.contains_key(group),
+        }
     }
 
     pub(crate) fn is_move(&self) -> bool {

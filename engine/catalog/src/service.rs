@@ -21,6 +21,7 @@ use crate::{CATALOG_GROUPS, LEVEL_WITH_CATALOG};
 /// The pause between two rounds. A round with news visits all groups, so each group adds to the pause.
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_PER_GROUP: Duration = Duration::from_micros(30);
+const INSPECTIONS_MAX: usize = 256;
 const LOCAL: ReadPolicy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };
 
 /// A node's connection to the catalog. It is cheap to clone, and usable from any thread.
@@ -177,7 +178,7 @@ impl Runner {
             }
         }
         for group in std::mem::take(&mut self.changed) {
-            if self.inspections.contains(&group) {
+            if self.inspections.len() >= INSPECTIONS_MAX || self.inspections.contains(&group) {
                 self.changed.insert(group);
             } else if self.client.leader_of(group) != self.client.node() {
                 self.agent.set_report(Moment(self.client.now_nanos()), group, None);

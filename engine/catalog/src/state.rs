@@ -101,6 +101,15 @@ impl Catalog {
             .unwrap_or(1)
     }
 
+    /// The present phase of an operation. Once it has left the history, the index tells how it ended.
+    pub fn phase_of(&self, operation: &Operation) -> Phase {
+        match self.operations.binary_search_by_key(&operation.id, |known| known.id) {
+            Ok(at) if self.operations[at].change == operation.change => self.operations[at].phase.clone(),
+            _ if operation.shows_in(&self.groups) => Phase::Done,
+            _ => Phase::Failed("it was called off".to_owned()),
+        }
+    }
+
     /// How many moves may run at once.
     pub fn moves_max(&self) -> u16 {
         self.moves_max.unwrap_or(MOVES_DEFAULT)
@@ -307,18 +316,7 @@ impl Catalog {
 
     fn end_indexed_operations(&mut self) {
         for operation in self.operations.iter_mut().filter(|operation| !operation.has_ended()) {
-            let has_new_group = operation.new_group.is_some_and(|group| self.groups.contains_key(&group));
-            let is_done = match &operation.change {
-                Change::Create { .. } => has_new_group,
-                Change::Split { group, at } => {
-                    has_new_group && self.groups.get(group).is_some_and(|parent| parent.slots.end <= *at)
-                }
-                Change::Move { group, voters } => {
-                    self.groups.get(group).is_some_and(|group| group.voters == *voters)
-                }
-                Change::Remove { .. } => false,
-            };
-            if is_done {
+            if operation.shows_in(&self.groups) {
                 operation.phase = Phase::Done;
             }
         }

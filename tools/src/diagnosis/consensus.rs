@@ -18,6 +18,11 @@ fn no_leader(cluster: &Cluster) -> Option<Finding> {
         });
         Some(format!("knows no leader for {}; {why}", count(groups, "group")))
     });
+    if evidence.is_empty() {
+        evidence.push(
+            "no reachable node leads them or misses their leader: all their replicas may be down".to_owned(),
+        );
+    }
     evidence.extend(refusals(cluster));
     let group =
         cluster.reports().filter_map(|report| Some((report.groups.first_leaderless?, report.node))).max();

@@ -1,11 +1,12 @@
 //! Interprets the nodes' reports: the findings of `logdrive doctor` and the status page, and the checklist of `logdrive check`.
 //!
-//! The rules are pure functions of a [`Cluster`], by subject: `timing`, `network`, `consensus`, `resources`, `settings`. Causes come before
+//! The rules are pure functions of a [`Cluster`], by subject: `timing`, `network`, `consensus`, `placement`, `resources`, `settings`. Causes come before
 //! their symptoms.
 
 pub(crate) mod checklist;
 mod consensus;
 mod network;
+mod placement;
 mod resources;
 mod settings;
 #[cfg(test)]
@@ -100,7 +101,12 @@ impl Cluster {
             |node: &Node| node.report().map(|report| report.groups.leading).or_else(|| seen(node.node));
         let led = self.nodes.iter().filter_map(leading).fold(0, u64::saturating_add);
         let missed = self.reports().map(|report| report.groups.leaderless).max().unwrap_or(0);
-        missed.min(self.groups().saturating_sub(led))
+        let unclaimed = self.groups().saturating_sub(led);
+        // A node misses only the leaders of its own groups.
+        let sees_some = |Report { groups, has_catalog, .. }: &Report| {
+            *has_catalog && groups.leading + groups.following + groups.campaigning < groups.total
+        };
+        if self.reports().all(sees_some) { unclaimed } else { missed.min(unclaimed) }
     }
 
     /// A command to paste, addressed to a node that answers.
@@ -179,7 +185,14 @@ type Rule = fn(&Cluster) -> Option<Finding>;
 
 /// All findings, the most severe first.
 pub(crate) fn diagnose(cluster: &Cluster) -> Vec<Finding> {
-    let rules = [timing::RULES, network::RULES, resources::RULES, settings::RULES, consensus::RULES];
+    let rules = [
+        timing::RULES,
+        network::RULES,
+        resources::RULES,
+        settings::RULES,
+        consensus::RULES,
+        placement::RULES,
+    ];
     let mut findings: Vec<Finding> = rules.into_iter().flatten().filter_map(|rule| rule(cluster)).collect();
     findings.sort_by_key(|finding| finding.severity);
     findings

@@ -76,10 +76,10 @@ impl Nodes {
     /// Asks all nodes at the same time.
     fn ask<T: Send>(
         &mut self,
-        ask: impl Fn(&mut Connection) -> Result<T, RequestError> + Sync,
+        ask: impl Fn(u32, &mut Connection) -> Result<T, RequestError> + Sync,
     ) -> Vec<(u32, T)> {
         let answers = in_parallel(&mut self.0, |(node, connection)| {
-            let answer = ask(connection.as_mut().ok()?);
+            let answer = ask(*node, connection.as_mut().ok()?);
             Some((*node, answer.map_err(|error| *connection = Err(error.to_string())).ok()?))
         });
         answers.into_iter().flatten().collect()
@@ -91,13 +91,12 @@ impl Nodes {
         verb: &str,
         groups: &[Replicas<'_>],
     ) -> Vec<BTreeMap<u32, T>> {
-        let ids: Vec<u64> = groups.iter().map(|(group, _)| **group).collect();
+        let held_by = |node| (0..groups.len()).filter(move |at| groups[*at].1.contains_key(&node));
+        let ids = |node| held_by(node).map(|at| *groups[at].0).collect::<Vec<u64>>();
         let mut by_group: Vec<_> = groups.iter().map(|_| BTreeMap::new()).collect();
-        for (node, answers) in self.ask(|connection| connection.ask_groups(verb, &ids)) {
-            for ((answer, by_node), (_, replicas)) in answers.into_iter().zip(&mut by_group).zip(groups) {
-                if replicas.contains_key(&node) {
-                    by_node.insert(node, answer);
-                }
+        for (node, answers) in self.ask(|node, connection| connection.ask_groups(verb, &ids(node))) {
+            for (at, answer) in held_by(node).zip(answers) {
+                by_group[at].insert(node, answer);
             }
         }
         by_group
@@ -117,7 +116,7 @@ pub(super) fn compare(
     let mut groups: BTreeMap<u64, Terms> = BTreeMap::new();
     let mut large = BTreeSet::new();
     for (node, rows) in
-        nodes.ask(|connection| connection.ask::<Vec<Row>>(&["GROUP", "REPLICAS"].map(str::to_owned)))
+        nodes.ask(|_, connection| connection.ask::<Vec<Row>>(&["GROUP", "REPLICAS"].map(str::to_owned)))
     {
         for row in rows {
             groups.entry(row.group).or_default().insert(node, row.term);

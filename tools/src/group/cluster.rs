@@ -203,8 +203,8 @@ impl ClusterClient {
         let mut next = vec![self.hint.clone()];
         next.retain(|hint| !self.silent.contains(hint));
         let mut others = self.search_stack(deadline);
-        let mut failed = AdminError::Unreachable("no node was contacted".to_owned());
-        for _ in 0..REDIRECTS_MAX {
+        let mut failed = AdminError::Unreachable("no reachable node has the group".to_owned());
+        for _ in 0..REDIRECTS_MAX + others.len() as u32 {
             let Some(address) = next.pop().or_else(|| others.pop()) else { break };
             match self.ask(&address, words) {
                 Ok(answer) => {
@@ -215,6 +215,8 @@ impl ClusterClient {
                     next.extend(refusal.address.clone());
                     failed = AdminError::Refused(refusal);
                 }
+                // Only its members know a group that was created or split off.
+                Err(RequestError::Refused(refusal)) if refusal.code == "NOGROUP" => {}
                 Err(RequestError::Refused(refusal)) => return Err(AdminError::Refused(refusal)),
                 Err(error) => {
                     failed = AdminError::Unreachable(format!("{address}: {error}"));

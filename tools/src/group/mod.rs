@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::client::Refusal;
 use crate::failure::{Exit, Failure};
-use crate::output;
+use crate::{output, placement};
 use change::{ChangeOptions, Goal};
 pub(crate) use cluster::{AdminError, ClusterClient, Deadline};
 pub(crate) use select::Groups;
@@ -31,7 +31,7 @@ pub(crate) fn node_number() -> clap::builder::RangedI64ValueParser<u32> {
 /// `logdrive group ...`
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// List all groups with their leaders.
+    /// List all groups with their leaders, voters and hash slots.
     List {
         #[command(flatten)]
         common: CommonArgs,
@@ -83,8 +83,21 @@ pub(crate) enum Command {
     AddVoter(MemberArgs),
     /// Promote a learner to voter once it has caught up.
     Promote(MemberArgs),
-    /// Remove a node from groups, even if it is down or is the leader.
-    Remove(MemberArgs),
+    /// Remove a node from groups, even if it is down or is the leader. Without NODE, remove whole groups that have no hash slots.
+    Remove {
+        /// Groups: `7`, `1-16,20` or `all`.
+        #[arg(value_name = "GROUPS")]
+        groups: Groups,
+        /// The node's id.
+        #[arg(value_name = "NODE", value_parser = node_number())]
+        node: Option<u32>,
+        #[command(flatten)]
+        options: ChangeArgs,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+    #[command(flatten)]
+    Place(placement::groups::Command),
     /// Replace one node with another. The new node catches up as a learner, then takes over the vote in one joint change.
     Replace {
         /// Groups: `7`, `1-16,20` or `all`.
@@ -195,6 +208,10 @@ pub(crate) struct Wait {
 }
 
 impl Wait {
+    pub(crate) fn seconds_or(&self, default: u32) -> u32 {
+        self.wait.map_or(default, |seconds| seconds.try_into().unwrap_or(u32::MAX))
+    }
+
     /// Without `--wait`, the deadline has already passed.
     pub(crate) fn deadline(&self) -> Deadline {
         Deadline::after(Duration::from_secs(self.wait.unwrap_or(0)))
@@ -264,7 +281,21 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
         Command::AddLearner(member) => reach_one(member, Goal::Learner),
         Command::AddVoter(member) => reach_one(member, Goal::Voter),
         Command::Promote(member) => reach_one(member, Goal::Promoted),
-        Command::Remove(member) => reach_one(member, Goal::Gone),
+        Command::Remove { groups, node: Some(node), options, common } => {
+            reach_all(groups, Goal::Gone(*node), options, common)
+        }
+        Command::Remove {
+            options: ChangeArgs { expect: Some(_), .. } | ChangeArgs { force: true, .. },
+            ..
+        } => Err(Failure::with_help(
+            Exit::Refused,
+            "--expect and --force are for removing a member",
+            "name the node after the groups",
+        )),
+        Command::Remove { groups, options, common, .. } => {
+            placement::groups::remove(groups, options.wait.seconds_or(60), common)
+        }
+        Command::Place(command) => placement::groups::run(command),
         Command::Replace { groups, old, new, options, common } => {
             reach_all(groups, Goal::Replaced(*old, *new), options, common)
         }
@@ -308,11 +339,21 @@ fn reach_all(
             );
         }
     }
-    for_each(groups, common, |cluster, group| {
+    let mut first_voters = None;
+    let exit = for_each(groups, common, |cluster, group| {
         let reached = change::reach(cluster, group, goal, options)?;
+        if group == 1 {
+            first_voters = Some(reached.configuration.voters.clone());
+        }
         let (leader, configuration) = (Some(reached.leader), Some(reached.configuration));
         Ok(Done { leader, configuration, ..Done::default() })
-    })
+    })?;
+    if let Some(voters) = first_voters.filter(|_| options.waits)
+        && let Ok(mut cluster) = common.cluster()
+    {
+        placement::let_catalog_follow(&mut cluster, &voters);
+    }
+    Ok(exit)
 }
 
 /// The details of a successful operation.
@@ -364,8 +405,12 @@ fn selected_groups(
         let help = "pass the client address of a running node with --addr";
         Failure::with_help(Exit::Unhealthy, format!("{}: {error}", common.addr), help)
     })?;
-    groups.of(status.groups).map_err(|group| {
-        let what = format!("there is no group {group}: the cluster has groups 1 to {}", status.groups);
+    let known = status.group_ids();
+    groups.among(&known).map_err(|group| {
+        let what = match known.last() == Some(&status.groups) {
+            true => format!("there is no group {group}: the cluster has groups 1 to {}", status.groups),
+            false => format!("there is no group {group}"),
+        };
         Failure::with_help(Exit::Refused, what, "`logdrive group list` lists them")
     })
 }
@@ -471,6 +516,8 @@ fn snapshot(cluster: &mut ClusterClient, group: u64, addresses: &[String]) -> Re
     for address in addresses {
         match cluster.ask::<SnapshotReply>(address, &words) {
             Ok(taken) => done.snapshots.push(taken),
+            Err(crate::client::RequestError::Refused(refusal))
+                if addresses.len() > 1 && refusal.code == "NOGROUP" => {}
             Err(crate::client::RequestError::Refused(refusal)) => return Err(AdminError::Refused(refusal)),
             Err(error) => return Err(AdminError::Unreachable(format!("{address}: {error}"))),
         }

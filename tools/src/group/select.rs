@@ -1,5 +1,6 @@
 //! Which groups a command is for: `7`, `1-16,20`, `all`.
 
+use std::collections::BTreeSet;
 use std::str::FromStr;
 
 /// Groups as named on the command line.
@@ -19,20 +20,15 @@ impl Groups {
         }
     }
 
-    /// The selected groups out of `1 ..= groups`, sorted and without duplicates. The error is the first group that does not
-    /// exist.
-    pub(crate) fn of(&self, groups: u64) -> Result<Vec<u64>, u64> {
-        let ranges = match self {
-            Groups::All => return Ok((1..=groups).collect()),
-            Groups::Some(ranges) => ranges,
-        };
-        if let Some(&(_, last)) = ranges.iter().find(|(_, last)| *last > groups) {
-            return Err(last);
+    /// The selected groups among those that exist, ascending. The error is an end of a range that does not exist.
+    pub(crate) fn among(&self, known: &BTreeSet<u64>) -> Result<Vec<u64>, u64> {
+        if let Groups::Some(ranges) = self
+            && let Some(end) =
+                ranges.iter().flat_map(|&(first, last)| [last, first]).find(|end| !known.contains(end))
+        {
+            return Err(end);
         }
-        let mut all: Vec<u64> = ranges.iter().flat_map(|&(first, last)| first..=last).collect();
-        all.sort_unstable();
-        all.dedup();
-        Ok(all)
+        Ok(known.iter().copied().filter(|group| self.contains(*group)).collect())
     }
 }
 
@@ -60,7 +56,7 @@ mod tests {
 
     #[test]
     fn groups_are_named_one_by_one_in_ranges_or_all() {
-        let groups = |text: &str| text.parse::<Groups>().expect(text).of(20);
+        let groups = |text: &str| text.parse::<Groups>().expect(text).among(&(1..=20).collect());
         assert_eq!(groups("7"), Ok(vec![7]));
         assert_eq!(groups("3-5,1,4"), Ok(vec![1, 3, 4, 5]));
         assert_eq!(groups("all").map(|all| all.len()), Ok(20));

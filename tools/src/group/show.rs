@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use logdrive_catalog::Catalog;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::{AdminError, ClusterClient, CommonArgs, Deadline, Groups, selected_groups, to_json, words};
 use crate::client::RequestError;
 use crate::failure::{Exit, Failure};
 use crate::output;
+use crate::placement::listed;
 
 /// How long to search for a group's leader before falling back to another member's view.
 const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
@@ -34,6 +37,10 @@ struct Row {
     commit: u64,
     applied: u64,
     last: u64,
+    /// From the catalog; empty without one.
+    voters: Vec<u32>,
+    /// The first and the last hash slot, from the catalog.
+    slots: Option<[u16; 2]>,
 }
 
 #[derive(Serialize)]
@@ -47,10 +54,16 @@ struct List {
 pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
     let mut cluster = common.cluster()?;
     let mut best: BTreeMap<u64, Row> = BTreeMap::new();
+    let mut catalog = None;
     let mut nodes_unreachable = Vec::new();
     for address in cluster.addresses() {
         match cluster.ask::<NodeList>(&address, &words(&["GROUP", "LIST"], &[])) {
             Ok(list) => {
+                if catalog.is_none() {
+                    catalog = cluster
+                        .ask::<(Catalog, IgnoredAny)>(&address, &words(&["CATALOG", "SHOW"], &[]))
+                        .ok();
+                }
                 for row in list.groups {
                     let row = Row { node: list.node, ..row };
                     let rank = |row: &Row| (row.term, row.leader == row.node);
@@ -63,6 +76,11 @@ pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
             Err(error) => nodes_unreachable.push(format!("{address}: {error}")),
         }
     }
+    for (group, record) in catalog.iter().flat_map(|(catalog, _)| catalog.data_groups()) {
+        let row = best.entry(group).or_insert(Row { group, ..Row::default() });
+        row.voters.clone_from(&record.voters);
+        row.slots = record.slots.clone().next_back().map(|last| [record.slots.start, last]);
+    }
     let groups: Vec<Row> = best.into_values().collect();
     let without_leader = groups.iter().filter(|row| row.leader == 0).count();
     let list = List { groups, without_leader, nodes_unreachable };
@@ -73,11 +91,12 @@ pub(super) fn list(common: &CommonArgs) -> Result<Exit, Failure> {
 
 impl List {
     fn table(&self) -> String {
-        let heads = ["group", "leader", "term", "commit", "applied", "last"];
+        let heads = ["group", "leader", "term", "commit", "applied", "last", "voters", "slots"];
         let mut rows = vec![heads.map(str::to_owned).to_vec()];
         rows.extend(self.groups.iter().map(|row| {
             let numbers = [row.group, row.leader.into(), row.term, row.commit, row.applied, row.last];
-            numbers.map(|number| number.to_string()).to_vec()
+            let slots = row.slots.map_or("-".to_owned(), |[first, last]| format!("{first}-{last}"));
+            numbers.iter().map(u64::to_string).chain([listed(&row.voters), slots]).collect()
         }));
         let mut text = output::align(&rows);
         let _ = writeln!(text, "\n{} groups, {} without a leader", self.groups.len(), self.without_leader);

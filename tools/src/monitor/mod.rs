@@ -30,6 +30,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use logdrive::runtime::{Meter, Reading, Scope};
+use logdrive_catalog::{CATALOG_GROUPS, CatalogService};
 use logdrive_tools::redis::{ClientMeter, ClientStats, Observer};
 
 use crate::config::NodeConfig;
@@ -59,6 +60,7 @@ pub(crate) struct Monitor {
     directory: PathBuf,
     /// The HTTP addresses of the nodes.
     addresses: BTreeMap<u32, String>,
+    catalog: CatalogService,
     engine: OnceLock<Meter>,
     clients: OnceLock<ClientMeter>,
     /// Cores take this lock too: it is never held across a system call.
@@ -107,13 +109,18 @@ impl Phase {
 
 impl Monitor {
     /// Opens the HTTP port, if the node has one.
-    pub(crate) fn start(config: &NodeConfig, open_files_wanted: u64) -> Result<Arc<Monitor>, Failure> {
+    pub(crate) fn start(
+        config: &NodeConfig,
+        open_files_wanted: u64,
+        catalog: CatalogService,
+    ) -> Result<Arc<Monitor>, Failure> {
         let (started, base) = (os::now(), collect::configured(config, open_files_wanted));
         let monitor = Arc::new(Monitor {
             started,
             cores: config.engine.cores,
             directory: config.engine.dir.clone(),
             addresses: config.monitoring.addresses.clone(),
+            catalog,
             engine: OnceLock::new(),
             clients: OnceLock::new(),
             state: Mutex::new(State {
@@ -215,10 +222,20 @@ impl Monitor {
         let state = lock(&self.state);
         let (mut report, (recent, period)) = (state.base.clone(), state.window.growth(now, &total));
         drop(state);
+        let directory = self.catalog.directory();
+        report.groups.total += directory.dynamic_groups.len() as u64;
+        (report.has_catalog, report.placement) = (directory.catalog.is_some(), directory.overview.clone());
         report.uptime_s = (now - self.started).as_secs();
         report.cores_silent = self.cores - reading.cores.len() as u16;
         report.security = clients.security.clone();
         Measured { reading, total, recent, period, connections: clients.connections }.fill(&mut report);
+        for peer in &mut report.peers {
+            peer.leading += directory
+                .remote_leaders
+                .range(..CATALOG_GROUPS.start)
+                .filter(|(_, leader)| **leader == peer.node)
+                .count() as u64;
+        }
         report
     }
 }

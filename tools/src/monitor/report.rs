@@ -29,6 +29,10 @@ pub(crate) struct Report {
     pub(crate) settings: BTreeMap<String, String>,
     pub(crate) timing: Timing,
     pub(crate) groups: Groups,
+    /// The node knows that the cluster has a catalog.
+    pub(crate) has_catalog: bool,
+    /// `None` unless it hears the catalog's leader.
+    pub(crate) placement: Option<logdrive_catalog::Overview>,
     pub(crate) peers: Vec<Peer>,
     pub(crate) elections: Elections,
     pub(crate) storage: Storage,

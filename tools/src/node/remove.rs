@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use logdrive::node::LEVEL_WITH_REMOVALS;
+use logdrive_catalog::CATALOG_GROUPS;
 use serde::{Deserialize, Serialize};
 
 use super::name_nodes;
@@ -41,7 +42,7 @@ struct GroupsReply {
 pub(super) fn remove(node: u32, common: &CommonArgs) -> Result<Exit, Failure> {
     let mut cluster = common.cluster()?;
     let (groups, level) = match cluster.status(&common.addr) {
-        Ok(status) => (status.groups, status.level.max(1)),
+        Ok(status) => (status.group_ids(), status.level.max(1)),
         Err(error) => {
             return Err(Failure::with_help(Exit::Unhealthy, format!("{}: {error}", common.addr), ""));
         }
@@ -56,7 +57,7 @@ pub(super) fn remove(node: u32, common: &CommonArgs) -> Result<Exit, Failure> {
         cluster.nodes().iter().cloned().partition(|known| known.node == node);
     let addresses = |nodes: Vec<KnownNode>| nodes.into_iter().map(|known| known.address).collect::<Vec<_>>();
     let (itself, others) = (addresses(itself), addresses(others));
-    check_groups(&mut cluster, node, groups, (&itself, &others))?;
+    check_groups(&mut cluster, node, &groups, (&itself, &others))?;
 
     let request = ["NODE", "REMOVE", &node.to_string()].map(str::to_owned);
     let mut removed = Removed { node, forgotten_by: BTreeSet::new(), errors: Vec::new() };
@@ -94,19 +95,25 @@ struct Memberships {
 fn check_groups(
     cluster: &mut ClusterClient,
     node: u32,
-    groups: u64,
+    groups: &BTreeSet<u64>,
     (itself, others): (&[String], &[String]),
 ) -> Result<(), Failure> {
     let deadline = Deadline::after(ELECTION_WAIT);
     loop {
         let mut memberships =
-            Memberships { with_member: BTreeSet::new(), unknown: (1..=groups).collect(), silent: Vec::new() };
+            Memberships { with_member: BTreeSet::new(), unknown: groups.clone(), silent: Vec::new() };
         memberships.ask(cluster, node, others);
         if !memberships.unknown.is_empty() {
             // The node may be down, so contact it only if it might lead the remaining groups.
             memberships.ask(cluster, node, itself);
         }
-        if memberships.unknown.is_empty() || !deadline.pause() {
+        // The catalog may be on its way after group 1.
+        let has_only_catalog =
+            memberships.with_member.first().is_some_and(|group| CATALOG_GROUPS.contains(group));
+        if !has_only_catalog {
+            memberships.with_member.retain(|group| !CATALOG_GROUPS.contains(group));
+        }
+        if (memberships.unknown.is_empty() && !has_only_catalog) || !deadline.pause() {
             return memberships.verdict(node);
         }
     }
@@ -146,13 +153,17 @@ impl Memberships {
 
 fn still_needed(what: String, node: u32) -> Failure {
     let help = format!(
-        "replace it with `logdrive group replace all {node} NEW --wait`, or shrink the groups with `logdrive group \
+        "move its replicas with `logdrive node drain {node} --replicas --wait`, \
+         replace it with `logdrive group replace all {node} NEW --wait`, or shrink the groups with `logdrive group \
          remove all {node} --wait`"
     );
     Failure::with_help(Exit::Refused, what, help)
 }
 
 fn name_groups(groups: &BTreeSet<u64>) -> String {
+    if groups.iter().all(|group| CATALOG_GROUPS.contains(group)) {
+        return "the catalog's group".to_owned();
+    }
     let named: Vec<String> = groups.iter().take(NAMED_MAX).map(u64::to_string).collect();
     let more = match groups.len().saturating_sub(NAMED_MAX) {
         0 => String::new(),

@@ -3,6 +3,7 @@
 //! Requests are never forwarded. A follower refuses a leader-only request with `NOTLEADER` and the leader's address, and
 //! `logdrive group` follows that redirect.
 
+mod catalog;
 mod nodes;
 mod replicas;
 mod upgrade;
@@ -16,8 +17,9 @@ use logdrive_shard::{
 };
 use serde::Serialize;
 
+use self::catalog::CatalogRequest;
 use self::nodes::NodeRequest;
-use crate::redis::observer::Observer;
+use crate::redis::context::NodeContext;
 use crate::redis::resp::request::{Arguments, decimal};
 
 /// A parsed admin command.
@@ -44,6 +46,8 @@ pub(crate) enum AdminRequest {
     /// `GROUP ADD-LEARNER | ADD-VOTER | PROMOTE | DEMOTE | REMOVE group node`, `GROUP REPLACE group old new` or
     /// `GROUP LEAVE group`, optionally followed by `EXPECT index` and `FORCE`.
     Change(GroupId, MembershipChange),
+    /// `CATALOG ...`
+    Catalog(CatalogRequest),
     /// `NODE ...`
     Node(NodeRequest),
     /// `CLUSTER UPGRADE [WITHOUT node...]`
@@ -82,6 +86,7 @@ pub(crate) fn parse(arguments: Arguments<'_>) -> Option<Result<AdminRequest, Str
         {
             group().and_then(|group| Ok(AdminRequest::Change(group, change(sub, arguments, node)?)))
         }
+        (b"catalog", sub, _) => catalog::parse(sub, arguments).map(AdminRequest::Catalog),
         (b"cluster", b"upgrade", _) => upgrade::parse(arguments).map(AdminRequest::Upgrade),
         (b"group" | b"node", sub, _) => {
             if let Some(request) = nodes::parse(sub, arguments, node).filter(|_| area == b"node") {
@@ -138,14 +143,10 @@ fn change(
 }
 
 /// Executes a request and returns its reply.
-pub(crate) async fn perform(
-    client: &CoreClient,
-    observer: Option<&dyn Observer>,
-    request: AdminRequest,
-) -> AdminResult {
+pub(crate) async fn perform(client: &CoreClient, shared: &NodeContext, request: AdminRequest) -> AdminResult {
     match request {
         AdminRequest::Report => {
-            let observer = observer.ok_or("ERR this node runs without monitoring")?;
+            let observer = shared.observer.as_ref().ok_or("ERR this node runs without monitoring")?;
             Ok(observer.report_json(&client.measure(Scope::Groups).await))
         }
         AdminRequest::List => {
@@ -193,6 +194,7 @@ pub(crate) async fn perform(
             let index = index.map_err(|error| refusal(client, error))?;
             Ok(json(&Changed { group: group.0, index: index.0 }))
         }
+        AdminRequest::Catalog(request) => catalog::perform(client, shared.catalog.as_ref(), request).await,
         AdminRequest::Node(request) => nodes::perform(client, request).await,
         AdminRequest::Upgrade(without) => upgrade::perform(client, &without).await,
     }

@@ -1,7 +1,10 @@
 //! The frontend's interface to the engine. It is a trait so that ordering, parking and timeouts can be tested without an engine.
 
+use std::sync::Arc;
+
 use logdrive::api::ReadPolicy;
 use logdrive::runtime::PeerAddress;
+use logdrive_catalog::Directory;
 use logdrive_shard::{GroupId, NodeId};
 
 use crate::redis::slots::SlotMap;
@@ -14,6 +17,10 @@ pub(crate) trait Backend {
     fn hears(&self, node: NodeId) -> bool;
     /// Whether this node led a group within the last hour.
     fn led_recently(&self, group: GroupId) -> bool;
+    /// Where the groups are, if the node has a catalog.
+    fn directory(&self) -> Option<Arc<Directory>> {
+        None
+    }
     /// The level of the cluster.
     fn level(&self) -> u16;
     /// Changes whenever a leader changes.
@@ -91,8 +98,12 @@ impl Topology {
         self.nodes[self.me].node
     }
 
-    pub(crate) fn slots(&self) -> SlotMap {
-        self.slots
+    pub(crate) fn slots(&self) -> &SlotMap {
+        &self.slots
+    }
+
+    pub(crate) fn slots_mut(&mut self) -> &mut SlotMap {
+        &mut self.slots
     }
 
     /// The position of a node; `None` if it is unknown.
@@ -105,9 +116,9 @@ impl Topology {
         self.nodes.iter().position(|info| info.node == node)
     }
 
-    /// All groups.
-    pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> + use<> {
-        (1..=u64::from(self.slots.groups())).map(GroupId)
+    /// The groups that have slots, in the order of those.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> {
+        self.slots.runs().map(|(_, group)| group)
     }
 }
 

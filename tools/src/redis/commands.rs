@@ -282,8 +282,7 @@ impl Connection {
             (b"status", _) => self.wrong_arity(context, "logdrive|status"),
             (b"digest", 3) => {
                 let group = decimal(arguments.get(2)).and_then(|group| u64::try_from(group).ok());
-                match group.filter(|group| (1..=u64::from(context.topology.slots().groups())).contains(group))
-                {
+                match group.filter(|group| context.topology.groups().any(|known| known.0 == *group)) {
                     Some(group) => self.submit_barrier(context, BarrierKind::Digest(GroupId(group))),
                     None => self.error(context, "ERR no such group"),
                 }

@@ -6,12 +6,13 @@ pub(super) mod errors;
 pub(super) mod output;
 pub(super) mod pipeline;
 pub(super) mod request_order;
+mod reroute;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use logdrive_shard::Moment;
+use logdrive_shard::{GroupId, Moment};
 
 use self::access::Access;
 use self::barrier::Barrier;
@@ -83,6 +84,8 @@ pub(crate) struct Connection {
     pub(crate) admin_request: Option<AdminRequest>,
     /// The state of a SCAN or KEYS barrier.
     pub(crate) scanning: Option<Box<Scan>>,
+    /// The groups that a FLUSHALL barrier empties.
+    flushed: Vec<GroupId>,
     /// The number of outstanding engine requests.
     pub(crate) outstanding: u32,
     /// How many values the pending requests will return, and their estimated size based on recent replies.
@@ -119,6 +122,7 @@ impl Connection {
             barrier: None,
             admin_request: None,
             scanning: None,
+            flushed: Vec::new(),
             outstanding: 0,
             values_awaited: 0,
             value_bytes: VALUE_BYTES_GUESS,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use logdrive::core::LEVEL_WITH_TIME;
+use logdrive_catalog::CatalogService;
 use logdrive_shard::GroupId;
 
 use crate::redis::admin::AdminRequest;
@@ -90,6 +91,7 @@ pub(crate) struct NodeContext {
     pub(crate) clients: Clients,
     pub(crate) slow: SlowLog,
     pub(crate) observer: Option<Arc<dyn Observer>>,
+    pub(crate) catalog: Option<CatalogService>,
     pub(crate) cores: Vec<Counters>,
 }
 
@@ -101,6 +103,7 @@ impl NodeContext {
             clients: Clients::default(),
             slow: SlowLog::default(),
             observer: None,
+            catalog: None,
             cores: (0..cores).map(|_| Counters::default()).collect(),
         }
     }
@@ -207,7 +210,8 @@ impl<B: Backend> CoreContext<B> {
     }
 
     /// Adopts a changed list of nodes or addresses.
-    pub(crate) fn set_topology(&mut self, topology: Topology) {
+    pub(crate) fn set_topology(&mut self, mut topology: Topology) {
+        std::mem::swap(topology.slots_mut(), self.topology.slots_mut());
         self.reply_cache = ReplyCache::new(&topology);
         self.topology = topology;
     }
@@ -229,6 +233,16 @@ impl<B: Backend> CoreContext<B> {
     /// Whether this node leads a group.
     pub(crate) fn leads(&self, group: GroupId) -> bool {
         self.backend.leader_of(group) == self.topology.my_id()
+    }
+
+    /// Whether a group was created or split off at run time.
+    pub(crate) fn is_dynamic(&self, group: GroupId) -> bool {
+        group.0 > self.topology.slots().configured().into()
+    }
+
+    /// Whether a group may have been split off one that this node leads, and waits for its first leader.
+    pub(crate) fn is_being_split_off(&self, group: GroupId) -> bool {
+        self.is_dynamic(group) && self.owner_of(group) == Owner::Unknown && self.backend.led_recently(group)
     }
 
     /// Whether the cluster level supports expiry and the other commands of that level.

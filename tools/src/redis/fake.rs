@@ -8,8 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logdrive::api::{ApplyEntry, Busy, Error, ReadPolicy, Replies, StateMachine};
+use logdrive::kv::slots::Split;
 use logdrive::node::LEVEL_MAX;
 use logdrive::runtime::PeerAddress;
+use logdrive_catalog::Directory;
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId};
 
 use super::scripts::Machine;
@@ -23,6 +25,9 @@ use crate::redis::frontend::{Frontend, Presence};
 pub(crate) const ME: NodeId = NodeId(1);
 /// The number of groups: two for each ordered queue of a connection.
 pub(crate) const GROUPS: u64 = 2 * crate::redis::connection::request_order::QUEUES as u64;
+
+/// The group that [`Fixture::split`] creates.
+pub(crate) const CHILD: GroupId = GroupId(GROUPS + 1);
 
 /// A request submitted to the fake engine.
 #[derive(Clone, Debug)]
@@ -44,6 +49,7 @@ struct FakeState {
     led: BTreeSet<GroupId>,
     /// The first release is level 1.
     is_old: bool,
+    directory: Option<Arc<Directory>>,
 }
 
 /// The fake engine.
@@ -61,6 +67,10 @@ impl Backend for FakeBackend {
 
     fn led_recently(&self, group: GroupId) -> bool {
         self.0.borrow().led.contains(&group)
+    }
+
+    fn directory(&self) -> Option<Arc<Directory>> {
+        self.0.borrow().directory.clone()
     }
 
     fn level(&self) -> u16 {
@@ -131,6 +141,28 @@ impl Fixture {
         state.epoch += 1;
     }
 
+    /// Splits [`CHILD`] off at a slot. The frontend does not know until [`Fixture::reveal_split`].
+    pub(crate) fn split(&mut self, at: u16) {
+        let (slots, parent) = self.frontend.context.topology.slots().run_of(at.into());
+        let argument = Split::new(slots.start as u16..slots.end as u16, at).unwrap().encode();
+        let state = self.machine.split(parent.0 as u32 - 1, CHILD, &argument).unwrap();
+        self.machine.add_group(GROUPS as u32, CHILD);
+        let mut loading = self.machine.begin_load(GROUPS as u32);
+        self.machine.load_part(&mut loading, &state).unwrap();
+        self.machine.finish_load(GROUPS as u32, loading).unwrap();
+        self.lead(CHILD, ME);
+        self.fake.0.borrow_mut().directory = Some(Arc::default());
+    }
+
+    pub(crate) fn reveal_split(&mut self, at: u16) {
+        let mut directory = Directory::default();
+        let known =
+            self.frontend.context.topology.slots().runs().map(|(slots, group)| (slots.start as u16, group.0));
+        directory.first_slots.extend(known.chain([(at, CHILD.0)]));
+        self.fake.0.borrow_mut().directory = Some(Arc::new(directory));
+        self.frontend.follow_splits();
+    }
+
     /// Simulates a cluster that the first release created and that was never upgraded.
     pub(crate) fn is_old(&mut self) {
         self.fake.0.borrow_mut().is_old = true;
@@ -197,6 +229,10 @@ impl Fixture {
             asked.bytes[at..at + 8].copy_from_slice(&self.time().to_le_bytes());
         }
         let slot = asked.group.0 as u32 - 1;
+        let moved = if asked.policy.is_some() { Machine::query_moved } else { Machine::entry_moved };
+        if let Some(group) = moved(&self.machine, slot, &asked.bytes) {
+            return self.frontend.on_answer(self.now, asked.token, Err(Error::Moved { group }), &[]);
+        }
         let mut reply = Vec::new();
         if asked.policy.is_some() {
             self.machine.query_at(self.time(), slot, &asked.bytes, &mut reply);

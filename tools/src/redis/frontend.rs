@@ -8,6 +8,7 @@ use logdrive_shard::{LogIndex, Moment};
 
 use crate::redis::admin::{AdminRequest, AdminResult};
 use crate::redis::backend::Backend;
+use crate::redis::commands::cluster::ReplyCache;
 use crate::redis::connection::barrier::NodeStatus;
 use crate::redis::connection::pipeline::Seq;
 use crate::redis::connection::{Closing, Connection};
@@ -109,6 +110,21 @@ impl<B: Backend> Frontend<B> {
         if let Some(entry) = self.connections[key as usize].as_deref_mut() {
             entry.connection.readonly = true;
             entry.connection.to_replica = true;
+        }
+    }
+
+    /// Adopts the splits in the backend's directory.
+    pub(crate) fn follow_splits(&mut self) {
+        let context = &mut self.context;
+        if context
+            .backend
+            .directory()
+            .is_some_and(|directory| context.topology.slots_mut().refine(&directory.first_slots))
+        {
+            context.reply_cache = ReplyCache::new(&context.topology);
+            for entry in self.connections.iter_mut().flatten() {
+                entry.connection.on_split(context.topology.slots());
+            }
         }
     }
 

@@ -14,7 +14,7 @@
 //!
 //! Semantics:
 //!
-//! - Each slot belongs to a group: group g of G owns `[(g-1)*16384/G, g*16384/G)`. The leader serves the slot, and other nodes reply MOVED.
+//! - Each slot belongs to a group: group g of G starts with `[(g-1)*16384/G, g*16384/G)`. The leader serves the slot, and other nodes reply MOVED.
 //! - Replies come in request order, and a connection's requests to one group take effect in order. GET is linearizable. After READONLY,
 //!   followers serve reads from their applied state, which may be stale.
 //! - A request that finds no leader has not been appended. It is parked (bounded in count, bytes and time; see [`Limits`]) and then fails
@@ -47,6 +47,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 pub use config::{FrontDoorConfig, FrontDoorError, Limits, ReplicaConfig};
 use logdrive::runtime::{CoreClient, Service};
+use logdrive_catalog::CatalogService;
 use logdrive_shard::NodeId;
 pub use observer::{ClientMeter, ClientStats, Observer};
 pub use scripts::Machine;
@@ -68,7 +69,7 @@ pub fn service(config: FrontDoorConfig) -> Result<Box<Service>, FrontDoorError> 
 /// Like [`service`], on an existing listener that is not shared. For programs that must know the port before the node starts.
 pub fn service_on(listener: TcpListener, config: FrontDoorConfig) -> Result<Box<Service>, FrontDoorError> {
     config.check()?;
-    serve(listen::share(listener, config.cores)?, Vec::new(), config, Vec::new(), Arc::default(), None)
+    serve(listen::share(listener, config.cores)?, Vec::new(), config, Vec::new(), Arc::default(), None, None)
 }
 
 /// Like [`service`], with a second address for reads from replicas.
@@ -76,15 +77,17 @@ pub fn service_with_replicas(
     config: FrontDoorConfig,
     replicas: ReplicaConfig,
 ) -> Result<Box<Service>, FrontDoorError> {
-    service_with_security(config, Some(replicas), Arc::default(), None)
+    service_with_security(config, Some(replicas), Arc::default(), None, None)
 }
 
 /// Like [`service_with_replicas`], with the TLS and login requirements of `security`, and optional monitoring.
+/// With a `catalog`, whose service must run too, it follows groups that move and split.
 pub fn service_with_security(
     config: FrontDoorConfig,
     replicas: Option<ReplicaConfig>,
     security: Arc<Security>,
     observer: Option<Arc<dyn Observer>>,
+    catalog: Option<CatalogService>,
 ) -> Result<Box<Service>, FrontDoorError> {
     config.check()?;
     let open = |address| listen::share(listen::listen_with_retry(address)?, config.cores);
@@ -93,7 +96,7 @@ pub fn service_with_security(
         Some(replicas) => (open(replicas.listen)?, replicas.nodes),
         None => (Vec::new(), Vec::new()),
     };
-    serve(first, second, config, nodes, security, observer)
+    serve(first, second, config, nodes, security, observer, catalog)
 }
 
 /// `first` holds each core's client listener. `second` holds the replica listeners, or is empty if there is no replica address.
@@ -104,6 +107,7 @@ fn serve(
     replicas: Vec<(NodeId, String)>,
     security: Arc<Security>,
     observer: Option<Arc<dyn Observer>>,
+    catalog: Option<CatalogService>,
 ) -> Result<Box<Service>, FrontDoorError> {
     let mut second = second.into_iter();
     let listeners = first.into_iter().map(|first| Mutex::new(Some((first, second.next()))));
@@ -111,6 +115,7 @@ fn serve(
     let mut shared = NodeContext::new(config.cores);
     shared.security = security;
     shared.observer = observer;
+    shared.catalog = catalog;
     let shared = Arc::new(shared);
     if let Some(observer) = &shared.observer {
         observer.attach(ClientMeter(Arc::downgrade(&shared)));
@@ -149,7 +154,7 @@ async fn run(
         return;
     };
     let port = Rc::new(client.open_port());
-    let backend = PortBackend { client: client.clone(), port: port.clone() };
+    let backend = PortBackend::new(client.clone(), port.clone());
     let core = usize::from(client.core().0);
     let context = CoreContext::new(backend, topology, config.limits, config.payload_bytes_max, shared, core);
     let listeners = (listen::adopt(first), second.map(listen::adopt));

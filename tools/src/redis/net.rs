@@ -4,6 +4,7 @@
 //! waking the connection tasks. A connection's own task writes only after its socket buffer was full.
 
 pub(super) mod listen;
+mod port_backend;
 mod socket;
 mod tls;
 
@@ -20,14 +21,15 @@ use std::time::Duration;
 
 use futures_lite::{AsyncRead, AsyncWrite};
 use glommio::net::{TcpListener, TcpStream};
-use logdrive::api::{Completions, ReadPolicy};
+use logdrive::api::Completions;
 use logdrive::runtime::{CoreClient, Port, TLS_FIRST_BYTE};
-use logdrive_shard::{GroupId, Moment, NodeId};
+use logdrive_shard::{Moment, NodeId};
 
+pub(crate) use self::port_backend::PortBackend;
 use self::tls::Encryption;
 use crate::memory;
 use crate::redis::admin;
-use crate::redis::backend::{Backend, Topology};
+use crate::redis::backend::Topology;
 use crate::redis::connection::access::Transport;
 use crate::redis::connection::barrier::NodeStatus;
 use crate::redis::frontend::{Frontend, Presence};
@@ -53,45 +55,6 @@ const ACCEPTS_PER_POLL: u64 = 16;
 const LOGIN_WATCH: Duration = Duration::from_secs(1);
 /// Pause after an accept that failed (no file descriptors left, most likely).
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
-
-/// The [`Backend`] for this core's real engine.
-pub(crate) struct PortBackend {
-    pub(crate) client: CoreClient,
-    pub(crate) port: Rc<Port>,
-}
-
-/// Longer than a client needs to scan all nodes.
-const LED_RECENTLY: Duration = Duration::from_secs(3_600);
-
-impl Backend for PortBackend {
-    fn leader_of(&self, group: GroupId) -> NodeId {
-        self.client.leader_of(group)
-    }
-
-    fn hears(&self, node: NodeId) -> bool {
-        self.client.hears(node)
-    }
-
-    fn led_recently(&self, group: GroupId) -> bool {
-        self.client.led_within(group, LED_RECENTLY)
-    }
-
-    fn level(&self) -> u16 {
-        self.client.level()
-    }
-
-    fn leadership_epoch(&self) -> u64 {
-        self.client.leadership_epoch()
-    }
-
-    fn propose(&mut self, token: u64, group: GroupId, payload: &[u8]) {
-        self.port.propose(token, group, payload);
-    }
-
-    fn read(&mut self, token: u64, group: GroupId, policy: ReadPolicy, request: &[u8]) {
-        self.port.read(token, group, policy, request);
-    }
-}
 
 struct Socket {
     stream: TcpStream,
@@ -236,6 +199,7 @@ impl Server {
                 state.frontend.context.set_topology(topology);
             }
         }
+        state.follow_catalog();
         if state.frontend.context.limits.memory_bytes_max > 0 {
             state.frontend.context.memory_bytes = memory::used_bytes();
         }
@@ -420,9 +384,9 @@ impl Server {
     fn spawn_requested_tasks(self: &Rc<Self>, state: &mut ServerState) {
         self.check_logins(state);
         for (key, seq, request) in state.frontend.take_admin_wanted() {
-            let (server, observer) = (self.clone(), state.frontend.context.shared.observer.clone());
+            let (server, shared) = (self.clone(), state.frontend.context.shared.clone());
             self.client.spawn(async move {
-                let answer = admin::perform(&server.client, observer.as_deref(), request).await;
+                let answer = admin::perform(&server.client, &shared, request).await;
                 let mut state = server.state.borrow_mut();
                 state.frontend.on_admin(key, seq, &answer);
                 state.flush(server.now());
@@ -456,6 +420,18 @@ impl Server {
 }
 
 impl ServerState {
+    fn follow_catalog(&mut self) {
+        let context = &mut self.frontend.context;
+        if context
+            .shared
+            .catalog
+            .as_ref()
+            .is_some_and(|catalog| context.backend.set_directory(catalog.directory()))
+        {
+            self.frontend.follow_splits();
+        }
+    }
+
     /// Reads from a connection, and writes to it if its socket was full. Ready when the connection ends or starts TLS.
     fn poll_connection(
         &mut self,

@@ -58,8 +58,7 @@ impl ReplyCache {
         self.heard = heard;
         self.leaderless_slots = 0;
         self.runs.clear();
-        for (owner, group) in self.owners.iter_mut().zip(topology.groups()) {
-            let slots = topology.slots().slots_of(group);
+        for (owner, (slots, group)) in self.owners.iter_mut().zip(topology.slots().runs()) {
             match topology.position(backend.leader_of(group)).filter(|leader| self.heard[*leader]) {
                 Some(leader) => *owner = leader,
                 None => {

@@ -1,10 +1,12 @@
 //! INFO, CONFIG GET and LOGDRIVE STATUS.
 
+use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use logdrive::core::CoreStatus;
 use logdrive::node::LEVEL_MAX;
 use logdrive::runtime::{PeerStatus, RuntimeCounters};
+use logdrive_catalog::Overview;
 use serde::Serialize;
 
 use crate::redis::backend::Backend;
@@ -289,6 +291,10 @@ struct StatusJson<'a> {
     version: &'static str,
     client: String,
     groups: u32,
+    /// The ids of the groups that were created or split off. `groups` counts them too.
+    dynamic_groups: &'a BTreeSet<u64>,
+    has_catalog: bool,
+    placement: Option<&'a Overview>,
     leaderless: u64,
     uptime_s: u64,
     memory_bytes: u64,
@@ -307,11 +313,15 @@ struct StatusJson<'a> {
 /// The node's counts as JSON.
 pub(crate) fn status_json<B: Backend>(context: &CoreContext<B>, status: &NodeStatus) -> Vec<u8> {
     let me = &context.topology.nodes()[context.topology.me()];
+    let directory = context.backend.directory().unwrap_or_default();
     let json = StatusJson {
         node: me.node.0,
         version: env!("CARGO_PKG_VERSION"),
         client: format!("{}:{}", me.host, me.port),
-        groups: context.topology.slots().groups(),
+        groups: context.topology.slots().configured() + directory.dynamic_groups.len() as u32,
+        dynamic_groups: &directory.dynamic_groups,
+        has_catalog: directory.catalog.is_some(),
+        placement: directory.overview.as_ref(),
         leaderless: Totals::of(&status.cores).leaderless,
         uptime_s: status.uptime_s,
         memory_bytes: status.resident_bytes,

@@ -3,11 +3,14 @@
 //! A cursor combines a group's first hash slot with a position in a fixed key order ([`AnyQuery::Scan`]). It has 46 bits, so it
 //! fits every client's number type. A key that exists throughout a scan is returned exactly once, regardless of concurrent
 //! writes. A node also scans groups that it led within the last hour, because a client may have scanned the new leader before it
-//! took over. Keys can then appear twice, which SCAN permits.
+//! took over. Keys can then appear twice, which SCAN permits. The same goes for a group that was split off one of those.
+//!
+//! The slot map may not show the latest split. So once a group is scanned or emptied, it is asked which slots it has.
 
 use std::time::Duration;
 
 use logdrive::api::{Error, ReadPolicy};
+use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership};
 use logdrive::kv::{AnyCommand, AnyQuery, PATTERN_BYTES_MAX, Scanned};
 use logdrive_shard::{GroupId, LogIndex};
 
@@ -30,6 +33,7 @@ const GROUPS_MAX: u32 = 64;
 /// The size limit of a KEYS reply.
 const KEYS_BYTES_MAX: usize = 64 << 20;
 
+const UNREADABLE: &str = "BUSY a group could not be read, try again later";
 const TOO_MANY_KEYS: &str = "ERR the keys are over the limit of 64 MiB for one reply; use SCAN";
 const PATTERN_TOO_LONG: &str = "ERR the pattern is over the limit of 1024 bytes";
 
@@ -39,12 +43,12 @@ pub(crate) struct Scan {
     pattern: Vec<u8>,
     /// The number of keys requested; `None` for KEYS, which returns all.
     count: Option<u32>,
-    /// No key can match.
-    matches_nothing: bool,
     /// The type filter; empty for any type.
     type_name: Vec<u8>,
-    /// The group being scanned.
-    group: GroupId,
+    /// The first slot of the group being scanned; `SLOTS` or more at the end.
+    slot: u32,
+    /// The group has no more keys, and was asked for its slots.
+    is_confirming: bool,
     from: u32,
     /// Read the local state, because no leader is available to confirm it.
     is_local: bool,
@@ -57,13 +61,13 @@ pub(crate) struct Scan {
 }
 
 impl Scan {
-    fn new(slots: SlotMap, cursor: u64, pattern: &[u8]) -> Scan {
+    fn new(cursor: u64, pattern: &[u8]) -> Scan {
         Scan {
             pattern: if pattern == b"*" { Vec::new() } else { pattern.to_vec() },
             count: None,
             type_name: Vec::new(),
-            matches_nothing: false,
-            group: slots.group_of((cursor >> 32) as u16),
+            slot: (cursor >> 32) as u32,
+            is_confirming: false,
             from: cursor as u32,
             is_local: false,
             asked: 0,
@@ -73,8 +77,9 @@ impl Scan {
         }
     }
 
-    fn next_group(&mut self) {
-        (self.group, self.from, self.is_local) = (GroupId(self.group.0 + 1), 0, false);
+    fn next_group(&mut self, slots: &SlotMap) {
+        (self.slot, self.from, self.is_local, self.is_confirming) =
+            (slots.run_of(self.slot).0.end, 0, false, false);
     }
 
     /// Whether to reply with the keys found so far.
@@ -84,7 +89,7 @@ impl Scan {
 }
 
 /// Reads `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`.
-fn parse(slots: SlotMap, arguments: Arguments<'_>) -> Result<Scan, &'static str> {
+fn parse(arguments: Arguments<'_>) -> Result<Scan, &'static str> {
     let cursor = std::str::from_utf8(arguments.get(1)).ok().and_then(|cursor| cursor.parse::<u64>().ok());
     let cursor = cursor.ok_or("ERR invalid cursor")?;
     let (mut pattern, mut count, mut type_name) = (&b"*"[..], COUNT, Vec::new());
@@ -106,14 +111,12 @@ fn parse(slots: SlotMap, arguments: Arguments<'_>) -> Result<Scan, &'static str>
     if pattern.len() > PATTERN_BYTES_MAX {
         return Err(PATTERN_TOO_LONG);
     }
-    // A cursor that we never issued counts as past the end.
-    let matches_nothing = cursor >> 32 >= u64::from(SLOTS);
-    Ok(Scan { count: Some(count), matches_nothing, type_name, ..Scan::new(slots, cursor, pattern) })
+    Ok(Scan { count: Some(count), type_name, ..Scan::new(cursor, pattern) })
 }
 
 impl Connection {
     pub(crate) fn scan<B: Backend>(&mut self, context: &mut CoreContext<B>, arguments: Arguments<'_>) {
-        match parse(context.topology.slots(), arguments) {
+        match parse(arguments) {
             Ok(scan) => self.begin_scan(context, scan),
             Err(text) => self.error(context, text),
         }
@@ -122,7 +125,7 @@ impl Connection {
     pub(crate) fn keys<B: Backend>(&mut self, context: &mut CoreContext<B>, pattern: &[u8]) {
         match pattern.len() > PATTERN_BYTES_MAX {
             true => self.error(context, PATTERN_TOO_LONG),
-            false => self.begin_scan(context, Scan::new(context.topology.slots(), 0, pattern)),
+            false => self.begin_scan(context, Scan::new(0, pattern)),
         }
     }
 
@@ -134,24 +137,37 @@ impl Connection {
     /// Queries the next group, or replies.
     pub(crate) fn continue_scan<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq) {
         let Some(mut scan) = self.scanning.take() else { return };
-        let groups = u64::from(context.topology.slots().groups());
+        let slots = context.topology.slots();
         let is_listing = scan.count.is_none();
-        let is_ours = |group| context.leads(group) || (!is_listing && context.backend.led_recently(group));
-        while scan.group.0 <= groups && !is_ours(scan.group) {
-            scan.next_group();
+        let is_ours = |group| {
+            context.leads(group)
+                || if is_listing {
+                    context.is_being_split_off(group)
+                } else {
+                    context.backend.led_recently(group)
+                }
+        };
+        while scan.slot < SLOTS && !is_ours(slots.run_of(scan.slot).1) {
+            scan.next_group(slots);
         }
-        if scan.matches_nothing || scan.group.0 > groups || scan.is_enough() {
-            let is_over = scan.matches_nothing || scan.group.0 > groups;
-            let start = || u64::from(context.topology.slots().slots_of(scan.group).start);
-            let cursor = if is_over { 0 } else { start() << 32 | u64::from(scan.from) };
+        if scan.slot >= SLOTS || scan.is_enough() {
+            let cursor =
+                if scan.slot >= SLOTS { 0 } else { u64::from(scan.slot) << 32 | u64::from(scan.from) };
             return self.end_scan(context, seq, &scan, cursor);
+        }
+        let (_, group) = slots.run_of(scan.slot);
+        if context.is_being_split_off(group) {
+            return self.fail_scan(context, seq, UNREADABLE);
         }
         // A former leader may be behind after a restart, so it gets a read index from the current leader. Without a leader it
         // reads its local state.
-        let policy = match (scan.is_local, context.leads(scan.group)) {
+        let policy = match (scan.is_local, context.leads(group)) {
             (false, true) => ReadPolicy::Linearizable,
             (false, false) => ReadPolicy::Follower,
-            (true, _) => ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO },
+            (true, _) => ReadPolicy::Local {
+                min_index: LogIndex(context.is_dynamic(group).into()),
+                max_wait: Duration::ZERO,
+            },
         };
         scan.asked += 1;
         let looks = scan.count.map_or(EXAMINED_MAX, |count| count - scan.found);
@@ -159,7 +175,7 @@ impl Connection {
         AnyQuery::Scan { from: scan.from, looks, pattern: &scan.pattern, type_name: &scan.type_name }
             .encode(&mut request);
         self.outstanding += 1;
-        context.backend.read(self.token(seq), scan.group, policy, &request);
+        context.backend.read(self.token(seq), group, policy, &request);
         context.recycle(request);
         self.scanning = Some(scan);
     }
@@ -185,7 +201,18 @@ impl Connection {
     ) {
         let seq = self.pipeline.first();
         let Some(scan) = &mut self.scanning else { return };
+        let slots = context.topology.slots();
         match (result, Scanned::decode(reply)) {
+            (Ok(_), _) if scan.is_confirming => match Ownership::decode(reply) {
+                Some(own) if u32::from(own.slots().end) < slots.run_of(scan.slot).0.end => {
+                    if scan.count.is_none() {
+                        return self.fail_scan(context, seq, UNREADABLE);
+                    }
+                    // The client comes back to the end of this group until the map shows the next one.
+                    (scan.from, scan.asked) = (u32::MAX, GROUPS_MAX);
+                }
+                _ => scan.next_group(slots),
+            },
             (Ok(_), Ok(Scanned { next, keys, .. })) => {
                 for key in keys.flatten() {
                     scan.found += 1;
@@ -194,7 +221,8 @@ impl Connection {
                 let has_more = next.is_some();
                 match next {
                     Some(next) => scan.from = next,
-                    None => scan.next_group(),
+                    None if context.backend.directory().is_some() => scan.is_confirming = true,
+                    None => scan.next_group(slots),
                 }
                 scan.charge.get_or_insert_with(|| context.collected.charge(0)).set(scan.keys.len() as u64);
                 if scan.keys.len() > KEYS_BYTES_MAX
@@ -202,17 +230,25 @@ impl Connection {
                 {
                     return self.fail_scan(context, seq, TOO_MANY_KEYS);
                 }
+                if scan.is_confirming {
+                    let (_, group) = slots.run_of(scan.slot);
+                    self.outstanding += 1;
+                    let policy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };
+                    return context.backend.read(self.token(seq), group, policy, OWNERSHIP_QUERY);
+                }
                 if has_more && scan.count.is_some() {
                     // COUNT keys were examined, however few matched.
                     scan.asked = GROUPS_MAX;
                 }
             }
             // This node has just lost leadership, or is no longer a member and has no keys of the group.
-            (Err(Error::NotLeader { .. }), _) if scan.count.is_some() => match scan.is_local {
-                false => scan.is_local = true,
-                true => scan.next_group(),
-            },
-            _ => return self.fail_scan(context, seq, "BUSY a group could not be read, try again later"),
+            (Err(Error::NotLeader { .. } | Error::NoSuchGroup), _) if scan.count.is_some() => {
+                match scan.is_local || scan.is_confirming {
+                    false => scan.is_local = true,
+                    true => scan.next_group(slots),
+                }
+            }
+            _ => return self.fail_scan(context, seq, UNREADABLE),
         }
         self.continue_scan(context, seq);
     }
@@ -232,13 +268,17 @@ impl Connection {
         }
     }
 
-    /// Proposes the entries of a FLUSHALL.
-    pub(crate) fn flush_groups<B: Backend>(&mut self, context: &mut CoreContext<B>, seq: Seq) -> u32 {
+    /// Proposes the entries of a FLUSHALL, and returns their groups.
+    pub(crate) fn flush_groups<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        seq: Seq,
+    ) -> Vec<GroupId> {
         let mut payload = Vec::new();
         AnyCommand::Clear.encode(&mut payload);
         let led: Vec<GroupId> = context.topology.groups().filter(|group| context.leads(*group)).collect();
         led.iter().for_each(|group| context.backend.propose(self.token(seq), *group, &payload));
-        led.len() as u32
+        led
     }
 }
 

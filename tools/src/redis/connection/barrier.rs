@@ -3,6 +3,7 @@
 
 use logdrive::api::{Error, ReadPolicy};
 use logdrive::core::CoreStatus;
+use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership};
 use logdrive::kv::{AnyQuery, Query, Reply};
 use logdrive::runtime::{PeerStatus, RuntimeCounters};
 use logdrive_shard::{GroupId, LogIndex};
@@ -33,6 +34,8 @@ pub(crate) enum BarrierKind {
     Scan,
     /// FLUSHALL.
     Flush,
+    /// The end of FLUSHALL, which checks that no split has saved keys from it.
+    ConfirmFlush,
     /// AUTH, and HELLO with a password.
     Login,
 }
@@ -47,6 +50,8 @@ pub(crate) struct Barrier {
     keys: i64,
     /// A group could not be counted.
     failed: bool,
+    /// The number of groups in the slot map when FLUSHALL began.
+    mapped: usize,
 }
 
 /// What the node says about itself, for INFO and LOGDRIVE STATUS.
@@ -67,7 +72,7 @@ pub(crate) struct NodeStatus {
 impl Connection {
     /// Queues a barrier.
     pub(crate) fn submit_barrier<B: Backend>(&mut self, context: &mut CoreContext<B>, kind: BarrierKind) {
-        self.barrier = Some(Barrier { kind, counting: 0, keys: 0, failed: false });
+        self.barrier = Some(Barrier { kind, counting: 0, keys: 0, failed: false, mapped: 0 });
         self.pipeline.push(Pending::plain(RequestKind::Barrier, self.protocol));
         self.advance(context);
     }
@@ -85,7 +90,8 @@ impl Connection {
         match self.barrier_kind() {
             BarrierKind::Wait => {
                 // All earlier writes are acknowledged, so a majority has them: the leader and this many others.
-                let others = context.topology.nodes().len() as i64 / 2;
+                let voters = context.backend.directory().and_then(|directory| directory.voters_min);
+                let others = voters.unwrap_or(context.topology.nodes().len()) as i64 / 2;
                 self.barrier = None;
                 self.answer(context, seq, true, |writer| writer.integer(others));
             }
@@ -98,9 +104,13 @@ impl Connection {
             }
             BarrierKind::DbSize => self.count_keys(context, seq),
             BarrierKind::Scan => self.continue_scan(context, seq),
-            BarrierKind::Flush => {
-                let groups = self.flush_groups(context, seq);
-                self.await_groups(context, groups);
+            BarrierKind::Flush | BarrierKind::ConfirmFlush => {
+                self.flushed = self.flush_groups(context, seq);
+                if let Some(barrier) = &mut self.barrier {
+                    barrier.mapped = context.topology.groups().count();
+                    barrier.failed = context.topology.groups().any(|group| context.is_being_split_off(group));
+                }
+                self.await_groups(context, self.flushed.len() as u32);
             }
             BarrierKind::Digest(group) => {
                 self.start_counting(context, seq, AnyQuery::Basic(Query::Digest), [group].into_iter())
@@ -123,6 +133,12 @@ impl Connection {
         let barrier = self.barrier.as_mut().expect("a barrier outlives its engine requests");
         barrier.counting -= 1;
         match (result, Reply::decode(reply)) {
+            (Ok(_), _) if barrier.kind == BarrierKind::ConfirmFlush => {
+                let mapped_end =
+                    |own: Ownership| context.topology.slots().run_of(own.slots().start.into()).0.end;
+                barrier.failed |=
+                    Ownership::decode(reply).is_some_and(|own| mapped_end(own) != u32::from(own.slots().end));
+            }
             (Ok(_), Ok(Reply::Integer(keys))) => barrier.keys += keys,
             (Ok(_), Ok(Reply::Ok)) => {}
             _ => barrier.failed = true,
@@ -200,10 +216,20 @@ impl Connection {
     ) {
         let mut request = Vec::new();
         query.encode(&mut request);
+        self.query_groups(context, seq, &request, groups);
+    }
+
+    fn query_groups<B: Backend>(
+        &mut self,
+        context: &mut CoreContext<B>,
+        seq: Seq,
+        request: &[u8],
+        groups: impl Iterator<Item = GroupId>,
+    ) {
         let policy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: std::time::Duration::ZERO };
         let mut counting = 0;
         for group in groups {
-            context.backend.read(self.token(seq), group, policy, &request);
+            context.backend.read(self.token(seq), group, policy, request);
             counting += 1;
         }
         self.await_groups(context, counting);
@@ -230,9 +256,15 @@ impl Connection {
                     false => writer.integer(barrier.keys),
                 });
             }
-            Some(barrier) if barrier.kind == BarrierKind::Flush => {
+            Some(barrier) if barrier.kind == BarrierKind::Flush && context.backend.directory().is_some() => {
+                self.barrier = Some(Barrier { kind: BarrierKind::ConfirmFlush, ..barrier });
+                let flushed = std::mem::take(&mut self.flushed);
+                self.query_groups(context, seq, OWNERSHIP_QUERY, flushed.into_iter());
+            }
+            Some(barrier) if matches!(barrier.kind, BarrierKind::Flush | BarrierKind::ConfirmFlush) => {
                 self.barrier = None;
-                self.answer(context, seq, true, |writer| match barrier.failed {
+                let has_split = barrier.mapped != context.topology.groups().count();
+                self.answer(context, seq, true, |writer| match barrier.failed || has_split {
                     true => writer.error("BUSY not all groups of this node were emptied, try again"),
                     false => writer.simple("OK"),
                 });

@@ -39,6 +39,8 @@ pub(crate) enum RetryReason {
     Busy,
     /// The log is full, here or on the members that a quorum needs.
     LogFull,
+    /// A split has given the key to another group.
+    Split,
 }
 
 /// The progress of a request.
@@ -201,6 +203,10 @@ impl Pipeline {
     /// The requests from the newest to the oldest.
     pub(crate) fn newest_first(&self) -> impl Iterator<Item = (Seq, &Pending)> {
         self.items.iter().enumerate().rev().map(|(n, item)| (self.first.wrapping_add(n as u32), item))
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Pending> {
+        self.items.iter_mut()
     }
 
     /// Removes the oldest request.

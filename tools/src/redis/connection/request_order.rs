@@ -9,7 +9,7 @@
 //! want their replies.
 //!
 //! Groups map onto a fixed number of queues, each ordered as if it were one group. This avoids a group table per connection.
-//! Sharing a queue costs only a wait, since replies are sent in order anyway.
+//! Sharing a queue costs only a wait, since replies are sent in order anyway. Both halves of a split keep the parent's queue.
 
 use std::time::Duration;
 
@@ -33,6 +33,8 @@ const HANG_UP_PROBE: Duration = Duration::from_millis(200);
 
 /// How often a parked request checks for a leader.
 const LEADER_RETRY: Duration = Duration::from_millis(2);
+/// How long a request that came after a split waits for the slot map to show it.
+const SPLIT_RETRY: Duration = Duration::from_millis(20);
 /// Bounds of the pause that a busy engine asks for.
 const BUSY_RETRY_MIN: Duration = Duration::from_millis(1);
 const BUSY_RETRY_MAX: Duration = Duration::from_millis(50);
@@ -80,7 +82,7 @@ impl EngineRequest<'_> {
 pub(crate) struct OrderedQueue {
     /// The number of requests submitted to the engine, all of the same `kind`.
     in_flight: u32,
-    kind: RequestKind,
+    pub(super) kind: RequestKind,
     /// The number of requests returned unappended. Nothing is submitted while there are any.
     returned: u32,
     /// The number of waiting requests, which are linked through [`Pending::next`].
@@ -158,7 +160,7 @@ impl Connection {
     ) {
         let group = context.topology.slots().group_of(slot);
         let owner = context.owner_of(group);
-        let queue = OrderedQueue::of(group);
+        let queue = OrderedQueue::of(context.topology.slots().root_of(slot));
         let kind = match operation {
             EngineRequest::Write(_) => RequestKind::Write,
             EngineRequest::Read(_) | EngineRequest::Script { is_read_only: true, .. }
@@ -234,29 +236,22 @@ impl Connection {
             (pending.kind, usize::from(pending.queue), pending.slot, pending.group);
         match kind {
             RequestKind::Barrier => self.on_barrier_answer(context, result, reply),
-            RequestKind::StaleRead => {
-                // A node that is not a member of the group can only redirect to its leader.
-                let is_non_member = matches!(result, Err(Error::NotLeader { .. }));
-                match if is_non_member { context.owner_of(group) } else { Owner::Unknown } {
-                    Owner::There(leader) => {
-                        let text = moved(context, slot, leader);
-                        self.answer(context, seq, false, |writer| writer.error(text));
-                    }
-                    _ => self.finish(context, now, seq, result, reply),
-                }
-            }
+            RequestKind::StaleRead => self.on_stale_read(context, now, seq, result, reply),
             _ => {
                 assert_eq!(pending.state, RequestState::InFlight, "a request is answered once");
                 self.queues[queue].in_flight -= 1;
                 match result {
                     // Ignore the engine's hint: during a transfer it names a node that does not lead yet.
-                    Err(Error::NotLeader { .. }) => match context.owner_of(group) {
+                    Err(Error::NotLeader { .. } | Error::NoSuchGroup) => match context.owner_of(group) {
                         Owner::There(leader) => {
                             let text = moved(context, slot, leader);
                             self.answer(context, seq, false, |writer| writer.error(text));
                         }
                         _ => self.on_returned(queue, seq, RetryReason::NoLeader, now.after(LEADER_RETRY)),
                     },
+                    Err(Error::Moved { .. }) => {
+                        self.on_returned(queue, seq, RetryReason::Split, now.after(SPLIT_RETRY))
+                    }
                     Err(Error::Busy { why: Busy::Transferring, .. }) => {
                         self.on_returned(queue, seq, RetryReason::NoLeader, now.after(LEADER_RETRY));
                     }
@@ -383,7 +378,9 @@ impl Connection {
             RequestKind::Write => context.backend.propose(token, group, body),
             RequestKind::StaleRead => {
                 // A stale read needs no ordering: the connection's writes are redirected, and the client accepts stale data.
-                let policy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };
+                // The replica of a new half is empty until it has applied something.
+                let min_index = LogIndex(context.is_dynamic(group).into());
+                let policy = ReadPolicy::Local { min_index, max_wait: Duration::ZERO };
                 return context.backend.read(token, group, policy, body);
             }
             _ => context.backend.read(token, group, ReadPolicy::Linearizable, body),
@@ -394,7 +391,7 @@ impl Connection {
     }
 
     /// Submits as many queued requests as the ordering allows.
-    fn release<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment, index: usize) {
+    pub(super) fn release<B: Backend>(&mut self, context: &mut CoreContext<B>, now: Moment, index: usize) {
         let needs_presence_check = self.needs_presence_check(now);
         loop {
             let queue = self.queues[index];
@@ -469,7 +466,8 @@ impl Connection {
         for (seq, overtaken) in back {
             let pending = self.pipeline.expect(seq);
             let reason = pending.reason;
-            if overtaken || self.has_hung_up {
+            // Whatever overtook a request for the other half of a split concerned other keys.
+            if (overtaken && reason != RetryReason::Split) || self.has_hung_up {
                 let text = refusal(context, reason);
                 self.answer(context, seq, false, |writer| writer.error(text));
                 continue;
@@ -486,7 +484,7 @@ impl Connection {
     }
 
     /// Completes a request with the engine's result.
-    fn finish<B: Backend>(
+    pub(super) fn finish<B: Backend>(
         &mut self,
         context: &mut CoreContext<B>,
         now: Moment,

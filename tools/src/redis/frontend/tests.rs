@@ -3,6 +3,7 @@
 mod limits;
 mod ordering;
 mod properties;
+mod splits;
 
 use std::time::Duration;
 

@@ -87,7 +87,7 @@ impl Connection {
         };
         let is_out_of_memory = context.is_out_of_memory();
         let protocol = self.protocol;
-        let range = context.topology.slots().slots_of(context.topology.slots().group_of(slot));
+        let (range, _) = context.topology.slots().run_of(slot.into());
         let slots = (range.start as u16, (range.end - 1) as u16);
         let request = ScriptRequest {
             digest,
@@ -117,8 +117,8 @@ impl Connection {
 
     /// A script without keys may run anywhere.
     fn slot_led_here<B: Backend>(&self, context: &CoreContext<B>) -> u16 {
-        let led = context.topology.groups().find(|group| context.leads(*group));
-        led.map_or(0, |group| context.topology.slots().slots_of(group).start as u16)
+        let led = context.topology.slots().runs().find(|(_, group)| context.leads(*group));
+        led.map_or(0, |(slots, _)| slots.start as u16)
     }
 
     /// Handles the result of running a script or of committing its writes. Returns true if the request is complete, and false if

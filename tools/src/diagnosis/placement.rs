@@ -1,0 +1,40 @@
+//! Rules about the catalog and the number of replicas.
+
+use super::Severity::Warning;
+use super::{Cluster, Finding, Rule};
+use crate::placement::nodes::under_replicated;
+
+pub(super) const RULES: &[Rule] = &[no_catalog, too_few_replicas];
+
+/// With fewer than two nodes missing, an election is about to settle it. With no group served, `no_leader` says it all.
+fn no_catalog(cluster: &Cluster) -> Option<Finding> {
+    if cluster.reports().any(|report| report.placement.is_some())
+        || cluster.groups_without_leader() == cluster.groups()
+    {
+        return None;
+    }
+    let evidence = cluster.by_node(|report| {
+        let missing = report.peers.iter().filter(|peer| !peer.in_contact).count();
+        (report.has_catalog && missing >= 2)
+            .then(|| format!("hears no leader of the catalog, and has no contact with {missing} nodes"))
+    });
+    let next = format!(
+        "Data is served without it, but groups cannot be moved or split. Start the nodes that are down. If they are lost, run {}.",
+        cluster.command("cluster rebuild-catalog")
+    );
+    Warning.finding("no_catalog", "The catalog has no leader", evidence, next)
+}
+
+/// Reported only if the remaining nodes could hold the replicas.
+fn too_few_replicas(cluster: &Cluster) -> Option<Finding> {
+    let overview = cluster.reports().find_map(|report| report.placement.as_ref())?;
+    let usable = overview.nodes.values().filter(|node| node.is_up && !node.record.draining).count();
+    if overview.under_replicated.is_empty() || usable < overview.replicas.into() {
+        return None;
+    }
+    let next = format!(
+        "Start the nodes that are down, or restore the replicas elsewhere with {}.",
+        cluster.command("rebalance")
+    );
+    Warning.finding("under_replicated", "Some groups lack replicas", vec![under_replicated(overview)], next)
+}
