@@ -1,1 +1,9 @@
-//! Tests.
+//! The catalog's state and planner, and its agents on real cores with simulated disks, network and time.
+
+#![allow(clippy::unwrap_used, reason = "the helpers of tests fail the test")]
+
+mod cluster;
+mod interruptions;
+mod plans;
+mod state;
+mod trouble;

@@ -21,6 +21,8 @@ mod members;
 mod memory;
 mod metrics;
 mod mounted;
+mod placement;
+mod placement_trouble;
 mod refusals;
 mod relay;
 mod removals;

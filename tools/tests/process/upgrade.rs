@@ -7,6 +7,7 @@ use logdrive::node::LEVEL_MAX;
 
 use super::admin::{DONE, REFUSED, UNWELL, ask, say};
 use super::cluster::{Cluster, Shape, edit, now, wait_for};
+use super::placement::expect;
 
 /// The highest level that this version supports.
 const HIGHEST: u64 = LEVEL_MAX as u64;
@@ -91,6 +92,7 @@ fn the_directories_of_the_released_program_are_opened_and_upgraded_with_every_ke
         code == REFUSED && said.contains("is at level 1") && said.contains("logdrive cluster upgrade"),
         "{said}"
     );
+    expect(&cluster, "group split 1", REFUSED, "no catalog yet: run `logdrive cluster upgrade`");
     // Until the upgrade, a rollback to the released version is possible.
     assert_eq!(identity_version(&cluster, 0), 2);
 
@@ -123,6 +125,9 @@ fn the_directories_of_the_released_program_are_opened_and_upgraded_with_every_ke
         (DONE, &HIGHEST.into(), (HIGHEST, vec![HIGHEST; 2])),
         "{done}"
     );
+    // The upgrade has created the catalog.
+    expect(&cluster, "group split 1", DONE, "split group 9 off group 1 at slot 1024: done");
+    cluster.shape.groups += 1;
     // It adopts the level when it returns.
     start(&mut cluster, &[2]);
     wait_for("node 3 to follow", || (levels(&cluster).1 == [HIGHEST; 3]).then_some(()));

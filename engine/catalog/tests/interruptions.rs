@@ -1,0 +1,90 @@
+//! Each operation loses its nodes after 0, 1, 2 and more steps, until it is over before the interruption. Writes go on meanwhile.
+
+use logdrive_catalog::{CATALOG_GROUPS, Change, Phase};
+
+use crate::cluster::{Cluster, NODES};
+
+#[derive(Clone, Copy, Debug)]
+enum Victim {
+    /// It stays down until another node has finished the operation.
+    CatalogLeader,
+    /// The same. For a creation, one of the founders.
+    GroupLeader,
+    /// They start again at once.
+    AllNodes,
+}
+
+/// Interrupts the change that `prepare` returns. False if it was over by then.
+fn interrupt(victim: Victim, steps: u32, prepare: impl Fn(&mut Cluster) -> Change) -> bool {
+    let mut cluster = Cluster::new();
+    cluster.check();
+    let change = prepare(&mut cluster);
+    cluster.write();
+    cluster.step();
+    assert_eq!(cluster.check(), 1);
+    let request = cluster.request(std::slice::from_ref(&change));
+    let id = cluster.catalog().unwrap().operations.len() as u64 + 1;
+    cluster.send(&request);
+    for _ in 0..steps {
+        cluster.write();
+        cluster.step();
+    }
+    if cluster.ended(id).is_some() {
+        return false;
+    }
+    match victim {
+        Victim::CatalogLeader => cluster.cut_power(cluster.leader(CATALOG_GROUPS.start).unwrap_or(3)),
+        Victim::GroupLeader => {
+            cluster.cut_power(change.group().and_then(|group| cluster.leader(group)).unwrap_or(4))
+        }
+        Victim::AllNodes => {
+            NODES.into_iter().for_each(|node| cluster.cut_power(node));
+            cluster.start_all();
+        }
+    }
+    // The operator cannot know whether the request arrived, and repeats it.
+    assert_eq!(cluster.submit(&request)[0].id, id);
+    assert_eq!(cluster.finish(id).phase, Phase::Done, "{victim:?} lost after {steps} steps");
+    cluster.start_all();
+    cluster.check();
+    true
+}
+
+fn at_every_step(prepare: impl Fn(&mut Cluster) -> Change) {
+    for victim in [Victim::CatalogLeader, Victim::GroupLeader, Victim::AllNodes] {
+        let steps = (0..200).take_while(|steps| interrupt(victim, *steps, &prepare)).count();
+        println!("{victim:?}: {steps} steps");
+        assert!((8..200).contains(&steps));
+    }
+}
+
+#[test]
+fn a_creation_is_finished_whenever_it_is_interrupted() {
+    at_every_step(|_| Change::Create { voters: vec![2, 4, 5] });
+}
+
+#[test]
+fn a_split_is_finished_whenever_it_is_interrupted() {
+    at_every_step(|_| Change::Split { group: 2, at: 12_000 });
+}
+
+#[test]
+fn a_move_is_finished_whenever_it_is_interrupted() {
+    // The leader leaves the group.
+    at_every_step(|cluster| Change::Move {
+        group: 2,
+        voters: [2, 3, 4, 5].into_iter().filter(|node| cluster.leader(2) != Some(*node)).collect(),
+    });
+}
+
+#[test]
+fn a_move_of_the_catalog_itself_is_finished_whenever_it_is_interrupted() {
+    at_every_step(|_| Change::Move { group: CATALOG_GROUPS.start, voters: vec![1, 4, 5] });
+}
+
+#[test]
+fn a_removal_is_finished_whenever_it_is_interrupted() {
+    at_every_step(|cluster| Change::Remove {
+        group: cluster.perform(Change::Create { voters: vec![2, 4, 5] }).new_group.unwrap(),
+    });
+}

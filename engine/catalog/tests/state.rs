@@ -1,0 +1,101 @@
+//! The catalog as a plain value.
+
+use logdrive::GroupId;
+use logdrive::kv::slots::initial_slots;
+use logdrive_catalog::{Catalog, Change, Command, GroupRecord, Phase, Refusal, Reply};
+
+/// Nodes in `zones` zones by turns, and groups that are all on the first three.
+pub(crate) fn catalog(nodes: u32, zones: u32, groups: u64) -> Catalog {
+    let mut catalog = Catalog::default();
+    for node in 1..=nodes {
+        catalog.nodes.entry(node).or_default().zone = node.checked_rem(zones).map(|zone| zone.to_string());
+    }
+    for group in 1..=groups {
+        let record: &mut GroupRecord = catalog.groups.entry(group).or_default();
+        (record.slots, record.voters) = (initial_slots(GroupId(group), groups), vec![1, 2, 3]);
+    }
+    catalog.execute(Command::Update(Default::default())).unwrap();
+    catalog
+}
+
+fn request(catalog: &Catalog, token: u64, changes: &[Change]) -> Command {
+    let mut request = catalog.request(token);
+    request.changes = changes.to_vec();
+    Command::Request(request)
+}
+
+#[test]
+fn of_two_operators_one_wins_and_may_repeat_and_the_other_is_told() {
+    let mut catalog = catalog(3, 0, 2);
+    let split = [Change::Split { group: 1, at: 5 }];
+    let [first, second] = [1, 2].map(|token| request(&catalog, token, &split));
+    assert_eq!(catalog.execute(first.clone()).unwrap()[0].new_group, Some(3));
+    assert_eq!(catalog.execute(second), Err(Refusal::Outdated { expected: 0, actual: 1 }));
+    assert_eq!(catalog.execute(first).unwrap()[0].new_group, Some(3));
+    assert_eq!(
+        catalog.execute(request(&catalog, 2, &split)),
+        Err(Refusal::InProgress { group: 1, operation: 1 })
+    );
+}
+
+#[test]
+fn a_request_with_one_bad_change_changes_nothing() {
+    let mut catalog = catalog(4, 0, 3);
+    catalog.groups.get_mut(&1).unwrap().slots = 0..1;
+    catalog.nodes.get_mut(&4).unwrap().draining = true;
+    let before = catalog.clone();
+    for (change, refusal) in [
+        (Change::Split { group: 1, at: 1 }, Refusal::TooSmall { group: 1, slots: 1 }),
+        (
+            Change::Split { group: 2, at: 5_461 },
+            Refusal::BadSlot { group: 2, at: 5_461, lowest: 5_462, highest: 10_921 },
+        ),
+        (Change::Remove { group: 2 }, Refusal::Needed { group: 2 }),
+        (Change::Remove { group: 9 }, Refusal::NoSuchGroup { group: 9 }),
+        (Change::Create { voters: vec![1, 2, 1] }, Refusal::BadVoters),
+        (Change::Create { voters: vec![7] }, Refusal::NoSuchNode { node: 7 }),
+        (Change::Move { group: 2, voters: vec![4] }, Refusal::Draining { node: 4 }),
+    ] {
+        assert_eq!(
+            catalog.execute(request(&catalog, 1, &[Change::Split { group: 3, at: 16_000 }, change])),
+            Err(refusal)
+        );
+        assert_eq!(catalog, before);
+    }
+    assert_eq!(
+        serde_json::from_slice::<Reply>(&catalog.apply(b"LDCATOP1{")).unwrap(),
+        Err(Refusal::Malformed)
+    );
+}
+
+#[test]
+fn moves_run_a_few_at_a_time_and_the_history_is_bounded() {
+    let mut catalog = catalog(4, 0, 100);
+    let moves: Vec<Change> = (1..=100).map(|group| Change::Move { group, voters: vec![4, 3, 2] }).collect();
+    let started = catalog.execute(request(&catalog, 1, &moves)).unwrap();
+    let running = |catalog: &Catalog| {
+        catalog.under_way().filter(|it| it.phase == Phase::Running).map(|it| it.id).collect::<Vec<_>>()
+    };
+    assert_eq!(running(&catalog), [1, 2, 3, 4]);
+    catalog.apply(br#"LDCATOP1{"update":{"groups":{"2":{"slots":{"start":163,"end":327},"voters":[2,3,4],"version":[1,9]}}}}"#);
+    assert_eq!(running(&catalog), [1, 3, 4, 5]);
+    catalog.execute(Command::Stop).unwrap();
+    assert_eq!((catalog.under_way().count(), catalog.operations.len()), (4, 4 + 1 + 64));
+    assert!(matches!(
+        [0, 1, 9].map(|at| catalog.phase_of(&started[at])),
+        [Phase::Cancelling(_), Phase::Done, Phase::Failed(_)]
+    ));
+}
+
+#[test]
+fn a_snapshot_is_read_back_and_any_damage_is_noticed() {
+    let mut catalog = catalog(3, 3, 2);
+    catalog.execute(request(&catalog, u64::MAX, &[Change::Split { group: 1, at: 5 }])).unwrap();
+    let bytes = catalog.encode();
+    assert_eq!(Catalog::decode(&bytes), Ok(catalog));
+    for at in 0..bytes.len() {
+        let mut damaged = bytes.clone();
+        damaged[at] ^= 1;
+        assert!(Catalog::decode(&damaged).is_err() && Catalog::decode(&bytes[..at]).is_err(), "byte {at}");
+    }
+}

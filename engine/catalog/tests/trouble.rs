@@ -1,0 +1,95 @@
+//! Lost nodes, lost catalogs, and changes that bypass the catalog.
+
+use logdrive::api::GroupOperation;
+use logdrive::kv::slots::Split;
+use logdrive::{GroupId, NodeId};
+use logdrive_catalog::{CATALOG_GROUPS, Change, Command, Phase};
+
+use crate::cluster::{Cluster, NODES};
+
+#[test]
+fn the_catalog_learns_of_changes_behind_its_back_and_follows_group_1() {
+    let mut cluster = Cluster::new();
+    cluster.check();
+    let argument = Split::new(8_192..16_384, 9_000).unwrap().encode();
+    cluster.operate(cluster.leader(2).unwrap(), 2, GroupOperation::Split { child: GroupId(50), argument });
+    cluster.operate(
+        cluster.leader(1).unwrap(),
+        1,
+        GroupOperation::Move { voters: [2, 4, 5].map(NodeId).into() },
+    );
+    cluster.until("the catalog to follow", |cluster| cluster.hosts(CATALOG_GROUPS.start) == [2, 4, 5]);
+    cluster.check();
+    assert_eq!(cluster.perform(Change::Split { group: 50, at: 10_000 }).new_group, Some(51));
+}
+
+#[test]
+fn a_lost_catalog_is_rebuilt_from_the_groups_and_the_old_one_gives_way() {
+    let mut cluster = Cluster::new();
+    cluster.perform(Change::Split { group: 2, at: 9_000 });
+    cluster.perform(Change::Move { group: CATALOG_GROUPS.start, voters: vec![1, 2] });
+    cluster.perform(Change::Move { group: 1, voters: vec![3, 4, 5] });
+    cluster.check();
+    let layout = |cluster: &Cluster| {
+        Some(
+            cluster
+                .catalog()?
+                .data_groups()
+                .map(|(id, group)| (id, group.slots.clone(), group.voters.clone()))
+                .collect::<Vec<_>>(),
+        )
+    };
+    let before = layout(&cluster);
+    NODES.into_iter().for_each(|node| cluster.cut_power(node));
+    (3..=5).for_each(|node| cluster.start(node));
+    (0..300).for_each(|_| cluster.step());
+    assert_eq!(cluster.directory(4).group_of(9_000), Some(3), "routing needs no catalog");
+    assert_eq!(cluster.directory(4).catalog, None, "no second catalog arises by itself");
+    cluster.operate(
+        3,
+        CATALOG_GROUPS.start + 1,
+        GroupOperation::Create { voters: [3, 4, 5].map(NodeId).into() },
+    );
+    cluster.until("the same index", |cluster| layout(cluster) == before);
+    assert_eq!(cluster.perform(Change::Split { group: 3, at: 10_000 }).new_group, Some(1_000_003));
+    cluster.start_all();
+    cluster.check();
+    assert!(cluster.hosts(CATALOG_GROUPS.start).is_empty());
+}
+
+#[test]
+fn a_move_to_a_node_that_dies_is_called_off_by_an_operator_or_by_itself() {
+    for (stops, reason) in [(true, "an operator stopped it"), (false, "node 1 is down")] {
+        let mut cluster = Cluster::new();
+        cluster.check();
+        let request = cluster.request(&[Change::Move { group: 2, voters: vec![1, 4, 5] }]);
+        let id = cluster.submit(&request)[0].id;
+        cluster.until("the learner", |cluster| cluster.hosts(2).contains(&1));
+        cluster.cut_power(1);
+        if stops {
+            cluster.submit(&Command::Stop);
+        }
+        assert_eq!(cluster.finish(id).phase, Phase::Failed(reason.to_owned()));
+        cluster.start_all();
+        cluster.check();
+        assert_eq!(cluster.hosts(2), [3, 4, 5]);
+    }
+}
+
+#[test]
+fn a_node_that_returns_drops_what_was_restored_elsewhere() {
+    let mut cluster = Cluster::new();
+    cluster.perform(Change::Split { group: 2, at: 9_000 });
+    cluster.cut_power(5);
+    let lacks = |cluster: &Cluster, groups: &[u64]| {
+        cluster.directory(1).overview.as_ref().is_some_and(|overview| overview.under_replicated == groups)
+    };
+    cluster.until("the loss to show", |cluster| lacks(cluster, &[2, 3]));
+    for group in [2, 3] {
+        cluster.perform(Change::Move { group, voters: vec![2, 3, 4] });
+    }
+    cluster.until("the repair to show", |cluster| lacks(cluster, &[]));
+    cluster.start_all();
+    cluster.check();
+    assert_eq!([cluster.hosts(2), cluster.hosts(3)], [[2, 3, 4]; 2]);
+}

@@ -1,0 +1,119 @@
+//! Placing groups when the catalog is down, operators compete, or a request makes no sense.
+
+use redis::Commands;
+use serde_json::json;
+
+use super::admin::{DONE, REFUSED, UNWELL, wait_for_json};
+use super::cluster::{Cluster, Node, Shape, wait_for};
+use super::placement::{done, expect, grow, key_in, restart, start_in_zones, wait_until_whole};
+
+const ANOTHER_OPERATOR: i32 = 6;
+
+fn shape(groups: u64) -> Shape {
+    Shape { groups, timing: "cross-zone", ..Shape::default() }
+}
+
+/// Waits until a node sends a client to another one, which has the key's name as its value.
+fn is_redirected_once(cluster: &Cluster, from: &Node, key: &str) {
+    wait_for("a redirect to the leader", || {
+        let moved = from.connect()?.get::<_, String>(key).err()?;
+        let (address, _) = moved.redirect_node()?;
+        let leader = cluster.nodes.iter().find(|node| node.clients == address)?;
+        assert_eq!(leader.connect()?.get::<_, Option<String>>(key).ok()?.as_deref(), Some(key));
+        Some(())
+    });
+}
+
+#[test]
+fn without_the_catalog_all_keys_are_served_even_after_a_restart_and_it_can_be_rebuilt() {
+    let mut cluster = start_in_zones(shape(2));
+    grow(&mut cluster, 6);
+    done(&cluster, "group split all");
+    done(&cluster, "group move --catalog --to 1,2,3");
+    done(&cluster, "group move all --to 4,5,6");
+    // These commands find groups that the first node does not have.
+    for line in ["group show 4", "group transfer 4 --wait", "group snapshot 4", "group digest all"] {
+        done(&cluster, line);
+    }
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    restart(&mut cluster, &[0, 3, 4, 5]);
+    let mut client = cluster.client();
+    for key in [0, 1, 2, 3].map(|n| key_in(n, 4)) {
+        let () = client.set(&key, &key).unwrap();
+        is_redirected_once(&cluster, &cluster.nodes[0], &key);
+    }
+    let replicas: u64 =
+        redis::cmd("WAIT").arg(5).arg(0).query(&mut cluster.nodes[0].connect().unwrap()).unwrap();
+    assert_eq!(replicas, 1, "a majority of three voters, not of six nodes");
+    expect(&cluster, "status", UNWELL, "4 groups, 0 without a leader");
+    expect(&cluster, "doctor", UNWELL, "The catalog has no leader");
+    expect(&cluster, "group split 1 --timeout-ms 300", UNWELL, "the catalog has no reachable leader");
+
+    expect(&cluster, "cluster rebuild-catalog", DONE, "the new catalog has 4 groups");
+    assert_eq!(done(&cluster, "group split 1")["operations"][0]["new_group"], 1_000_003);
+    restart(&mut cluster, &[1, 2]);
+    assert_eq!(wait_until_whole(&cluster, 6)["groups"], 5);
+    is_redirected_once(&cluster, &cluster.nodes[1], &key_in(3, 4));
+}
+
+#[test]
+fn a_slow_rebalance_excludes_a_second_operator_and_can_be_stopped_and_resumed() {
+    const SLOW: &str = "transfer_bytes_per_s = 1024";
+    let more = format!("[snapshots]\nkeep_trailing_entries = 0\n{SLOW}\n").leak();
+    let mut cluster = start_in_zones(Shape { more, ..shape(4) });
+    let (mut client, mut noise) = (cluster.client(), vec![0; 900_000]);
+    std::io::Read::read_exact(&mut std::fs::File::open("/dev/urandom").unwrap(), &mut noise).unwrap();
+    (0..4).for_each(|n| client.set(key_in(n, 4), &noise).unwrap());
+    cluster.wait_for_equal_digests();
+    done(&cluster, "group snapshot all");
+    grow(&mut cluster, 4);
+    let plan = wait_for_json(&cluster, &["rebalance", "--moves", "1", "--wait", "0"], |plan| {
+        plan["moves"] != json!([])
+    });
+    assert!(plan["bytes"].as_u64() > Some(1_800_000) && plan["seconds"].as_u64() > Some(1_750), "{plan}");
+    println!("{}", expect(&cluster, "status", DONE, "1 operation under way"));
+    expect(&cluster, "rebalance", ANOTHER_OPERATOR, "another command's moves are under way");
+    expect(
+        &cluster,
+        &format!("group split {}", plan["moves"][0]["group"]),
+        ANOTHER_OPERATOR,
+        "is already part of operation 1",
+    );
+    expect(&cluster, "rebalance --stop", DONE, "an operator stopped it");
+    super::members::wait_for_voters(&cluster, &[1, 2, 3]);
+
+    // The next plan survives a restart of all nodes, which lifts the limit.
+    done(&cluster, "rebalance --drain 1 --wait 0");
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes.iter().for_each(|node| super::cluster::edit(&node.config, SLOW, ""));
+    restart(&mut cluster, &[0, 1, 2, 3]);
+    assert_eq!(done(&cluster, "rebalance --resume")["moves"], json!([]));
+    super::members::wait_for_voters(&cluster, &[2, 3, 4]);
+    println!("{}", expect(&cluster, "node list", DONE, "up, draining"));
+    done(&cluster, "node weight 1 300");
+    wait_for_json(&cluster, &["rebalance", "--dry-run"], |plan| {
+        done(&cluster, "node drain 1 --undo");
+        plan["replicas"] == json!({ "1": 3, "2": 4, "3": 4, "4": 1 })
+    });
+}
+
+#[test]
+fn groups_are_created_and_removed_and_a_single_slot_is_too_small_to_split() {
+    let cluster = Cluster::start(Shape { cores: 2, ..shape(2) });
+    let () = cluster.client().set("b", "b").unwrap();
+    println!("{}", expect(&cluster, "group create --slots 3300 --on 2,3", DONE, "move group 3"));
+    is_redirected_once(&cluster, &cluster.nodes[0], "b");
+    expect(&cluster, "group split 3", REFUSED, "group 3 is too small to split");
+    expect(&cluster, "group split 2 --at 5", REFUSED, "choose a slot from 8193 to 16383");
+    expect(&cluster, "group create --slots 3000-4000", REFUSED, "more than one group");
+    expect(&cluster, "group move 2 --to 1,9", REFUSED, "no node 9");
+    expect(&cluster, "group remove 3", REFUSED, "group 3 holds hash slots");
+    expect(&cluster, "rebalance --replicas 5", REFUSED, "5 replicas need as many nodes");
+    expect(&cluster, "group create", DONE, "create group 5 on nodes [1, 2, 3]: done");
+    println!("{}", expect(&cluster, "group list", DONE, "2,3     3300-3300"));
+    expect(&cluster, "doctor", UNWELL, "The digests of 5 groups were compared and are equal");
+    expect(&cluster, "group remove 5", DONE, "remove group 5: done");
+    done(&cluster, "group add-voter 3 1 --wait");
+    assert_eq!(wait_until_whole(&cluster, 3)["groups"], 4);
+    assert_eq!(done(&cluster, "group create")["operations"][0]["new_group"], 6, "an id is not reused");
+}
