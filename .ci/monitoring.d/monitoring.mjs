@@ -108,6 +108,7 @@ async function run(page) {
   await eventually(async () => assert((await fetch(`${url}ready`)).ok));
   await page.goto(url);
   await page.locator("#totals", { hasText: /3 of 3.*48 of 48/ }).waitFor();
+  await page.locator("#placement", { hasText: /Every group has all its replicas.*Nothing is moving/ }).waitFor();
   await underLoad(nodes[0], () => checkMetrics(nodes[0], expectData));
   assert((await page.locator(".node").last().innerText()).includes(ZONES[2]));
   assert.equal(await page.locator("img, form, button").count(), 0);

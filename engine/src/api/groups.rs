@@ -2,8 +2,8 @@
 
 use logdrive_shard::{GroupId, LogIndex, Membership, NodeId};
 
-/// The highest group ids are for groups that hold the cluster's own metadata, such as its catalog. Group counts, lists and surveys
-/// leave them out, and they do not keep a node from being removed.
+/// The highest group ids are for groups that hold the cluster's own metadata, such as its catalog. Lists, surveys, and the counts of groups,
+/// elections and installed snapshots leave them out. They do not keep a node from being removed.
 pub const SYSTEM_GROUPS: std::ops::Range<u64> = (1 << 31) - 256..1 << 31;
 
 /// Whether a group is one of the [`SYSTEM_GROUPS`].

@@ -222,7 +222,9 @@ impl<D: Disk> Sink for StepSink<'_, D> {
     }
 
     fn history_event(&mut self, event: HistoryEvent) {
-        self.parts.elections.on_event(self.parts.now, self.slot, event, &self.parts.peers);
+        if !crate::api::is_system_group(self.parts.groups.id(self.slot)) {
+            self.parts.elections.on_event(self.parts.now, self.slot, event, &self.parts.peers);
+        }
     }
 
     fn role_changed(&mut self, role: Role, leader: NodeId, _term: Term) {

@@ -291,7 +291,7 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
-    /// A running cluster: fully connected, at the highest level, and with a leader for every group.
+    /// A running cluster: fully connected, at the highest level, with its catalog, and with a leader for every group.
     pub(crate) fn start(shape: Shape) -> Cluster {
         let mut cluster = Cluster::prepare(shape);
         cluster.nodes.iter_mut().for_each(|node| node.spawn(true));
@@ -300,6 +300,12 @@ impl Cluster {
             node.wait_for_peers(cluster.nodes.len() - 1);
             wait_for("the highest level", || node.status().filter(|status| status["level"] == LEVEL_MAX));
         }
+        wait_for("a complete catalog", || {
+            cluster.nodes[0].status().filter(|status| {
+                status["placement"]["is_current"] == true
+                    && status["placement"]["nodes"]["1"]["replicas"] == cluster.shape.groups
+            })
+        });
         cluster.wait_for_leaders();
         cluster
     }

@@ -15,7 +15,7 @@ use crate::operation::{Change, Operation, Phase};
 use crate::state::{Catalog, NodeRecord};
 
 /// The most groups in one entry, about 10 KiB.
-const RECORDS_MAX: usize = 128;
+pub(super) const RECORDS_MAX: usize = 128;
 /// A move is called off once it has lacked a new voter or a leader for this long.
 const STALL_MAX: Duration = Duration::from_secs(30);
 /// Each rebuilt catalog allocates from a new block of ids, because it cannot know all that were given out before.
@@ -36,7 +36,7 @@ impl Agent {
             let Some(obstacle) = self.obstacle(operation, &reports) else { continue };
             let since = self.stalls.get(&operation.id).copied().unwrap_or(now);
             stalls.insert(operation.id, since);
-            if now >= since.after(STALL_MAX) && update.stalled.len() < RECORDS_MAX {
+            if now >= since.after(STALL_MAX) && update.stalled.len() < self.records_max {
                 update.stalled.insert(operation.id, obstacle);
             }
         }
@@ -89,8 +89,10 @@ impl Agent {
         let changed = reports
             .iter()
             .filter(|(group, (_, report))| report.is_settled && catalog.lacks(**group, &report.record));
-        update.groups =
-            changed.take(RECORDS_MAX).map(|(group, (_, report))| (*group, report.record.clone())).collect();
+        update.groups = changed
+            .take(self.records_max)
+            .map(|(group, (_, report))| (*group, report.record.clone()))
+            .collect();
         update
     }
 

@@ -112,6 +112,8 @@ pub struct Agent {
     tasks: BTreeMap<Task, Moment>,
     /// Since when each move has lacked a node or a leader.
     stalls: BTreeMap<u64, Moment>,
+    /// The most groups in one entry. It shrinks if the engine's limit on payloads is low.
+    records_max: usize,
     directory: Directory,
     actions: Vec<Action>,
     due: Moment,
@@ -136,6 +138,7 @@ impl Agent {
             excused: BTreeSet::new(),
             tasks: BTreeMap::new(),
             stalls: BTreeMap::new(),
+            records_max: indexer::RECORDS_MAX,
             directory: Directory { first_slots, ..Directory::default() },
             actions: Vec::new(),
             due: Moment(0),
@@ -204,6 +207,9 @@ impl Agent {
     pub fn on_done(&mut self, now: Moment, task: Task, result: Result<(), Error>) {
         let pause = if task.job == Job::Update && result.is_ok() { Duration::ZERO } else { RETRY_PAUSE };
         self.tasks.insert(task, now.after(pause));
+        if let Err(Error::PayloadTooLarge { .. }) = result {
+            self.records_max = self.records_max.div_ceil(2);
+        }
         if let Err(error) = result {
             tracing::debug!(?task, %error, "a step of the catalog failed");
         }

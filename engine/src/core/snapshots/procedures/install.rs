@@ -241,7 +241,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if installs {
             self.move_log(slot, meta.index, last, decision);
             tracing::info!(group = %self.parts.groups.id(slot), index = %meta.index, "installed a snapshot from another node");
-            self.snapshots.counters.installed += 1;
+            self.snapshots.counters.installed +=
+                u64::from(!crate::api::is_system_group(self.parts.groups.id(slot)));
             self.snapshots.store.accept(header.id);
             self.swap_state(slot, header.file_bytes(), meta, sessions);
             if self.disk.is_some() {
