@@ -1,5 +1,5 @@
 //! Embeds the source commit in the `tools` and `bench` binaries, so that a failed simulator run can be replayed and a measurement
-//! traced to its source.
+//! traced to its source. The other crates link to this file, and `cargo package` copies it into each.
 
 use std::process::Command;
 
@@ -9,12 +9,22 @@ fn git(args: &[&str]) -> Option<String> {
     output.status.success().then(|| text.trim().to_owned())
 }
 
-/// `LOGDRIVE_COMMIT` if set (for builds outside the repository), otherwise git's HEAD, otherwise "unknown".
+/// The commit that `cargo package` recorded.
+fn packaged_commit() -> Option<String> {
+    let info = std::fs::read_to_string(".cargo_vcs_info.json").ok()?;
+    let revision = info.split_once("\"sha1\": \"")?.1.get(..12)?;
+    Some(if info.contains("\"dirty\": true") { format!("{revision}-dirty") } else { revision.to_owned() })
+}
+
+/// `LOGDRIVE_COMMIT` if set, otherwise the package's commit, otherwise git's HEAD, otherwise "unknown".
 fn commit() -> String {
     if let Ok(given) = std::env::var("LOGDRIVE_COMMIT")
         && !given.is_empty()
     {
         return given;
+    }
+    if let Some(packaged) = packaged_commit() {
+        return packaged;
     }
     let Some(revision) = git(&["rev-parse", "--short=12", "HEAD"]) else { return "unknown".to_owned() };
     let dirty = git(&["status", "--porcelain", "--untracked-files=no"]).is_some_and(|s| !s.is_empty());

@@ -4,7 +4,6 @@
 //! load on the machine. It also includes a check that the acknowledged writes are present.
 
 /// The allocator of the `logdrive` binary, so that the figures apply to real nodes.
-#[path = "../../tools/src/allocator.rs"]
 #[allow(dead_code, reason = "only a node asks how much memory is in use")]
 mod allocator;
 mod child;

@@ -56,5 +56,4 @@ mod mesh;
 mod own_process;
 mod snapshot_files;
 
-#[path = "../../shard/tests/sweep.rs"]
 mod sweep;

@@ -36,5 +36,4 @@ mod stalls;
 mod steady;
 mod unreadable;
 
-#[path = "../../shard/tests/sweep.rs"]
 mod sweep;

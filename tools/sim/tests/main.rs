@@ -13,5 +13,4 @@ mod sim_snapshots;
 mod sim_stories;
 mod sim_traps;
 
-#[path = "../../../shard/tests/sweep.rs"]
 mod sweep;
