@@ -11,7 +11,6 @@ use logdrive::kv::{Command, KvMachine, Reply};
 use logdrive::runtime::{Engine, NodeSettings, PeerAddress};
 use logdrive::{GroupId, LogIndex, NodeId};
 
-/// Leaders are spread by id, so node 3 normally leads this group.
 const GROUP: GroupId = GroupId(3);
 
 #[tokio::main]
@@ -20,6 +19,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut nodes = start_cluster(dir.path())?;
     let client = nodes[0].client(GROUP);
     let mut changes = nodes[1].group(GROUP)?.changes(LogIndex(1));
+
+    if let Err(error) = client.transfer_leadership_by(NodeId(3), deadline()).await {
+        println!("node 3 does not lead: {error}");
+    }
 
     let mut increment = Vec::new();
     Command::Increment { key: b"visits", by: 1 }.encode(&mut increment);

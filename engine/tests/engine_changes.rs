@@ -2,10 +2,12 @@
 
 use futures_lite::StreamExt;
 use futures_lite::future::{block_on, poll_once};
-use logdrive::api::{Change, ChangesError, GroupOperation, PerGroup, ReadPolicy};
-use logdrive::runtime::{Changes, GroupClient};
+use logdrive::api::{Change, ChangesError, DiskSettings, GroupOperation, PerGroup, ReadPolicy};
+use logdrive::runtime::{Changes, Engine, GroupClient};
 use logdrive::{GroupId, LogIndex, NodeId};
 
+use crate::common::counters::Counters;
+use crate::common::store::SimStore;
 use crate::engine_client::{create, later, operate};
 use crate::engine_common::{Cluster, eventually, get, set};
 use crate::engine_groups::{range::Range, restart_all};
@@ -136,4 +138,27 @@ fn a_feed_reports_a_split_leaves_out_moved_writes_and_ends_with_its_replica() {
     operate(&parent.for_group(upper), GroupOperation::Move { voters: vec![NodeId(2)] });
     assert_eq!(next(&mut feed), Err(ChangesError::Removed));
     assert_eq!(next(&mut child_feed), Err(ChangesError::NoReplica));
+}
+
+#[test]
+fn the_feed_of_a_machine_on_disk_leaves_out_duplicates_and_resumes_after_a_restart() {
+    let (mut cluster, store) = (Cluster::new(1, 1, 1), SimStore::default());
+    let mut start = || {
+        let machine = Counters(store.clone(), DiskSettings::default());
+        let engine = Engine::start_on_disk(cluster.settings(1).clone(), None, machine, Vec::new()).unwrap();
+        cluster.settings(1).bootstrap = false;
+        (engine.group(GroupId(1)).unwrap(), engine)
+    };
+    let (group, engine) = start();
+    let (client, mut feed) = (group.client(), group.changes(LogIndex(1)));
+    let call = block_on(client.open_session_by(later())).unwrap().next_call().unwrap();
+    let [first, _] =
+        [(); 2].map(|()| block_on(client.propose_in_session_by(call, b"#a".to_vec(), later())).unwrap());
+    let (second, unread) = (write(&client, b"#b".to_vec()), write(&client, b"#c".to_vec()));
+    assert_eq!(writes(&mut feed, 2), [(first.index, b"#a".to_vec(), true), second]);
+    engine.shutdown().unwrap();
+
+    let (group, _engine) = start();
+    let last = write(&group.client(), b"#d".to_vec());
+    assert_eq!(writes(&mut group.changes(feed.position()), 2), [(unread.0, unread.1, false), last]);
 }

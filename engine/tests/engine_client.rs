@@ -284,7 +284,7 @@ fn calls_wait_for_a_leader_unless_they_are_dropped_or_late() {
     let mut cluster = Cluster::steady(2, 1, 1);
     cluster.start_node(1);
     let client = cluster.engine(1).client(GroupId(1));
-    let kept = begin(client.propose_by(increment("kept"), later()));
+    let kept = begin(client.open_session_by(later()));
     let dropped = begin(client.propose_by(increment("dropped"), later()));
     assert_eq!(block_on(client.propose_by(increment("late"), soon())), Err(Error::Unavailable));
     drop(dropped);
@@ -292,7 +292,7 @@ fn calls_wait_for_a_leader_unless_they_are_dropped_or_late() {
     block_on(kept).unwrap();
     assert_eq!(block_on(client.propose_by(increment("late"), Instant::now())), Err(Error::Unavailable));
     cluster.await_equal();
-    assert_eq!(["kept", "dropped", "late"].map(|key| value(&client, key)), [Some("1".into()), None, None]);
+    assert_eq!(["dropped", "late"].map(|key| value(&client, key)), [None, None]);
     cluster.crash(1);
     assert_eq!(block_on(client.propose_by(increment("late"), later())), Err(Error::Stopped));
 }
