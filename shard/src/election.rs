@@ -176,8 +176,7 @@ impl Group {
         self.cold.leader.lease.begin();
         self.cold.leader.reads.clear_forwarded_requests();
         self.adopt_forwarded();
-        self.cold.leader.more_progress.fill(probe);
-        self.cold.leader.rings.iter_mut().for_each(|ring| ring.clear());
+        self.cold.leader.reset_peers(self.peer_count.into(), probe);
         self.deadline = Moment::NEVER;
         self.commit_sent = PeerSet::EMPTY;
         self.uncommitted_bytes = 0;

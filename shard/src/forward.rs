@@ -193,6 +193,9 @@ impl Group {
     /// Replies to the requests in the round that was just confirmed.
     pub(crate) fn answer_forwarded<S: Sink>(&mut self, env: &mut Env<'_, S>, index: crate::LogIndex) {
         debug_assert!(matches!(self.role, RoleState::Leader(_)));
+        if self.cold.leader.reads.in_round.is_empty() {
+            return;
+        }
         let mut questions = std::mem::take(&mut self.cold.leader.reads.in_round);
         for (peer, id) in questions.drain(..) {
             let route = self.route(usize::from(peer));

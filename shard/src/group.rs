@@ -2,12 +2,14 @@
 
 use crate::forward::Forward;
 use crate::history::RecentEvents;
+use crate::lazy::Lazy;
 use crate::lost::Recovering;
 use crate::members::MembersState;
 use crate::mutant;
 use crate::progress::Progress;
-use crate::quorum::{PEERS_MAX, PeerSet};
+use crate::quorum::PeerSet;
 use crate::role::{Flags, Follower, INLINE_PEERS, LeaderCold, RoleState};
+use crate::spill::Spill;
 use crate::term_runs::{OlderRuns, Tail};
 use crate::{
     Config, Env, HardState, LogIndex, Moment, NodeId, PeerReport, Random, ReplicaNumber, Report, Role, Route,
@@ -74,8 +76,8 @@ pub(crate) struct Cold {
     pub(crate) vote: NodeId,
     /// The preferred leader.
     pub(crate) preferred: NodeId,
-    pub(crate) more_ids: [NodeId; PEERS_MAX - INLINE_PEERS],
-    pub(crate) more_routes: [Route; PEERS_MAX - INLINE_PEERS],
+    pub(crate) more_ids: Spill<NodeId>,
+    pub(crate) more_routes: Spill<Route>,
     /// The configurations, and the voters by position.
     pub(crate) members: MembersState,
     /// This member neither votes nor campaigns before this time. A lease promise to its previous leader, or
@@ -91,13 +93,15 @@ pub(crate) struct Cold {
     pub(crate) forward: Forward,
     pub(crate) history: RecentEvents,
     /// Nonzero election priorities, including this node's. See [`Setup::priorities`].
-    pub(crate) priorities: Vec<(NodeId, u8)>,
+    pub(crate) priorities: Lazy<Vec<(NodeId, u8)>>,
     /// The target of a transfer that was in progress when leadership ended. The next leader reveals the
     /// outcome.
     pub(crate) handed_to: NodeId,
     pub(crate) leader: LeaderCold,
     /// Meaningful with [`Flags::LOST`].
-    pub(crate) recovering: Recovering,
+    pub(crate) recovering: Lazy<Recovering>,
+    /// See [`Group::distrust_damaged_configuration`].
+    pub(crate) is_distrustful: bool,
     /// Set while part of the log is unreadable: the durable index when the caller reported that. See
     /// [`Group::set_log_readable`].
     pub(crate) acked_before_damage: Option<LogIndex>,
@@ -145,8 +149,8 @@ impl Group {
                 number,
                 vote: setup.hard_state.vote,
                 preferred: setup.preferred_leader,
-                more_ids: [NodeId::NONE; PEERS_MAX - INLINE_PEERS],
-                more_routes: [Route::NONE; PEERS_MAX - INLINE_PEERS],
+                more_ids: Spill::EMPTY,
+                more_routes: Spill::EMPTY,
                 members: MembersState::recovered(setup.memberships, setup.log, commit),
                 may_vote_from: if setup.fresh || mutant::VOTES_AFTER_RESTART.on() {
                     now
@@ -162,7 +166,8 @@ impl Group {
                 priorities: setup.priorities.iter().copied().filter(|(_, priority)| *priority > 0).collect(),
                 handed_to: NodeId::NONE,
                 leader: LeaderCold::new(),
-                recovering: Recovering::new(setup.hard_state.lost),
+                recovering: Recovering::new(setup.hard_state.lost).into(),
+                is_distrustful: false,
                 acked_before_damage: None,
             }),
             epoch: 0,
@@ -372,21 +377,21 @@ impl Group {
     pub(crate) fn id(&self, peer: usize) -> NodeId {
         match peer.checked_sub(INLINE_PEERS) {
             None => self.ids[peer],
-            Some(spilled) => self.cold.more_ids[spilled],
+            Some(spilled) => self.cold.more_ids.get(spilled).copied().unwrap_or(NodeId::NONE),
         }
     }
 
     pub(crate) fn route(&self, peer: usize) -> Route {
         match peer.checked_sub(INLINE_PEERS) {
             None => self.routes[peer],
-            Some(spilled) => self.cold.more_routes[spilled],
+            Some(spilled) => self.cold.more_routes.get(spilled).copied().unwrap_or(Route::NONE),
         }
     }
 
     pub(crate) fn set_route(&mut self, peer: usize, route: Route) {
         match peer.checked_sub(INLINE_PEERS) {
             None => self.routes[peer] = route,
-            Some(spilled) => self.cold.more_routes[spilled] = route,
+            Some(spilled) => self.cold.more_routes.set(spilled, route, Route::NONE),
         }
     }
 
@@ -424,7 +429,7 @@ impl Group {
         let RoleState::Leader(leader) = &self.role else { return None };
         Some(match peer.checked_sub(INLINE_PEERS) {
             None => &leader.progress[peer],
-            Some(spilled) => &self.cold.leader.more_progress[spilled],
+            Some(spilled) => &self.cold.leader.more_peers.get(spilled)?.0,
         })
     }
 

@@ -150,6 +150,8 @@ impl RecentEvents {
         if self.0.len() >= HISTORY_MAX {
             self.0.pop_front();
         }
+        // Most groups only ever see one election.
+        self.0.reserve_exact(1);
         self.0.push_back(HistoryEntry { at, term, count: 1, event });
     }
 }

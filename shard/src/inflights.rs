@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 
+use crate::lazy::Lazy;
 use crate::progress::Progress;
 use crate::{Config, LogIndex};
 
@@ -13,7 +14,7 @@ use crate::{Config, LogIndex};
 pub(crate) const APPEND_ENTRIES_MAX: u64 = 32_768;
 
 /// With three or more messages in flight, all but the oldest: the low half of the last index, and the bytes.
-pub(crate) type Ring = VecDeque<(u32, u32)>;
+pub(crate) type Ring = Lazy<VecDeque<(u32, u32)>>;
 
 impl Progress {
     /// Whether another append may be sent.

@@ -46,9 +46,11 @@
 
 use std::time::Duration;
 
+use crate::lazy::Empty;
 use crate::mutant;
-use crate::quorum::{PEERS_MAX, PeerSet};
-use crate::role::Flags;
+use crate::quorum::PeerSet;
+use crate::role::{Flags, INLINE_PEERS};
+use crate::spill::Spill;
 use crate::{Config, Env, Group, LogIndex, Moment, NodeId, Sink};
 
 /// A peer core's latest reply to one of our pulses, and the promise that it carries.
@@ -79,21 +81,29 @@ pub enum LeaseRefused {
 }
 
 /// The leader's evidence.
-#[derive(Clone, Copy, Debug, Hash)]
+#[derive(Clone, Debug, Hash)]
 pub(crate) struct Lease {
-    /// Per peer: its support epoch when the current round was sent, or 0.
-    asked: [u64; PEERS_MAX],
-    /// Per peer: the epoch under which it is known to follow in this term, or 0.
-    confirmed: [u64; PEERS_MAX],
+    inline: [Epochs; INLINE_PEERS],
+    more: Spill<Epochs>,
     /// This leader has ordered a campaign, which disables leases for the rest of the term.
     off: bool,
 }
 
-impl Lease {
-    pub(crate) fn new() -> Lease {
-        Lease { asked: [0; PEERS_MAX], confirmed: [0; PEERS_MAX], off: false }
-    }
+/// The support epochs of one peer.
+#[derive(Clone, Copy, Debug, Default, Hash)]
+struct Epochs {
+    /// Its epoch when the current round was sent, or 0.
+    asked: u64,
+    /// The epoch under which it is known to follow in this term, or 0.
+    confirmed: u64,
+}
 
+impl Empty for Lease {
+    const EMPTY: &Lease =
+        &Lease { inline: [Epochs { asked: 0, confirmed: 0 }; INLINE_PEERS], more: Spill::EMPTY, off: false };
+}
+
+impl Lease {
     /// Resets the lease for a new term.
     pub(crate) fn begin(&mut self) {
         self.off = false;
@@ -102,7 +112,8 @@ impl Lease {
 
     /// Records the peer's reply to the current round.
     pub(crate) fn on_answer(&mut self, peer: usize) {
-        self.confirmed[peer] = self.asked[peer];
+        let epochs = self.epochs_mut(peer);
+        epochs.confirmed = epochs.asked;
     }
 
     /// No lease for the rest of the term.
@@ -112,8 +123,21 @@ impl Lease {
 
     /// Discards all evidence, after a membership change or an election.
     pub(crate) fn forget(&mut self) {
-        self.asked = [0; PEERS_MAX];
-        self.confirmed = [0; PEERS_MAX];
+        (self.inline, self.more) = (Default::default(), Spill::EMPTY);
+    }
+
+    fn confirmed(&self, peer: usize) -> u64 {
+        self.inline
+            .get(peer)
+            .or_else(|| self.more.get(peer - INLINE_PEERS))
+            .map_or(0, |epochs| epochs.confirmed)
+    }
+
+    fn epochs_mut(&mut self, peer: usize) -> &mut Epochs {
+        match peer.checked_sub(INLINE_PEERS) {
+            None => &mut self.inline[peer],
+            Some(spilled) => &mut self.more.or_fill(Epochs::default())[spilled],
+        }
     }
 }
 
@@ -148,7 +172,7 @@ impl Group {
 
     /// Whether the peer's promise currently covers this leader.
     fn supports_now<S: Sink>(&self, env: &mut Env<'_, S>, peer: usize) -> bool {
-        let confirmed = self.cold.leader.lease.confirmed[peer];
+        let confirmed = self.cold.leader.lease.confirmed(peer);
         let support = env.sink.support(self.route(peer));
         support.is_some_and(|support| {
             let same = support.epoch == confirmed || mutant::LEASE_IGNORES_WITHDRAWAL.on();
@@ -161,7 +185,7 @@ impl Group {
     pub(crate) fn note_support<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         for peer in 0..self.peers() {
             let epoch = env.sink.support(self.route(peer)).map_or(0, |support| support.epoch);
-            self.cold.leader.lease.asked[peer] = epoch;
+            self.cold.leader.lease.epochs_mut(peer).asked = epoch;
         }
     }
 

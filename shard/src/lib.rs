@@ -172,6 +172,7 @@ mod history;
 mod inflights;
 mod intent;
 mod joint;
+mod lazy;
 mod lease;
 mod lost;
 mod members;
@@ -187,6 +188,7 @@ mod role;
 mod sessions;
 mod sink;
 mod snapshot;
+mod spill;
 mod start;
 mod term_runs;
 #[cfg(test)]

@@ -97,6 +97,7 @@
 use std::fmt;
 
 use crate::group::NUMBER_MAX;
+use crate::lazy::Empty;
 use crate::mutant;
 use crate::quorum::PeerSet;
 use crate::role::{Flags, RoleState};
@@ -160,8 +161,16 @@ pub(crate) struct Recovering {
     reported_term: Term,
     /// The voters listed in those reports.
     named: Vec<NodeId>,
-    /// See [`Group::distrust_damaged_configuration`].
-    is_distrustful: bool,
+}
+
+impl Empty for Recovering {
+    const EMPTY: &Recovering = &Recovering {
+        lost: Lost::NOTHING,
+        complete_at: None,
+        reported: Vec::new(),
+        reported_term: Term(0),
+        named: Vec::new(),
+    };
 }
 
 impl Recovering {
@@ -179,11 +188,11 @@ impl Group {
     /// Keeps this member from counting as removed while it has an incomplete log and no configuration. Call it unless the group
     /// may predate replica numbers, when removed members looked like that.
     pub fn distrust_damaged_configuration(&mut self) {
-        self.cold.recovering.is_distrustful = true;
+        self.cold.is_distrustful = true;
     }
 
     fn distrusts_configuration(&self) -> bool {
-        self.cold.recovering.is_distrustful && self.lost().log.is_some()
+        self.cold.is_distrustful && self.lost().log.is_some()
     }
 
     /// Reports whether the caller can read all of this member's entries. Pass false while entries that the
@@ -443,7 +452,7 @@ impl Group {
 
     /// Clears the floor if the log is complete again.
     pub(crate) fn maybe_log_recovered<S: Sink>(&mut self, env: &mut Env<'_, S>) {
-        let Recovering { lost, complete_at, .. } = &self.cold.recovering;
+        let Recovering { lost, complete_at, .. } = &*self.cold.recovering;
         let Some(floor) = lost.log else { return };
         let durable = LogEnd { term: self.term_at(self.durable).unwrap_or_default(), index: self.durable };
         let reaches_floor = durable >= floor && (!lost.state || mutant::FLOOR_BY_OLD_TERM.on());

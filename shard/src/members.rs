@@ -81,6 +81,7 @@ impl MembersState {
     fn drop_superseded(&mut self, commit: LogIndex) {
         let committed = self.kept.iter().rposition(|&(index, _)| index <= commit).unwrap_or(0);
         self.kept.drain(..committed);
+        self.kept.shrink_to_fit();
     }
 
     /// Whether the newest configuration is known to be committed.
@@ -174,6 +175,7 @@ impl Group {
         if kept.len() == KEPT_MAX {
             kept.remove(0);
         }
+        kept.reserve_exact(1);
         kept.push((index, membership));
     }
 

@@ -14,6 +14,7 @@
 //! the versions that wrote it let removed members vote. New numbers start at 2.
 
 use crate::intent::Intent;
+use crate::lazy::Lazy;
 use crate::{NodeId, ReplicaNumber};
 
 /// The maximum number of voters. The same limit applies to outgoing voters.
@@ -43,12 +44,12 @@ const NUMBER_LIMIT: u32 = 1 << 31;
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Membership {
     voters: Vec<NodeId>,
-    outgoing: Vec<NodeId>,
-    learners: Vec<NodeId>,
-    learners_next: Vec<NodeId>,
+    outgoing: Lazy<Vec<NodeId>>,
+    learners: Lazy<Vec<NodeId>>,
+    learners_next: Lazy<Vec<NodeId>>,
     auto_leave: bool,
     /// Members that are not their node's first replica.
-    numbers: Vec<(NodeId, ReplicaNumber)>,
+    numbers: Lazy<Vec<(NodeId, ReplicaNumber)>>,
     /// The next replica number; `NONE` in an unnumbered configuration.
     next_number: ReplicaNumber,
     /// Only a numbered configuration that is not joint has one.
@@ -143,6 +144,8 @@ impl Membership {
         for list in [&mut voters, &mut outgoing, &mut learners, &mut learners_next] {
             list.sort_unstable();
         }
+        let [outgoing, learners, learners_next] =
+            [outgoing, learners, learners_next].map(Lazy::<Vec<_>>::from);
         let membership =
             Membership { voters, outgoing, learners, learners_next, auto_leave, ..Membership::default() };
         membership.check()?;
@@ -178,7 +181,10 @@ impl Membership {
 
     /// The lists, for building another configuration.
     pub fn to_members(&self) -> Members {
-        let Membership { voters, outgoing, learners, learners_next, auto_leave, .. } = self.clone();
+        let Membership { voters, outgoing, learners, learners_next, auto_leave, .. } = self;
+        let [voters, outgoing, learners, learners_next] =
+            [voters, outgoing, learners, learners_next].map(Vec::clone);
+        let auto_leave = *auto_leave;
         Members { voters, outgoing, learners, learners_next, auto_leave }
     }
 
@@ -258,7 +264,7 @@ impl Membership {
     /// Every member once: voters, then the remaining outgoing voters, then learners.
     pub fn members(&self) -> impl Iterator<Item = NodeId> + '_ {
         let only_outgoing = self.outgoing.iter().filter(|node| !self.voters.contains(node));
-        self.voters.iter().chain(only_outgoing).chain(&self.learners).copied()
+        self.voters.iter().chain(only_outgoing).chain(self.learners()).copied()
     }
 
     // -- replicas -------------------------------------------------------------------------------------------------
@@ -326,7 +332,7 @@ impl Membership {
                 numbers.push((node, number));
             }
         }
-        (self.numbers, self.next_number) = (numbers, next);
+        (self.numbers, self.next_number) = (numbers.into(), next);
         self
     }
 
@@ -391,6 +397,8 @@ impl Membership {
         };
         let [voters, outgoing, learners, learners_next] = counts.map(&mut take);
         let auto_leave = head[1] == AUTO_LEAVE;
+        let [outgoing, learners, learners_next] =
+            [outgoing, learners, learners_next].map(Lazy::<Vec<_>>::from);
         let mut membership =
             Membership { voters, outgoing, learners, learners_next, auto_leave, ..Membership::default() };
         membership.check()?;

@@ -5,6 +5,7 @@
 //! were registered. No round starts until the leader has committed an entry of its own term, because until
 //! then its commit index may lag what earlier leaders acknowledged.
 
+use crate::lazy::Lazy;
 use crate::members::PositionMap;
 use crate::mutant;
 use crate::quorum::PeerSet;
@@ -23,14 +24,14 @@ pub(crate) struct Reads {
     /// A reply has arrived since the leader's last deadline.
     answered: bool,
     /// Follower requests for the next round, at most one per peer: position and id.
-    asked: Vec<(u8, u64)>,
+    asked: Lazy<Vec<(u8, u64)>>,
     /// Follower requests in the current round.
-    pub(crate) in_round: Vec<(u8, u64)>,
+    pub(crate) in_round: Lazy<Vec<(u8, u64)>>,
 }
 
 impl Reads {
     pub(crate) fn new() -> Reads {
-        let (asked, in_round) = (Vec::new(), Vec::new());
+        let (asked, in_round) = (Lazy::new(), Lazy::new());
         Reads {
             collecting: 1,
             index: LogIndex(0),
@@ -51,14 +52,14 @@ impl Reads {
 
     /// Drops all follower requests when leadership begins or ends.
     pub(crate) fn clear_forwarded_requests(&mut self) {
-        self.asked.clear();
-        self.in_round.clear();
+        self.asked.if_used(Vec::clear);
+        self.in_round.if_used(Vec::clear);
     }
 
     /// Remaps the peer positions.
     pub(crate) fn move_peers(&mut self, moves: &PositionMap) {
         self.confirmed = moves.set(self.confirmed);
-        for questions in [&mut self.asked, &mut self.in_round] {
+        for questions in [&mut self.asked, &mut self.in_round].into_iter().filter(|list| !list.is_empty()) {
             let moved = |(peer, id): (u8, u64)| Some((moves.position(usize::from(peer))? as u8, id));
             *questions = questions.drain(..).filter_map(moved).collect();
         }

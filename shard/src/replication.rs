@@ -362,9 +362,14 @@ impl Group {
         } else {
             let peers = self.peers();
             let mut reached = [LogIndex(0); VOTERS_MAX];
-            let all = leader.progress.iter().chain(&self.cold.leader.more_progress);
-            for (slot, progress) in reached.iter_mut().zip(all.take(peers)) {
+            for (slot, progress) in reached.iter_mut().zip(leader.progress.iter().take(peers)) {
                 *slot = progress.matched;
+            }
+            if peers > INLINE_PEERS {
+                for (slot, peer) in reached[INLINE_PEERS..peers].iter_mut().zip(&*self.cold.leader.more_peers)
+                {
+                    *slot = peer.0.matched;
+                }
             }
             reached[peers] = own;
             reached_by_quorum(&mut reached[..=peers])

@@ -3,10 +3,12 @@
 use crate::LogIndex;
 use crate::Role;
 use crate::inflights::Ring;
+use crate::lazy::Lazy;
 use crate::lease::Lease;
 use crate::progress::Progress;
-use crate::quorum::{PEERS_MAX, PeerSet};
+use crate::quorum::PeerSet;
 use crate::read_index::Reads;
+use crate::spill::Spill;
 use crate::transfer::Transfer;
 
 /// Peers whose progress is part of the hot state. A group of more than five voters keeps the rest in the cold
@@ -60,16 +62,16 @@ pub(crate) struct Leader {
 /// it.
 #[derive(Clone, Hash)]
 pub(crate) struct LeaderCold {
-    /// Progress of the peers that are not inline.
-    pub(crate) more_progress: [Progress; PEERS_MAX - INLINE_PEERS],
-    /// Messages in flight beyond two, per peer.
-    pub(crate) rings: [Ring; PEERS_MAX],
+    /// Progress and ring of the peers that are not inline.
+    pub(crate) more_peers: Spill<(Progress, Ring)>,
+    /// Messages in flight beyond two, per inline peer.
+    pub(crate) rings: [Ring; INLINE_PEERS],
     /// Rounds of ReadIndex.
     pub(crate) reads: Reads,
     /// The evidence for the lease.
-    pub(crate) lease: Lease,
+    pub(crate) lease: Lazy<Lease>,
     /// The leader transfer in progress.
-    pub(crate) transfer: Option<Transfer>,
+    pub(crate) transfer: Option<Box<Transfer>>,
     /// The payload bytes and last index of the older uncommitted entries. See `uncommitted.rs`.
     pub(crate) older_bytes: u32,
     pub(crate) older_end: LogIndex,
@@ -78,14 +80,29 @@ pub(crate) struct LeaderCold {
 impl LeaderCold {
     pub(crate) fn new() -> LeaderCold {
         LeaderCold {
-            more_progress: [Progress::probe(LogIndex(1)); PEERS_MAX - INLINE_PEERS],
+            more_peers: Spill::EMPTY,
             rings: std::array::from_fn(|_| Ring::new()),
             reads: Reads::new(),
-            lease: Lease::new(),
+            lease: Lazy::new(),
             transfer: None,
             older_bytes: 0,
             older_end: LogIndex(0),
         }
+    }
+
+    /// Empties all rings, and starts those of the `peers` that are not inline at `probe`.
+    pub(crate) fn reset_peers(&mut self, peers: usize, probe: Progress) {
+        self.rings.iter_mut().for_each(Ring::clear);
+        self.more_peers = Spill::EMPTY;
+        if peers > INLINE_PEERS {
+            self.more_peers.or_fill((probe, Ring::new()));
+        }
+    }
+
+    #[cold]
+    fn spilled_peer(&mut self, at: usize) -> (&mut Progress, &mut Ring) {
+        let (progress, ring) = &mut self.more_peers.or_fill((Progress::probe(LogIndex(1)), Ring::new()))[at];
+        (progress, ring)
     }
 }
 
@@ -96,10 +113,9 @@ impl Leader {
         cold: &'a mut LeaderCold,
         peer: usize,
     ) -> (&'a mut Progress, &'a mut Ring) {
-        let ring = &mut cold.rings[peer];
         match peer.checked_sub(INLINE_PEERS) {
-            None => (&mut self.progress[peer], ring),
-            Some(spilled) => (&mut cold.more_progress[spilled], ring),
+            None => (&mut self.progress[peer], &mut cold.rings[peer]),
+            Some(spilled) => cold.spilled_peer(spilled),
         }
     }
 }

@@ -86,6 +86,10 @@ impl Tail {
     pub(crate) fn append(&mut self, older: &mut OlderRuns, count: u64, term: Term) {
         assert!(term >= self.run_term, "an entry of term {term} after one of term {}", self.run_term);
         if term > self.run_term {
+            if older.runs.is_empty() {
+                // Most groups never get a second one.
+                older.runs.reserve_exact(1);
+            }
             older.runs.push((self.run_first, self.run_term));
             self.run_first = self.last.next();
             self.run_term = term;

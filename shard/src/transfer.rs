@@ -38,7 +38,7 @@ impl Group {
             None => {}
         }
         let until = env.now.after(env.config.election_base);
-        self.cold.leader.transfer = Some(Transfer { peer, to, until, commit: self.commit });
+        self.cold.leader.transfer = Some(Box::new(Transfer { peer, to, until, commit: self.commit }));
         self.flags.set(Flags::TRANSFER);
         self.note(env, HistoryEvent::TransferBegan { to });
         self.arm_retry(env);
@@ -85,7 +85,7 @@ impl Group {
         if !self.flags.has(Flags::TRANSFER) {
             return None;
         }
-        self.cold.leader.transfer.map(|transfer| self.id(transfer.peer))
+        self.cold.leader.transfer.as_ref().map(|transfer| self.id(transfer.peer))
     }
 
     /// Handles the leader's order to campaign now.
@@ -134,7 +134,7 @@ impl Group {
 
     /// Orders the target to campaign if it is `peer` and has the whole log.
     pub(crate) fn maybe_order_campaign<S: Sink>(&mut self, env: &mut Env<'_, S>, peer: usize) {
-        let is_target = self.cold.leader.transfer.is_some_and(|transfer| transfer.peer == peer);
+        let is_target = self.cold.leader.transfer.as_ref().is_some_and(|transfer| transfer.peer == peer);
         let is_equal = self.progress(peer).is_some_and(|progress| progress.matched == self.tail.last);
         let route = self.route(peer);
         if is_target && is_equal && route != Route::NONE {
@@ -149,7 +149,7 @@ impl Group {
         if gone.is_some() {
             return self.report_transfer(env, gone, TransferEnd::Cancelled);
         }
-        let Some(transfer) = self.cold.leader.transfer else { return };
+        let Some(&transfer) = self.cold.leader.transfer.as_deref() else { return };
         if env.now >= transfer.until {
             if self.blocks_commits(transfer.commit) {
                 return self.step_down(env);

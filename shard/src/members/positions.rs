@@ -162,20 +162,22 @@ impl Group {
             RoleState::Candidate(candidate) => candidate.granted = moves.set(candidate.granted),
             RoleState::Leader(leader) => {
                 let cold = &mut self.cold.leader;
-                let mut old = Vec::with_capacity(PEERS_MAX);
-                for at in 0..PEERS_MAX {
+                let mut old = Vec::with_capacity(old_peers);
+                for at in 0..old_peers {
                     let (progress, ring) = leader.progress(cold, at);
                     old.push((*progress, std::mem::take(ring)));
                 }
-                for at in 0..PEERS_MAX {
+                let probe = Progress::probe(self.tail.last.max(LogIndex(1)));
+                cold.reset_peers(new.len(), probe);
+                for at in 0..new.len().max(INLINE_PEERS) {
                     let known = moves.from.get(at).copied().flatten().filter(|&from| from < old_peers);
-                    let fresh = (Progress::probe(self.tail.last.max(LogIndex(1))), Default::default());
+                    let fresh = (probe, Default::default());
                     let (progress, ring) = leader.progress(cold, at);
                     (*progress, *ring) = known.map_or(fresh, |from| old[from].clone());
                 }
             }
         }
-        self.cold.leader.lease.forget();
+        self.cold.leader.lease.if_used(|lease| lease.forget());
         self.cold.leader.reads.move_peers(moves);
         self.move_transfer(|peer| moves.position(peer));
     }
@@ -183,7 +185,7 @@ impl Group {
     fn set_id(&mut self, peer: usize, node: NodeId) {
         match peer.checked_sub(INLINE_PEERS) {
             None => self.ids[peer] = node,
-            Some(spilled) => self.cold.more_ids[spilled] = node,
+            Some(spilled) => self.cold.more_ids.set(spilled, node, NodeId::NONE),
         }
     }
 }

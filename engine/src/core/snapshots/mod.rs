@@ -71,7 +71,7 @@ struct GroupSnapshots {
     /// Why the last snapshot failed, if it did.
     failure: Option<Box<str>>,
     /// Set if the state machine could not load a snapshot from another node.
-    refusal: Option<InstallRefusal>,
+    refusal: Option<Box<InstallRefusal>>,
 }
 
 /// The snapshot state of a core.

@@ -66,7 +66,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return Ok(Offered::Unneeded);
         }
         let now = self.parts.now;
-        if self.snapshots.groups[at].refusal.is_some_and(|refusal| refusal.applies_to(named.id, now)) {
+        if self.snapshots.groups[at].refusal.as_ref().is_some_and(|refusal| refusal.applies_to(named.id, now))
+        {
             return Ok(Offered::Refused);
         }
         if !self.parts.log.has_room_to_install(slot.0) {
@@ -363,14 +364,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.snapshots.store.remove(snapshot);
         let now = self.parts.now;
         let refusal = &mut self.snapshots.groups[slot as usize].refusal;
-        let count = refusal.map_or(0, |refusal| refusal.count);
+        let count = refusal.as_ref().map_or(0, |refusal| refusal.count);
         let pause = REFUSE_MIN * 2_u32.saturating_pow(count.min(16));
-        *refusal = Some(InstallRefusal {
+        *refusal = Some(Box::new(InstallRefusal {
             snapshot,
             count: count + 1,
             at: now,
             until: now.after(pause.min(REFUSE_MAX)),
-        });
+        }));
         self.on_install_failed(slot, why);
         self.send_refusal(slot, from, term, snapshot);
     }
