@@ -19,7 +19,7 @@
 //! | `ends` | 1 | 1a3a87b | |
 //! | `identity` | 3 | 1a3a87b, at level 2 | the cluster level |
 //! | `nodes` | 2 | 1a3a87b, at level 2 | address versions and hints |
-//! | `nodes` | 3 | 766872d, at level 3 | removed nodes |
+//! | `nodes` | 3 | 766872d, at level 3 | removed nodes; from level 5, more than 64 added ones |
 //!
 //! The cluster level (`level.rs`) selects the versions to write, so a node can roll back to its previous
 //! build until the cluster is upgraded.
@@ -58,7 +58,7 @@ pub use lock::{DirectoryLock, has_subdirectories};
 pub use peers::{PeerMemory, PeersMemory, Remember};
 pub use placement::Placement;
 pub(crate) use saved_nodes::is_address;
-pub use saved_nodes::{ADDED_MAX, SavedNodes};
+pub use saved_nodes::{ADDED_MAX, SavedNodes, added_max};
 
 /// Another name for [`SavedNodes`].
 #[deprecated(note = "use `SavedNodes`")]

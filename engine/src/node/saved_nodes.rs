@@ -14,12 +14,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use logdrive_shard::{NodeId, VOTERS_MAX};
 
+use super::LEVEL_MIN;
 use crate::ids::PeerAddress;
 use crate::wire::bytes::{Put, Reader};
-use crate::wire::gossip::{GossipNode, REMOVED_MAX};
+use crate::wire::gossip::{GossipNode, LEVEL_WITH_MANY_NODES, REMOVED_MAX};
 
-/// The maximum number of nodes added at run time.
+/// The maximum number of nodes added at run time, below cluster level 5. See [`added_max`].
 pub const ADDED_MAX: usize = 64;
+/// The limit from level 5. Nothing is allocated by it; it bounds what a peer's gossip can make a node store and dial.
+const MANY_ADDED_MAX: usize = 1024;
 /// The maximum number of hints. Beyond it, the lowest (oldest) node ids are dropped.
 const HINTS_MAX: usize = 64;
 /// How much a removal adds to the list version: more than any address version that it takes away.
@@ -50,6 +53,11 @@ pub struct SavedNodes {
     pub removed: BTreeSet<NodeId>,
 }
 
+/// The maximum number of nodes added at run time, at a cluster level.
+pub fn added_max(level: u16) -> usize {
+    if level >= LEVEL_WITH_MANY_NODES { MANY_ADDED_MAX } else { ADDED_MAX }
+}
+
 /// Whether `text` is `host:port`.
 pub(crate) fn is_address(text: &str) -> bool {
     let is_plain =
@@ -69,12 +77,18 @@ impl SavedNodes {
     /// node was removed.
     #[must_use]
     pub fn add(&mut self, node: PeerAddress) -> bool {
+        self.add_at(LEVEL_MIN, node)
+    }
+
+    /// Like [`SavedNodes::add`], with the limit of a cluster level.
+    #[must_use]
+    pub(crate) fn add_at(&mut self, level: u16, node: PeerAddress) -> bool {
         let version = match self.added.iter().find(|known| known.node == node.node) {
             Some(known) if *known == node => return true,
             Some(known) => self.version_of(known.node).saturating_add(1),
             None => 1,
         };
-        self.set(node, version)
+        self.set(level, node, version)
     }
 
     /// Removes a node permanently. Returns false if the limit on removals is reached.
@@ -94,12 +108,12 @@ impl SavedNodes {
         &self.removed
     }
 
-    fn set(&mut self, node: PeerAddress, version: u32) -> bool {
+    fn set(&mut self, level: u16, node: PeerAddress, version: u32) -> bool {
         let is_long = node.peer.len() > ADDRESS_BYTES_MAX || node.client.len() > ADDRESS_BYTES_MAX;
         if is_long || self.removed.contains(&node.node) {
             return false;
         }
-        let is_full = self.added.len() >= ADDED_MAX;
+        let is_full = self.added.len() >= added_max(level);
         let id = node.node;
         match self.added.iter_mut().find(|known| known.node == id) {
             Some(known) => *known = node,
@@ -145,7 +159,7 @@ impl SavedNodes {
     }
 
     /// Merges what node `by` reports about a node. Returns true if the list changed.
-    pub(crate) fn learn(&mut self, node: &GossipNode, by: NodeId) -> bool {
+    pub(crate) fn learn(&mut self, level: u16, node: &GossipNode, by: NodeId) -> bool {
         let GossipNode { address, version } = node;
         let has_clients = address.client.is_empty() || is_address(&address.client);
         let is_removed = self.removed.contains(&address.node);
@@ -154,7 +168,7 @@ impl SavedNodes {
         }
         let known = self.version_of(address.node);
         if *version > 0 || known > 0 {
-            return *version > known && self.set(address.clone(), *version);
+            return *version > known && self.set(level, address.clone(), *version);
         }
         if address.peer.len() > ADDRESS_BYTES_MAX || address.client.len() > ADDRESS_BYTES_MAX {
             return false;
@@ -214,7 +228,7 @@ impl SavedNodes {
         for _ in 0..count {
             let node = address(&mut body)?;
             let version = if version >= WITH_HINTS { body.u32()?.max(1) } else { 1 };
-            if !saved_nodes.set(node, version) {
+            if !saved_nodes.set(LEVEL_WITH_MANY_NODES, node, version) {
                 return None;
             }
         }
@@ -283,6 +297,26 @@ mod tests {
     }
 
     #[test]
+    fn the_longest_list_is_gossiped_and_stored_whole() {
+        use crate::wire::gossip::Gossip;
+        let (level, host) = (LEVEL_WITH_MANY_NODES, "h".repeat(1000));
+        let (mut ours, mut theirs) = (SavedNodes::default(), SavedNodes::default());
+        assert_eq!(
+            (1..2000).take_while(|node| ours.add_at(level, address(*node, &host))).count(),
+            MANY_ADDED_MAX
+        );
+        let mut bytes = Vec::new();
+        Gossip { level, nodes: ours.to_gossip(&[]), removed: Vec::new() }.encode(&mut bytes);
+        assert_eq!(Gossip::len(&bytes).unwrap().unwrap(), bytes.len());
+        assert!(Gossip::decode(&bytes).unwrap().nodes.iter().all(|node| theirs.learn(
+            level,
+            node,
+            NodeId(1)
+        )));
+        assert_eq!(SavedNodes::decode(&theirs.encode(WITH_REMOVED), WITH_REMOVED), Some(ours));
+    }
+
+    #[test]
     fn who_missed_a_move_learns_the_newer_address_and_nobody_an_older_one() {
         let (mut awake, mut asleep) = (SavedNodes::default(), SavedNodes::default());
         assert!(awake.add(address(4, "here")) && asleep.add(address(4, "here")));
@@ -291,11 +325,11 @@ mod tests {
         assert!(awake.version() > asleep.version());
         let old = asleep.to_gossip(&[]);
         for node in awake.to_gossip(&[]) {
-            assert!(asleep.learn(&node, NodeId(1)), "{node:?}");
-            assert!(!asleep.learn(&node, NodeId(1)), "again: {node:?}");
+            assert!(asleep.learn(LEVEL_MIN, &node, NodeId(1)), "{node:?}");
+            assert!(!asleep.learn(LEVEL_MIN, &node, NodeId(1)), "again: {node:?}");
         }
         assert_eq!((&asleep.added, asleep.version()), (&awake.added, awake.version()));
-        assert!(!old.iter().any(|node| awake.learn(node, NodeId(3))));
+        assert!(!old.iter().any(|node| awake.learn(LEVEL_MIN, node, NodeId(3))));
     }
 
     #[test]
@@ -303,8 +337,8 @@ mod tests {
         let (mut left, mut right) = (SavedNodes::default(), SavedNodes::default());
         assert!(left.add(address(4, "l")) && right.add(address(5, "r")));
         let (of_left, of_right) = (left.to_gossip(&[]), right.to_gossip(&[]));
-        of_right.iter().for_each(|node| assert!(left.learn(node, NodeId(2))));
-        of_left.iter().for_each(|node| assert!(right.learn(node, NodeId(1))));
+        of_right.iter().for_each(|node| assert!(left.learn(LEVEL_MIN, node, NodeId(2))));
+        of_left.iter().for_each(|node| assert!(right.learn(LEVEL_MIN, node, NodeId(1))));
         let sorted = |saved_nodes: &SavedNodes| {
             let mut told = saved_nodes.to_gossip(&[]);
             told.sort_by_key(|node| node.address.node);
@@ -316,19 +350,19 @@ mod tests {
     #[test]
     fn doors_are_told_on_and_moved_only_by_who_lives_there() {
         let mut saved_nodes = SavedNodes::default();
-        assert!(saved_nodes.learn(&told(3, "a", 0), NodeId(1)));
-        assert!(!saved_nodes.learn(&told(3, "b", 0), NodeId(1)));
-        assert!(saved_nodes.learn(&told(3, "c", 0), NodeId(3)));
+        assert!(saved_nodes.learn(LEVEL_MIN, &told(3, "a", 0), NodeId(1)));
+        assert!(!saved_nodes.learn(LEVEL_MIN, &told(3, "b", 0), NodeId(1)));
+        assert!(saved_nodes.learn(LEVEL_MIN, &told(3, "c", 0), NodeId(3)));
         assert_eq!((saved_nodes.hints(), saved_nodes.version()), (&[address(3, "c")][..], 0));
         let configured = [address(1, "x"), address(3, "y")];
         assert_eq!(saved_nodes.to_gossip(&configured), [told(1, "x", 0), told(3, "y", 0)]);
         // An operator's address wins, whichever node relays it.
-        assert!(saved_nodes.learn(&told(3, "d", 1), NodeId(1)));
-        assert!(!saved_nodes.learn(&told(3, "c", 0), NodeId(3)));
+        assert!(saved_nodes.learn(LEVEL_MIN, &told(3, "d", 1), NodeId(1)));
+        assert!(!saved_nodes.learn(LEVEL_MIN, &told(3, "c", 0), NodeId(3)));
         assert_eq!((saved_nodes.hints(), &saved_nodes.added), (&[][..], &vec![address(3, "d")]));
         for bad in ["", "no port", "a b:1", "a\n:1", ":1"] {
             let address = PeerAddress { node: NodeId(9), peer: bad.to_owned(), client: String::new() };
-            assert!(!saved_nodes.learn(&GossipNode { address, version: 0 }, NodeId(9)), "{bad:?}");
+            assert!(!saved_nodes.learn(LEVEL_MIN, &GossipNode { address, version: 0 }, NodeId(9)), "{bad:?}");
         }
     }
 
@@ -337,13 +371,13 @@ mod tests {
         let (mut awake, mut asleep) = (SavedNodes::default(), SavedNodes::default());
         for saved_nodes in [&mut awake, &mut asleep] {
             assert!(saved_nodes.add(address(4, "here")) && saved_nodes.add(address(4, "there")));
-            assert!(saved_nodes.learn(&told(5, "door", 0), NodeId(1)));
+            assert!(saved_nodes.learn(LEVEL_MIN, &told(5, "door", 0), NodeId(1)));
         }
         let known = asleep.version();
         assert!(awake.remove(NodeId(4)) && awake.remove(NodeId(5)) && awake.remove(NodeId(3)));
         assert!(awake.version() > known, "a node that has not heard yet has the older list");
-        assert!(!asleep.to_gossip(&[]).iter().any(|node| awake.learn(node, NodeId(2))));
-        assert!(!awake.learn(&told(4, "again", 9), NodeId(4)) && !awake.add(address(4, "again")));
+        assert!(!asleep.to_gossip(&[]).iter().any(|node| awake.learn(LEVEL_MIN, node, NodeId(2))));
+        assert!(!awake.learn(LEVEL_MIN, &told(4, "again", 9), NodeId(4)) && !awake.add(address(4, "again")));
         assert_eq!(awake.to_gossip(&[address(3, "file"), address(1, "file")]), [told(1, "file", 0)]);
         awake.removed().iter().for_each(|node| assert!(asleep.remove(*node)));
         assert_eq!((&awake, awake.version()), (&asleep, asleep.version()));
@@ -360,13 +394,13 @@ mod tests {
         let many = HINTS_MAX as u32 + 10;
         let mut other = SavedNodes::default();
         for node in 1..=many {
-            other.learn(&told(node, "h", 0), NodeId(1));
-            saved_nodes.learn(&told(many + 1 - node, "h", 0), NodeId(1));
+            other.learn(LEVEL_MIN, &told(node, "h", 0), NodeId(1));
+            saved_nodes.learn(LEVEL_MIN, &told(many + 1 - node, "h", 0), NodeId(1));
         }
         assert_eq!(saved_nodes, other);
         assert_eq!((saved_nodes.hints().len(), saved_nodes.hints()[0].node), (HINTS_MAX, NodeId(11)));
         assert!(
-            !saved_nodes.learn(&told(5, "h", 0), NodeId(1)),
+            !saved_nodes.learn(LEVEL_MIN, &told(5, "h", 0), NodeId(1)),
             "this must not count as a change, or gossip would never end"
         );
     }
@@ -388,7 +422,7 @@ mod tests {
             let unversioned = SavedNodes { versions: BTreeMap::new(), ..saved_nodes.clone() };
             prop_assert_eq!(SavedNodes::decode(&first, 1), Some(unversioned));
             for (node, host) in hints {
-                saved_nodes.learn(&told(node, &host, 0), NodeId(1));
+                saved_nodes.learn(LEVEL_MIN, &told(node, &host, 0), NodeId(1));
             }
             prop_assert_eq!(saved_nodes.encode(1), first, "version 1 stores no hints");
             let second = saved_nodes.encode(2);

@@ -12,7 +12,7 @@ use crate::node::LEVEL_WITH_REMOVALS;
 pub enum AddNodeError {
     /// Too many nodes were added, or the address is far too long.
     #[error(
-        "more than {max} added nodes, or an address is too long: list the node in the configuration instead"
+        "more than {max} added nodes, or an address is too long: remove a node, or upgrade a cluster below level 5"
     )]
     TooMany {
         /// The limit.

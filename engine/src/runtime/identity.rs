@@ -20,8 +20,8 @@ use crate::api::CoreSettings;
 use crate::core::{Disks, GroupSetup};
 use crate::ids::{CoreId, GroupLocation, PeerAddress, Slot};
 use crate::node::{
-    ADDED_MAX, DirectoryLock, Identity, LEVEL_MAX, NodeDirectory, NodeError, Own, PeersMemory, Placement,
-    Remember, SavedNodes, Start, has_subdirectories, judge, versions_at,
+    DirectoryLock, Identity, LEVEL_MAX, NodeDirectory, NodeError, Own, PeersMemory, Placement, Remember,
+    SavedNodes, Start, added_max, has_subdirectories, judge, versions_at,
 };
 use crate::wire::gossip::{Gossip, GossipNode, Greeting, Introduction, REMOVED_MAX};
 use crate::wire::{BootName, BootNames, Hello, Reject};
@@ -279,8 +279,8 @@ fn add_node(directory: &mut NodeDirectory<RingDisk>, node: PeerAddress) -> Resul
     if saved_nodes.removed().contains(&node.node) {
         return Err(AddNodeError::Removed { node: node.node });
     }
-    if !saved_nodes.add(node) {
-        return Err(AddNodeError::TooMany { max: ADDED_MAX });
+    if !saved_nodes.add_at(directory.level(), node) {
+        return Err(AddNodeError::TooMany { max: added_max(directory.level()) });
     }
     directory.save_nodes(&saved_nodes).map_err(|error| {
         tracing::error!(%error, "cannot save the added node");
@@ -314,7 +314,7 @@ fn merge_gossip(saved_nodes: &mut SavedNodes, by: NodeId, gossip: &Gossip) -> bo
     let before = saved_nodes.version();
     // Removals beyond the list's limit are known only to the nodes that made them.
     gossip.removed.iter().for_each(|node| _ = saved_nodes.remove(*node));
-    let learned = gossip.nodes.iter().filter(|node| saved_nodes.learn(node, by)).count();
+    let learned = gossip.nodes.iter().filter(|node| saved_nodes.learn(gossip.level, node, by)).count();
     learned > 0 || saved_nodes.version() != before
 }
 

@@ -47,7 +47,7 @@ impl LastLed {
 }
 
 /// The maximum number of peers over the life of the process, far above any cluster's size.
-const PEERS_MAX: usize = 1024;
+const PEERS_MAX: usize = 4096;
 
 #[derive(Default)]
 pub(crate) struct Counters {

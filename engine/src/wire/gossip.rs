@@ -24,10 +24,14 @@ use super::handshake::{
     open_message, read_hello, seal_message, start_message,
 };
 
-/// The maximum number of nodes in one message.
+/// The maximum number of nodes in one message, below [`LEVEL_WITH_MANY_NODES`].
 pub(crate) const GOSSIP_NODES_MAX: usize = 256;
+/// The maximum from that level.
+const MANY_NODES_MAX: usize = 1280;
+/// The first level with more than 64 added nodes. Older builds could not read the list.
+pub(crate) const LEVEL_WITH_MANY_NODES: u16 = 5;
 /// The maximum body length.
-const GOSSIP_BYTES_MAX: usize = BULLETIN_BYTES_MAX + (1 << 20);
+const GOSSIP_BYTES_MAX: usize = BULLETIN_BYTES_MAX + (3 << 20);
 pub(crate) const BULLETIN_BYTES_MAX: usize = 3 << 20;
 const LEVEL_WITH_BULLETINS: u16 = 5;
 /// The maximum address length in an introduction: a 253-byte name (RFC 1035) and a port.
@@ -133,7 +137,7 @@ impl Gossip {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let start = start_message(out, KIND_GOSSIP);
         out.put_u16(self.level);
-        let nodes = &self.nodes[..self.nodes.len().min(GOSSIP_NODES_MAX)];
+        let nodes = &self.nodes[..self.nodes.len().min(nodes_max(self.level))];
         out.put_u16(nodes.len() as u16);
         for node in nodes {
             out.put_u32(node.address.node.0);
@@ -179,9 +183,13 @@ impl Gossip {
     }
 }
 
+fn nodes_max(level: u16) -> usize {
+    if level >= LEVEL_WITH_MANY_NODES { MANY_NODES_MAX } else { GOSSIP_NODES_MAX }
+}
+
 fn gossip(body: &mut Reader<'_>) -> Option<Gossip> {
     let (level, count) = (body.u16()?, usize::from(body.u16()?));
-    if count > GOSSIP_NODES_MAX {
+    if count > nodes_max(level) {
         return None;
     }
     let mut nodes = Vec::with_capacity(count);
