@@ -1,6 +1,7 @@
 //! All integration tests of the crate, in one binary so that it is linked only once.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod allocator;
 mod common;
 mod core_basics;
 mod core_costly;
@@ -22,6 +23,7 @@ mod core_priorities;
 mod core_random;
 mod core_relief;
 mod core_replicas;
+mod core_scale;
 mod core_sessions;
 mod core_slices;
 mod core_snapshot_random;
@@ -49,6 +51,7 @@ mod engine_level;
 mod engine_nodes;
 mod engine_pause;
 mod engine_roused;
+mod engine_scale;
 mod engine_silence;
 mod engine_snapshots;
 mod engine_stopped;

@@ -4,14 +4,14 @@
 
 #![allow(clippy::unwrap_used, reason = "the helpers of tests fail the test")]
 
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 
 use logdrive::api::{Busy, Completions, Error, ReadPolicy};
 use logdrive::core::{CoreId, Event, PortId, Slot};
 use logdrive::mesh::{Batch, Kind, Lane, Limits, Mesh, Owner, PortKey};
 use logdrive_shard::{LogIndex, Random};
+
+use crate::allocator::ALLOCATIONS;
 
 const WIDE: Limits = Limits { requests_max: 1_000, bytes_max: 1 << 20 };
 
@@ -163,41 +163,6 @@ fn a_request_larger_than_the_bound_is_let_in_when_no_other_one_waits() {
         assert!(held.held <= held.at_most, "{held:?}");
     }
 }
-
-thread_local! {
-    static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
-}
-
-/// Counts what the thread that runs a test allocates.
-struct Counting;
-
-fn count() {
-    ALLOCATIONS.with(|count| count.set(count.get() + 1));
-}
-
-// SAFETY: every call is forwarded unchanged to the system allocator. The thread-local counter does not
-// allocate.
-unsafe impl GlobalAlloc for Counting {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        count();
-        // SAFETY: the caller upholds the system allocator's contract.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        // SAFETY: the caller upholds the system allocator's contract.
-        unsafe { System.dealloc(memory, layout) }
-    }
-
-    unsafe fn realloc(&self, memory: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        count();
-        // SAFETY: the caller upholds the system allocator's contract.
-        unsafe { System.realloc(memory, layout, size) }
-    }
-}
-
-#[global_allocator]
-static COUNTING: Counting = Counting;
 
 /// Sends a hundred requests and their answers, each way in two batches that merge in the lane.
 fn round(

@@ -77,6 +77,7 @@ pub use self::state::Core;
 pub use crate::bounded::ResourceUsage;
 pub use crate::event::Event;
 pub use crate::ids::{CoreId, GROUP_ID_MAX, LinkId, PortId, Slot};
+pub use peers::link::quiet::LinkDemand;
 
 /// See [`ResourceUsage`].
 #[deprecated(note = "renamed to `ResourceUsage`")]

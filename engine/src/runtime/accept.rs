@@ -138,7 +138,7 @@ pub(crate) fn adopt(
         let shaken = within(timeout, answer(&task, &connector, socket, &greeting)).await;
         drop(permit);
         match shaken {
-            Ok(Some((link, peer))) => serve_link(&task, &connector, &link, &peer, &greeting.hello).await,
+            Ok(Some((link, peer))) => _ = serve_link(&task, &connector, &link, &peer, &greeting.hello).await,
             Ok(None) => {}
             Err(error) => {
                 count(&task.base.node.counters.handshakes_failed);

@@ -1,7 +1,7 @@
 //! The steps shared by `accept` and `dial`: greeting and admitting a peer, then bringing its link up and
 //! down.
 //!
-//! There is one connection per pair of cores on different nodes.
+//! There is at most one connection per pair of cores on different nodes.
 
 use std::io;
 use std::rc::Rc;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use logdrive_shard::NodeId;
 
-use crate::core::Event;
+use crate::core::{Event, LinkDemand};
 use crate::ids::{CoreId, PeerAddress};
 use crate::node::{LEVEL_MAX, LEVEL_MIN, versions_at};
 use crate::wire::Versions;
@@ -26,7 +26,7 @@ use super::links::Link;
 use super::peer::Peer;
 use super::shared::count;
 use super::tls::TlsMode;
-use super::{clock, gossip};
+use super::{clock, demand, gossip};
 
 /// Sends this node's `Hello` and introduction.
 pub(crate) async fn send_greeting(
@@ -105,6 +105,11 @@ pub(crate) fn link_up(
     if greeting.introduction.as_ref().is_some_and(|peer| peer.wants_echo_delay) {
         task.with_core(|core| core.send_echo_delays(id));
     }
+    let is_standing = demand::is_standing(
+        (task.base.id, task.base.node.settings.cores),
+        (theirs.core, greeting.hello.cores),
+    );
+    task.with_core(|core| core.allow_quiet(id, !is_standing));
     let accepts_gossip = greeting.introduction.is_some();
     let link = Rc::new(Link::new(id, connection, (theirs.node, theirs.core), version, accepts_gossip));
     task.links.put(link.clone());
@@ -120,7 +125,8 @@ pub(crate) async fn serve_link(
     link: &Rc<Link>,
     peer: &Peer,
     hello: &Hello,
-) {
+) -> LinkEnd {
+    peer.activity.note(&task.base.node);
     peer.cores.store(hello.cores, Ordering::Relaxed);
     peer.version_max.store(hello.versions.max, Ordering::Relaxed);
     peer.links.fetch_add(1, Ordering::Relaxed);
@@ -131,15 +137,24 @@ pub(crate) async fn serve_link(
         tracing::info!(peer = peer.node.0, "the peer is accepted again");
     }
     tracing::debug!(core = task.base.id.0, peer = peer.node.0, peer_core = hello.core.0, "connected");
-    let end =
-        futures_lite::future::or(run_link(task, connector, link), maintain(task, connector, link, hello))
-            .await;
+    let end = futures_lite::future::or(
+        run_link(task, connector, link),
+        maintain(task, connector, link, peer, hello),
+    )
+    .await;
     peer.links.fetch_sub(1, Ordering::Relaxed);
     plain_links.fetch_sub(plain, Ordering::Relaxed);
     task.base.node.known_nodes.connected(peer.node, false);
     if let LinkEnd::InvalidMessage(error) = &end {
         count(&task.base.node.counters.frames_refused);
         tracing::warn!(peer = peer.node.0, peer_core = hello.core.0, %error, "a peer sent invalid data; closing the connection");
+    } else if task.with_core(|core| core.link_demand(link.id)) == Some(LinkDemand::Spare) {
+        tracing::debug!(
+            core = task.base.id.0,
+            peer = peer.node.0,
+            peer_core = hello.core.0,
+            "an unused link closed"
+        );
     } else {
         tracing::info!(core = task.base.id.0, peer = peer.node.0, peer_core = hello.core.0, reason = %end, "disconnected");
     }
@@ -148,18 +163,28 @@ pub(crate) async fn serve_link(
         remember_end(task, connector, link, hello);
         let _ = task.input(Event::LinkDown { link: link.id });
     }
+    end
 }
 
 /// How often a peer's durable end is recorded.
 const REMEMBER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Notes the peer's durable end, and ends a plain link once TLS is required.
-async fn maintain(task: &CoreTask, connector: &Connector, link: &Link, hello: &Hello) -> LinkEnd {
+/// Notes the peer's durable end, and ends a link that is unused, overrun, or plain although TLS is required.
+async fn maintain(
+    task: &CoreTask,
+    connector: &Connector,
+    link: &Link,
+    peer: &Peer,
+    hello: &Hello,
+) -> LinkEnd {
     loop {
-        glommio::timer::sleep(REMEMBER_INTERVAL).await;
+        clock::tick(REMEMBER_INTERVAL).await;
         remember_end(task, connector, link, hello);
         if link.connection.is_plain() && connector.tls_from(TlsMode::Require).is_some() {
             return LinkEnd::TlsRequired;
+        }
+        if let Some(end) = demand::check(task, link, peer) {
+            return end;
         }
     }
 }

@@ -30,6 +30,11 @@ use super::shared::{Node, count};
 use super::tasks::TaskSet;
 use super::workers::Pool;
 
+/// A core is idle once its timer was armed this often without any work but pulses.
+const IDLE_AFTER_ARMS: u32 = 10;
+/// An idle core sleeps for up to this many wake intervals. Waking up is most of what it costs.
+const IDLE_WAKE_INTERVALS: u32 = 10;
+
 /// The part of a [`CoreTask`] that does not depend on the state machine type.
 pub(crate) struct TaskContext {
     pub(crate) node: Arc<Node>,
@@ -68,12 +73,16 @@ pub(crate) struct CoreTask {
     next_deadline: Cell<Moment>,
     armed_for: Cell<Moment>,
     pub(crate) rearm: Notify,
+    /// How often the timer was armed since the last answer, disk completion or input from another thread.
+    idle_arms: Cell<u32>,
     /// Readers wait here while the core is over its bounds.
     saturated: Cell<bool>,
     unsaturated: Gate,
     pub(crate) links: Links,
     /// The nodes that already have a dialler, so that none gets two.
     pub(crate) dialled: RefCell<Vec<NodeId>>,
+    /// The diallers of links that were closed as unused wait here.
+    pub(crate) parked_diallers: Gate,
     /// The cluster's level as this core knows it.
     pub(crate) level: Cell<u16>,
     pub(crate) batches: RefCell<Batches>,
@@ -136,10 +145,12 @@ impl CoreTask {
             next_deadline: Cell::new(Moment::NEVER),
             armed_for: Cell::new(Moment::NEVER),
             rearm: Notify::default(),
+            idle_arms: Cell::new(0),
             saturated: Cell::new(false),
             unsaturated: Gate::default(),
             links: Links::default(),
             dialled: RefCell::default(),
+            parked_diallers: Gate::default(),
             level: Cell::new(0),
             batches: RefCell::default(),
             embedded_port: Cell::new(embedded_port),
@@ -224,6 +235,11 @@ impl CoreTask {
             core.take_disk_jobs(&mut scratch.jobs);
             pool.submit(&mut scratch.jobs);
         }
+        while let Some(node) = core.pop_woken_node() {
+            if let Some(peer) = self.base.node.peer(node) {
+                peer.activity.note(&self.base.node);
+            }
+        }
         core.leadership_changes(&mut scratch.leaders);
         let events = core.take_group_events();
         if !scratch.leaders.is_empty() || !events.is_empty() {
@@ -232,6 +248,7 @@ impl CoreTask {
         }
         core.ports_with_answers(&mut scratch.ports);
         for port in scratch.ports.drain(..) {
+            self.note_work();
             self.deliver(port, core, &mut scratch.answers);
         }
         self.campaigns.borrow_mut().check(now, core);
@@ -424,11 +441,22 @@ impl CoreTask {
         }
     }
 
+    /// Keeps the executor waking at every `wake_interval` for a while.
+    pub(crate) fn note_work(&self) {
+        if self.idle_arms.replace(0) >= IDLE_AFTER_ARMS {
+            self.rearm.notify();
+        }
+    }
+
     /// Wakes the turn task if it is due, and returns how long the timer task should sleep.
     pub(crate) fn arm(&self) -> std::time::Duration {
         let now = clock::now();
-        let mut armed_for = now.after(self.base.node.settings.runtime.wake_interval);
-        if self.next_deadline.get() <= now || self.saturated.get() || !self.campaigns.borrow().is_empty() {
+        self.idle_arms.set(self.idle_arms.get().saturating_add(1));
+        let is_polling = self.saturated.get() || !self.campaigns.borrow().is_empty();
+        let intervals =
+            if is_polling || self.idle_arms.get() < IDLE_AFTER_ARMS { 1 } else { IDLE_WAKE_INTERVALS };
+        let mut armed_for = now.after(self.base.node.settings.runtime.wake_interval * intervals);
+        if self.next_deadline.get() <= now || is_polling {
             // The turn will set the next deadline.
             self.base.turn.notify();
         } else {

@@ -28,6 +28,7 @@ use super::connection::Connection;
 use super::connector::Connector;
 use super::core_task::CoreTask;
 use super::handshake_io::{HandshakeFailed, receive, receive_greeting, refuse, send, within};
+use super::link_task::LinkEnd;
 use super::links::Link;
 use super::notify::Notify;
 use super::peer::Peer;
@@ -117,7 +118,10 @@ impl Dialler {
                     Ok((link, greeting)) => {
                         backoff.reset();
                         on_cores(greeting.hello.cores);
-                        self.keep(core, (link, greeting)).await;
+                        if let LinkEnd::Unused { since } = self.keep(core, (link, greeting)).await {
+                            self.peer().activity.wait(&self.task, since).await;
+                            continue;
+                        }
                         lost_at = Some(clock::now());
                     }
                     Err(error) => self.failed(core, &error, false),
@@ -128,15 +132,18 @@ impl Dialler {
     }
 
     /// Runs a link, and then the one with TLS that replaces it.
-    async fn keep(&self, core: CoreId, first: (Rc<Link>, Greeting)) {
-        let mut next = Some(first);
-        while let Some((link, greeting)) = next {
+    async fn keep(&self, core: CoreId, first: (Rc<Link>, Greeting)) -> LinkEnd {
+        let (mut link, mut greeting) = first;
+        loop {
             let ended = Notify::default();
             let run = async {
-                serve_link(&self.task, &self.connector, &link, self.peer(), &greeting.hello).await;
+                let end = serve_link(&self.task, &self.connector, &link, self.peer(), &greeting.hello).await;
                 ended.notify();
+                end
             };
-            ((), next) = futures_lite::future::zip(run, self.move_to_tls(core, &link, &ended)).await;
+            let (end, next) = futures_lite::future::zip(run, self.move_to_tls(core, &link, &ended)).await;
+            let Some(next) = next else { return end };
+            (link, greeting) = next;
         }
     }
 
@@ -231,6 +238,10 @@ impl Dialler {
             glommio::timer::sleep(backoff.next()).await;
             if self.peer().links.load(Ordering::Relaxed) > 0 {
                 backoff.reset();
+                // Unlike the random pauses, these checks share one wake-up for all peers.
+                while self.peer().links.load(Ordering::Relaxed) > 0 {
+                    clock::tick(max / 2).await;
+                }
             } else if let Err(error) = self.announce().await {
                 self.failed(CoreId(0), &error, true);
             }

@@ -79,6 +79,8 @@ pub(crate) enum InboxItem {
     Upgrade(Vec<NodeId>, ReplySender<Result<u16, UpgradeError>>),
     /// Tell peers that the level or the node list has changed.
     SendGossip,
+    /// Links that were closed as unused may be needed again.
+    ResumeDialling,
     /// Move leaders off and keep them off, or let them come back.
     Drain(bool, ReplySender<()>),
     /// All groups of the core.

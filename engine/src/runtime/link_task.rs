@@ -3,15 +3,17 @@
 use std::io;
 use std::time::Duration;
 
+use logdrive_shard::Moment;
+
 use crate::core::Event;
 
 use super::connector::Connector;
 use super::core_task::CoreTask;
-use super::gossip;
 use super::identity::LearnError;
 use super::links::Link;
 use super::notify::yield_once;
 use super::read_buffer::{InvalidMessage, Message, ReadBuffer};
+use super::{clock, gossip};
 
 /// Runs a link until its connection ends.
 pub(crate) async fn run_link(task: &CoreTask, connector: &Connector, link: &Link) -> LinkEnd {
@@ -19,7 +21,7 @@ pub(crate) async fn run_link(task: &CoreTask, connector: &Connector, link: &Link
     let election_base = task.base.node.settings.core.shard.election_base;
     super::retransmit::shorten_timeout(std::os::fd::AsFd::as_fd(&link.connection.socket), election_base);
     let silence = election_base.max(SILENCE_MIN);
-    futures_lite::future::or(run, watch_silence(link, silence)).await
+    futures_lite::future::or(run, watch_silence(task, link, silence)).await
 }
 
 /// How many consecutive checks must find silence. A pause of this process counts as only one check.
@@ -31,16 +33,17 @@ const SILENCE_MIN: Duration = Duration::from_millis(500);
 /// Ends a connection that has been silent for an election timeout, although the peer sends pulses
 /// continuously. After an outage, TCP's backoff can last as long as the outage did, up to minutes. A new
 /// connection works immediately.
-async fn watch_silence(link: &Link, silence: Duration) -> LinkEnd {
+async fn watch_silence(task: &CoreTask, link: &Link, silence: Duration) -> LinkEnd {
     let (mut before, mut silent) = (0, 0);
-    while silent < SILENCE_CHECKS {
-        glommio::timer::sleep(silence / SILENCE_CHECKS).await;
+    let grace = || task.with_core(|core| core.link_grace(link.id)).unwrap_or_default();
+    while silence * silent / SILENCE_CHECKS < silence + grace() {
+        clock::tick(silence / SILENCE_CHECKS).await;
         // Count bytes rather than pulses: a large frame takes a while on a slow link.
         let received = link.connection.received_bytes();
         silent = if received == before && link.is_listening.get() { silent + 1 } else { 0 };
         before = received;
     }
-    LinkEnd::Silent { silence }
+    LinkEnd::Silent { silence: silence + grace() }
 }
 
 /// Finishes writes that did not fit into the socket at once.
@@ -64,6 +67,10 @@ async fn write_link(task: &CoreTask, link: &Link) -> LinkEnd {
 pub(crate) enum LinkEnd {
     #[error("the peer closed the connection")]
     Closed,
+    #[error("the two nodes share no group")]
+    Unused { since: Moment },
+    #[error("the peer reads too slowly: too many messages about groups were waiting for it")]
+    Overrun,
     #[error("the connection is unencrypted, and TLS is now required")]
     TlsRequired,
     #[error("the connection failed: {0}")]

@@ -34,6 +34,7 @@ mod connect;
 mod connection;
 mod connector;
 mod core_task;
+mod demand;
 mod dial;
 mod embedded;
 mod engine;

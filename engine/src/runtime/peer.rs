@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use logdrive_shard::NodeId;
 
+use super::demand::Activity;
 use super::resolve::AddressCache;
 use super::status::PeerStatus;
 
@@ -13,6 +14,7 @@ pub(crate) struct Peer {
     pub(crate) node: NodeId,
     pub(crate) cores: AtomicU16,
     pub(crate) links: AtomicU32,
+    pub(crate) activity: Activity,
     /// Its highest frame version, from the last handshake; 0 before the first.
     pub(crate) version_max: AtomicU16,
     pub(crate) addresses: Arc<AddressCache>,
@@ -28,6 +30,7 @@ impl Peer {
             node,
             cores: AtomicU16::new(0),
             links: AtomicU32::new(0),
+            activity: Activity::default(),
             version_max: AtomicU16::new(0),
             addresses: Arc::default(),
             refused: Mutex::new(None),

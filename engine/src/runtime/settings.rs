@@ -121,7 +121,7 @@ pub struct RuntimeSettings {
     pub durable_writes: logdrive_wal::DurableWrites,
     /// An executor looks for I/O at least this often while tasks are ready.
     pub preempt_timer: Duration,
-    /// An executor wakes at least this often.
+    /// An executor with work wakes at least this often, and an idle one a tenth as often.
     pub wake_interval: Duration,
 }
 

@@ -258,8 +258,8 @@ async fn turns(task: Rc<CoreTask>, lifecycle: Rc<Lifecycle>) {
     }
 }
 
-/// Wakes the turn task at the core's next deadline. Also wakes the executor every few milliseconds, because
-/// glommio can park with runnable tasks.
+/// Wakes the turn task at the core's next deadline. Also wakes the executor every few milliseconds while it has
+/// work, because glommio can park with runnable tasks.
 async fn deadlines(task: Rc<CoreTask>) {
     loop {
         let mut timer = glommio::timer::Timer::new(task.arm());
@@ -294,6 +294,7 @@ async fn completions(task: Rc<CoreTask>, lifecycle: Rc<Lifecycle>, of_snapshots:
             lifecycle.end(StopRequest::Abandon);
             return;
         }
+        task.note_work();
         // Only frames are refused.
         let _ = task.input(if of_snapshots { Event::SnapshotDisk } else { Event::Disk });
     }
@@ -308,6 +309,7 @@ async fn inbox(task: Rc<CoreTask>, connector: Arc<Connector>, lifecycle: Rc<Life
     loop {
         let inbox = node.inbox(task.base.id);
         std::future::poll_fn(|context| inbox.poll_signal(context)).await;
+        task.note_work();
         task.take_lanes(&mut scratch);
         inbox.take(&mut items);
         for item in items.drain(..) {
@@ -360,6 +362,7 @@ fn take_item(
             let (node, connector) = (task.base.node.clone(), connector.clone());
             task.base.tasks.spawn(upgrade::upgrade(node, connector, without, reply));
         }
+        InboxItem::ResumeDialling => task.parked_diallers.open(),
         InboxItem::SendGossip => gossip::send_to_all(task, connector),
         InboxItem::Drain(draining, reply) => {
             let _ = task.input(Event::Drain(draining));

@@ -384,6 +384,11 @@ impl FrameBuilder {
         self.body.is_empty() && self.news.is_empty()
     }
 
+    /// Whether there is more to send than a pulse.
+    pub(crate) fn has_messages(&self) -> bool {
+        !(self.body.has_only_pulses() && self.news.is_empty())
+    }
+
     /// The frame's current length. Finish the frame before another message could push it past
     /// [`FRAME_BYTES_MAX`].
     pub fn bytes(&self) -> usize {

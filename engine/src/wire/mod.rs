@@ -39,5 +39,5 @@ pub use snapshots::{
     PART_BYTES_MAX, RelayWord, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay, SnapshotVerdict,
 };
 pub use version::{VERSION_MAX, VERSION_MIN};
-pub(crate) use version::{VERSION_WITH_GROUPS, VERSION_WITH_LEADERS, VERSION_WITH_NEWS};
+pub(crate) use version::{VERSION_WITH_GROUPS, VERSION_WITH_LEADERS, VERSION_WITH_NEWS, VERSION_WITH_QUIET};
 pub use view::{FrameView, frame_len};

@@ -246,8 +246,12 @@ const _: () =
 
 impl Body {
     pub(super) fn is_empty(&self) -> bool {
-        self.pulses.is_empty()
-            && self.appends.is_empty()
+        self.pulses.is_empty() && self.has_only_pulses()
+    }
+
+    #[inline]
+    pub(super) fn has_only_pulses(&self) -> bool {
+        self.appends.is_empty()
             && self.append_replies.is_empty()
             && self.heartbeats.is_empty()
             && self.heartbeat_replies.is_empty()

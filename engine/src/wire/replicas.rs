@@ -15,6 +15,7 @@
 //! ```
 //!
 //! From version 5, a record of kind 0 with data holds a message about a dynamic group (`groups.rs`). Its slot is 2^32 - 1.
+//! From version 6, such a record without data is `Idle`: the number is 1 if the sender does not need the link, and otherwise 0.
 //!
 //! # Addressing
 //!
@@ -68,6 +69,8 @@ pub enum ReplicaNews<'a> {
     },
     /// An encoded message about a dynamic group. Sent only in frame version 5 or later.
     Group(&'a [u8]),
+    /// Whether the sender can do without the link from now on. Sent only in frame version 6 or later.
+    Idle(bool),
 }
 
 impl ReplicaNews<'_> {
@@ -85,6 +88,11 @@ impl ReplicaNews<'_> {
                 out.put_u64(index.0);
                 out.put_u64(term.0);
                 out.extend_from_slice(membership);
+            }
+            ReplicaNews::Idle(is_idle) => {
+                out.put_u32(NO_SLOT);
+                out.put_u32(LIVES);
+                out.put_u32(is_idle.into());
             }
             ReplicaNews::Group(message) => {
                 out.put_u32(NO_SLOT);
@@ -105,6 +113,7 @@ fn take<'a>(area: &mut &'a [u8]) -> Option<ReplicaNews<'a>> {
     *area = rest;
     match kind {
         LIVES if slot == NO_SLOT && !body.is_empty() => Some(ReplicaNews::Group(body)),
+        LIVES if slot == NO_SLOT && number.0 <= 1 => Some(ReplicaNews::Idle(number.is_some())),
         LIVES => {
             let (number, leads) = (ReplicaNumber(number.0 & !LEADS), number.0 & LEADS != 0);
             body.is_empty().then_some(ReplicaNews::Lives { slot, number, leads })

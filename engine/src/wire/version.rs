@@ -26,3 +26,5 @@ pub(crate) const VERSION_WITH_NEWS: u16 = 3;
 pub(crate) const VERSION_WITH_LEADERS: u16 = 4;
 /// The first version with messages about dynamic groups.
 pub(crate) const VERSION_WITH_GROUPS: u16 = 5;
+/// The first version in which unused links go quiet.
+pub(crate) const VERSION_WITH_QUIET: u16 = 6;

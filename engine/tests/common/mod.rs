@@ -166,6 +166,15 @@ pub fn ms(n: u64) -> Duration {
 impl Cluster {
     /// All nodes started and connected.
     pub fn new(setup: Setup) -> Cluster {
+        let mut cluster = Cluster::stopped(setup);
+        for node in 1..=cluster.setup.nodes {
+            cluster.start(node);
+        }
+        cluster
+    }
+
+    /// No node is started.
+    pub fn stopped(setup: Setup) -> Cluster {
         let platter = |node: u32| {
             let seed = setup.seed * 1000 + u64::from(node);
             SimDisk::new(SimOptions { seed, capacity_bytes: setup.disk_bytes }).platter()
@@ -187,7 +196,7 @@ impl Cluster {
             timed: None,
         });
         let nodes = nodes.collect();
-        let mut cluster = Cluster {
+        Cluster {
             now: 1_000 * MS,
             nodes,
             wires: BTreeMap::new(),
@@ -200,11 +209,7 @@ impl Cluster {
             tamper: None,
             clocks: BTreeMap::new(),
             setup,
-        };
-        for node in 1..=cluster.setup.nodes {
-            cluster.start(node);
         }
-        cluster
     }
 
     pub fn node(&mut self, node: u32) -> &mut Node {

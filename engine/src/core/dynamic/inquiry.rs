@@ -117,6 +117,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
             reports.push(inquiry.reports.get(&at).cloned());
         }
+        // The question reopens the links to the node's other cores, and one of those may have the id.
+        if !reports.is_empty() && self.parts.peers.iter().any(|link| link.node() == node && link.is_parked())
+        {
+            reports.push(None);
+        }
         reports
     }
 

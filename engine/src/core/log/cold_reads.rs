@@ -4,6 +4,7 @@
 //! are offered to their group once and then dropped: the group copies what it can into its peers' frames.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use logdrive_shard::Moment;
 use logdrive_wal::{EntryHeader, ReadDone, ReadError};
@@ -42,6 +43,8 @@ pub(super) struct ColdReads {
     slab: Vec<Option<ColdRead>>,
     queue: VecDeque<ColdRange>,
     failed: VecDeque<(Moment, u32, ReadPurpose)>,
+    /// Groups that have used up their bandwidth, and when each may read again; ascending.
+    paused: VecDeque<(Moment, u32)>,
     /// The range that a group asked for while it was sending the previous one.
     pub(super) next: Option<ColdRange>,
     errors: u64,
@@ -143,8 +146,16 @@ impl ColdReads {
         self.failed.push_back((at, slot, purpose));
     }
 
-    /// The next failed read that is due for a retry.
+    pub(super) fn pause(&mut self, now: Moment, slot: u32, pause: Duration) {
+        let from = self.paused.back().map_or(now, |last| last.0.max(now));
+        self.paused.push_back((from.after(pause), slot));
+    }
+
+    /// The next paused or failed read that is due for a retry.
     pub(super) fn pop_retry(&mut self, now: Moment) -> Option<(u32, ReadPurpose)> {
+        if let Some((_, slot)) = self.paused.pop_front_if(|first| first.0 <= now) {
+            return Some((slot, ReadPurpose::Send));
+        }
         if self.failed.front()?.0 > now {
             return None;
         }
@@ -153,7 +164,8 @@ impl ColdReads {
 
     /// When the next retry is due.
     pub(super) fn next_retry(&self) -> Moment {
-        self.failed.front().map_or(Moment::NEVER, |first| first.0)
+        let failed = self.failed.front().map_or(Moment::NEVER, |first| first.0);
+        self.paused.front().map_or(failed, |first| failed.min(first.0))
     }
 
     /// Reads that failed.

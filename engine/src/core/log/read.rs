@@ -1,5 +1,7 @@
 //! Reading entries: from the cache if they are there, otherwise from the disk.
 
+use std::time::Duration;
+
 use logdrive_shard::{Fit, LogIndex, Moment};
 use logdrive_wal::{Disk, ReadDone, ReadError};
 
@@ -100,6 +102,12 @@ impl<D: Disk> Log<D> {
             Some(want) => self.cold_reads.want(want),
             None => hot.flags.clear(SlotFlags::READING_TO_SEND),
         }
+    }
+
+    /// Instead of [`Log::end_cold_send`]: the group asks for more only after `pause`, which follows the pauses of other groups.
+    pub(crate) fn pause_cold_send(&mut self, now: Moment, slot: u32, pause: Duration) {
+        self.cold_reads.discard(slot, ReadPurpose::Send);
+        self.cold_reads.pause(now, slot, pause);
     }
 
     /// Queues a read of the uncached entries in `first..=limit`, to apply them in a later turn.

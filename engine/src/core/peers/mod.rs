@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use logdrive_shard::{Config as ShardConfig, Group, Moment, NodeId, ReplicaNumber, Route};
 
+use self::link::quiet::QUIET_INTERVAL;
 use self::link::{Link, LinkLimits};
 use crate::api::CoreSettings;
 use crate::ids::{CoreId, LinkId};
@@ -20,13 +21,23 @@ pub(crate) struct Peers {
     links: Vec<Link>,
     /// When the next pulses are due; `NEVER` while no link is up.
     next_pulse: Moment,
+    /// Quiet links all pulse in the same turn, the first one after this time.
+    next_quiet_pulse: Moment,
+    /// Nodes with a link that woke up, until the runtime collects them.
+    woken: Vec<NodeId>,
     /// Some peer has reported that its log is full.
     any_full: bool,
 }
 
 impl Peers {
     pub(crate) fn new() -> Peers {
-        Peers { links: Vec::new(), next_pulse: Moment::NEVER, any_full: false }
+        Peers {
+            links: Vec::new(),
+            next_pulse: Moment::NEVER,
+            next_quiet_pulse: Moment(0),
+            woken: Vec::new(),
+            any_full: false,
+        }
     }
 
     #[inline]
@@ -49,16 +60,16 @@ impl Peers {
         Some(LinkId(at as u16))
     }
 
-    /// The link to a peer core, which is created on its first connection.
+    /// The link to a peer core, which is created on its first connection. `None` if all link ids are taken.
     pub(crate) fn find_or_add(
         &mut self,
         hello: &PeerHello,
         slots: usize,
         config: &ShardConfig,
         settings: &CoreSettings,
-    ) -> LinkId {
+    ) -> Option<LinkId> {
         if let Some(link) = self.find(hello.node, hello.core) {
-            return link;
+            return Some(link);
         }
         let limits = LinkLimits {
             timeout: config.election_base,
@@ -69,9 +80,9 @@ impl Peers {
             outbox_bytes_max: settings.outbox_bytes_max,
             inflight_bytes_max: settings.peer_inflight_bytes_max,
         };
-        assert!(self.links.len() < usize::from(u16::MAX), "too many peer cores");
+        let id = u16::try_from(self.links.len()).ok().filter(|id| *id < u16::MAX - 1)?;
         self.links.push(Link::new(hello.node, hello.core, slots, limits));
-        LinkId((self.links.len() - 1) as u16)
+        Some(LinkId(id))
     }
 
     /// Begins a connection. If it is the only one, periodic pulses start at `first_pulse`.
@@ -125,6 +136,41 @@ impl Peers {
             self.next_pulse = now.after(interval);
         }
         is_due
+    }
+
+    /// Whether the pulses that are due include the quiet links.
+    pub(crate) fn poll_quiet_pulse(&mut self, now: Moment, interval: Duration) -> bool {
+        let is_due = now >= self.next_quiet_pulse;
+        if is_due {
+            self.next_quiet_pulse = now.after(QUIET_INTERVAL.saturating_sub(interval));
+        }
+        is_due
+    }
+
+    /// Makes a link active. Returns whether this end was idle.
+    pub(crate) fn wake(&mut self, at: usize, now: Moment) -> bool {
+        let was_idle = self.links[at].wake(now);
+        if was_idle && !self.woken.contains(&self.links[at].node) {
+            self.woken.push(self.links[at].node);
+        }
+        was_idle
+    }
+
+    #[inline]
+    pub(crate) fn pop_woken(&mut self) -> Option<NodeId> {
+        self.woken.pop()
+    }
+
+    /// Whether this core is connected to at least `count` other nodes.
+    pub(crate) fn has_nodes(&self, count: usize) -> bool {
+        let first_cores =
+            self.links.iter().filter(|link| link.core == CoreId(0) && (link.up || link.is_parked()));
+        first_cores.take(count).count() == count
+    }
+
+    /// The total size of the frames being built.
+    pub(crate) fn frame_bytes(&self) -> usize {
+        self.links.iter().map(|link| link.builder.bytes()).sum()
     }
 
     /// The connected link to the core of `node` that hosts a group.

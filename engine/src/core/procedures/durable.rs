@@ -75,6 +75,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             };
             self.parts.counters.cold_entries += entries;
             match (result, want.purpose) {
+                (Ok(()), ReadPurpose::Send) if self.is_paced(&want) => self.send_paced_entries(want.slot),
                 (Ok(()), ReadPurpose::Send) => self.send_cold_entries(want.slot),
                 (Ok(()), ReadPurpose::Apply) => self.continue_apply(want.slot),
                 (Err(ReadError::NotFound { index }), purpose) => {

@@ -40,6 +40,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(in crate::core) fn on_link_up(&mut self, hello: &PeerHello) {
         let configured = self.parts.groups.table().configured().len();
         let link = self.parts.peers.find_or_add(hello, configured, &self.config, &self.parts.settings);
+        let Some(link) = link else {
+            return tracing::error!(
+                peer = hello.node.0,
+                "cannot connect: the cluster has more than 65,534 cores"
+            );
+        };
         self.on_link_down(link);
         let at = link.0 as usize;
         self.parts.peers.connect(at, hello.boot, self.parts.now.after(self.config.heartbeat_interval));
@@ -99,7 +105,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         !self.parts.log.is_stalled(self.parts.now, self.parts.settings.disk_stall)
     }
 
-    fn send_pulse(&mut self, link: usize) {
+    pub(super) fn send_pulse(&mut self, link: usize) {
         let healthy = self.is_healthy() && !self.has_handed_over();
         let (full, durable_end) = (self.parts.log.is_full(), self.parts.log.wal().durable_end());
         let promise = self.promises.reported();
@@ -162,9 +168,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             is_stalled,
             self.parts.settings.disk_stall,
         );
+        let includes_quiet =
+            self.parts.peers.poll_quiet_pulse(self.parts.now, self.config.heartbeat_interval);
         for at in 0..self.parts.peers.len() {
             if self.parts.peers[at].is_up() {
-                self.send_pulse(at);
+                self.maybe_become_idle(at);
+                if includes_quiet || !self.parts.peers[at].is_quiet() {
+                    self.send_pulse(at);
+                }
                 self.update_contact(at);
             }
         }
@@ -202,6 +213,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         if self.parts.peers[at].wants_pulse() {
             self.send_pulse(at);
+        }
+        if self.parts.peers[at].may_be_idle() {
+            self.finish_idle_frame(at);
         }
         self.parts.peers[at].finish(out);
         self.parts.counters.frames_out += 1;

@@ -77,6 +77,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 continue;
             }
             let (node, contact) = (link.node(), link.in_contact());
+            if link.may_be_idle() && self.needs_link(slot, at) {
+                self.wake_link(at);
+            }
             self.update_route(at, slot);
             self.step(slot, |group, env| group.on_contact(env, node, contact));
             self.end_step(slot);

@@ -4,6 +4,7 @@
 //! and `apply`. Each of them drives the Raft group through `step`.
 
 pub(super) mod apply;
+mod catch_up;
 mod changes;
 mod durable;
 mod leader_placement;
@@ -13,6 +14,7 @@ mod log_space;
 pub(super) mod membership_change;
 mod panics;
 mod propose;
+mod quiet_links;
 pub(super) mod read;
 mod read_timeout;
 mod receive;

@@ -56,7 +56,7 @@ pub struct LinkMetrics {
     pub link: LinkId,
     /// The other node.
     pub node: NodeId,
-    /// Both ends hear each other in time, and both disks write.
+    /// Both ends hear each other in time, and both disks write. Also true of a link that was closed because nothing needs it.
     pub in_contact: bool,
     /// How often contact ended, with or without the connection.
     pub contact_losses: u64,
@@ -105,7 +105,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             LinkMetrics {
                 link: LinkId(at),
                 node: link.node(),
-                in_contact: link.in_contact(),
+                in_contact: link.in_contact() || link.is_parked(),
                 contact_losses: link.contact_losses(),
                 round_trip,
                 clock_offset_ms: offset.map(|(offset, trip)| offset + trip.min.as_millis() as i64 / 2),

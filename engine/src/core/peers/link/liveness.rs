@@ -38,7 +38,10 @@ impl Link {
         self.wants_answer |= self.on_pulse(now, pulse);
         self.peer_behind = frame.pulse_is_behind();
         self.reported_time = frame.pulse_time();
-        self.time_echo(now, pulse.echo, frame.pulse_echo_delay(), heartbeat);
+        // A quiet peer may hold an echo for longer than it can report.
+        if frame.pulse_echo_delay().is_some() || self.grace(now).is_zero() {
+            self.time_echo(now, pulse.echo, frame.pulse_echo_delay(), heartbeat);
+        }
         true
     }
 
@@ -56,6 +59,7 @@ impl Link {
             return None;
         }
         self.contact = alive;
+        self.is_parked = false;
         self.contact_losses += u64::from(!alive);
         Some(alive)
     }
@@ -178,13 +182,13 @@ impl Link {
 
     /// Whether the peer is healthy, and both ends have heard each other recently.
     pub(super) fn is_alive(&self, now: Moment) -> bool {
-        let recent = |at: Moment| at != Moment(0) && now.since(at) < self.limits.timeout;
+        let recent = |at: Moment| at != Moment(0) && now.since(at) < self.limits.timeout + self.grace(now);
         self.up && self.peer_healthy && recent(self.heard_at) && recent(self.echoed_sent_at)
     }
 
     /// Whether the link is up and the peer, healthy or not, has not gone silent.
     pub(crate) fn is_heard(&self, now: Moment) -> bool {
-        self.up && self.heard_at().is_none_or(|at| now.since(at) < self.limits.timeout)
+        self.up && self.heard_at().is_none_or(|at| now.since(at) < self.limits.timeout + self.grace(now))
     }
 
     /// When the peer was last heard on this connection, if at all.

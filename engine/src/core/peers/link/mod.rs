@@ -1,16 +1,18 @@
 //! A link to a peer core: its connection, the frames being built for it, and flow control.
 //!
-//! `liveness` has the pulses, and `replicas` what is known about the peer's replicas.
+//! `liveness` has the pulses, `quiet` the rules for unused links, and `replicas` what is known about the peer's replicas.
 
 mod groups;
 pub(crate) mod liveness;
+pub(crate) mod quiet;
 mod replicas;
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use logdrive_shard::{Moment, NodeId, ReplicaNumber};
 
+use self::groups::Backlog;
+use self::quiet::{LinkDemand, Quiet};
 use super::round_trips::RoundTrips;
 use super::slot_set::SlotSet;
 use crate::ids::CoreId;
@@ -81,7 +83,9 @@ pub(crate) struct Link {
     /// The number of configured groups. Later slots belong to dynamic groups.
     configured: u32,
     /// Messages about dynamic groups that wait for room in a frame.
-    group_backlog: VecDeque<Vec<u8>>,
+    group_backlog: Backlog,
+    quiet: Quiet,
+    is_parked: bool,
     /// The time in the peer's last pulse, kept until the turn has read the clock; 0 if none.
     reported_time: u64,
     /// Both ends hear each other, and the peer is healthy.
@@ -157,7 +161,9 @@ impl Link {
             announced_leader: SlotSet::new(slots),
             informed: SlotSet::new(slots),
             configured: slots as u32,
-            group_backlog: VecDeque::new(),
+            group_backlog: Backlog::default(),
+            quiet: Quiet::default(),
+            is_parked: false,
             reported_time: 0,
             contact: false,
             peer_durable_end: 0,
@@ -201,6 +207,10 @@ impl Link {
 
     /// Ends the connection. Returns the slots that were shared on it.
     pub(super) fn end(&mut self) -> Vec<u32> {
+        if self.demand() == LinkDemand::Spare {
+            // This does not count as a loss of contact.
+            (self.is_parked, self.contact) = (true, false);
+        }
         let slots = self.take_slots();
         self.reset();
         slots
@@ -222,7 +232,8 @@ impl Link {
         self.leads.clear();
         self.announced_leader.clear();
         self.informed.clear();
-        self.group_backlog.clear();
+        self.group_backlog = Backlog::default();
+        self.quiet = Quiet::default();
         self.waiting.clear();
         self.is_waiting.clear();
         self.waits_for_frame = false;

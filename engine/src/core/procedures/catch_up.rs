@@ -1,0 +1,37 @@
+//! Limiting the bandwidth with which the new members of a moving group receive its old entries.
+//!
+//! After each batch from the disk, the group pauses for as long as the batch takes at `transfer_bytes_per_s`. Entries written since the
+//! move began are exempt, so a move always catches up. So are entries that a voter needs, because commits may wait for it.
+
+use std::time::Duration;
+
+use logdrive_shard::{Intent, LogIndex};
+use logdrive_wal::Disk;
+
+use crate::api::StateMachine;
+use crate::core::log::cold_reads::ColdRange;
+use crate::core::state::Core;
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    pub(super) fn is_paced(&self, read: &ColdRange) -> bool {
+        let group = &self.raft[read.slot as usize];
+        let (membership, began) = (group.membership(), group.membership_index());
+        self.parts.settings.snapshots.transfer_bytes_per_s > 0
+            && matches!(membership.intent(), Some(Intent::Move { .. }))
+            && LogIndex(read.first) < began
+            && !group.report().peers.iter().any(|peer| {
+                peer.alive && peer.matched.next() < began && membership.voters().contains(&peer.node)
+            })
+    }
+
+    /// Lets a group send the entries that were read for it, and delays its next read.
+    pub(super) fn send_paced_entries(&mut self, slot: u32) {
+        let before = self.parts.peers.frame_bytes();
+        self.step(slot, |group, env| group.on_entries_loaded(env));
+        self.end_step(slot);
+        let bytes = self.parts.peers.frame_bytes().saturating_sub(before) as u64;
+        let pause =
+            Duration::from_nanos(bytes * 1_000_000_000 / self.parts.settings.snapshots.transfer_bytes_per_s);
+        self.parts.log.pause_cold_send(self.parts.now, slot, pause);
+    }
+}
