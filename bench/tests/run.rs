@@ -88,3 +88,15 @@ fn core_is_a_target_of_run_and_keeps_its_released_fields() {
     assert_positive(&json, &LOG);
     assert!(json["benchmark"] == "core" && json["check"]["ok"] == true, "{json:#}");
 }
+
+#[test]
+fn a_sweep_over_groups_shows_the_cpu_time_and_memory_of_each_point() {
+    let line = "run --warmup 0 --groups 4,32 --clients 8 --segment-mib 8 --timing lan --no-probe";
+    let measure = |seconds| report(&format!("{line} --seconds {seconds}").split(' ').collect::<Vec<_>>());
+    let has = |json: &Value, field: &str| {
+        (0..2).all(|point| json["points"][point]["runs"][0][field].as_f64() > Some(0.0))
+    };
+    let (json, table) = lengthen_until(0.3, measure, |json| has(json, "cpu_us_per_request"));
+    assert!(has(&json, "cpu_us_per_request") && has(&json, "resident_bytes"), "{json:#}");
+    assert!(table.lines().any(|line| line.contains("cpu/request") && line.contains("memory")), "{table}");
+}

@@ -105,6 +105,10 @@ pub(crate) struct Run {
     pub(crate) service: Option<Distribution>,
     pub(crate) lateness: Option<Distribution>,
     pub(crate) totals: RunTotals,
+    /// The CPU time per request of the nodes and their clients, if they ran in this process.
+    pub(crate) cpu_us_per_request: Option<f64>,
+    /// That process's memory at the end of the run.
+    pub(crate) resident_bytes: Option<u64>,
     /// The length of the timeline's periods: 1, except in very long runs.
     pub(crate) period_seconds: u32,
     pub(crate) timeline: Vec<Period>,

@@ -1,7 +1,7 @@
 //! Results in words: the verdict, the table of points and the page for the terminal.
 
 use super::{Figure, Point, Results, Run, SearchSummary};
-use crate::format::{count, micros};
+use crate::format::{bytes, count, micros};
 use crate::latency::{Distribution, Percentile};
 use crate::report::{self, latency_row};
 use crate::stats;
@@ -138,13 +138,33 @@ fn sweep_verdict(points: &[&Point]) -> String {
 
 /// A row for each point under a row of column names. Columns without any value are left out.
 pub(super) fn points_table(points: &[Point]) -> Vec<Vec<String>> {
-    let header = ["", "requests/s", "p50", "p99", "p99.9", "service p99", "late p99", "runs", "spread", ""];
+    let header = [
+        "",
+        "requests/s",
+        "p50",
+        "p99",
+        "p99.9",
+        "service p99",
+        "late p99",
+        "cpu/request",
+        "memory",
+        "runs",
+        "spread",
+        "",
+    ];
     let mut rows = vec![header.map(str::to_owned).to_vec()];
+    let is_sweep = points.iter().filter(|point| !point.extra).count() > 1;
     for point in points {
         let p99 = |of: fn(&Run) -> &Option<Distribution>| {
             let values: Vec<f64> =
                 point.runs.iter().filter_map(|run| Some(of(run).as_ref()?.us.p99)).collect();
             if values.is_empty() { String::new() } else { micros(stats::median(values)) }
+        };
+        // A single point has these among its facts, and the row of an open loop is wide enough already.
+        let cost = |of: fn(&Run) -> Option<f64>, show: fn(f64) -> String| {
+            let values: Vec<f64> =
+                point.runs.iter().filter(|run| run.offered_per_s.is_none()).filter_map(of).collect();
+            if values.is_empty() || !is_sweep { String::new() } else { show(stats::median(values)) }
         };
         let values = point.values(point.figure());
         let flag = [(point.is_void(), "void"), (point.is_overloaded(), "overloaded")]
@@ -158,6 +178,8 @@ pub(super) fn points_table(points: &[Point]) -> Vec<Vec<String>> {
             micros(point.median(Figure::Latency(Percentile::P999))),
             p99(|run| &run.service),
             p99(|run| &run.lateness),
+            cost(|run| run.cpu_us_per_request, |cpu| format!("{cpu:.1} us")),
+            cost(|run| Some(run.resident_bytes? as f64), bytes),
             if point.runs.len() > 1 { values.len().to_string() } else { String::new() },
             if values.len() > 1 { format!("{:.0} %", 100.0 * stats::spread(&values)) } else { String::new() },
             flag.map_or("", |flag| flag.1).to_owned(),

@@ -176,7 +176,9 @@ impl<'a> InProcessCluster<'a> {
         };
         let mut details = outcome.details();
         details.warnings.extend(self.uneven_leaders.clone());
-        Ok((run, details))
+        let cpu_us_per_request = Some(outcome.cpu_seconds_per_million()).filter(|cpu| *cpu > 0.0);
+        let resident_bytes = Some(crate::environment::resident_bytes());
+        Ok((Run { cpu_us_per_request, resident_bytes, ..run }, details))
     }
 
     pub(super) fn finish(self) -> Result<CheckReport> {

@@ -49,7 +49,7 @@ impl NodeStats<'_> {
         Details { fields: self.fields(), facts: self.facts(), notes, warnings: self.warnings() }
     }
 
-    fn cpu_seconds_per_million(&self) -> f64 {
+    pub(super) fn cpu_seconds_per_million(&self) -> f64 {
         let millions = self.run.per_s * self.sampled_seconds / 1e6;
         if millions > 0.0 { self.cpu.seconds() / millions } else { 0.0 }
     }
