@@ -154,9 +154,9 @@ impl Worker {
             group.keys.start + self.random.below(group.keys.len() as u64) as u8,
             self.random.next_u64() as u8,
         );
-        let began = Instant::now();
-        self.client.call(&group.voters, &Request::Write { group: group.id, key, value });
-        self.longest_wait = self.longest_wait.max(began.elapsed());
+        let (_, took) =
+            self.client.timed_call(group.id, &group.voters, &Request::Write { group: group.id, key, value });
+        self.longest_wait = self.longest_wait.max(took);
         group.values.insert(key, value);
         *self.counts.entry("writes").or_default() += 1;
     }
@@ -164,9 +164,9 @@ impl Worker {
     fn check(&mut self, at: usize) {
         let group = &self.groups[at];
         for (&key, &value) in &group.values {
-            let began = Instant::now();
-            let found = self.client.call(&group.voters, &Request::Read { group: group.id, key });
-            self.longest_wait = self.longest_wait.max(began.elapsed());
+            let (found, took) =
+                self.client.timed_call(group.id, &group.voters, &Request::Read { group: group.id, key });
+            self.longest_wait = self.longest_wait.max(took);
             assert_eq!(found, [u64::from(value)], "group {}, key {key}", group.id);
         }
     }

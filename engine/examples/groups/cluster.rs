@@ -14,6 +14,9 @@ use crate::node::{FOUNDERS, Request, Response};
 /// How long anything may take before the run fails.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A failover should take less than this.
+const SLOW: Duration = Duration::from_secs(3);
+
 pub(crate) struct Cluster {
     /// They stay open while a node is down, so that nobody else takes its port.
     listeners: Vec<TcpListener>,
@@ -112,6 +115,25 @@ impl Client {
             assert!(began.elapsed() < TIMEOUT, "{request:?} timed out: {refusals:?}");
             std::thread::sleep(Duration::from_millis(20));
         }
+    }
+
+    /// Like [`Client::call`], and also returns how long it took. If that is long, the nodes print the group's recent history.
+    pub(crate) fn timed_call(
+        &mut self,
+        group: u64,
+        nodes: &[u32],
+        request: &Request,
+    ) -> (Vec<u64>, Duration) {
+        let began = Instant::now();
+        let (reply, took) = (self.call(nodes, request), began.elapsed());
+        if took > SLOW {
+            for &node in nodes {
+                eprintln!("{request:?} took {took:.2?}; node {node}:");
+                // The node may be down.
+                let _ = self.send(node, &Request::Explain(group));
+            }
+        }
+        (reply, took)
     }
 
     fn send(&mut self, node: u32, request: &Request) -> io::Result<Response> {

@@ -22,13 +22,26 @@ pub(crate) const FOUNDERS: u32 = 3;
 pub(crate) enum Request {
     Create(std::ops::Range<u64>, Vec<u32>),
     Move(u64, Vec<u32>),
-    Split { group: u64, child: u64, key: u8 },
+    Split {
+        group: u64,
+        child: u64,
+        key: u8,
+    },
     Remove(u64),
-    Write { group: u64, key: u8, value: u8 },
-    Read { group: u64, key: u8 },
+    Write {
+        group: u64,
+        key: u8,
+        value: u8,
+    },
+    Read {
+        group: u64,
+        key: u8,
+    },
     AddNode(u32),
     Drain(bool),
     List,
+    /// Prints what the node knows about a group.
+    Explain(u64),
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -107,6 +120,20 @@ fn execute(engine: &Engine, all: &[PeerAddress], request: Request) -> Result<Vec
         }
         Request::AddNode(id) => engine.add_node(all[id as usize - 1].clone()).expect("the address is valid"),
         Request::Drain(draining) => engine.drain(draining),
+        Request::Explain(group) => {
+            if let Ok(status) = engine.group(GroupId(group)).and_then(|group| block_on(group.status())) {
+                eprintln!("  preferred leader {}, {:?}", status.preferred_leader, status.raft);
+                for (nanos, entry) in status.history {
+                    eprintln!(
+                        "    {} ms ago, term {}: {} x {:?}",
+                        nanos / 1_000_000,
+                        entry.term,
+                        entry.count,
+                        entry.event
+                    );
+                }
+            }
+        }
         Request::List => return Ok(engine.dynamic_groups().into_iter().map(|group| group.0).collect()),
     }
     Ok(Vec::new())
