@@ -1,5 +1,6 @@
 //! The components of the `logdrive` binary, as a library so that tests can run them in process.
 
+pub mod disk_space;
 pub mod memory;
 pub mod redis;
 pub mod security;

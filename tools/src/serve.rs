@@ -1,6 +1,7 @@
 //! `logdrive serve`: runs one node until it receives a stop signal.
 
 mod security;
+mod store;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use logdrive_tools::redis::{self, FrontDoorError};
 use miette::Report;
 
 use self::security::Reloader;
-use crate::config::{self, Bytes, LoadError, NodeConfig, Problem};
+use crate::config::{self, Bytes, LoadError, NodeConfig, Problem, StoreEngine};
 use crate::failure::{Exit, Failure};
 use crate::monitor::{self, Monitor};
 use crate::os;
@@ -65,6 +66,8 @@ pub(crate) struct Args {
 /// Runs a node until SIGTERM or SIGINT.
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let mut config = load(&args.config)?;
+    set_memory(&mut config);
+    store::check(&config)?;
     if args.check {
         if let Some(problem) = security::exposure(&Reloader::new(&config)?.security.policy())
             && !config.security.insecure
@@ -79,7 +82,6 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     config.engine.join = args.join;
     set_budget(&mut config);
     let open_files_wanted = reserve_open_files(&mut config);
-    set_memory(&mut config);
     config.engine.hooks = hooks();
     let stop = os::stop_signals().map_err(|error| Failure::io("signal handlers", &error))?;
     os::block_stop_signals().map_err(|error| Failure::io("blocking signals", &error))?;
@@ -91,6 +93,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     placement.zone = config.monitoring.zones.get(&placement.node).cloned();
     let catalog = CatalogService::new(placement);
     let monitor = Monitor::start(&config, open_files_wanted, catalog.clone())?;
+    let on_disk = store::machine(&config)?;
 
     let (node, groups, cores) = (config.engine.node, config.engine.groups, config.engine.cores);
     let clients = config.frontend.listen;
@@ -102,13 +105,16 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         Some(catalog.clone()),
     );
     let services = vec![frontend.map_err(|error| frontend_failure(&error))?, catalog.service()];
-    let engine = Engine::start_with_tls(
-        config.engine,
-        Some(tls),
-        |_: CoreId| WithCatalog::new(redis::Machine::new()),
-        services,
-    )
-    .map_err(|error| start_failure(&error))?;
+    let engine = match on_disk {
+        Some(machine) => Engine::start_on_disk(config.engine, Some(tls), machine, services),
+        None => Engine::start_with_tls(
+            config.engine,
+            Some(tls),
+            |_| WithCatalog::new(redis::Machine::new()),
+            services,
+        ),
+    };
+    let engine = engine.map_err(|error| start_failure(&error))?;
     monitor.watch(engine.meter()).map_err(|error| Failure::io("the monitoring thread", &error))?;
     warn(config.listed.warnings(&engine.removed_nodes()));
     let peers = engine.peer_address();
@@ -237,7 +243,9 @@ fn reserve_open_files(config: &mut NodeConfig) -> u64 {
     let segments = wal.budget_bytes.div_ceil(wal.segment_bytes) + u64::from(wal.segments_ahead);
     let links = engine.nodes.len() as u64 * cores;
     let http = config.monitoring.listen.map_or(0, |_| (monitor::CONNECTIONS_MAX + engine.nodes.len()) as u64);
-    let needed = OPEN_FILES_BASE + http + cores * (segments + links + OPEN_FILES_OF_CORE);
+    let store =
+        if config.store.engine == StoreEngine::Disk { logdrive_store::Options::OPEN_FILES } else { 0 };
+    let needed = OPEN_FILES_BASE + store + http + cores * (segments + links + OPEN_FILES_OF_CORE);
     // If there are too few for both, each gets half, since the log is not always at its maximum size.
     let reserved = needed.max(clients.files_reserved.into()).min(limit / 2);
     clients.files_reserved = u32::try_from(reserved).unwrap_or(u32::MAX);

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::process::cluster::now;
+use crate::process::cluster::{self, Shape, now};
 use crate::redis_common::{Client, Cluster, Reply, is_aged_ttl};
 
 /// The words of a line. Those with spaces are in quotes.
@@ -109,6 +109,17 @@ fn files() -> Vec<PathBuf> {
 #[test]
 fn commands_are_answered_as_redis_answers_them() {
     let cluster = Cluster::start(1, 1, 3);
+    check_answers(cluster.address(1));
+}
+
+#[test]
+fn a_node_on_disk_gives_the_same_answers() {
+    let more = "[store]\nengine = \"disk\"\nreserve_bytes = 0\n[clients]\npark_ms = 30000\nbusy_ms = 30000\n";
+    let cluster = cluster::Cluster::start(Shape { nodes: 1, groups: 3, more, ..Shape::default() });
+    check_answers(cluster.nodes[0].clients.parse().unwrap());
+}
+
+fn check_answers(address: SocketAddr) {
     for path in files() {
         let mut expected = std::fs::read_to_string(&path).unwrap();
         if let Ok(redis) = std::env::var("LOGDRIVE_ANSWERS_OF") {
@@ -116,7 +127,7 @@ fn commands_are_answered_as_redis_answers_them() {
             std::fs::write(&path, &expected).unwrap();
         }
         let started = now();
-        let found = answered_by(cluster.address(1), &expected);
+        let found = answered_by(address, &expected);
         let found = undo_ageing(&found, &expected, started.elapsed());
         let differs = expected.lines().zip(found.lines()).position(|(expected, found)| expected != found);
         if let Some(line) = differs {

@@ -50,6 +50,8 @@ pub(super) fn check(
     check.limits(&file.limits, &mut core);
     check.snapshots(&file.snapshots, &mut core, cores);
     let security = check.security(&file.security, base);
+    let dir = base.join(file.directory.get_ref());
+    let store = check.store(&file.store, &dir);
     check.internal_keys(file);
     let log_budget_bytes = check.log(&file.log, cores, &mut core);
 
@@ -57,7 +59,6 @@ pub(super) fn check(
     let (Some(listen), Some(clients), true) = (peers, clients, errors.is_empty()) else {
         return Err(Invalid { name: source.name().to_owned(), problems: errors });
     };
-    let dir = base.join(file.directory.get_ref());
     let mut engine = NodeSettings::new(cluster, NodeId(node), dir, listen, nodes, groups);
     engine.cores = cores;
     engine.pin_from = file.pin_from.as_ref().map(|cpu| usize::from(*cpu.get_ref()));
@@ -86,6 +87,7 @@ pub(super) fn check(
             log_budget_bytes,
             has_segment_bytes,
             listed,
+            store,
             security,
         },
         warnings,

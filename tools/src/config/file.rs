@@ -40,6 +40,9 @@ pub(crate) struct File {
     /// The log.
     #[serde(default)]
     pub(crate) log: Log,
+    /// Where the keys are kept.
+    #[serde(default)]
+    pub(crate) store: super::store::StoreTable,
     /// Snapshots.
     #[serde(default)]
     pub(crate) snapshots: super::snapshots::Snapshots,

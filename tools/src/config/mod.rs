@@ -14,6 +14,7 @@ mod reference_tests;
 mod security;
 mod settings;
 mod snapshots;
+mod store;
 mod text;
 mod units;
 
@@ -31,6 +32,7 @@ pub(crate) use check::GROUPS_MAX;
 pub(crate) use monitoring::Monitoring;
 pub(crate) use problem::{Invalid, Problem, Source};
 pub(crate) use security::{SecuritySettings, TlsFiles};
+pub(crate) use store::{StoreEngine, StoreSettings};
 pub(crate) use units::{Bytes, split_address};
 
 /// A larger file cannot be a configuration.
@@ -53,6 +55,8 @@ pub(crate) struct NodeConfig {
     pub(crate) has_segment_bytes: bool,
     /// The location of each node's entry in the file.
     pub(crate) listed: NodeEntries,
+    /// Where the keys are kept.
+    pub(crate) store: StoreSettings,
     /// TLS and accounts.
     pub(crate) security: SecuritySettings,
 }

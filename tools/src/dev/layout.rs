@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Args;
 use super::ports::Ports;
+use crate::config::StoreEngine;
 use crate::failure::{Exit, Failure};
 
 /// A peer port is the client port plus this offset, if that port is free.
@@ -16,6 +17,8 @@ const PEER_PORT_OFFSET: u16 = 10_000;
 const REPLICA_PORT_OFFSET: u16 = 100;
 /// The offset of the ports for metrics and the status page.
 const METRICS_PORT_OFFSET: u16 = 200;
+/// The memory of each store on disk. The nodes share one machine.
+const STORE_MEMORY_BYTES: u64 = 128 << 20;
 /// The manifest's file name.
 const MANIFEST: &str = "cluster.toml";
 
@@ -124,6 +127,8 @@ impl Layout {
                 cores: args.cores,
                 nodes: &entries,
                 timing: Timing { preset: args.timing, disk_stall_ms: args.disk_stall_ms },
+                store: (args.store == StoreEngine::Disk)
+                    .then_some(Store { engine: args.store, memory_bytes: STORE_MEMORY_BYTES }),
                 clients: Clients { memory_bytes_max: memory },
             };
             let text = toml::to_string(&file)
@@ -145,7 +150,14 @@ struct NodeFile<'a> {
     cores: u16,
     nodes: &'a [Entry],
     timing: Timing,
+    store: Option<Store>,
     clients: Clients,
+}
+
+#[derive(Serialize)]
+struct Store {
+    engine: StoreEngine,
+    memory_bytes: u64,
 }
 
 #[derive(Serialize)]

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use logdrive::api::TimingPreset;
 
 use crate::client::NodeReport;
-use crate::config::{DISK_STALL_MS, GROUPS_MAX};
+use crate::config::{DISK_STALL_MS, GROUPS_MAX, StoreEngine};
 use crate::failure::{Exit, Failure};
 use crate::os;
 use crate::output::{note, say};
@@ -50,6 +50,9 @@ pub(crate) struct Args {
     /// The number of cores per node. Each is an executor with its own log.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     cores: u16,
+    /// Where the nodes keep their keys. On disk, the data may be larger than memory.
+    #[arg(long, value_enum, default_value_t)]
+    store: StoreEngine,
     /// Raft timing: default, lan, cross-zone or wan.
     #[arg(long, default_value = "default", value_parser = timing_preset)]
     timing: TimingPreset,

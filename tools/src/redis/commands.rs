@@ -37,6 +37,8 @@ const QUOTED_BYTES_MAX: usize = 128;
 
 pub(super) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 pub(super) const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
+const OUT_OF_DISK: &str =
+    "OUTOFSPACE the disk has less than store.reserve_bytes free: delete keys or add space";
 const NO_TRACKING: &str = "ERR client-side caching is not supported: connect without it";
 pub(super) const SYNTAX: &str = "ERR syntax error";
 pub(super) const BAD_NAME: &str = "ERR Client names cannot contain spaces, newlines or special characters.";
@@ -67,6 +69,10 @@ impl Connection {
             && command.needs_memory()
             && !command.first_key(arguments).is_some_and(is_elsewhere)
         {
+            if crate::disk_space::is_low() {
+                context.counters().out_of_space.add(1);
+                return self.error(context, OUT_OF_DISK);
+            }
             context.counters().out_of_memory.add(1);
             return self.error(context, OUT_OF_MEMORY);
         }

@@ -250,10 +250,11 @@ impl<B: Backend> CoreContext<B> {
         self.backend.level() >= LEVEL_WITH_TIME
     }
 
-    /// Whether the process has reached its memory limit.
+    /// Whether the process has reached its memory limit, or its store the reserve on disk.
     pub(crate) fn is_out_of_memory(&self) -> bool {
         let bytes = self.memory_bytes.saturating_add(self.pending_growth.bytes());
-        self.limits.memory_bytes_max > 0 && bytes > self.limits.memory_bytes_max
+        (self.limits.memory_bytes_max > 0 && bytes > self.limits.memory_bytes_max)
+            || crate::disk_space::is_low()
     }
 
     /// Whether no more requests may wait for a leader.

@@ -50,7 +50,7 @@ use logdrive::runtime::{CoreClient, Service};
 use logdrive_catalog::CatalogService;
 use logdrive_shard::NodeId;
 pub use observer::{ClientMeter, ClientStats, Observer};
-pub use scripts::Machine;
+pub use scripts::{Machine, StoreGroup, StoreMachine};
 
 use crate::security::Security;
 use backend::Topology;

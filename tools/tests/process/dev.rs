@@ -200,3 +200,13 @@ fn a_foreign_directory_and_a_used_port_are_refused() {
     assert_eq!(refused.status.code(), Some(4));
     assert!(text(&refused.stderr).contains(&format!("127.0.0.1:{port}: Address already in use")));
 }
+
+#[test]
+fn a_cluster_can_keep_its_keys_on_disk() {
+    let dir = temp_dir();
+    let mut dev = Dev::start(&["--store", "disk", "--dir", dir.path().to_str().unwrap()]);
+    dev.wait_ready();
+    assert!(!is_empty(&dir.path().join("node-3/store")));
+    signal(dev.child.id(), Signal::TERM);
+    assert!(dev.wait_end().success(), "{}", dev.said());
+}

@@ -21,6 +21,7 @@ mod members;
 mod memory;
 mod metrics;
 mod mounted;
+mod on_disk;
 mod placement;
 mod placement_trouble;
 mod refusals;

@@ -1,13 +1,11 @@
 //! The key-value machine with scripts.
 
-use std::cell::RefCell;
-
 use logdrive::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
 use logdrive::kv::{KvLoading, KvMachine, KvView};
 use logdrive_shard::GroupId;
 
 use super::request::ScriptRequest;
-use super::vm::{Outcome, Vm};
+use super::runner::Runner;
 
 /// A script's cost against the core's per-turn budget. It can take as long as processing this many bytes.
 const SCRIPT_COST_BYTES: u64 = 2 << 20;
@@ -17,34 +15,13 @@ const SCRIPT_COST_BYTES: u64 = 2 << 20;
 #[derive(Default)]
 pub struct Machine {
     kv: KvMachine,
-    /// Created when the first script runs.
-    vm: RefCell<Option<Vm>>,
+    runner: Runner,
 }
 
 impl Machine {
     /// Creates a machine without groups.
     pub fn new() -> Machine {
         Machine::default()
-    }
-
-    /// Runs a script against a group's state. Returns whether the result depends on an expiry that no log entry has confirmed
-    /// yet.
-    fn run(&self, time: u64, slot: u32, request: &ScriptRequest<'_>, reply: &mut Vec<u8>) -> bool {
-        let mut vm = self.vm.borrow_mut();
-        if vm.is_none() {
-            match Vm::new() {
-                Ok(made) => *vm = Some(made),
-                Err(error) => {
-                    let told = format!("-ERR scripts cannot run here: {error}\r\n").into_bytes();
-                    Outcome { payload: Vec::new(), reply: told }.encode(reply);
-                    return false;
-                }
-            }
-        }
-        let Some(vm) = &mut *vm else { return false };
-        let (outcome, has_met_end) = vm.run(request, self.kv.draft(slot, time));
-        outcome.encode(reply);
-        has_met_end
     }
 }
 
@@ -85,11 +62,7 @@ impl StateMachine for Machine {
     }
 
     fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
-        let ownership = self.kv.ownership(slot)?;
-        match ScriptRequest::decode(request) {
-            Some(script) => ownership.key_moved(script.keys.first()?),
-            None => ownership.query_moved(request),
-        }
+        ScriptRequest::query_moved(self.kv.ownership(slot)?, request)
     }
 
     fn forget(&mut self, slot: u32) {
@@ -151,11 +124,8 @@ impl StateMachine for Machine {
     fn query_at(&self, time: u64, slot: u32, request: &[u8], reply: &mut Vec<u8>) -> bool {
         match ScriptRequest::decode(request) {
             Some(mut script) => {
-                if let Some(ownership) = self.kv.ownership(slot) {
-                    // The frontend may not know of the latest split.
-                    script.slots = (ownership.slots().start, ownership.slots().end - 1);
-                }
-                self.run(time, slot, &script, reply)
+                script.restrict_to(self.kv.ownership(slot));
+                self.runner.run(&script, self.kv.draft(slot, time), reply)
             }
             None => self.kv.query_at(time, slot, request, reply),
         }

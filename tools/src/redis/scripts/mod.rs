@@ -10,10 +10,12 @@
 
 mod calls;
 mod clock;
+mod disk_machine;
 mod json;
 mod machine;
 mod pattern;
 mod request;
+mod runner;
 mod store;
 mod strings;
 mod values;
@@ -23,6 +25,7 @@ use std::rc::Rc;
 
 use logdrive_shard::Moment;
 
+pub use disk_machine::{StoreGroup, StoreMachine};
 pub use machine::Machine;
 pub(super) use request::TEXTS_AT;
 

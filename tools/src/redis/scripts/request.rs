@@ -1,6 +1,9 @@
 //! The script request and reply that the frontend and the state machine exchange. They never leave the process, so the format can
 //! change freely.
 
+use logdrive::kv::slots::Ownership;
+use logdrive_shard::GroupId;
+
 use super::store::Digest;
 use super::vm::Outcome;
 use crate::redis::resp::reply::Protocol;
@@ -69,6 +72,21 @@ impl<'a> ScriptRequest<'a> {
             keys: texts,
             arguments,
         })
+    }
+
+    /// Adopts the group's own slots, because the frontend may not know of the latest split.
+    pub(super) fn restrict_to(&mut self, ownership: Option<Ownership>) {
+        if let Some(ownership) = ownership {
+            self.slots = (ownership.slots().start, ownership.slots().end - 1);
+        }
+    }
+
+    /// [`Ownership::query_moved`] for a query that may be a script.
+    pub(super) fn query_moved(ownership: Ownership, request: &[u8]) -> Option<GroupId> {
+        match ScriptRequest::decode(request) {
+            Some(script) => ownership.key_moved(script.keys.first()?),
+            None => ownership.query_moved(request),
+        }
     }
 
     /// Whether a query is a script request, without decoding it.
