@@ -78,7 +78,7 @@ enum Command {
     #[command(subcommand)]
     Snapshot(snapshot::Command),
     /// Run the production code on a simulated clock, network and disk, injecting faults from a seed.
-    Sim(logdrive_tools::sim::cli::Args),
+    Sim(logdrive_tools::sim::cli::Options),
 }
 
 fn main() -> ExitCode {

@@ -1,15 +1,15 @@
 //! `logdrive sim`: runs the library's simulator and maps its result to an exit code.
 
-use logdrive_tools::sim::cli::{Args, command};
+use logdrive_tools::sim::cli::Options;
 
 use crate::failure::{Exit, Failure};
 
 /// Exits with 1 if a run fails. `RUST_LOG` enables the nodes' log output.
-pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
+pub(crate) fn run(options: &Options) -> Result<Exit, Failure> {
     if std::env::var_os("RUST_LOG").is_some() {
         crate::start_tracing();
     }
-    match command(args, &mut std::io::stdout()) {
+    match options.run(&mut std::io::stdout()) {
         Ok(true) => Ok(Exit::Done),
         Ok(false) => Ok(Exit::Failed),
         Err(error) => Err(Failure::with_help(Exit::Refused, error.to_string(), "nothing was run")),

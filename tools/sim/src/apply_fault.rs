@@ -12,6 +12,7 @@ use super::network::Route;
 use super::node::CoreAt;
 use super::observer::CheckResult;
 use super::operators::change_token;
+use super::placement::NO_GROUP;
 use super::queue::WorldEvent;
 use super::shape::DISK_BYTES;
 use super::trace::TraceEvent;
@@ -25,6 +26,8 @@ pub(super) struct ActiveFault {
     pub(super) is_over: bool,
     /// The resolved target node.
     pub(super) node: usize,
+    /// The resolved group, if the fault has several steps in one.
+    pub(super) group: GroupId,
     /// A trap's progress and lasting effects.
     pub(super) trap: TrapState,
 }
@@ -50,7 +53,11 @@ impl World {
         let (span, what) = (fault.span, fault.what.clone());
         let active = self.active.len();
         let is_over = span == 0;
-        self.active.push(ActiveFault { fault, is_over, node, trap: TrapState::default() });
+        let group = match what {
+            FaultKind::Change { group, .. } | FaultKind::Trap { group, .. } => self.group(group),
+            _ => NO_GROUP,
+        };
+        self.active.push(ActiveFault { fault, is_over, node, group, trap: TrapState::default() });
         if span > 0 {
             self.queue.put(self.now + span, WorldEvent::EndFault { active: active as u32 });
         }
@@ -108,7 +115,7 @@ impl World {
 
     /// Maps a fault's group index to an existing group.
     pub(super) fn group(&self, group: u32) -> GroupId {
-        GroupId(1 + u64::from(group % self.plan.groups))
+        self.directory.live()[(group % self.group_count()) as usize]
     }
 
     fn begin_fault(&mut self, what: &FaultKind, node: usize, span: Nanos, active: usize) -> CheckResult {
@@ -199,8 +206,8 @@ impl World {
     pub(super) fn continue_fault(&mut self, active: usize) -> CheckResult {
         let ActiveFault { fault, node, is_over, .. } = &self.active[active];
         let (node, span) = (*node, fault.span);
-        if let FaultKind::Change { group, choice } = fault.what {
-            self.change(self.group(group), node, choice / 3);
+        if let FaultKind::Change { choice, .. } = fault.what {
+            self.change(self.active[active].group, node, choice / 3);
             return Ok(());
         }
         if let FaultKind::Trap { .. } = fault.what {
@@ -411,7 +418,7 @@ impl World {
 
     pub(super) fn transfer(&mut self, group: GroupId, leader: usize, to: u32) {
         let to = self.nodes[to as usize % self.nodes.len()].id;
-        let (at, slot) = self.home(leader, group);
+        let (at, slot) = self.request_target(leader, group);
         if let Some(port) = self.cores[at.0].live.as_ref().map(|live| live.port) {
             self.input(at, CoreEvent::Transfer { port, token: UNTRACKED_TOKEN, slot, to });
         }
@@ -420,7 +427,7 @@ impl World {
     /// Requests one of the membership changes that leave at least three voters, or all nodes in a smaller
     /// cluster.
     pub(super) fn change(&mut self, group: GroupId, leader: usize, choice: u32) {
-        let (at, slot) = self.home(leader, group);
+        let Some((at, slot)) = self.live_home(leader, group) else { return };
         let Some(live) = &self.cores[at.0].live else { return };
         let (port, status) = (live.port, live.core.group_status(slot));
         let membership = &status.raft.membership;
@@ -454,13 +461,14 @@ impl World {
             }
             MembershipChange::of(&changes[choice as usize % changes.len()])
         };
+        let (_, slot) = self.request_target(leader, group);
         self.change_asked(at, group);
         self.input(at, CoreEvent::Change { port, token: change_token(group), slot, change: &change });
     }
 
     /// Requests a specific membership change.
     pub(super) fn order_steps(&mut self, group: GroupId, leader: usize, steps: &[MemberStep]) {
-        let (at, slot) = self.home(leader, group);
+        let (at, slot) = self.request_target(leader, group);
         let Some(port) = self.cores[at.0].live.as_ref().map(|live| live.port) else { return };
         let change = MembershipChange::of(steps);
         self.change_asked(at, group);
@@ -472,7 +480,11 @@ impl World {
         let spoiled = self.nodes.iter().filter(|node| node.has_lost_data).count();
         // Groups of three voters tolerate one loss, however their membership changes.
         let others_are_whole = (0..self.nodes.len()).all(|other| other == node || !self.holds_damage(other));
-        self.nodes.len() >= 3 && spoiled == 0 && !self.nodes[node].has_lost_data && others_are_whole
+        self.nodes.len() >= 3
+            && spoiled == 0
+            && !self.nodes[node].has_lost_data
+            && others_are_whole
+            && !self.shape.has_small_groups
     }
 
     /// Whether all peers have met a node. One that has not cannot detect that it lost data.
@@ -508,11 +520,5 @@ impl World {
         }
         self.reset_disturbed_connections();
         Ok(())
-    }
-
-    /// The core of a node that a group lives on, if it runs.
-    pub(super) fn live_home(&self, node: usize, group: GroupId) -> Option<(CoreAt, logdrive::core::Slot)> {
-        let (at, slot) = self.home(node, group);
-        self.cores[at.0].live.as_ref().map(|_| (at, slot))
     }
 }

@@ -71,7 +71,7 @@ pub struct Args {
     /// Where `--minimise` writes the remaining faults (default: `sim-PROFILE-SEED.faults`).
     #[arg(long, value_name = "FILE", requires = "minimise")]
     pub minimised: Option<PathBuf>,
-    /// Cycle through the profiles: seed 0 uses `default`, seed 1 `disk`, and so on.
+    /// Cycle through the profiles: seed 0 uses `default`, seed 1 `disk`, and so on. Every third round has dynamic groups.
     #[arg(long, requires = "seeds", conflicts_with = "profile")]
     pub all_profiles: bool,
     /// Print one JSON object per line: the run, or with `--seeds` the failed runs and a summary.
@@ -79,14 +79,47 @@ pub struct Args {
     pub json: bool,
 }
 
+/// The whole command line.
+#[derive(Clone, Debug, ClapArgs)]
+#[non_exhaustive]
+pub struct Options {
+    /// The seeds, faults, sizes and output.
+    #[command(flatten)]
+    pub args: Args,
+    /// Also create, move, split and remove groups.
+    #[arg(long, conflicts_with = "machine")]
+    pub dynamic_groups: bool,
+}
+
+impl Options {
+    /// The plan of one seed.
+    pub fn plan(&self, seed: u64) -> Plan {
+        let round = seed / Profile::ALL.len() as u64;
+        let is_its_turn = self.args.all_profiles && self.args.machine.is_none() && round % 3 == 2;
+        match self.dynamic_groups || is_its_turn {
+            true => self.args.plan_from(Plan::with_dynamic_groups, seed),
+            false => self.args.plan(seed),
+        }
+    }
+
+    /// Runs the command. Returns true if every run passed.
+    pub fn run(&self, out: &mut (dyn Write + Send)) -> Result<bool, SimError> {
+        run_plans(&self.args, &|seed| self.plan(seed), out)
+    }
+}
+
 impl Args {
     /// The plan of one seed.
     pub fn plan(&self, seed: u64) -> Plan {
+        self.plan_from(Plan::new, seed)
+    }
+
+    fn plan_from(&self, new: fn(Profile, u64) -> Plan, seed: u64) -> Plan {
         let profile = match self.all_profiles {
             true => Profile::ALL[(seed % Profile::ALL.len() as u64) as usize],
             false => self.profile,
         };
-        let mut plan = Plan::new(profile, seed);
+        let mut plan = new(profile, seed);
         plan.ticks = self.ticks;
         plan.only = self.only_faults.clone();
         let sizes = [self.nodes, self.cores, self.groups, self.clients];
@@ -121,16 +154,22 @@ pub enum SimError {
     Faults(#[from] BadFaultList),
 }
 
-/// Runs the command. Returns true if every run passed.
+/// Like [`Options::run`], with configured groups only.
 pub fn command(args: &Args, out: &mut (dyn Write + Send)) -> Result<bool, SimError> {
+    run_plans(args, &|seed| args.plan(seed), out)
+}
+
+/// The plan of each seed.
+type Plans<'a> = &'a (dyn Fn(u64) -> Plan + Sync);
+
+fn run_plans(args: &Args, plans: Plans<'_>, out: &mut (dyn Write + Send)) -> Result<bool, SimError> {
     match args.seed {
-        Some(seed) => one(args, seed, out),
-        None => many(args, args.seeds.clone().map_or(0..0, |seeds| seeds.0), out),
+        Some(seed) => one(args, plans(seed), out),
+        None => many(args, plans, out),
     }
 }
 
-fn one(args: &Args, seed: u64, out: &mut dyn Write) -> Result<bool, SimError> {
-    let mut plan = args.plan(seed);
+fn one(args: &Args, mut plan: Plan, out: &mut dyn Write) -> Result<bool, SimError> {
     if let Some(path) = &args.faults {
         plan.list = Some(FaultList::read(path)?);
     }
@@ -178,9 +217,10 @@ fn list_faults(args: &Args, plan: &Plan, out: &mut dyn Write) -> Result<(), SimE
     Ok(())
 }
 
-fn many(args: &Args, seeds: std::ops::Range<u64>, out: &mut (dyn Write + Send)) -> Result<bool, SimError> {
+fn many(args: &Args, plans: Plans<'_>, out: &mut (dyn Write + Send)) -> Result<bool, SimError> {
+    let seeds = args.seeds.clone().map_or(0..0, |seeds| seeds.0);
     let options = MultiRunOptions { jobs: args.jobs, until_broken: args.minimise, json: args.json };
-    let (summary, first, took) = run_many(seeds, options, &|seed| args.plan(seed), out);
+    let (summary, first, took) = run_many(seeds, options, plans, out);
     let seconds = took.as_secs_f64();
     let _ = match args.json {
         true => writeln!(out, "{}", summary.json(seconds)),

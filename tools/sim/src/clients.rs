@@ -9,9 +9,11 @@ use logdrive_shard::{GroupId, LogIndex, NodeId};
 use std::time::Duration;
 
 use super::clock::{MILLISECOND, Nanos};
+use super::dynamic::directory::Stage;
+use super::dynamic::range;
 use super::mesh::ANONYMOUS_CLIENT;
 use super::observer::{CheckResult, Violation};
-use super::ops::{Attempt, ClientOp, ClientOpKind, KeyAction};
+use super::ops::{Attempt, ClientOp, ClientOpKind, KeyAction, counter_of};
 use super::plan::MachineKind;
 use super::queue::WorldEvent;
 use super::random::chance;
@@ -29,6 +31,8 @@ const SESSION_FAILURES_MAX: u32 = 50;
 pub(super) struct ClientSession {
     group: GroupId,
     session: Session,
+    /// The index that opened it; `None` once the client has moved to a child that was cut off earlier.
+    opened_at: Option<LogIndex>,
     /// The unanswered command and its operation number.
     open: Option<(SessionCall, u64)>,
     failures: u32,
@@ -89,7 +93,7 @@ impl World {
         door: Option<u32>,
     ) -> Result<u64, Box<Violation>> {
         let op = self.begin_op(kind, group, ANONYMOUS_CLIENT);
-        self.attempt(op, node, None, door)
+        self.attempt(op, group, node, None, door)
     }
 
     /// The answer to an attempt; `None` until it reaches the caller.
@@ -101,12 +105,19 @@ impl World {
     fn begin_op(&mut self, kind: ClientOpKind, group: GroupId, client: u32) -> u64 {
         let number = self.client_history.ops.len() as u64;
         let random = &mut self.random.clients;
-        let has_keys = self.plan.machine == MachineKind::Kv && kind != ClientOpKind::OpenSession;
+        let has_keys = (self.plan.machine == MachineKind::Kv || self.shape.is_dynamic)
+            && kind != ClientOpKind::OpenSession;
         let key = has_keys.then(|| {
-            let key = random.below(KEYS) as u32;
+            let keys = match self.shape.is_dynamic {
+                // The client's map of keys may be out of date.
+                true if chance(random, 3) => self.directory[group].keys.clone(),
+                true => self.directory[group].owned(),
+                false => 0..KEYS as u32,
+            };
+            let key = keys.start + random.below(keys.len() as u64) as u32;
             let action = match random.below(6) {
                 _ if !kind.is_write() => KeyAction::Get,
-                _ if number.is_multiple_of(5) => {
+                _ if number.is_multiple_of(5) && !self.shape.is_dynamic => {
                     return (KEYS as u32 + key, KeyAction::Lock(1 << (number % 13)));
                 }
                 0 => KeyAction::Delete,
@@ -134,6 +145,7 @@ impl World {
     fn attempt(
         &mut self,
         op: u64,
+        group: GroupId,
         node: NodeId,
         call: Option<SessionCall>,
         door: Option<u32>,
@@ -142,8 +154,9 @@ impl World {
         self.client_history.attempts.push(Attempt { op, node, answer: None, door: None, told: false });
         let what = &mut self.client_history.ops[op as usize];
         what.attempt = token;
-        let (kind, group, key) = (what.kind, what.group, what.key);
-        let (at, slot) = self.home(node.0 as usize - 1, group);
+        let (kind, key) = (what.kind, what.key);
+        self.attempt_groups.push(group);
+        let (at, slot) = self.request_target(node.0 as usize - 1, group);
         self.trace.record(
             self.now,
             node,
@@ -192,6 +205,11 @@ impl World {
             }
             return out;
         };
+        if self.shape.is_dynamic {
+            range::encode(key, action, &mut out);
+            out.resize(out.len() + self.random.clients.below(self.shape.padding) as usize, token as u8);
+            return out;
+        }
         let value = if let KeyAction::Set(value) = action { value.to_string() } else { String::new() };
         let (value, key) = (value.as_bytes(), &key.to_le_bytes()[..]);
         let (condition, get) = (Condition::Always, false);
@@ -234,9 +252,13 @@ impl World {
         if let Some(attempt) = self.clients[at].waits_for.take() {
             self.on_client_timeout(attempt);
         }
+        self.clients[at].session.take_if(|session| self.directory[session.group].stage == Stage::Removed);
         let group = match &self.clients[at].session {
             Some(session) => session.group,
-            None => GroupId(1 + self.random.clients.below(self.plan.groups.into())),
+            None => {
+                let live = self.directory.live();
+                live[self.random.clients.below(live.len() as u64) as usize]
+            }
         };
         let node = self.choose_node(group);
         // A paused process's sockets still accept data, which it reads on resuming.
@@ -250,7 +272,7 @@ impl World {
         let door = self.connect_client(at as u32, node);
         let node = self.nodes[node].id;
         let (op, call) = self.next_op(at, group);
-        let attempt = self.attempt(op, node, call, door)?;
+        let attempt = self.attempt(op, group, node, call, door)?;
         self.clients[at].waits_for = Some(attempt);
         let patience = self.patience();
         self.clients[at].until = self.now + patience;
@@ -315,7 +337,7 @@ impl World {
             op.reply.clear();
             op.reply.extend_from_slice(reply);
         }
-        let (group, kind) = (op.group, op.kind);
+        let (kind, group) = (op.kind, self.attempt_groups[token as usize]);
         super::observer::ensure(first, "an attempt is answered once", || {
             format!("attempt {token} was answered twice")
         })?;
@@ -324,6 +346,7 @@ impl World {
             Ok(_) if kind.is_write() => "commands acknowledged",
             Ok(_) => "reads and sessions answered",
             Err(Error::Indeterminate) => "answers indeterminate",
+            Err(Error::Moved { .. }) => "requests for keys that moved",
             Err(_) => "requests refused",
         });
         self.notify(|observer, world| observer.answered(world, token, reply))
@@ -331,32 +354,47 @@ impl World {
 
     /// Delivers an answer if its client is still waiting.
     pub(super) fn deliver_to_client(&mut self, token: u64, result: Result<LogIndex, Error>) {
-        let op = self.client_history.op_of(token);
-        let (group, kind, client) = (op.group, op.kind, op.client as usize);
-        if self.clients.get(client).is_some_and(|client| client.waits_for == Some(token)) {
-            self.on_client_answer(client, kind, group, result);
+        if self.client_waiting_for(token).is_some() {
+            self.on_client_answer(token, result);
         }
     }
 
-    fn on_client_answer(
-        &mut self,
-        at: usize,
-        kind: ClientOpKind,
-        group: GroupId,
-        result: Result<LogIndex, Error>,
-    ) {
+    fn client_waiting_for(&self, attempt: u64) -> Option<&SimClient> {
+        self.clients
+            .get(self.client_history.op_of(attempt).client as usize)
+            .filter(|client| client.waits_for == Some(attempt))
+    }
+
+    /// Whether an attempt belongs to a session that its group must know. No run is long enough for a session to expire.
+    pub(super) fn is_in_known_session(&self, attempt: u64) -> bool {
+        self.client_waiting_for(attempt).and_then(|client| client.session.as_ref()?.opened_at).is_some()
+    }
+
+    fn on_client_answer(&mut self, token: u64, result: Result<LogIndex, Error>) {
+        let op = self.client_history.op_of(token);
+        let (group, kind, at) = (op.group, op.kind, op.client as usize);
         let client = &mut self.clients[at];
         client.waits_for = None;
         match (kind, result, &mut client.session) {
             (ClientOpKind::OpenSession, Ok(index), session) => {
-                *session =
-                    Some(ClientSession { group, session: Session::new(index.0), open: None, failures: 0 });
+                let id = counter_of(&op.reply).unwrap_or(index.0);
+                *session = Some(ClientSession {
+                    group,
+                    session: Session::new(id),
+                    opened_at: Some(index),
+                    open: None,
+                    failures: 0,
+                });
             }
             (ClientOpKind::InSession, Ok(_), Some(session)) => {
                 if let Some((call, _)) = session.open.take() {
                     session.session.answered(call);
                 }
                 session.failures = 0;
+            }
+            (ClientOpKind::InSession, Err(Error::Moved { group }), Some(session)) => {
+                session.group = group;
+                session.opened_at.take_if(|opened| Some(*opened) > self.directory[group].cut_at);
             }
             (ClientOpKind::InSession, Err(error), Some(session)) => {
                 session.failures += 1;

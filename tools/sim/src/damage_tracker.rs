@@ -41,7 +41,7 @@ impl World {
         let others_are_whole = (0..self.nodes.len())
             .filter(|&other| other != node)
             .all(|other| !self.nodes[other].has_lost_data && !self.holds_damage(other));
-        self.nodes.len() >= 3 && self.nodes[node].is_up && others_are_whole
+        self.nodes.len() >= 3 && self.nodes[node].is_up && others_are_whole && !self.shape.has_small_groups
     }
 
     /// Records a damaged block.

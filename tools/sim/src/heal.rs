@@ -4,6 +4,7 @@
 use logdrive_shard::{GroupId, NodeId};
 
 use super::clock::{MILLISECOND, Nanos, SECOND};
+use super::dynamic::directory::Stage;
 use super::faults::Stop;
 use super::node::CoreAt;
 use super::observer::{CheckResult, Violation, ensure};
@@ -45,7 +46,7 @@ impl World {
     fn choose_broken(&mut self) -> Option<usize> {
         let nodes = self.nodes.len();
         let random = &mut self.random.heal;
-        if nodes < 3 || chance(random, 3) {
+        if nodes < 3 || self.shape.has_small_groups || chance(random, 3) {
             return None;
         }
         let mut node = random.below(nodes as u64) as usize;
@@ -130,13 +131,11 @@ impl World {
     /// every voter, so it waits until the operator replaces that one.
     pub fn waits_for_lost_voter(&self, node: usize, group: GroupId) -> bool {
         let Some(leader) = self.leader_of(group) else { return false };
-        let (at, slot) = self.home(leader, group);
-        let Some(core) = self.core(at) else { return false };
+        let Some((core, slot)) = self.replica(leader, group) else { return false };
         let membership = core.group_status(slot).raft.membership;
         let is_gone = |voter: NodeId| membership.is_voter(voter) && self.has_lost_data(voter.0 as usize - 1);
-        let (at, slot) = self.home(node, group);
         membership.members().any(is_gone)
-            && self.core(at).is_some_and(|core| core.group_status(slot).raft.lost.state)
+            && self.replica(node, group).is_some_and(|(core, slot)| core.group_status(slot).raft.lost.state)
     }
 
     /// Why the cluster has not converged, and in which group; `None` if it has.
@@ -148,6 +147,7 @@ impl World {
         let why_unsettled = self
             .groups_with_quorum()
             .find_map(|group| self.why_group_unsettled(group).map(|why| (Some(group), why)));
+        let why_unsettled = why_unsettled.or_else(|| self.unfinished_operation());
         let why_unsettled = why_unsettled.or_else(|| self.waiting_requests().map(|why| (None, why)));
         let mut well = (0..self.nodes.len()).filter(|&node| self.is_participating(node));
         why_unsettled.or_else(|| well.find_map(|node| self.why_mesh_unsettled(node)))
@@ -162,7 +162,7 @@ impl World {
         for node in members {
             let (at, slot) = self.home(node, group);
             let (Some(core), Some(summary)) = (self.core(at), self.summaries(at).get(slot.0 as usize)) else {
-                return Some(format!("node {} is not running", self.nodes[node].id));
+                return Some(format!("node {} has no running replica", self.nodes[node].id));
             };
             let id = self.nodes[node].id;
             if summary.leader != self.nodes[leader].id {
@@ -223,6 +223,7 @@ impl World {
             self.groups_with_quorum().map(|group| (group, None)).collect();
         loop {
             let mut left = Vec::new();
+            open.retain(|(group, _)| self.directory[*group].stage != Stage::Removed);
             for (group, attempt) in open {
                 match attempt.map(|attempt| self.answer(attempt)) {
                     Some(Some(Ok(_))) => continue,
@@ -265,7 +266,7 @@ impl World {
             let pause = self.random.clients.below(100 * MILLISECOND);
             self.client_acts_later(client, pause);
         }
-        self.run_for(2 * self.election_base() + SECOND)?;
+        self.run_for(2 * self.election_base() + if self.shape.is_dynamic { 0 } else { SECOND })?;
         let limit = self.longest_heal();
         if self.shape.is_heavy {
             self.catch_up_under_load(limit)?;

@@ -58,8 +58,8 @@ impl World {
         let is_lost = |voter: &NodeId| !self.is_participating(voter.0 as usize - 1);
         let homes = (0..self.nodes.len())
             .filter(|&node| self.is_participating(node))
-            .map(|node| self.home(node, group));
-        let known = homes.filter_map(|(at, slot)| Some(self.core(at)?.membership(slot)));
+            .filter_map(|node| self.replica(node, group));
+        let known = homes.map(|(core, slot)| core.membership(slot));
         let voters = known
             .max_by_key(|(membership, index)| (*index, !membership.is_empty()))
             .map_or(&[][..], |newest| newest.0.voters());

@@ -19,6 +19,7 @@
 //! | `damage_tracker`, `health` | which disks are damaged, and which nodes are healthy |
 //! | `world`, `queue` | global state and the event loop |
 //! | `node`, `node_lifecycle`, `turn` | starting, stopping and running nodes |
+//! | `placement`, `dynamic` | where groups live; creating, moving, splitting and removing them |
 //! | `network`, `mesh`, `disk`, `clock` | the simulated environment |
 //! | `clients`, `machine`, `ops` | workload, state machine and client history |
 //! | `observer`, `oracle`, `heal` | hooks, checks and the liveness phase |
@@ -38,6 +39,7 @@ mod damage_tracker;
 mod deprecated;
 pub mod disk;
 pub mod disk_faults;
+mod dynamic;
 pub mod fault_file;
 pub mod fault_schedule;
 pub mod faults;
@@ -56,6 +58,7 @@ pub mod observer;
 mod operators;
 pub mod ops;
 pub mod oracle;
+mod placement;
 pub mod plan;
 mod program_faults;
 mod queue;

@@ -71,7 +71,7 @@ impl World {
         leader: usize,
         choice: u32,
     ) -> CheckResult {
-        let all = self.plan.groups.min(32);
+        let all = self.group_count().min(32);
         if step == 0 {
             self.choose_follower(active, group, leader, choice);
         }

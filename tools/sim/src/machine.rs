@@ -1,19 +1,23 @@
-//! The simulated state machine: a counter and digest per group, optionally wrapping the real key-value
-//! machine. It records every entry that it applies.
+//! The simulated state machine: a counter and digest per group, optionally around an inner machine. It records every entry that it
+//! applies.
 //!
-//! A payload is the attempt number (8 bytes, little-endian), then padding (register) or a command
-//! (key-value). A reply is the group's counter after the command (8 bytes), then the key-value machine's
-//! reply.
+//! A payload is the attempt number (8 bytes, little-endian), then padding or a command of the inner machine. A reply is the group's
+//! counter after the command (8 bytes), then the inner machine's reply.
+
+pub(crate) mod erased;
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::LazyLock;
 
-use logdrive::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
+use logdrive::api::{ApplyEntry, BadSnapshot, PerGroup, Replies, StateMachine};
 use logdrive::kv::KvMachine;
 use logdrive_shard::{GroupId, LogIndex};
 
+use self::erased::{AnyMachine, Opaque, erase};
+use super::dynamic::directory::{Cut, CutLog};
+use super::dynamic::range::KeyRange;
 use super::plan::MachineKind;
 
 /// An entry that a node applied.
@@ -96,10 +100,12 @@ struct CommandCounter {
 pub struct Machine {
     applied: AppliedLog,
     groups: Vec<CommandCounter>,
-    kv: Option<KvMachine>,
+    inner: Option<AnyMachine>,
+    /// Set if groups are dynamic.
+    cuts: Option<CutLog>,
     /// Bytes that follow the counter in snapshots.
     filler_bytes: u32,
-    /// Scratch buffer for the key-value machine's replies.
+    /// Scratch buffer for the inner machine's replies.
     replies: Replies,
     program: Program,
     /// The machine has panicked and must not be used again.
@@ -109,9 +115,9 @@ pub struct Machine {
 impl Machine {
     /// A machine that records into `applied`.
     pub fn new(kind: MachineKind, filler_bytes: u32, applied: AppliedLog) -> Machine {
-        let kv = (kind == MachineKind::Kv).then(KvMachine::new);
+        let inner = (kind == MachineKind::Kv).then(|| erase(KvMachine::new()));
         let (groups, replies, program) = (Vec::new(), Replies::default(), Rc::default());
-        Machine { applied, groups, kv, filler_bytes, replies, program, is_broken: false }
+        Machine { applied, groups, inner, cuts: None, filler_bytes, replies, program, is_broken: false }
     }
 
     /// Subjects the machine to `program`'s bug.
@@ -119,6 +125,11 @@ impl Machine {
     pub fn of(mut self, program: &Program) -> Machine {
         self.program = Rc::clone(program);
         self
+    }
+
+    /// Holds ranges of keys, and records their splits into `cuts`.
+    pub(crate) fn with_ranges(self, cuts: &CutLog) -> Machine {
+        Machine { inner: Some(erase(PerGroup::<KeyRange>::default())), cuts: Some(Rc::clone(cuts)), ..self }
     }
 
     /// A group's command count and digest.
@@ -171,13 +182,13 @@ fn fill(digest: u64, places: Range<u32>, out: &mut Vec<u8>) {
     }
 }
 
-/// A frozen state: the counter, and the view of the key-value machine.
+/// A frozen state: the counter, and the view of the inner machine.
 pub struct View {
     counter: [u8; HEADER],
     digest: u64,
     /// Bytes of counter and filler that were written.
     written: u32,
-    kv: Option<<KvMachine as StateMachine>::View>,
+    inner: Option<Opaque>,
 }
 
 /// A state that is being loaded.
@@ -185,7 +196,7 @@ pub struct Loading {
     counter: Vec<u8>,
     /// Bytes of filler received.
     filler: u32,
-    kv: Option<<KvMachine as StateMachine>::Loading>,
+    inner: Option<Opaque>,
 }
 
 impl StateMachine for Machine {
@@ -194,19 +205,20 @@ impl StateMachine for Machine {
 
     fn open(&mut self, groups: &[GroupId]) {
         self.groups = vec![CommandCounter::default(); groups.len()];
-        if let Some(kv) = &mut self.kv {
-            kv.open(groups);
+        if let Some(inner) = &mut self.inner {
+            inner.open(groups);
         }
     }
 
     fn forget(&mut self, slot: u32) {
         self.groups[slot as usize] = CommandCounter::default();
-        if let Some(kv) = &mut self.kv {
-            kv.forget(slot);
+        if let Some(inner) = &mut self.inner {
+            inner.forget(slot);
         }
     }
 
     fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
+        let mut counts = Vec::with_capacity(entries.len());
         for entry in entries {
             if self.program.borrow().strikes(entry.payload) {
                 self.is_broken = true;
@@ -214,17 +226,19 @@ impl StateMachine for Machine {
                 panic!("a bug of the state machine");
             }
             self.count_up(entry);
-            let count = self.groups[entry.slot as usize].count;
-            let Some(kv) = &mut self.kv else {
-                replies.push(&count.to_le_bytes());
-                continue;
-            };
-            self.replies.clear();
-            let payload = entry.payload.get(8..).unwrap_or_default();
-            kv.apply(&[ApplyEntry { payload, ..*entry }], &mut self.replies);
+            counts.push(self.count(entry.slot).to_le_bytes());
+        }
+        let Some(inner) = &mut self.inner else { return counts.iter().for_each(|count| replies.push(count)) };
+        let commands: Vec<_> = entries
+            .iter()
+            .map(|entry| ApplyEntry { payload: entry.payload.get(8..).unwrap_or_default(), ..*entry })
+            .collect();
+        self.replies.clear();
+        inner.apply(&commands, &mut self.replies);
+        for (n, count) in counts.iter().enumerate() {
             replies.push_with(|bytes| {
-                bytes.extend_from_slice(&count.to_le_bytes());
-                bytes.extend_from_slice(self.replies.get(0));
+                bytes.extend_from_slice(count);
+                bytes.extend_from_slice(self.replies.get(n));
             });
         }
     }
@@ -232,32 +246,32 @@ impl StateMachine for Machine {
     fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {
         assert!(!self.is_broken, "a state machine that panicked is not used again");
         reply.extend_from_slice(&self.groups[slot as usize].count.to_le_bytes());
-        if let Some(kv) = &self.kv
+        if let Some(inner) = &self.inner
             && !request.is_empty()
         {
-            kv.query(slot, request, reply);
+            inner.query(slot, request, reply);
         }
     }
 
     fn time_at(&self, payload: &[u8]) -> Option<usize> {
         // Skip the attempt number.
-        self.kv.as_ref()?.time_at(payload.get(8..)?).map(|at| at + 8)
+        self.inner.as_ref()?.time_at(payload.get(8..)?).map(|at| at + 8)
     }
 
     fn tidy(&mut self) -> bool {
-        self.kv.as_mut().is_some_and(StateMachine::tidy)
+        self.inner.as_mut().is_some_and(|inner| inner.tidy())
     }
 
     fn digest(&self, slot: u32) -> u64 {
         assert!(!self.is_broken, "a state machine that panicked is not used again");
-        self.groups[slot as usize].digest ^ self.kv.as_ref().map_or(0, |kv| kv.digest(slot))
+        self.groups[slot as usize].digest ^ self.inner.as_ref().map_or(0, |inner| inner.digest(slot))
     }
 
     fn freeze(&mut self, slot: u32) -> View {
         assert!(!self.is_broken, "a state machine that panicked is not used again");
         let CommandCounter { count, digest } = self.groups[slot as usize];
         let counter = (u128::from(count) | u128::from(digest) << 64).to_le_bytes();
-        View { counter, digest, written: 0, kv: self.kv.as_mut().map(|kv| kv.freeze(slot)) }
+        View { counter, digest, written: 0, inner: self.inner.as_mut().map(|inner| inner.freeze(slot)) }
     }
 
     fn write_view(&self, view: &mut View, bytes_max: usize, out: &mut Vec<u8>) -> bool {
@@ -267,22 +281,26 @@ impl StateMachine for Machine {
             out.extend_from_slice(view.counter.get(view.written as usize..).unwrap_or_default());
             fill(view.digest, view.written.saturating_sub(HEADER as u32)..end - HEADER as u32, out);
             view.written = end;
-            return end == own && view.kv.is_none();
+            return end == own && view.inner.is_none();
         }
-        match (&self.kv, &mut view.kv) {
-            (Some(kv), Some(view)) => kv.write_view(view, bytes_max, out),
+        match (&self.inner, &mut view.inner) {
+            (Some(inner), Some(view)) => inner.write_view(view, bytes_max, out),
             _ => true,
         }
     }
 
     fn release(&mut self, view: View) {
-        if let (Some(kv), Some(view)) = (&mut self.kv, view.kv) {
-            kv.release(view);
+        if let (Some(inner), Some(view)) = (&mut self.inner, view.inner) {
+            inner.release(view);
         }
     }
 
     fn begin_load(&mut self, slot: u32) -> Loading {
-        Loading { counter: Vec::new(), filler: 0, kv: self.kv.as_mut().map(|kv| kv.begin_load(slot)) }
+        Loading {
+            counter: Vec::new(),
+            filler: 0,
+            inner: self.inner.as_mut().map(|inner| inner.begin_load(slot)),
+        }
     }
 
     fn load_part(&mut self, loading: &mut Loading, bytes: &[u8]) -> Result<(), BadSnapshot> {
@@ -303,8 +321,8 @@ impl StateMachine for Machine {
             });
         }
         loading.filler += own.len() as u32;
-        match (&mut self.kv, &mut loading.kv) {
-            (Some(kv), Some(loading)) if !rest.is_empty() => kv.load_part(loading, rest),
+        match (&mut self.inner, &mut loading.inner) {
+            (Some(inner), Some(loading)) if !rest.is_empty() => inner.load_part(loading, rest),
             (None, None) if !rest.is_empty() => Err(BadSnapshot::Trailing { at: HEADER as u64 }),
             _ => Ok(()),
         }
@@ -318,8 +336,8 @@ impl StateMachine for Machine {
         let Ok(counter) = <[u8; HEADER]>::try_from(loading.counter) else {
             return Err(BadSnapshot::Truncated { bytes });
         };
-        if let (Some(kv), Some(loading)) = (&mut self.kv, loading.kv) {
-            kv.finish_load(slot, loading)?;
+        if let (Some(inner), Some(loading)) = (&mut self.inner, loading.inner) {
+            inner.finish_load(slot, loading)?;
         }
         let state = u128::from_le_bytes(counter);
         self.groups[slot as usize] = CommandCounter { count: state as u64, digest: (state >> 64) as u64 };
@@ -327,6 +345,46 @@ impl StateMachine for Machine {
     }
 
     fn state_bytes(&self, slot: u32) -> u64 {
-        HEADER as u64 + u64::from(self.filler_bytes) + self.kv.as_ref().map_or(0, |kv| kv.state_bytes(slot))
+        HEADER as u64
+            + u64::from(self.filler_bytes)
+            + self.inner.as_ref().map_or(0, |inner| inner.state_bytes(slot))
+    }
+
+    fn supports_dynamic_groups(&self) -> bool {
+        self.cuts.is_some()
+    }
+
+    fn add_group(&mut self, slot: u32, group: GroupId) {
+        // A reused slot keeps its counter, so the checks notice if the engine has not called `forget`.
+        self.groups.resize(self.groups.len().max(slot as usize + 1), CommandCounter::default());
+        if let Some(inner) = &mut self.inner {
+            inner.add_group(slot, group);
+        }
+    }
+
+    fn supports_splits(&self) -> bool {
+        self.cuts.is_some()
+    }
+
+    fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
+        self.inner.as_ref().is_some_and(|inner| inner.accepts_split(slot, argument))
+    }
+
+    /// The child continues the counter and digest of its parent.
+    fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
+        let CommandCounter { count, digest } = self.groups[slot as usize];
+        self.cuts.as_ref()?.borrow_mut().push(Cut { child, key: argument[0].into(), place: count });
+        let mut state = [count.to_le_bytes(), digest.to_le_bytes()].concat();
+        fill(digest, 0..self.filler_bytes, &mut state);
+        state.extend(self.inner.as_mut()?.split(slot, child, argument)?);
+        Some(state)
+    }
+
+    fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
+        self.inner.as_ref()?.entry_moved(slot, payload.get(8..)?)
+    }
+
+    fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
+        self.inner.as_ref()?.query_moved(slot, request)
     }
 }

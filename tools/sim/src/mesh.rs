@@ -10,6 +10,7 @@ use logdrive::mesh::{Batch, Kind, Lane, Owner, PortKey};
 use logdrive_shard::{GroupId, LogIndex, NodeId};
 
 use super::clock::{MICROSECOND, MILLISECOND, Nanos};
+use super::dynamic::operator::is_operation;
 use super::node::CoreAt;
 use super::observer::{CheckResult, Violation, ensure};
 use super::operators::is_change;
@@ -235,6 +236,10 @@ impl World {
         for (completion, reply) in
             answers.iter().filter(|(completion, _)| completion.token != UNTRACKED_TOKEN)
         {
+            if is_operation(completion.token) {
+                self.operation_answered(at, completion.token, completion.result.map(drop))?;
+                continue;
+            }
             if is_change(completion.token) {
                 self.change_answered(at, completion.token, completion.result)?;
                 continue;
@@ -403,7 +408,7 @@ impl World {
         self.reach_often("mesh: requests", crossed.len() as u64);
         self.reach_often("mesh: answers", told.len() as u64);
         for attempt in crossed {
-            let group = self.client_history.op_of(attempt).group;
+            let group = self.group_of_attempt(attempt);
             self.trace.record(self.now, id, Some(group), TraceEvent::Crosses { attempt, from: from.0 });
         }
         told.into_iter()
@@ -415,7 +420,7 @@ impl World {
     /// Checks and delivers an answer. `door` is the connection that the mesh chose; `None` if it found none.
     fn client_reached(&mut self, door: Option<u32>, attempt: u64, result: AttemptResult) -> CheckResult {
         let what = self.client_history.attempts[attempt as usize];
-        let (group, node) = (self.client_history.op_of(attempt).group, what.node);
+        let (group, node) = (self.group_of_attempt(attempt), what.node);
         let broken =
             |assertion, what: String| Err(Violation::new(assertion, what).in_group(group).on_node(node));
         let asked_by = what.door.filter(|door| self.client_connections.contains_key(door));
@@ -467,7 +472,7 @@ impl World {
             .values()
             .find(|door| cores.contains(&door.at.0) && !door.waits.is_empty())?;
         let attempt = *door.waits.first()?;
-        let group = self.client_history.op_of(attempt).group;
+        let group = self.group_of_attempt(attempt);
         Some((Some(group), format!("attempt {attempt} at node {id} is not answered")))
     }
 }

@@ -1,9 +1,10 @@
 //! The state of simulated nodes and cores, across restarts.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use logdrive::api::Error;
-use logdrive::core::{Core, CoreId, GroupSetup, GroupSummary, PortId};
+use logdrive::core::{Core, CoreId, GroupRegistry, GroupSetup, GroupSummary, PortId};
 use logdrive::mesh::Mesh;
 use logdrive::node::PeersMemory;
 use logdrive::wire::BootNames;
@@ -60,7 +61,10 @@ pub(super) struct CoreState {
     pub(super) snapshots: SimPlatter,
     /// The last log blocks written before the previous stop.
     pub(super) last_blocks: Vec<(String, u64)>,
+    /// By slot, as of its last turn.
     pub(super) groups: Vec<GroupSetup>,
+    /// How many of them are configured.
+    pub(super) configured: usize,
     /// The names of its node's boots, each with the log end at which it began.
     pub(super) names: BootNames,
     pub(super) live: Option<RunningCore>,
@@ -96,6 +100,8 @@ pub(super) struct SimNode {
     pub(super) boot: u64,
     /// The id of its data directory.
     pub(super) incarnation: u64,
+    /// Rebuilt at each start.
+    pub(super) registry: Arc<GroupRegistry>,
     pub(super) memory: PeersMemory,
     /// The cluster's feature level as this node knows it. Persisted before the cores learn of it.
     pub(super) level: u16,

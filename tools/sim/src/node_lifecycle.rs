@@ -2,11 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use logdrive::api::CoreSettings;
-use logdrive::core::{Core, CoreId, CoreOptions, Disks, GroupSetup, LEVEL_WITH_REPLICAS, OpenError, Slot};
+use logdrive::core::{
+    Core, CoreId, CoreOptions, Disks, GroupRegistry, GroupSetup, LEVEL_WITH_REPLICAS, OpenError, Slot,
+};
 use logdrive::mesh::Mesh;
-use logdrive::node::PeersMemory;
+use logdrive::node::{LEVEL_MAX, PeersMemory};
 use logdrive::wire::{BootName, BootNames};
 use logdrive_shard::{GroupId, Moment, NodeId};
 use logdrive_wal::{SimDisk, SimOptions, SimPlatter};
@@ -16,7 +19,7 @@ use super::clock::{MICROSECOND, MILLISECOND, NEVER, Nanos, NodeClock, SECOND};
 use super::core_stall::CoreStall;
 use super::disk::WatchedDisk;
 use super::faults::Stop;
-use super::machine::Machine;
+use super::machine::{AppliedLog, Machine};
 use super::node::{CoreAt, CoreState, RunningCore, SimNode};
 use super::observer::{CheckResult, Violation};
 use super::queue::WorldEvent;
@@ -63,6 +66,7 @@ impl World {
                     }),
                     last_blocks: Vec::new(),
                     groups: Vec::new(),
+                    configured: 0,
                     names: BootNames::default(),
                     live: None,
                     read_clock: Moment(0),
@@ -81,6 +85,7 @@ impl World {
                 boot: 0,
                 incarnation: random.next_u64() | 1,
                 memory: PeersMemory::default(),
+                registry: self.empty_registry(),
                 level: 1,
                 is_up: false,
                 paused_until: 0,
@@ -97,9 +102,15 @@ impl World {
                 stays_down: false,
             });
         }
+        self.place_groups(&mut random);
+        self.choose_level();
+    }
+
+    fn place_groups(&mut self, random: &mut logdrive_shard::Random) {
+        let nodes = self.nodes.len();
         self.homes = vec![(CoreAt(0), Slot(0)); nodes * self.plan.groups as usize];
         for group in 1..=u64::from(self.plan.groups) {
-            let founders = self.choose_founders(&mut random);
+            let founders = self.choose_founders(random);
             let preferred_leader = founders[random.below(founders.len() as u64) as usize];
             for node in 0..nodes {
                 let cores = self.nodes[node].cores.clone();
@@ -113,6 +124,7 @@ impl World {
                 let groups = &mut self.cores[core].groups;
                 let slot = random.below(groups.len() as u64 + 1) as usize;
                 groups.insert(slot, setup);
+                self.cores[core].configured += 1;
             }
             self.founders.push(founders);
         }
@@ -122,13 +134,17 @@ impl World {
                 self.homes[home] = (CoreAt(at), Slot(slot as u32));
             }
         }
-        self.choose_level();
+    }
+
+    fn empty_registry(&self) -> Arc<GroupRegistry> {
+        Arc::new(GroupRegistry::new(self.plan.cores as u16, self.plan.groups.into()))
     }
 
     /// Chooses when replica numbering is enabled: from the start, node by node during the run, or never.
     fn choose_level(&mut self) {
         let mut random = stream(self.plan.seed, RandomPurpose::Level, 0);
         match random.below(6) {
+            _ if self.shape.is_dynamic => self.nodes.iter_mut().for_each(|node| node.level = LEVEL_MAX),
             // Heavy runs need this level, which lets streams be moved in parts.
             _ if self.shape.is_heavy => {
                 self.nodes.iter_mut().for_each(|node| node.level = LEVEL_WITH_REPLICAS)
@@ -219,6 +235,7 @@ impl World {
         }
         let startup_crash = self.take_startup_crash(node);
         self.begin_mesh(node);
+        self.nodes[node].registry = self.empty_registry();
         for at in self.nodes[node].cores.clone() {
             self.cores[at].names = self.cores[at].names.begin(name);
         }
@@ -305,8 +322,23 @@ impl World {
         Ok(())
     }
 
+    fn machine_factory(&self, at: CoreAt, applied: &AppliedLog) -> Box<dyn FnMut() -> Machine> {
+        let (kind, filler_bytes) = (self.plan.machine, self.shape.filler_bytes);
+        let (program, applied) = (Rc::clone(&self.nodes[self.node_of(at)].program), Rc::clone(applied));
+        let cuts = self.shape.is_dynamic.then(|| Rc::clone(&self.directory.cuts));
+        Box::new(move || {
+            let machine = Machine::new(kind, filler_bytes, Rc::clone(&applied)).of(&program);
+            match &cuts {
+                Some(cuts) => machine.with_ranges(cuts),
+                None => machine,
+            }
+        })
+    }
+
     fn open_core(&mut self, at: CoreAt) -> Result<Result<(), OpenError>, Box<Violation>> {
         let seed = self.random.lifecycle.next_u64();
+        let applied = Rc::default();
+        let make = self.machine_factory(at, &applied);
         let state = &mut self.cores[at.0];
         let node = &self.nodes[state.node];
         let opened = state.platter.open().and_then(|log| Ok((log, state.snapshots.open()?)));
@@ -320,14 +352,10 @@ impl World {
             cluster: CLUSTER,
             boot: node.boot,
             seed,
-            groups: state.groups.clone(),
+            groups: state.groups[..state.configured].to_vec(),
             settings: with_scaled_timeouts(&self.settings, node.timeouts_permille),
         };
-        let applied = Rc::default();
         let disk_events = self.watch_disks.then(Rc::default);
-        let (kind, filler_bytes) = (self.plan.machine, self.shape.filler_bytes);
-        let (program, told) = (Rc::clone(&node.program), Rc::clone(&applied));
-        let make = Box::new(move || Machine::new(kind, filler_bytes, Rc::clone(&told)).of(&program));
         let buggify = RunBuggify::of_core(&self.buggify, at.0, node.boot);
         let log = WatchedDisk::new(disk, disk_events.clone()).with_buggify(buggify);
         let disks = Disks { log, snapshots: WatchedDisk::new(snapshots, None) };
@@ -336,6 +364,7 @@ impl World {
             Ok(core) => core,
             Err(error) => return Ok(Err(error)),
         };
+        core.set_registry(Arc::clone(&node.registry));
         core.set_level(node.level);
         core.wal().disk().inner.set_latency(self.shape.disk_takes.clone());
         core.wal().disk().inner.advance(self.now);
@@ -344,7 +373,7 @@ impl World {
         let port = core.add_port();
         let mesh = Mesh::new(self.plan.cores as u16, self.shape.mesh, port, || core.add_port());
         let mut summaries = Vec::new();
-        core.group_list(&mut summaries);
+        core.slot_list(&mut summaries);
         let (connections, steps) = (Vec::new(), [0; 3]);
         let durable_end = core.log().durable_end();
         let (remote_attempts, refusals) = (BTreeMap::new(), Vec::new());
@@ -366,6 +395,9 @@ impl World {
         state.read_clock = now;
         state.turn_at = self.now;
         state.turns_without_input = 0;
+        self.update_slots(at);
+        self.note_stages(at, &[]);
+        self.note_cuts()?;
         self.show_disk(at)?;
         for applied in &replayed {
             self.notify(|observer, world| observer.applied(world, at, applied))?;

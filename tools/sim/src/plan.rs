@@ -144,6 +144,9 @@ fn is_extreme(seed: u64) -> bool {
     seed % 7 == 6
 }
 
+/// The override of runs with dynamic groups.
+const DYNAMIC_GROUPS: &str = "--dynamic-groups";
+
 impl Plan {
     /// The run of a profile and a seed.
     pub fn new(profile: Profile, seed: u64) -> Plan {
@@ -172,9 +175,29 @@ impl Plan {
         Plan { seed, profile, nodes, cores, groups, clients, ticks, machine, list, only, overrides }
     }
 
+    /// The run of a profile and a seed in which groups are also created, moved, split and removed. The profile determines only the mix of
+    /// faults. [`Plan::groups`] counts the configured groups, and [`Plan::machine`] is ignored.
+    pub fn with_dynamic_groups(profile: Profile, seed: u64) -> Plan {
+        let mut random = super::random::stream(seed, super::random::RandomPurpose::Shape, 8);
+        let (nodes, cores) =
+            [(3, 2), (4, 1), (4, 1), (4, 2), (5, 1), (5, 1), (6, 1)][random.below(7) as usize];
+        let overrides = vec![DYNAMIC_GROUPS.to_owned()];
+        Plan { nodes, cores, groups: cores, clients: 6, overrides, ..Plan::new(profile, seed) }
+    }
+
+    /// Whether the plan comes from [`Plan::with_dynamic_groups`].
+    pub fn has_dynamic_groups(&self) -> bool {
+        self.overrides.iter().any(|option| option == DYNAMIC_GROUPS)
+    }
+
+    /// About how many groups exist at once.
+    pub(super) fn groups_expected(&self) -> u32 {
+        self.groups + if self.has_dynamic_groups() { 12 } else { 0 }
+    }
+
     /// Whether small logs are constantly overwritten; see `heavy_load.rs`.
     pub(super) fn is_heavy(&self) -> bool {
-        self.profile == Profile::Disk && is_extreme(self.seed)
+        self.profile == Profile::Disk && is_extreme(self.seed) && !self.has_dynamic_groups()
     }
 
     /// The world time at which the fault phase ends.

@@ -30,6 +30,8 @@ pub(super) enum WorldEvent {
     EndFault { active: u32 },
     /// The next step of a multi-step fault.
     ContinueFault { active: u32 },
+    /// The operator requests an operation on a group.
+    Operate,
 }
 
 /// Events ordered by time, with random tie-breaking.

@@ -19,11 +19,14 @@ pub fn state_on(world: &World, node: usize, group: GroupId) -> String {
     let (at, slot) = world.home(node, group);
     let id = world.node_id(at);
     let Some(core) = world.core(at) else { return format!("node {id}: down") };
+    if world.replica(node, group).is_none() {
+        return format!("node {id}: no slot");
+    }
     let status = core.group_status(slot);
     let raft = &status.raft;
     let snapshot = &status.snapshot;
     format!(
-        "node {id} core {}: {:?} in term {}, follows {}, commit {}, applied {}, durable {}, last {}, counted {}, sessions {}, voters {:?}, log from {} with {} B after snapshot {}{}{}{}{}{}",
+        "node {id} core {}: {:?} in term {}, follows {}, commit {}, applied {}, durable {}, last {}, counted {}, sessions {}, voters {:?}, log from {} with {} B after snapshot {}{}{}{}{}{}{}{}",
         core.id().0,
         raft.role,
         raft.term,
@@ -40,6 +43,8 @@ pub fn state_on(world: &World, node: usize, group: GroupId) -> String {
         snapshot.index,
         if snapshot.is_busy { " (busy)" } else { "" },
         snapshot.failure.as_ref().map_or(String::new(), |why| format!(" (the last one failed: {why})")),
+        raft.membership.intent().map_or(String::new(), |intent| format!(", {intent:?}")),
+        if world.is_dynamic(group) { format!(", replica {}", core.replica(slot).0.0) } else { String::new() },
         if raft.membership.is_joint() { " (joint)" } else { "" },
         if raft.lost.is_any() { format!(", lost on disk: {}", raft.lost) } else { String::new() },
         if world.has_lost_data(node) { ", restarted with data missing" } else { "" },

@@ -117,6 +117,7 @@ fn phases(world: &mut World) -> CheckResult {
     world.heal_the_rest()?;
     world.load_then_settle()?;
     world.orphan_a_group()?;
+    world.await_cleanup()?;
     world.notify(|observer, world| observer.finished(world))
 }
 

@@ -11,7 +11,7 @@ use super::clock::{MICROSECOND, MILLISECOND, Nanos};
 use super::plan::{Plan, Profile};
 use super::random::{RandomPurpose, chance, stream};
 use super::snapshots;
-use super::{fault_schedule, heavy_load};
+use super::{dynamic, fault_schedule, heavy_load};
 
 /// Size of a core's disk.
 pub(super) const DISK_BYTES: u64 = 4 << 30;
@@ -32,7 +32,7 @@ fn log_bytes(plan: &Plan, segment_bytes: u64, snapshots: &SnapshotSettings, rand
     if segments == 0 || is_on_order {
         return LOG_BYTES;
     }
-    segments * segment_bytes + u64::from(plan.groups) * LOG_BYTES_OF_GROUP
+    segments * segment_bytes + u64::from(plan.groups_expected()) * LOG_BYTES_OF_GROUP
 }
 
 /// The parameters of a run.
@@ -80,6 +80,10 @@ pub struct Shape {
     pub snapshots: SnapshotSettings,
     /// See `heavy_load.rs`.
     pub(super) is_heavy: bool,
+    /// Groups are created, moved, split and removed.
+    pub(super) is_dynamic: bool,
+    /// Groups may have one or two voters, so no node may lose data or stay down.
+    pub(super) has_small_groups: bool,
     /// Streams with more bytes than this are moved in parts.
     pub(super) rewrite_bytes: u64,
     /// Size of a core's snapshot disk.
@@ -145,9 +149,14 @@ impl Shape {
             filler_bytes,
             snapshots,
             is_heavy: plan.is_heavy(),
+            is_dynamic: plan.has_dynamic_groups(),
+            has_small_groups: false,
             rewrite_bytes: logdrive_wal::Options::default().rewrite_bytes_max,
             snapshot_disk_bytes: DISK_BYTES,
         };
+        if shape.is_dynamic {
+            dynamic::reshape(&mut shape, &mut stream(plan.seed, RandomPurpose::Shape, 9));
+        }
         if shape.is_heavy {
             heavy_load::reshape(&mut shape, plan, &mut stream(plan.seed, RandomPurpose::Shape, 7));
         }

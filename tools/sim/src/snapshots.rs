@@ -54,9 +54,9 @@ const TIMELY: Nanos = 3 * SECOND;
 /// Raises the rate limits until snapshots of this size are written and sent within `TIMELY`.
 pub(super) fn ensure_minimum_rates(settings: &mut SnapshotSettings, plan: &Plan, filler_bytes: u32) {
     let group_bytes = u64::from(filler_bytes) + 4096;
-    let node_bytes = group_bytes * u64::from(plan.groups);
+    let node_bytes = group_bytes * u64::from(plan.groups_expected());
     let interval = settings.slice_interval.as_nanos() as Nanos;
-    let core_bytes = group_bytes * u64::from(plan.groups.div_ceil(plan.cores.max(1)));
+    let core_bytes = group_bytes * u64::from(plan.groups_expected().div_ceil(plan.cores.max(1)));
     let slice_bytes = core_bytes / (TIMELY / interval.max(1)).max(1);
     settings.slice_bytes = settings.slice_bytes.max(u32::try_from(slice_bytes).unwrap_or(u32::MAX));
     if settings.transfer_bytes_per_s > 0 {
@@ -84,8 +84,8 @@ fn looks_damaged(fault: &Fault) -> bool {
 impl World {
     /// Requests snapshots of some groups on a node.
     pub(super) fn order_snapshots(&mut self, node: usize, first: u32, count: u32) {
-        for after in 0..count.min(self.plan.groups) {
-            let (at, slot) = self.home(node, self.group(first.wrapping_add(after)));
+        for after in 0..count.min(self.group_count()) {
+            let (at, slot) = self.request_target(node, self.group(first.wrapping_add(after)));
             if let Some(port) = self.cores[at.0].live.as_ref().map(|live| live.port) {
                 self.input(at, CoreEvent::Snapshot { port, token: UNTRACKED_TOKEN, slot });
             }

@@ -1,6 +1,6 @@
 //! The trace: recent events per group and for the cluster, and a hash of all events.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::io::Write;
 
@@ -149,7 +149,7 @@ impl fmt::Display for TraceEvent {
 pub struct Trace {
     hash: u64,
     number: u64,
-    groups: Vec<VecDeque<TraceLine>>,
+    groups: BTreeMap<GroupId, VecDeque<TraceLine>>,
     world: VecDeque<TraceLine>,
     file: Option<Box<dyn Write>>,
 }
@@ -157,7 +157,8 @@ pub struct Trace {
 impl Trace {
     /// A trace for `groups` groups that also writes every line to `file`.
     pub fn new(groups: usize, file: Option<Box<dyn Write>>) -> Trace {
-        Trace { hash: 0, number: 0, groups: vec![VecDeque::new(); groups], world: VecDeque::new(), file }
+        let groups = (1..=groups as u64).map(|group| (GroupId(group), VecDeque::new())).collect();
+        Trace { hash: 0, number: 0, groups, world: VecDeque::new(), file }
     }
 
     /// Mixes a value into the hash.
@@ -186,7 +187,7 @@ impl Trace {
             let _ = writeln!(file, "{line}");
         }
         let ring = match group {
-            Some(group) => self.groups.get_mut(group.0 as usize - 1).unwrap_or(&mut self.world),
+            Some(group) => self.groups.entry(group).or_default(),
             None => &mut self.world,
         };
         if ring.len() == RING {
@@ -219,7 +220,7 @@ impl Trace {
 
     /// The last `count` events of a group, merged with those that belong to no group.
     pub fn last(&self, group: Option<GroupId>, count: usize) -> Vec<TraceLine> {
-        let ring = group.and_then(|group| self.groups.get(group.0 as usize - 1));
+        let ring = group.and_then(|group| self.groups.get(&group));
         let mut lines: Vec<TraceLine> =
             self.world.iter().chain(ring.into_iter().flatten()).cloned().collect();
         lines.sort_by_key(|line| line.number);

@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use logdrive::core::{Event as CoreEvent, TransferStep};
+use logdrive::core::Event as CoreEvent;
 use logdrive_shard::{GroupId, NodeId, Random};
 use serde::{Deserialize, Serialize};
 
@@ -11,15 +11,16 @@ use super::apply_fault::ActiveFault;
 use super::clock::{MILLISECOND, Nanos};
 use super::disk_faults::Rot;
 use super::faults::{FaultKind, Stop, TurnPoint};
-use super::node::CoreAt;
 use super::observer::CheckResult;
 use super::ops::ClientOpKind;
 use super::queue::WorldEvent;
 use super::random::within;
 use super::world::World;
 
+mod broken_transfer;
 mod delayed_repair;
 pub(super) mod frame_filter;
+mod leases;
 mod lost_vote;
 mod missed_removal;
 mod unheard_leader;
@@ -28,8 +29,6 @@ mod unheard_leader;
 const STEPS: u64 = 24;
 /// Interval between polls for a condition.
 const POLL_INTERVAL: Nanos = MILLISECOND;
-/// Maximum number of interrupted transfers per trap.
-const BREAKS_MAX: u32 = 3;
 
 /// The scripts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -163,7 +162,7 @@ impl World {
     /// Retargets a trap to the first suitable group with a running leader, starting from the scheduled one.
     pub(super) fn choose_trap_group(&self, what: &mut FaultKind) {
         let FaultKind::Trap { group, what, .. } = what else { return };
-        let groups = || (0..self.plan.groups).map(|more| group.wrapping_add(more));
+        let groups = || (0..self.group_count()).map(|more| group.wrapping_add(more));
         let leader = |group: u32| {
             self.leader_of(self.group(group)).filter(|&leader| self.nodes[leader].responds(self.now))
         };
@@ -180,15 +179,14 @@ impl World {
 
     /// Runs a trap's next step.
     pub(super) fn step_trap(&mut self, active: usize) -> CheckResult {
-        let ActiveFault { fault, node, is_over, trap } = &mut self.active[active];
-        let (node, span) = (*node, fault.span);
-        let FaultKind::Trap { group, what, choice } = fault.what else { return Ok(()) };
+        let ActiveFault { fault, node, group, is_over, trap } = &mut self.active[active];
+        let (node, group, span) = (*node, *group, fault.span);
+        let FaultKind::Trap { what, choice, .. } = fault.what else { return Ok(()) };
         if *is_over {
             return Ok(());
         }
         let step = trap.step;
         trap.step += 1;
-        let group = self.group(group);
         let mut pause = span / STEPS;
         match what {
             Trap::OldWrites => self.old_writes(active, step, group, node, span)?,
@@ -278,97 +276,6 @@ impl World {
         }
     }
 
-    fn supporter(
-        &mut self,
-        active: usize,
-        step: u64,
-        at: u64,
-        (group, leader): (GroupId, usize),
-    ) -> CheckResult {
-        if step == 0 {
-            let others = self.other_voters(group, leader);
-            self.cut_off(active, leader, &others[..others.len().min(1)]);
-            self.active[active].trap.others = others;
-        }
-        let [candidate, supporter, ..] = self.active[active].trap.others[..] else { return Ok(()) };
-        if step < at {
-            // A read's heartbeat round starts a lease.
-            return self.ask_if_up(ClientOpKind::ReadLinearizable, group, leader);
-        }
-        let restarts =
-            matches!(self.active[active].fault.what, FaultKind::Trap { what: Trap::SupporterRestarts, .. });
-        if step > at {
-            self.order_campaign(group, candidate);
-        } else if restarts {
-            self.slow_to_notice = Some(leader);
-            let stopped = self.stop_node(supporter, Stop::PowerLoss);
-            self.slow_to_notice = None;
-            stopped?;
-            if at.is_multiple_of(2) {
-                // What it promised under its former settings still binds it.
-                self.nodes[supporter].timeouts_permille = 100;
-                self.active[active].trap.retimed = Some(supporter);
-            }
-            self.start_later(supporter, MILLISECOND);
-        } else {
-            self.cut_off(active, leader, &[supporter]);
-            for connection in 0..self.connections.len() {
-                let nodes = self.nodes_of(connection);
-                let notice = nodes.map(|end| if end == leader { 3 * self.election_base() } else { 0 });
-                if nodes.contains(&leader) && nodes.contains(&supporter) {
-                    self.reset(connection, notice);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn leader_stalls(
-        &mut self,
-        active: usize,
-        step: u64,
-        group: GroupId,
-        node: usize,
-        choice: u32,
-    ) -> CheckResult {
-        match step {
-            2 => {
-                self.slow_down(active, node, self.election_base() * Nanos::from(20 + choice % 30));
-                self.active[active].trap.others = self.other_voters(group, node);
-            }
-            // All followers campaign. Each can be elected once its lease promise expires.
-            10 => {
-                for other in self.active[active].trap.others.clone() {
-                    self.order_campaign(group, other);
-                }
-            }
-            11.. => {
-                if let Some(&first) = self.active[active].trap.others.first() {
-                    self.order_campaign(group, first);
-                }
-            }
-            _ => {}
-        }
-        self.ask_if_up(ClientOpKind::ReadLinearizable, group, node)?;
-        self.ask_if_up(ClientOpKind::Propose, group, node)
-    }
-
-    fn sleeper(&mut self, step: u64, group: GroupId, node: usize, span: Nanos) -> CheckResult {
-        match step {
-            0 | 1 => self.ask_if_up(ClientOpKind::ReadLinearizable, group, node),
-            2 if self.nodes[node].responds(self.now) => {
-                self.pause(node, self.now + span - 2 * (span / STEPS));
-                Ok(())
-            }
-            16..23 => match self.leader_of(group).filter(|&leader| leader != node) {
-                Some(leader) => self.ask_if_up(ClientOpKind::Propose, group, leader),
-                None => Ok(()),
-            },
-            23 if self.shape.leases_hold => self.ask_if_up(ClientOpKind::ReadLease, group, node),
-            _ => Ok(()),
-        }
-    }
-
     fn full_disk(&mut self, active: usize, step: u64, node: usize, choice: u32) -> CheckResult {
         if step == 0 {
             self.fill_disks(node, u64::from(choice % 3) * 4096);
@@ -379,96 +286,6 @@ impl World {
             self.schedule_crash(node, TurnPoint::InDisk(operations), Stop::PowerLoss, MILLISECOND);
         }
         self.write_everywhere(4, choice.wrapping_add(step as u32))
-    }
-
-    fn break_transfer(
-        &mut self,
-        active: usize,
-        step: u64,
-        group: GroupId,
-        leader: usize,
-        choice: u32,
-    ) -> CheckResult {
-        if step == 0 {
-            self.choose_follower(active, group, leader, choice);
-        }
-        let [away] = self.active[active].trap.others[..] else { return Ok(()) };
-        if step == 0 {
-            return self.stop_node(away, Stop::Kill);
-        }
-        if step < STEPS / 2 {
-            self.write_everywhere(3, choice.wrapping_add(step as u32))?;
-            if step + 4 == STEPS / 2 {
-                let groups = self.plan.groups;
-                for node in (0..self.nodes.len()).filter(|&node| node != away) {
-                    self.order_snapshots(node, 0, groups);
-                }
-            }
-            return Ok(());
-        }
-        if step == STEPS / 2 {
-            self.start_later(away, POLL_INTERVAL);
-        }
-        match self.active[active].trap.broken {
-            ..BREAKS_MAX => self.interrupt_transfer(active, away, choice),
-            _ => Ok(()),
-        }
-    }
-
-    /// Interrupts a transfer to the node if one has just made progress.
-    fn interrupt_transfer(&mut self, active: usize, away: usize, choice: u32) -> CheckResult {
-        let mut parts = std::mem::take(&mut self.active[active].trap.parts);
-        let cores = self.nodes[away].cores.clone();
-        parts.resize(cores.len(), 0);
-        let mut moving = None;
-        for (seen, at) in parts.iter_mut().zip(cores) {
-            let Some(live) = &self.cores[at].live else { continue };
-            let taken = live.core.transfer_counters().parts_taken;
-            if std::mem::replace(seen, taken) != taken && moving.is_none() {
-                moving = self.reception_of(CoreAt(at));
-            }
-        }
-        let trap = &mut self.active[active].trap;
-        trap.parts = parts;
-        let Some((at, group, sender)) = moving else { return Ok(()) };
-        let how = (choice >> 8).wrapping_add(trap.broken) % 3;
-        trap.broken += 1;
-        match how {
-            0 => {
-                let ends = |connection: &super::network::SimConnection| {
-                    connection.ends.contains(&at)
-                        && connection.ends.iter().any(|end| self.cores[end.0].node == sender)
-                };
-                if let Some(connection) = self.connections.iter().position(ends) {
-                    self.reset(connection, [0, 0]);
-                }
-            }
-            1 => {
-                self.stop_node(away, Stop::Kill)?;
-                self.start_later(away, POLL_INTERVAL);
-            }
-            _ => {
-                let third = self.other_voters(group, sender).into_iter().find(|&node| node != away);
-                if let Some(third) = third {
-                    self.transfer(group, sender, third as u32);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// An incomplete incoming snapshot: the core, group and sender.
-    fn reception_of(&self, at: CoreAt) -> Option<(CoreAt, GroupId, usize)> {
-        let core = self.core(at)?;
-        let slots = (0..self.cores[at.0].groups.len() as u32).map(logdrive::core::Slot);
-        slots.into_iter().find_map(|slot| {
-            let all = core.transfer_status(slot);
-            let coming = all.into_iter().find(|transfer| {
-                !transfer.outgoing && transfer.step == TransferStep::Moving && transfer.bytes > 0
-            });
-            let group = self.cores[at.0].groups[slot.0 as usize].id;
-            coming.map(|transfer| (at, group, transfer.peer.0 as usize - 1))
-        })
     }
 
     fn only_copy(&mut self, active: usize, step: u64, group: GroupId, leader: usize) -> CheckResult {
@@ -566,8 +383,7 @@ impl World {
 
     /// The other running voters in the leader's configuration.
     pub(super) fn other_voters(&self, group: GroupId, leader: usize) -> Vec<usize> {
-        let (at, slot) = self.home(leader, group);
-        let Some(core) = self.core(at) else { return Vec::new() };
+        let Some((core, slot)) = self.replica(leader, group) else { return Vec::new() };
         let voters = core.membership(slot).0.voters().iter().map(|voter| voter.0 as usize - 1);
         voters.filter(|&voter| voter != leader && self.nodes[voter].responds(self.now)).collect()
     }
@@ -580,9 +396,8 @@ impl World {
     }
 
     fn order_campaign(&mut self, group: GroupId, node: usize) {
-        if let Some((at, slot)) = self.live_home(node, group) {
-            self.input(at, CoreEvent::Campaign { slot });
-        }
+        let (at, slot) = self.request_target(node, group);
+        self.input(at, CoreEvent::Campaign { slot });
     }
 
     fn ask_if_up(&mut self, kind: ClientOpKind, group: GroupId, node: usize) -> CheckResult {
@@ -594,7 +409,7 @@ impl World {
 
     /// Proposes a write at the leaders of `count` groups.
     pub(super) fn write_everywhere(&mut self, count: u32, first: u32) -> CheckResult {
-        for group in 0..count.min(self.plan.groups) {
+        for group in 0..count.min(self.group_count()) {
             let group = self.group(first.wrapping_add(group));
             if let Some(leader) =
                 self.leader_of(group).filter(|&leader| self.nodes[leader].responds(self.now))

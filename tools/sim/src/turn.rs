@@ -1,13 +1,14 @@
 //! Runs the turns of cores and passes their effects to the checks.
 
-use logdrive::core::{Event as CoreEvent, Slot};
-use logdrive::wire::{FrameView, VERSION_MAX, frame_len};
+use logdrive::core::{Event as CoreEvent, GroupSummary, Slot};
+use logdrive::wire::{Address, FrameView, VERSION_MAX, frame_len};
 use logdrive_shard::{AppendOutcome, GroupId, LogIndex, Moment, NodeId, Role, Term};
 
 use super::clock::{MICROSECOND, MILLISECOND, Nanos, SECOND};
 use super::faults::{Stop, TurnPoint};
 use super::node::CoreAt;
 use super::observer::{ChangedSlot, CheckResult, Violation, ensure};
+use super::placement::NO_GROUP;
 use super::trace::{TraceEvent, TracedMessage};
 use super::world::World;
 
@@ -18,6 +19,21 @@ pub(super) const UNTRACKED_TOKEN: u64 = u64::MAX;
 pub(super) fn took_over(changed: &ChangedSlot) -> bool {
     let ChangedSlot { before, now, .. } = changed;
     now.role == Role::Leader && (before.role != Role::Leader || before.term != now.term)
+}
+
+/// The state of a group before it had a slot.
+fn blank(id: GroupId) -> GroupSummary {
+    let [commit, applied, last, durable] = [LogIndex(0); 4];
+    GroupSummary {
+        id,
+        role: Role::Follower,
+        term: Term(0),
+        leader: NodeId::NONE,
+        commit,
+        applied,
+        last,
+        durable,
+    }
 }
 
 impl World {
@@ -144,16 +160,20 @@ impl World {
             Some(live) => std::mem::take(&mut *live.applied.borrow_mut()),
             None => return Ok(()),
         };
+        let has_new_slots = self.update_slots(at);
+        let changed = self.find_changes(at, has_new_slots);
+        self.note_cuts()?;
+        self.note_stages(at, &changed);
         for applied in &applied {
             self.trace.mix(applied.index.0 ^ u64::from(applied.crc) << 32);
             self.notify(|observer, world| observer.applied(world, at, applied))?;
         }
-        let changed = self.find_changes(at);
-        if !changed.is_empty() || self.log_moved(at) {
+        if !changed.is_empty() || has_new_slots || self.log_moved(at) {
             self.trace_changes(at, &changed);
             self.notify(|observer, world| observer.turned(world, at, &changed))?;
             self.check_leases(at, &changed)?;
             self.orders_for_new_leaders(at, &changed);
+            self.race_with_intents(at, &changed)?;
         }
         self.trace_leaders(at);
         Ok(())
@@ -168,7 +188,7 @@ impl World {
         }
         for now in changed.iter().filter(|changed| took_over(changed)).map(|changed| changed.now) {
             for node in (0..self.nodes.len()).filter(|&node| !self.nodes[node].has_lost_data) {
-                let (other, slot) = self.home(node, now.id);
+                let Some((other, slot)) = self.live_home(node, now.id) else { continue };
                 let is_later =
                     self.summaries(other).get(slot.0 as usize).is_some_and(|it| it.term > now.term);
                 let shows = Moment(self.nodes[node].clock.shows(self.now));
@@ -194,22 +214,26 @@ impl World {
 
     /// The slots whose state changed since the last call. Skips the scan unless a group stepped, applied or
     /// was retired.
-    pub(super) fn find_changes(&mut self, at: CoreAt) -> Vec<ChangedSlot> {
+    fn find_changes(&mut self, at: CoreAt, has_new_slots: bool) -> Vec<ChangedSlot> {
         let Some(live) = &mut self.cores[at.0].live else { return Vec::new() };
         let counters = live.core.counters();
         let steps = [counters.steps, counters.applied, counters.retired];
-        if live.steps == steps {
+        if live.steps == steps && !has_new_slots {
             return Vec::new();
         }
         live.steps = steps;
         let mut list = std::mem::take(&mut self.scratch.summaries);
         list.clear();
-        live.core.group_list(&mut list);
-        let pairs = live.summaries.iter().zip(&list).enumerate();
-        let changed = pairs
-            .filter(|(_, (before, now))| before != now)
-            .map(|(slot, (before, now))| ChangedSlot { slot: Slot(slot as u32), before: *before, now: *now })
-            .collect();
+        live.core.slot_list(&mut list);
+        let change = |(slot, &now): (usize, &GroupSummary)| {
+            let before = live.summaries.get(slot).copied().filter(|before| before.id == now.id);
+            (before != Some(now) && now.id != NO_GROUP).then(|| ChangedSlot {
+                slot: Slot(slot as u32),
+                before: before.unwrap_or_else(|| blank(now.id)),
+                now,
+            })
+        };
+        let changed = list.iter().enumerate().filter_map(change).collect();
         std::mem::swap(&mut live.summaries, &mut list);
         self.scratch.summaries = list;
         changed
@@ -283,39 +307,37 @@ impl World {
         Ok(false)
     }
 
-    /// The group of a slot of a core.
-    pub fn group_at(&self, core: CoreAt, slot: u32) -> Option<GroupId> {
-        self.cores[core.0].groups.get(slot as usize).map(|setup| setup.id)
-    }
-
     fn trace_frame(&mut self, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) {
         let (node, peer) = (self.node_id(from), self.node_id(to));
-        let (now, groups) = (self.now, &self.cores[to.0].groups);
-        let trace = &mut self.trace;
-        let mut tell = |slot: u32, message: TracedMessage, term: Term, index: LogIndex, count: u64| {
-            let Some(group) = groups.get(slot as usize).map(|setup| setup.id) else { return };
-            trace.record(now, node, Some(group), TraceEvent::Sends { to: peer, message, term, index, count });
+        let mut tell = |address: Address, message: TracedMessage, term: Term, index: LogIndex, count: u64| {
+            let Some(group) = self.addressee(to, address) else { return };
+            self.trace.record(
+                self.now,
+                node,
+                Some(group),
+                TraceEvent::Sends { to: peer, message, term, index, count },
+            );
         };
         for (address, append, _) in frame.appends() {
-            tell(address.slot, TracedMessage::Append, append.term, append.prev_index, append.count.into());
+            tell(address, TracedMessage::Append, append.term, append.prev_index, append.count.into());
         }
         for (address, reply) in frame.append_replies() {
             let (message, index) = match reply.outcome {
                 AppendOutcome::Matched(index) => (TracedMessage::Matched, index),
                 AppendOutcome::Rejected { prev_index, .. } => (TracedMessage::Rejected, prev_index),
             };
-            tell(address.slot, message, reply.term, index, 0);
+            tell(address, message, reply.term, index, 0);
         }
         for (address, beat) in frame.heartbeats() {
-            tell(address.slot, TracedMessage::Heartbeat, beat.term, beat.commit, beat.round);
+            tell(address, TracedMessage::Heartbeat, beat.term, beat.commit, beat.round);
         }
         for (address, reply) in frame.heartbeat_replies() {
-            tell(address.slot, TracedMessage::HeartbeatReply, reply.term, LogIndex(0), reply.round);
+            tell(address, TracedMessage::HeartbeatReply, reply.term, LogIndex(0), reply.round);
         }
         for (address, vote) in frame.vote_requests() {
             let message =
                 if vote.pre_vote { TracedMessage::PreVoteRequest } else { TracedMessage::VoteRequest };
-            tell(address.slot, message, vote.term, vote.last_index, 0);
+            tell(address, message, vote.term, vote.last_index, 0);
         }
         for (address, vote) in frame.vote_replies() {
             let message = match (vote.granted, vote.pre_vote) {
@@ -323,33 +345,26 @@ impl World {
                 (true, false) => TracedMessage::VoteGranted,
                 (false, _) => TracedMessage::VoteRefused,
             };
-            tell(address.slot, message, vote.term, LogIndex(0), 0);
+            tell(address, message, vote.term, LogIndex(0), 0);
         }
         for (address, order) in frame.timeout_nows() {
-            tell(address.slot, TracedMessage::TimeoutNow, order.term, LogIndex(0), 0);
+            tell(address, TracedMessage::TimeoutNow, order.term, LogIndex(0), 0);
         }
         for (address, offer, _) in frame.snapshot_offers() {
-            tell(address.slot, TracedMessage::SnapshotOffer, offer.term, LogIndex(0), offer.attempt.into());
+            tell(address, TracedMessage::SnapshotOffer, offer.term, LogIndex(0), offer.attempt.into());
         }
         for (address, part, _) in frame.snapshot_parts() {
-            tell(
-                address.slot,
-                TracedMessage::SnapshotPart,
-                part.term,
-                LogIndex(part.offset.into()),
-                part.number,
-            );
+            tell(address, TracedMessage::SnapshotPart, part.term, LogIndex(part.offset.into()), part.number);
         }
         for (address, answer) in frame.snapshot_answers() {
             let next = LogIndex(answer.offset.into());
-            tell(address.slot, TracedMessage::SnapshotAnswer, answer.term, next, answer.next);
+            tell(address, TracedMessage::SnapshotAnswer, answer.term, next, answer.next);
         }
     }
 
     /// The leader as a node sees it; `NONE` if the node is down.
     pub fn leader_seen_by(&self, node: NodeId, group: GroupId) -> NodeId {
-        let (at, slot) = self.home(node.0 as usize - 1, group);
-        self.core(at).map_or(NodeId::NONE, |core| core.leader_of(slot))
+        self.replica(node.0 as usize - 1, group).map_or(NodeId::NONE, |(core, slot)| core.leader_of(slot))
     }
 
     /// The node that claims leadership in the highest term, if any.

@@ -13,6 +13,8 @@ use super::buggify::RunBuggify;
 use super::clients::SimClient;
 use super::clock::{MILLISECOND, Nanos, SECOND};
 use super::damage_tracker::DamageTracker;
+use super::dynamic::directory::Directory;
+use super::dynamic::operator::GroupOperator;
 use super::fault_schedule;
 use super::faults::Fault;
 use super::mesh::ClientConnection;
@@ -69,6 +71,8 @@ pub struct World {
     pub(super) homes: Vec<(CoreAt, Slot)>,
     /// Each group's initial voters.
     pub(super) founders: Vec<Vec<NodeId>>,
+    pub(super) directory: Directory,
+    pub(super) group_operator: GroupOperator,
     pub(super) clients: Vec<SimClient>,
     pub(super) clients_run: bool,
     /// Client connections by number. The next field finds the number by client and core.
@@ -76,6 +80,8 @@ pub struct World {
     pub(super) client_connection_ids: BTreeMap<(u32, CoreAt), u32>,
     pub(super) next_client_connection: u32,
     pub(super) client_history: ClientHistory,
+    /// The group of each attempt. After a split, it may differ from that of the operation.
+    pub(super) attempt_groups: Vec<GroupId>,
     pub(super) faults: Vec<Fault>,
     /// All faults applied so far, including those that have ended.
     pub(super) active: Vec<ActiveFault>,
@@ -139,6 +145,9 @@ impl World {
             routes: vec![Route::default(); (plan.nodes * plan.nodes) as usize],
             homes: Vec::new(),
             founders: Vec::new(),
+            directory: Directory::new(plan.groups),
+            group_operator: GroupOperator::new(seed),
+            attempt_groups: Vec::new(),
             clients: Vec::new(),
             clients_run: true,
             client_connections: BTreeMap::new(),
@@ -177,6 +186,9 @@ impl World {
             self.start_node(node)?;
         }
         self.start_clients();
+        if self.shape.is_dynamic {
+            self.start_group_operator();
+        }
         for at in 0..self.faults.len() {
             self.queue.put(self.faults[at].at, WorldEvent::BeginFault { fault: at as u32 });
         }
@@ -230,7 +242,7 @@ impl World {
         self.nodes[self.cores[at.0].node].id
     }
 
-    /// The groups of a core, by slot.
+    /// The groups of a core, by slot. A free slot has group 0.
     pub fn groups_of(&self, at: CoreAt) -> &[GroupSetup] {
         &self.cores[at.0].groups
     }
@@ -240,17 +252,21 @@ impl World {
         self.cores[at.0].live.as_ref().map_or(&[], |live| &live.summaries)
     }
 
-    /// Where a group lives on a node.
-    pub fn home(&self, node: usize, group: GroupId) -> (CoreAt, Slot) {
-        self.homes[node * self.plan.groups as usize + group.0 as usize - 1]
-    }
-
-    /// All groups.
+    /// The configured groups, and the dynamic ones that exist now.
     pub fn groups(&self) -> impl Iterator<Item = GroupId> + use<> {
-        (1..=u64::from(self.plan.groups)).map(GroupId)
+        Vec::from(self.directory.live()).into_iter()
     }
 
-    /// The members that a group was founded with.
+    pub(super) fn group_count(&self) -> u32 {
+        self.directory.live().len() as u32
+    }
+
+    /// The group that an attempt was sent to.
+    pub fn group_of_attempt(&self, attempt: u64) -> GroupId {
+        self.attempt_groups[attempt as usize]
+    }
+
+    /// The members that a group was founded with. Empty for the child of a split.
     pub fn founders(&self, group: GroupId) -> &[NodeId] {
         &self.founders[group.0 as usize - 1]
     }
@@ -364,6 +380,10 @@ impl World {
             WorldEvent::Start { node } => self.start_if_due(node as usize),
             WorldEvent::Level { node } => {
                 self.raise_level(node as usize);
+                Ok(())
+            }
+            WorldEvent::Operate => {
+                self.operate();
                 Ok(())
             }
             WorldEvent::BeginFault { fault } => self.apply_listed_fault(fault as usize),

@@ -193,6 +193,22 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         list.extend(slots.map(|at| self.group_summary(at, &heard)));
     }
 
+    /// Like [`Core::group_list`], but with an item for every slot, whether or not it has a replica.
+    pub fn slot_list(&self, list: &mut Vec<GroupSummary>) {
+        let heard = self.heard_nodes();
+        list.extend((0..self.raft.len()).map(|at| self.group_summary(at, &heard)));
+    }
+
+    /// The group in each slot. A free slot has group 0.
+    pub fn slot_groups(&self) -> &[GroupId] {
+        self.parts.groups.ids()
+    }
+
+    /// The number that tells a group's messages from those of another group with the same id or slot.
+    pub fn creation_id(&self, slot: Slot) -> u32 {
+        self.parts.groups[slot.0].creation_id
+    }
+
     pub(super) fn group_summary(&self, at: usize, heard: &[NodeId]) -> GroupSummary {
         let group = &self.raft[at];
         GroupSummary {

@@ -178,7 +178,6 @@ impl Availability {
 
 /// Whether a node has lost none of a group's data and needs no snapshot.
 fn is_whole(world: &World, node: usize, group: GroupId) -> bool {
-    let (at, slot) = world.home(node, group);
     let needs_snapshot = world.leader_of(group).is_some_and(|leader| {
         let ((at, slot), node) = (world.home(leader, group), NodeId(node as u32 + 1));
         let is_brought_up = |core: &crate::node::SimCore| {
@@ -188,7 +187,7 @@ fn is_whole(world: &World, node: usize, group: GroupId) -> bool {
         world.core(at).is_some_and(is_brought_up)
     });
     !needs_snapshot
-        && world.core(at).is_some_and(|core| {
+        && world.replica(node, group).map_or(world.is_up(node), |(core, slot)| {
             let status = core.group_status(slot);
             !status.raft.lost.is_any() && status.unreadable.is_none() && status.stopped.is_none()
         })
@@ -196,16 +195,16 @@ fn is_whole(world: &World, node: usize, group: GroupId) -> bool {
 
 /// Whether `voter` votes in the configuration that `node` knows.
 fn counts_on(world: &World, group: GroupId, node: usize, voter: usize) -> bool {
-    let (at, slot) = world.home(node, group);
-    world.core(at).is_some_and(|core| core.membership(slot).0.is_voter(NodeId(voter as u32 + 1)))
+    world
+        .replica(node, group)
+        .is_some_and(|(core, slot)| core.membership(slot).0.is_voter(NodeId(voter as u32 + 1)))
 }
 
 /// Whether these nodes are a quorum of each configuration that one of them knows.
 fn are_quorum(world: &World, group: GroupId, nodes: &[usize]) -> bool {
     let mut known = 0;
     let agrees = nodes.iter().all(|&node| {
-        let (at, slot) = world.home(node, group);
-        let Some(core) = world.core(at) else { return false };
+        let Some((core, slot)) = world.replica(node, group) else { return world.is_up(node) };
         let membership = core.membership(slot).0;
         known += usize::from(!membership.is_empty());
         membership.is_empty() || is_quorum(membership, |voter| nodes.contains(&(voter.0 as usize - 1)))

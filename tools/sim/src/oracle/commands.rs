@@ -38,6 +38,21 @@ pub struct Commands {
     ops: Vec<TrackedOp>,
 }
 
+/// The sequence of a group. That of a child begins with its parent's commands before the split.
+fn sequence_of<'a>(
+    groups: &'a mut BTreeMap<GroupId, Sequence>,
+    world: &World,
+    group: GroupId,
+) -> &'a mut Sequence {
+    let record = &world.directory[group];
+    if let Some((parent, cut)) = record.parent.zip(record.cut).filter(|_| !groups.contains_key(&group)) {
+        let applied =
+            sequence_of(groups, world, parent).applied.iter().take(cut.place as usize).copied().collect();
+        groups.insert(group, Sequence { applied, floor: 0 });
+    }
+    groups.entry(group).or_default()
+}
+
 impl Commands {
     fn fits(&mut self, world: &World, applied: &Applied) -> CheckResult {
         let Applied { group, place, index, attempt, crc, .. } = *applied;
@@ -49,7 +64,7 @@ impl Commands {
                 format!("index {index}: {attempt:?}"),
             ));
         };
-        let sequence = self.groups.entry(group).or_default();
+        let sequence = sequence_of(&mut self.groups, world, group);
         if let Some(known) = sequence.applied.get(place as usize) {
             return ensure(*known == (index, attempt, crc), "all nodes apply the same commands", || {
                 format!("position {place}: first applied {:?}, now {:?}", known, (index, attempt, crc))
@@ -65,9 +80,11 @@ impl Commands {
         )?;
         sequence.applied.push((index, attempt, crc));
         let op = world.client_history().op_of(attempt);
-        ensure(op.kind.is_write() && op.group == group, "a command is applied in its group", || {
-            format!("attempt {attempt} is a {:?} in group {}", op.kind, op.group)
-        })?;
+        ensure(
+            op.kind.is_write() && world.group_of_attempt(attempt) == group,
+            "a command is applied in its group",
+            || format!("attempt {attempt} is a {:?} in group {}", op.kind, op.group),
+        )?;
         let refused = world.client_history().attempts[attempt as usize]
             .answer
             .is_some_and(|answer| answer.is_err_and(|error| error != Error::Indeterminate));
@@ -86,7 +103,7 @@ impl Commands {
         let op = world.client_history().op_of(attempt);
         let known = self.ops[number as usize];
         let Some(answer) = world.client_history().attempts[attempt as usize].answer else { return Ok(()) };
-        let sequence = self.groups.entry(op.group).or_default();
+        let sequence = sequence_of(&mut self.groups, world, world.group_of_attempt(attempt));
         let index = match answer {
             Ok(index) => index,
             Err(Error::Indeterminate) => {
@@ -163,6 +180,11 @@ impl Observer for Commands {
             self.ops.resize(number + 1, TrackedOp::default());
             let group = world.client_history().ops[number].group;
             self.ops[number].floor = self.groups.get(&group).map_or(0, |sequence| sequence.floor);
+        } else if let Some(cut) = world.directory[world.group_of_attempt(attempt)].cut
+            && world.client_history().ops[number].group != cut.child
+        {
+            // The operation has followed its key to a child, which lacks the parent's later commands.
+            self.ops[number].floor = self.ops[number].floor.min(cut.place);
         }
         Ok(())
     }
@@ -176,7 +198,7 @@ impl Observer for Commands {
     }
 
     fn answered(&mut self, world: &World, attempt: u64, reply: &[u8]) -> CheckResult {
-        let group = world.client_history().op_of(attempt).group;
+        let group = world.group_of_attempt(attempt);
         self.answer_fits(world, attempt, reply).map_err(|broken| broken.in_group(group))
     }
 

@@ -7,7 +7,7 @@ use logdrive_shard::GroupId;
 use logdrive_wal::{EntryHeader, Recovery, StreamId, Wal};
 
 use super::durability::Durability;
-use super::durable_member::{DurableMember, stream_of};
+use super::durable_member::{DurableMember, life_of, stream_of};
 use crate::node::CoreAt;
 use crate::observer::{CheckResult, Violation, ensure};
 use crate::world::World;
@@ -70,9 +70,14 @@ fn check(ledger: &Durability, world: &World, at: CoreAt) -> CheckResult {
     let log = Wal::open(disk, options, world.now(), &mut recovered);
     drop(log.map_err(|error| unreadable(error.to_string()))?);
     for (group, member) in &ledger.cores[at.0].members {
-        let (_, slot) = world.home(world.node_of(at), *group);
+        let replica = world.replica(world.node_of(at), *group);
+        if replica.is_none() {
+            let left = recovered.entries.keys().find(|(stream, _)| life_of(*stream).0 == *group);
+            ensure(left.is_none(), "the log keeps no entry of a group that left", || format!("{left:x?}"))
+                .map_err(|broken| broken.in_group(*group))?;
+        }
         // A compaction may be durable before the log sees its completion.
-        let cut = world.core(at).map_or(0, |core| core.snapshot_status(slot).log_first.0.saturating_sub(1));
+        let cut = replica.map_or(0, |(core, slot)| core.snapshot_status(slot).log_first.0.saturating_sub(1));
         compare(*group, member, &recovered, cut).map_err(|broken| broken.in_group(*group))?;
     }
     Ok(())

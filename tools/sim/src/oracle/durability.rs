@@ -12,6 +12,7 @@ use logdrive_wal::offline::{Record, RecordKind};
 use logdrive_wal::{DurableLog, Untrue};
 
 use super::config_changes;
+use super::durable_groups;
 use super::durable_member::{DurableMember, kind_of, life_of};
 use super::group_isolation;
 use super::log_agreement::AgreedLog;
@@ -19,6 +20,7 @@ use super::promises::{self, is_quorum};
 use crate::machine::Applied;
 use crate::node::CoreAt;
 use crate::observer::{ChangedSlot, CheckResult, Observer, Violation, ensure};
+use crate::placement::NO_GROUP;
 use crate::world::World;
 
 /// A core's log and the durable part of its members.
@@ -116,6 +118,7 @@ impl Durability {
             let votes = core.group_status(changed.slot).raft.votes;
             self.campaigns(at, group, node, now.term, &votes)?;
         }
+        durable_groups::check_reservation(self, world, at, changed)?;
         let seen = self.cores[at.0].memberships.get(&group);
         let (membership, index) = core.membership(changed.slot);
         if now.role == Role::Leader && now.term > Term(0) {
@@ -237,7 +240,7 @@ impl Durability {
     /// Records votes from all nodes, including those exempt from checks.
     fn count_votes(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) {
         for (address, vote) in frame.vote_replies().filter(|(_, vote)| vote.granted && !vote.pre_vote) {
-            let Some(group) = world.group_at(to, address.slot) else { continue };
+            let Some(group) = world.addressee(to, address) else { continue };
             let candidate = world.node_id(to);
             self.votes.entry((group, vote.term, candidate)).or_default().push(world.node_id(from));
         }
@@ -246,12 +249,12 @@ impl Durability {
     fn check_votes(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
         let (node, peer) = (world.node_id(from), world.node_id(to));
         for (address, vote) in frame.vote_requests().filter(|(_, vote)| !vote.pre_vote) {
-            let Some(group) = world.group_at(to, address.slot) else { continue };
+            let Some(group) = world.addressee(to, address) else { continue };
             promises::vote(self.member(from, group), vote.term, node)
                 .map_err(|broken| broken.in_group(group).on_node(node))?;
         }
         for (address, vote) in frame.vote_replies().filter(|(_, vote)| vote.granted && !vote.pre_vote) {
-            let Some(group) = world.group_at(to, address.slot) else { continue };
+            let Some(group) = world.addressee(to, address) else { continue };
             promises::vote(self.member(from, group), vote.term, peer)
                 .map_err(|broken| broken.in_group(group).on_node(node))?;
         }
@@ -266,8 +269,7 @@ impl Durability {
         frame: &FrameView<'_>,
     ) -> CheckResult {
         for (address, reply) in frame.append_replies() {
-            let (AppendOutcome::Matched(index), Some(group)) =
-                (reply.outcome, world.group_at(to, address.slot))
+            let (AppendOutcome::Matched(index), Some(group)) = (reply.outcome, world.addressee(to, address))
             else {
                 continue;
             };
@@ -283,7 +285,7 @@ impl Durability {
                 continue;
             }
             let own = world.core(from).and_then(|core| core.term_at(slot, index));
-            let leaders = leaders_term(world, to, Slot(address.slot), reply.term, index);
+            let leaders = leaders_term(world, to, world.home(world.node_of(to), group).1, reply.term, index);
             promises::matched(self.member(from, group), reply.term, index, own, leaders)
                 .map_err(|broken| broken.in_group(group).on_node(world.node_id(from)))?;
         }
@@ -292,7 +294,7 @@ impl Durability {
 }
 
 /// Whether a core's medium holds exactly what was written.
-fn sees(world: &World, at: CoreAt) -> bool {
+pub(super) fn sees(world: &World, at: CoreAt) -> bool {
     let node = world.node_of(at);
     !world.has_lost_data(node) && !world.disk_lied(node)
 }
@@ -343,9 +345,13 @@ impl Observer for Durability {
         self.cores[at.0].log.opened(world.platter(at), core.log().durable_end());
         // Ignore entries applied by a replica that was removed later in the log.
         let summaries = world.summaries(at);
-        let stands = |applied: &Applied| applied.index <= summaries[applied.slot as usize].applied;
+        let stands = |applied: &Applied| {
+            let now = summaries[applied.slot as usize];
+            applied.group == now.id && applied.index <= now.applied
+        };
         self.cores[at.0].applied.retain(stands);
-        for (slot, now) in (0..).map(Slot).zip(world.summaries(at)) {
+        durable_groups::check_slots(self, world, at)?;
+        for (slot, now) in (0..).map(Slot).zip(world.summaries(at)).filter(|(_, now)| now.id != NO_GROUP) {
             let member = self.cores[at.0].members.entry(now.id).or_default();
             // An installed snapshot may be ahead of the log or conflict with it. The log then restarts after
             // the snapshot.
@@ -395,6 +401,7 @@ impl Observer for Durability {
             return Ok(());
         }
         let node = world.node_id(at);
+        durable_groups::check_slots(self, world, at)?;
         for changed in changed {
             self.check(world, at, changed).map_err(|broken| broken.in_group(changed.now.id).on_node(node))?;
         }
@@ -423,20 +430,23 @@ impl Observer for Durability {
 
     fn answered(&mut self, world: &World, attempt: u64, _reply: &[u8]) -> CheckResult {
         let what = world.client_history().attempts[attempt as usize];
-        let op = world.client_history().op_of(attempt);
+        let (op, group) = (world.client_history().op_of(attempt), world.group_of_attempt(attempt));
         let (Some(Ok(index)), true) = (what.answer, op.kind.is_write()) else { return Ok(()) };
-        let (at, _) = world.home(what.node.0 as usize - 1, op.group);
+        let (at, _) = world.home(what.node.0 as usize - 1, group);
         if !self.catch_up(world, at)? {
             return Ok(());
         }
-        let last = self.member(at, op.group).last();
-        let committed = self.groups.get(&op.group).and_then(|agreed| agreed.committed(index));
+        let last = self.member(at, group).last();
+        // A repeated command may have taken effect in an ancestor.
+        let mut lineage = std::iter::successors(Some(group), |group| world.directory[*group].parent);
+        let owner = lineage.find(|group| world.directory[*group].cut_at < Some(index));
+        let committed = owner.and_then(|owner| self.groups.get(&owner)?.committed(index));
         ensure(last >= index && committed.is_some(), "a write is durable before it is answered", || {
             format!(
                 "attempt {attempt} took effect at {index}; durable index {last}, committed entry {committed:?}"
             )
         })
-        .map_err(|broken| broken.in_group(op.group).on_node(what.node))
+        .map_err(|broken| broken.in_group(group).on_node(what.node))
     }
 
     fn finished(&mut self, world: &World) -> CheckResult {

@@ -37,6 +37,14 @@ pub(super) fn kind_of(record: &Record<'_>) -> EntryKind {
     EntryKind::from_number((record.note & 3) as u8).unwrap_or(EntryKind::Payload)
 }
 
+/// The rest of a dynamic group's state record, after the version, the founders and the parent.
+fn without_origin(blob: &[u8]) -> Option<&[u8]> {
+    let (founders, rest) = blob.strip_prefix(&[4])?.split_first_chunk()?;
+    let (parent, rest) =
+        rest.get(4 * usize::from(u16::from_le_bytes(*founders))..)?.split_first_chunk::<8>()?;
+    rest.get(if *parent == [0; 8] { 0 } else { 20 }..)
+}
+
 /// The durable part of a member.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DurableMember {
@@ -61,6 +69,8 @@ pub(super) struct DurableMember {
     state_at: Option<u64>,
     /// The member lost data, so its earlier promises are not checked.
     pub(super) in_doubt: bool,
+    /// The last state record is that of a replica, not a tombstone.
+    pub(super) has_replica: bool,
     /// The entries of this replica's previous log, kept until the new log's start is known.
     left: Vec<(LogIndex, EntryDigest)>,
     /// The last index of the previous, removed replica.
@@ -260,11 +270,13 @@ impl DurableMember {
     /// Parses the prefix common to all versions: creation id (4 bytes) at offset 4, term (8), commit (8),
     /// vote (4).
     fn put_state(&mut self, blob: &[u8], at: u64) -> CheckResult {
+        let blob = without_origin(blob).unwrap_or(blob);
         let term = blob.get(8..16).and_then(|bytes| Some(u64::from_le_bytes(bytes.try_into().ok()?)));
         let vote = blob.get(24..28).and_then(|bytes| Some(u32::from_le_bytes(bytes.try_into().ok()?)));
         let (Some(term), Some(vote)) = (term.map(Term), vote.map(NodeId)) else {
             return ensure(false, "a hard state can be decoded", || format!("{blob:?}"));
         };
+        self.has_replica = blob[0] < 3 || blob.get(28..32) != Some(&[0; 4]);
         self.in_doubt |= blob[0] > 1 && blob[1] != 0;
         let before = (self.term, self.vote);
         (self.term, self.vote, self.state_at) = (term, vote, Some(at));

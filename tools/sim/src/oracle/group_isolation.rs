@@ -42,7 +42,7 @@ pub(super) fn check(
 /// The group that an attempt was made in.
 pub(super) fn group_of(world: &World, attempt: u64) -> Option<GroupId> {
     let known = (attempt as usize) < world.client_history().attempts.len();
-    known.then(|| world.client_history().op_of(attempt).group)
+    known.then(|| world.group_of_attempt(attempt))
 }
 
 impl Observer for GroupIsolation {
@@ -52,7 +52,7 @@ impl Observer for GroupIsolation {
 
     fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
         for (address, _, entries) in frame.appends().chain(frame.fetched()) {
-            let Some(group) = world.group_at(to, address.slot) else { continue };
+            let Some(group) = world.addressee(to, address) else { continue };
             for (kind, payload) in entries {
                 check(kind, payload, group, |attempt| group_of(world, attempt))
                     .map_err(|broken| broken.in_group(group).on_node(world.node_id(from)))?;

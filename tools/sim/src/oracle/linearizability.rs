@@ -144,7 +144,7 @@ impl Observer for Linearizability {
         let mut keys: BTreeMap<(GroupId, u32), Vec<TimedKeyOp>> = BTreeMap::new();
         for op in &world.client_history().ops {
             if let (Some((key, _)), Some(timed)) = (op.key, timed(op)) {
-                keys.entry((op.group, key)).or_default().push(timed);
+                keys.entry((world.directory[op.group].root, key)).or_default().push(timed);
             }
         }
         for ((group, key), ops) in keys {

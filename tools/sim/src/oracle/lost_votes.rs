@@ -49,6 +49,19 @@ impl LostVotes {
     }
 }
 
+/// The receiver's slot, the term and the configuration, if the news has them.
+fn members_in<'a>(world: &World, to: CoreAt, news: &ReplicaNews<'a>) -> Option<(Slot, Term, &'a [u8])> {
+    match *news {
+        ReplicaNews::Members { slot, term, membership, .. } => Some((Slot(slot), term, membership)),
+        // The group (8 bytes), a replica number (4), an index (8) and the term (8).
+        ReplicaNews::Group([3, 0, message @ ..]) => {
+            let number = |at: usize| message.get(at..)?.first_chunk().copied().map(u64::from_le_bytes);
+            Some((world.core(to)?.slot_of(GroupId(number(0)?))?, Term(number(20)?), message.get(28..)?))
+        }
+        _ => None,
+    }
+}
+
 impl Observer for LostVotes {
     fn name(&self) -> &'static str {
         "doubts"
@@ -73,14 +86,16 @@ impl Observer for LostVotes {
         }
         let Ok(frame) = World::read_own(bytes) else { return Ok(()) };
         for (address, report) in frame.term_reports() {
-            if let Some((_, reports)) = self.members.get_mut(&(to, Slot(address.slot))) {
+            if let Some((group, reports)) = self.members.get_mut(&(to, Slot(address.slot)))
+                && world.addressee(to, address) == Some(*group)
+            {
                 reports.take(world.node_id(from), &report.voters);
             }
         }
         // A node answers on behalf of its removed replica.
         for news in frame.replica_news() {
-            let ReplicaNews::Members { slot, term, membership, .. } = news else { continue };
-            if let Some((_, reports)) = self.members.get_mut(&(to, Slot(slot)))
+            let Some((slot, term, membership)) = members_in(world, to, &news) else { continue };
+            if let Some((_, reports)) = self.members.get_mut(&(to, slot))
                 && term > Term(0)
                 && let Ok(membership) = Membership::decode(membership)
             {
@@ -95,6 +110,11 @@ impl Observer for LostVotes {
     fn turned(&mut self, world: &World, at: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
         for changed in changed {
             let place = (at, changed.slot);
+            if changed.before.term == Term(0)
+                && self.members.get(&place).is_some_and(|(group, _)| *group != changed.now.id)
+            {
+                self.members.remove(&place);
+            }
             if !self.members.contains_key(&place) || self.is_in_doubt(world, at, changed.slot) {
                 continue;
             }

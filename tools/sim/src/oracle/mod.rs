@@ -9,8 +9,10 @@ mod commands;
 mod config_changes;
 mod crash;
 mod durability;
+mod durable_groups;
 mod durable_member;
 mod group_isolation;
+mod group_lifecycle;
 mod leader_transfers;
 mod linearizability;
 mod log_agreement;
@@ -50,7 +52,7 @@ use super::plan::Plan;
 use super::world::World;
 
 /// All checks that apply to a plan.
-pub fn all(_plan: &Plan) -> Vec<Box<dyn Observer>> {
+pub fn all(plan: &Plan) -> Vec<Box<dyn Observer>> {
     vec![
         Box::<Linearizability>::default(),
         Box::<Commands>::default(),
@@ -65,7 +67,11 @@ pub fn all(_plan: &Plan) -> Vec<Box<dyn Observer>> {
         Box::<Unreadable>::default(),
         Box::<Bounds>::default(),
         Box::<Availability>::default(),
-        Box::<LeaderTransfers>::default(),
+        if plan.has_dynamic_groups() {
+            Box::new(group_lifecycle::GroupLifecycle)
+        } else {
+            Box::<LeaderTransfers>::default()
+        },
         Box::<SpaceRefusals>::default(),
     ]
 }
@@ -78,8 +84,8 @@ fn acknowledged(
 ) -> impl Iterator<Item = (GroupId, Slot, Term, LogIndex)> {
     frame.append_replies().filter_map(move |(address, reply)| {
         let AppendOutcome::Matched(index) = reply.outcome else { return None };
-        let group = world.group_at(to, address.slot)?;
-        let (_, slot) = world.home(world.node_of(from), group);
+        let group = world.addressee(to, address)?;
+        let (_, slot) = world.replica(world.node_of(from), group)?;
         Some((group, slot, reply.term, index))
     })
 }

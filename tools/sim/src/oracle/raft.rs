@@ -148,6 +148,17 @@ impl ObservedGroup {
         }
     }
 
+    /// Checks that a node which takes up a dynamic group remembers its earlier votes there, or knows that it has lost them.
+    fn takes_slot(&mut self, node: NodeId, status: &GroupStatus) -> CheckResult {
+        self.in_term.remove(&node);
+        let later = self.votes.range((node, Term(status.raft.term.0 + 1))..=(node, Term(u64::MAX))).next();
+        ensure(
+            later.is_none() || status.raft.lost.state,
+            "a node remembers the groups that it has voted in",
+            || format!("term {} after {later:?}", status.raft.term),
+        )
+    }
+
     /// Checks that a restarted member's state honours its promises.
     fn came_back(&mut self, node: NodeId, status: &GroupStatus) -> CheckResult {
         let Some(promise) = self.promises.get(&node) else { return Ok(()) };
@@ -178,8 +189,9 @@ fn lied(world: &World, node: NodeId) -> bool {
 
 /// A member that cannot know whom it voted for does not vote.
 fn gives_no_vote_in_doubt(world: &World, from: CoreAt, group: GroupId) -> CheckResult {
-    let (_, slot) = world.home(world.node_of(from), group);
-    let in_doubt = world.core(from).is_some_and(|core| core.group_status(slot).raft.lost.state);
+    let in_doubt = world
+        .replica(world.node_of(from), group)
+        .is_some_and(|(core, slot)| core.group_status(slot).raft.lost.state);
     ensure(!in_doubt, "a member that lost its vote does not vote", || format!("group {group}"))
 }
 
@@ -187,7 +199,7 @@ fn gives_no_vote_in_doubt(world: &World, from: CoreAt, group: GroupId) -> CheckR
 /// replica and is not binding.
 fn has_nothing(world: &World, from: CoreAt, group: GroupId) -> bool {
     let (_, slot) = world.home(world.node_of(from), group);
-    world.summaries(from).get(slot.0 as usize).is_some_and(|own| own.last == LogIndex(0))
+    world.summaries(from).get(slot.0 as usize).is_none_or(|own| own.last == LogIndex(0))
 }
 
 impl Observer for Raft {
@@ -229,6 +241,9 @@ impl Observer for Raft {
             }
             let status = live.group_status(changed.slot);
             let group = self.groups.entry(status.id).or_default();
+            if changed.before.term == Term(0) && world.is_dynamic(status.id) {
+                group.takes_slot(node, &status).map_err(|broken| broken.in_group(status.id).on_node(node))?;
+            }
             let of = live.term_at(changed.slot, status.raft.last);
             group
                 .see(node, &status, |node| lied(world, node))
@@ -240,24 +255,23 @@ impl Observer for Raft {
 
     fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
         let (node, peer) = (world.node_id(from), world.node_id(to));
-        let mut vote = |slot: u32, term, candidate| {
-            let Some(id) = world.group_at(to, slot) else { return Ok(()) };
+        let mut vote = |address, term, candidate| {
+            let Some(id) = world.addressee(to, address) else { return Ok(()) };
             let group = self.groups.entry(id).or_default();
             group.vote(node, term, candidate).map_err(|broken| broken.in_group(id).on_node(node))
         };
         for (address, request) in frame.vote_requests().filter(|(_, vote)| !vote.pre_vote) {
-            vote(address.slot, request.term, node)?;
+            vote(address, request.term, node)?;
         }
         for (address, reply) in frame.vote_replies().filter(|(_, vote)| vote.granted && !vote.pre_vote) {
-            vote(address.slot, reply.term, peer)?;
-            if let Some(id) = world.group_at(to, address.slot) {
+            vote(address, reply.term, peer)?;
+            if let Some(id) = world.addressee(to, address) {
                 gives_no_vote_in_doubt(world, from, id)
                     .map_err(|broken| broken.in_group(id).on_node(node))?;
             }
         }
         for (address, reply) in frame.append_replies() {
-            if let (AppendOutcome::Matched(index), Some(id)) =
-                (reply.outcome, world.group_at(to, address.slot))
+            if let (AppendOutcome::Matched(index), Some(id)) = (reply.outcome, world.addressee(to, address))
                 && !has_nothing(world, from, id)
             {
                 self.groups.entry(id).or_default().matched(node, reply.term, index);

@@ -27,7 +27,7 @@ pub struct ReplicaLifecycle {
     committed: BTreeMap<GroupId, (LogIndex, Membership)>,
     lived: BTreeMap<(GroupId, NodeId), LastReplica>,
     /// Tombstones that are not yet durable. A crash may bring their replicas back intact.
-    pending: Vec<(CoreAt, Slot, Ticket)>,
+    pending: Vec<(CoreAt, GroupId, Ticket)>,
 }
 
 /// A replica as its core reports it.
@@ -75,7 +75,12 @@ impl ReplicaLifecycle {
         (role, commit): (Role, LogIndex),
     ) -> CheckResult {
         let Some(core) = world.core(at) else { return Ok(()) };
-        let (group, node) = (world.groups_of(at)[slot.0 as usize].id, world.node_id(at));
+        // The creation that loses a contest is discarded without a removal.
+        let Some(group) = world.group_at(at, slot.0).filter(|group| !world.directory[*group].is_contested)
+        else {
+            return Ok(());
+        };
+        let node = world.node_id(at);
         let (membership, index) = core.membership(slot);
         let newest = self.committed.get(&group).map_or(LogIndex(0), |committed| committed.0);
         if index <= commit && index > newest {
@@ -99,7 +104,7 @@ impl ReplicaLifecycle {
         let seen = ObservedReplica { number, lowest, is_member: !membership.is_empty() };
         let ends = |lived: &LastReplica| !lived.is_over && lived.last != number;
         if self.lived.get(&(group, node)).is_some_and(ends) {
-            self.pending.push((at, slot, core.log().last_ticket()));
+            self.pending.push((at, group, core.log().last_ticket()));
         }
         self.see(group, node, &seen).map_err(|broken| broken.in_group(group).on_node(node))
     }
@@ -119,8 +124,8 @@ impl Observer for ReplicaLifecycle {
             let node = world.node_id(core);
             self.lived.retain(|(_, lived_on), _| *lived_on != node);
         }
-        for (_, slot, _) in self.pending.extract_if(.., |pending| pending.0 == core) {
-            let place = (world.groups_of(core)[slot.0 as usize].id, world.node_id(core));
+        for (_, group, _) in self.pending.extract_if(.., |pending| pending.0 == core) {
+            let place = (group, world.node_id(core));
             self.lived.entry(place).and_modify(|lived| lived.is_over = false);
         }
         let groups = world.groups_of(core).len() as u32;

@@ -109,7 +109,7 @@ impl Observer for SpaceRefusals {
 
     fn answered(&mut self, world: &World, attempt: u64, _reply: &[u8]) -> CheckResult {
         let op = world.client_history().op_of(attempt);
-        let group = op.group;
+        let group = world.group_of_attempt(attempt);
         match world.client_history().attempts[attempt as usize].answer {
             Some(Ok(_)) if op.kind.is_write() => {
                 self.periods.remove(&group);

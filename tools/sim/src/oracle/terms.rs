@@ -52,7 +52,7 @@ impl Observer for Terms {
     fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
         let node = world.node_id(from);
         for (address, vote) in frame.vote_requests() {
-            let Some(group) = world.group_at(to, address.slot) else { continue };
+            let Some(group) = world.addressee(to, address) else { continue };
             self.campaigns(group, node, vote.term, vote.pre_vote, vote.transfer)
                 .map_err(|broken| broken.in_group(group).on_node(node))?;
         }

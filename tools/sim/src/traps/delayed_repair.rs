@@ -72,7 +72,11 @@ impl World {
         let on_core = |at| {
             let cannot_read = move |slot| self.core(at).is_some_and(|core| core.unreadable(slot).is_some());
             let slots = (0..).map(logdrive::core::Slot).zip(self.groups_of(at));
-            slots.filter(move |(slot, _)| cannot_read(*slot)).map(|(_, setup)| setup.id).take(WRITTEN_MAX)
+            slots
+                .filter(move |(slot, _)| cannot_read(*slot))
+                .map(|(_, setup)| setup.id)
+                .filter(|group| self.directory.live().contains(group))
+                .take(WRITTEN_MAX)
         };
         self.cores_of(node).flat_map(on_core).collect()
     }

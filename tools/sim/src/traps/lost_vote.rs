@@ -89,8 +89,8 @@ impl World {
 
     /// A running node outside the leader's configuration.
     pub(super) fn outsider(&self, group: GroupId, leader: usize) -> Option<usize> {
-        let (at, slot) = self.home(leader, group);
-        let membership = self.core(at)?.membership(slot).0;
+        let (core, slot) = self.replica(leader, group)?;
+        let membership = core.membership(slot).0;
         (0..self.nodes.len()).find(|&node| {
             let state = &self.nodes[node];
             state.responds(self.now) && !state.has_lost_data && !membership.contains(state.id)
@@ -99,9 +99,8 @@ impl World {
 
     /// Takes the next step towards making a node a voter: add it as a learner, then promote it.
     fn bring_in(&mut self, group: GroupId, leader: usize, node: usize) {
-        let (at, slot) = self.home(leader, group);
         let id = self.nodes[node].id;
-        let step = match self.core(at).map(|core| core.membership(slot).0.kind(id)) {
+        let step = match self.replica(leader, group).map(|(core, slot)| core.membership(slot).0.kind(id)) {
             Some(MemberKind::Stranger) => MemberStep::AddLearner(id),
             Some(MemberKind::Learner) => MemberStep::Promote(id),
             _ => return,

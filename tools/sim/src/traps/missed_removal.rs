@@ -53,8 +53,11 @@ impl World {
 
     /// Requests the next change needed to remove `gone` and add `successor`, if any.
     fn replace_in_steps(&mut self, group: GroupId, leader: usize, gone: usize, successor: Option<usize>) {
-        let (at, slot) = self.home(leader, group);
-        let Some(membership) = self.core(at).map(|core| core.membership(slot).0.clone()) else { return };
+        let Some(membership) =
+            self.replica(leader, group).map(|(core, slot)| core.membership(slot).0.clone())
+        else {
+            return;
+        };
         let gone = self.nodes[gone].id;
         if !membership.contains(gone) {
             return;

@@ -1,0 +1,122 @@
+//! A range of integer keys that can be split. It replies like the key-value machine, so one linearizability check serves both.
+
+use logdrive::api::{ApplyEntry, BadSnapshot, GroupState, exactly};
+use logdrive::kv::Reply;
+use logdrive_shard::GroupId;
+
+use crate::ops::KeyAction;
+
+/// The keys of a group that has no parent.
+pub(crate) const KEYS: usize = 16;
+
+const SET: u8 = 0;
+const INCREMENT: u8 = 1;
+const DELETE: u8 = 2;
+/// A key in a snapshot is a tag and a number.
+const KEY_BYTES: usize = 9;
+
+/// Appends a command or query: the key, then for a command its kind and operand.
+pub(crate) fn encode(key: u32, action: KeyAction, out: &mut Vec<u8>) {
+    out.push(key as u8);
+    let (kind, operand) = match action {
+        KeyAction::Set(value) => (SET, value as i64),
+        KeyAction::Increment(by) => (INCREMENT, by),
+        KeyAction::Delete | KeyAction::Lock(_) => (DELETE, 0),
+        KeyAction::Get => return,
+    };
+    out.push(kind);
+    out.extend_from_slice(&operand.to_le_bytes());
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Key {
+    #[default]
+    Unset,
+    Value(i64),
+    MovedTo(GroupId),
+    /// The group has never had this key.
+    Foreign,
+}
+
+impl Key {
+    fn is_owned(self) -> bool {
+        matches!(self, Key::Unset | Key::Value(_))
+    }
+}
+
+/// The state of one group.
+#[derive(Debug, Default)]
+pub(crate) struct KeyRange([Key; KEYS]);
+
+impl GroupState for KeyRange {
+    const SPLITS: bool = true;
+
+    fn apply(&mut self, entry: &ApplyEntry<'_>, reply: &mut Vec<u8>) {
+        let [key, kind, operand @ ..] = *entry.payload.first_chunk::<10>().expect("`encode` wrote it");
+        let (key, operand) = (&mut self.0[usize::from(key)], i64::from_le_bytes(operand));
+        let before = if let Key::Value(value) = *key { Some(value) } else { None };
+        let sum = before.unwrap_or(0) + operand;
+        let (after, answer) = match kind {
+            SET => (Key::Value(operand), Reply::Ok),
+            INCREMENT => (Key::Value(sum), Reply::Integer(sum)),
+            _ => (Key::Unset, Reply::Integer(before.is_some().into())),
+        };
+        *key = after;
+        answer.encode(reply);
+    }
+
+    fn query(&self, request: &[u8], reply: &mut Vec<u8>) {
+        match self.0[usize::from(request[0])] {
+            Key::Value(value) => Reply::Value(value.to_string().as_bytes()).encode(reply),
+            _ => Reply::Nil.encode(reply),
+        }
+    }
+
+    fn save(&self, out: &mut Vec<u8>) {
+        for key in self.0 {
+            let (tag, number) = match key {
+                Key::Unset => (0, 0),
+                Key::Value(value) => (1, value as u64),
+                Key::MovedTo(group) => (2, group.0),
+                Key::Foreign => (3, 0),
+            };
+            out.push(tag);
+            out.extend_from_slice(&number.to_le_bytes());
+        }
+    }
+
+    fn load(bytes: &[u8]) -> Result<KeyRange, BadSnapshot> {
+        let bytes: [u8; KEYS * KEY_BYTES] = exactly(bytes)?;
+        let (keys, _) = bytes.as_chunks::<KEY_BYTES>();
+        Ok(KeyRange(std::array::from_fn(|at| match keys[at] {
+            [0, ..] => Key::Unset,
+            [1, value @ ..] => Key::Value(i64::from_le_bytes(value)),
+            [2, group @ ..] => Key::MovedTo(GroupId(u64::from_le_bytes(group))),
+            _ => Key::Foreign,
+        })))
+    }
+
+    /// The argument is the child's first key. Each half must get a key.
+    fn accepts_split(&self, argument: &[u8]) -> bool {
+        let first = usize::from(argument[0]);
+        first > 0 && self.0[first - 1].is_owned() && self.0[first].is_owned()
+    }
+
+    fn split(&mut self, child: GroupId, argument: &[u8]) -> Option<KeyRange> {
+        let mut upper = KeyRange([Key::Foreign; KEYS]);
+        for (key, moved) in self.0.iter_mut().zip(&mut upper.0).skip(argument[0].into()) {
+            if key.is_owned() {
+                *moved = std::mem::replace(key, Key::MovedTo(child));
+            }
+        }
+        Some(upper)
+    }
+
+    fn entry_moved(&self, payload: &[u8]) -> Option<GroupId> {
+        if let Key::MovedTo(group) = self.0[usize::from(payload[0])] { Some(group) } else { None }
+    }
+
+    fn query_moved(&self, request: &[u8]) -> Option<GroupId> {
+        self.entry_moved(request)
+    }
+}

@@ -1,0 +1,102 @@
+//! Any state machine behind one type, so that the core is compiled only once for all of them.
+
+use std::any::Any;
+
+use logdrive::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
+use logdrive_shard::GroupId;
+
+/// A view or a loading state of the hidden machine.
+pub(crate) type Opaque = Box<dyn Any>;
+
+/// A state machine of any type.
+pub(crate) type AnyMachine = Box<dyn StateMachine<View = Opaque, Loading = Opaque>>;
+
+const OWN: &str = "a machine gets back only what it has made";
+
+/// Hides a machine's type. It gets timestamps, but no entries that only advance the time.
+pub(crate) fn erase(machine: impl StateMachine) -> AnyMachine {
+    Box::new(Erased(machine))
+}
+
+struct Erased<M>(M);
+
+impl<M: StateMachine> StateMachine for Erased<M> {
+    type View = Opaque;
+    type Loading = Opaque;
+
+    fn open(&mut self, groups: &[GroupId]) {
+        self.0.open(groups);
+    }
+
+    fn forget(&mut self, slot: u32) {
+        self.0.forget(slot);
+    }
+
+    fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
+        self.0.apply(entries, replies);
+    }
+
+    fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {
+        self.0.query(slot, request, reply);
+    }
+
+    fn digest(&self, slot: u32) -> u64 {
+        self.0.digest(slot)
+    }
+
+    fn freeze(&mut self, slot: u32) -> Opaque {
+        Box::new(self.0.freeze(slot))
+    }
+
+    fn write_view(&self, view: &mut Opaque, bytes_max: usize, out: &mut Vec<u8>) -> bool {
+        self.0.write_view(view.downcast_mut().expect(OWN), bytes_max, out)
+    }
+
+    fn release(&mut self, view: Opaque) {
+        self.0.release(*view.downcast().expect(OWN));
+    }
+
+    fn begin_load(&mut self, slot: u32) -> Opaque {
+        Box::new(self.0.begin_load(slot))
+    }
+
+    fn load_part(&mut self, loading: &mut Opaque, bytes: &[u8]) -> Result<(), BadSnapshot> {
+        self.0.load_part(loading.downcast_mut().expect(OWN), bytes)
+    }
+
+    fn finish_load(&mut self, slot: u32, loading: Opaque) -> Result<(), BadSnapshot> {
+        self.0.finish_load(slot, *loading.downcast().expect(OWN))
+    }
+
+    fn time_at(&self, payload: &[u8]) -> Option<usize> {
+        self.0.time_at(payload)
+    }
+
+    fn tidy(&mut self) -> bool {
+        self.0.tidy()
+    }
+
+    fn state_bytes(&self, slot: u32) -> u64 {
+        self.0.state_bytes(slot)
+    }
+
+    fn add_group(&mut self, slot: u32, group: GroupId) {
+        self.0.add_group(slot, group);
+    }
+
+    fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
+        self.0.accepts_split(slot, argument)
+    }
+
+    fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
+        self.0.split(slot, child, argument)
+    }
+
+    fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
+        self.0.entry_moved(slot, payload)
+    }
+
+    fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
+        self.0.query_moved(slot, request)
+    }
+}

@@ -1,0 +1,132 @@
+//! Splits and removals: each key is in exactly one group at any position, a parent keeps what its child needs, and a removed group
+//! serves nothing.
+
+use logdrive::api::Error;
+use logdrive::wire::FrameView;
+use logdrive_shard::{GroupId, LogIndex};
+
+use crate::dynamic::directory::Stage;
+use crate::machine::Applied;
+use crate::node::{CoreAt, SimCore};
+use crate::observer::{ChangedSlot, CheckResult, Observer, ensure};
+use crate::ops::{ClientOpKind, counter_of};
+use crate::placement::carries;
+use crate::world::World;
+
+/// Checks the creation, splitting and removal of groups.
+#[derive(Default)]
+pub(super) struct GroupLifecycle;
+
+fn check_slot(world: &World, core: &SimCore, changed: &ChangedSlot) -> CheckResult {
+    let ChangedSlot { slot, now, .. } = *changed;
+    let record = &world.directory[now.id];
+    let (membership, index) = core.membership(slot);
+    let is_empty = now.last == LogIndex(0) && core.machine().count(slot.0) == 0;
+    ensure(core.replica(slot).0.is_some() || is_empty, "a slot without a replica holds no data", || {
+        format!("{now:?}")
+    })?;
+    if membership.is_removal() {
+        ensure(record.is_removal_requested, "a group is removed only on request", || format!("at {index}"))?;
+    }
+    if record.parent.is_some() && now.last > LogIndex(0) {
+        ensure(
+            record.cut_at.is_some_and(|cut| now.last >= cut),
+            "a child's log begins at its split",
+            || format!("it ends at {}, and the split is at {:?}", now.last, record.cut_at),
+        )?;
+    }
+    if let Some(child) = record.children.last().map(|cut| &world.directory[cut.child])
+        && let Some(cut) = child.cut_at.filter(|_| child.stage == Stage::CutOff)
+    {
+        let is_ended = index > cut;
+        ensure(!is_ended, "a split ends only when the child has committed an entry", || {
+            format!("{cut} is followed by {index}")
+        })?;
+        let snapshot = core.snapshot_status(slot).index;
+        ensure(snapshot < cut, "a parent keeps the log that its child needs", || {
+            format!("snapshot {snapshot} covers the split at {cut}")
+        })?;
+    }
+    Ok(())
+}
+
+fn check_answer(world: &World, group: GroupId, attempt: u64, reply: &[u8]) -> CheckResult {
+    let (record, history) = (&world.directory[group], world.client_history());
+    let (op, what) = (history.op_of(attempt), history.attempts[attempt as usize]);
+    let Some((key, _)) = op.key else { return Ok(()) };
+    let describe = || format!("attempt {attempt} on key {key}: {:?}; {record:?}", what.answer);
+    match what.answer {
+        Some(Err(Error::Moved { group })) => ensure(
+            record.moved_to(key, u64::MAX) == Some(group),
+            "`Moved` names the group that took the key",
+            describe,
+        ),
+        Some(Err(Error::UnknownSession { .. })) => {
+            ensure(!world.is_in_known_session(attempt), "sessions continue in both halves", describe)
+        }
+        Some(Ok(_)) => {
+            let is_late = record.removed_after_ops.is_some_and(|ops| what.op >= ops);
+            ensure(
+                !is_late || op.kind == ClientOpKind::ReadLocal,
+                "a removed group serves nothing",
+                describe,
+            )?;
+            let before_last = counter_of(reply).and_then(|commands| commands.checked_sub(1));
+            let moved = before_last.and_then(|commands| record.moved_to(key, commands));
+            ensure(moved.is_none(), "a key is served only by the group that has it", describe)
+        }
+        _ => Ok(()),
+    }
+}
+
+impl Observer for GroupLifecycle {
+    fn name(&self) -> &'static str {
+        "group lifecycle"
+    }
+
+    fn turned(&mut self, world: &World, at: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
+        let Some(core) = world.core(at) else { return Ok(()) };
+        changed.iter().try_for_each(|changed| {
+            check_slot(world, core, changed)
+                .map_err(|broken| broken.in_group(changed.now.id).on_node(world.node_id(at)))
+        })
+    }
+
+    fn applied(&mut self, world: &World, at: CoreAt, applied: &Applied) -> CheckResult {
+        let record = &world.directory[applied.group];
+        let key = applied.attempt.and_then(|attempt| world.client_history().op_of(attempt).key);
+        let is_owner = key.is_some_and(|(key, _)| {
+            record.keys.contains(&key) && record.moved_to(key, applied.place).is_none()
+        });
+        let is_late = record.removed_at.is_some_and(|removal| applied.index > removal);
+        let describe = || format!("{key:?} at {}; {record:?}", applied.index);
+        ensure(is_owner, "a command is applied only by the group that has its key", describe)
+            .and_then(|()| ensure(!is_late, "no command follows a removal", describe))
+            .map_err(|broken| broken.in_group(applied.group).on_node(world.node_id(at)))
+    }
+
+    fn frame_left(&mut self, world: &World, from: CoreAt, to: CoreAt, frame: &FrameView<'_>) -> CheckResult {
+        for (address, _) in frame.vote_requests() {
+            let Some(group) =
+                world.addressee(to, address).filter(|group| world.directory[*group].is_contested)
+            else {
+                continue;
+            };
+            // A node that has restarted may have lost a binding that was not durable, and made another.
+            let receiver = world
+                .replica(world.node_of(to), group)
+                .filter(|_| world.nodes[world.node_of(to)].boot == frame.receiver_boot());
+            let is_same = receiver.is_none_or(|(core, slot)| carries(address, core.creation_id(slot)));
+            ensure(is_same, "groups with one id and different origins never talk", || {
+                format!("to node {}", world.node_id(to))
+            })
+            .map_err(|broken| broken.in_group(group).on_node(world.node_id(from)))?;
+        }
+        Ok(())
+    }
+
+    fn answered(&mut self, world: &World, attempt: u64, reply: &[u8]) -> CheckResult {
+        let group = world.group_of_attempt(attempt);
+        check_answer(world, group, attempt, reply).map_err(|broken| broken.in_group(group))
+    }
+}
