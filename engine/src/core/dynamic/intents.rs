@@ -28,6 +28,9 @@ use crate::mutant;
 use crate::panics::contained;
 use crate::wire::groups::{GroupOrigin, IdStatus, Parent, Stage};
 
+/// How often a node tries to write a seed, each time after twice the pause. It goes on only while the split needs it.
+const SEED_ATTEMPTS: u32 = 4;
+
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Starts to watch a group if its configuration has an intent.
     pub(in crate::core) fn note_intent(&mut self, slot: u32) {
@@ -147,6 +150,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         (index, before): (LogIndex, &Membership),
         next: &Membership,
     ) {
+        if let (Some(last), None) = (before.intent(), next.intent()) {
+            self.on_split_ended(slot, index, last);
+        }
         match (before.intent(), next.intent()) {
             (Some(Intent::Reserve { .. }), None) => {
                 if let Some((child, origin)) = self.child_of(slot, index, before) {
@@ -213,9 +219,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 && self.prepare_for_seed(slot)
                 && self.begin_seeding(slot, seed)
             {
-                seed.retry_at = self.after_elections(1);
+                seed.retry_at = self.after_elections(1 << seed.attempts);
+                seed.attempts = SEED_ATTEMPTS.min(seed.attempts + 1);
             }
-            true
+            // Once the split has ended, the child's leader can send a snapshot instead.
+            let has_ended = |slot: u32| self.raft[slot as usize].committed_membership().0 > seed.index;
+            seed.attempts < SEED_ATTEMPTS || !self.parts.groups.slot_of(parent).is_some_and(has_ended)
         });
         self.dynamic.seeds = seeds;
     }

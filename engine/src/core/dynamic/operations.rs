@@ -34,6 +34,8 @@ struct Progress {
     /// Set once the operation may take effect: the index of its first entry, or 0 for a creation.
     started: Option<LogIndex>,
     stalls_at: Moment,
+    /// For a split that this node has seen end: whether the state was cut.
+    was_cut: Option<bool>,
 }
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
@@ -61,7 +63,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         // Reports from before this request may be outdated.
         let subject = if let GroupOperation::Split { child, .. } = operation { child } else { group };
         self.dynamic.inquiries.remove(&subject);
-        let progress = Progress { started: None, stalls_at: self.after_elections(STALL_ELECTIONS) };
+        let progress =
+            Progress { started: None, was_cut: None, stalls_at: self.after_elections(STALL_ELECTIONS) };
         let ends_at = self.after_elections(WAIT_ELECTIONS);
         self.dynamic.operations.push(Pending { from: (port, token), group, operation, progress, ends_at });
         self.poll_dynamic_soon();
@@ -276,14 +279,22 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let is_ours = |origin: &GroupOrigin| {
             origin.parent.is_some_and(|parent| (parent.group, parent.argument_crc) == (group, crc))
         };
-        let findings = self.inquire(child, &voters, None);
-        if findings.stage(is_ours) == Some(Stage::Established) {
+        let is_applied = self.parts.groups[slot].applied >= raft.membership_index();
+        let witnesses =
+            if progress.started.is_some() { voters.clone() } else { self.witnesses_of_splits(slot) };
+        let mut findings = self.inquire(child, &witnesses, None);
+        findings.unable.retain(|node| voters.contains(node));
+        if findings.stage(is_ours) == Some(Stage::Established) || progress.was_cut == Some(true) {
             return Ok(true);
         }
-        findings.check(child, is_ours).map_err(|error| match error {
-            Error::GroupRemoved { .. } if progress.started.is_some() => Error::SplitCancelled { child },
-            other => other,
-        })?;
+        match findings.check(child, is_ours) {
+            Err(Error::GroupRemoved { .. }) if progress.was_cut == Some(false) => {
+                return Err(Error::SplitCancelled { child });
+            }
+            // Only the entry that ends the split tells a discarded child from one that lived and was removed.
+            Err(Error::GroupRemoved { .. }) if progress.started.is_some() && !is_applied => return Ok(false),
+            checked => checked?,
+        }
         if progress.started.is_some() || findings.is_incomplete || !findings.used.is_empty() {
             return Ok(false);
         }
@@ -296,7 +307,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if let Some(error) = self.stopped_error(slot) {
             return Err(error);
         }
-        if self.parts.groups[slot].applied < raft.membership_index() {
+        if !is_applied {
             // The state machine must judge the argument after all earlier splits.
             return Err(busy(Busy::ChangePending));
         }
@@ -307,6 +318,32 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         progress.started =
             Some(self.declare(slot, Some(Intent::Reserve { child, argument: argument.to_vec() }))?);
         Ok(false)
+    }
+
+    /// The nodes that may know a group's children. Children stay behind when their parent moves, and nothing records where it has been.
+    fn witnesses_of_splits(&self, slot: u32) -> Vec<NodeId> {
+        let membership = self.raft[slot as usize].membership();
+        let mut nodes = membership.voters().to_vec();
+        let origin = self.parts.groups.table().origin(slot);
+        if membership.has_later_replicas() || origin.is_some_and(|origin| origin.founders != nodes) {
+            nodes.extend(self.parts.peers.iter().map(|link| link.node()));
+            nodes.sort_unstable();
+            nodes.dedup();
+        }
+        nodes
+    }
+
+    /// Tells the requests for a split that it has ended. `last` is its last intent, from the entry at `index`.
+    pub(super) fn on_split_ended(&mut self, slot: u32, index: LogIndex, last: &Intent) {
+        let group = self.parts.groups.id(slot);
+        for pending in self.dynamic.operations.iter_mut().filter(|pending| pending.group == group) {
+            if let GroupOperation::Split { child, argument } = &pending.operation
+                && last.split() == Some((*child, argument))
+                && pending.progress.started.is_some_and(|started| started <= index)
+            {
+                pending.progress.was_cut = Some(matches!(last, Intent::Split { .. }));
+            }
+        }
     }
 
     /// Checks that this node leads the group, and that no operation has to finish first.

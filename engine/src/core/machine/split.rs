@@ -21,6 +21,7 @@ pub(crate) struct Seed {
     pub(crate) sessions: Vec<u8>,
     /// The earliest time for the next attempt to write it.
     pub(crate) retry_at: Moment,
+    pub(crate) attempts: u32,
 }
 
 /// Splits a group's state if the configuration at `index` says so. An error stops the group.
@@ -35,7 +36,14 @@ pub(crate) fn apply_split<M: StateMachine>(
     let state =
         machine.split(slot, *child, argument).ok_or_else(|| format!("it cannot split off group {child}"))?;
     let sessions = if mutant::SPLIT_DROPS_SESSIONS.on() { Vec::new() } else { sessions.encoded(slot) };
-    Ok(Some(Seed { index, membership: membership.clone(), state, sessions, retry_at: Moment(0) }))
+    Ok(Some(Seed {
+        index,
+        membership: membership.clone(),
+        state,
+        sessions,
+        retry_at: Moment(0),
+        attempts: 0,
+    }))
 }
 
 /// The group that an entry belongs to, if that is not the one in `slot`. An error is the message of a panic.
