@@ -123,3 +123,15 @@ pub(crate) const WIPED_EARLY: Mutant = Mutant("wiped_early");
 pub(crate) const SPLIT_DROPS_SESSIONS: Mutant = Mutant("split_drops_sessions");
 /// A parent answers reads of data that has gone to its child.
 pub(crate) const MOVED_READ_SERVED: Mutant = Mutant("moved_read_served");
+/// A creation is acknowledged as soon as one founder has stored it.
+pub(crate) const CREATION_ANSWERED_EARLY: Mutant = Mutant("creation_answered_early");
+/// A group lives on whichever core hears of it first.
+pub(crate) const ANY_CORE_BINDS: Mutant = Mutant("any_core_binds");
+/// A node reports an id as bound before that is durable.
+pub(crate) const BINDING_TOLD_EARLY: Mutant = Mutant("binding_told_early");
+/// A child's log begins at index 1, below the indexes in its sessions.
+pub(crate) const CHILD_LOG_FROM_START: Mutant = Mutant("child_log_from_start");
+/// A parent applies a write to data that has gone to its child.
+pub(crate) const MOVED_WRITE_APPLIED: Mutant = Mutant("moved_write_applied");
+/// The snapshots of a group that left a node are never deleted.
+pub(crate) const SNAPSHOTS_OUTLIVE_REPLICA: Mutant = Mutant("snapshots_outlive_replica");

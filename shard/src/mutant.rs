@@ -83,3 +83,5 @@ pub(crate) const SNAPSHOT_WITHOUT_MEMBERS: Mutant = Mutant("snapshot_without_mem
 pub(crate) const SNAPSHOT_DROPS_LOG: Mutant = Mutant("snapshot_drops_log");
 /// A member with no free position ignores a leader that has no position.
 pub(crate) const SENDER_UNPLACED: Mutant = Mutant("sender_unplaced");
+/// The members can change during a split or a removal.
+pub(crate) const CHANGE_DURING_SPLIT: Mutant = Mutant("change_during_split");

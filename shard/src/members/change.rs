@@ -22,7 +22,7 @@ impl Group {
         change: &MembershipChange,
     ) -> Result<Proposed, Refused> {
         self.check_may_change(change.expected)?;
-        if self.membership().intent().is_some_and(Intent::is_exclusive) {
+        if self.membership().intent().is_some_and(Intent::is_exclusive) && !mutant::CHANGE_DURING_SPLIT.on() {
             return Err(Refused::ChangePending { index: self.membership_index() });
         }
         let next = match self.cold.members.numbers_enabled {

@@ -13,6 +13,7 @@ use crate::core::base::replica::LocalReplica;
 use crate::core::log::record::{decode_origin, decode_state};
 use crate::core::machine::split::SEED_TERM;
 use crate::core::state::Core;
+use crate::mutant;
 use crate::wire::groups::{GroupMessage, GroupOrigin, IdStatus, Stage};
 
 /// The index of the removal of a group that never had a leader. A real one follows at least a leader's no-op.
@@ -175,7 +176,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         };
         let table = self.parts.groups.table();
         if let Some(slot) = table.slot_of(group) {
-            let origin = table.origin(slot).filter(|_| !self.dynamic.binding.contains_key(&slot))?;
+            let origin = table
+                .origin(slot)
+                .filter(|_| !self.dynamic.binding.contains_key(&slot) || mutant::BINDING_TOLD_EARLY.on())?;
             let raft = &self.raft[slot as usize];
             let initial_term = if origin.parent.is_some() { SEED_TERM } else { Term(0) };
             let stage = if raft.committed_membership().1.is_removal() {

@@ -12,6 +12,7 @@ use crate::core::base::errors::busy;
 use crate::core::base::replica::LEVEL_WITH_GROUPS;
 use crate::core::state::Core;
 use crate::ids::PortId;
+use crate::mutant;
 use crate::wire::groups::{GroupMessage, GroupOrigin, Stage};
 
 /// The most requests that wait on one core.
@@ -170,7 +171,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return Err(Error::GroupContested { group });
         }
         findings.check(group, is_ours)?;
-        if is_established {
+        if is_established || (mutant::CREATION_ANSWERED_EARLY.on() && !findings.used.is_empty()) {
             return Ok(true);
         }
         if progress.started.is_none() && 2 * findings.unreachable.len() < voters.len() {

@@ -86,7 +86,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let registry = &self.dynamic.registry;
         let binds = may_bind
             && registry.is_dynamic(group)
-            && self.is_home(origin.root(group))
+            && (self.is_home(origin.root(group)) || mutant::ANY_CORE_BINDS.on())
             && self.machine.supports_dynamic_groups()
             && registry.claim(group, self.id);
         binds.then(|| self.bind(group, origin, generation))

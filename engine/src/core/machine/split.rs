@@ -55,6 +55,7 @@ pub(crate) fn moved_to<M: StateMachine>(
     payload: &[u8],
 ) -> Result<Option<GroupId>, String> {
     contained(|| match kind {
+        _ if mutant::MOVED_WRITE_APPLIED.on() => None,
         EntryKind::Payload => machine.entry_moved(slot, payload),
         EntryKind::Session => match SessionEntry::decode(payload).ok()?.op {
             SessionOp::Command { command, .. } => machine.entry_moved(slot, command),

@@ -252,13 +252,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let retired_by = self.parts.groups.replica(slot).retired_by.as_deref();
         let known = self.raft[slot as usize].committed_membership();
         let (index, membership) = retired_by.map_or(known, |(index, membership)| (*index, membership));
-        // A member in doubt must ask even if it knows no configuration. A stand-in without numbers or index retires nobody, and is
-        // older than any real one.
-        let asks = membership.is_empty()
+        // A node without a replica answers only a configuration that is older than its tombstone. So a member in doubt asks with a
+        // stand-in, which has no numbers or index and retires nobody.
+        let asks = (membership.is_empty() || !self.parts.peers[at].number(slot).is_some())
             && self.raft[slot as usize].lost().state
             && self.parts.groups.replica(slot).number.is_some();
         let stand_in = if asks { Membership::founding(&[self.parts.me]).ok() } else { None };
-        let membership = stand_in.as_ref().unwrap_or(membership);
+        let (index, membership) =
+            stand_in.as_ref().map_or((index, membership), |stand_in| (LogIndex(0), stand_in));
         if self.level < LEVEL_WITH_REPLICAS || membership.is_empty() {
             return;
         }
@@ -322,8 +323,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Lets members in doubt query the nodes whose replicas are retired. They send the configuration that they know, and get a newer
-    /// one back.
+    /// Lets members in doubt query the nodes whose replicas are retired.
     fn query_removed_nodes(&mut self) {
         for (slot, node) in self.parts.invitations.take_term_queries() {
             self.share_with(slot, node);

@@ -24,7 +24,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let newest =
             self.snapshots.store.newest(self.parts.groups.id(slot), self.parts.log.generation(slot).number());
         let newest = newest.ok().flatten().map(|header| (header.index, header.file_bytes()));
-        if let Some(before) = self.parts.log.generation(slot).number().checked_sub(1) {
+        if let Some(before) = self.parts.log.generation(slot).number().checked_sub(1)
+            && !crate::mutant::SNAPSHOTS_OUTLIVE_REPLICA.on()
+        {
             // Delete any files left over from earlier lives.
             self.snapshots.store.forget(self.parts.groups.id(slot), before);
         }

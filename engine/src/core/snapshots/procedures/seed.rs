@@ -24,7 +24,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let meta = SnapshotMeta {
             group: self.parts.groups.id(slot),
             life: self.parts.log.generation(slot).number(),
-            index: seed.index,
+            index: if crate::mutant::CHILD_LOG_FROM_START.on() { LogIndex(1) } else { seed.index },
             term: SEED_TERM,
             membership_index: LogIndex(0),
             membership: founding.encode(),
