@@ -87,7 +87,23 @@ impl World {
                     && (0..self.cores[at].groups.len() as u32).all(stands)
             })
         };
-        read_since && cores.into_iter().all(is_whole)
+        // A log may have lost a dynamic group without a trace. Only the other members can tell.
+        let is_missed = |group| {
+            self.replica(node, group).is_none_or(|(core, slot)| !core.replica(slot).0.is_some())
+                && (0..self.nodes.len()).any(|other| {
+                    !self.is_up(other)
+                        || self
+                            .replica(other, group)
+                            .is_some_and(|(core, slot)| core.membership(slot).0.contains(state.id))
+                })
+        };
+        read_since
+            && cores.into_iter().all(is_whole)
+            && !self
+                .directory
+                .ids()
+                .filter(|group| self.is_dynamic(*group) && !self.directory[*group].is_contested)
+                .any(is_missed)
     }
 
     /// Forgets the damage of a node whose directories were replaced.

@@ -35,8 +35,8 @@ pub(super) struct Route {
 pub(super) enum Packet {
     /// An encoded handshake message with the sender's groups.
     Groups(Vec<u8>),
-    /// One frame. `damaged`: it differs from what was sent.
-    Frame { bytes: Vec<u8>, damaged: bool },
+    /// One frame. `damaged`: it differs from what was sent. `has_verdicts`: see [`World::frame_has_verdicts`].
+    Frame { bytes: Vec<u8>, damaged: bool, has_verdicts: bool },
 }
 
 impl Packet {
@@ -268,7 +268,7 @@ impl World {
     }
 
     /// Sends a frame, subject to the link's faults.
-    pub(super) fn send_frame(&mut self, connection: usize, to: usize, frame: &[u8]) {
+    pub(super) fn send_frame(&mut self, connection: usize, to: usize, frame: &[u8], has_verdicts: bool) {
         let [a, b] = self.nodes_of(connection);
         let trouble = if to == 1 { self.route(a, b).trouble } else { self.route(b, a).trouble };
         if self.is_muted(if to == 1 { a } else { b }, self.connections[connection].ends[to], frame) {
@@ -280,7 +280,7 @@ impl World {
         bytes.clear();
         bytes.extend_from_slice(frame);
         if trouble == LinkTrouble::default() {
-            self.send(connection, to, Packet::Frame { bytes, damaged: false }, false);
+            self.send(connection, to, Packet::Frame { bytes, damaged: false, has_verdicts }, false);
             return;
         }
         let random = &mut self.random.network;
@@ -300,14 +300,19 @@ impl World {
             return;
         }
         if twice {
-            self.send(connection, to, Packet::Frame { bytes: bytes.clone(), damaged: false }, false);
+            self.send(
+                connection,
+                to,
+                Packet::Frame { bytes: bytes.clone(), damaged: false, has_verdicts },
+                false,
+            );
         }
         if damaged {
             let bit = self.random.network.below(bytes.len() as u64 * 8) as usize;
             bytes[bit / 8] ^= 1 << (bit % 8);
             self.reach("frames damaged");
         }
-        self.send(connection, to, Packet::Frame { bytes, damaged }, overtakes);
+        self.send(connection, to, Packet::Frame { bytes, damaged, has_verdicts }, overtakes);
     }
 
     pub(super) fn arrive(&mut self, connection: usize, generation: u32, to: usize) -> CheckResult {
@@ -334,7 +339,10 @@ impl World {
             state.bytes[to] -= packet.len();
             match packet {
                 Packet::Groups(bytes) => self.link_up(connection, to, &bytes)?,
-                Packet::Frame { bytes, damaged } => self.take_frame(connection, to, core, bytes, damaged)?,
+                Packet::Frame { bytes, damaged, has_verdicts } => {
+                    self.frame_has_verdicts = has_verdicts;
+                    self.take_frame(connection, to, core, bytes, damaged)?;
+                }
             }
         }
         let state = &self.connections[connection];

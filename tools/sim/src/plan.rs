@@ -179,8 +179,15 @@ impl Plan {
     /// faults. [`Plan::groups`] counts the configured groups, and [`Plan::machine`] is ignored.
     pub fn with_dynamic_groups(profile: Profile, seed: u64) -> Plan {
         let mut random = super::random::stream(seed, super::random::RandomPurpose::Shape, 8);
-        let (nodes, cores) =
-            [(3, 2), (4, 1), (4, 1), (4, 2), (5, 1), (5, 1), (6, 1)][random.below(7) as usize];
+        // The cost of a run grows with the number of links.
+        let (nodes, cores) = match random.below(16) {
+            0 => (4, 2),
+            1 => (6, 1),
+            2..4 => (3, 2),
+            4..7 => (5, 1),
+            7..9 => (3, 1),
+            _ => (4, 1),
+        };
         let overrides = vec![DYNAMIC_GROUPS.to_owned()];
         Plan { nodes, cores, groups: cores, clients: 6, overrides, ..Plan::new(profile, seed) }
     }

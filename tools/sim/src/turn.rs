@@ -299,7 +299,9 @@ impl World {
                 self.trace_frame(at, ends[to], &view);
                 self.notify(|observer, world| observer.frame_left(world, at, ends[to], &view))?;
                 if self.connections[connection].is_open {
-                    self.send_frame(connection, to, frame);
+                    let has_verdicts = view.vote_replies().any(|(_, vote)| !vote.granted)
+                        || view.snapshot_answers().next().is_some();
+                    self.send_frame(connection, to, frame, has_verdicts);
                 }
             }
         }

@@ -98,6 +98,8 @@ pub struct World {
     pub(super) buggify: Rc<RunBuggify>,
     /// If set, the only peer that is slow to notice a node stopping.
     pub(super) slow_to_notice: Option<usize>,
+    /// The arriving frame refuses a vote or answers a snapshot. Few do, so most checks need not parse the others.
+    pub(super) frame_has_verdicts: bool,
     pub(super) turns: u64,
     pub(super) scratch: ScratchBuffers,
 }
@@ -165,6 +167,7 @@ impl World {
             operators: Operators::default(),
             buggify: RunBuggify::of(&plan, shape.has_whims),
             slow_to_notice: None,
+            frame_has_verdicts: true,
             turns: 0,
             scratch: ScratchBuffers::default(),
             shape,

@@ -138,7 +138,7 @@ impl World {
         self.wake(at);
     }
 
-    /// Sends requests to leaders that have just appended a cut or a removal, so that they are ordered right behind it.
+    /// Sends requests to leaders that have just appended or committed a cut or a removal.
     pub(crate) fn race_with_intents(&mut self, at: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
         if !self.shape.is_dynamic {
             return Ok(());
@@ -146,9 +146,14 @@ impl World {
         for &ChangedSlot { slot, before, now } in changed.iter().filter(|it| it.now.role == Role::Leader) {
             let Some(live) = &self.cores[at.0].live else { break };
             let (port, (membership, index)) = (live.port, live.core.membership(slot));
-            if index <= before.last
-                || !matches!(membership.intent(), Some(Intent::Split { .. } | Intent::Remove))
-            {
+            if !matches!(membership.intent(), Some(Intent::Split { .. } | Intent::Remove)) {
+                continue;
+            }
+            if before.commit < index && index <= now.commit && chance(&mut self.group_operator.random, 8) {
+                let choice = self.group_operator.random.next_u64() as u32;
+                self.change(now.id, self.node_of(at), choice);
+            }
+            if index <= before.last {
                 continue;
             }
             for kind in [ClientOpKind::Propose, ClientOpKind::Propose, ClientOpKind::ReadLinearizable] {

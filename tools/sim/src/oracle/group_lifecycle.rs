@@ -7,7 +7,7 @@ use logdrive_shard::{GroupId, LogIndex};
 
 use crate::dynamic::directory::Stage;
 use crate::machine::Applied;
-use crate::node::{CoreAt, SimCore};
+use crate::node::CoreAt;
 use crate::observer::{ChangedSlot, CheckResult, Observer, ensure};
 use crate::ops::{ClientOpKind, counter_of};
 use crate::placement::carries;
@@ -17,10 +17,13 @@ use crate::world::World;
 #[derive(Default)]
 pub(super) struct GroupLifecycle;
 
-fn check_slot(world: &World, core: &SimCore, changed: &ChangedSlot) -> CheckResult {
+fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
+    let Some(core) = world.core(at) else { return Ok(()) };
     let ChangedSlot { slot, now, .. } = *changed;
     let record = &world.directory[now.id];
     let (membership, index) = core.membership(slot);
+    let (home, _) = world.home(world.node_of(at), now.id);
+    ensure(home == at, "a group's origin determines its core", || format!("it is on core {}", core.id().0))?;
     let is_empty = now.last == LogIndex(0) && core.machine().count(slot.0) == 0;
     ensure(core.replica(slot).0.is_some() || is_empty, "a slot without a replica holds no data", || {
         format!("{now:?}")
@@ -85,9 +88,8 @@ impl Observer for GroupLifecycle {
     }
 
     fn turned(&mut self, world: &World, at: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
-        let Some(core) = world.core(at) else { return Ok(()) };
         changed.iter().try_for_each(|changed| {
-            check_slot(world, core, changed)
+            check_slot(world, at, changed)
                 .map_err(|broken| broken.in_group(changed.now.id).on_node(world.node_id(at)))
         })
     }

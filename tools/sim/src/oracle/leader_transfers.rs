@@ -11,7 +11,7 @@ use logdrive_shard::{GroupId, HistoryEvent, LogIndex, NodeId};
 
 use crate::clock::Nanos;
 use crate::faults::{Fault, FaultKind};
-use crate::node::{CoreAt, SimCore};
+use crate::node::CoreAt;
 use crate::observer::{CheckResult, Observer, ensure};
 use crate::world::World;
 
@@ -48,8 +48,7 @@ impl Observer for LeaderTransfers {
 
     fn struck(&mut self, world: &World, fault: &Fault) -> CheckResult {
         if let FaultKind::Transfer { group, .. } = fault.what {
-            let group = GroupId(1 + u64::from(group % world.plan().groups));
-            self.ordered.insert(group, world.now());
+            self.ordered.insert(world.group(group), world.now());
         }
         Ok(())
     }
@@ -61,7 +60,7 @@ impl Observer for LeaderTransfers {
             self.look(world);
         }
         for (address, _) in frame.timeout_nows() {
-            let Some(group) = world.group_at(to, address.slot) else { continue };
+            let Some(group) = world.addressee(to, address) else { continue };
             let patience = timeout(world);
             let is_ordered =
                 self.ordered.get(&group).is_some_and(|at| at + ORDER_LASTS * patience > world.now());
@@ -122,24 +121,27 @@ impl LeaderTransfers {
 /// Whether the leader that `node` follows still leads and counts it as a member. Otherwise that leader does
 /// not track its lag.
 fn is_led_there(world: &World, node: usize, summary: &GroupSummary) -> bool {
-    let (at, slot) = world.home(summary.leader.0 as usize - 1, summary.id);
-    let is_member = |core: &SimCore| core.membership(slot).0.contains(NodeId(node as u32 + 1));
-    world.core(at).is_some_and(|core| core.is_leader(slot) && is_member(core))
+    let leader = world.replica(summary.leader.0 as usize - 1, summary.id);
+    leader.is_some_and(|(core, slot)| {
+        core.is_leader(slot) && core.membership(slot).0.contains(NodeId(node as u32 + 1))
+    })
 }
 
 /// Whether a member refused a snapshot that it needs. That can last as long as its disk is full, so transfers
 /// do not wait for it.
 fn refuses_snapshot(world: &World, node: usize, summary: &GroupSummary) -> bool {
-    let (at, slot) = world.home(summary.leader.0 as usize - 1, summary.id);
-    let transfers = world.core(at).map(|core| core.transfer_status(slot)).unwrap_or_default();
+    let leader = world.replica(summary.leader.0 as usize - 1, summary.id);
+    let transfers = leader.map(|(core, slot)| core.transfer_status(slot)).unwrap_or_default();
     let to = NodeId(node as u32 + 1);
     transfers.iter().any(|transfer| transfer.peer == to && transfer.step == TransferStep::Refused)
 }
 
 /// Whether a transfer is in progress. Its order can wait behind a full socket until long after it has ended.
 fn is_transferring(world: &World, from: CoreAt, group: GroupId) -> bool {
-    let (_, slot) = world.home(world.node_of(from), group);
-    let history = world.core(from).map(|core| core.group_status(slot).history).unwrap_or_default();
+    let history = world
+        .replica(world.node_of(from), group)
+        .map(|(core, slot)| core.group_status(slot).history)
+        .unwrap_or_default();
     let latest = history.iter().rev().find_map(|(_, entry)| match entry.event {
         HistoryEvent::TransferBegan { .. } => Some(true),
         HistoryEvent::TransferEnded { .. } => Some(false),
@@ -150,9 +152,8 @@ fn is_transferring(world: &World, from: CoreAt, group: GroupId) -> bool {
 
 /// Whether the leader must hand over even to a lagging node.
 fn must_go(world: &World, from: CoreAt, group: GroupId) -> bool {
-    let Some(core) = world.core(from) else { return true };
+    let Some((core, slot)) = world.replica(world.node_of(from), group) else { return true };
     let status = core.status();
-    let (_, slot) = world.home(world.node_of(from), group);
     let unfit = core.group_status(slot);
     status.making_way
         || status.draining

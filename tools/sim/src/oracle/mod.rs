@@ -53,7 +53,7 @@ use super::world::World;
 
 /// All checks that apply to a plan.
 pub fn all(plan: &Plan) -> Vec<Box<dyn Observer>> {
-    vec![
+    let mut all: Vec<Box<dyn Observer>> = vec![
         Box::<Linearizability>::default(),
         Box::<Commands>::default(),
         Box::<Terms>::default(),
@@ -67,13 +67,13 @@ pub fn all(plan: &Plan) -> Vec<Box<dyn Observer>> {
         Box::<Unreadable>::default(),
         Box::<Bounds>::default(),
         Box::<Availability>::default(),
-        if plan.has_dynamic_groups() {
-            Box::new(group_lifecycle::GroupLifecycle)
-        } else {
-            Box::<LeaderTransfers>::default()
-        },
+        Box::<LeaderTransfers>::default(),
         Box::<SpaceRefusals>::default(),
-    ]
+    ];
+    if plan.has_dynamic_groups() {
+        all.push(Box::new(group_lifecycle::GroupLifecycle));
+    }
+    all
 }
 
 /// The acknowledgements in a frame: group, sender's slot, term and matched index.

@@ -51,6 +51,9 @@ impl Observer for PreVotes {
 
     fn frame_comes(&mut self, world: &World, _from: CoreAt, to: CoreAt, bytes: &[u8]) -> CheckResult {
         self.refusals.clear();
+        if !world.frame_has_verdicts {
+            return Ok(());
+        }
         let (Some(core), Ok(frame)) = (world.core(to), World::read_own(bytes)) else { return Ok(()) };
         for (address, vote) in frame.vote_replies().filter(|(_, vote)| !vote.granted) {
             let slot = Slot(address.slot);

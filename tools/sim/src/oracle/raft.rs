@@ -242,8 +242,8 @@ impl Observer for Raft {
             let status = live.group_status(changed.slot);
             let group = self.groups.entry(status.id).or_default();
             // The parent has committed a child's first snapshot.
-group.commit = group.commit.max(world.directory[status.id].cut_at.unwrap_or_default());
-if changed.before.term == Term(0) && world.is_dynamic(status.id) {
+            group.commit = group.commit.max(world.directory[status.id].cut_at.unwrap_or_default());
+            if changed.before.term == Term(0) && world.is_dynamic(status.id) {
                 group.takes_slot(node, &status).map_err(|broken| broken.in_group(status.id).on_node(node))?;
             }
             let of = live.term_at(changed.slot, status.raft.last);

@@ -64,6 +64,9 @@ impl Observer for SnapshotAnswers {
 
     fn frame_comes(&mut self, world: &World, from: CoreAt, to: CoreAt, bytes: &[u8]) -> CheckResult {
         self.pending.clear();
+        if !world.frame_has_verdicts {
+            return Ok(());
+        }
         let (Some(core), Ok(frame)) = (world.core(to), World::read_own(bytes)) else { return Ok(()) };
         for (address, _) in frame.snapshot_answers() {
             let slot = Slot(address.slot);
