@@ -11,6 +11,7 @@ use super::node::{Backup, SimNode};
 use super::observer::CheckResult;
 use super::queue::WorldEvent;
 use super::shape::DISK_BYTES;
+use super::store::lock;
 use super::world::World;
 
 /// How often the operator starts a refused node before giving up.
@@ -37,7 +38,7 @@ impl World {
         let cores = platters.collect();
         let state = &mut self.nodes[node];
         let (boot, memory) = (state.boot, state.memory.clone());
-        state.backup = Some(Backup { boot, memory, cores });
+        state.backup = Some(Backup { boot, memory, store: lock(&state.journal).calls.clone(), cores });
     }
 
     /// Restarts the node on its backup.
@@ -55,6 +56,7 @@ impl World {
         }
         let state = &mut self.nodes[node];
         (state.boot, state.memory) = (backup.boot, backup.memory);
+        lock(&state.journal).calls = backup.store;
         state.has_lost_data = true;
         self.start_later(node, 20 * MILLISECOND);
         Ok(())

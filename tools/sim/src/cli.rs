@@ -89,6 +89,9 @@ pub struct Options {
     /// Also create, move, split and remove groups.
     #[arg(long, conflicts_with = "machine")]
     pub dynamic_groups: bool,
+    /// Use a state machine on disk. Implies `--dynamic-groups`.
+    #[arg(long, conflicts_with = "machine")]
+    pub on_disk: bool,
 }
 
 impl Options {
@@ -97,6 +100,7 @@ impl Options {
         let round = seed / Profile::ALL.len() as u64;
         let is_its_turn = self.args.all_profiles && self.args.machine.is_none() && round % 3 == 2;
         match self.dynamic_groups || is_its_turn {
+            _ if self.on_disk => self.args.plan_from(Plan::on_disk, seed),
             true => self.args.plan_from(Plan::with_dynamic_groups, seed),
             false => self.args.plan(seed),
         }

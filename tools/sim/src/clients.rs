@@ -104,6 +104,9 @@ impl World {
 
     fn begin_op(&mut self, kind: ClientOpKind, group: GroupId, client: u32) -> u64 {
         let number = self.client_history.ops.len() as u64;
+        if let Some(user) = &mut self.user {
+            user.draw(kind);
+        }
         let random = &mut self.random.clients;
         let has_keys = (self.plan.machine == MachineKind::Kv || self.shape.is_dynamic)
             && kind != ClientOpKind::OpenSession;
@@ -193,8 +196,14 @@ impl World {
         key: Option<(u32, KeyAction)>,
         has_time: bool,
     ) -> Vec<u8> {
+        if let Some(user) = &self.user {
+            let request = &user.requests[self.client_history.attempts[token as usize].op as usize];
+            return request
+                .as_ref()
+                .map_or_else(Vec::new, |request| [&token.to_le_bytes(), &request[..]].concat());
+        }
         let mut out = Vec::new();
-        if kind.is_write() {
+        if kind.is_write() || (self.shape.is_dynamic && key.is_some()) {
             out.extend_from_slice(&token.to_le_bytes());
         }
         let Some((key, action)) = key else {

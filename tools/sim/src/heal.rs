@@ -169,12 +169,8 @@ impl World {
                 return Some(format!("node {id} follows {}", summary.leader));
             }
             let status = core.group_status(slot);
-            let state = (
-                status.applied,
-                status.raft.last,
-                core.group_digest(slot).digest,
-                core.machine().count(slot.0),
-            );
+            let state =
+                (status.applied, status.raft.last, self.digest_of(at, slot), self.counter_of(at, slot).count);
             if state.0 != state.1 {
                 return Some(format!("node {id} applied {} of {}", state.0, state.1));
             }

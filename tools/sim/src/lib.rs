@@ -1,6 +1,8 @@
 //! The simulator: runs clusters of production code (`engine::core`, `shard`, `wal`, codecs and recovery) on a
 //! simulated clock, network, disk and mesh, in one thread, from one seed.
 //!
+//! To test your own state machine, use [`Simulation`]. The rest of the crate tests logdrive itself.
+//!
 //! # Order of calls
 //!
 //! [`run::run`] builds a [`world::World`] from a [`plan::Plan`], injects the faults, heals the cluster and
@@ -22,6 +24,7 @@
 //! | `placement`, `dynamic` | where groups live; creating, moving, splitting and removing them |
 //! | `network`, `mesh`, `disk`, `clock` | the simulated environment |
 //! | `clients`, `machine`, `ops` | workload, state machine and client history |
+//! | `store`, `user` | machines on disk; a user's machine and its checks |
 //! | `observer`, `oracle`, `heal` | hooks, checks and the liveness phase |
 //! | `run`, `trace`, `report`, `sequence_diagram` | one run and its report |
 //! | `multi_run`, `summary`, `minimise`, `cli` | seed ranges, coverage, shrinking and the command |
@@ -68,11 +71,17 @@ pub mod run;
 pub mod sequence_diagram;
 pub mod shape;
 mod snapshots;
+mod store;
 pub mod summary;
 pub mod trace;
 pub mod traps;
 mod turn;
+mod user;
 pub mod world;
+
+pub use logdrive_shard::Random;
+
+pub use self::user::{Blocking, Failure, Simulation};
 
 #[doc(hidden)]
 #[deprecated(note = "renamed to `fault_schedule`")]

@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::sync::LazyLock;
 
 use logdrive::api::{ApplyEntry, BadSnapshot, PerGroup, Replies, StateMachine};
+use logdrive::core::DiskFront;
 use logdrive::kv::KvMachine;
 use logdrive_shard::{GroupId, LogIndex};
 
@@ -19,6 +20,7 @@ use self::erased::{AnyMachine, Opaque, erase};
 use super::dynamic::directory::{Cut, CutLog};
 use super::dynamic::range::KeyRange;
 use super::plan::MachineKind;
+use super::user::replay::{Step, StepLog};
 
 /// An entry that a node applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +75,19 @@ impl Bug {
         self.has_struck.get()
     }
 
-    fn strikes(&self, payload: &[u8]) -> bool {
+    /// Becomes a copy of a bug, for a store that cannot share it.
+    pub(crate) fn copy_from(&mut self, other: &Bug) {
+        self.lasts = other.lasts;
+        self.continue_from(other);
+    }
+
+    pub(crate) fn continue_from(&self, copy: &Bug) {
+        self.after.set(copy.after.get());
+        self.attempt.set(copy.attempt.get());
+        self.has_struck.set(copy.has_struck.get());
+    }
+
+    pub(crate) fn strikes(&self, payload: &[u8]) -> bool {
         let attempt = payload.first_chunk().copied().map(u64::from_le_bytes);
         if let Some(after) = self.after.get() {
             self.after.set(after.checked_sub(1));
@@ -90,10 +104,43 @@ impl Bug {
 /// The program that a node runs, represented by its replaceable bug.
 pub type Program = Rc<RefCell<Rc<Bug>>>;
 
+/// The number of a group's commands, and a digest of them.
 #[derive(Clone, Copy, Default)]
-struct CommandCounter {
-    count: u64,
-    digest: u64,
+pub(crate) struct CommandCounter {
+    pub(crate) count: u64,
+    pub(crate) digest: u64,
+}
+
+impl CommandCounter {
+    pub(crate) fn count_up(&mut self, entry: &ApplyEntry<'_>) -> Applied {
+        let ApplyEntry { group, slot, index, payload } = *entry;
+        let attempt = payload.first_chunk().copied().map(u64::from_le_bytes);
+        let (place, crc) = (self.count, crc32c::crc32c(payload));
+        (self.count, self.digest) = (place + 1, next_digest(self.digest, crc));
+        Applied { group, slot, place, index, attempt, crc }
+    }
+
+    pub(crate) fn to_bytes(self) -> [u8; HEADER] {
+        (u128::from(self.count) | u128::from(self.digest) << 64).to_le_bytes()
+    }
+
+    pub(crate) fn from_bytes(bytes: [u8; HEADER]) -> CommandCounter {
+        let state = u128::from_le_bytes(bytes);
+        CommandCounter { count: state as u64, digest: (state >> 64) as u64 }
+    }
+}
+
+/// What follows the attempt number.
+pub(crate) fn inner_part(bytes: &[u8]) -> Option<&[u8]> {
+    bytes.get(8..)
+}
+
+/// The entries as the inner machine gets them.
+pub(crate) fn inner_entries<'a>(entries: &[ApplyEntry<'a>]) -> Vec<ApplyEntry<'a>> {
+    entries
+        .iter()
+        .map(|entry| ApplyEntry { payload: inner_part(entry.payload).unwrap_or_default(), ..*entry })
+        .collect()
 }
 
 /// The state of all groups of a core.
@@ -103,6 +150,8 @@ pub struct Machine {
     inner: Option<AnyMachine>,
     /// Set if groups are dynamic.
     cuts: Option<CutLog>,
+    /// Set if the inner machine is a user's.
+    steps: Option<StepLog>,
     /// Bytes that follow the counter in snapshots.
     filler_bytes: u32,
     /// Scratch buffer for the inner machine's replies.
@@ -117,7 +166,17 @@ impl Machine {
     pub fn new(kind: MachineKind, filler_bytes: u32, applied: AppliedLog) -> Machine {
         let inner = (kind == MachineKind::Kv).then(|| erase(KvMachine::new()));
         let (groups, replies, program) = (Vec::new(), Replies::default(), Rc::default());
-        Machine { applied, groups, inner, cuts: None, filler_bytes, replies, program, is_broken: false }
+        Machine {
+            applied,
+            groups,
+            inner,
+            cuts: None,
+            steps: None,
+            filler_bytes,
+            replies,
+            program,
+            is_broken: false,
+        }
     }
 
     /// Subjects the machine to `program`'s bug.
@@ -132,6 +191,20 @@ impl Machine {
         Machine { inner: Some(erase(PerGroup::<KeyRange>::default())), cuts: Some(Rc::clone(cuts)), ..self }
     }
 
+    /// Holds a user's machine, and records what it does into `steps`.
+    pub(crate) fn with_user(self, inner: AnyMachine, steps: &StepLog) -> Machine {
+        Machine { inner: Some(inner), steps: Some(Rc::clone(steps)), ..self }
+    }
+
+    /// The machine of a core whose state is in a store.
+    pub(crate) fn in_front_of_store(front: DiskFront) -> Machine {
+        Machine {
+            inner: Some(erase(front)),
+            cuts: Some(Rc::default()),
+            ..Machine::new(MachineKind::Register, 0, Rc::default())
+        }
+    }
+
     /// A group's command count and digest.
     pub fn counted(&self, slot: u32) -> (u64, u64) {
         let CommandCounter { count, digest } = self.groups[slot as usize];
@@ -143,20 +216,13 @@ impl Machine {
         self.groups[slot as usize].count
     }
 
-    fn count_up(&mut self, entry: &ApplyEntry<'_>) {
-        let counter = &mut self.groups[entry.slot as usize];
-        let attempt = entry.payload.first_chunk().copied().map(u64::from_le_bytes);
-        let crc = crc32c::crc32c(entry.payload);
-        self.applied.borrow_mut().push(Applied {
-            group: entry.group,
-            slot: entry.slot,
-            place: counter.count,
-            index: entry.index,
-            attempt,
-            crc,
-        });
-        counter.count += 1;
-        counter.digest = next_digest(counter.digest, crc);
+    /// The inner machine's part of a read. Except for the key-value machine's, it follows an attempt number, so that it can be empty.
+    fn inner_query<'a>(&self, request: &'a [u8]) -> Option<&'a [u8]> {
+        if self.cuts.is_some() || self.steps.is_some() {
+            inner_part(request)
+        } else {
+            Some(request).filter(|request| !request.is_empty())
+        }
     }
 }
 
@@ -225,21 +291,32 @@ impl StateMachine for Machine {
                 self.groups.reverse();
                 panic!("a bug of the state machine");
             }
-            self.count_up(entry);
-            counts.push(self.count(entry.slot).to_le_bytes());
+            self.applied.borrow_mut().push(self.groups[entry.slot as usize].count_up(entry));
+            counts.push(self.count(entry.slot));
         }
-        let Some(inner) = &mut self.inner else { return counts.iter().for_each(|count| replies.push(count)) };
-        let commands: Vec<_> = entries
-            .iter()
-            .map(|entry| ApplyEntry { payload: entry.payload.get(8..).unwrap_or_default(), ..*entry })
-            .collect();
+        let Some(inner) = &mut self.inner else {
+            return counts.iter().for_each(|count| replies.push(&count.to_le_bytes()));
+        };
+        let commands = inner_entries(entries);
+        let record = |n: usize, step: &dyn Fn() -> Step| {
+            if let Some(steps) = &self.steps {
+                steps.borrow_mut().push((entries[n].group, counts[n] - 1, step()));
+            }
+        };
+        for (n, command) in commands.iter().enumerate() {
+            record(n, &|| Step::Command(command.index, command.payload.to_vec()));
+        }
         self.replies.clear();
         inner.apply(&commands, &mut self.replies);
-        for (n, count) in counts.iter().enumerate() {
+        for (n, (entry, count)) in entries.iter().zip(&counts).enumerate() {
             replies.push_with(|bytes| {
-                bytes.extend_from_slice(count);
+                bytes.extend_from_slice(&count.to_le_bytes());
                 bytes.extend_from_slice(self.replies.get(n));
             });
+            record(n, &|| Step::Reply(self.replies.get(n).to_vec()));
+            if *count == self.groups[entry.slot as usize].count {
+                record(n, &|| Step::Digest(inner.digest(entry.slot)));
+            }
         }
     }
 
@@ -247,7 +324,7 @@ impl StateMachine for Machine {
         assert!(!self.is_broken, "a state machine that panicked is not used again");
         reply.extend_from_slice(&self.groups[slot as usize].count.to_le_bytes());
         if let Some(inner) = &self.inner
-            && !request.is_empty()
+            && let Some(request) = self.inner_query(request)
         {
             inner.query(slot, request, reply);
         }
@@ -269,9 +346,13 @@ impl StateMachine for Machine {
 
     fn freeze(&mut self, slot: u32) -> View {
         assert!(!self.is_broken, "a state machine that panicked is not used again");
-        let CommandCounter { count, digest } = self.groups[slot as usize];
-        let counter = (u128::from(count) | u128::from(digest) << 64).to_le_bytes();
-        View { counter, digest, written: 0, inner: self.inner.as_mut().map(|inner| inner.freeze(slot)) }
+        let counter = self.groups[slot as usize];
+        View {
+            counter: counter.to_bytes(),
+            digest: counter.digest,
+            written: 0,
+            inner: self.inner.as_mut().map(|inner| inner.freeze(slot)),
+        }
     }
 
     fn write_view(&self, view: &mut View, bytes_max: usize, out: &mut Vec<u8>) -> bool {
@@ -339,8 +420,7 @@ impl StateMachine for Machine {
         if let (Some(inner), Some(loading)) = (&mut self.inner, loading.inner) {
             inner.finish_load(slot, loading)?;
         }
-        let state = u128::from_le_bytes(counter);
-        self.groups[slot as usize] = CommandCounter { count: state as u64, digest: (state >> 64) as u64 };
+        self.groups[slot as usize] = CommandCounter::from_bytes(counter);
         Ok(())
     }
 
@@ -385,6 +465,6 @@ impl StateMachine for Machine {
     }
 
     fn query_moved(&self, slot: u32, request: &[u8]) -> Option<GroupId> {
-        self.inner.as_ref()?.query_moved(slot, request)
+        self.inner.as_ref()?.query_moved(slot, self.inner_query(request)?)
     }
 }

@@ -1,10 +1,10 @@
 //! The state of simulated nodes and cores, across restarts.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use logdrive::api::Error;
-use logdrive::core::{Core, CoreId, GroupRegistry, GroupSetup, GroupSummary, PortId};
+use logdrive::core::{Core, CoreId, DiskStore, GroupRegistry, GroupSetup, GroupSummary, PortId};
 use logdrive::mesh::Mesh;
 use logdrive::node::PeersMemory;
 use logdrive::wire::BootNames;
@@ -17,6 +17,8 @@ use super::disk::{DiskEvents, WatchedDisk};
 use super::faults::{Stop, TurnPoint};
 use super::machine::{AppliedLog, Machine, Program};
 use super::mesh::SimMeshQueue;
+use super::store::jobs::Jobs;
+use super::store::{Call, Journal};
 
 /// Initial wall-clock time, in Unix milliseconds.
 const BEGINNING_MS: u64 = 1_767_225_600_000;
@@ -42,6 +44,7 @@ pub(super) struct RunningCore {
     /// The connection behind each link.
     pub(super) connections: Vec<usize>,
     pub(super) applied: AppliedLog,
+    pub(super) jobs: Jobs,
     pub(super) disk_events: Option<DiskEvents>,
     /// The state of all groups after the last turn, by slot.
     pub(super) summaries: Vec<GroupSummary>,
@@ -86,6 +89,7 @@ pub(super) struct CoreState {
 pub(super) struct Backup {
     pub(super) boot: u64,
     pub(super) memory: PeersMemory,
+    pub(super) store: Vec<Call>,
     /// For each core: log disk, snapshot disk and boot names.
     pub(super) cores: Vec<(SimPlatter, SimPlatter, BootNames)>,
 }
@@ -100,6 +104,9 @@ pub(super) struct SimNode {
     pub(super) boot: u64,
     /// The id of its data directory.
     pub(super) incarnation: u64,
+    /// Its machine on disk, which each start rebuilds from the journal.
+    pub(super) store: Option<DiskStore>,
+    pub(super) journal: Arc<Mutex<Journal>>,
     /// Rebuilt at each start.
     pub(super) registry: Arc<GroupRegistry>,
     pub(super) memory: PeersMemory,

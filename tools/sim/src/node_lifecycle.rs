@@ -5,26 +5,25 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use logdrive::api::CoreSettings;
-use logdrive::core::{
-    Core, CoreId, CoreOptions, Disks, GroupRegistry, GroupSetup, LEVEL_WITH_REPLICAS, OpenError, Slot,
-};
+use logdrive::core::{Core, CoreId, CoreOptions, Disks, GroupRegistry, LEVEL_WITH_REPLICAS, OpenError, Slot};
 use logdrive::mesh::Mesh;
 use logdrive::node::{LEVEL_MAX, PeersMemory};
 use logdrive::wire::{BootName, BootNames};
-use logdrive_shard::{GroupId, Moment, NodeId};
+use logdrive_shard::{Moment, NodeId};
 use logdrive_wal::{SimDisk, SimOptions, SimPlatter};
 
 use super::buggify::RunBuggify;
 use super::clock::{MICROSECOND, MILLISECOND, NEVER, Nanos, NodeClock, SECOND};
 use super::core_stall::CoreStall;
-use super::disk::WatchedDisk;
+use super::disk::{DiskEvents, WatchedDisk};
 use super::faults::Stop;
 use super::machine::{AppliedLog, Machine};
-use super::node::{CoreAt, CoreState, RunningCore, SimNode};
+use super::node::{CoreAt, CoreState, RunningCore, SimCore, SimNode};
 use super::observer::{CheckResult, Violation};
 use super::queue::WorldEvent;
 use super::random::{RandomPurpose, chance, stream, within};
 use super::shape::DISK_BYTES;
+use super::store::jobs::Jobs;
 use super::world::{CLUSTER, World};
 
 /// Creates the snapshot disk that accompanies a log disk.
@@ -48,7 +47,7 @@ const LAST_WRITES: usize = 12;
 const REFUSALS_MAX: u32 = 5;
 
 impl World {
-    /// Creates the nodes and cores. Each group gets a random core and slot on each node.
+    /// Creates the nodes and cores.
     pub(super) fn place(&mut self) {
         let mut random = stream(self.plan.seed, RandomPurpose::Placement, 0);
         let nodes = self.plan.nodes as usize;
@@ -86,6 +85,8 @@ impl World {
                 incarnation: random.next_u64() | 1,
                 memory: PeersMemory::default(),
                 registry: self.empty_registry(),
+                store: None,
+                journal: Arc::default(),
                 level: 1,
                 is_up: false,
                 paused_until: 0,
@@ -106,36 +107,6 @@ impl World {
         self.choose_level();
     }
 
-    fn place_groups(&mut self, random: &mut logdrive_shard::Random) {
-        let nodes = self.nodes.len();
-        self.homes = vec![(CoreAt(0), Slot(0)); nodes * self.plan.groups as usize];
-        for group in 1..=u64::from(self.plan.groups) {
-            let founders = self.choose_founders(random);
-            let preferred_leader = founders[random.below(founders.len() as u64) as usize];
-            for node in 0..nodes {
-                let cores = self.nodes[node].cores.clone();
-                let core = cores.start + random.below(cores.len() as u64) as usize;
-                let is_founder = founders.contains(&self.nodes[node].id);
-                let setup = GroupSetup {
-                    id: GroupId(group),
-                    founders: if is_founder { founders.clone() } else { Vec::new() },
-                    preferred_leader: if is_founder { preferred_leader } else { NodeId::NONE },
-                };
-                let groups = &mut self.cores[core].groups;
-                let slot = random.below(groups.len() as u64 + 1) as usize;
-                groups.insert(slot, setup);
-                self.cores[core].configured += 1;
-            }
-            self.founders.push(founders);
-        }
-        for (at, core) in self.cores.iter().enumerate() {
-            for (slot, setup) in core.groups.iter().enumerate() {
-                let home = core.node * self.plan.groups as usize + setup.id.0 as usize - 1;
-                self.homes[home] = (CoreAt(at), Slot(slot as u32));
-            }
-        }
-    }
-
     fn empty_registry(&self) -> Arc<GroupRegistry> {
         Arc::new(GroupRegistry::new(self.plan.cores as u16, self.plan.groups.into()))
     }
@@ -144,7 +115,9 @@ impl World {
     fn choose_level(&mut self) {
         let mut random = stream(self.plan.seed, RandomPurpose::Level, 0);
         match random.below(6) {
-            _ if self.shape.is_dynamic => self.nodes.iter_mut().for_each(|node| node.level = LEVEL_MAX),
+            _ if self.shape.is_dynamic || self.user.is_some() => {
+                self.nodes.iter_mut().for_each(|node| node.level = LEVEL_MAX)
+            }
             // Heavy runs need this level, which lets streams be moved in parts.
             _ if self.shape.is_heavy => {
                 self.nodes.iter_mut().for_each(|node| node.level = LEVEL_WITH_REPLICAS)
@@ -172,22 +145,6 @@ impl World {
                 self.wake(CoreAt(at));
             }
         }
-    }
-
-    /// Picks a group's initial voters: all nodes, or sometimes three or five (two in heavy runs).
-    fn choose_founders(&self, random: &mut logdrive_shard::Random) -> Vec<NodeId> {
-        let mut founders: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
-        let few = match random.below(3) {
-            _ if self.shape.everybody_votes => founders.len(),
-            0 if self.shape.is_heavy => 2,
-            0 => 3,
-            1 => 5,
-            _ => founders.len().min(logdrive_shard::VOTERS_MAX),
-        };
-        while founders.len() > few {
-            founders.remove(random.below(founders.len() as u64) as usize);
-        }
-        founders
     }
 
     // -- starting -------------------------------------------------------------------------------------------
@@ -235,6 +192,7 @@ impl World {
         }
         let startup_crash = self.take_startup_crash(node);
         self.begin_mesh(node);
+        self.open_store(node)?;
         self.nodes[node].registry = self.empty_registry();
         for at in self.nodes[node].cores.clone() {
             self.cores[at].names = self.cores[at].names.begin(name);
@@ -276,6 +234,7 @@ impl World {
     /// Crashes a process during startup.
     fn crash_during_startup(&mut self, node: usize, how: Stop) -> CheckResult {
         self.reach("crashes while starting");
+        self.stop_store(node, how)?;
         self.note(Some(node), || format!("ends while it starts: {how:?}"));
         self.nodes[node].is_up = false;
         for at in self.nodes[node].cores.clone() {
@@ -326,11 +285,13 @@ impl World {
         let (kind, filler_bytes) = (self.plan.machine, self.shape.filler_bytes);
         let (program, applied) = (Rc::clone(&self.nodes[self.node_of(at)].program), Rc::clone(applied));
         let cuts = self.shape.is_dynamic.then(|| Rc::clone(&self.directory.cuts));
+        let user = self.user.as_ref().map(|user| (Rc::clone(&user.machine), Rc::clone(&user.steps)));
         Box::new(move || {
             let machine = Machine::new(kind, filler_bytes, Rc::clone(&applied)).of(&program);
-            match &cuts {
-                Some(cuts) => machine.with_ranges(cuts),
-                None => machine,
+            match (&user, &cuts) {
+                (Some((make, steps)), _) => machine.with_user(make(), steps),
+                (_, Some(cuts)) => machine.with_ranges(cuts),
+                _ => machine,
             }
         })
     }
@@ -360,12 +321,30 @@ impl World {
         let log = WatchedDisk::new(disk, disk_events.clone()).with_buggify(buggify);
         let disks = Disks { log, snapshots: WatchedDisk::new(snapshots, None) };
         let now = Moment(node.clock.shows(self.now));
-        let mut core = match Core::open_with(now, options, disks, make, &mut |_, _| {}) {
+        let opened = match node.store.clone() {
+            Some(store) => {
+                Core::open_on_disk(now, options, disks, store, Machine::in_front_of_store, &mut |_, _| {})
+            }
+            None => Core::open_with(now, options, disks, make, &mut |_, _| {}),
+        };
+        let mut core = match opened {
             Ok(core) => core,
             Err(error) => return Ok(Err(error)),
         };
         core.set_registry(Arc::clone(&node.registry));
         core.set_level(node.level);
+        state.read_clock = now;
+        self.run_core(at, core, applied, disk_events).map(Ok)
+    }
+
+    /// Connects a core that has opened to the world, and shows its recovery to the checks.
+    fn run_core(
+        &mut self,
+        at: CoreAt,
+        mut core: SimCore,
+        applied: AppliedLog,
+        disk_events: Option<DiskEvents>,
+    ) -> CheckResult {
         core.wal().disk().inner.set_latency(self.shape.disk_takes.clone());
         core.wal().disk().inner.advance(self.now);
         core.snapshot_disk().inner.set_latency(self.shape.disk_takes.clone());
@@ -385,14 +364,15 @@ impl World {
             refusals,
             connections,
             applied,
+            jobs: Jobs::default(),
             disk_events,
             summaries,
             steps,
             durable_end,
         };
         let replayed = std::mem::take(&mut *live.applied.borrow_mut());
+        let state = &mut self.cores[at.0];
         state.live = Some(live);
-        state.read_clock = now;
         state.turn_at = self.now;
         state.turns_without_input = 0;
         self.update_slots(at);
@@ -406,7 +386,7 @@ impl World {
         self.count_losses(at);
         self.notify(|observer, world| observer.opened(world, at))?;
         self.update_disk_latency(self.cores[at.0].node);
-        Ok(Ok(()))
+        Ok(())
     }
 
     // -- stopping -------------------------------------------------------------------------------------------
@@ -418,6 +398,7 @@ impl World {
         }
         self.note(Some(node), || format!("ends: {how:?}"));
         self.reach("stops");
+        self.stop_store(node, how)?;
         self.nodes[node].is_up = false;
         self.nodes[node].paused_until = 0;
         self.nodes[node].pending_crash = None;
@@ -522,6 +503,7 @@ impl World {
         let incarnation = self.random.lifecycle.next_u64() | 1;
         let state = &mut self.nodes[node];
         (state.boot, state.memory, state.incarnation) = (0, PeersMemory::default(), incarnation);
+        state.journal = Arc::default();
         state.has_lost_data = true;
         self.start_later(node, 20 * MILLISECOND);
         Ok(())

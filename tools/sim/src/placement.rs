@@ -17,6 +17,53 @@ pub(super) fn carries(address: Address, creation_id: u32) -> bool {
 }
 
 impl World {
+    /// Gives each configured group a random core and slot on each node.
+    pub(super) fn place_groups(&mut self, random: &mut logdrive_shard::Random) {
+        let nodes = self.nodes.len();
+        self.homes = vec![(CoreAt(0), Slot(0)); nodes * self.plan.groups as usize];
+        for group in 1..=u64::from(self.plan.groups) {
+            let founders = self.choose_founders(random);
+            let preferred_leader = founders[random.below(founders.len() as u64) as usize];
+            for node in 0..nodes {
+                let cores = self.nodes[node].cores.clone();
+                let core = cores.start + random.below(cores.len() as u64) as usize;
+                let is_founder = founders.contains(&self.nodes[node].id);
+                let setup = GroupSetup {
+                    id: GroupId(group),
+                    founders: if is_founder { founders.clone() } else { Vec::new() },
+                    preferred_leader: if is_founder { preferred_leader } else { NodeId::NONE },
+                };
+                let groups = &mut self.cores[core].groups;
+                let slot = random.below(groups.len() as u64 + 1) as usize;
+                groups.insert(slot, setup);
+                self.cores[core].configured += 1;
+            }
+            self.founders.push(founders);
+        }
+        for (at, core) in self.cores.iter().enumerate() {
+            for (slot, setup) in core.groups.iter().enumerate() {
+                let home = core.node * self.plan.groups as usize + setup.id.0 as usize - 1;
+                self.homes[home] = (CoreAt(at), Slot(slot as u32));
+            }
+        }
+    }
+
+    /// Picks a group's initial voters: all nodes, or sometimes three or five (two in heavy runs).
+    fn choose_founders(&self, random: &mut logdrive_shard::Random) -> Vec<NodeId> {
+        let mut founders: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
+        let few = match random.below(3) {
+            _ if self.shape.everybody_votes => founders.len(),
+            0 if self.shape.is_heavy => 2,
+            0 => 3,
+            1 => 5,
+            _ => founders.len().min(logdrive_shard::VOTERS_MAX),
+        };
+        while founders.len() > few {
+            founders.remove(random.below(founders.len() as u64) as usize);
+        }
+        founders
+    }
+
     /// Where a group lives on a node. A dynamic group without a slot there has a [`Slot::by_id`], which is valid only in events.
     pub fn home(&self, node: usize, group: GroupId) -> (CoreAt, Slot) {
         if !self.is_dynamic(group) {

@@ -146,6 +146,8 @@ fn is_extreme(seed: u64) -> bool {
 
 /// The override of runs with dynamic groups.
 const DYNAMIC_GROUPS: &str = "--dynamic-groups";
+/// The override of runs whose machine is on disk.
+const ON_DISK: &str = "--on-disk";
 
 impl Plan {
     /// The run of a profile and a seed.
@@ -192,7 +194,19 @@ impl Plan {
         Plan { nodes, cores, groups: cores, clients: 6, overrides, ..Plan::new(profile, seed) }
     }
 
-    /// Whether the plan comes from [`Plan::with_dynamic_groups`].
+    /// Like [`Plan::with_dynamic_groups`], with a state machine on disk.
+    pub fn on_disk(profile: Profile, seed: u64) -> Plan {
+        let mut plan = Plan::with_dynamic_groups(profile, seed);
+        plan.overrides.push(ON_DISK.to_owned());
+        plan
+    }
+
+    /// Whether the state machine is on disk.
+    pub fn is_on_disk(&self) -> bool {
+        self.overrides.iter().any(|option| option == ON_DISK)
+    }
+
+    /// Whether groups are created, moved, split and removed.
     pub fn has_dynamic_groups(&self) -> bool {
         self.overrides.iter().any(|option| option == DYNAMIC_GROUPS)
     }

@@ -35,7 +35,7 @@ pub fn state_on(world: &World, node: usize, group: GroupId) -> String {
         status.applied,
         raft.durable,
         raft.last,
-        core.machine().count(slot.0),
+        world.counter_of(at, slot).count,
         status.sessions,
         raft.membership.voters(),
         snapshot.log_first,
@@ -53,6 +53,19 @@ pub fn state_on(world: &World, node: usize, group: GroupId) -> String {
 
 /// The report of a failed run.
 pub fn failure(outcome: &Outcome) -> String {
+    let (mut text, plan) = (evidence(outcome), &outcome.plan);
+    if outcome.broken.is_none() {
+        return text;
+    }
+    let _ = writeln!(text, "  repeat with:   {}", plan.command());
+    if plan.only.is_none() && plan.list.is_none() {
+        let _ = writeln!(text, "  minimise with: {} --minimise", plan.command());
+    }
+    text
+}
+
+/// The violation of a run, with the states and last events of its group.
+pub(super) fn evidence(outcome: &Outcome) -> String {
     let mut text = String::new();
     let Some(broken) = &outcome.broken else { return text };
     let plan = &outcome.plan;
@@ -79,10 +92,6 @@ pub fn failure(outcome: &Outcome) -> String {
     let _ = writeln!(text, "  last events{of}:");
     for line in sequence_diagram::sequence(&outcome.story, plan.nodes as usize) {
         let _ = writeln!(text, "    {line}");
-    }
-    let _ = writeln!(text, "  repeat with:   {}", plan.command());
-    if plan.only.is_none() && plan.list.is_none() {
-        let _ = writeln!(text, "  minimise with: {} --minimise", plan.command());
     }
     text
 }

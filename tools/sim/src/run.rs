@@ -100,8 +100,12 @@ pub fn run_traced(plan: &Plan, file: Option<Box<dyn Write>>) -> Outcome {
 /// Like [`run_traced`], with additional checks.
 pub fn run_observed(plan: &Plan, file: Option<Box<dyn Write>>, more: Vec<Box<dyn Observer>>) -> Outcome {
     let trace = Trace::new(plan.groups as usize, file);
-    let mut world = World::new(plan.clone(), trace);
-    for observer in oracle::all(plan).into_iter().chain(more) {
+    run_world(World::new(plan.clone(), trace), oracle::all(plan).into_iter().chain(more))
+}
+
+/// Runs a world that has not started through all phases.
+pub(super) fn run_world(mut world: World, observers: impl IntoIterator<Item = Box<dyn Observer>>) -> Outcome {
+    for observer in observers {
         world.observe(observer);
     }
     let verdict = guard(&mut world, phases);

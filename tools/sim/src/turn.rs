@@ -87,6 +87,7 @@ impl World {
         if self.maybe_crash_at(node, TurnPoint::BeforeTurn)? {
             return Ok(());
         }
+        self.advance_jobs(at)?;
         let clock = &self.nodes[node].clock;
         let now = Moment(clock.shows(self.now));
         let time = self.nodes[node].time(self.now);
@@ -108,6 +109,7 @@ impl World {
         // Every turn takes some time, so that the clock always advances.
         state.turn_at = next.max(self.now + MICROSECOND + state.turn_takes);
         if turned.is_ok() {
+            self.take_jobs(at);
             self.show_turn(at)?;
         }
         if let Err(fatal) = turned {
@@ -218,7 +220,7 @@ impl World {
         let Some(live) = &mut self.cores[at.0].live else { return Vec::new() };
         let counters = live.core.counters();
         let steps = [counters.steps, counters.applied, counters.retired];
-        if live.steps == steps && !has_new_slots {
+        if live.steps == steps && !has_new_slots && self.store_factory.is_none() {
             return Vec::new();
         }
         live.steps = steps;

@@ -27,8 +27,11 @@ use super::plan::{Plan, START};
 use super::queue::{EventQueue, WorldEvent};
 use super::random::{RandomPurpose, stream};
 use super::shape::Shape;
+use super::store::ranges::RangeStore;
+use super::store::{StoreFactory, store_factory};
 use super::trace::{Trace, TraceEvent};
 use super::traps::frame_filter::FrameFilter;
+use super::user::UserRun;
 
 /// The cluster id.
 pub(super) const CLUSTER: u64 = 0x5EED;
@@ -47,6 +50,7 @@ pub(super) struct RandomStreams {
     pub(super) heal: Random,
     pub(super) boots: Random,
     pub(super) mesh: Random,
+    pub(super) store: Random,
 }
 
 /// Counts of what happened, by name.
@@ -71,6 +75,10 @@ pub struct World {
     pub(super) homes: Vec<(CoreAt, Slot)>,
     /// Each group's initial voters.
     pub(super) founders: Vec<Vec<NodeId>>,
+    /// Set if the machine is on disk.
+    pub(super) store_factory: Option<StoreFactory>,
+    /// Set if the machine and the workload are a user's.
+    pub(super) user: Option<UserRun>,
     pub(super) directory: Directory,
     pub(super) group_operator: GroupOperator,
     pub(super) clients: Vec<SimClient>,
@@ -138,6 +146,7 @@ impl World {
                 heal: purpose(RandomPurpose::Heal),
                 boots: purpose(RandomPurpose::Boots),
                 mesh: purpose(RandomPurpose::Mesh),
+                store: stream(seed, RandomPurpose::Schedule, 2),
             },
             queue: EventQueue::new(stream(seed, RandomPurpose::Schedule, 1)),
             cores: Vec::new(),
@@ -147,6 +156,10 @@ impl World {
             routes: vec![Route::default(); (plan.nodes * plan.nodes) as usize],
             homes: Vec::new(),
             founders: Vec::new(),
+            store_factory: plan
+                .is_on_disk()
+                .then(|| store_factory(move || RangeStore::new(shape.filler_bytes))),
+            user: None,
             directory: Directory::new(plan.groups),
             group_operator: GroupOperator::new(seed),
             attempt_groups: Vec::new(),

@@ -4,6 +4,7 @@
 mod sim_coverage;
 mod sim_disk;
 mod sim_extremes;
+mod sim_groups;
 mod sim_idle;
 mod sim_mesh;
 mod sim_reports;
@@ -12,5 +13,6 @@ mod sim_seeds;
 mod sim_snapshots;
 mod sim_stories;
 mod sim_traps;
+mod sim_user;
 
 mod sweep;

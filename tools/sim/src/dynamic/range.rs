@@ -14,6 +14,7 @@ const INCREMENT: u8 = 1;
 const DELETE: u8 = 2;
 /// A key in a snapshot is a tag and a number.
 const KEY_BYTES: usize = 9;
+pub(crate) const STATE_BYTES: usize = KEYS * KEY_BYTES;
 
 /// Appends a command or query: the key, then for a command its kind and operand.
 pub(crate) fn encode(key: u32, action: KeyAction, out: &mut Vec<u8>) {
@@ -45,7 +46,7 @@ impl Key {
 }
 
 /// The state of one group.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct KeyRange([Key; KEYS]);
 
 impl GroupState for KeyRange {
@@ -86,7 +87,7 @@ impl GroupState for KeyRange {
     }
 
     fn load(bytes: &[u8]) -> Result<KeyRange, BadSnapshot> {
-        let bytes: [u8; KEYS * KEY_BYTES] = exactly(bytes)?;
+        let bytes: [u8; STATE_BYTES] = exactly(bytes)?;
         let (keys, _) = bytes.as_chunks::<KEY_BYTES>();
         Ok(KeyRange(std::array::from_fn(|at| match keys[at] {
             [0, ..] => Key::Unset,

@@ -8,6 +8,7 @@ use crate::clock::MILLISECOND;
 use crate::faults::Stop;
 use crate::observer::{CheckResult, Violation};
 use crate::random::chance;
+use crate::store::lock;
 use crate::world::World;
 
 impl World {
@@ -83,6 +84,9 @@ impl World {
     fn remains_on(&self, node: usize, group: GroupId) -> Option<String> {
         if let Some((_, Slot(slot))) = self.replica(node, group) {
             return Some(format!("slot {slot} of a group that is {:?}", self.directory[group].stage));
+        }
+        if lock(&self.nodes[node].journal).groups.contains_key(&group) {
+            return Some("its data in the store".to_owned());
         }
         let prefix = format!("{:016x}-", group.0);
         let files = self.cores[self.home(node, group).0.0].snapshots.list();

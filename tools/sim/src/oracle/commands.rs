@@ -227,7 +227,8 @@ impl Observer for Commands {
             };
             for node in members.filter(is_whole) {
                 let (at, slot) = world.home(node, *group);
-                let counted = world.core(at).map_or((0, 0), |core| core.machine().counted(slot.0));
+                let counter = world.counter_of(at, slot);
+                let counted = (counter.count, counter.digest);
                 ensure(counted == expected, "all members end with every applied command", || {
                     format!("expected count and digest {expected:x?}, found {counted:x?}")
                 })

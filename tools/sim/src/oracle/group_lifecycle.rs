@@ -46,9 +46,14 @@ fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
             format!("{cut} is followed by {index}")
         })?;
         let snapshot = core.snapshot_status(slot).index;
-        ensure(snapshot < cut, "a parent keeps the log that its child needs", || {
-            format!("snapshot {snapshot} covers the split at {cut}")
-        })?;
+        // A machine on disk makes its own copy of the child durable first.
+        let copy =
+            child.cut.and_then(|cut| core.slot_of(cut.child)).filter(|_| world.store_factory.is_some());
+        ensure(
+            snapshot < cut || copy.is_some_and(|copy| core.snapshot_status(copy).index >= cut),
+            "a parent keeps the log that its child needs",
+            || format!("snapshot {snapshot} covers the split at {cut}"),
+        )?;
     }
     Ok(())
 }

@@ -1,0 +1,273 @@
+//! A wrapper around a machine on disk that records its calls, and counts each group's commands.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use logdrive::api::{
+    ApplyEntry, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream,
+};
+use logdrive_shard::{GroupId, LogIndex};
+
+use super::lock;
+use crate::dynamic::directory::Cut;
+use crate::machine::{Applied, Bug, CommandCounter, inner_entries, inner_part};
+use crate::user::replay::{Step, Steps};
+
+/// A call that may change a store. A group has one handle at a time, so the group names it.
+#[derive(Clone)]
+pub(crate) enum Call {
+    Open(GroupId),
+    Apply { group: GroupId, slot: u32, entries: Vec<(LogIndex, Vec<u8>)> },
+    Commit(Vec<GroupId>, Vec<RecordWrite>),
+    Sync,
+    Load(GroupId, Vec<u8>),
+    FinishLoad(GroupId),
+    Destroy(GroupId),
+    Tidy(GroupId),
+    Fork { parent: GroupId, child: GroupId, argument: Vec<u8> },
+    Split { parent: GroupId, child: GroupId, argument: Vec<u8> },
+}
+
+/// What the simulator knows of a node's store.
+#[derive(Default)]
+pub(crate) struct Journal {
+    pub(crate) calls: Vec<Call>,
+    /// Each group's committed counter, and the machine's digest unless the group is being loaded.
+    pub(crate) groups: BTreeMap<GroupId, (CommandCounter, Option<u64>)>,
+    /// Makes `apply` fail.
+    pub(super) bug: Bug,
+    pub(super) sync_interval: Duration,
+    /// These three wait for the checks.
+    pub(super) applied: Vec<Applied>,
+    pub(super) cuts: Vec<Cut>,
+    pub(super) steps: Steps,
+}
+
+pub(super) struct Journaled<D> {
+    machine: D,
+    journal: Arc<Mutex<Journal>>,
+}
+
+pub(super) struct Handle<G> {
+    id: GroupId,
+    counter: CommandCounter,
+    is_loading: bool,
+    inner: G,
+}
+
+impl<D: DiskMachine> Journaled<D> {
+    /// Repeats the journal's calls to an empty machine.
+    pub(super) fn recover(machine: D, journal: &Arc<Mutex<Journal>>) -> DiskResult<Journaled<D>> {
+        let (store, mut handles) = (Journaled { machine, journal: Arc::default() }, BTreeMap::new());
+        let mut known = lock(journal);
+        known.calls.iter().try_for_each(|call| store.repeat(call, &mut handles))?;
+        known.groups = std::mem::take(&mut lock(&store.journal).groups);
+        Ok(Journaled { machine: store.machine, journal: Arc::clone(journal) })
+    }
+
+    fn repeat(&self, call: &Call, handles: &mut BTreeMap<GroupId, Handle<D::Group>>) -> DiskResult<()> {
+        let ids = match call {
+            Call::Sync => Vec::new(),
+            Call::Commit(groups, _) => groups.clone(),
+            Call::Fork { parent, child, .. } => vec![*parent, *child],
+            Call::Open(group)
+            | Call::Apply { group, .. }
+            | Call::Load(group, _)
+            | Call::FinishLoad(group)
+            | Call::Destroy(group)
+            | Call::Tidy(group)
+            | Call::Split { parent: group, .. } => vec![*group],
+        };
+        let mut used: Vec<_> = ids.iter().filter_map(|group| handles.remove(group)).collect();
+        match (call, &mut used[..]) {
+            (Call::Open(group), _) => {
+                used.clear();
+                used.push(self.open(*group)?);
+            }
+            (Call::Destroy(group), _) => {
+                used.clear();
+                self.destroy(*group)?;
+            }
+            (&Call::Apply { group, slot, ref entries }, [handle]) => {
+                let entries: Vec<_> = entries
+                    .iter()
+                    .map(|(index, payload)| ApplyEntry { slot, group, index: *index, payload })
+                    .collect();
+                self.apply(handle, &entries, &mut Replies::default())?;
+            }
+            (Call::Commit(_, records), used) => {
+                self.commit(&mut used.iter_mut().collect::<Vec<_>>(), records)?
+            }
+            (Call::Sync, _) => {}
+            (Call::Load(_, bytes), [handle]) => _ = self.load(handle, bytes)?,
+            (Call::FinishLoad(_), [handle]) => self.finish_load(handle)?,
+            (Call::Tidy(_), [handle]) => self.tidy(handle)?,
+            (Call::Fork { argument, .. }, [parent, child]) => self.fork(parent, child, argument)?,
+            (Call::Split { child, argument, .. }, [parent]) => self.split(parent, *child, argument)?,
+            _ => return Err(format!("the engine used a handle of {ids:?} after `destroy`").into()),
+        }
+        handles.extend(used.into_iter().map(|handle| (handle.id, handle)));
+        Ok(())
+    }
+
+    fn record(&self, call: Call) {
+        lock(&self.journal).calls.push(call);
+    }
+
+    fn record_cut(&self, parent: &Handle<D::Group>, child: GroupId, argument: &[u8]) {
+        lock(&self.journal).cuts.push(Cut { child, key: argument[0].into(), place: parent.counter.count });
+    }
+}
+
+impl<D: DiskMachine> DiskMachine for Journaled<D> {
+    type Group = Handle<D::Group>;
+
+    fn records(&self, prefix: &[u8]) -> DiskResult<Vec<(Vec<u8>, Vec<u8>)>> {
+        self.machine.records(prefix)
+    }
+
+    fn open(&self, id: GroupId) -> DiskResult<Self::Group> {
+        self.record(Call::Open(id));
+        let (counter, _) = lock(&self.journal).groups.get(&id).copied().unwrap_or_default();
+        Ok(Handle { id, counter, is_loading: false, inner: self.machine.open(id)? })
+    }
+
+    fn apply(
+        &self,
+        group: &mut Self::Group,
+        entries: &[ApplyEntry<'_>],
+        replies: &mut Replies,
+    ) -> DiskResult<()> {
+        let (mut journal, first) = (lock(&self.journal), group.counter.count);
+        if entries.iter().any(|entry| journal.bug.strikes(entry.payload)) {
+            // The engine must not use this handle again.
+            group.counter.count += 1;
+            return Err("a bug of the state machine".into());
+        }
+        let payloads = entries.iter().map(|entry| (entry.index, entry.payload.to_vec())).collect();
+        journal.calls.push(Call::Apply { group: group.id, slot: entries[0].slot, entries: payloads });
+        journal.applied.extend(entries.iter().map(|entry| group.counter.count_up(entry)));
+        let (commands, mut inner_replies) = (inner_entries(entries), Replies::default());
+        for (place, command) in (first..).zip(&commands) {
+            journal.steps.push((group.id, place, Step::Command(command.index, command.payload.to_vec())));
+        }
+        self.machine.apply(&mut group.inner, &commands, &mut inner_replies)?;
+        for (place, reply) in (first..).zip((0..inner_replies.len()).map(|n| inner_replies.get(n))) {
+            journal.steps.push((group.id, place, Step::Reply(reply.to_vec())));
+            replies.push(&[&(place + 1).to_le_bytes(), reply].concat());
+        }
+        Ok(())
+    }
+
+    fn commit(&self, groups: &mut [&mut Self::Group], records: &[RecordWrite]) -> DiskResult<()> {
+        self.record(Call::Commit(groups.iter().map(|group| group.id).collect(), records.to_vec()));
+        self.machine
+            .commit(&mut groups.iter_mut().map(|group| &mut group.inner).collect::<Vec<_>>(), records)?;
+        let mut journal = lock(&self.journal);
+        for group in groups {
+            let digest = (!group.is_loading).then(|| self.machine.digest(&group.inner)).transpose()?;
+            journal.groups.insert(group.id, (group.counter, digest));
+            if let Some((place, digest)) = group.counter.count.checked_sub(1).zip(digest) {
+                journal.steps.push((group.id, place, Step::Digest(digest)));
+            }
+        }
+        Ok(())
+    }
+
+    /// The journal decides what survives, so the machine need not wait for a real disk.
+    fn sync(&self) -> DiskResult<()> {
+        self.record(Call::Sync);
+        Ok(())
+    }
+
+    fn query(&self, group: &Self::Group, request: &[u8], reply: &mut Vec<u8>) -> DiskResult<()> {
+        reply.extend_from_slice(&group.counter.count.to_le_bytes());
+        inner_part(request).map_or(Ok(()), |request| self.machine.query(&group.inner, request, reply))
+    }
+
+    fn snapshot(&self, group: &Self::Group) -> DiskResult<SnapshotStream> {
+        Ok(Box::new(
+            std::iter::once(Ok(group.counter.to_bytes().to_vec()))
+                .chain(self.machine.snapshot(&group.inner)?),
+        ))
+    }
+
+    fn load(&self, group: &mut Self::Group, bytes: &[u8]) -> DiskResult<usize> {
+        let used = match bytes.first_chunk() {
+            _ if group.is_loading => self.machine.load(&mut group.inner, bytes)?,
+            Some(header) => {
+                (group.counter, group.is_loading) = (CommandCounter::from_bytes(*header), true);
+                header.len()
+            }
+            None => 0,
+        };
+        self.record(Call::Load(group.id, bytes.to_vec()));
+        Ok(used)
+    }
+
+    fn finish_load(&self, group: &mut Self::Group) -> DiskResult<()> {
+        self.record(Call::FinishLoad(group.id));
+        group.is_loading = false;
+        self.machine.finish_load(&mut group.inner)
+    }
+
+    fn destroy(&self, group: GroupId) -> DiskResult<()> {
+        self.record(Call::Destroy(group));
+        lock(&self.journal).groups.remove(&group);
+        self.machine.destroy(group)
+    }
+
+    fn state_bytes(&self, group: &Self::Group) -> u64 {
+        self.machine.state_bytes(&group.inner)
+    }
+
+    fn needs_tidying(&self, group: &Self::Group) -> bool {
+        self.machine.needs_tidying(&group.inner)
+    }
+
+    fn tidy(&self, group: &mut Self::Group) -> DiskResult<()> {
+        self.record(Call::Tidy(group.id));
+        self.machine.tidy(&mut group.inner)
+    }
+
+    /// This call comes through the core's [`Machine`](crate::machine::Machine), which has skipped the attempt number.
+    fn time_at(&self, payload: &[u8]) -> Option<usize> {
+        self.machine.time_at(payload)
+    }
+
+    fn supports_splits(&self) -> bool {
+        self.machine.supports_splits()
+    }
+
+    fn accepts_split(&self, group: &Self::Group, argument: &[u8]) -> bool {
+        self.machine.accepts_split(&group.inner, argument)
+    }
+
+    fn fork(&self, parent: &Self::Group, child: &mut Self::Group, argument: &[u8]) -> DiskResult<()> {
+        self.record(Call::Fork { parent: parent.id, child: child.id, argument: argument.to_vec() });
+        self.record_cut(parent, child.id, argument);
+        child.counter = parent.counter;
+        self.machine.fork(&parent.inner, &mut child.inner, argument)
+    }
+
+    fn split(&self, parent: &mut Self::Group, child: GroupId, argument: &[u8]) -> DiskResult<()> {
+        self.record(Call::Split { parent: parent.id, child, argument: argument.to_vec() });
+        self.record_cut(parent, child, argument);
+        self.machine.split(&mut parent.inner, child, argument)
+    }
+
+    fn entry_moved(&self, group: &Self::Group, payload: &[u8]) -> Option<GroupId> {
+        self.machine.entry_moved(&group.inner, inner_part(payload)?)
+    }
+
+    fn query_moved(&self, group: &Self::Group, request: &[u8]) -> Option<GroupId> {
+        self.machine.query_moved(&group.inner, inner_part(request)?)
+    }
+
+    fn settings(&self) -> DiskSettings {
+        let mut settings = self.machine.settings();
+        settings.sync_interval = lock(&self.journal).sync_interval;
+        settings
+    }
+}

@@ -1,0 +1,103 @@
+//! A machine on disk behind the interface of one in memory, for the sequential replay.
+
+use logdrive::api::{
+    ApplyEntry, BadSnapshot, DiskMachine, DiskResult, Replies, SnapshotStream, StateMachine,
+};
+use logdrive_shard::GroupId;
+
+/// What the invariants of a [`DiskMachine`] get. It commits each command at once, and panics if the machine returns an error.
+pub struct Blocking<D: DiskMachine> {
+    /// By slot.
+    groups: Vec<(GroupId, D::Group)>,
+    machine: D,
+}
+
+fn must<T>(method: &str, result: DiskResult<T>) -> T {
+    result.unwrap_or_else(|error| panic!("`{method}` failed: {error}"))
+}
+
+impl<D: DiskMachine> Blocking<D> {
+    pub(super) fn new(machine: D) -> Blocking<D> {
+        Blocking { groups: Vec::new(), machine }
+    }
+
+    /// The machine.
+    pub fn machine(&self) -> &D {
+        &self.machine
+    }
+
+    /// The handle of the group in a slot.
+    pub fn group(&self, slot: u32) -> &D::Group {
+        &self.groups[slot as usize].1
+    }
+}
+
+impl<D: DiskMachine> StateMachine for Blocking<D> {
+    type View = SnapshotStream;
+    type Loading = Vec<Vec<u8>>;
+
+    fn open(&mut self, groups: &[GroupId]) {
+        self.groups = groups.iter().map(|&group| (group, must("open", self.machine.open(group)))).collect();
+    }
+
+    fn forget(&mut self, slot: u32) {
+        let (group, _) = self.groups.remove(slot as usize);
+        must("destroy", self.machine.destroy(group));
+        self.groups.insert(slot as usize, (group, must("open", self.machine.open(group))));
+    }
+
+    fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
+        for entry in entries {
+            let group = &mut self.groups[entry.slot as usize].1;
+            must("apply", self.machine.apply(group, &[*entry], replies));
+            must("commit", self.machine.commit(&mut [group], &[]));
+        }
+    }
+
+    fn query(&self, slot: u32, request: &[u8], reply: &mut Vec<u8>) {
+        must("query", self.machine.query(self.group(slot), request, reply));
+    }
+
+    fn digest(&self, slot: u32) -> u64 {
+        must("digest", self.machine.digest(self.group(slot)))
+    }
+
+    fn freeze(&mut self, slot: u32) -> SnapshotStream {
+        must("snapshot", self.machine.snapshot(self.group(slot)))
+    }
+
+    fn write_view(&self, view: &mut SnapshotStream, _: usize, out: &mut Vec<u8>) -> bool {
+        view.next().map(|piece| out.extend(must("snapshot", piece))).is_none()
+    }
+
+    fn release(&mut self, _: SnapshotStream) {}
+
+    fn begin_load(&mut self, _: u32) -> Vec<Vec<u8>> {
+        Vec::new()
+    }
+
+    fn load_part(&mut self, parts: &mut Vec<Vec<u8>>, bytes: &[u8]) -> Result<(), BadSnapshot> {
+        parts.push(bytes.to_vec());
+        Ok(())
+    }
+
+    fn finish_load(&mut self, slot: u32, parts: Vec<Vec<u8>>) -> Result<(), BadSnapshot> {
+        self.forget(slot);
+        let (group, mut bytes, mut used) = (&mut self.groups[slot as usize].1, Vec::new(), 0);
+        for part in parts {
+            bytes.extend(part);
+            while used < bytes.len()
+                && let more @ 1.. = must("load", self.machine.load(group, &bytes[used..]))
+            {
+                used += more;
+            }
+            must("commit", self.machine.commit(&mut [group], &[]));
+        }
+        if used != bytes.len() {
+            return Err(BadSnapshot::Trailing { at: used as u64 });
+        }
+        must("finish_load", self.machine.finish_load(group));
+        must("commit", self.machine.commit(&mut [group], &[]));
+        Ok(())
+    }
+}

@@ -1,0 +1,235 @@
+//! Testing your own state machine under the simulator's faults. Start with [`Simulation`].
+
+mod blocking;
+pub(crate) mod replay;
+
+use std::fmt;
+use std::rc::Rc;
+
+use logdrive::api::{DiskMachine, StateMachine, TimingPreset};
+use logdrive_shard::Random;
+
+pub use self::blocking::Blocking;
+use self::replay::{Replay, StepLog};
+use crate::clock::MILLISECOND;
+use crate::machine::erased::{AnyMachine, erase};
+use crate::minimise::minimise;
+use crate::observer::Violation;
+use crate::ops::ClientOpKind;
+use crate::plan::{GROUPS_MAX, MachineKind, Plan, Profile};
+use crate::random::{RandomPurpose, stream};
+use crate::run::{Outcome, run_world};
+use crate::shape::Shape;
+use crate::store::{StoreFactory, store_factory};
+use crate::summary::Summary;
+use crate::trace::Trace;
+use crate::world::World;
+use crate::{oracle, report};
+
+type Generator = Rc<dyn Fn(&mut Random) -> Vec<u8>>;
+type Invariant<M> = Rc<dyn Fn(&M, u32) -> Result<(), String>>;
+
+/// Runs your state machine in a simulated cluster, under crashes, power losses, partitions, failing disks and membership changes.
+///
+/// Each replica's replies and digests, and each read, must match a sequential replay of the committed log. So must a machine that
+/// continues from a snapshot. The seed determines the cluster, the faults and the workload.
+///
+/// ```no_run
+/// use logdrive::kv::{AnyCommand, Command, KvMachine};
+/// use logdrive_sim::Simulation;
+///
+/// let simulation = Simulation::new(KvMachine::new, |random| {
+///     let mut command = Vec::new();
+///     AnyCommand::Basic(Command::Increment { key: &[random.below(8) as u8], by: 1 }).encode(&mut command);
+///     command
+/// });
+/// simulation.run_seeds(0..100).unwrap();
+/// ```
+#[must_use]
+pub struct Simulation<M> {
+    machine: Rc<dyn Fn() -> M>,
+    store: Option<StoreFactory>,
+    commands: Generator,
+    queries: Option<Generator>,
+    invariants: Vec<Invariant<M>>,
+    groups: u32,
+    ticks: u64,
+}
+
+impl<D: DiskMachine> Simulation<Blocking<D>> {
+    /// Like [`Simulation::new`], for a machine on disk. Each call of `machine` must return a new, **empty** store.
+    ///
+    /// After a crash, a node gets a new store, to which the calls that survived are repeated. So this tests your machine, but not how
+    /// its store recovers its own files.
+    pub fn on_disk(
+        machine: impl Fn() -> D + 'static,
+        commands: impl Fn(&mut Random) -> Vec<u8> + 'static,
+    ) -> Self {
+        let machine = Rc::new(machine);
+        let for_nodes = Rc::clone(&machine);
+        Simulation {
+            store: Some(store_factory(move || for_nodes())),
+            ..Simulation::new(move || Blocking::new(machine()), commands)
+        }
+    }
+}
+
+impl<M: StateMachine> Simulation<M> {
+    /// `machine` returns a new, empty machine. `commands` draws a payload of at most 8,000 bytes, and must use no other randomness.
+    pub fn new(
+        machine: impl Fn() -> M + 'static,
+        commands: impl Fn(&mut Random) -> Vec<u8> + 'static,
+    ) -> Self {
+        let (machine, commands) = (Rc::new(machine), Rc::new(commands));
+        Simulation {
+            machine,
+            store: None,
+            commands,
+            queries: None,
+            invariants: Vec::new(),
+            groups: 3,
+            ticks: 3_000,
+        }
+    }
+
+    /// Draws the requests of reads. Without this, the machine gets no queries.
+    pub fn queries(mut self, queries: impl Fn(&mut Random) -> Vec<u8> + 'static) -> Self {
+        self.queries = Some(Rc::new(queries));
+        self
+    }
+
+    /// Adds a check of the group in a slot. It runs after each command of the replay.
+    pub fn invariant(mut self, check: impl Fn(&M, u32) -> Result<(), String> + 'static) -> Self {
+        self.invariants.push(Rc::new(check));
+        self
+    }
+
+    /// The number of groups, kept within 1 to 1,000. Default: 3.
+    pub fn groups(mut self, groups: u32) -> Self {
+        self.groups = groups.clamp(1, GROUPS_MAX);
+        self
+    }
+
+    /// How long faults are injected, in simulated milliseconds. Default: 3,000.
+    pub fn ticks(mut self, ticks: u32) -> Self {
+        self.ticks = ticks.into();
+        self
+    }
+
+    /// Runs one seed.
+    pub fn run(&self, seed: u64) -> Result<Outcome, Failure> {
+        let outcome = self.run_plan(&self.plan(seed));
+        Failure::of(&outcome).map_or(Ok(outcome), Err)
+    }
+
+    /// Runs seeds until one fails. The summary counts the faults that struck.
+    pub fn run_seeds(&self, seeds: impl IntoIterator<Item = u64>) -> Result<Summary, Failure> {
+        let mut summary = Summary::default();
+        for seed in seeds {
+            summary.add(&self.run(seed)?);
+        }
+        Ok(summary)
+    }
+
+    /// Shrinks a failure's time, faults and cluster while the same assertion fails.
+    pub fn minimise(&self, failure: Failure) -> Failure {
+        let small = minimise(&failure.outcome, &mut |plan| self.run_plan(plan), &mut |_, _| {});
+        small.and_then(|small| Failure::of(&small.outcome)).unwrap_or(failure)
+    }
+
+    fn plan(&self, seed: u64) -> Plan {
+        // The seeds for which `disk` means heavy load get another profile.
+        use Profile::{Default, Disk, Membership, Network, Swarm};
+        let profile = [Default, Disk, Network, Membership, Disk, Swarm, Default][(seed % 7) as usize];
+        let nodes = if profile == Membership { 5 } else { 3 + (seed % 2) as u32 };
+        let (groups, ticks, machine) = (self.groups, self.ticks, MachineKind::Register);
+        Plan { nodes, cores: 1, groups, clients: 6, ticks, machine, ..Plan::new(profile, seed) }
+    }
+
+    fn run_plan(&self, plan: &Plan) -> Outcome {
+        let mut world = World::shaped(plan.clone(), shape(plan), Trace::new(plan.groups as usize, None));
+        let (machine, steps) = (Rc::clone(&self.machine), StepLog::default());
+        world.store_factory = self.store.clone();
+        world.user = Some(UserRun {
+            machine: Rc::new(move || erase(machine())),
+            steps: Rc::clone(&steps),
+            commands: Rc::clone(&self.commands),
+            queries: self.queries.clone(),
+            random: stream(plan.seed, RandomPurpose::Clients, 2),
+            requests: Vec::new(),
+        });
+        world.observe(Box::new(Replay::new(self, plan, steps)));
+        run_world(world, oracle::all(plan))
+    }
+}
+
+/// Short timeouts, and snapshots that are fast enough for states of unknown size.
+fn shape(plan: &Plan) -> Shape {
+    let mut shape = Shape::of(plan);
+    shape.preset = TimingPreset::Lan;
+    (shape.think, shape.calm, shape.patience) =
+        (80 * MILLISECOND, 200 * MILLISECOND, 10 * shape.election_base());
+    (shape.filler_bytes, shape.has_whims) = (0, false);
+    shape.snapshots.slice_bytes = shape.snapshots.slice_bytes.max(4 << 10);
+    shape.snapshots.transfer_bytes_per_s = 0;
+    shape
+}
+
+/// The user's part of a world.
+pub(crate) struct UserRun {
+    pub(crate) machine: Rc<dyn Fn() -> AnyMachine>,
+    pub(crate) steps: StepLog,
+    commands: Generator,
+    queries: Option<Generator>,
+    random: Random,
+    /// By operation number.
+    pub(crate) requests: Vec<Option<Vec<u8>>>,
+}
+
+impl UserRun {
+    /// Draws the command or query of the next operation.
+    pub(crate) fn draw(&mut self, kind: ClientOpKind) {
+        let generator = match kind {
+            ClientOpKind::OpenSession => None,
+            _ if kind.is_write() => Some(&self.commands),
+            _ => self.queries.as_ref(),
+        };
+        self.requests.push(generator.map(|draw| draw(&mut self.random)));
+    }
+}
+
+/// A run that broke an assertion. `Display` and `Debug` both print the report, so `unwrap` shows it.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct Failure {
+    /// [`Simulation::run`] repeats the failure from this seed.
+    pub seed: u64,
+    /// The assertion and the evidence.
+    pub violation: Box<Violation>,
+    /// The run, with its faults and last events.
+    pub outcome: Box<Outcome>,
+}
+
+impl Failure {
+    fn of(outcome: &Outcome) -> Option<Failure> {
+        Some(Failure {
+            seed: outcome.plan.seed,
+            violation: outcome.broken.clone()?,
+            outcome: Box::new(outcome.clone()),
+        })
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}  repeat with:   simulation.run({})", report::evidence(&self.outcome), self.seed)
+    }
+}
+
+impl fmt::Debug for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl std::error::Error for Failure {}

@@ -1,0 +1,58 @@
+//! Runs in which groups are created, moved, split and removed.
+
+use clap::Parser;
+use logdrive_sim::cli::Options;
+use logdrive_sim::plan::{Plan, Profile};
+use logdrive_sim::run::run;
+
+use crate::sim_coverage::cover;
+
+const PATHS: [&str; 7] = [
+    "operations: created",
+    "operations: moved",
+    "operations: split",
+    "operations: removed",
+    "group ids contested",
+    "requests for keys that moved",
+    "starts from a snapshot",
+];
+
+fn plan(new: fn(Profile, u64) -> Plan, seed: u64) -> Plan {
+    Plan { ticks: 3_000, ..new(Profile::ALL[seed as usize % Profile::ALL.len()], seed) }
+}
+
+fn options(line: &str) -> Options {
+    #[derive(Parser)]
+    struct Command {
+        #[command(flatten)]
+        options: Options,
+    }
+    Command::try_parse_from(line.split(' ').skip(1)).unwrap().options
+}
+
+#[test]
+fn groups_come_split_and_go_under_faults() {
+    cover(0..12, |seed| plan(Plan::with_dynamic_groups, seed), &PATHS);
+}
+
+#[test]
+fn groups_on_disk_come_split_and_go_under_faults() {
+    let paths = [&PATHS[..], &["store: unsynced calls lost", "store: crashes inside a job"]].concat();
+    cover(0..12, |seed| plan(Plan::on_disk, seed), &paths);
+}
+
+#[test]
+fn the_printed_command_repeats_the_run() {
+    for plan in [plan(Plan::with_dynamic_groups, 1), plan(Plan::on_disk, 1)] {
+        let again = options(&plan.command()).plan(plan.seed);
+        assert_eq!(again, plan);
+        assert_eq!(run(&again).hash, run(&plan).hash);
+    }
+}
+
+#[test]
+fn every_third_round_of_all_profiles_has_dynamic_groups() {
+    let options = options("logdrive sim --seeds 0..24 --all-profiles");
+    assert!((0..24).filter(|seed| options.plan(*seed).has_dynamic_groups()).eq(12..18));
+    assert_eq!(options.plan(7), Plan::new(Profile::Disk, 7));
+}
