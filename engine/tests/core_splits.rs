@@ -281,6 +281,7 @@ fn an_unreadable_snapshot_costs_a_child_nothing_whether_or_not_it_has_other_copi
         cluster.start(1);
         cluster.run_for(ms(2_000));
         if voters == [1] {
+            assert_eq!(cluster.core(1).status().damaged, 1);
             assert_eq!(cluster.leading(11), None);
             cluster.kill(1);
             cluster.node(1).snapshots = backup;
@@ -289,4 +290,38 @@ fn an_unreadable_snapshot_costs_a_child_nothing_whether_or_not_it_has_other_copi
         assert_eq!(cluster.settle_group(11), [voters, &[4]].concat());
         assert_eq!((cluster.count(11, 8), cluster.count(11, 9)), (Ok(1), Ok(1)));
     }
+}
+
+#[test]
+fn a_repeated_split_finds_the_child_that_its_parent_has_left_behind() {
+    let mut cluster = Cluster::with_group(dynamic(4));
+    cluster.must_operate(10, split(11, 5));
+    cluster.must_operate(10, move_to(&[4]));
+    assert_eq!(cluster.settle_group(10), [4]);
+    assert_eq!(cluster.operate(4, 10, split(11, 5)), Ok(()));
+    assert!(matches!(cluster.operate(4, 10, split(11, 3)), Err(Error::GroupExists { .. })));
+    assert_eq!(cluster.settle_group(11), [1, 2, 3]);
+}
+
+#[test]
+fn a_split_whose_child_is_removed_before_the_answer_has_succeeded() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    let first = begin_split(&mut cluster);
+    let watcher = cluster.begin(3, 10, split(11, 5));
+    (1..=2).for_each(|node| cluster.disconnect(node, 3));
+    cluster.wait(1, first).result.unwrap();
+    cluster.must_operate(11, Remove);
+    cluster.heal();
+    assert_eq!(cluster.wait(3, watcher).result, Ok(LogIndex(0)));
+}
+
+#[test]
+fn a_node_that_cannot_write_a_seed_gives_up_and_takes_a_snapshot_later() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    cluster.node(3).snapshots.set_capacity(0);
+    cluster.must_operate(10, split(11, 5));
+    cluster.run_for(ms(40_000));
+    assert_eq!(cluster.core(3).snapshot_counters().failed, 4);
+    cluster.node(3).snapshots.set_capacity(256 << 20);
+    assert_split(&mut cluster);
 }

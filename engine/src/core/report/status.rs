@@ -86,6 +86,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         for at in slots {
             let (slot, group, hot) = (at as u32, &self.raft[at], &self.parts.groups[at as u32]);
             if !group.is_member() || self.is_system(at) {
+                // A child that lost its snapshot has lost its configuration too.
+                let is_hosted =
+                    self.parts.groups.table().is_dynamic(slot) && !self.parts.groups.is_vacant(slot);
+                status.damaged += u32::from(is_hosted && !group.is_member() && group.lost().is_any());
                 continue;
             }
             match group.role() {
