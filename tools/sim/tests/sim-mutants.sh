@@ -19,8 +19,16 @@ logdrive=${CARGO_TARGET_DIR:-$PWD/target}/debug/logdrive
 export RUST_BACKTRACE=0
 
 names() {
-    sed -n 's/.*= Mutant("\([a-z_]*\)");$/\1/p' wal/src/mutant.rs shard/src/mutant.rs engine/src/mutant.rs |
-        sed '/^group_forgotten$/,/^moved_read_served$/d' # The simulator has no dynamic groups.
+    sed -n 's/.*= Mutant("\([a-z_]*\)");$/\1/p' wal/src/mutant.rs shard/src/mutant.rs engine/src/mutant.rs
+}
+
+# The option of the runs that reach a mutant.
+option_for() {
+    if [ "$1" = change_during_split ] || names | sed -n '/^group_forgotten$/,/^snapshots_outlive_replica$/p' | grep -qx "$1"; then
+        echo --dynamic-groups
+    elif grep -rqi "mutant::$1\." engine/src/core/disk engine/src/core/snapshots/procedures/{store_sync,export,restore}.rs; then
+        echo --on-disk
+    fi
 }
 
 cargo build --locked --quiet --bin logdrive || exit 2
@@ -32,7 +40,7 @@ hunt() {
         for profile in $profiles; do
             [ "$tried" -lt "$seeds_max" ] || return 1
             found=$(LOGDRIVE_MUTANT=$1 "$logdrive" sim --seeds "$from..$((from + chunk))" --ticks "$ticks" \
-                --profile "$profile" | awk '
+                --profile "$profile" $(option_for "$1") | awk '
                     /^BROKEN: / { what = substr($0, 9) }
                     /^  seed [0-9]+ profile/ && (!seed || $2 < seed) { seed = $2; told = what }
                     END { if (seed) print seed " " told }')
