@@ -307,6 +307,36 @@ fn a_founder_whose_disk_lost_the_whole_group_elects_no_empty_leader() {
 }
 
 #[test]
+fn a_member_in_doubt_hears_from_a_removed_node_that_only_a_stale_peer_names() {
+    let mut cluster = Cluster::with_group(dynamic(4));
+    cluster.must_operate(1, move_to(&[1, 2, 3, 4]));
+    cluster.settle_group(1);
+    cluster.kill(3);
+    cluster.must_operate(1, move_to(&[1, 2, 3]));
+    (0..3).for_each(|_| cluster.put(1, 4));
+    cluster.settle_group(1);
+    let from = cluster.core(2).log().durable_end();
+    let leader = cluster.leading(1).unwrap();
+    cluster.ask(leader, |port, token| Event::Transfer {
+        port,
+        token,
+        slot: by_id(1),
+        to: NodeId(3 - leader),
+    });
+    cluster.run_for(ms(2_000));
+    cluster.put(1, 4);
+    let to = cluster.core(2).log().durable_end();
+    (0..3).for_each(|_| cluster.put(10, 1));
+    (1..=2).for_each(|node| cluster.kill(node));
+    erase_log(&mut cluster, from, to);
+    (2..=3).for_each(|node| cluster.start(node));
+    cluster.run_for(ms(5_000));
+    assert!(cluster.replica_status(2, 1).unwrap().raft.lost.state);
+    cluster.start(1);
+    assert_eq!(cluster.settle_group(1), [1, 2, 3]);
+}
+
+#[test]
 fn a_group_moves_to_other_nodes_and_back() {
     let mut cluster = Cluster::with_group(dynamic(6));
     for group in [1, 10] {

@@ -3,7 +3,7 @@
 use logdrive::api::GroupOperation::Remove;
 use logdrive::api::{Busy, Error, ReadPolicy};
 use logdrive::core::Event;
-use logdrive_shard::{GroupId, Intent, LogIndex, MemberStep, MembershipChange, NodeId, SessionOp};
+use logdrive_shard::{GroupId, Intent, LogIndex, MemberStep, MembershipChange, Moment, NodeId, SessionOp};
 
 use crate::common::groups::{by_id, create, dynamic, move_to, split};
 use crate::common::{Answer, Cluster, MS, Setup, ms};
@@ -324,4 +324,23 @@ fn a_node_that_cannot_write_a_seed_gives_up_and_takes_a_snapshot_later() {
     assert_eq!(cluster.core(3).snapshot_counters().failed, 4);
     cluster.node(3).snapshots.set_capacity(256 << 20);
     assert_split(&mut cluster);
+}
+
+#[test]
+fn a_split_that_only_recovery_sees_called_off_leaves_no_child() {
+    let mut cluster = Cluster::with_group(Setup { panics_at: Some(b"#\x03"), ..dynamic(3) });
+    cluster.begin(1, 10, split(11, 5));
+    cluster.run_until(ms(1_000), |cluster| cluster.intent(1, 10).is_some());
+    // This write stops the group before the entry that calls the split off.
+    cluster.begin_put(1, 10, 3);
+    cluster.run_for(ms(2_000));
+    assert_eq!((cluster.intent(1, 10), cluster.hosts(11), cluster.leading(11)), (None, vec![1, 2, 3], None));
+    for node in 1..=3 {
+        cluster.node(node).core.take().unwrap().close(Moment(cluster.now)).unwrap();
+        cluster.kill(node);
+    }
+    cluster.setup.panics_at = None;
+    (1..=3).for_each(|node| cluster.start(node));
+    assert!(cluster.settle_group(11).is_empty());
+    assert_eq!(cluster.count(10, 9), Ok(1));
 }

@@ -82,6 +82,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             applied,
             has_panicked,
             seeds,
+            cancelled,
             has_unknown_losses,
         } = recover(now, &options, &mut settings, disks, (machine, records), &mut guard, progress)?;
         let config = settings.shard.clone();
@@ -123,6 +124,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
         }
         seeds.into_iter().for_each(|(parent, seed)| core.add_seed(parent, seed));
+        cancelled.into_iter().for_each(|reservation| core.discard_reserved(reservation));
         core.promises.persist(&mut core.parts.log, now);
         if has_panicked {
             core.parts.counters.panics += 1;

@@ -24,10 +24,10 @@ names() {
 
 # The option of the runs that reach a mutant.
 option_for() {
-    if [ "$1" = change_during_split ] || names | sed -n '/^group_forgotten$/,/^snapshots_outlive_replica$/p' | grep -qx "$1"; then
-        echo --dynamic-groups
-    elif grep -rqi "mutant::$1\." engine/src/core/disk engine/src/core/snapshots/procedures/{store_sync,export,restore}.rs; then
+    if names | sed -n '/^record_apart$/,/^wiped_early$/p' | grep -qx "$1"; then
         echo --on-disk
+    elif [ "$1" = change_during_split ] || names | sed -n '/^group_forgotten$/,/^snapshots_outlive_replica$/p' | grep -qx "$1"; then
+        echo --dynamic-groups
     fi
 }
 

@@ -3,6 +3,7 @@
 use clap::Parser;
 use logdrive_sim::cli::Options;
 use logdrive_sim::plan::{Plan, Profile};
+use logdrive_sim::report;
 use logdrive_sim::run::run;
 
 use crate::sim_coverage::cover;
@@ -55,4 +56,15 @@ fn every_third_round_of_all_profiles_has_dynamic_groups() {
     let options = options("logdrive sim --seeds 0..24 --all-profiles");
     assert!((0..24).filter(|seed| options.plan(*seed).has_dynamic_groups()).eq(12..18));
     assert_eq!(options.plan(7), Plan::new(Profile::Disk, 7));
+}
+
+#[test]
+fn seeds_with_rare_sequences_run_clean() {
+    for plan in [
+        plan(Plan::with_dynamic_groups, 388), // The power fails between a tombstone and the compaction of the old log.
+        plan(Plan::with_dynamic_groups, 58), // Every node first sees in its replay that a split was called off.
+    ] {
+        let outcome = run(&plan);
+        assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
+    }
 }

@@ -23,6 +23,7 @@ use crate::core::base::slot::SlotFlags;
 use crate::core::machine::panic_guard::Panicked;
 use crate::core::machine::split::{Seed, apply_split};
 use crate::core::procedures::membership_change::refused_change;
+use crate::core::recovery::leftovers::Reservation;
 use crate::core::state::Core;
 use crate::mutant;
 use crate::panics::contained;
@@ -161,6 +162,16 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
             (Some(Intent::Split { .. }), _) => self.resume_snapshot_after_split(slot),
             _ => {}
+        }
+    }
+
+    /// Discards the child of a split that recovery has found to be called off.
+    pub(in crate::core) fn discard_reserved(&mut self, Reservation { parent, index, child }: Reservation) {
+        let origin = self.hosted_slot(child).and_then(|slot| self.parts.groups.table().origin(slot)).cloned();
+        if let Some(origin) = origin
+            && origin.parent.is_some_and(|known| (known.group, known.index) == (parent, index))
+        {
+            self.discard_unborn(child, &origin);
         }
     }
 

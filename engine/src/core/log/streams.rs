@@ -172,6 +172,18 @@ impl<D: Disk> Log<D> {
         Ok(stream)
     }
 
+    /// Discards earlier generations at a start. A crash may have come between a tombstone and the compaction that follows it.
+    pub(crate) fn discard_superseded(
+        &mut self,
+        groups: &Groups,
+        streams: impl IntoIterator<Item = StreamId>,
+    ) {
+        for id in streams {
+            let stream = self.wal.stream(id);
+            self.discard_stream(groups, stream);
+        }
+    }
+
     /// Discards a stream of an earlier generation, which nothing will read again.
     fn discard_stream(&mut self, groups: &Groups, stream: StreamSlot) {
         let Some((_, last)) = self.wal.entries(stream) else { return };

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use logdrive_shard::{GroupId, LogIndex, Membership, Moment};
 
 use super::group::TailEntry;
+use super::leftovers::Leftovers;
 use crate::api::{ApplyEntry, COSTLY_PER_CALL_MAX, Replies, StateMachine};
 use crate::core::machine::sessions::Sessions;
 use crate::core::machine::split::{Seed, apply_split, moved_to};
@@ -33,6 +34,7 @@ pub(super) struct Applier<M> {
     pub(super) panicked: Option<String>,
     /// The seeds of unfinished splits, by the slot of the parent.
     pub(super) seeds: BTreeMap<u32, Seed>,
+    pub(super) leftovers: Leftovers,
 }
 
 impl<M: StateMachine> Applier<M> {
@@ -50,6 +52,7 @@ impl<M: StateMachine> Applier<M> {
             contains,
             panicked: None,
             seeds: BTreeMap::new(),
+            leftovers: Leftovers::default(),
         }
     }
 
@@ -93,9 +96,11 @@ impl<M: StateMachine> Applier<M> {
     fn apply_config(&mut self, ids: &[GroupId], slot: u32, index: LogIndex, bytes: &[u8]) {
         // Any configuration after a split finishes it.
         self.seeds.remove(&slot);
-        let Some(membership) = Membership::decode(bytes).ok().filter(|known| known.intent().is_some()) else {
+        let Ok(membership) = Membership::decode(bytes) else { return self.leftovers.forget(slot) };
+        self.leftovers.on_configuration(slot, ids[slot as usize], index, &membership);
+        if membership.intent().is_none() {
             return;
-        };
+        }
         self.flush(ids);
         if self.panicked.is_some() || crate::mutant::SPLIT_NOT_REPLAYED.on() {
             return;
@@ -119,6 +124,7 @@ impl<M: StateMachine> Applier<M> {
     /// Drops the state of a group.
     pub(super) fn forget(&mut self, ids: &[GroupId], slot: u32) {
         self.seeds.remove(&slot);
+        self.leftovers.forget(slot);
         self.flush(ids);
         if self.panicked.is_some() {
             return;

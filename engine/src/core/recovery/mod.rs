@@ -5,6 +5,7 @@
 mod applier;
 mod gap;
 pub(super) mod group;
+pub(super) mod leftovers;
 mod replay;
 
 use std::collections::BTreeMap;
@@ -14,6 +15,7 @@ use logdrive_wal::{Disk, Wal};
 
 use self::applier::Applier;
 use self::group::RecoveredGroup;
+use self::leftovers::Reservation;
 use self::replay::Replay;
 use super::base::errors::OpenError;
 use super::base::generation::{Generation, stream_of};
@@ -49,6 +51,8 @@ pub(super) struct Recovered<D: Disk, M> {
     pub(super) has_panicked: bool,
     /// The seeds of unfinished splits, by the slot of the parent.
     pub(super) seeds: BTreeMap<u32, Seed>,
+    /// Splits that were called off, and whose children may still have replicas.
+    pub(super) cancelled: Vec<Reservation>,
     /// The log may have lost every record of some group.
     pub(super) has_unknown_losses: bool,
 }
@@ -113,8 +117,9 @@ pub(super) fn recover<D: Disk, M: StateMachine>(
     });
     let states = states.collect();
     let groups = Groups::new(now, table, states);
-    let log = Log::new(wal, &groups, replayed.iter().map(|group| group.generation).collect(), settings);
-    let Applier { machine, sessions, applied, seeds, .. } = applier;
+    let mut log = Log::new(wal, &groups, replayed.iter().map(|group| group.generation).collect(), settings);
+    let Applier { machine, sessions, applied, seeds, leftovers, .. } = applier;
+    log.discard_superseded(&groups, leftovers.superseded);
     Ok(Recovered {
         groups,
         log,
@@ -126,6 +131,7 @@ pub(super) fn recover<D: Disk, M: StateMachine>(
         applied,
         has_panicked,
         seeds,
+        cancelled: leftovers.cancelled,
         has_unknown_losses,
     })
 }
@@ -165,8 +171,15 @@ fn start_from_snapshots<D: Disk, M: StateMachine>(
         &is_newer,
         replay.progress,
     );
-    for (group, loaded) in replay.groups.iter_mut().zip(loaded) {
+    for (slot, (group, loaded)) in (0..).zip(replay.groups.iter_mut().zip(loaded)) {
         if let Some((life, snapshot)) = loaded {
+            let id = replay.table.ids()[slot as usize];
+            replay.applier.leftovers.on_configuration(
+                slot,
+                id,
+                snapshot.membership_index,
+                &snapshot.membership,
+            );
             group.on_snapshot(life, snapshot);
         }
     }

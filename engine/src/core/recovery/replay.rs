@@ -6,7 +6,7 @@ use logdrive_wal::{EntryHeader, OpenError, Recovery, StreamId};
 use super::applier::Applier;
 use super::group::RecoveredGroup;
 use crate::api::StateMachine;
-use crate::core::base::generation::{Generation, generation_of};
+use crate::core::base::generation::{Generation, generation_of, stream_of};
 use crate::core::base::slot::put;
 use crate::core::groups::table::{SlotTable, Tombstone};
 use crate::core::log::promise::RecordedPromise;
@@ -44,6 +44,9 @@ impl<M: StateMachine> Replay<'_, M> {
             if generation.life > self.groups[at].generation.life {
                 // The node had left the group, so its earlier state is void.
                 self.applier.forget(self.table.ids(), slot);
+                if self.table.is_dynamic(slot) && self.groups[at].log_last().0 > 0 {
+                    self.applier.leftovers.superseded.insert(stream_of(group, self.groups[at].generation));
+                }
             }
             self.groups[at].reset_group(generation);
         }

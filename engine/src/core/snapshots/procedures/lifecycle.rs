@@ -24,9 +24,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let newest =
             self.snapshots.store.newest(self.parts.groups.id(slot), self.parts.log.generation(slot).number());
         let newest = newest.ok().flatten().map(|header| (header.index, header.file_bytes()));
-        if let Some(before) = self.parts.log.generation(slot).number().checked_sub(1)
-            && !crate::mutant::SNAPSHOTS_OUTLIVE_REPLICA.on()
-        {
+        if let Some(before) = self.parts.log.generation(slot).number().checked_sub(1) {
             // Delete any files left over from earlier lives.
             self.snapshots.store.forget(self.parts.groups.id(slot), before);
         }
@@ -103,7 +101,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Invalidates the snapshots of a group that starts a new life.
     pub(in crate::core) fn forget_snapshots(&mut self, slot: u32) {
         let at = slot as usize;
-        if let Some(before) = self.parts.log.generation(slot).number().checked_sub(1) {
+        if let Some(before) = self.parts.log.generation(slot).number().checked_sub(1)
+            && !crate::mutant::SNAPSHOTS_OUTLIVE_REPLICA.on()
+        {
             self.snapshots.ended_lives.push((
                 self.parts.groups.id(slot),
                 before,

@@ -1,0 +1,48 @@
+//! Cleanup that the previous run may not have finished. A running core does it as it applies entries, and replay does not.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use logdrive_shard::{GroupId, Intent, LogIndex, Membership};
+use logdrive_wal::StreamId;
+
+/// The entry that reserved the id of a child.
+#[derive(Clone, Copy)]
+pub(in crate::core) struct Reservation {
+    pub(in crate::core) parent: GroupId,
+    pub(in crate::core) index: LogIndex,
+    pub(in crate::core) child: GroupId,
+}
+
+#[derive(Default)]
+pub(in crate::core) struct Leftovers {
+    /// Reservations that are the last applied configuration of their group, by slot.
+    reserved: BTreeMap<u32, Reservation>,
+    /// Splits that were called off.
+    pub(in crate::core) cancelled: Vec<Reservation>,
+    /// Logs of dynamic groups that a later life has replaced.
+    pub(super) superseded: BTreeSet<StreamId>,
+}
+
+impl Leftovers {
+    /// Takes a group's next committed configuration. None may be skipped without [`Leftovers::forget`].
+    pub(super) fn on_configuration(
+        &mut self,
+        slot: u32,
+        parent: GroupId,
+        index: LogIndex,
+        next: &Membership,
+    ) {
+        let before = self.reserved.remove(&slot);
+        match next.intent() {
+            Some(&Intent::Reserve { child, .. }) => {
+                _ = self.reserved.insert(slot, Reservation { parent, index, child })
+            }
+            None => self.cancelled.extend(before),
+            _ => {}
+        }
+    }
+
+    pub(super) fn forget(&mut self, slot: u32) {
+        self.reserved.remove(&slot);
+    }
+}
