@@ -184,6 +184,11 @@ fn drain(node: u32, undo: bool, wait: &Wait, common: &CommonArgs) -> Result<Exit
     loop {
         let status = cluster.status(&address).map_err(|error| unhealthy(&address, &error))?;
         drained.leaders = status.sum(|core| core.leaders);
+        if undo && status.has_catalog && status.placement.is_none() {
+            output::note(
+                "the catalog has no leader: if the node was drained of replicas, repeat this command later",
+            );
+        }
         if undo
             && status
                 .placement

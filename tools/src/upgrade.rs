@@ -10,7 +10,7 @@ use crate::client::{RequestError, UpgradeBlocker};
 use crate::failure::{Exit, Failure};
 use crate::group::{ClusterClient, CommonArgs, Deadline, to_json};
 use crate::output;
-use crate::placement::{self, CatalogClient};
+use crate::placement;
 
 /// How long the other nodes have to adopt the new level.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,6 +34,9 @@ pub(crate) enum Command {
     ///
     /// No data is touched. Weights, drains, queued moves and the settings of `rebalance` are forgotten.
     RebuildCatalog {
+        /// Proceed without a majority of the nodes. Only if the others are gone for good: two catalogs could give out one id twice.
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         common: CommonArgs,
     },
@@ -71,7 +74,7 @@ struct Upgraded {
 pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     match command {
         Command::Upgrade { without, common } => upgrade(without, common),
-        Command::RebuildCatalog { common } => placement::rebuild(common),
+        Command::RebuildCatalog { force, common } => placement::rebuild(*force, common),
     }
 }
 
@@ -121,11 +124,11 @@ fn upgrade(without: &[u32], common: &CommonArgs) -> Result<Exit, Failure> {
             .nodes
             .iter()
             .for_each(|node| _ = cluster.ask::<serde::de::IgnoredAny>(&node.address, &excuse));
-        if CatalogClient::open(common).is_err() {
-            output::note(
-                "the catalog is not ready yet: it is created once group 1 has a leader that hears all nodes",
-            );
-        }
+    }
+    if is_done && level >= LEVEL_WITH_CATALOG && !placement::has_leader(&mut cluster) {
+        output::note(
+            "the cluster has no working catalog yet: start the nodes that are down, or run `logdrive cluster rebuild-catalog`",
+        );
     }
     Ok(match (is_done, followed) {
         (false, _) => Exit::Unhealthy,

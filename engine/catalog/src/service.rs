@@ -21,7 +21,7 @@ use crate::{CATALOG_GROUPS, LEVEL_WITH_CATALOG};
 /// The pause between two rounds. A round with news visits all groups, so each group adds to the pause.
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_PER_GROUP: Duration = Duration::from_micros(30);
-const INSPECTIONS_MAX: usize = 256;
+const INSPECTIONS_MAX: usize = 1024;
 const LOCAL: ReadPolicy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };
 
 /// A node's connection to the catalog. It is cheap to clone, and usable from any thread.
@@ -57,6 +57,11 @@ impl CatalogService {
         lock(&self.0.directory).clone()
     }
 
+    /// How often the nodes of a cluster with this many groups act on news. An operation takes several rounds.
+    pub fn round_time(groups: u64) -> Duration {
+        PAUSE + PAUSE_PER_GROUP * groups.min(1 << 14) as u32
+    }
+
     /// See [`Agent::excuse`].
     pub fn excuse(&self, nodes: Vec<u32>) {
         *lock(&self.0.excused) = nodes;
@@ -77,6 +82,8 @@ impl CatalogService {
 
     /// Replaces a lost catalog with an empty one on up to three reachable nodes. It fills itself from the groups. Weights, drains and
     /// queued moves are gone. If the old catalog regains a majority, it removes itself.
+    ///
+    /// Call it only on a node that hears a majority of the nodes: two sides of a partition must not both rebuild.
     pub async fn rebuild(&self, client: &CoreClient) -> Result<GroupId, Error> {
         let up: BTreeSet<NodeId> =
             client.nodes().iter().map(|known| known.node).filter(|node| is_up(client, *node)).collect();
@@ -114,6 +121,8 @@ struct Runner {
     bulletins: BTreeMap<NodeId, Arc<[u8]>>,
     /// Groups whose report may be outdated.
     changed: BTreeSet<GroupId>,
+    /// Groups that were in the middle of a change, which may end without an event.
+    unsettled: BTreeSet<GroupId>,
     /// Each runs by itself, so that a slow group holds up no other.
     inspections: BTreeSet<GroupId>,
     finished: Rc<RefCell<Vec<Finished>>>,
@@ -125,15 +134,16 @@ async fn run(shared: Arc<Shared>, client: CoreClient) {
     if client.core().0 != 0 {
         return;
     }
-    let pause = PAUSE + PAUSE_PER_GROUP * shared.options.groups.min(1 << 14) as u32;
+
     while client.level() < LEVEL_WITH_CATALOG && !client.is_stopping() {
-        client.sleep(pause).await;
+        client.sleep(PAUSE).await;
     }
     let mut runner = Runner {
         agent: Agent::new(shared.options.clone()),
         events: client.events(),
         bulletins: BTreeMap::new(),
         changed: BTreeSet::new(),
+        unsettled: BTreeSet::new(),
         inspections: BTreeSet::new(),
         finished: Rc::default(),
         applied: None,
@@ -143,7 +153,8 @@ async fn run(shared: Arc<Shared>, client: CoreClient) {
     runner.survey().await;
     while !runner.client.is_stopping() {
         runner.watch_groups().await;
-        runner.client.sleep(pause).await;
+        let groups = runner.client.groups() + runner.agent.directory().dynamic_groups.len() as u64;
+        runner.client.sleep(CatalogService::round_time(groups)).await;
         runner.collect();
         runner.watch_nodes();
         runner.watch_catalog().await;
@@ -177,10 +188,14 @@ impl Runner {
                 _ => {}
             }
         }
-        for group in std::mem::take(&mut self.changed) {
-            if self.inspections.len() >= INSPECTIONS_MAX || self.inspections.contains(&group) {
+        // News comes before second looks, and the catalog and the youngest groups come first.
+        let (changed, unsettled) = (std::mem::take(&mut self.changed), std::mem::take(&mut self.unsettled));
+        for group in changed.iter().rev().chain(unsettled.difference(&changed)).copied() {
+            let is_led_here = self.client.leader_of(group) == self.client.node();
+            if (is_led_here && self.inspections.len() >= INSPECTIONS_MAX) || self.inspections.contains(&group)
+            {
                 self.changed.insert(group);
-            } else if self.client.leader_of(group) != self.client.node() {
+            } else if !is_led_here {
                 self.agent.set_report(Moment(self.client.now_nanos()), group, None);
             } else {
                 self.inspections.insert(group);
@@ -203,7 +218,7 @@ impl Runner {
                         report,
                         Ok(None | Some(GroupReport { is_settled: true, .. })) | Err(Error::NoSuchGroup)
                     ) {
-                        self.changed.insert(group);
+                        self.unsettled.insert(group);
                     }
                     self.agent.set_report(now, group, report.ok().flatten());
                 }

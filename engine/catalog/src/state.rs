@@ -94,11 +94,13 @@ impl Catalog {
         let groups_with = |voters: &u8| {
             self.data_groups().filter(|(_, group)| group.voters.len() == usize::from(*voters)).count()
         };
-        self.replicas
-            .or_else(|| {
-                (1..=VOTERS_MAX as u8).filter(|voters| groups_with(voters) > 0).max_by_key(groups_with)
-            })
-            .unwrap_or(1)
+        self.replicas.unwrap_or_else(|| {
+            match (1..=VOTERS_MAX as u8).filter(|voters| groups_with(voters) > 0).max_by_key(groups_with) {
+                // Two voters survive no failure, so they are what is left of three.
+                Some(2) if self.nodes.len() > 2 => 3,
+                most => most.unwrap_or(1),
+            }
+        })
     }
 
     /// The present phase of an operation. Once it has left the history, the index tells how it ended.

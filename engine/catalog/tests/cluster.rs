@@ -163,7 +163,7 @@ impl Cluster {
         if self.nodes.remove(&id).is_none() {
             return;
         }
-        self.disks[&id].iter().for_each(|disk| _ = disk.power_loss());
+        self.disks[&id].iter().for_each(SimPlatter::power_loss);
         for other in self.nodes.values_mut() {
             let link = other.core.link_of(NodeId(id), CoreId(0)).unwrap();
             other.core.handle(Moment(self.now), Event::LinkDown { link }).unwrap();

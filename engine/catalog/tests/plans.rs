@@ -103,3 +103,21 @@ fn too_few_zones_or_nodes_are_refused() {
     goal.allows_zone_majority = true;
     assert_eq!(apply(&mut catalog, &goal).replicas, [(1, 9), (2, 9), (4, 9), (5, 9)].into());
 }
+
+#[test]
+fn neither_an_unheard_node_nor_a_stuck_split_holds_up_a_repair() {
+    let mut catalog = catalog(4, 1, 3);
+    catalog.nodes.get_mut(&3).unwrap().zone = None;
+    let mut request = catalog.request(1);
+    request.changes.push(logdrive_catalog::Change::Split { group: 1, at: 5 });
+    catalog.execute(Command::Request(request)).unwrap();
+    let made = plan(&catalog, &down(&[3])).unwrap();
+    assert_eq!((made.moves.len(), made.busy), (2, vec![1]));
+}
+
+#[test]
+fn groups_that_were_cut_down_to_two_voters_get_their_third_back() {
+    let mut catalog = catalog(3, 0, 3);
+    catalog.groups.values_mut().for_each(|group| group.voters.truncate(2));
+    assert_eq!(apply(&mut catalog, &Goal::default()).replicas[&3], 3);
+}

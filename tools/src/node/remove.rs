@@ -11,7 +11,7 @@ use super::name_nodes;
 use crate::client::{KnownNode, RequestError};
 use crate::failure::{Exit, Failure};
 use crate::group::{ClusterClient, CommonArgs, Deadline, to_json};
-use crate::output;
+use crate::{output, placement};
 
 /// How long to wait for elections before a group's membership counts as unknown.
 const ELECTION_WAIT: Duration = Duration::from_secs(10);
@@ -41,8 +41,8 @@ struct GroupsReply {
 
 pub(super) fn remove(node: u32, common: &CommonArgs) -> Result<Exit, Failure> {
     let mut cluster = common.cluster()?;
-    let (groups, level) = match cluster.status(&common.addr) {
-        Ok(status) => (status.group_ids(), status.level.max(1)),
+    let (groups, level, has_catalog) = match cluster.status(&common.addr) {
+        Ok(status) => (status.group_ids(), status.level.max(1), status.has_catalog),
         Err(error) => {
             return Err(Failure::with_help(Exit::Unhealthy, format!("{}: {error}", common.addr), ""));
         }
@@ -58,6 +58,10 @@ pub(super) fn remove(node: u32, common: &CommonArgs) -> Result<Exit, Failure> {
     let addresses = |nodes: Vec<KnownNode>| nodes.into_iter().map(|known| known.address).collect::<Vec<_>>();
     let (itself, others) = (addresses(itself), addresses(others));
     check_groups(&mut cluster, node, &groups, (&itself, &others))?;
+    if has_catalog && !placement::has_leader(&mut cluster) {
+        let what = format!("the catalog has no leader, and may need node {node}");
+        return Err(Failure::with_help(Exit::Unhealthy, what, placement::NO_LEADER_HELP));
+    }
 
     let request = ["NODE", "REMOVE", &node.to_string()].map(str::to_owned);
     let mut removed = Removed { node, forgotten_by: BTreeSet::new(), errors: Vec::new() };

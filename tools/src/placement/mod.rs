@@ -20,8 +20,9 @@ use crate::output;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The longest wait for the index to catch up with the groups. It never does for a group without a leader.
 const INDEX_WAIT: Duration = Duration::from_secs(10);
+const ELECTION_WAIT: Duration = Duration::from_secs(8);
 
-const NO_LEADER_HELP: &str = "data is served without it. Start the nodes that are down; if they are lost, run `logdrive cluster rebuild-catalog`";
+pub(crate) const NO_LEADER_HELP: &str = "data is served without it. Start the nodes that are down; if they are lost, run `logdrive cluster rebuild-catalog`";
 
 /// Arguments of the commands that start operations.
 #[derive(Debug, clap::Args)]
@@ -127,7 +128,8 @@ impl CatalogClient {
             if deadline.is_over() {
                 return Ok(operations);
             }
-            std::thread::sleep(POLL_INTERVAL);
+            // Each read copies the whole catalog on a core that serves data.
+            std::thread::sleep(POLL_INTERVAL * (1 + self.catalog.groups.len() as u32 / 512));
             self.refresh()?;
             for operation in operations.iter_mut().filter(|operation| !operation.has_ended()) {
                 operation.phase = self.catalog.phase_of(operation);
@@ -153,10 +155,17 @@ impl CatalogClient {
 }
 
 /// `logdrive cluster rebuild-catalog`.
-pub(crate) fn rebuild(common: &CommonArgs) -> Result<Exit, Failure> {
-    let asked = common
-        .cluster()?
-        .ask_leader::<Value>(&words(&["CATALOG", "REBUILD"], &[]), Deadline::after(Duration::ZERO));
+pub(crate) fn rebuild(force: bool, common: &CommonArgs) -> Result<Exit, Failure> {
+    let mut cluster = common.cluster()?;
+    if has_leader(&mut cluster) {
+        return Err(Failure::with_help(
+            Exit::Refused,
+            "the catalog has a leader",
+            "it keeps itself in step with the groups",
+        ));
+    }
+    let request = words(if force { &["CATALOG", "REBUILD", "FORCE"] } else { &["CATALOG", "REBUILD"] }, &[]);
+    let asked = cluster.ask_leader::<Value>(&request, Deadline::after(Duration::ZERO));
     asked.map_err(|failed| admin_failure(&failed))?;
     let client = CatalogClient::open(common)?;
     let (groups, missing) = (client.catalog.data_groups().count(), client.unindexed_slots());
@@ -169,6 +178,16 @@ pub(crate) fn rebuild(common: &CommonArgs) -> Result<Exit, Failure> {
         text
     })?;
     Ok(if missing == 0 { Exit::Done } else { Exit::Unhealthy })
+}
+
+/// Whether any node leads the catalog. Waits out an election.
+pub(crate) fn has_leader(cluster: &mut ClusterClient) -> bool {
+    cluster
+        .ask_leader::<serde::de::IgnoredAny>(
+            &words(&["CATALOG", "SHOW"], &[]),
+            Deadline::after(ELECTION_WAIT),
+        )
+        .is_ok()
 }
 
 /// Gives the catalog time to follow group 1 to these voters, so that the operator may switch the old ones off.
@@ -206,7 +225,7 @@ fn print_operations(operations: &[Operation], common: &CommonArgs) -> Result<(),
 
 fn admin_failure(failed: &AdminError) -> Failure {
     match failed.refusal().code.as_str() {
-        "NOCATALOG" | "HASCATALOG" => Failure::with_help(Exit::Refused, failed.to_string(), ""),
+        "NOCATALOG" | "HASCATALOG" | "MINORITY" => Failure::with_help(Exit::Refused, failed.to_string(), ""),
         "NOTLEADER" | "UNREACHABLE" => {
             Failure::with_help(Exit::Unhealthy, "the catalog has no reachable leader", NO_LEADER_HELP)
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use logdrive_catalog::{Change, Command, Move, Operation, Phase, Plan, Reply, Request, plan};
+use logdrive_catalog::{CatalogService, Change, Command, Move, Operation, Phase, Plan, Reply, Request, plan};
 use serde::{Deserialize, Serialize};
 
 use super::{CatalogClient, OperationArgs, exit_of, listed, no_plan, print_operations, refused};
@@ -15,6 +15,8 @@ use crate::output;
 
 /// The most moves in the table. The JSON has all.
 const SHOWN_MAX: usize = 20;
+/// Roughly how many rounds of the catalog the move of an empty group takes.
+const ROUNDS_PER_MOVE: u32 = 6;
 
 /// Arguments of `rebalance`.
 #[derive(Debug, clap::Args)]
@@ -57,7 +59,7 @@ struct Report {
     plan: Plan,
     /// The data to copy.
     bytes: u64,
-    /// How long one core takes to send it at its limit; 0 without a limit.
+    /// How long one core takes to send it at its limit, plus the fixed cost of the moves.
     seconds: u64,
     bytes_per_s: u64,
     moves_at_once: u16,
@@ -134,7 +136,13 @@ fn rebalance(
     }
     output::print(&if common.json { to_json(&report)? } else { report.conclusion() })?;
     Ok(match exit_of(&report.operations, wait_s) {
-        Exit::Done if !report.plan.without_quorum.is_empty() || report.unindexed_slots > 0 => Exit::Unhealthy,
+        Exit::Done
+            if !report.plan.without_quorum.is_empty()
+                || !report.plan.busy.is_empty()
+                || report.unindexed_slots > 0 =>
+        {
+            Exit::Unhealthy
+        }
         exit => exit,
     })
 }
@@ -154,6 +162,19 @@ fn prepare(
     catalog.execute(Command::Request(request.clone())).map_err(|refusal| refused(&refusal))?;
     goal.allows_zone_majority = options.allow_zone_majority;
     let plan = plan(&catalog, &goal).map_err(|error| no_plan(&error))?;
+    if options.replicas.is_none()
+        && let Some(Move { group, from, to, .. }) =
+            plan.moves.iter().find(|planned| planned.to.len() < planned.from.len())
+    {
+        let what = format!("group {group} would go from {} voters to {}", from.len(), to.len());
+        return Err(Failure::with_help(
+            Exit::Refused,
+            what,
+            "say how many you want with `logdrive rebalance --replicas N`",
+        ));
+    }
+    let waves = plan.moves.len().div_ceil(catalog.moves_max().into()) as u32;
+    let fixed = CatalogService::round_time(catalog.groups.len() as u64) * ROUNDS_PER_MOVE * waves;
     let sizes = client.highest_by_group("REPLICAS", |all: Vec<Replica>| {
         all.iter().map(|replica| (replica.group, replica.state_bytes)).collect()
     });
@@ -163,7 +184,7 @@ fn prepare(
     let report = Report {
         plan,
         bytes,
-        seconds: rate.map_or(0, |rate| bytes.div_ceil(rate)),
+        seconds: rate.map_or(0, |rate| bytes.div_ceil(rate)) + fixed.as_secs(),
         bytes_per_s: rate.unwrap_or(0),
         moves_at_once: catalog.moves_max(),
         unindexed_slots: client.unindexed_slots(),
@@ -250,6 +271,13 @@ impl Report {
                 text,
                 "groups {} cannot move until a majority of their voters is back",
                 listed(&self.plan.without_quorum)
+            );
+        }
+        if !self.plan.busy.is_empty() {
+            let _ = writeln!(
+                text,
+                "groups {} are part of other operations: rebalance again when those have ended",
+                listed(&self.plan.busy)
             );
         }
         if self.unindexed_slots > 0 {

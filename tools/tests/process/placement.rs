@@ -142,7 +142,7 @@ fn grow_and_shrink(cluster: &mut Cluster, all_keys_are_served: impl Fn()) {
     all_keys_are_served();
     println!("{}", expect(cluster, "status", UNWELL, "8 groups with fewer than 3 reachable replicas"));
     expect(cluster, "doctor", UNWELL, "Some groups lack replicas");
-    expect(cluster, "rebalance", REFUSED, "the 2 usable zones cannot hold 3 replicas");
+    expect(cluster, "rebalance --dry-run", REFUSED, "the 2 usable zones cannot hold 3 replicas");
     rebalance_to(cluster, "--allow-zone-majority", &[0, 1, 3, 4].map(|at| (at, 6)));
     restart(cluster, &[2, 5]);
     let is_empty = |at: &usize| {

@@ -36,7 +36,11 @@ fn without_the_catalog_all_keys_are_served_even_after_a_restart_and_it_can_be_re
         done(&cluster, line);
     }
     cluster.nodes.iter_mut().for_each(Node::kill);
-    restart(&mut cluster, &[0, 3, 4, 5]);
+    restart(&mut cluster, &[0]);
+    let refused =
+        redis::cmd("LOGDRIVE").arg("CATALOG").arg("REBUILD").exec(&mut cluster.nodes[0].connect().unwrap());
+    assert_eq!(refused.unwrap_err().code(), Some("MINORITY"));
+    restart(&mut cluster, &[3, 4, 5]);
     let mut client = cluster.client();
     for key in [0, 1, 2, 3].map(|n| key_in(n, 4)) {
         let () = client.set(&key, &key).unwrap();
@@ -49,6 +53,7 @@ fn without_the_catalog_all_keys_are_served_even_after_a_restart_and_it_can_be_re
     expect(&cluster, "doctor", UNWELL, "The catalog has no leader");
     expect(&cluster, "group split 1 --timeout-ms 300", UNWELL, "the catalog has no reachable leader");
 
+    expect(&cluster, "node remove 2", UNWELL, "may need node 2");
     expect(&cluster, "cluster rebuild-catalog", DONE, "the new catalog has 4 groups");
     assert_eq!(done(&cluster, "group split 1")["operations"][0]["new_group"], 1_000_003);
     restart(&mut cluster, &[1, 2]);

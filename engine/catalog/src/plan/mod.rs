@@ -28,6 +28,8 @@ pub struct Plan {
     pub moves: Vec<Move>,
     /// Groups that cannot move, because a majority of their voters is down.
     pub without_quorum: Vec<u64>,
+    /// Groups that should move, but are part of another operation.
+    pub busy: Vec<u64>,
     /// How many replicas each node has afterwards.
     pub replicas: BTreeMap<u32, u64>,
     /// How many groups it then leads, if all nodes have the same leader priority.
@@ -87,6 +89,16 @@ pub fn plan(catalog: &Catalog, goal: &Goal) -> Result<Plan, PlanError> {
         to,
     });
     plan.moves = moves.filter(|planned| planned.from != planned.to).collect();
+    let busy: BTreeSet<u64> = catalog
+        .under_way()
+        .flat_map(|operation| [operation.change.group(), operation.new_group])
+        .flatten()
+        .collect();
+    plan.busy = plan
+        .moves
+        .extract_if(.., |planned| busy.contains(&planned.group))
+        .map(|planned| planned.group)
+        .collect();
     plan.moves.sort_by_key(|planned| up(&planned.from));
     Ok(plan)
 }
@@ -101,7 +113,9 @@ pub fn place(catalog: &Catalog, goal: &Goal) -> Result<Vec<u32>, PlanError> {
 }
 
 fn empty_layout(catalog: &Catalog, goal: &Goal) -> Result<Layout, PlanError> {
-    let has_zones = catalog.nodes.values().map(|node| &node.zone).collect::<BTreeSet<_>>().len() > 1;
+    // A node that was never heard has not told its zone.
+    let told = catalog.nodes.iter().filter(|(id, node)| node.zone.is_some() || !goal.down.contains(id));
+    let has_zones = told.map(|(_, node)| &node.zone).collect::<BTreeSet<_>>().len() > 1;
     let (mut hosts, mut sizes) = (Vec::new(), BTreeMap::<u32, usize>::new());
     for (&id, node) in catalog.nodes.iter().filter(|(id, node)| !node.draining && !goal.down.contains(id)) {
         // A zone is named by its first node. A node without one is a zone of its own.

@@ -16,19 +16,26 @@ pub(crate) enum CatalogRequest {
     Submit(Box<Command>),
     /// `CATALOG WITHOUT json`: nodes that the first catalog need not wait for.
     Without(Vec<u32>),
-    /// `CATALOG REBUILD`
-    Rebuild,
+    /// `CATALOG REBUILD [FORCE]`
+    Rebuild { force: bool },
 }
 
 pub(super) fn parse(sub: &[u8], arguments: Arguments<'_>) -> Result<CatalogRequest, String> {
     let request = match (sub, arguments.len()) {
         (b"show", 3) => Ok(CatalogRequest::Show),
         (b"stop", 3) => Ok(CatalogRequest::Submit(Command::Stop.into())),
-        (b"rebuild", 3) => Ok(CatalogRequest::Rebuild),
+        (b"rebuild", 3) => Ok(CatalogRequest::Rebuild { force: false }),
+        (b"rebuild", 4) if arguments.get(3).eq_ignore_ascii_case(b"force") => {
+            Ok(CatalogRequest::Rebuild { force: true })
+        }
         (b"submit", 4) => serde_json::from_slice(arguments.get(3))
             .map(|request| CatalogRequest::Submit(Command::Request(request).into())),
         (b"without", 4) => serde_json::from_slice(arguments.get(3)).map(CatalogRequest::Without),
-        _ => return Err("ERR use CATALOG SHOW | SUBMIT json | STOP | WITHOUT json | REBUILD".to_owned()),
+        _ => {
+            return Err(
+                "ERR use CATALOG SHOW | SUBMIT json | STOP | WITHOUT json | REBUILD [FORCE]".to_owned()
+            );
+        }
     };
     request.map_err(|error| format!("ERR invalid catalog request at column {}", error.column()))
 }
@@ -54,15 +61,27 @@ pub(super) async fn perform(
             service.excuse(nodes);
             Ok(json(&object!({ "node": client.node().0 })))
         }
-        CatalogRequest::Rebuild if service.directory().overview.is_some() => {
+        CatalogRequest::Rebuild { force: false } if !hears_majority(client) => {
+            return Err(refuse(
+                "MINORITY",
+                "this node hears no majority of the nodes, and the catalog may be alive on the others; pass --force only if they are gone for good",
+            ));
+        }
+        CatalogRequest::Rebuild { .. } if service.directory().overview.is_some() => {
             return Err(refuse(
                 "HASCATALOG",
                 "the catalog has a leader, and keeps itself in step with the groups",
             ));
         }
-        CatalogRequest::Rebuild => {
+        CatalogRequest::Rebuild { .. } => {
             service.rebuild(client).await.map(|group| json(&object!({ "group": group.0 })))
         }
     };
     result.map_err(|error| refusal(client, error))
+}
+
+fn hears_majority(client: &CoreClient) -> bool {
+    let nodes = client.nodes();
+    2 * nodes.iter().filter(|known| known.node == client.node() || client.hears(known.node)).count()
+        > nodes.len()
 }

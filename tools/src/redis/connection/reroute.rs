@@ -20,6 +20,15 @@ impl Connection {
         self.queues.iter_mut().for_each(|queue| queue.kind = RequestKind::Barrier);
     }
 
+    /// Whether a later request may write to the same slot.
+    fn has_later_request(&self, seq: Seq) -> bool {
+        let slot = self.pipeline.get(seq).map(|pending| pending.slot);
+        let mut later = self.pipeline.newest_first().take_while(|(other, _)| *other != seq);
+        later.any(|(_, later)| {
+            Some(later.slot) == slot && matches!(later.kind, RequestKind::Write | RequestKind::Read)
+        })
+    }
+
     /// Completes a read of the local replica. If that replica does not have the key's slot, the leader must answer.
     pub(super) fn on_stale_read<B: Backend>(
         &mut self,
@@ -29,8 +38,9 @@ impl Connection {
         result: Result<LogIndex, Error>,
         reply: &[u8],
     ) {
+        let is_overtaken = result.is_err() && self.has_later_request(seq);
         let pending = self.pipeline.expect(seq);
-        if let Err(Error::NotLeader { .. }) = result
+        if (is_overtaken || matches!(result, Err(Error::NotLeader { .. })))
             && let Owner::There(leader) = context.owner_of(pending.group)
         {
             let text = moved(context, pending.slot, leader);
@@ -38,6 +48,12 @@ impl Connection {
         } else if result
             .is_err_and(|error| matches!(error, Error::Moved { .. }) || context.is_dynamic(pending.group))
         {
+            if is_overtaken {
+                // A second attempt could see the connection's later writes.
+                return self.answer(context, seq, false, |writer| {
+                    writer.error("TRYAGAIN the slot is moving to another group")
+                });
+            }
             pending.kind = RequestKind::Read;
             let queue = usize::from(pending.queue);
             self.hold_again(context, seq);

@@ -118,3 +118,16 @@ fn commands_on_all_keys_do_not_skip_a_half_that_the_map_lacks() {
         ":1\r\n+OK\r\n:0\r\n"
     );
 }
+
+#[test]
+fn a_read_of_an_empty_half_is_not_repeated_behind_a_later_write() {
+    let (mut fixture, key) = fixture();
+    fixture.ask(key, "SET b old\r\nREADONLY");
+    fixture.split(AT);
+    fixture.lead(CHILD, NodeId::NONE);
+    fixture.reveal_split(AT);
+    fixture.send(key, "GET b\r\nSET b new\r\n");
+    fixture.fail(0, Error::Timeout);
+    fixture.lead(CHILD, NodeId(1));
+    assert_eq!(finish(&mut fixture, key), "-TRYAGAIN the slot is moving to another group\r\n+OK\r\n");
+}
