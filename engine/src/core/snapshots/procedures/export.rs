@@ -13,6 +13,11 @@ use crate::snapshot::SnapshotMeta;
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Begins an export if there is capacity. The queue of transfers asks again otherwise.
     pub(super) fn want_export(&mut self, slot: u32) {
+        let state = &self.snapshots.groups[slot as usize];
+        if self.is_child_at_risk(slot, state.membership_index, &state.membership) {
+            // It could not freeze, and the child may need the capacity.
+            return;
+        }
         let exports = &mut self.snapshots.stored.exports;
         if exports.len() < self.parts.settings.snapshots.at_once.max(1) as usize
             && self.snapshots.failures.pause_until <= self.parts.now
