@@ -34,14 +34,8 @@ use crate::mutant;
 /// The most retirements in one turn. Each writes a record and sends a message on every link.
 const RETIRED_PER_TURN: usize = 64;
 /// Work in progress that delays a group's retirement.
-const BUSY: [SlotFlags; 6] = [
-    SlotFlags::UNWRITTEN,
-    SlotFlags::APPLY,
-    SlotFlags::READING_TO_SEND,
-    SlotFlags::READING_TO_APPLY,
-    SlotFlags::HAS_READS,
-    SlotFlags::CREATING,
-];
+const BUSY: [SlotFlags; 4] =
+    [SlotFlags::UNWRITTEN, SlotFlags::READING_TO_SEND, SlotFlags::HAS_READS, SlotFlags::CREATING];
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// How long a removed member keeps its data.
@@ -126,10 +120,15 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let (group, hot) = (&self.raft[slot as usize], &self.parts.groups[slot]);
         // A numbered replica may retire while in doubt: the next replica inherits the doubt.
         let is_retired = self.retirements.reported_removal(slot).is_some() || self.retired_by(slot).is_some();
+        let has_applied = (hot.applied == group.applicable() || hot.flags.has(SlotFlags::STOPPED))
+            && !hot.flags.has(SlotFlags::APPLY)
+            && !hot.flags.has(SlotFlags::READING_TO_APPLY);
+        // No peer may be left to repair the entries, and they would pin the log for ever.
+        let cannot_apply = is_retired && self.parts.repairs.is_damaged(slot);
         self.is_removal_final(slot)
             && (is_retired || !group.hard_state().lost.state)
             && group.durable() == group.last_index()
-            && (hot.applied == group.applicable() || hot.flags.has(SlotFlags::STOPPED))
+            && (has_applied || cannot_apply)
             && BUSY.iter().all(|flag| !hot.flags.has(*flag))
     }
 

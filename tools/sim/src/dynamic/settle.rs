@@ -78,7 +78,10 @@ impl World {
             Stage::Removed => true,
             _ => leader().is_some_and(|(core, slot)| !core.membership(slot).0.contains(self.nodes[node].id)),
         };
-        is_gone && self.is_participating(node) && !self.disk_lied(node)
+        let is_intact = self.replica(node, group).is_some_and(|(core, slot)| {
+            core.replica(slot).0.is_some() && !core.group_status(slot).raft.lost.is_any()
+        });
+        is_gone && self.is_participating(node) && (is_intact || !self.disk_lied(node))
     }
 
     fn remains_on(&self, node: usize, group: GroupId) -> Option<String> {
