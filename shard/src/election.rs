@@ -280,7 +280,12 @@ impl Group {
                     self.flags.set(Flags::UNSAVED);
                 }
             }
-            self.arm_election(env);
+            if matches!(self.role, RoleState::PreCandidate(_)) {
+                // Its own pre-vote could still succeed, and depose the leader that it is electing.
+                self.become_leaderless_follower(env);
+            } else {
+                self.arm_election(env);
+            }
         } else if matches!(self.role, RoleState::PreCandidate(_))
             && self.is_voter(peer)
             && self.yields_to(from, message)
@@ -508,4 +513,33 @@ impl Group {
 
 fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::LogIndex;
+    use crate::testing::LeaderOfThree;
+
+    #[test]
+    fn a_pre_candidate_that_votes_for_another_gives_up_its_own_campaign() {
+        LeaderOfThree::of_three().step(|group, env| {
+            group.adopt_term(env, Term(2));
+            group.campaign(env);
+            assert_eq!(group.role(), Role::PreCandidate);
+            let request = VoteRequest {
+                pre_vote: false,
+                transfer: false,
+                term: Term(2),
+                last_index: LogIndex(1),
+                last_term: Term(1),
+            };
+            group.on_vote_request(env, NodeId(2), &request);
+            group.on_vote_reply(env, NodeId(2), &VoteReply { pre_vote: true, granted: true, term: Term(3) });
+            assert_eq!(
+                (group.role(), group.term(), group.hard_state().vote),
+                (Role::Follower, Term(2), NodeId(2))
+            );
+        });
+    }
 }

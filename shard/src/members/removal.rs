@@ -1,5 +1,7 @@
 //! Removed members: how they learn of their removal, and how a removed leader steps down.
 
+use std::cmp::Reverse;
+
 use crate::progress::State;
 use crate::quorum::PeerSet;
 use crate::role::Flags;
@@ -15,18 +17,21 @@ impl Group {
         self.save(env);
     }
 
-    /// Steps down after committing this leader's own removal. A voter with the whole log is told to campaign
+    /// Steps down after committing this leader's own removal. The voter with the longest log is told to campaign
     /// at once.
     pub(super) fn resign<S: Sink>(&mut self, env: &mut Env<'_, S>) {
         for peer in 0..self.peers() {
             self.send_heartbeat(env, peer);
         }
-        let is_equal = |&peer: &usize| {
-            self.is_voter(peer)
-                && self.is_reachable(env.config, peer)
-                && self.progress(peer).is_some_and(|progress| progress.matched == self.tail.last)
-        };
-        if let Some(peer) = (0..self.peers()).find(is_equal) {
+        // Under load no voter has acknowledged the whole log, but the rest is usually on its way. The target of a transfer may have
+        // its order already, and a second candidate would split the vote.
+        let voters =
+            (0..self.peers()).filter(|&peer| self.is_voter(peer) && self.is_reachable(env.config, peer));
+        let successor = voters.max_by_key(|&peer| {
+            let matched = self.progress(peer).map(|progress| progress.matched);
+            (matched, self.transferring() == Some(self.id(peer)), Reverse(peer))
+        });
+        if let Some(peer) = successor {
             env.sink.timeout_now(self.route(peer), crate::TimeoutNow { term: self.term });
         }
         self.become_follower(env, self.term, NodeId::NONE);
@@ -83,5 +88,27 @@ impl Group {
             self.cold.members.departing = PeerSet::EMPTY;
             self.assign_positions();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::LeaderOfThree;
+    use crate::{MemberStep, MembershipChange, NodeId, Route};
+
+    #[test]
+    fn a_removed_leader_names_a_successor_although_a_write_is_in_flight() {
+        let mut led = LeaderOfThree::of_three();
+        let change = MembershipChange::of(&[MemberStep::Remove(NodeId(1))]);
+        led.step(|group, env| group.change_membership(env, &change)).expect("it leads");
+        while led.group.is_leader() {
+            let index = led.group.membership_index().0;
+            assert!(led.propose().is_ok() && led.group.last_index().0 < 10);
+            led.flush();
+            led.durable(index);
+            led.matched(2, index);
+            led.matched(3, index);
+        }
+        assert_eq!(led.outputs.orders, [Route(2)]);
     }
 }
