@@ -410,3 +410,13 @@ fn events_and_counters_follow_a_replica() {
         Some(GroupEvent::Dropped { group, is_removed: true })
     );
 }
+
+#[test]
+fn new_voters_stop_following_the_leader_that_a_move_removed() {
+    let mut cluster = Cluster::with_group(dynamic(6));
+    cluster.must_operate(10, move_to(&[4, 5, 6]));
+    cluster.run_for(ms(5));
+    for node in 4..=6 {
+        assert_ne!(cluster.replica_status(node, 10).unwrap().raft.leader.0, 1, "on node {node}");
+    }
+}

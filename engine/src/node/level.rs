@@ -6,7 +6,7 @@
 //! - Level 3 adds value types other than strings ([`LEVEL_WITH_TYPES`]) and node removal.
 //! - Level 4 adds groups that are created, moved, split and removed at run time.
 //! - Level 5 ([`LEVEL_WITH_FORWARDING`]) ensures that every node takes requests that others forward to it. It also adds
-//!   bulletins and the catalog.
+//!   bulletins, the catalog, and lists of more than 64 added nodes.
 //!
 //! Each data directory stores a level. It only increases, for the whole cluster at once, through
 //! `logdrive cluster upgrade`. A node adopts the highest level it hears of and saves it before passing it on.

@@ -16,7 +16,7 @@ pub const VERSION_MIN: u16 = 2;
 /// - Version 4 identifies builds that support cluster level 3. Leaders also announce themselves to nodes
 ///   without a replica.
 /// - Version 5 (commit 8cc5c81) identifies builds that support cluster level 4, and adds messages about dynamic groups.
-/// - Version 6 identifies builds that support cluster level 5 and take forwarded requests.
+/// - Version 6 identifies builds that support cluster level 5 and take forwarded requests. Unused links go quiet.
 pub const VERSION_MAX: u16 = 6;
 
 /// The first version with replica updates.

@@ -34,6 +34,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         self.on_replies(at, &frame);
         self.on_requests(at, &frame);
+        self.on_resignations(at, &frame);
         Ok(())
     }
 
@@ -65,6 +66,21 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.parts.counters.ignored += 1;
         }
         counts.then_some(slot)
+    }
+
+    /// A leader that steps down sends its last heartbeat, and then a pre-vote. A frame's vote requests are handled first, so the
+    /// heartbeat has made the group follow it again. Repeat the pre-vote.
+    fn on_resignations(&mut self, link: usize, frame: &FrameView<'_>) {
+        for (to, message) in frame.vote_requests().filter(|(_, message)| message.pre_vote) {
+            let from = self.parts.peers[link].node();
+            let group = self.raft.get(to.slot as usize);
+            if group.is_some_and(|group| group.leader() == from && group.term() < message.term)
+                && let Some(slot) = self.addressed_slot(link, to)
+            {
+                self.step(slot, |group, env| group.on_vote_request(env, from, &message));
+                self.end_step(slot);
+            }
+        }
     }
 
     /// Handles the replies in a frame.
