@@ -67,7 +67,11 @@ fn the_released_program_opens_a_directory_until_the_level_rises_and_refuses_it_t
     };
     let mut saved_nodes = node.saved_nodes().clone();
     assert!(saved_nodes.add(address(4, "a")) && saved_nodes.add(address(4, "b")));
-    assert!(saved_nodes.learn(&GossipNode { address: address(5, "c"), version: 0 }, NodeId(1)));
+    assert!(saved_nodes.learn(
+        crate::node::LEVEL_MIN,
+        &GossipNode { address: address(5, "c"), version: 0 },
+        NodeId(1)
+    ));
     node.save_nodes(&saved_nodes).unwrap();
     drop(node);
     released_reads(&platter).unwrap();
@@ -106,7 +110,11 @@ fn the_nodes_of_each_level_are_written_and_read_as_they_were_first() {
             && saved_nodes.add(address(4, "l:1"))
             && saved_nodes.remove(NodeId(3))
     );
-    assert!(saved_nodes.learn(&GossipNode { address: address(5, "d:1"), version: 0 }, NodeId(1)));
+    assert!(saved_nodes.learn(
+        crate::node::LEVEL_MIN,
+        &GossipNode { address: address(5, "d:1"), version: 0 },
+        NodeId(1)
+    ));
     for (level, expected) in (LEVEL_MIN..).zip(NODES_BY_LEVEL) {
         let version = nodes_version(level);
         let body = saved_nodes.encode(version);

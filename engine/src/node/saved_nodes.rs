@@ -306,7 +306,7 @@ mod tests {
             MANY_ADDED_MAX
         );
         let mut bytes = Vec::new();
-        Gossip { level, nodes: ours.to_gossip(&[]), removed: Vec::new() }.encode(&mut bytes);
+        Gossip { level, nodes: ours.to_gossip(&[]), ..Gossip::default() }.encode(&mut bytes);
         assert_eq!(Gossip::len(&bytes).unwrap().unwrap(), bytes.len());
         assert!(Gossip::decode(&bytes).unwrap().nodes.iter().all(|node| theirs.learn(
             level,

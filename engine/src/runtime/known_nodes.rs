@@ -270,7 +270,11 @@ mod tests {
     #[test]
     fn a_node_of_which_only_the_door_is_known_counts_while_it_is_connected() {
         let mut saved_nodes = SavedNodes::default();
-        assert!(saved_nodes.learn(&GossipNode { address: address(3, "door"), version: 0 }, NodeId(2)));
+        assert!(saved_nodes.learn(
+            crate::node::LEVEL_MIN,
+            &GossipNode { address: address(3, "door"), version: 0 },
+            NodeId(2)
+        ));
         let known_nodes = KnownNodes::new(&[address(1, "file")], &saved_nodes);
         assert_eq!((ids(&known_nodes), known_nodes.ids()), (vec![1], vec![NodeId(1), NodeId(3)]));
         assert_eq!(known_nodes.peer_address(NodeId(3)).as_deref(), Some("door:1"));
