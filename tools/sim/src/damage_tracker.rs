@@ -82,7 +82,10 @@ impl World {
                     let snapshot = core.snapshot_status(Slot(slot));
                     snapshot.log_first <= snapshot.index.next()
                 };
+                // Such a core is in doubt about every new group, until its node is replaced.
+                let damages_new_groups = self.shape.is_dynamic && core.has_unknown_losses();
                 status.damaged == 0
+                    && !damages_new_groups
                     && !status.disk_failing
                     && (0..self.cores[at].groups.len() as u32).all(stands)
             })

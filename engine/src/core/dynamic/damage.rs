@@ -16,6 +16,11 @@ pub(super) struct UntouchedLog {
 }
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// Whether the log has lost records that it cannot identify. The core then starts each dynamic group as a member in doubt.
+    pub fn has_unknown_losses(&self) -> bool {
+        self.dynamic.has_unknown_losses
+    }
+
     /// Gives up the untouched logs that a frame would write to. Learners and stale replicas send no such messages.
     #[cold]
     pub(in crate::core) fn give_up_logs_for(&mut self, at: usize, frame: &FrameView<'_>) {
