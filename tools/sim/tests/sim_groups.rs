@@ -64,6 +64,7 @@ fn seeds_with_rare_sequences_run_clean() {
         plan(Plan::with_dynamic_groups, 388), // The power fails between a tombstone and the compaction of the old log.
         plan(Plan::with_dynamic_groups, 58), // Every node first sees in its replay that a split was called off.
         plan(Plan::on_disk, 44), // A parent and its child both need a snapshot, and there is capacity for one.
+        plan(Plan::on_disk, 400), // A learner syncs its store during a split.
         // A replica of a removed group cannot read an entry that it has yet to apply.
         Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Disk, 58) },
     ] {

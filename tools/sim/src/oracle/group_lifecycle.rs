@@ -46,11 +46,15 @@ fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
             format!("{cut} is followed by {index}")
         })?;
         let snapshot = core.snapshot_status(slot).index;
-        // A machine on disk makes its own copy of the child durable first.
+        // A machine on disk makes its own copy of the child durable first. A learner has no share in the child, and its store is
+        // sent to nobody.
+        let is_stored_learner = world.store_factory.is_some() && !membership.is_voter(world.node_id(at));
         let copy =
             child.cut.and_then(|cut| core.slot_of(cut.child)).filter(|_| world.store_factory.is_some());
         ensure(
-            snapshot < cut || copy.is_some_and(|copy| core.snapshot_status(copy).index >= cut),
+            snapshot < cut
+                || is_stored_learner
+                || copy.is_some_and(|copy| core.snapshot_status(copy).index >= cut),
             "a parent keeps the log that its child needs",
             || format!("snapshot {snapshot} covers the split at {cut}"),
         )?;
