@@ -208,6 +208,7 @@ fn clocks(cluster: &Cluster) -> Point {
 fn snapshots(cluster: &Cluster) -> Point {
     let lines = each_node(cluster, |Report { storage, .. }| match &storage.snapshots_failing {
         Some(why) => (Fail, format!("could not take the snapshot {why}")),
+        None if storage.keys_on_disk => (Pass, "on demand, because the keys are on disk".to_owned()),
         None if !storage.snapshots_automatic => (Fail, "every_entries and every_bytes are both 0".to_owned()),
         None if storage.snapshots == 0 => (Warn, "automatic, but none was taken yet".to_owned()),
         None => (

@@ -49,7 +49,10 @@ pub(super) fn lacks_room_for_log(Report { storage, host, .. }: &Report) -> bool 
 }
 
 fn full(cluster: &Cluster) -> Option<Finding> {
-    let evidence = cluster.by_node(|report| report.storage.out_of_space.then(|| space(report)));
+    let evidence = cluster.by_node(|report| match report.storage.below_reserve {
+        true => Some(format!("free space is below `store.reserve_bytes`: {}", space(report))),
+        false => report.storage.out_of_space.then(|| space(report)),
+    });
     Critical.finding("disk_full", "A node is out of space and refuses writes", evidence, SPACE_REMEDY)
 }
 

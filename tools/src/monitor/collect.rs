@@ -9,7 +9,7 @@ use logdrive_wal::Histogram;
 
 use super::report::{Clients, Elections, Groups, Host, Peer, RefusedVotes, Report, Storage, VoterSet};
 use super::window::Counts;
-use crate::config::{Bytes, NodeConfig};
+use crate::config::{Bytes, NodeConfig, StoreEngine};
 use crate::diagnosis::Timing;
 
 /// Older vote refusals are omitted.
@@ -30,6 +30,7 @@ pub(super) fn configured(config: &NodeConfig, open_files_wanted: u64) -> Report 
         timing: Timing::of(&engine.core.shard),
         groups: Groups { total: engine.groups, ..Groups::default() },
         storage: Storage {
+            keys_on_disk: config.store.engine == StoreEngine::Disk,
             snapshots_automatic: snapshots.every_entries > 0 || snapshots.every_bytes > 0,
             ..Storage::default()
         },
@@ -94,7 +95,7 @@ impl Measured<'_> {
         report.groups = self.groups(report.groups.total);
         report.peers = self.reading.peers.iter().map(|peer| self.peer(peer, report.timing)).collect();
         report.elections = self.elections();
-        report.storage = self.storage(report.storage.snapshots_automatic);
+        report.storage = self.storage(&report.storage);
         let per_second = |requests: &Histogram| requests.count() as f64 / self.period.as_secs_f64().max(1.0);
         report.clients = Clients {
             connections: self.connections,
@@ -205,7 +206,7 @@ impl Measured<'_> {
         }
     }
 
-    fn storage(&self, snapshots_automatic: bool) -> Storage {
+    fn storage(&self, configured: &Storage) -> Storage {
         Storage {
             log_used_bytes: self.sum(|core| core.log_used_bytes),
             log_budget_bytes: self.sum(|core| core.log_budget_bytes),
@@ -223,7 +224,9 @@ impl Measured<'_> {
                 .map(|core| core.metrics.oldest_write)
                 .max()
                 .map_or(0.0, millis),
-            snapshots_automatic,
+            keys_on_disk: configured.keys_on_disk,
+            below_reserve: logdrive_tools::disk_space::is_low(),
+            snapshots_automatic: configured.snapshots_automatic,
             snapshots: self.sum(|core| core.snapshots),
             snapshot_bytes: self.sum(|core| core.snapshot_bytes),
             snapshots_failing: self.cores().find_map(|core| core.snapshots_failing.clone()),

@@ -133,6 +133,9 @@ pub(crate) struct Storage {
     pub(crate) recent_writes: u64,
     pub(crate) recent_write_p99_ms: Option<f64>,
     pub(crate) oldest_write_ms: f64,
+    pub(crate) keys_on_disk: bool,
+    /// The disk has less free space than `store.reserve_bytes`.
+    pub(crate) below_reserve: bool,
     pub(crate) snapshots_automatic: bool,
     pub(crate) snapshots: u64,
     pub(crate) snapshot_bytes: u64,

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use redis::Commands;
 use rustix::process::Signal;
 
-use super::admin::{REFUSED, wait_for_json};
+use super::admin::{REFUSED, UNWELL, wait_for_json, wait_for_output};
 use super::catchup::{logs, wait_for_cuts};
 use super::cluster::{Addresses, Cluster, Node, Shape, edit, logdrive, text, wait_for};
 use super::crash::{StopGuard, check_cluster, check_node, wait_for_writes};
@@ -198,6 +198,8 @@ fn below_the_reserve_writes_are_refused_while_reads_and_deletes_continue() {
     let mut client = cluster.client();
     let error = wait_for("a refusal", || client.set::<_, _, ()>("other", 1).err());
     assert!(error.code() == Some("OUTOFSPACE") && error.to_string().contains("reserve_bytes"), "{error}");
+    wait_for_output(&cluster.nodes[0], &["doctor"], UNWELL, &["store.reserve_bytes"]);
+    wait_for_output(&cluster.nodes[0], &["check"], UNWELL, &["on demand"]);
     assert_eq!(client.get("key"), Ok(7));
     client.del::<_, ()>("key").unwrap();
     assert_eq!(client.exists("key"), Ok(false));
