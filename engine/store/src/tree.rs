@@ -13,6 +13,8 @@ use lsm_tree::Guard;
 
 use crate::{Options, StoreError};
 
+/// The database is a subdirectory, so that the store's own directory can be a link or a mount point.
+const DATABASE: &str = "tree";
 const FORMAT_KEY: &[u8] = &[0];
 const FORMAT: u8 = 1;
 
@@ -35,7 +37,7 @@ impl Tree {
     pub fn open(options: &Options) -> Result<Tree, StoreError> {
         let dir = options.dir.clone();
         create_if_missing(options).map_err(failed("create", &dir))?;
-        let (database, rows) = open_keyspace(&dir, options).map_err(failed("open", &dir))?;
+        let (database, rows) = open_keyspace(&dir.join(DATABASE), options).map_err(failed("open", &dir))?;
         let tree = Tree { rows, database, dir, memtable_bytes: options.memtable_bytes() };
         match tree.get(FORMAT_KEY)?.and_then(|row| row.first().copied()).unwrap_or(0) {
             FORMAT => Ok(tree),
@@ -128,8 +130,8 @@ fn failed(doing: &'static str, dir: &Path) -> impl FnOnce(fjall::Error) -> Store
 
 /// Builds a new store under a temporary name, because fjall cannot recover from a crash during its creation.
 fn create_if_missing(options: &Options) -> fjall::Result<()> {
-    let dir = std::path::absolute(&options.dir)?;
-    if dir.try_exists()? && dir.read_dir()?.next().is_some() {
+    let dir = std::path::absolute(options.dir.join(DATABASE))?;
+    if dir.try_exists()? {
         return Ok(());
     }
     let temporary = dir.with_added_extension("new");
@@ -141,7 +143,7 @@ fn create_if_missing(options: &Options) -> fjall::Result<()> {
     database.persist(PersistMode::SyncAll)?;
     drop((rows, database));
     std::fs::rename(&temporary, &dir)?;
-    Ok(File::open(dir.parent().unwrap_or(&dir))?.sync_all()?)
+    Ok(dir.ancestors().skip(1).take(2).try_for_each(|parent| File::open(parent)?.sync_all())?)
 }
 
 fn open_keyspace(dir: &Path, options: &Options) -> fjall::Result<(Database, Keyspace)> {

@@ -177,3 +177,15 @@ fn rows_are_laid_out_as_the_format_says() {
         pair.rows.rows.borrow().iter().map(|(key, row)| format!("{}={}\n", hex(key), hex(row))).collect();
     assert_eq!(rows, include_str!("rows-1.txt"));
 }
+
+#[test]
+fn requests_that_need_no_items_read_no_parts() {
+    let (mut pair, key) = (Pair::new(), &[7; 300][..]);
+    pair.apply(vec![encode(AnyCommand::Call { operation: Operation::RPush, arguments: &[key; 100] })]);
+    for query in [Query::Get { key }.into(), AnyQuery::Type { key }, AnyQuery::Versions { keys: &[key] }] {
+        pair.reopen();
+        pair.rows.read.take();
+        pair.query(0, &request(query));
+        assert_eq!(pair.rows.read.get(), 1);
+    }
+}

@@ -96,7 +96,7 @@ fn size_of(path: &Path) -> u64 {
 #[test]
 fn an_idle_store_returns_the_space_of_deleted_keys() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, tables) = (KvStore::new(options(dir.path())), dir.path().join("store/keyspaces"));
+    let (store, tables) = (KvStore::new(options(dir.path())), dir.path().join("store/tree/keyspaces"));
     let mut group = store.open(GroupId(1)).unwrap();
     fill(&store, &mut group, 1);
     assert!((0..3).all(|_| !store.reclaim(u64::MAX).unwrap()), "all keys are alive");
@@ -119,8 +119,8 @@ fn an_idle_store_returns_the_space_of_deleted_keys() {
 #[test]
 fn an_interrupted_creation_is_repeated_and_a_newer_format_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    std::fs::create_dir(dir.path().join("store.new")).unwrap();
-    std::fs::write(dir.path().join("store.new/0.jnl"), "torn").unwrap();
+    std::fs::create_dir_all(dir.path().join("store/tree.new")).unwrap();
+    std::fs::write(dir.path().join("store/tree.new/0.jnl"), "torn").unwrap();
     let tree = Tree::open(&options(dir.path())).unwrap();
     let error = || KvStore::new(options(dir.path())).records(&[]).unwrap_err().to_string();
     assert!(error().contains("another process"));

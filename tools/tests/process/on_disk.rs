@@ -141,7 +141,7 @@ fn a_damaged_store_is_refused_and_an_emptied_one_is_refilled_by_its_peers() {
     let written = under_load(&mut cluster, |cluster, _| wait_for_cuts(cluster, &logs(cluster)));
     cluster.nodes[2].stop();
     let store = cluster.nodes[2].dir.join("store");
-    std::fs::write(store.join("version"), "junk").unwrap();
+    std::fs::write(store.join("tree/version"), "junk").unwrap();
     let (code, message) = refusal(&cluster.nodes[2]);
     assert!(code == BAD_DIRECTORY && message.contains("it is damaged"), "{message}");
     std::fs::remove_dir_all(store).unwrap();

@@ -55,9 +55,8 @@ pub(super) fn of_command<'a>(command: AnyCommandView<'a>, visit: Visit<'_, 'a>) 
 
 pub(super) fn of_query<'a>(query: AnyQueryView<'a>, visit: Visit<'_, 'a>) -> DiskResult<()> {
     match query {
-        AnyQueryView::Basic(QueryView::Get { key })
-        | AnyQueryView::Type { key }
-        | AnyQueryView::Memory { key } => visit(key, Need::Value),
+        AnyQueryView::Basic(QueryView::Get { key }) | AnyQueryView::Type { key } => visit(key, Need::String),
+        AnyQueryView::Memory { key } => visit(key, Need::Value),
         AnyQueryView::End { key } | AnyQueryView::TimeLeft { key } => visit(key, Need::Presence),
         AnyQueryView::Basic(QueryView::Exists { mut keys }) => {
             keys.try_for_each(|key| visit(key, Need::Presence))
@@ -65,7 +64,7 @@ pub(super) fn of_query<'a>(query: AnyQueryView<'a>, visit: Visit<'_, 'a>) -> Dis
         AnyQueryView::Basic(QueryView::GetMany { mut keys }) => {
             keys.try_for_each(|key| visit(key, Need::String))
         }
-        AnyQueryView::Versions { mut keys } => keys.try_for_each(|key| visit(key, Need::Value)),
+        AnyQueryView::Versions { mut keys } => keys.try_for_each(|key| visit(key, Need::String)),
         AnyQueryView::Call { operation, arguments } => of_call(operation, arguments, visit),
         AnyQueryView::Basic(QueryView::Count | QueryView::Digest) | AnyQueryView::Scan { .. } => Ok(()),
     }

@@ -194,11 +194,11 @@ pub(super) struct Head<'a> {
     pub(super) end: u64,
     /// `None` for a string.
     pub(super) kind: Option<Kind>,
-    changed: u64,
+    pub(super) changed: u64,
     /// The id of the first part, or 0 if the value is inline.
     pub(super) first_part: u64,
     part_bytes: u64,
-    inline: &'a [u8],
+    pub(super) inline: &'a [u8],
 }
 
 impl<'a> Head<'a> {

@@ -50,12 +50,12 @@ impl StoredGroup {
         let (mut empty, seed) = (self.summary.empty_table(), self.next_seed());
         empty.begin(self.index);
         let mut set = WorkingSet::new(self, rows);
-        keys.iter().try_for_each(|key| set.fetch_to_read(key, Need::Value))?;
+        keys.iter().try_for_each(|key| set.fetch_to_read(*key, Need::Value))?;
         let state = RefCell::new((set, Ok(())));
         let fetch = |key: &[u8]| {
             let (set, outcome) = &mut *state.borrow_mut();
             if outcome.is_ok() {
-                *outcome = set.fetch(key.to_vec(), Need::Value);
+                *outcome = set.fetch_to_read(key.to_vec(), Need::Value);
             }
             set.table.record(key).cloned()
         };
@@ -75,14 +75,13 @@ impl StoredGroup {
         let (seed, mut reply_bytes) = (self.next_seed(), 0);
         let mut set = WorkingSet::new(self, rows);
         if let Ok(query) = AnyQueryView::decode(request) {
+            let is_get_many = matches!(query, AnyQueryView::Basic(QueryView::GetMany { .. }));
             keys::of_query(query, &mut |key, need| {
                 // An MGET whose reply is too large fails whatever its other keys hold.
                 if reply_bytes <= VALUES_BYTES_MAX {
                     set.fetch_to_read(key, need)?;
                 }
-                if need == Need::String
-                    && let Some(found) = set.table.find(key).filter(|found| found.end > time)
-                {
+                if is_get_many && let Some(found) = set.table.find(key).filter(|found| found.end > time) {
                     reply_bytes += found.value.string().map_or(0, <[u8]>::len);
                 }
                 Ok(())

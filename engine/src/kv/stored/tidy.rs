@@ -87,7 +87,11 @@ impl StoredGroup {
                 return Ok(());
             }
             let head = rows.get(&before.head_key(name))?.ok_or(Damaged("an expiring key is missing"))?;
-            self.stage_key(rows, Original { name: name.to_vec(), head: Some(head), collection: None }, None)?;
+            self.stage_key(
+                rows,
+                Original { name: name.to_vec(), head: Some(head), ..Original::default() },
+                None,
+            )?;
         }
         self.summary.expired_from = NEVER;
         Ok(())

@@ -107,7 +107,7 @@ impl StoredGroup {
     }
 
     fn stage_new(&mut self, rows: &dyn Rows, record: &Record) -> DiskResult<()> {
-        let original = Original { name: name_of(rows, record.key()), head: None, collection: None };
+        let original = Original { name: name_of(rows, record.key()), ..Original::default() };
         self.stage_key(rows, original, Some(record)).map(drop)
     }
 }

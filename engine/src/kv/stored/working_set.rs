@@ -15,10 +15,14 @@ use crate::kv::table::{Change, Table};
 
 /// A working set that has read this much is staged before the next entry.
 const READ_BYTES_MAX: u64 = 4 << 20;
+/// A query fails once it has read this much. Commands have no such limit, because all replicas must execute them alike.
+const QUERY_BYTES_MAX: u64 = 320 << 20;
+/// A smaller allocation is not worth shrinking.
+const KEPT_CAPACITY_BYTES: usize = 256;
 /// A collection with fewer parts is decoded again for each call.
 const CACHED_PARTS_MIN: usize = 4;
 /// The number of collections in a group's cache, which is searched linearly.
-const CACHED_MAX: usize = 32;
+const CACHED_MAX: usize = 256;
 
 /// A collection of several parts, as stored. Parts are copied on write, so a clone shares exactly those that it has not changed.
 pub(super) struct Collection {
@@ -28,9 +32,12 @@ pub(super) struct Collection {
 }
 
 /// A key as stored.
+#[derive(Default)]
 pub(super) struct Original {
     pub(super) name: Vec<u8>,
     pub(super) head: Option<Vec<u8>>,
+    /// The length of the value that was cut off the end of `head`, to save memory.
+    pub(super) omitted_bytes: usize,
     /// `None` if there are no parts, or they were not read.
     pub(super) collection: Option<Collection>,
 }
@@ -66,35 +73,46 @@ impl<'a> WorkingSet<'a> {
             return Ok(());
         }
         let name = name_of(self.rows, &key);
-        let row = self.group.row(self.rows, &self.group.summary.head_key(&name))?;
-        let mut collection = None;
-        if let Some(row) = &row {
+        let mut row = self.group.row(self.rows, &self.group.summary.head_key(&name))?;
+        let (mut collection, mut omitted_bytes) = (None, 0);
+        if let Some(row) = &mut row {
             let head = Head::decode(&name, row)?;
-            self.read_bytes += row.len() as u64;
+            omitted_bytes = head.inline.len();
             match (need, head.kind) {
                 _ if head.end <= self.table.clock() => {}
                 (Need::Presence, _) => self.table.change(&key, |_| (Change::Set(&[], head.end), ())),
                 (Need::String, Some(kind)) => self.table.insert_object(Object {
                     key: head.key.into(),
                     end: head.end,
-                    changed: 0,
+                    changed: head.changed,
                     value: Value::new(kind),
                 }),
                 _ => {
                     let found = self.read_value(&name, &head)?;
                     self.table.insert_copy(&found.record);
                     collection = Some(found).filter(|found| !found.parts.is_empty());
+                    omitted_bytes = 0;
                 }
             }
+            row.truncate(row.len() - omitted_bytes);
+            row.shrink_to(KEPT_CAPACITY_BYTES);
         }
-        self.originals.insert(key, Original { name, head: row, collection });
+        self.originals.insert(key, Original { name, head: row, omitted_bytes, collection });
         Ok(())
     }
 
     /// Like `fetch`, for a set that will be released. It keeps no copy of the row.
-    pub(super) fn fetch_to_read(&mut self, key: &'a [u8], need: Need) -> DiskResult<()> {
-        self.fetch(key, need)?;
-        if let Some(original) = self.originals.get_mut(key) {
+    pub(super) fn fetch_to_read(&mut self, key: impl Into<Cow<'a, [u8]>>, need: Need) -> DiskResult<()> {
+        if self.read_bytes > QUERY_BYTES_MAX {
+            return Err(format!(
+                "a read names more than {} MiB of values; use fewer keys",
+                QUERY_BYTES_MAX >> 20
+            )
+            .into());
+        }
+        let key = key.into();
+        self.fetch(key.clone(), need)?;
+        if let Some(original) = self.originals.get_mut(&key) {
             original.head = None;
         }
         Ok(())
@@ -158,7 +176,7 @@ impl StoredGroup {
         let ((old_keys, old_bytes, old_end), (keys, bytes, end)) = (measure(&old), measure(&new));
         let summary = &mut self.summary;
         summary.keys = (summary.keys + keys).saturating_sub(old_keys);
-        summary.bytes = (summary.bytes + bytes).saturating_sub(old_bytes);
+        summary.bytes = (summary.bytes + bytes).saturating_sub(old_bytes + original.omitted_bytes as u64);
         summary.next_expiry = summary.next_expiry.min(end);
         for (time, row) in [(old_end, None), (end, Some(Vec::new()))] {
             if old_end != end && time != NEVER {
@@ -166,7 +184,7 @@ impl StoredGroup {
             }
         }
         let row = new.as_ref().map(Head::encode);
-        if row != original.head {
+        if row != original.head || original.omitted_bytes > 0 {
             self.staged.insert(summary.head_key(name), row);
         }
         Ok(record.filter(|_| !parts.is_empty()).map(|record| Collection { record: record.clone(), parts }))
