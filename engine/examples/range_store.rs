@@ -77,6 +77,7 @@ impl DiskMachine for RangeStore {
     }
 
     fn snapshot(&self, range: &Range) -> DiskResult<SnapshotStream> {
+        // While this view lives, fjall keeps later writes in memory. For large groups, see `logdrive-store`.
         Ok(Box::new(self.db.snapshot().prefix(&self.rows, range.prefix).map(|pair| {
             let row = pair.value()?;
             Ok([&(row.len() as u32).to_le_bytes(), &row[..]].concat())

@@ -79,7 +79,9 @@ fn a_follower_with_a_stalled_store_takes_only_its_share_and_then_a_snapshot() {
     assert!(cluster.replica_status(3, 1).unwrap().raft.last < LogIndex(15));
     cluster.run_until(ms(20_000), |cluster| cluster.core(3).snapshot_counters().installed > 0);
     cluster.workers(3).stalled.clear();
-    assert_eq!(cluster.local_count(3, 1, 5), Ok(1), "a read waits for the load");
+    assert!(matches!(cluster.local_count(3, 1, 5), Err(Error::Busy { why: Busy::ApplyQueue, .. })));
+    cluster.run_for(ms(100));
+    assert_eq!(cluster.local_count(3, 1, 5), Ok(1));
     cluster.converge(1);
 }
 
@@ -222,4 +224,23 @@ fn a_small_log_takes_many_times_its_size_while_a_member_is_away() {
         cluster.converge(group);
         assert_eq!(cluster.local_count(3, group, b'#'), Ok(40));
     }
+}
+
+#[test]
+fn a_member_that_is_loading_declines_leadership_and_newer_snapshots() {
+    let (mut cluster, mut client) = with_member_behind(with_short_logs(3));
+    cluster.start(3);
+    cluster.workers(3).stalled.insert(1);
+    cluster.run_for(ms(3_000));
+    assert_eq!(cluster.core(3).snapshot_counters().installed, 1);
+    let token = cluster.transfer(2, 1, 3);
+    assert!(cluster.wait(2, token).result.is_err());
+    for _ in 0..3 {
+        client.write(&mut cluster, 0..20);
+        cluster.run_for(ms(6_000));
+    }
+    assert_eq!(cluster.core(2).snapshot_counters().begun, 2);
+    assert_eq!(cluster.core(3).snapshot_counters().installed, 1);
+    cluster.workers(3).stalled.clear();
+    cluster.converge(1);
 }

@@ -105,6 +105,7 @@ fn a_failed_load_serves_nothing_and_is_repeated_from_its_file() {
     assert_eq!(cluster.local_count(3, 1, 1), Err(Error::QueryFailed));
     cluster.power_loss(3);
     cluster.start_alone(3);
+    cluster.run_for(ms(100));
     assert_eq!(cluster.local_count(3, 1, 1), Ok(2));
 }
 

@@ -66,7 +66,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             (Task::BeginLoad | Task::Load(_) | Task::FinishLoad { .. }, Err(why)) => {
                 self.fail_restore(slot, &why)
             }
-            (Task::FinishLoad { .. }, Ok(_)) => self.end_restore(slot),
+            (Task::FinishLoad { .. }, Ok(_)) => {
+                self.end_restore(slot);
+                self.update_backpressure(slot);
+            }
             (Task::Open, Err(why)) if applied.0 > 0 => self.stop_on_disk(slot, why),
             // Data that a wipe left behind is deleted when the group is next opened, or at the next start.
             (Task::Open | Task::Tidy | Task::Wipe | Task::BeginLoad | Task::Load(_), _) => {}

@@ -33,7 +33,7 @@ use self::worker::job::{DigestReply, DiskJob, Read, Summary, Work};
 use self::worker::record::Owner;
 use self::worker::replica::Replica;
 use self::worker::store::DiskStore;
-use super::base::slot::put;
+use super::base::slot::{SlotFlags, put};
 use super::state::Core;
 use crate::api::{Error, StateMachine};
 
@@ -163,10 +163,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         disk.discard_after(slot, self.parts.log.wal().last_ticket());
         let group = &mut disk.groups[slot as usize];
         group.digests.drain(..).for_each(|reply| reply(Err(Error::NoSuchGroup)));
-        for read in std::mem::take(&mut group.reads) {
-            let error = self.not_leader(slot);
-            self.parts.requests.finish(read.from, read.request.len(), Err(error), &[]);
-        }
+        self.fail_disk_reads(slot, self.not_leader(slot));
         self.cancel_store_work(slot);
+        self.parts.groups[slot].flags.clear(SlotFlags::LOG_FULL);
     }
 }

@@ -76,6 +76,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         time: u64,
         kind: ReadKind,
     ) {
+        if self.is_restoring(slot) && !crate::mutant::READ_DURING_LOAD.on() {
+            // A load can take minutes.
+            return self.parts.requests.finish(from, request.len(), Err(busy(Busy::ApplyQueue)), &[]);
+        }
         if self.disk_group(slot).reads.len() >= self.parts.settings.group_reads_max as usize {
             self.parts.counters.busy += 1;
             return self.parts.requests.finish(from, request.len(), Err(busy(Busy::GroupReads)), &[]);
@@ -89,6 +93,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             reply: Vec::new(),
         });
         self.on_disk().wake(slot);
+    }
+
+    /// Fails the reads that wait for a group's next job.
+    pub(in crate::core) fn fail_disk_reads(&mut self, slot: u32, error: Error) {
+        for read in std::mem::take(&mut self.disk_group(slot).reads) {
+            self.parts.requests.finish(read.from, read.request.len(), Err(error), &[]);
+        }
     }
 
     pub(super) fn answer_disk_read(&mut self, slot: u32, applied: LogIndex, read: Read) {
@@ -115,13 +126,15 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.bytes_after(slot, applied) - self.bytes_after(slot, applicable)
     }
 
-    /// Whether a group's queue for a machine on disk is full.
+    /// Whether a group's queue for a machine on disk is full, or stands still for a load.
     pub(in crate::core) fn is_backlogged(&self, slot: u32) -> bool {
         self.disk.as_ref().map(|disk| disk.store.settings()).is_some_and(|settings| {
             let entries =
                 self.raft[slot as usize].applicable().0.saturating_sub(self.parts.groups[slot].applied.0);
             let bytes_max = settings.queue_bytes_max.min(self.parts.settings.snapshots.group_log_bytes_max);
-            entries >= settings.queue_entries_max.max(1) || self.backlog_bytes(slot) >= bytes_max.max(1)
+            self.is_restoring(slot)
+                || entries >= settings.queue_entries_max.max(1)
+                || self.backlog_bytes(slot) >= bytes_max.max(1)
         })
     }
 

@@ -188,8 +188,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Whether a group takes no proposals here because its snapshots fail.
+    /// Whether a group takes no proposals here because its snapshots fail, or its store is loading one.
     pub(super) fn is_stuck(&self, slot: u32) -> bool {
-        self.parts.groups[slot].flags.has(SlotFlags::LOG_FULL) && self.snapshots.has_failed(slot)
+        self.parts.groups[slot].flags.has(SlotFlags::LOG_FULL)
+            && (self.snapshots.has_failed(slot) || self.is_restoring(slot))
     }
 }

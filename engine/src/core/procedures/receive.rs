@@ -171,7 +171,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         for (to, message) in frame.timeout_nows() {
             let Some(slot) = self.addressed_slot(link, to) else { continue };
             // A leader must be able to apply entries and compact its log.
-            let declines = self.parts.groups[slot].flags.has(SlotFlags::STOPPED) || self.is_stuck(slot);
+            let declines = self.parts.groups[slot].flags.has(SlotFlags::STOPPED)
+                || self.is_stuck(slot)
+                || self.is_backlogged(slot);
             self.step(slot, |group, env| match declines {
                 true => group.decline_leadership(env, from, &message),
                 false => group.on_timeout_now(env, from, &message),

@@ -1,12 +1,13 @@
 //! Loading an installed snapshot into a machine on disk.
 //!
 //! The file is durable and verified, so it is the group's state from the moment the log is moved. The store catches up afterwards, in
-//! place, while the group's entries and reads wait. The file stays until then, and a start that finds it ahead of the store begins again.
+//! place, while the group's entries wait. The file stays until then, and a start that finds it ahead of the store begins again.
 
 use logdrive_shard::{Membership, SnapshotMeta};
 use logdrive_wal::Disk;
 
-use crate::api::StateMachine;
+use crate::api::{Busy, StateMachine};
+use crate::core::base::errors::busy;
 use crate::core::disk::worker::job::Task;
 use crate::core::snapshots::stored::Restore;
 use crate::core::state::Core;
@@ -23,15 +24,19 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.on_disk().begin_epoch(slot);
         self.snapshots.stored.files.insert(slot, header.index);
         self.snapshots.stored.restores.insert(slot, Restore { header, read: None, sessions: Vec::new() });
+        self.fail_disk_reads(slot, busy(Busy::ApplyQueue));
+        self.update_backpressure(slot);
     }
 
     pub(in crate::core) fn is_restoring(&self, slot: u32) -> bool {
         self.snapshots.stored.restores.contains_key(&slot)
     }
 
-    /// Whether an offer has to wait for the store.
+    /// Whether an offer has to wait for the store. A load that every newer snapshot restarted might never end.
     pub(super) fn is_store_busy(&self, slot: u32) -> bool {
-        self.snapshots.stored.restores.len() >= WAITING_MAX || self.is_being_forked(slot)
+        self.snapshots.stored.restores.len() >= WAITING_MAX
+            || self.is_restoring(slot)
+            || self.is_being_forked(slot)
     }
 
     /// The group that is restored from this read.

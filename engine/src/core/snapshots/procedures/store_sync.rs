@@ -92,7 +92,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// The index after which entries stay for peers. A snapshot of a large state costs far more than entries do, so those for a lagging
-    /// member stay up to the group's share of the log. `is_asked`: the log has asked for old entries.
+    /// member stay until the log is half full, and then up to the group's share.
+    /// `is_asked`: the log has asked for old entries.
     pub(super) fn retained_on_disk(&self, slot: u32, is_asked: bool) -> Option<LogIndex> {
         self.disk.as_ref()?;
         let is_awaited = self
@@ -106,8 +107,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let (raft, wal) = (&self.raft[slot as usize], self.parts.log.wal());
         // This is 0 while a member is disconnected.
         let matched = LogIndex(raft.needed_from().0 - 1);
-        let share = (wal.entry_bytes_max() / (2 * self.raft.len() as u64))
-            .min(self.parts.settings.snapshots.group_log_bytes_max);
+        let half = wal.entry_bytes_max() / 2;
+        let sharers = if wal.space().used_bytes < half { 1 } else { self.raft.len() as u64 };
+        let share = (half / sharers).min(self.parts.settings.snapshots.group_log_bytes_max);
         let keeps = !is_asked && self.bytes_after(slot, matched) < share;
         exported.into_iter().chain(keeps.then_some(matched)).min()
     }

@@ -140,6 +140,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// Lets the group accept proposals again if its log is below the limit. Otherwise requests another snapshot.
     fn maybe_log_full(&mut self, slot: u32) {
+        if self.disk.is_some() {
+            return self.update_backpressure(slot);
+        }
         let at = slot as usize;
         if self.snapshots.groups[at].log_bytes < self.parts.settings.snapshots.group_log_bytes_max {
             self.parts.groups[slot].flags.clear(SlotFlags::LOG_FULL);
