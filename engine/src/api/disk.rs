@@ -33,6 +33,9 @@ pub type RecordWrite = (Vec<u8>, Option<Vec<u8>>);
 /// Calls run on the engine's worker threads and may block. Those for one group never overlap, but may come from different threads. Those
 /// for different groups, `sync` and snapshot streams run concurrently. Only the methods that say so run on a core, and must not block.
 ///
+/// The first call that may block is a `sync`, on the thread that starts the engine, once the data directory is checked and locked. A store
+/// may open then: its own threads do not inherit the processor of a pinned core.
+///
 /// # Errors
 ///
 /// An error or a panic discards the handle with all that it has staged. The engine opens another, and repeats the entries one at a time.

@@ -64,6 +64,10 @@ impl Workers {
         core: CoreId,
         store: DiskStore,
     ) -> Result<Arc<Pool>, StartError> {
+        if self.pools.is_empty() {
+            // So do the threads of a store that opens at its first call. A failure is permanent, and the core reports it.
+            let _ = store.sync();
+        }
         let count = store.settings().threads.max(1) as usize;
         let state = Mutex::new(State { busy_until: vec![Moment(0); count], ..State::default() });
         let pool = Arc::new(Pool { store, state, work: Condvar::new() });

@@ -4,7 +4,8 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, OnceLock, RwLock};
+use std::thread::ThreadId;
 
 use futures_lite::future::{block_on, poll_once};
 use logdrive::api::{DiskResult, DiskSettings, Error, ReadPolicy, RecordWrite};
@@ -33,16 +34,19 @@ struct Gated {
     store: SimStore,
     gate: RwLock<()>,
     sleepers: AtomicU32,
+    first_caller: OnceLock<ThreadId>,
 }
 
 impl Backend for Arc<Gated> {
     fn scan(&self, prefix: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
+        self.first_caller.get_or_init(|| std::thread::current().id());
         self.store.scan(prefix)
     }
     fn write(&self, batch: Vec<RecordWrite>) -> DiskResult<()> {
         self.store.write(batch)
     }
     fn sync(&self) -> DiskResult<()> {
+        self.first_caller.get_or_init(|| std::thread::current().id());
         self.store.sync()
     }
     fn check(&self, what: &[u8]) -> DiskResult<()> {
@@ -89,6 +93,16 @@ fn groups_that_sleep_in_apply_hold_up_no_other() {
     assert!(sleeping.into_iter().all(|write| block_on(write).is_ok()));
     engine.shutdown().unwrap();
     assert_eq!(Arc::strong_count(&gated), 1, "the machine is dropped with the engine");
+}
+
+/// The threads that it starts then would all share the processor of a pinned core.
+#[test]
+fn a_store_that_opens_at_its_first_call_does_not_open_on_a_core() {
+    let (mut cluster, gated) = (Cluster::new(1, 2, 2), Arc::new(Gated::default()));
+    let machine = Counters(gated.clone(), DiskSettings::default());
+    let engine = Engine::start_on_disk(cluster.settings(1).clone(), None, machine, Vec::new()).unwrap();
+    assert_eq!(gated.first_caller.get(), Some(&std::thread::current().id()));
+    engine.shutdown().unwrap();
 }
 
 /// Its unsynced writes stay in the process, so `kill -9` loses them.
