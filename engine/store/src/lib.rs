@@ -7,8 +7,9 @@
 //! |---|---|
 //! | `machine` | the engine's contract, in terms of [`logdrive::kv::stored`] |
 //! | `cache` | one memory limit for the decoded collections of all groups |
-//! | `buffer` | merges many small commits into one batch |
+//! | `buffer` | merges many small commits into one batch, which a thread writes |
 //! | `tree` | everything that knows fjall |
+//! | `memtable_filter` | lets most reads skip the memtables |
 //!
 //! `FORMAT.md` describes the rows. Deliberately absent: a sync per write, because the Raft log is the durable copy.
 
@@ -16,6 +17,7 @@ mod buffer;
 mod cache;
 mod error;
 mod machine;
+mod memtable_filter;
 mod options;
 mod tree;
 

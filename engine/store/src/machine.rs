@@ -64,7 +64,7 @@ impl KvStore {
     pub fn reclaim(&self, free_bytes: u64) -> DiskResult<bool> {
         let Some(Ok(rows)) = self.tree.get() else { return Ok(false) };
         let (mut state, little) = (lock(&self.reclaiming), self.options.buffer_bytes() as u64);
-        let bytes = rows.tree.bytes();
+        let bytes = rows.tree().bytes();
         if std::mem::replace(&mut state.tree_bytes, bytes).abs_diff(bytes) > little
             || bytes < self.options.memtable_bytes()
         {
@@ -74,8 +74,8 @@ impl KvStore {
         if 2 * (live + state.excess_bytes) > bytes.min(free_bytes) {
             return Ok(false);
         }
-        rows.tree.compact()?;
-        state.excess_bytes = rows.tree.bytes().saturating_sub(live);
+        rows.tree().compact()?;
+        state.excess_bytes = rows.tree().bytes().saturating_sub(live);
         Ok(true)
     }
 

@@ -40,6 +40,7 @@ impl Options {
         self.share(12).min(64 << 20)
     }
 
+    /// The size at which the write buffer is written. Two buffers are alive at once, and each may grow to twice this.
     pub(crate) fn buffer_bytes(&self) -> usize {
         self.share(64).min(4 << 20) as usize
     }

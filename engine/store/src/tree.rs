@@ -3,14 +3,17 @@
 use std::fs::File;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use fjall::config::{PartitioningPolicy, PinningPolicy};
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use logdrive::kv::stored::RowIter;
-use lsm_tree::Guard;
+use lsm_tree::table::filter::standard_bloom::Builder as Bloom;
+use lsm_tree::{Guard, SeqNo, Slice};
 
+use crate::buffer::lock;
+use crate::memtable_filter::MemtableFilters;
 use crate::{Options, StoreError};
 
 /// The database is a subdirectory, so that the store's own directory can be a link or a mount point.
@@ -23,6 +26,9 @@ const FORMAT: u8 = 1;
 const SEALED_MEMTABLES_MAX: usize = 2;
 const FIRST_LEVEL_RUNS_MAX: usize = 16;
 const STALL_POLL: Duration = Duration::from_millis(2);
+/// fjall's default is one thread per processor. Its first thread passes compactions on to the others, and spins while they are all
+/// busy. With two, that wastes a processor during every compaction.
+const BACKGROUND_THREADS: usize = 4;
 
 /// The LSM tree under a [`KvStore`](crate::KvStore). It is public so that benchmarks can measure the store alone.
 pub struct Tree {
@@ -30,6 +36,9 @@ pub struct Tree {
     database: Database,
     dir: PathBuf,
     memtable_bytes: u64,
+    filters: MemtableFilters,
+    /// Held during a write, so that its keys enter a memtable that their filter covers.
+    writing: Mutex<()>,
 }
 
 impl Tree {
@@ -38,7 +47,11 @@ impl Tree {
         let dir = options.dir.clone();
         create_if_missing(options).map_err(failed("create", &dir))?;
         let (database, rows) = open_keyspace(&dir.join(DATABASE), options).map_err(failed("open", &dir))?;
-        let tree = Tree { rows, database, dir, memtable_bytes: options.memtable_bytes() };
+        let (memtable_bytes, recovered) = (options.memtable_bytes(), rows.tree.active_memtable());
+        let hashes = recovered.iter().map(|row| Bloom::get_hash(&row.key.user_key));
+        let filters =
+            MemtableFilters::new(memtable_bytes, (rows.tree.sealed_memtable_count() == 0).then_some(hashes));
+        let tree = Tree { rows, database, dir, memtable_bytes, filters, writing: Mutex::default() };
         match tree.get(FORMAT_KEY)?.and_then(|row| row.first().copied()).unwrap_or(0) {
             FORMAT => Ok(tree),
             found => Err(StoreError::Format { dir: tree.dir, found, known: FORMAT }),
@@ -47,7 +60,10 @@ impl Tree {
 
     /// The value of a row.
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        Ok(self.rows.get(key).map_err(failed("read", &self.dir))?.map(|value| value.to_vec()))
+        let hash = Bloom::get_hash(key);
+        let value =
+            if self.filters.may_contain(hash) { self.rows.get(key) } else { self.get_flushed(key, hash) };
+        Ok(value.map_err(failed("read", &self.dir))?.map(|value| value.to_vec()))
     }
 
     /// Writes and deletes rows atomically, without a sync. Keys must be distinct, and have 1 to 65,535 bytes.
@@ -83,6 +99,24 @@ impl Tree {
         compacted.and_then(|()| self.flush_memtable()).map_err(failed("compact", &self.dir))
     }
 
+    /// The error for a write that panicked.
+    pub(crate) fn poisoned(&self) -> StoreError {
+        failed("write to", &self.dir)(fjall::Error::Poisoned)
+    }
+
+    /// The second half of fjall's own `get`: the tables, newest first.
+    fn get_flushed(&self, key: &[u8], hash: u64) -> fjall::Result<Option<Slice>> {
+        let version = self.rows.tree.current_version();
+        for table in
+            version.iter_levels().flat_map(|level| level.iter()).filter_map(|run| run.get_for_key(key))
+        {
+            if let Some(row) = table.get(key, SeqNo::MAX, hash)? {
+                return Ok((!row.is_tombstone()).then_some(row.value));
+            }
+        }
+        Ok(None)
+    }
+
     fn flush_memtable(&self) -> fjall::Result<()> {
         // fjall skips an empty memtable, and its cleanup lags one write behind.
         (0..2).try_for_each(|_| self.rows.insert(FORMAT_KEY, [FORMAT]))?;
@@ -100,14 +134,17 @@ impl Tree {
     }
 
     fn try_write(&self, rows: &[(&[u8], Option<&[u8]>)]) -> fjall::Result<()> {
-        let tree = &self.rows.tree;
+        let (_writing, tree) = (lock(&self.writing), &self.rows.tree);
         // fjall fixes its own limit when a keyspace is created, but the memory may be configured anew.
         if tree.active_memtable().size() >= self.memtable_bytes {
             self.wait_while(|| {
                 tree.sealed_memtable_count() >= SEALED_MEMTABLES_MAX || self.is_compaction_behind()
             })?;
             self.rows.rotate_memtable()?;
+            self.filters.on_sealed();
         }
+        self.filters.retain(tree.sealed_memtable_count());
+        self.filters.insert(rows.iter().map(|(key, _)| Bloom::get_hash(key)));
         let mut batch = self.database.batch();
         for &(key, value) in rows {
             match value {
@@ -124,7 +161,7 @@ impl Tree {
     }
 }
 
-fn failed(doing: &'static str, dir: &Path) -> impl FnOnce(fjall::Error) -> StoreError {
+pub(crate) fn failed(doing: &'static str, dir: &Path) -> impl FnOnce(fjall::Error) -> StoreError {
     move |cause| StoreError::Access { doing, dir: dir.to_owned(), cause: Arc::new(cause) }
 }
 
@@ -148,6 +185,7 @@ fn create_if_missing(options: &Options) -> fjall::Result<()> {
 
 fn open_keyspace(dir: &Path, options: &Options) -> fjall::Result<(Database, Keyspace)> {
     let database = Database::builder(dir)
+        .worker_threads(BACKGROUND_THREADS)
         .cache_size(options.block_cache_bytes())
         .max_cached_files(Some(Options::OPEN_FILES as usize))
         .open()?;

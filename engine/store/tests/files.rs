@@ -1,5 +1,6 @@
 //! The store on real files.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use logdrive::api::{ApplyEntry, DiskMachine, Replies};
@@ -84,6 +85,33 @@ fn a_snapshot_outlasts_writes_destruction_and_compaction() {
     store.finish_load(&mut copy).unwrap();
     assert_eq!(store.digest(&copy).unwrap(), digest);
     assert_eq!(get(&store, &copy, &longer_than_a_row_key).unwrap(), b"v");
+}
+
+#[test]
+fn a_read_finds_the_latest_row_in_any_memtable_or_table() {
+    let (dir, mut random, mut model) = (tempfile::tempdir().unwrap(), Random(1), BTreeMap::new());
+    for start in 0..3u8 {
+        let tree = Tree::open(&options(dir.path())).unwrap();
+        // A start fills several memtables, and most keys are in none of them.
+        for round in 0..40 {
+            for (key, value) in model.iter().skip(usize::from(round) % 4).step_by(4) {
+                assert_eq!(
+                    &tree.get(&[1, *key]).unwrap(),
+                    value,
+                    "key {key} in round {round} of start {start}"
+                );
+            }
+            let mut row = || {
+                let value = (random.below(4) > 0).then(|| [start, round].repeat(4096));
+                (random.below(256) as u8, value)
+            };
+            let batch: BTreeMap<_, _> = (0..8).map(|_| row()).map(|(key, value)| ([1, key], value)).collect();
+            let rows: Vec<_> = batch.iter().map(|(key, value)| (&key[..], value.as_deref())).collect();
+            tree.write(&rows).unwrap();
+            model.extend(batch.into_iter().map(|(key, value)| (key[1], value)));
+        }
+        tree.sync().unwrap();
+    }
 }
 
 fn size_of(path: &Path) -> u64 {
