@@ -22,5 +22,5 @@ pub(crate) fn run(workload: &Workload) -> DiskResult<()> {
         tree.sync()?;
         done += workload.args.in_flight;
     }
-    finish(done as f64 / started.elapsed().as_secs_f64())
+    finish(done as f64 / started.elapsed().as_secs_f64(), "")
 }

@@ -1,4 +1,5 @@
-//! Measures a node in memory, a node on disk and the store alone, then a restart and a soak. See `docs/performance.md`.
+//! Measures a node in memory, a node on disk and the store alone, then a sleeping `apply`, a restart and a soak.
+//! See `docs/performance.md`.
 //!
 //! Each measurement runs in a process of its own, which ends without closing anything. The data is removed afterwards.
 
@@ -6,13 +7,14 @@
 
 mod alone;
 mod node;
+mod sleep;
 mod workload;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use clap::{Parser, ValueEnum};
-use logdrive::api::DiskResult;
+use logdrive::api::{CoreSettings, DiskResult};
 
 use self::workload::Workload;
 
@@ -39,6 +41,9 @@ struct Args {
     /// The number of keys that those measurements choose from.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
+    /// The duration of the measurements with and without a group that sleeps; 0 skips them.
+    #[arg(long, default_value_t = 10)]
+    sleep_seconds: u32,
     /// The size of the state for the restart and the soak, in values of 1 KiB; 0 skips both.
     #[arg(long, default_value_t = 1024)]
     state_mib: u32,
@@ -60,6 +65,9 @@ enum Phase {
     Disk,
     Alone,
     AloneReading,
+    Awake,
+    Asleep,
+    Empty,
     Fill,
     Restart,
     Soak,
@@ -78,7 +86,7 @@ fn main() -> DiskResult<()> {
     let new_dir = || tempfile::tempdir_in(&args.dir);
     println!("{} groups, {} in flight, {} MiB for the store", args.groups, args.in_flight, args.memory_mib);
     for bytes in [128, 1024].into_iter().filter(|_| args.seconds > 0) {
-        let rate = |phase| measure(new_dir()?.path(), phase, bytes, "writes/s");
+        let rate = |phase| measure(new_dir()?.path(), phase, bytes, "writes/s").map(|result| result.figure);
         rate("memory")?;
         let percent = 100.0 * rate("disk")?;
         let (blind, reading) = (percent / rate("alone")?, percent / rate("alone-reading")?);
@@ -86,21 +94,42 @@ fn main() -> DiskResult<()> {
             "the disk node reaches {blind:.0} % of the store alone, or {reading:.0} % if that also reads each key first"
         );
     }
+    if args.sleep_seconds > 0 && args.groups > 1 {
+        let slowest = |phase| measure(new_dir()?.path(), phase, 128, "µs for the slowest round of writes");
+        let (awake, asleep) = (slowest("awake")?.figure, slowest("asleep")?.figure);
+        println!("a group that sleeps for a second adds {:.1} ms to that", (asleep - awake).max(0.0) / 1e3);
+    }
     if args.state_mib > 0 {
+        let empty_mib =
+            measure(new_dir()?.path(), "empty", 1024, "ms until every group has a leader")?.peak_mib;
         let dir = new_dir()?;
-        println!("{} MiB of state", args.state_mib);
+        let restart = || measure(dir.path(), "restart", 1024, "ms until every group has answered a read");
+        let times = f64::from(args.state_mib) / f64::from(args.memory_mib);
+        println!("{} MiB of state, {times:.1} times the store's memory", args.state_mib);
         measure(dir.path(), "fill", 1024, "writes/s")?;
-        measure(dir.path(), "restart", 1024, "ms until every group has answered a read")?;
+        restart()?;
         if args.soak_seconds > 0 {
-            measure(dir.path(), "soak", 1024, "requests/s")?;
-            measure(dir.path(), "restart", 1024, "ms until every group has answered a read")?;
+            let peak_mib = measure(dir.path(), "soak", 1024, "requests/s")?.peak_mib;
+            let (store_mib, cache_mib) =
+                (u64::from(args.memory_mib), CoreSettings::default().cache_bytes_max >> 20);
+            println!(
+                "in {} s, memory peaked at {peak_mib} of {} MiB: {store_mib} for the store, {cache_mib} for entries, {empty_mib} for an empty node",
+                args.soak_seconds,
+                store_mib + cache_mib + empty_mib
+            );
+            restart()?;
         }
     }
     Ok(())
 }
 
-/// Runs a phase in a child process, and prints and returns its figure.
-fn measure(dir: &Path, phase: &str, bytes: usize, unit: &str) -> DiskResult<f64> {
+struct Measured {
+    figure: f64,
+    peak_mib: u64,
+}
+
+/// Runs a phase in a child process, and prints and returns its figures.
+fn measure(dir: &Path, phase: &str, bytes: usize, unit: &str) -> DiskResult<Measured> {
     let output = Command::new(std::env::current_exe()?)
         .args(std::env::args_os().skip(1))
         .args(["--phase", phase, "--value-bytes", &bytes.to_string()])
@@ -108,18 +137,20 @@ fn measure(dir: &Path, phase: &str, bytes: usize, unit: &str) -> DiskResult<f64>
         .stderr(Stdio::inherit())
         .output()?;
     let text = String::from_utf8(output.stdout)?;
-    let (figure, usage) = text.trim().split_once(' ').ok_or(format!("{phase} failed ({})", output.status))?;
-    println!("{phase:<14}{bytes:>5} B {figure:>9} {unit}; {usage}");
-    Ok(figure.parse()?)
+    let [figure, peak_mib, details] = text.trim().splitn(3, ' ').collect::<Vec<_>>()[..] else {
+        return Err(format!("{phase} failed ({})", output.status).into());
+    };
+    println!("{phase:<14}{bytes:>5} B {figure:>9} {unit}; {details}; peak memory {peak_mib} MiB");
+    Ok(Measured { figure: figure.parse()?, peak_mib: peak_mib.parse()? })
 }
 
 /// Reports a phase's figure to the parent. Exits without destructors, so the files are as after `kill -9`.
-fn finish(figure: f64) -> ! {
+fn finish(figure: f64, details: &str) -> ! {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let (status, stat) = (read("/proc/self/status"), read("/proc/self/stat"));
     let peak = status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1);
     let peak_kib: u64 = peak.and_then(|kib| kib.parse().ok()).unwrap_or(0);
     let ticks: f64 = stat.split(' ').skip(13).take(2).flat_map(str::parse::<f64>).sum();
-    println!("{figure:.0} peak memory {} MiB; CPU {:.1} s", peak_kib >> 10, ticks / 100.0);
+    println!("{figure:.0} {} {details}CPU {:.1} s", peak_kib >> 10, ticks / 100.0);
     std::process::exit(0)
 }

@@ -32,8 +32,10 @@ impl Workload {
     pub(crate) fn includes(&self, n: u64, elapsed: Duration) -> bool {
         match self.phase {
             Phase::Fill => n < self.keys_per_group() * self.args.groups,
+            Phase::Empty => false,
             Phase::Restart => n < self.args.groups,
             Phase::Soak => elapsed.as_secs() < self.args.soak_seconds.into(),
+            Phase::Awake | Phase::Asleep => elapsed.as_secs() < self.args.sleep_seconds.into(),
             _ => elapsed.as_secs() < self.args.seconds.into(),
         }
     }
