@@ -4,11 +4,12 @@ use std::cell::RefCell;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use super::Outcome;
 use crate::api::{Busy, Error};
 use crate::runtime::connection::Connection;
 use crate::runtime::handshake_io::HandshakeFailed;
 use crate::runtime::notify::{Notify, yield_once};
-use crate::wire::requests::Message;
+use crate::wire::requests::{Message, REPLY_BYTES_MAX};
 
 /// How often the acceptor sends a pulse.
 pub(super) const PULSE_INTERVAL: Duration = Duration::from_millis(100);
@@ -16,6 +17,9 @@ pub(super) const QUEUE_FULL: Error = Error::Busy { why: Busy::Queue, retry_after
 
 /// With this many unsent bytes, a connection takes no more requests.
 const UNSENT_BYTES_MAX: usize = 4 << 20;
+/// With this many, the reply to a read is dropped, and its caller asks again. Requests are so much smaller than replies that thousands
+/// may have been taken before the first is answered.
+const UNSENT_REPLY_BYTES_MAX: usize = 32 << 20;
 const READ_BYTES: usize = 64 << 10;
 
 /// The result of a loop that runs until its connection ends.
@@ -32,6 +36,18 @@ impl Outbox {
     pub(super) fn push(&self, message: &Message, data: &[u8]) {
         message.encode(data, &mut self.bytes.borrow_mut());
         self.queued.notify();
+    }
+
+    pub(super) fn push_answer(&self, id: u64, outcome: Outcome, is_read: bool) {
+        let error = match outcome {
+            Ok((_, reply)) if reply.len() > REPLY_BYTES_MAX => {
+                Error::ReplyTooLarge { bytes: reply.len() as u64, limit: REPLY_BYTES_MAX as u64 }
+            }
+            Ok(_) if is_read && self.bytes.borrow().len() >= UNSENT_REPLY_BYTES_MAX => QUEUE_FULL,
+            Ok((index, reply)) => return self.push(&Message::Answer { id, index }, &reply),
+            Err(error) => error,
+        };
+        self.push(&Message::Failure { id, error }, &[]);
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -73,5 +89,29 @@ pub(super) async fn read_from(
         }
         // A fast sender must not keep the turn from running.
         yield_once().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logdrive_shard::LogIndex;
+
+    use super::*;
+
+    #[test]
+    fn replies_to_reads_do_not_pile_up_for_a_slow_peer_and_those_to_writes_are_kept() {
+        let (outbox, index) = (Outbox::default(), LogIndex(7));
+        (0..5)
+            .for_each(|id| outbox.push_answer(id, Ok((index, vec![0; UNSENT_REPLY_BYTES_MAX / 2])), id < 4));
+        let bytes = outbox.bytes.take();
+        let mut rest = &bytes[..];
+        for id in 0..5 {
+            let message = rest.split_off(..Message::complete_len(rest).unwrap().unwrap()).unwrap();
+            let expected = match id {
+                2 | 3 => Message::Failure { id, error: QUEUE_FULL },
+                _ => Message::Answer { id, index },
+            };
+            assert_eq!(Message::decode(message).unwrap().0, expected);
+        }
     }
 }

@@ -8,7 +8,6 @@ use futures_lite::FutureExt;
 use glommio::timer::sleep;
 use logdrive_shard::NodeId;
 
-use super::Outcome;
 use super::channel::{Ended, Outbox, PULSE_INTERVAL, read_from};
 use super::local::Local;
 use crate::api::Error;
@@ -21,7 +20,7 @@ use crate::runtime::handshake_io::{HandshakeFailed, within};
 use crate::runtime::shared::count;
 use crate::wire::Reject;
 use crate::wire::gossip::Greeting;
-use crate::wire::requests::{Message, REPLY_BYTES_MAX};
+use crate::wire::requests::{Action, Message};
 
 /// The most requests of one connection that execute at once. The cores limit their bytes.
 const EXECUTING_MAX: u32 = 16_384;
@@ -96,25 +95,15 @@ impl Incoming {
         }
         self.executing.update(|count| count + 1);
         let (incoming, payload) = (self.clone(), payload.to_vec());
+        let is_read = matches!(action, Action::Read { .. });
         self.task.base.tasks.spawn(async move {
             let outcome = match clock::now() < expires {
                 true => incoming.local.execute(group, action, &payload).await,
                 false => Err(Error::Unavailable),
             };
             incoming.executing.update(|count| count - 1);
-            incoming.answer(id, outcome);
+            incoming.outbox.push_answer(id, outcome, is_read);
         });
         Ok(())
-    }
-
-    fn answer(&self, id: u64, outcome: Outcome) {
-        let error = match outcome {
-            Ok((_, reply)) if reply.len() > REPLY_BYTES_MAX => {
-                Error::ReplyTooLarge { bytes: reply.len() as u64, limit: REPLY_BYTES_MAX as u64 }
-            }
-            Ok((index, reply)) => return self.outbox.push(&Message::Answer { id, index }, &reply),
-            Err(error) => error,
-        };
-        self.outbox.push(&Message::Failure { id, error }, &[]);
     }
 }
