@@ -1,8 +1,10 @@
 //! Groups that are created, moved and removed at run time.
 
+use std::sync::Arc;
+
 use logdrive::api::GroupOperation::Remove;
 use logdrive::api::{Busy, Error, GroupEvent, ReadPolicy};
-use logdrive::core::{Event, GROUP_ID_MAX, LEVEL_WITH_GROUPS};
+use logdrive::core::{Event, GROUP_ID_MAX, GroupRegistry, LEVEL_WITH_GROUPS};
 use logdrive_shard::{BadChange, GroupId, LogIndex, NodeId};
 
 use crate::common::groups::{by_id, create, dynamic, move_to, split};
@@ -104,6 +106,31 @@ fn a_creation_without_a_quorum_is_indeterminate_and_can_be_repeated() {
     assert_eq!(cluster.operate(1, 11, create(&[1, 2, 3])), Err(Error::Indeterminate));
     cluster.heal();
     assert_eq!(cluster.operate(1, 11, create(&[1, 2, 3])), Ok(()));
+}
+
+#[test]
+fn a_creation_that_only_one_founder_has_stored_is_not_acknowledged_and_finishes_by_itself() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    let token = cluster.begin(1, 11, create(&[1, 2, 3]));
+    cluster.run_until(ms(100), |cluster| cluster.hosts(11) == [1]);
+    cluster.partition(&[&[1], &[2, 3]]);
+    assert_eq!(cluster.wait(1, token).result, Err(Error::Indeterminate));
+    cluster.power_cycle();
+    cluster.put(11, 1);
+    assert_eq!(cluster.settle_group(11), [1, 2, 3]);
+}
+
+#[test]
+fn only_the_core_that_a_group_belongs_on_creates_its_replica() {
+    let mut cluster = Cluster::with_group(dynamic(4));
+    // Node 4 acts as the first of two cores, and the other one is down.
+    cluster.core(4).set_registry(Arc::new(GroupRegistry::new(2, 1)));
+    let hosts = [11, 12].map(|group| {
+        assert_eq!(cluster.operate(1, group, create(&[1, 2, 4])), Ok(()));
+        cluster.run_for(ms(500));
+        cluster.hosts(group).len()
+    });
+    assert!(matches!(hosts, [2, 3] | [3, 2]), "{hosts:?}");
 }
 
 #[test]

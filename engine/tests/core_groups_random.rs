@@ -6,14 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use logdrive::api::{Error, GroupOperation, ReadPolicy, StateMachine};
-use logdrive::core::Event;
+use logdrive::core::{Event, LinkDemand};
 use logdrive_shard::{GroupId, Moment, Random, Role, Term};
 
 use crate::common::groups::{by_id, create, dynamic, move_to, split};
 use crate::common::{Answer, Cluster, MS, Setup, ms};
 use crate::sweep::sweep;
 
-const NODES: u32 = 5;
 const KEYS: u64 = 16;
 const STEPS: u32 = 300;
 /// Above this many groups, more are removed than added.
@@ -70,9 +69,9 @@ struct Run {
 }
 
 impl Run {
-    fn new(seed: u64) -> Run {
+    fn new(seed: u64, nodes: u32) -> Run {
         let mut random = Random::new(seed);
-        let mut setup = Setup { seed, ..dynamic(NODES) };
+        let mut setup = Setup { seed, has_quiet_links: nodes > 9, ..dynamic(nodes) };
         let settings = &mut setup.settings;
         (settings.wal.segment_bytes, settings.wal.budget_bytes, settings.wal.payload_bytes_max) =
             (256 << 10, 8 << 20, 16 << 10);
@@ -101,7 +100,7 @@ impl Run {
     }
 
     fn any_node(&mut self) -> u32 {
-        self.random.below(NODES.into()) as u32 + 1
+        self.random.below(self.cluster.setup.nodes.into()) as u32 + 1
     }
 
     fn voters(&mut self) -> Vec<u32> {
@@ -262,8 +261,8 @@ impl Run {
     }
 
     fn fault(&mut self) {
-        let node = self.any_node();
-        let other = (node + self.random.below(u64::from(NODES) - 1) as u32) % NODES + 1;
+        let (node, nodes) = (self.any_node(), self.cluster.setup.nodes);
+        let other = (node + self.random.below(u64::from(nodes) - 1) as u32) % nodes + 1;
         let (cluster, random) = (&mut self.cluster, &mut self.random);
         if !cluster.is_up(node) {
             if random.below(3) == 0 {
@@ -280,7 +279,7 @@ impl Run {
                 cluster.kill(node);
             }
             5..9 => cluster.disconnect(node, other),
-            9 => (1..=NODES).for_each(|other| cluster.disconnect(node, other)),
+            9 => (1..=nodes).for_each(|other| cluster.disconnect(node, other)),
             10..13 => cluster.hold(node, other),
             13..16 => cluster.set_delay(node, other, Duration::from_micros(random.below(20_000))),
             16..18 => cluster.core(node).wal().disk().set_latency(1..2 + random.below(30 * MS)),
@@ -310,20 +309,38 @@ impl Run {
 
     fn heal(&mut self) {
         self.cluster.heal();
-        for node in 1..=NODES {
+        for node in 1..=self.cluster.setup.nodes {
             self.cluster.node(node).snapshots.set_capacity(256 << 20);
-            (1..=NODES).for_each(|other| self.cluster.unhold(node, other));
+            (1..=self.cluster.setup.nodes).for_each(|other| self.cluster.unhold(node, other));
         }
     }
 
-    /// Without faults, every request ends, every operation finishes by itself, and only members keep anything of a group.
-    fn settle(&mut self) {
-        for node in 1..=NODES {
+    /// Heals everything, and waits until unused links are quiet.
+    fn rest(&mut self) {
+        self.start_all();
+        self.cluster.run_for(ms(6_500));
+        self.collect_answers();
+        let nodes = self.cluster.setup.nodes;
+        let is_quiet = |(from, to)| {
+            let link = self.cluster.link(from, to);
+            self.cluster.core(from).link_demand(link) == LinkDemand::Quiet
+        };
+        let mut pairs = (1..=nodes).flat_map(|from| (1..from).map(move |to| (from, to)));
+        assert!(pairs.any(is_quiet), "no link is quiet");
+    }
+
+    fn start_all(&mut self) {
+        for node in 1..=self.cluster.setup.nodes {
             if !self.cluster.is_up(node) {
                 self.cluster.start(node);
             }
         }
         self.heal();
+    }
+
+    /// Without faults, every request ends, every operation finishes by itself, and only members keep anything of a group.
+    fn settle(&mut self) {
+        self.start_all();
         let limit = self.cluster.now + 120_000 * MS;
         loop {
             self.cluster.run_for(ms(1_000));
@@ -378,9 +395,12 @@ impl Run {
     }
 }
 
-fn run(seed: u64) -> [u64; 4] {
-    let mut run = Run::new(seed);
-    for _ in 0..STEPS {
+fn run(seed: u64, nodes: u32) -> [u64; 4] {
+    let mut run = Run::new(seed, nodes);
+    for step in 0..STEPS {
+        if run.cluster.setup.has_quiet_links && step % 100 == 0 {
+            run.rest();
+        }
         let hosted = run.observe();
         for _ in 0..run.random.below(10) {
             run.request(&hosted);
@@ -400,11 +420,20 @@ fn run(seed: u64) -> [u64; 4] {
 
 #[test]
 fn every_write_stays_in_exactly_one_group_under_random_operations_and_failures() {
+    run_seeds(5, sweep(30));
+}
+
+#[test]
+fn groups_come_and_go_on_links_that_go_quiet() {
+    run_seeds(12, sweep(10));
+}
+
+fn run_seeds(nodes: u32, seeds: u64) {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
-    let (first, seeds) = (number("FIRST").unwrap_or(1), number("SEEDS").unwrap_or(sweep(30)));
+    let (first, seeds) = (number("FIRST").unwrap_or(1), number("SEEDS").unwrap_or(seeds));
     let (mut total, mut failed) = ([0; 4], Vec::new());
     for seed in first..first + seeds {
-        match std::panic::catch_unwind(|| run(seed)) {
+        match std::panic::catch_unwind(|| run(seed, nodes)) {
             Ok(done) => total = std::array::from_fn(|kind| total[kind] + done[kind]),
             Err(_) => failed.push(seed),
         }

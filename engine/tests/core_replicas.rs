@@ -190,6 +190,35 @@ fn a_removed_member_that_slept_is_told_and_gives_its_log_up() {
 }
 
 #[test]
+fn a_learner_that_slept_through_its_removal_and_a_change_of_leader_asks_and_retires() {
+    let mut cluster = cluster(4, LEVEL_WITH_REPLICAS);
+    cluster.must_change(1, &add(4));
+    write(&mut cluster, 0, 5);
+    await_payloads(&mut cluster, &[4], 5);
+    cluster.kill(4);
+    cluster.must_change(1, &remove(4));
+    // No leader remembers that it has a member to notify.
+    cluster.power_cycle();
+    write(&mut cluster, 5, 1);
+    cluster.start(4);
+    assert!(!has_forgotten(&mut cluster, 4));
+    cluster.run_until(ms(5_000), |cluster| has_forgotten(cluster, 4));
+}
+
+#[test]
+fn a_new_replica_is_announced_only_once_its_number_is_durable() {
+    let mut cluster = cluster(4, LEVEL_WITH_REPLICAS);
+    write(&mut cluster, 0, 5);
+    cluster.run_for(ms(1_000));
+    cluster.core(4).wal().disk().set_latency(100_000_000..100_000_001);
+    cluster.must_change(1, &add(4));
+    cluster.run_until(ms(1_000), |cluster| cluster.core(4).replica(Cluster::slot(1)).0.is_some());
+    cluster.run_for(ms(90));
+    assert_eq!(cluster.core(4).group_status(Cluster::slot(1)).raft.leader, NodeId::NONE);
+    await_payloads(&mut cluster, &[4], 5);
+}
+
+#[test]
 fn a_removed_replica_ignores_appends_that_were_delayed_past_its_removal() {
     let mut cluster = cluster(3, LEVEL_WITH_REPLICAS);
     write(&mut cluster, 0, 5);

@@ -50,6 +50,23 @@ fn a_split_divides_the_keys_within_one_election_and_sends_no_snapshot() {
 }
 
 #[test]
+fn a_split_cuts_nothing_before_a_majority_has_bound_the_child_durably() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    cluster.kill(3);
+    cluster.begin(1, 10, split(11, 5));
+    cluster.run_until(ms(1_000), |cluster| {
+        cluster
+            .replica_status(1, 10)
+            .is_some_and(|it| it.raft.membership.intent().is_some() && it.raft.commit == it.raft.last)
+    });
+    cluster.core(2).wal().disk().set_latency(100 * MS..101 * MS);
+    cluster.run_for(ms(90));
+    assert_eq!(cluster.hosts(11), [1, 2]);
+    assert!(matches!(cluster.intent(1, 10), Some(Intent::Reserve { .. })));
+    assert_split(&mut cluster);
+}
+
+#[test]
 fn a_write_ordered_after_the_split_changes_nothing() {
     let mut cluster = Cluster::with_group(dynamic(3));
 

@@ -1,10 +1,10 @@
-//! A connection goes silent although the remote kernel acknowledges every byte. Only the silence reveals the
-//! failure.
+//! Failures that only silence reveals: the remote kernel acknowledges every byte, or answers no dial.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use crate::engine_common::{Cluster, eventually};
 
@@ -64,5 +64,24 @@ fn a_connection_on_which_nothing_arrives_is_replaced() {
     let taken = relay.taken.load(Ordering::SeqCst);
     relay.swallowed.store(taken, Ordering::SeqCst);
     eventually("node 1 dials again", || (relay.taken.load(Ordering::SeqCst) > taken).then_some(()));
+    cluster.set(1, "after", "2");
+}
+
+#[test]
+fn a_lost_peer_is_dialled_often_although_its_kernel_drops_the_attempts() {
+    let mut cluster = Cluster::new(2, 1, 1);
+    let (runtime, hour) = (&mut cluster.settings(1).runtime, Duration::from_secs(3_600));
+    (runtime.connect_timeout, runtime.dial_backoff_min, runtime.dial_backoff_max) = (hour, hour, hour);
+    runtime.handshake_timeout = Duration::from_secs(1);
+    cluster.start_node(2);
+    cluster.start_node(1);
+    cluster.set(1, "before", "1");
+    // The listener outlives the node. One connection fills its queue, and the kernel then drops every SYN.
+    let listener = cluster.settings(2).listener.clone().unwrap();
+    rustix::net::listen(&*listener, 0).unwrap();
+    let failed = cluster.engine(1).counters().dials_failed;
+    cluster.crash(2);
+    eventually("ten dials", || (cluster.engine(1).counters().dials_failed >= failed + 10).then_some(()));
+    cluster.start_node(2);
     cluster.set(1, "after", "2");
 }

@@ -100,6 +100,8 @@ pub struct Setup {
     pub is_dynamic: bool,
     /// The nodes run a machine on disk.
     pub on_disk: Option<DiskSettings>,
+    /// Links that no group needs may go quiet, as they do in the runtime.
+    pub has_quiet_links: bool,
 }
 
 impl Default for Setup {
@@ -127,6 +129,7 @@ impl Default for Setup {
             keeps: usize::MAX,
             is_dynamic: false,
             on_disk: None,
+            has_quiet_links: false,
         }
     }
 }

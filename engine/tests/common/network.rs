@@ -24,6 +24,10 @@ impl Cluster {
             let hello = self.core(from).hello();
             let now = Moment(self.now);
             self.core(to).handle(now, Event::LinkUp { hello: &hello }).expect("only frames are refused");
+            if self.setup.has_quiet_links {
+                let link = self.link(to, from);
+                self.core(to).allow_quiet(link, false);
+            }
             self.node(to).dirty = true;
         }
     }

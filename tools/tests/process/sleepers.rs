@@ -57,3 +57,28 @@ fn a_member_that_slept_while_all_others_were_replaced_is_found_and_counts_again(
     check_cluster(&cluster.addresses(), &written);
     check_node(&cluster.nodes[2], &written);
 }
+
+#[test]
+fn a_replaced_node_that_keeps_running_does_not_elect_a_member_that_slept() {
+    let mut cluster = Cluster::start(Shape { groups: GROUPS, ..Shape::default() });
+    let written = under_load(&mut cluster, |cluster, acknowledged| {
+        cluster.nodes[2].kill();
+        let at = join(cluster, 0);
+        replace(cluster, at, "2", "4");
+        wait_for_writes(acknowledged);
+        // The sleeper still counts nodes 2 and 3 as a majority, and meets nobody else for several elections.
+        [0, 3].into_iter().for_each(|node| cluster.nodes[node].kill());
+        cluster.nodes[2].spawn(false);
+        cluster.nodes[2].wait_ready();
+        cluster.nodes[2].wait_for_peers(1);
+        std::thread::sleep(std::time::Duration::from_secs(2));
+        assert_eq!(cluster.leaders(), 0);
+        for node in [0, 3] {
+            cluster.nodes[node].spawn(false);
+            cluster.nodes[node].wait_ready();
+        }
+    });
+    cluster.wait_for_leaders();
+    cluster.wait_for_equal_digests_of(&[0, 2, 3]);
+    check_cluster(&cluster.addresses(), &written);
+}
