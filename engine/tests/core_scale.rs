@@ -1,11 +1,11 @@
 //! What many groups and many nodes cost: memory, pulses and bandwidth.
 
 use logdrive::api::{StateMachine, TimingPreset};
-use logdrive::core::LinkDemand;
+use logdrive::core::{Event, LinkDemand};
 use logdrive_shard::{GroupId, NodeId};
 
 use crate::allocator::LIVE_BYTES;
-use crate::common::groups::{create, dynamic, move_to};
+use crate::common::groups::{by_id, create, dynamic, move_to};
 use crate::common::{Cluster, Journal, MS, Setup, ms};
 
 /// The memory of a node with this many idle groups, less its state machine. A power of two leaves no unused capacity in the tables.
@@ -36,25 +36,17 @@ fn an_idle_group_takes_less_than_two_kibibytes() {
     assert!((256..1950).contains(&bytes), "{bytes} bytes per group, before the allocator's own overhead");
 }
 
-fn connect(cluster: &mut Cluster, a: u32, b: u32) {
-    cluster.connect(a, b);
-    for (from, to) in [(a, b), (b, a)] {
-        let link = cluster.link(from, to);
-        cluster.core(from).allow_quiet(link, false);
-    }
-}
-
 /// A cluster whose unused links have had time to go quiet. Only the first and last five nodes are connected to each other, and the last
 /// one to all.
 fn rested(nodes: u32) -> Cluster {
-    let mut setup = dynamic(nodes);
+    let mut setup = Setup { has_quiet_links: true, ..dynamic(nodes) };
     TimingPreset::Default.apply_to(&mut setup.settings.shard);
     let mut cluster = Cluster::stopped(setup);
     (1..=nodes).for_each(|node| cluster.start_alone(node));
     let is_meshed = |node| node <= 5 || node + 5 > nodes;
     for b in 1..=nodes {
         for a in (1..b).filter(|&a| b == nodes || (is_meshed(a) && is_meshed(b))) {
-            connect(&mut cluster, a, b);
+            cluster.connect(a, b);
         }
     }
     cluster.run_for(ms(7_000));
@@ -130,7 +122,7 @@ fn a_member_that_missed_a_move_is_retired_after_the_links_went_quiet() {
     cluster.must_operate(10, move_to(&[4, 5, 6]));
     cluster.run_for(ms(15_000));
     cluster.start_alone(10);
-    (1..10).for_each(|node| connect(&mut cluster, node, 10));
+    (1..10).for_each(|node| cluster.connect(node, 10));
     assert_eq!(cluster.settle_group(10), [4, 5, 6]);
 }
 
@@ -162,4 +154,32 @@ fn moves_that_catch_up_from_the_log_share_the_bandwidth_limit() {
     };
     let (unlimited, limited) = (millis_at(0), millis_at(500_000));
     assert!(unlimited < 1_000 && (3_500..5_000).contains(&limited), "2 MB took {unlimited} and {limited} ms");
+}
+
+#[test]
+fn a_voter_does_not_wait_for_the_bandwidth_limit_of_a_move() {
+    let mut setup = dynamic(4);
+    setup.settings.snapshots.transfer_bytes_per_s = 1_000;
+    setup.settings.shard.promotion_lag_max = 1;
+    setup.settings.shard.append_bytes_max = 50_000;
+    let mut cluster = Cluster::with_group(setup);
+    let payload = &[7; 50_000];
+    cluster.kill(3);
+    for _ in 0..20 {
+        let token = cluster.ask(1, |port, token| Event::Propose { port, token, slot: by_id(10), payload });
+        cluster.wait(1, token).result.unwrap();
+    }
+    // The leader's cache is empty after this.
+    cluster.power_cycle();
+    cluster.put(10, 1);
+    let leader = cluster.leading(10).unwrap();
+    cluster.begin(leader, 10, move_to(&[1, 2, 4]));
+    cluster.run_for(ms(3_000));
+    assert!(cluster.replica_status(4, 10).unwrap().raft.last.0 < 10, "the learner is held back");
+    cluster.start(3);
+    cluster.run_for(ms(100));
+    cluster.kill(3 - leader);
+    let began = cluster.now;
+    cluster.put(10, 1);
+    assert!(cluster.now - began < 1_000 * MS);
 }

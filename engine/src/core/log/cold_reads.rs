@@ -45,6 +45,8 @@ pub(super) struct ColdReads {
     failed: VecDeque<(Moment, u32, ReadPurpose)>,
     /// Groups that have used up their bandwidth, and when each may read again; ascending.
     paused: VecDeque<(Moment, u32)>,
+    /// What paused groups have asked for since the last turn. It may be exempt from the limit.
+    pub(super) asked_in_pause: Vec<ColdRange>,
     /// The range that a group asked for while it was sending the previous one.
     pub(super) next: Option<ColdRange>,
     errors: u64,
@@ -149,6 +151,17 @@ impl ColdReads {
     pub(super) fn pause(&mut self, now: Moment, slot: u32, pause: Duration) {
         let from = self.paused.back().map_or(now, |last| last.0.max(now));
         self.paused.push_back((from.after(pause), slot));
+        self.asked_in_pause.extend(self.next.take());
+    }
+
+    pub(super) fn is_paused(&self, slot: u32) -> bool {
+        self.paused.iter().any(|paused| paused.1 == slot)
+    }
+
+    /// Returns whether the group was paused.
+    pub(super) fn end_pause(&mut self, slot: u32) -> bool {
+        let at = self.paused.iter().position(|paused| paused.1 == slot);
+        at.and_then(|at| self.paused.remove(at)).is_some()
     }
 
     /// The next paused or failed read that is due for a retry.
@@ -164,6 +177,9 @@ impl ColdReads {
 
     /// When the next retry is due.
     pub(super) fn next_retry(&self) -> Moment {
+        if !self.asked_in_pause.is_empty() {
+            return Moment(0);
+        }
         let failed = self.failed.front().map_or(Moment::NEVER, |first| first.0);
         self.paused.front().map_or(failed, |first| failed.min(first.0))
     }

@@ -84,6 +84,8 @@ impl<D: Disk> Log<D> {
         let want = ColdRange { slot, purpose: ReadPurpose::Send, first: first.0, last, bytes_max };
         if hot.flags.set(SlotFlags::READING_TO_SEND) {
             self.cold_reads.want(want);
+        } else if self.cold_reads.is_paused(slot) {
+            self.cold_reads.asked_in_pause.push(want);
         } else if self.cold_reads.next.is_none() {
             self.cold_reads.next = Some(want);
         }
@@ -108,6 +110,17 @@ impl<D: Disk> Log<D> {
     pub(crate) fn pause_cold_send(&mut self, now: Moment, slot: u32, pause: Duration) {
         self.cold_reads.discard(slot, ReadPurpose::Send);
         self.cold_reads.pause(now, slot, pause);
+    }
+
+    /// The next range that a group asked for during its pause.
+    #[inline]
+    pub(crate) fn pop_asked_in_pause(&mut self) -> Option<ColdRange> {
+        self.cold_reads.asked_in_pause.pop()
+    }
+
+    /// Ends a group's pause early. Returns whether it was paused; it must then be told to ask again.
+    pub(crate) fn end_pause(&mut self, slot: u32) -> bool {
+        self.cold_reads.end_pause(slot)
     }
 
     /// Queues a read of the uncached entries in `first..=limit`, to apply them in a later turn.

@@ -27,6 +27,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Lets a group send the entries that were read for it, and delays its next read.
     pub(super) fn send_paced_entries(&mut self, slot: u32) {
         let before = self.parts.peers.frame_bytes();
+        self.parts.log.begin_cold_send();
         self.step(slot, |group, env| group.on_entries_loaded(env));
         self.end_step(slot);
         let bytes = self.parts.peers.frame_bytes().saturating_sub(before) as u64;

@@ -92,6 +92,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 }
             }
         }
+        while let Some(want) = self.parts.log.pop_asked_in_pause() {
+            // A group has only one read at a time, and commits may depend on a voter that waits behind a learner.
+            if !self.is_paced(&want) && self.parts.log.end_pause(want.slot) {
+                self.send_cold_entries(want.slot);
+            }
+        }
         while let Some((slot, purpose)) = self.parts.log.pop_read_retry(self.parts.now) {
             match purpose {
                 ReadPurpose::Send => self.send_cold_entries(slot),
