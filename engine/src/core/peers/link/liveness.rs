@@ -59,7 +59,6 @@ impl Link {
             return None;
         }
         self.contact = alive;
-        self.is_parked = false;
         self.contact_losses += u64::from(!alive);
         Some(alive)
     }
@@ -126,6 +125,8 @@ impl Link {
         self.peer_epoch = pulse.support_epoch;
         self.peer_promise = Duration::from_millis(u64::from(pulse.promise_ms));
         self.heard_at = now;
+        // The first echo decides about contact, which an unhealthy peer does not get.
+        self.is_parked &= pulse.echo == 0;
         self.peer_healthy = pulse.healthy;
         self.peer_full = pulse.full;
         self.peer_drained = pulse.drained;

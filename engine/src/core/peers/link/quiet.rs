@@ -119,7 +119,7 @@ impl Link {
         }
     }
 
-    /// Whether the link was closed as spare, and has not been in contact since.
+    /// Whether the link was closed as spare, and has not echoed a pulse since.
     pub(crate) fn is_parked(&self) -> bool {
         self.is_parked
     }

@@ -172,3 +172,22 @@ fn nothing_of_an_old_connection_counts_on_the_next() {
     assert_ne!(pair.ends[0].connection, connection);
     assert!(pair.ends[0].builder.is_empty());
 }
+
+#[test]
+fn a_link_that_reopens_to_an_unhealthy_core_is_no_longer_waited_for() {
+    let mut pair = Pair::new();
+    for end in &mut pair.ends {
+        end.allow_quiet(Moment(pair.now), true);
+        end.become_idle();
+        end.announce_idle();
+        end.set_peer_idle(true);
+        end.end();
+        end.begin(1);
+    }
+    pair.pulse(0, false, 1);
+    assert!(pair.ends[1].is_parked(), "contact is not decided yet");
+    pair.pulse(1, true, 1);
+    pair.pulse(0, false, 1);
+    assert_eq!(pair.ends[1].update_contact(Moment(pair.now), true), None);
+    assert!(!pair.ends[1].is_parked() && !pair.ends[1].in_contact());
+}
