@@ -37,6 +37,11 @@ use super::{clock, identity, thread};
 /// The maximum number of configured groups: as many as one handshake can list for a core.
 pub const GROUPS_MAX: u64 = crate::wire::handshake::HELLO_GROUPS_MAX as u64;
 
+/// How long a core may take to close its log and free its state.
+const CLOSE_MAX: Duration = Duration::from_secs(60);
+/// How often shutdown checks whether the threads of closed cores have ended.
+const EXIT_POLL: Duration = Duration::from_millis(1);
+
 /// A running node. If dropped without [`Engine::shutdown`], it stops immediately, as if the process had
 /// crashed.
 pub struct Engine {
@@ -313,24 +318,42 @@ impl Engine {
     /// Hands over leadership, stops the services, answers pending requests, closes the logs and joins the
     /// threads. [`super::RuntimeSettings`] limits how long each step waits. Do not call it on an executor's
     /// thread.
+    ///
+    /// Fails with [`Fatal::CoreStuck`] if a core takes more than a minute to close, or has stopped responding.
+    /// The directory then stays locked until that core's thread or the process ends.
     pub fn shutdown(mut self) -> Result<(), Fatal> {
         let runtime = &self.node.settings.runtime;
-        for waiting in self.ask_all(InboxItem::HandOver).into_iter().flatten() {
-            waiting.wait_until(clock::now().after(runtime.hand_over_max + ANSWER_MAX));
-        }
-        for waiting in self.ask_all(InboxItem::StopServices).into_iter().flatten() {
-            waiting.wait_until(clock::now().after(runtime.services_stop_max + ANSWER_MAX));
-        }
+        self.await_step(InboxItem::HandOver, runtime.hand_over_max);
+        let is_responsive = self.await_step(InboxItem::StopServices, runtime.services_stop_max);
+        let until =
+            clock::now().after(runtime.drain_max).after(if is_responsive { CLOSE_MAX } else { ANSWER_MAX });
         let closing = self.ask_all(InboxItem::Close);
         let mut result = self.node.fatal().map_or(Ok(()), Err);
         for waiting in closing.into_iter().flatten() {
-            if let Some(Err(fatal)) = waiting.wait() {
+            if let Some(Err(fatal)) = waiting.wait_until(until) {
                 result = result.and(Err(fatal));
             }
+        }
+        while let Some(core) = self.threads.iter().position(|thread| !thread.is_finished()) {
+            if clock::now() >= until {
+                // The core may still write, so the lock must outlive it. If the spawn fails, this thread waits.
+                let _ = std::thread::Builder::new().name("logdrive-stuck".into()).spawn(move || drop(self));
+                return result.and(Err(Fatal::CoreStuck { core: core as u16 }));
+            }
+            std::thread::sleep(EXIT_POLL);
         }
         self.join();
         std::mem::take(&mut self.workers).close();
         result
+    }
+
+    /// Has all cores take a step that lasts at most `limit`. Returns whether they answered in time.
+    fn await_step(&self, step: fn(ReplySender<()>) -> InboxItem, limit: Duration) -> bool {
+        let until = clock::now().after(limit).after(ANSWER_MAX);
+        for waiting in self.ask_all(step).into_iter().flatten() {
+            waiting.wait_until(until);
+        }
+        clock::now() < until
     }
 
     fn ask_all<T>(&self, item: impl Fn(ReplySender<T>) -> InboxItem) -> Vec<Option<ReplyReceiver<T>>> {

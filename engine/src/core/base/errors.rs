@@ -59,6 +59,14 @@ pub enum Fatal {
         /// What failed.
         error: logdrive_wal::DiskError,
     },
+    /// Shutdown gave up waiting for a core. Ending the process now is as safe as a crash.
+    #[error(
+        "core {core} did not stop in time: its thread is blocked. Look at the disk and the state machine"
+    )]
+    CoreStuck {
+        /// The core.
+        core: u16,
+    },
 }
 
 /// How long a client should wait after [`Error::Busy`].
