@@ -14,10 +14,15 @@ use crate::bulletin::Overview;
 pub struct Directory {
     /// The group that begins at each slot. Entries are only ever added.
     pub first_slots: BTreeMap<u16, u64>,
+    /// The groups in `first_slots` that no leader has reported yet. Their leader may not know of the split, and would send a client back
+    /// to the parent. So hold their requests instead of redirecting them.
+    pub unreported: BTreeSet<u64>,
     /// The groups that were created or split off.
     pub dynamic_groups: BTreeSet<u64>,
     /// The reachable leaders of the groups that this node does not vote in.
     pub remote_leaders: BTreeMap<u64, u32>,
+    /// The voters of the groups that have a reachable leader, unless all nodes are voters.
+    pub voters: BTreeMap<u64, Vec<u32>>,
     /// When this node last stopped leading a group, or the group that had its slots.
     pub last_led: BTreeMap<u64, Moment>,
     /// The fewest voters of any group with slots.
@@ -44,5 +49,6 @@ impl Directory {
             .and_then(|parent| if leads(parent) { Some(now) } else { self.last_led.get(&parent).copied() });
         self.last_led.extend(last_led.map(|at| (child, at)));
         self.first_slots.insert(at, child);
+        self.unreported.insert(child);
     }
 }

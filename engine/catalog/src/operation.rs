@@ -46,7 +46,7 @@ pub enum Phase {
     Running,
     /// A move is being called off, for this reason.
     Cancelling(String),
-    /// The index shows its result.
+    /// It has taken effect.
     Done,
     /// It was refused or called off, for this reason.
     Failed(String),
@@ -128,5 +128,7 @@ impl fmt::Display for Operation {
 pub(crate) enum Outcome {
     Removed,
     Cancelled,
+    /// The move had changed the voters before it could be called off.
+    Arrived,
     Refused(String),
 }

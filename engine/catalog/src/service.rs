@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -32,6 +33,7 @@ pub struct CatalogService(Arc<Shared>);
 struct Shared {
     options: Options,
     directory: Mutex<Arc<Directory>>,
+    directory_changes: AtomicU64,
     excused: Mutex<Vec<u32>>,
 }
 
@@ -42,6 +44,7 @@ impl CatalogService {
         CatalogService(Arc::new(Shared {
             options,
             directory: Mutex::new(directory),
+            directory_changes: AtomicU64::new(0),
             excused: Mutex::default(),
         }))
     }
@@ -55,6 +58,13 @@ impl CatalogService {
     /// Where groups are. The pointer stays the same while nothing changes.
     pub fn directory(&self) -> Arc<Directory> {
         lock(&self.0.directory).clone()
+    }
+
+    /// How often the [directory](CatalogService::directory) has changed. This takes no lock, so it can be checked before each request.
+    /// The other nodes learn of this node's groups only after its own directory shows them.
+    #[inline]
+    pub fn directory_changes(&self) -> u64 {
+        self.0.directory_changes.load(Ordering::Acquire)
     }
 
     /// How often the nodes of a cluster with this many groups act on news. An operation takes several rounds.
@@ -273,7 +283,13 @@ impl Runner {
         if !self.agent.is_due(now) {
             return;
         }
-        for action in self.agent.poll(now) {
+        let actions = self.agent.poll(now);
+        let before = lock(&self.shared.directory).clone();
+        if *before != *self.agent.directory() {
+            *lock(&self.shared.directory) = Arc::new(self.agent.directory().clone());
+            self.shared.directory_changes.fetch_add(1, Ordering::Release);
+        }
+        for action in actions {
             let client = self.client.clone();
             match action {
                 Action::Publish(bulletin) => {
@@ -291,10 +307,6 @@ impl Runner {
                     self.spawn(async move { Finished::Task(task, client.operate(group, operation).await) })
                 }
             }
-        }
-        let before = lock(&self.shared.directory).clone();
-        if *before != *self.agent.directory() {
-            *lock(&self.shared.directory) = Arc::new(self.agent.directory().clone());
         }
     }
 

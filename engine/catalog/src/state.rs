@@ -16,6 +16,8 @@ const MAGIC: [u8; 4] = *b"LDCA";
 const VERSION: u32 = 1;
 /// How many operations are remembered after they are done, and how many after they have failed.
 const HISTORY_MAX: usize = 64;
+/// How many accepted requests are recognised when they are repeated.
+const REQUESTS_MAX: usize = 64;
 const MOVES_DEFAULT: u16 = 4;
 
 /// A node of the cluster.
@@ -67,8 +69,9 @@ pub struct Catalog {
     moves_max: Option<u16>,
     pub(crate) last_group: u64,
     last_operation: u64,
-    /// The token of the latest request, and the last operation before it.
-    last_request: Option<(u64, u64)>,
+    /// By the revision that they named: the tokens of the latest requests, and the ids of their operations.
+    #[serde(default)]
+    requests: BTreeMap<u64, (u64, Range<u64>)>,
     /// A late report must not bring these back.
     removed: BTreeSet<u64>,
 }
@@ -177,21 +180,21 @@ impl Catalog {
     }
 
     fn accept(&mut self, request: Request) -> Reply {
-        let after = match self.last_request {
-            Some((token, after))
-                if (token, self.revision) == (request.token, request.revision.wrapping_add(1)) =>
-            {
-                after
+        let (token, revision) = (request.token, request.revision);
+        if revision == self.revision {
+            let first = self.last_operation + 1;
+            *self = self.clone().with_request(request)?;
+            self.requests.insert(revision, (token, first..self.last_operation + 1));
+            if self.requests.len() > REQUESTS_MAX {
+                self.requests.pop_first();
             }
-            _ if request.revision != self.revision => {
-                return Err(Refusal::Outdated { expected: request.revision, actual: self.revision });
-            }
-            _ => {
-                let next = self.clone().with_request(request)?;
-                std::mem::replace(self, next).last_operation
-            }
-        };
-        Ok(self.operations.iter().filter(|operation| operation.id > after).cloned().collect())
+        }
+        let (_, started) = self
+            .requests
+            .get(&revision)
+            .filter(|(known, _)| *known == token)
+            .ok_or(Refusal::Outdated { expected: revision, actual: self.revision })?;
+        Ok(self.operations.iter().filter(|operation| started.contains(&operation.id)).cloned().collect())
     }
 
     fn with_request(mut self, request: Request) -> Result<Catalog, Refusal> {
@@ -202,7 +205,6 @@ impl Catalog {
             return Err(Refusal::BadVoters);
         }
         self.revision += 1;
-        self.last_request = Some((request.token, self.last_operation));
         self.replicas = request.replicas.or(self.replicas);
         self.moves_max = request.moves_max.or(self.moves_max);
         for (node, weight) in request.weights {
@@ -303,6 +305,7 @@ impl Catalog {
                 | (Some(Outcome::Cancelled), Phase::Cancelling(reason), _) => {
                     operation.phase = Phase::Failed(reason.clone());
                 }
+                (Some(Outcome::Arrived), ..) => operation.phase = Phase::Done,
                 (Some(Outcome::Removed), _, Change::Remove { group }) => {
                     self.groups.remove(group);
                     self.removed.insert(*group);
@@ -316,9 +319,10 @@ impl Catalog {
         }
     }
 
+    /// A cancellation that comes too late takes the group back, so only the group's leader can tell how it ends.
     fn end_indexed_operations(&mut self) {
-        for operation in self.operations.iter_mut().filter(|operation| !operation.has_ended()) {
-            if operation.shows_in(&self.groups) {
+        for operation in &mut self.operations {
+            if matches!(operation.phase, Phase::Queued | Phase::Running) && operation.shows_in(&self.groups) {
                 operation.phase = Phase::Done;
             }
         }

@@ -23,6 +23,8 @@ struct Node {
     agent: Agent,
     tasks: BTreeMap<u64, Task>,
     bulletin: Option<Vec<u8>>,
+    /// As in the service, the agent gets a report one round after the inspection.
+    inspected: BTreeMap<u64, GroupReport>,
     /// While it leads the catalog: the applied index and the state.
     catalog: Option<(u64, Catalog)>,
 }
@@ -57,6 +59,7 @@ impl Node {
 
     /// Tells the agent about the groups on this node.
     fn observe(&mut self, now: Moment) {
+        let earlier = std::mem::take(&mut self.inspected);
         for group in self.groups().into_iter().chain(self.agent.directory().dynamic_groups.clone()) {
             let slot = self.slot(group).inspect(|_| self.agent.on_group(GroupId(group)));
             let report = slot.filter(|slot| self.core.is_leader(*slot)).and_then(|slot| {
@@ -67,7 +70,8 @@ impl Node {
                 };
                 GroupReport::new(&self.core.group_status(slot), Ownership::decode(&reply), &self.options)
             });
-            self.agent.set_report(now, GroupId(group), report);
+            self.agent.set_report(now, GroupId(group), report.as_ref().and(earlier.get(&group)).cloned());
+            self.inspected.extend(report.map(|report| (group, report)));
         }
         let Some(slot) = self.agent.led_catalog().and_then(|group| self.slot(group.0)) else {
             self.catalog = None;
@@ -155,6 +159,7 @@ impl Cluster {
             options,
             tasks: BTreeMap::new(),
             bulletin: None,
+            inspected: BTreeMap::new(),
             catalog: None,
         }
     }

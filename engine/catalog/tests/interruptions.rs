@@ -1,6 +1,6 @@
 //! Each operation loses its nodes after 0, 1, 2 and more steps, until it is over before the interruption. Writes go on meanwhile.
 
-use logdrive_catalog::{CATALOG_GROUPS, Change, Phase};
+use logdrive_catalog::{CATALOG_GROUPS, Change, Command, Phase};
 
 use crate::cluster::{Cluster, NODES};
 
@@ -87,4 +87,30 @@ fn a_removal_is_finished_whenever_it_is_interrupted() {
     at_every_step(|cluster| Change::Remove {
         group: cluster.perform(Change::Create { voters: vec![2, 4, 5] }).new_group.unwrap(),
     });
+}
+
+#[test]
+fn a_move_that_is_stopped_at_any_step_ends_where_the_catalog_says() {
+    // Group 3 is dynamic, so its move begins only when the new voter has answered.
+    for group in [2, 3] {
+        let is_called_off = |steps: &u32| {
+            let mut cluster = Cluster::new();
+            cluster.perform(Change::Split { group: 2, at: 9_000 });
+            cluster.check();
+            let leader = cluster.leader(group).unwrap();
+            let voters = vec![1, 2, leader];
+            let request = cluster.request(&[Change::Move { group, voters: voters.clone() }]);
+            cluster.send(&request);
+            (0..*steps).for_each(|_| cluster.step());
+            let was_over = cluster.ended(3).is_some();
+            cluster.submit(&Command::Stop);
+            let phase = cluster.finish(3).phase;
+            (0..50).for_each(|_| cluster.step());
+            cluster.check();
+            let expected = if phase == Phase::Done { voters } else { vec![3, 4, 5] };
+            assert_eq!(cluster.hosts(group), expected, "group {group}, after {steps} steps: {phase:?}");
+            !was_over
+        };
+        assert!((8..200).contains(&(0..200).take_while(is_called_off).count()));
+    }
 }

@@ -121,3 +121,16 @@ fn groups_that_were_cut_down_to_two_voters_get_their_third_back() {
     catalog.groups.values_mut().for_each(|group| group.voters.truncate(2));
     assert_eq!(apply(&mut catalog, &Goal::default()).replicas[&3], 3);
 }
+
+#[test]
+fn a_catalog_that_was_placed_by_hand_keeps_its_number_of_voters() {
+    let (mut catalog, own) = (catalog(6, 0, 6), logdrive_catalog::CATALOG_GROUPS.start);
+    catalog.groups.entry(own).or_default().voters = vec![1, 2, 3, 4, 5];
+    catalog.is_pinned = true;
+    for (lost, voters) in [(&[][..], &[1, 2, 3, 4, 5][..]), (&[5], &[1, 2, 3, 4, 6])] {
+        apply(&mut catalog, &down(lost));
+        assert_eq!(catalog.groups[&own].voters, voters);
+    }
+    apply(&mut catalog, &down(&[5, 6]));
+    assert_eq!(catalog.groups[&own].voters, [1, 2, 3, 4], "no more nodes are left");
+}

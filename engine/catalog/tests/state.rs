@@ -99,3 +99,19 @@ fn a_snapshot_is_read_back_and_any_damage_is_noticed() {
         assert!(Catalog::decode(&damaged).is_err() && Catalog::decode(&bytes[..at]).is_err(), "byte {at}");
     }
 }
+
+#[test]
+fn a_request_whose_reply_was_lost_is_not_called_refused_after_another_operators() {
+    let mut catalog = catalog(3, 0, 3);
+    let mut accepted = Vec::new();
+    for group in 1..=3 {
+        let at = catalog.groups[&group].slots.start + 1;
+        let command = request(&catalog, group, &[Change::Split { group, at }]);
+        accepted.push((command.clone(), catalog.execute(command).unwrap()));
+    }
+    let before = catalog.clone();
+    for (command, started) in accepted {
+        assert_eq!(catalog.execute(command), Ok(started));
+    }
+    assert_eq!(catalog, before);
+}

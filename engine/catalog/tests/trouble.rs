@@ -93,3 +93,26 @@ fn a_node_that_returns_drops_what_was_restored_elsewhere() {
     cluster.check();
     assert_eq!([cluster.hosts(2), cluster.hosts(3)], [[2, 3, 4]; 2]);
 }
+
+#[test]
+fn a_former_leader_of_the_catalog_that_returns_does_not_revive_a_finished_move() {
+    let mut cluster = Cluster::new();
+    cluster.check();
+    let request = cluster.request(&[Change::Move { group: 2, voters: vec![4, 5] }]);
+    let id = cluster.submit(&request)[0].id;
+    cluster.until("the move to be published", |cluster| {
+        cluster.directory(4).overview.as_ref().is_some_and(|overview| !overview.running.is_empty())
+    });
+    let first = cluster.leader(CATALOG_GROUPS.start).unwrap();
+    cluster.cut_power(first);
+    cluster.finish(id);
+    cluster.perform(Change::Move { group: 2, voters: vec![4] });
+    cluster.cut_power(cluster.leader(CATALOG_GROUPS.start).unwrap());
+    (0..50).for_each(|_| cluster.step());
+    // The others hear it before its new bulletin arrives.
+    cluster.start(first);
+    (0..50).for_each(|_| cluster.step());
+    cluster.start_all();
+    cluster.check();
+    assert_eq!(cluster.hosts(2), [4]);
+}

@@ -1,7 +1,7 @@
 //! Carrying out the operations on this node's groups, and creating the catalog.
 //!
-//! A node may act on an outdated overview. That is safe: the engine refuses to repeat a split or to reuse an id, and a late move is
-//! an ordinary membership change, which the catalog then indexes.
+//! A node may act on an outdated overview, though never on one from an earlier term than it has seen. That is safe: the engine refuses
+//! to repeat a split or to reuse an id, and a late move is an ordinary membership change, which the catalog then indexes.
 
 use logdrive::api::{Error, GroupOperation, Retry};
 use logdrive::kv::slots::Split;
@@ -56,8 +56,13 @@ impl Agent {
             Change::Remove { .. } if led.is_some() || operation.before.voters.contains(&me) => {
                 (Job::Remove(id), GroupOperation::Remove)
             }
-            Change::Move { .. } if matches!(operation.phase, Phase::Cancelling(_)) => {
-                (Job::Cancel(id), GroupOperation::Move { voters: node_ids(&led?.record.voters) })
+            Change::Move { voters, .. } if matches!(operation.phase, Phase::Cancelling(_)) => {
+                if self.is_in_flight(Job::Cancel(id)) || self.is_in_flight(Job::Confirm(id)) {
+                    return None;
+                }
+                let present = &led?.record.voters;
+                let job = if present == voters { Job::Confirm(id) } else { Job::Cancel(id) };
+                (job, GroupOperation::Move { voters: node_ids(present) })
             }
             Change::Move { voters, .. } if led?.record.voters != *voters => {
                 (Job::Run(id), GroupOperation::Move { voters: node_ids(voters) })
@@ -77,6 +82,7 @@ pub(super) fn outcome(job: Job, result: Result<(), Error>) -> Option<(u64, Outco
     match (job, result) {
         (Job::Remove(id), Ok(())) => Some((id, Outcome::Removed)),
         (Job::Cancel(id), Ok(())) => Some((id, Outcome::Cancelled)),
+        (Job::Confirm(id), Ok(())) => Some((id, Outcome::Arrived)),
         (
             _,
             Err(
@@ -87,7 +93,9 @@ pub(super) fn outcome(job: Job, result: Result<(), Error>) -> Option<(u64, Outco
                 | Error::Stopped,
             ),
         ) => None,
-        (Job::Run(id) | Job::Remove(id) | Job::Cancel(id), Err(error)) if error.retry() == Retry::Never => {
+        (Job::Run(id) | Job::Remove(id) | Job::Cancel(id) | Job::Confirm(id), Err(error))
+            if error.retry() == Retry::Never =>
+        {
             Some((id, Outcome::Refused(error.to_string())))
         }
         _ => None,

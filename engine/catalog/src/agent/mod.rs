@@ -81,6 +81,8 @@ enum Job {
     Run(u64),
     Remove(u64),
     Cancel(u64),
+    /// Takes the place of `Cancel` once the group has the voters that the move asked for.
+    Confirm(u64),
 }
 
 /// What an [`Agent`] asks of its node's engine.
@@ -106,6 +108,8 @@ pub struct Agent {
     published: Option<Bulletin>,
     /// Only while this node leads it.
     catalog: Option<Catalog>,
+    /// The newest catalog group that had a leader, and its highest term.
+    newest_term: (u64, u64),
     /// Nodes that need not confirm that there is no catalog yet.
     excused: BTreeSet<u32>,
     /// When each task may run again: never while it is in flight.
@@ -135,6 +139,7 @@ impl Agent {
             },
             published: None,
             catalog: None,
+            newest_term: (0, 0),
             excused: BTreeSet::new(),
             tasks: BTreeMap::new(),
             stalls: BTreeMap::new(),
@@ -213,7 +218,9 @@ impl Agent {
         if let Err(error) = result {
             tracing::debug!(?task, %error, "a step of the catalog failed");
         }
-        if task.catalog == self.own.catalog {
+        // A move that still waits to begin would follow its own cancellation, which must therefore be repeated.
+        let is_early = matches!(task.job, Job::Cancel(id) if self.is_in_flight(Job::Run(id)));
+        if task.catalog == self.own.catalog && !is_early {
             self.own.outcomes.extend(executor::outcome(task.job, result));
         }
         self.wake_if(true);
@@ -253,6 +260,10 @@ impl Agent {
         }
     }
 
+    fn is_in_flight(&self, job: Job) -> bool {
+        self.tasks.get(&Task { catalog: self.own.catalog, job }) == Some(&Moment::NEVER)
+    }
+
     /// Starts a job, unless it is in flight or pausing.
     fn start(&mut self, job: Job, action: impl FnOnce(Task) -> Action) {
         let task = Task { catalog: self.own.catalog, job };
@@ -289,14 +300,19 @@ impl Agent {
         newest
     }
 
-    fn overview(&self, reports: &Reports<'_>) -> Option<&Overview> {
-        self.bulletin(reports.get(&self.own.catalog?)?.0)?.overview.as_ref()
+    /// The catalog's group and term, and its leader's overview. A node that returns is heard before its new bulletin arrives, and its
+    /// old one may list operations that ended long ago.
+    fn overview(&self, reports: &Reports<'_>) -> Option<((u64, u64), &Overview)> {
+        let group = self.own.catalog?;
+        let (leader, report) = reports.get(&group)?;
+        let term = (group, report.record.version.0);
+        Some((term, self.bulletin(*leader)?.overview.as_ref().filter(|_| term >= self.newest_term)?))
     }
 
     fn update_directory(&mut self, now: Moment) {
         let mut directory = std::mem::take(&mut self.directory);
         let (reports, me) = (self.reports(), self.options.node);
-        let overview = self.overview(&reports);
+        let (term, overview) = self.overview(&reports).unzip();
         let dynamic = self.options.groups + 1..CATALOG_GROUPS.start;
         let reported =
             reports.range(dynamic.clone()).map(|(group, (_, report))| (group, &report.record.slots));
@@ -308,6 +324,7 @@ impl Agent {
         for (at, child) in beginnings.chain(neighbours).collect::<BTreeMap<_, _>>() {
             directory.learn_split(now, at, child, |parent| self.own.leads.contains_key(&parent));
         }
+        directory.unreported.retain(|child| !reports.contains_key(child));
         if overview.is_some() {
             // Only the catalog can tell a removed group from one without a leader.
             directory.dynamic_groups.clear();
@@ -318,10 +335,14 @@ impl Agent {
             .iter()
             .filter(|(_, (leader, report))| *leader != me && !report.record.voters.contains(&me));
         directory.remote_leaders = remote.map(|(group, (leader, _))| (*group, *leader)).collect();
+        let partial = reports.iter().filter(|(_, (_, report))| report.record.voters.len() < self.nodes.len());
+        directory.voters =
+            partial.map(|(group, (_, report))| (*group, report.record.voters.clone())).collect();
         let with_slots = reports.values().filter(|(_, report)| !report.record.slots.is_empty());
         directory.voters_min = with_slots.map(|(_, report)| report.record.voters.len()).min();
         (directory.catalog, directory.overview) = (self.own.catalog, overview.cloned());
         self.directory = directory;
+        self.newest_term = term.unwrap_or(self.newest_term);
     }
 }
 

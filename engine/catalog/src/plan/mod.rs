@@ -64,7 +64,8 @@ pub enum PlanError {
 /// Plans the moves after which every group has [`Catalog::replicas`] voters, all on nodes that are up and not draining, with a minority
 /// in any zone. Nodes get replicas and leaders in proportion to their weights, as far as the zones allow.
 pub fn plan(catalog: &Catalog, goal: &Goal) -> Result<Plan, PlanError> {
-    let (mut layout, mut plan) = (empty_layout(catalog, goal)?, Plan::default());
+    let replicas = usize::from(catalog.replicas());
+    let (mut layout, mut plan) = (empty_layout(catalog, goal, replicas)?, Plan::default());
     let up = |voters: &[u32]| voters.iter().filter(|node| !goal.down.contains(node)).count();
     for (id, GroupRecord { voters, .. }) in catalog.data_groups() {
         if 2 * up(voters) > voters.len() {
@@ -78,7 +79,11 @@ pub fn plan(catalog: &Catalog, goal: &Goal) -> Result<Plan, PlanError> {
     (plan.replicas, plan.leaders) = layout.counts();
     let mut targets = layout.voters();
     if let Some((&id, own)) = catalog.groups.range(CATALOG_GROUPS).next_back().filter(|_| catalog.is_pinned) {
-        let mut alone = empty_layout(catalog, goal)?;
+        // It keeps the voters that it has beyond those of other groups, as far as the nodes and zones allow.
+        let larger = (replicas + 1..=own.voters.len())
+            .rev()
+            .find_map(|voters| empty_layout(catalog, goal, voters).ok());
+        let mut alone = larger.map_or_else(|| empty_layout(catalog, goal, replicas), Ok)?;
         alone.add_group(id, &own.voters);
         alone.complete();
         targets.extend(alone.voters());
@@ -105,14 +110,15 @@ pub fn plan(catalog: &Catalog, goal: &Goal) -> Result<Plan, PlanError> {
 
 /// Chooses the voters of a new group by the rules of [`plan`].
 pub fn place(catalog: &Catalog, goal: &Goal) -> Result<Vec<u32>, PlanError> {
-    let (mut layout, new) = (empty_layout(catalog, goal)?, catalog.last_group.saturating_add(1));
+    let (mut layout, new) =
+        (empty_layout(catalog, goal, catalog.replicas().into())?, catalog.last_group.saturating_add(1));
     layout.add_group(new, &[]);
     catalog.data_groups().for_each(|(id, group)| layout.add_group(id, &group.voters));
     layout.complete();
     Ok(layout.voters().swap_remove(0).1)
 }
 
-fn empty_layout(catalog: &Catalog, goal: &Goal) -> Result<Layout, PlanError> {
+fn empty_layout(catalog: &Catalog, goal: &Goal, replicas: usize) -> Result<Layout, PlanError> {
     // A node that was never heard has not told its zone.
     let told = catalog.nodes.iter().filter(|(id, node)| node.zone.is_some() || !goal.down.contains(id));
     let has_zones = told.map(|(_, node)| &node.zone).collect::<BTreeSet<_>>().len() > 1;
@@ -127,7 +133,6 @@ fn empty_layout(catalog: &Catalog, goal: &Goal) -> Result<Layout, PlanError> {
         *sizes.entry(zone).or_default() += 1;
         hosts.push(Host::new(id, zone, node.weight));
     }
-    let replicas = usize::from(catalog.replicas());
     let fits = |each: &usize| sizes.values().map(|size| size.min(each)).sum::<usize>() >= replicas;
     let per_zone =
         (1..=replicas).find(fits).ok_or(PlanError::TooFewNodes { replicas, nodes: hosts.len() })?;
