@@ -59,6 +59,10 @@ impl CatalogClient {
     }
 
     fn refresh(&mut self) -> Result<(), Failure> {
+        self.try_refresh().map_err(|failed| admin_failure(&failed))
+    }
+
+    fn try_refresh(&mut self) -> Result<(), AdminError> {
         (self.catalog, self.overview) = self.ask(&["CATALOG", "SHOW"])?;
         Ok(())
     }
@@ -82,7 +86,7 @@ impl CatalogClient {
     }
 
     /// Every request to the catalog can be repeated safely.
-    fn ask<T: serde::de::DeserializeOwned>(&mut self, request: &[&str]) -> Result<T, Failure> {
+    fn ask<T: serde::de::DeserializeOwned>(&mut self, request: &[&str]) -> Result<T, AdminError> {
         let deadline = Deadline::after(self.patience);
         loop {
             let failed = match self.cluster.ask_leader(&words(request, &[]), deadline) {
@@ -90,7 +94,7 @@ impl CatalogClient {
                 Err(failed) => failed,
             };
             if !["INDETERMINATE", "TIMEOUT"].contains(&failed.refusal().code.as_str()) || !deadline.pause() {
-                return Err(admin_failure(&failed));
+                return Err(failed);
             }
         }
     }
@@ -104,7 +108,8 @@ impl CatalogClient {
     }
 
     fn submit(&mut self, request: &Request) -> Result<Vec<Operation>, Failure> {
-        self.ask::<Reply>(&["CATALOG", "SUBMIT", &json!(request).to_string()])?
+        self.ask::<Reply>(&["CATALOG", "SUBMIT", &json!(request).to_string()])
+            .map_err(|failed| interrupted(&failed, "the request may have been accepted"))?
             .map_err(|refusal| refused(&refusal))
     }
 
@@ -130,7 +135,8 @@ impl CatalogClient {
             }
             // Each read copies the whole catalog on a core that serves data.
             std::thread::sleep(POLL_INTERVAL * (1 + self.catalog.groups.len() as u32 / 512));
-            self.refresh()?;
+            self.try_refresh()
+                .map_err(|failed| interrupted(&failed, "the operations go on without this command"))?;
             for operation in operations.iter_mut().filter(|operation| !operation.has_ended()) {
                 operation.phase = self.catalog.phase_of(operation);
                 if operation.has_ended() {
@@ -138,7 +144,8 @@ impl CatalogClient {
                 }
             }
         }
-        self.settle()?;
+        // The operations have ended, even if the catalog is lost now.
+        let _ = self.settle();
         Ok(operations)
     }
 
@@ -235,6 +242,20 @@ fn admin_failure(failed: &AdminError) -> Failure {
             "`logdrive status` shows the operations under way",
         ),
     }
+}
+
+/// A failure after a request was sent. To repeat the command could do its work twice, and a split is permanent.
+fn interrupted(failed: &AdminError, state: &str) -> Failure {
+    if !["NOTLEADER", "UNREACHABLE", "INDETERMINATE", "TIMEOUT", "BUSY"]
+        .contains(&failed.refusal().code.as_str())
+    {
+        return admin_failure(failed);
+    }
+    Failure::with_help(
+        Exit::TimedOut,
+        format!("the catalog stopped answering ({failed}); {state}"),
+        "once it has a leader, check `logdrive status` and `logdrive group list` before you repeat the command",
+    )
 }
 
 fn refused(refusal: &Refusal) -> Failure {

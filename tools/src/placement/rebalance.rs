@@ -6,7 +6,9 @@ use std::fmt::Write as _;
 use logdrive_catalog::{CatalogService, Change, Command, Move, Operation, Phase, Plan, Reply, Request, plan};
 use serde::{Deserialize, Serialize};
 
-use super::{CatalogClient, OperationArgs, exit_of, listed, no_plan, print_operations, refused};
+use super::{
+    CatalogClient, OperationArgs, admin_failure, exit_of, listed, no_plan, print_operations, refused,
+};
 use crate::config::Bytes;
 use crate::diagnosis::count;
 use crate::failure::{Exit, Failure};
@@ -73,7 +75,8 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let mut client = CatalogClient::open(common)?;
     let moving = moving(&client);
     if args.stop {
-        client.ask::<Reply>(&["CATALOG", "STOP"])?.map_err(|refusal| refused(&refusal))?;
+        let reply = client.ask::<Reply>(&["CATALOG", "STOP"]).map_err(|failed| admin_failure(&failed))?;
+        reply.map_err(|refusal| refused(&refusal))?;
         let stopped = client.follow(moving, *wait, |_| {})?;
         print_operations(&stopped, common)?;
         return Ok(if *wait == 0 || stopped.iter().all(Operation::has_ended) {

@@ -448,7 +448,9 @@ impl Connection {
         let mut out = context.take_buffer();
         let mut writer = Writer::new(&mut out, self.protocol);
         match sub.as_slice() {
-            b"slots" => writer.encoded(context.reply_cache.slots(&context.topology, self.protocol)),
+            b"slots" => {
+                writer.encoded(context.reply_cache.slots(&context.topology, &context.backend, self.protocol))
+            }
             b"shards" => writer.encoded(context.reply_cache.shards(&context.topology, self.protocol)),
             b"nodes" => writer.verbatim(context.reply_cache.nodes(&context.topology)),
             b"info" => writer.verbatim(context.reply_cache.info(&context.topology).as_bytes()),

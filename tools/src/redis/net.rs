@@ -422,12 +422,7 @@ impl Server {
 impl ServerState {
     fn follow_catalog(&mut self) {
         let context = &mut self.frontend.context;
-        if context
-            .shared
-            .catalog
-            .as_ref()
-            .is_some_and(|catalog| context.backend.set_directory(catalog.directory()))
-        {
+        if context.shared.catalog.as_ref().is_some_and(|catalog| context.backend.follow(catalog)) {
             self.frontend.follow_splits();
         }
     }
@@ -489,6 +484,8 @@ impl ServerState {
 
     /// Handles the first `count` bytes of the input buffer. Returns `None` if the connection simply continues.
     fn on_read(&mut self, now: Moment, key: u32, count: usize) -> Option<Next> {
+        // A client may have been sent here for a group that was split off since the last tick.
+        self.follow_catalog();
         let (socket, input) = (self.sockets[key as usize].as_mut()?, &self.input[..count]);
         socket.heard_at = now;
         if socket.tls.is_some() {

@@ -1,14 +1,16 @@
 //! A cluster grows, splits groups, loses zones and shrinks under stock clients.
 
+use std::cell::RefCell;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use logdrive::kv::slots::{SLOTS, slot_of};
-use redis::Commands;
+use redis::{Commands, Connection};
 use serde_json::{Value, json};
 
 use super::admin::{DONE, REFUSED, UNWELL, say, wait_for_json};
-use super::cluster::{Addresses, Cluster, Node, Shape, edit, logdrive, now, wait_for};
+use super::cluster::{Addresses, Cluster, Node, Shape, edit, logdrive, now, text, wait_for};
 use super::crash::StopGuard;
 use super::retry::{rerun_if_disturbed, retry};
 
@@ -115,6 +117,13 @@ fn append(addresses: &Addresses, key: &str, count: &AtomicU64, stop: &AtomicBool
     (acknowledged, longest)
 }
 
+/// Appends one number with `redis-cli`, which follows redirects. Returns whether that was acknowledged.
+fn append_with_cli(address: &str, key: &str, n: u64) -> bool {
+    let arguments = ["-c", "-u", address, "RPUSH", key, &n.to_string()];
+    let output = Command::new("redis-cli").args(arguments).output().expect("redis-tools is installed");
+    text(&output.stdout).trim().parse::<u64>().is_ok()
+}
+
 fn grow_and_shrink(cluster: &mut Cluster, all_keys_are_served: impl Fn()) {
     grow(cluster, 6);
     println!("{}", expect(cluster, "rebalance --dry-run", DONE, " to copy, about 1 s at 64 MiB/s"));
@@ -170,7 +179,13 @@ fn three_nodes_become_six_then_five_then_three_and_lose_nothing() {
     let mut cluster = start_in_zones(Shape { groups: GROUPS, timing: "cross-zone", ..Shape::default() });
     let (addresses, stop) = (cluster.addresses(), AtomicBool::new(false));
     let keys: [_; KEYS] = std::array::from_fn(|n| (key_in(n, KEYS), AtomicU64::new(0)));
+    let from_cli = RefCell::new(Vec::new());
     let all_keys_are_served = || {
+        for (key, _) in &keys {
+            let (key, n) = (format!("{{{key}}}cli"), from_cli.borrow().len() as u64);
+            wait_for("redis-cli", || addresses.0.iter().find(|address| append_with_cli(address, &key, n)));
+            from_cli.borrow_mut().push((key, n));
+        }
         let goals = keys.each_ref().map(|(_, count)| (count, count.load(Ordering::Relaxed) + 2));
         wait_for("writes to all keys", || {
             goals.iter().all(|(count, goal)| count.load(Ordering::Relaxed) >= *goal).then_some(())
@@ -193,6 +208,9 @@ fn three_nodes_become_six_then_five_then_three_and_lose_nothing() {
             acknowledged.iter().all(|n| rest.any(|found| found == n)),
             "{key} has {found:?}, not {acknowledged:?}"
         );
+    }
+    for (key, n) in from_cli.take() {
+        assert!(client.lrange::<_, Vec<u64>>(&key, 0, -1).unwrap().contains(&n), "{key} lacks {n}");
     }
     assert_eq!(wait_until_whole(&cluster, 3)["groups"], 8);
     assert_eq!(done(&cluster, "group digest all")["groups"].as_array().unwrap().len(), 8);
@@ -229,6 +247,47 @@ fn the_busiest_group_is_split_under_a_pipeline_that_keeps_its_order() {
         assert_eq!(retry("KEYS", || connection.keys::<_, Vec<String>>("*")), keys);
         retry("FLUSHALL", || redis::cmd("FLUSHALL").exec(&mut connection));
         assert_eq!(retry("DBSIZE", || redis::cmd("DBSIZE").query::<u64>(&mut connection)), 0);
+        Ok(())
+    });
+}
+
+/// Increments a counter as a simple client does, which remembers the last redirect. Returns the value and the number of redirects.
+fn increment(cluster: &Cluster, connection: &mut Connection, key: &str) -> Result<(u64, u32), String> {
+    for redirects in 0.. {
+        let error = match connection.incr(key, 1) {
+            Ok(value) => return Ok((value, redirects)),
+            Err(error) => error,
+        };
+        let (address, _) = error.redirect_node().ok_or(error.to_string())?;
+        *connection = cluster.nodes.iter().find(|node| node.clients == address).unwrap().connect().unwrap();
+    }
+    unreachable!()
+}
+
+#[test]
+fn a_client_of_three_nodes_notices_no_more_of_a_split_than_one_redirect() {
+    rerun_if_disturbed(|| {
+        // With many groups, an election is quicker than the news of a split.
+        const GROUPS: usize = 2_048;
+        let cluster =
+            Cluster::start(Shape { groups: GROUPS as u64, timing: "cross-zone", ..Shape::default() });
+        let mut connection = cluster.nodes[0].connect().unwrap();
+        // Each child prefers another leader than its parent.
+        for group in 1..=5 {
+            let key = key_in(2 * group - 1, 2 * GROUPS);
+            let (mut expected, _) = increment(&cluster, &mut connection, &key)?;
+            let line = format!("group split {group} --timeout-ms 60000 --addr {}", cluster.nodes[0].clients);
+            let split = std::thread::spawn(move || logdrive(&words(&line)));
+            while !split.is_finished() {
+                let (value, redirects) = increment(&cluster, &mut connection, &key)?;
+                expected += 1;
+                assert_eq!(value, expected);
+                if redirects > 1 {
+                    return Err(format!("{redirects} redirects at the split of group {group}"));
+                }
+            }
+            assert!(split.join().unwrap().status.success());
+        }
         Ok(())
     });
 }

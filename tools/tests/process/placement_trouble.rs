@@ -3,9 +3,9 @@
 use redis::Commands;
 use serde_json::json;
 
-use super::admin::{DONE, REFUSED, UNWELL, wait_for_json};
-use super::cluster::{Cluster, Node, Shape, wait_for};
-use super::placement::{done, expect, grow, key_in, restart, start_in_zones, wait_until_whole};
+use super::admin::{DONE, REFUSED, TIMED_OUT, UNWELL, wait_for_json, wait_for_output};
+use super::cluster::{Cluster, Node, Shape, edit, free_port, logdrive, text, wait_for};
+use super::placement::{done, expect, grow, key_in, restart, start_in_zones, wait_until_whole, words};
 
 const ANOTHER_OPERATOR: i32 = 6;
 
@@ -90,7 +90,7 @@ fn a_slow_rebalance_excludes_a_second_operator_and_can_be_stopped_and_resumed() 
     // The next plan survives a restart of all nodes, which lifts the limit.
     done(&cluster, "rebalance --drain 1 --wait 0");
     cluster.nodes.iter_mut().for_each(Node::kill);
-    cluster.nodes.iter().for_each(|node| super::cluster::edit(&node.config, SLOW, ""));
+    cluster.nodes.iter().for_each(|node| edit(&node.config, SLOW, ""));
     restart(&mut cluster, &[0, 1, 2, 3]);
     assert_eq!(done(&cluster, "rebalance --resume")["moves"], json!([]));
     super::members::wait_for_voters(&cluster, &[2, 3, 4]);
@@ -121,4 +121,48 @@ fn groups_are_created_and_removed_and_a_single_slot_is_too_small_to_split() {
     done(&cluster, "group add-voter 3 1 --wait");
     assert_eq!(wait_until_whole(&cluster, 3)["groups"], 4);
     assert_eq!(done(&cluster, "group create")["operations"][0]["new_group"], 6, "an id is not reused");
+}
+
+#[test]
+fn clients_are_offered_only_the_voters_of_a_group_as_its_replicas() {
+    let mut cluster = Cluster::prepare(shape(2));
+    let ports = [(); 3].map(|()| free_port());
+    for node in &cluster.nodes {
+        for (id, port) in (1..).zip(ports) {
+            edit(
+                &node.config,
+                &format!("id = {id}\n"),
+                &format!("id = {id}\nreplicas = \"127.0.0.1:{port}\"\n"),
+            );
+        }
+    }
+    cluster.nodes.iter_mut().for_each(|node| node.spawn(true));
+    cluster.nodes.iter_mut().for_each(Node::wait_ready);
+    wait_until_whole(&cluster, 3);
+    done(&cluster, "group move 2 --to 1,2");
+    for node in &cluster.nodes {
+        wait_for("the followers of both groups", || {
+            let runs: Vec<Vec<redis::Value>> =
+                redis::cmd("CLUSTER").arg("SLOTS").query(&mut node.connect()?).ok()?;
+            // A run has its first and last slot, and its leader, before the replicas.
+            runs.iter().map(|run| run.len() - 3).eq([2, 1]).then_some(())
+        });
+    }
+}
+
+#[test]
+fn a_command_that_loses_the_catalog_says_that_its_split_goes_on() {
+    let mut cluster = Cluster::start(shape(2));
+    done(&cluster, "group move 2 --to 3");
+    cluster.nodes[2].kill();
+    wait_for_output(&cluster.nodes[0], &["node", "list"], UNWELL, &["down"]);
+    let line = format!("group split 2 --timeout-ms 3000 --addr {}", cluster.nodes[0].clients);
+    let split = std::thread::spawn(move || logdrive(&words(&line)));
+    expect(&cluster, "status", UNWELL, "1 operation under way");
+    cluster.nodes[1].kill();
+    let output = split.join().unwrap();
+    assert_eq!(output.status.code(), Some(TIMED_OUT), "{output:?}");
+    assert!(text(&output.stderr).contains("before you repeat"), "{output:?}");
+    restart(&mut cluster, &[1, 2]);
+    expect(&cluster, "group list", DONE, "12288-16383");
 }

@@ -7,7 +7,7 @@ use logdrive::node::LEVEL_MAX;
 
 use super::admin::{DONE, REFUSED, UNWELL, ask, say};
 use super::cluster::{Cluster, Shape, edit, now, wait_for};
-use super::placement::expect;
+use super::placement::{done, expect, wait_until_whole};
 
 /// The highest level that this version supports.
 const HIGHEST: u64 = LEVEL_MAX as u64;
@@ -145,6 +145,28 @@ fn the_directories_of_the_released_program_are_opened_and_upgraded_with_every_ke
     let started = now();
     let left = set_for_a_minute(&cluster).unwrap();
     assert!((59 - started.elapsed().as_secs() as i64..=60).contains(&left), "{left}");
+}
+
+#[test]
+fn a_released_cluster_gets_its_catalog_with_the_upgrade_and_moves_its_keys_to_a_new_node() {
+    let mut cluster = released();
+    start(&mut cluster, &[0, 1, 2]);
+    expect(&cluster, "rebalance", REFUSED, "no catalog yet");
+    done(&cluster, "cluster upgrade");
+    expect(&cluster, "group list", DONE, "1,2,3   14336-16383");
+    done(&cluster, "group split 1-4");
+    let at = cluster.add_node();
+    let node = &cluster.nodes[at];
+    edit(&node.config, "cluster = 7\n", "cluster = 251487\n");
+    done(&cluster, &format!("node add 4 --peers {} --clients {}", node.peers, node.clients));
+    cluster.nodes[at].spawn_to_join();
+    wait_until_whole(&cluster, 4);
+    done(&cluster, "node drain 3 --replicas --wait");
+    done(&cluster, "node remove 3");
+    cluster.nodes[2].stop();
+    assert_eq!(wait_until_whole(&cluster, 3)["placement"]["nodes"]["4"]["replicas"], 12);
+    done(&cluster, "group digest all");
+    check(&cluster);
 }
 
 /// The format version of a node's `identity` file, which makes older versions refuse the directory.

@@ -77,23 +77,36 @@ impl ReplyCache {
         self.slots.iter_mut().chain(&mut self.shards).for_each(Vec::clear);
     }
 
-    /// The encoded reply to CLUSTER SLOTS: each leader, plus the other nodes that have a replica address. A node that is not a
-    /// member of a group redirects to its leader.
-    pub(crate) fn slots(&mut self, topology: &Topology, protocol: Protocol) -> &[u8] {
+    /// The encoded reply to CLUSTER SLOTS: each leader, plus the group's other voters that have a replica address. If the voters are
+    /// unknown, all nodes count. One that is not a member redirects to the leader.
+    pub(crate) fn slots(&mut self, topology: &Topology, backend: &impl Backend, protocol: Protocol) -> &[u8] {
         let out = &mut self.slots[protocol as usize];
         if out.is_empty() {
+            let (directory, nodes) = (backend.directory().unwrap_or_default(), topology.nodes());
+            let readable: Vec<usize> =
+                (0..nodes.len()).filter(|n| self.heard[*n] && nodes[*n].replica.is_some()).collect();
+            let mut runs: Vec<(Run, Vec<usize>)> = Vec::new();
+            for (&owner, (slots, group)) in self.owners.iter().zip(topology.slots().runs()) {
+                let voters = directory.voters.get(&group.0);
+                let is_follower =
+                    |n: &usize| *n != owner && voters.is_none_or(|voters| voters.contains(&nodes[*n].node.0));
+                let followers: Vec<usize> = readable.iter().copied().filter(is_follower).collect();
+                match runs.last_mut() {
+                    Some(((run, leader), last)) if *leader == owner && *last == followers => {
+                        run.end = slots.end
+                    }
+                    _ => runs.push(((slots, owner), followers)),
+                }
+            }
             let mut writer = Writer::new(out, protocol);
-            writer.array(self.runs.len());
-            for (run, owner) in &self.runs {
-                let node = &topology.nodes()[*owner];
-                let others = topology.nodes().iter().zip(&self.heard).enumerate();
-                let replicas = others.filter(|(n, (_, heard))| n != owner && **heard);
-                let replicas: Vec<_> = replicas.filter_map(|(_, (node, _))| node.replica.as_ref()).collect();
-                writer.array(3 + replicas.len());
+            writer.array(runs.len());
+            for ((run, owner), followers) in runs {
+                let node = &nodes[owner];
+                writer.array(3 + followers.len());
                 writer.integer(i64::from(run.start));
                 writer.integer(i64::from(run.end - 1));
                 write_place(&mut writer, &node.host, node.port, &node.id);
-                for ReplicaInfo { id, host, port } in replicas {
+                for ReplicaInfo { id, host, port } in followers.iter().flat_map(|n| &nodes[*n].replica) {
                     write_place(&mut writer, host, *port, id);
                 }
             }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use logdrive::api::ReadPolicy;
 use logdrive::runtime::{CoreClient, Port};
-use logdrive_catalog::Directory;
+use logdrive_catalog::{CatalogService, Directory};
 use logdrive_shard::{GroupId, Moment, NodeId};
 
 use crate::redis::backend::Backend;
@@ -17,30 +17,44 @@ pub(crate) struct PortBackend {
     port: Rc<Port>,
     me: NodeId,
     directory: Option<Arc<Directory>>,
-    /// How often the directory has changed its leaders.
+    /// [`CatalogService::directory_changes`] before `directory` was read.
+    changes: Option<u64>,
+    /// How often the directory has changed what clients are told about leaders and replicas.
     epoch: u64,
 }
 
 impl PortBackend {
     pub(crate) fn new(client: CoreClient, port: Rc<Port>) -> PortBackend {
-        PortBackend { me: client.node(), client, port, directory: None, epoch: 0 }
+        PortBackend { me: client.node(), client, port, directory: None, changes: None, epoch: 0 }
     }
 
-    /// Returns whether the directory is a new one.
-    pub(super) fn set_directory(&mut self, directory: Arc<Directory>) -> bool {
-        if self.directory.as_ref().is_some_and(|known| Arc::ptr_eq(known, &directory)) {
-            return false;
+    /// Adopts the latest directory. Returns whether there was a new one.
+    #[inline]
+    pub(super) fn follow(&mut self, catalog: &CatalogService) -> bool {
+        let changes = Some(catalog.directory_changes());
+        let is_new = std::mem::replace(&mut self.changes, changes) != changes;
+        if is_new {
+            self.set_directory(catalog.directory());
         }
-        self.epoch += u64::from(
-            self.directory.as_ref().is_none_or(|known| known.remote_leaders != directory.remote_leaders),
-        );
-        self.directory = Some(directory);
-        true
+        is_new
     }
 
+    fn set_directory(&mut self, new: Arc<Directory>) {
+        self.epoch += u64::from(self.directory.as_ref().is_none_or(|old| {
+            (&old.remote_leaders, &old.voters, &old.unreported)
+                != (&new.remote_leaders, &new.voters, &new.unreported)
+        }));
+        self.directory = Some(new);
+    }
+
+    /// The leader of a group that this node does not lead, if the directory knows better than the engine.
     #[inline(never)]
     fn remote_leader(&self, group: GroupId) -> Option<NodeId> {
-        self.directory.as_ref()?.remote_leaders.get(&group.0).copied().map(NodeId)
+        let directory = self.directory.as_ref()?;
+        if directory.unreported.contains(&group.0) {
+            return Some(NodeId::NONE);
+        }
+        directory.remote_leaders.get(&group.0).copied().map(NodeId)
     }
 }
 
