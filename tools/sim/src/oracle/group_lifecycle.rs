@@ -41,7 +41,8 @@ fn check_slot(world: &World, at: CoreAt, changed: &ChangedSlot) -> CheckResult {
     if let Some(child) = record.children.last().map(|cut| &world.directory[cut.child])
         && let Some(cut) = child.cut_at.filter(|_| child.stage == Stage::CutOff)
     {
-        let is_ended = index > cut;
+        // Until the cut is committed here, a later configuration may be left over from a deposed leader.
+        let is_ended = index > cut && now.commit >= cut;
         ensure(!is_ended, "a split ends only when the child has committed an entry", || {
             format!("{cut} is followed by {index}")
         })?;

@@ -155,7 +155,8 @@ fn must_go(world: &World, from: CoreAt, group: GroupId) -> bool {
     let Some((core, slot)) = world.replica(world.node_of(from), group) else { return true };
     let status = core.status();
     let unfit = core.group_status(slot);
-    status.making_way
+    !core.membership(slot).0.is_voter(world.node_id(from))
+        || status.making_way
         || status.draining
         || status.disk_failing
         || unfit.snapshot.failure.is_some()
