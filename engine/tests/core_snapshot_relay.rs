@@ -39,7 +39,14 @@ fn all_groups_are_behind() -> Cluster {
 
 /// The same cluster before the third node reconnects.
 fn away() -> Cluster {
-    let mut cluster = Cluster::new(setup());
+    let mut cluster = led_by_one_node(setup());
+    cluster.partition(&[&[LEADER, HELPER], &[AWAY]]);
+    fill_and_compact(&mut cluster, &[LEADER, HELPER]);
+    cluster
+}
+
+fn led_by_one_node(setup: Setup) -> Cluster {
+    let mut cluster = Cluster::new(setup);
     cluster.elect();
     for group in 1..=GROUPS {
         let leader = cluster.leader(group);
@@ -49,18 +56,20 @@ fn away() -> Cluster {
         }
     }
     cluster.settle();
-    cluster.partition(&[&[LEADER, HELPER], &[AWAY]]);
+    cluster
+}
+
+fn fill_and_compact(cluster: &mut Cluster, nodes: &[u32]) {
     for group in 1..=GROUPS {
         assert_eq!(cluster.leader(group), LEADER);
         for n in 0..150 {
             assert!(cluster.write(group, &[&payload(n)[..], &[n as u8; 1000]].concat()).result.is_ok());
         }
         cluster.run_for(ms(50));
-        for node in [LEADER, HELPER] {
-            snapshot(&mut cluster, node, Cluster::slot(group));
+        for &node in nodes {
+            snapshot(cluster, node, Cluster::slot(group));
         }
     }
-    cluster
 }
 
 fn brought_up(cluster: &mut Cluster) -> u64 {
@@ -164,4 +173,25 @@ fn a_new_leader_ends_what_was_sent_on_behalf_of_the_old_one() {
     }
     cluster.run_until(ms(60_000), |cluster| brought_up(cluster) >= GROUPS);
     cluster.settle();
+}
+
+#[test]
+fn a_receiver_that_stands_still_does_not_hold_up_the_snapshots_of_another() {
+    const STILL: u32 = HELPER;
+    let setup = Setup { nodes: 5, ..setup() };
+    let heartbeat = setup.settings.shard.heartbeat_interval;
+    let mut cluster = led_by_one_node(setup);
+    cluster.partition(&[&[LEADER, 4, 5], &[STILL], &[AWAY]]);
+    // Only the leader takes snapshots, so nobody can relay.
+    fill_and_compact(&mut cluster, &[LEADER]);
+    cluster.connect(LEADER, STILL);
+    cluster.run_until(ms(20_000), |cluster| {
+        (1..=GROUPS).all(|group| !cluster.core(LEADER).transfer_status(Cluster::slot(group)).is_empty())
+    });
+    cluster.hold(LEADER, STILL);
+    cluster.hold(STILL, LEADER);
+    cluster.connect(LEADER, AWAY);
+    // The transfer that had begun ends after a silence of a hundred heartbeats. No other may follow it.
+    cluster.run_for(heartbeat * 180);
+    assert_eq!(brought_up(&mut cluster), GROUPS);
 }

@@ -26,7 +26,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 return false;
             }
             let has_capacity = self.snapshots.transfers.outgoing.len() < capacity;
-            if !self.is_relayed(waiting, has_capacity)
+            // A receiver that stands still would hold a place for a long silence, once for each of its groups.
+            if self.parts.peers[waiting.link].in_contact()
+                && !self.is_relayed(waiting, has_capacity)
                 && has_capacity
                 && let Some(file) = self.begin_file(slot, waiting.wanted)
             {
