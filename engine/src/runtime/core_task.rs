@@ -333,15 +333,18 @@ impl CoreTask {
         });
     }
 
-    /// Handles the batches from other cores.
-    pub(crate) fn take_lanes(&self, scratch: &mut TurnBuffers) {
+    /// Handles the batches from other cores. Returns whether there were any.
+    pub(crate) fn take_lanes(&self, scratch: &mut TurnBuffers) -> bool {
+        let mut has_batches = false;
         let inbox = self.base.node.inbox(self.base.id);
         for other in 0..inbox.lanes() {
             if inbox.lane(other).take(&mut scratch.batch) {
                 self.take_batch(CoreId(other as u16), &scratch.batch);
                 scratch.batch.clear();
+                has_batches = true;
             }
         }
+        has_batches
     }
 
     fn take_batch(&self, other: CoreId, batch: &Batch) {

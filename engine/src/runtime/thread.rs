@@ -309,9 +309,21 @@ async fn inbox(task: Rc<CoreTask>, connector: Arc<Connector>, lifecycle: Rc<Life
     loop {
         let inbox = node.inbox(task.base.id);
         std::future::poll_fn(|context| inbox.poll_signal(context)).await;
-        task.note_work();
-        task.take_lanes(&mut scratch);
+        let has_batches = task.take_lanes(&mut scratch);
         inbox.take(&mut items);
+        // Monitoring and the catalog ask for reports all the time, also of a core that is idle.
+        let is_report = |item: &InboxItem| {
+            matches!(
+                item,
+                InboxItem::GroupStatus(..)
+                    | InboxItem::Status(_)
+                    | InboxItem::Measure(..)
+                    | InboxItem::Ping(_)
+            )
+        };
+        if has_batches || !items.iter().all(is_report) {
+            task.note_work();
+        }
         for item in items.drain(..) {
             take_item(&task, &connector, &lifecycle, &router, item);
         }

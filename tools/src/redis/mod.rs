@@ -110,8 +110,9 @@ fn serve(
     catalog: Option<CatalogService>,
 ) -> Result<Box<Service>, FrontDoorError> {
     let mut second = second.into_iter();
-    let listeners = first.into_iter().map(|first| Mutex::new(Some((first, second.next()))));
-    let listeners: Vec<_> = listeners.collect();
+    let listeners =
+        first.into_iter().map(|first| Ok(Mutex::new(Some(listen::prepare(first, second.next())?))));
+    let listeners = listeners.collect::<Result<Vec<_>, FrontDoorError>>()?;
     let mut shared = NodeContext::new(config.cores);
     shared.security = security;
     shared.observer = observer;
@@ -144,7 +145,7 @@ fn serve(
 
 async fn run(
     client: CoreClient,
-    (first, second): (TcpListener, Option<TcpListener>),
+    listeners: net::Listeners,
     shared: Arc<NodeContext>,
     (config, replicas): (FrontDoorConfig, Arc<[(NodeId, String)]>),
 ) {
@@ -157,6 +158,5 @@ async fn run(
     let backend = PortBackend::new(client.clone(), port.clone());
     let core = usize::from(client.core().0);
     let context = CoreContext::new(backend, topology, config.limits, config.payload_bytes_max, shared, core);
-    let listeners = (listen::adopt(first), second.map(listen::adopt));
     Server::serve((client, config.cluster, replicas), port, Frontend::new(context), listeners).await;
 }

@@ -4,35 +4,34 @@
 //! waking the connection tasks. A connection's own task writes only after its socket buffer was full.
 
 pub(super) mod listen;
+mod poller;
 mod port_backend;
 mod socket;
+mod ticks;
 mod tls;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use futures_lite::{AsyncRead, AsyncWrite};
-use glommio::net::{TcpListener, TcpStream};
 use logdrive::api::Completions;
 use logdrive::runtime::{CoreClient, Port, TLS_FIRST_BYTE};
 use logdrive_shard::{Moment, NodeId};
 
+pub(crate) use self::poller::Listeners;
+use self::poller::{Polled, Poller};
 pub(crate) use self::port_backend::PortBackend;
+pub(super) use self::ticks::TICK;
 use self::tls::Encryption;
 use crate::memory;
 use crate::redis::admin;
-use crate::redis::backend::Topology;
 use crate::redis::connection::access::Transport;
 use crate::redis::connection::barrier::NodeStatus;
-use crate::redis::frontend::{Frontend, Presence};
+use crate::redis::frontend::Frontend;
 use crate::security::{Security, Verdict};
 
 /// Bytes read at once.
@@ -41,10 +40,6 @@ const READ_BYTES: usize = 64 * 1024;
 const PENDING_READ_BYTES: usize = 2 * 1024;
 /// Reads of one connection before another task gets its turn.
 const READS_PER_POLL: usize = 4;
-/// How often the server retries parked requests and checks for shutdown.
-pub(super) const TICK: Duration = Duration::from_millis(10);
-/// The same while a request is parked.
-const TICK_PARKED: Duration = Duration::from_millis(2);
 /// During shutdown, a connection that is idle for this long is closed: its client has presumably moved to the new leaders.
 const QUIET: Duration = Duration::from_millis(100);
 /// During shutdown, connections get this long to go quiet, and the same again to finish their requests.
@@ -57,7 +52,7 @@ const LOGIN_WATCH: Duration = Duration::from_secs(1);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 
 struct Socket {
-    stream: TcpStream,
+    stream: Polled,
     tls: Option<Box<Encryption>>,
     /// Nothing was read yet, so it may turn out to be TLS.
     is_new: bool,
@@ -76,18 +71,18 @@ impl Socket {
     fn poll_send(
         &mut self,
         output: &[u8],
-        mut send: impl FnMut(&mut TcpStream, &[u8]) -> Poll<io::Result<usize>>,
+        mut send: impl FnMut(&Polled, &[u8]) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         match &mut self.tls {
-            None => send(&mut self.stream, output),
-            Some(tls) => tls.poll_send(output, |records| send(&mut self.stream, records)),
+            None => send(&self.stream, output),
+            Some(tls) => tls.poll_send(output, |records| send(&self.stream, records)),
         }
     }
 
     fn poll_receive(&mut self, context: &mut Context<'_>, input: &mut [u8]) -> Poll<io::Result<usize>> {
         match &self.tls {
             Some(tls) if tls.is_closed() => Poll::Ready(Ok(0)),
-            _ => Pin::new(&mut self.stream).poll_read(context, input),
+            _ => self.stream.poll_read(context, input),
         }
     }
 }
@@ -126,6 +121,8 @@ struct ServerState {
     /// The accept tasks for the client address and the replica address.
     accept_wakers: [Option<Waker>; 2],
     answers_waker: Option<Waker>,
+    /// The tick task, while it rests.
+    tick_waker: Option<Waker>,
 }
 
 /// Drives one core's [`Frontend`] with sockets and timers.
@@ -134,6 +131,7 @@ pub(crate) struct Server {
     cluster: u64,
     replicas: Arc<[(NodeId, String)]>,
     started: Moment,
+    ticked_at: Cell<Moment>,
     security: Arc<Security>,
     state: RefCell<ServerState>,
 }
@@ -144,10 +142,11 @@ impl Server {
         (client, cluster, replicas): (CoreClient, u64, Arc<[(NodeId, String)]>),
         port: Rc<Port>,
         frontend: Frontend<PortBackend>,
-        (first, second): (TcpListener, Option<TcpListener>),
+        listeners: Listeners,
     ) {
         let server = Rc::new(Server {
             started: Moment(client.now_nanos()),
+            ticked_at: Cell::new(Moment(0)),
             client,
             cluster,
             replicas,
@@ -164,55 +163,22 @@ impl Server {
                 nodes_epoch: 0,
                 accept_wakers: [None, None],
                 answers_waker: None,
+                tick_waker: None,
             }),
         });
         server.client.spawn(server.clone().take_answers(port));
-        server.client.spawn(server.clone().accept(first, false));
-        if let Some(second) = second {
-            server.client.spawn(server.clone().accept(second, true));
+        let (poller, listeners) = Poller::new(listeners);
+        server.client.spawn(poller.run());
+        for (listener, to_replica) in listeners.into_iter().zip([false, true]) {
+            server.client.spawn(server.clone().accept(listener, to_replica));
         }
-        server.tick_until_stopped().await;
+        server.client.spawn(server.clone().tick_until_stopped());
+        server.client.stopping().await;
         server.drain().await;
     }
 
     fn now(&self) -> Moment {
         Moment(self.client.now_nanos())
-    }
-
-    async fn tick_until_stopped(self: &Rc<Self>) {
-        while !self.client.is_stopping() {
-            let pause = if self.state.borrow().frontend.is_waiting() { TICK_PARKED } else { TICK };
-            self.client.sleep(pause).await;
-            self.tick();
-        }
-    }
-
-    fn tick(self: &Rc<Self>) {
-        let mut state = self.state.borrow_mut();
-        let epoch = self.client.nodes_epoch();
-        if epoch != state.nodes_epoch {
-            state.nodes_epoch = epoch;
-            let (me, groups) = (self.client.node(), self.client.groups());
-            if let Some(topology) =
-                Topology::new(self.cluster, me, &self.client.nodes(), &self.replicas, groups)
-            {
-                state.frontend.context.set_topology(topology);
-            }
-        }
-        state.follow_catalog();
-        if state.frontend.context.limits.memory_bytes_max > 0 {
-            state.frontend.context.memory_bytes = memory::used_bytes();
-        }
-        self.security.counters.plain_peer_links.store(self.client.plain_links(), Ordering::Relaxed);
-        if state.frontend.needs_ticks() {
-            let now = self.now();
-            let ServerState { frontend, sockets, .. } = &mut *state;
-            frontend.on_tick(now, |key| {
-                sockets[key as usize].as_ref().map_or(Presence::Gone, |s| socket::presence(&s.stream))
-            });
-            state.flush(now);
-        }
-        self.spawn_requested_tasks(&mut state);
     }
 
     /// Stops accepting, and closes each connection once its requests are answered. Leadership has already moved, so most clients
@@ -250,7 +216,7 @@ impl Server {
             if !more.await {
                 return;
             }
-            let now = self.now();
+            let now = self.tick_if_due();
             let mut state = self.state.borrow_mut();
             state.frontend.on_answers(now, &answers);
             state.flush(now);
@@ -259,7 +225,7 @@ impl Server {
     }
 
     /// The accept task. `to_replica` is true for the replica address.
-    async fn accept(self: Rc<Self>, listener: TcpListener, to_replica: bool) {
+    async fn accept(self: Rc<Self>, listener: Polled, to_replica: bool) {
         let stopped = || {
             poll_fn(|context| {
                 let mut state = self.state.borrow_mut();
@@ -271,7 +237,7 @@ impl Server {
             if round.is_multiple_of(ACCEPTS_PER_POLL) {
                 futures_lite::future::yield_now().await;
             }
-            let accepted = async { Some(listener.accept().await) };
+            let accepted = poll_fn(|context| listener.poll_accept(context).map(Some));
             match futures_lite::future::or(stopped(), accepted).await {
                 None => return,
                 Some(Ok(stream)) => self.open(stream, to_replica),
@@ -285,7 +251,8 @@ impl Server {
         }
     }
 
-    fn open(self: &Rc<Self>, stream: TcpStream, to_replica: bool) {
+    fn open(self: &Rc<Self>, stream: Polled, to_replica: bool) {
+        self.tick_if_due();
         socket::prepare(&stream);
         let mut state = self.state.borrow_mut();
         let reserved = state.frontend.context.limits.files_reserved;
@@ -311,13 +278,8 @@ impl Server {
         if state.sockets.len() <= place {
             state.sockets.resize_with(place + 1, || None);
         }
-        let address =
-            |address: Option<SocketAddr>| address.map_or_else(String::new, |address| address.to_string());
-        state.frontend.set_addresses(
-            key,
-            address(stream.peer_addr().ok()),
-            address(stream.local_addr().ok()),
-        );
+        let (from, to) = socket::addresses(&stream);
+        state.frontend.set_addresses(key, from, to);
         state.sockets[place] = Some(Socket {
             stream,
             tls: None,
@@ -336,6 +298,7 @@ impl Server {
     async fn serve_connection(self: Rc<Self>, key: u32) {
         let serve = || {
             poll_fn(|context| {
+                self.tick_if_due();
                 let mut state = self.state.borrow_mut();
                 let result = state.poll_connection(context, key, || self.now());
                 self.spawn_requested_tasks(&mut state);
@@ -440,9 +403,9 @@ impl ServerState {
             }
             let Some(socket) = self.sockets[key as usize].as_mut() else { return Poll::Ready(Next::Close) };
             if socket.is_full {
-                match socket.poll_send(self.frontend.output(key), |stream, bytes| {
-                    Pin::new(stream).poll_write(context, bytes)
-                }) {
+                match socket
+                    .poll_send(self.frontend.output(key), |stream, bytes| stream.poll_write(context, bytes))
+                {
                     Poll::Ready(Ok(sent)) => {
                         self.frontend.on_sent(now(), key, sent);
                         socket.is_full = !self.frontend.output(key).is_empty();
@@ -512,6 +475,9 @@ impl ServerState {
             self.flush_connection(now, key);
         }
         self.touched = touched;
+        if let Some(waker) = self.tick_waker.take_if(|_| self.frontend.needs_ticks()) {
+            waker.wake();
+        }
     }
 
     fn flush_connection(&mut self, now: Moment, key: u32) {

@@ -2,11 +2,11 @@
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::os::fd::{FromRawFd, IntoRawFd};
 use std::time::Duration;
 
 use socket2::{Domain, Protocol, Socket, Type};
 
+use super::Listeners;
 use crate::redis::config::FrontDoorError;
 
 /// Connections waiting to be accepted, per core.
@@ -69,10 +69,11 @@ pub(crate) fn share(first: TcpListener, cores: u16) -> Result<Vec<TcpListener>, 
     open().map_err(|error| FrontDoorError::Listen { address, error })
 }
 
-/// Hands a listener to this thread's executor.
-pub(crate) fn adopt(listener: TcpListener) -> glommio::net::TcpListener {
-    // SAFETY: the descriptor is a listening socket and given up by its owner in the same expression.
-    unsafe { glommio::net::TcpListener::from_raw_fd(listener.into_raw_fd()) }
+/// Prepares one core's listeners: for the client address, and for the replica address if there is one.
+pub(crate) fn prepare(first: TcpListener, second: Option<TcpListener>) -> Result<Listeners, FrontDoorError> {
+    let address = first.local_addr().unwrap_or(SocketAddr::from(([0, 0, 0, 0], 0)));
+    Listeners::new([first].into_iter().chain(second))
+        .map_err(|error| FrontDoorError::Listen { address, error })
 }
 
 #[cfg(test)]

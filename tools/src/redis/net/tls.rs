@@ -6,11 +6,11 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use futures_lite::{AsyncRead, AsyncWrite};
-use glommio::net::TcpStream;
 use logdrive::runtime::TlsSession;
 use logdrive_shard::Moment;
 use logdrive_tls::Session;
 
+use super::poller::Polled;
 use super::{Server, ServerState, Stopping, set_waker};
 use crate::redis::connection::access::Transport;
 use crate::redis::net::socket;
@@ -62,7 +62,7 @@ impl Encryption {
     }
 
     /// Sends close_notify if the socket has room. OpenSSL reports an error without it.
-    pub(super) fn close(&mut self, stream: &TcpStream) {
+    pub(super) fn close(&mut self, stream: &Polled) {
         self.session.close(&mut self.records);
         let _ = socket::send_now(stream, &self.records[self.sent..]);
     }
@@ -137,9 +137,9 @@ struct SharedSocket<'a> {
 }
 
 impl SharedSocket<'_> {
-    fn with<T>(&self, call: impl FnOnce(Pin<&mut TcpStream>) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        match &mut self.server.state.borrow_mut().sockets[self.key as usize] {
-            Some(socket) => call(Pin::new(&mut socket.stream)),
+    fn with<T>(&self, call: impl FnOnce(&Polled) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        match &self.server.state.borrow().sockets[self.key as usize] {
+            Some(socket) => call(&socket.stream),
             None => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
         }
     }
@@ -160,11 +160,11 @@ impl AsyncWrite for SharedSocket<'_> {
         self.with(|stream| stream.poll_write(context, bytes))
     }
 
-    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.with(|stream| stream.poll_flush(context))
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
     }
 
-    fn poll_close(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.with(|stream| stream.poll_close(context))
+    fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.with(|stream| Poll::Ready(Ok(rustix::net::shutdown(stream, rustix::net::Shutdown::Write)?)))
     }
 }
