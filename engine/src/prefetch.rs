@@ -5,7 +5,13 @@
 //! while it steps the current one.
 
 /// How many groups to prefetch ahead.
-pub(crate) const AHEAD: usize = 4;
+pub(crate) const AHEAD: usize = 8;
+
+/// The positions in a queue to prefetch before handling position `n`, to stay `distance` ahead. The first step catches up.
+#[inline(always)]
+pub(crate) fn ahead_of(n: usize, distance: usize) -> std::ops::Range<usize> {
+    if n == 0 { 0..distance + 1 } else { n + distance..n + distance + 1 }
+}
 
 /// Prefetches all cache lines of `value`.
 #[inline(always)]

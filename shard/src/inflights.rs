@@ -18,6 +18,7 @@ pub(crate) type Ring = Lazy<VecDeque<(u32, u32)>>;
 
 impl Progress {
     /// Whether another append may be sent.
+    #[inline]
     pub(crate) fn window_is_open(&self, config: &Config) -> bool {
         self.inflight_count == 0
             || (self.inflight_count < config.inflight_messages_max
@@ -25,17 +26,14 @@ impl Progress {
     }
 
     /// Records an append of `count` entries starting at `next`, and advances `next`.
+    #[inline]
     pub(crate) fn sent(&mut self, ring: &mut Ring, count: u64, bytes: u32) {
         let newest = low(self.next.0 - 1);
         let last = self.next.0 + count - 1;
         match self.inflight_count {
             0 => {}
             1 => (self.oldest_last, self.oldest_bytes) = (newest, self.inflight_bytes),
-            2 => {
-                ring.push_back((newest, self.inflight_bytes.saturating_sub(self.oldest_bytes)));
-                ring.push_back((low(last), bytes));
-            }
-            _ => ring.push_back((low(last), bytes)),
+            _ => self.spill(ring, newest, (low(last), bytes)),
         }
         self.inflight_count += 1;
         self.inflight_bytes = self.inflight_bytes.saturating_add(bytes);
@@ -43,6 +41,7 @@ impl Progress {
     }
 
     /// Removes the messages that end at or before the acknowledged `index`.
+    #[inline]
     pub(crate) fn arrived(&mut self, ring: &mut Ring, index: LogIndex) {
         while self.inflight_count > 0 && self.oldest_inflight() <= index {
             self.inflight_count -= 1;
@@ -52,13 +51,29 @@ impl Progress {
             }
             self.inflight_bytes = self.inflight_bytes.saturating_sub(self.oldest_bytes);
             if self.inflight_count >= 2 {
-                (self.oldest_last, self.oldest_bytes) =
-                    ring.pop_front().expect("three were in flight, two in the ring");
+                self.refill(ring);
             }
-            if self.inflight_count == 2 {
-                // The newest is known from `next` again.
-                ring.clear();
-            }
+        }
+    }
+
+    /// Records a third or later message. Not inlined, like [`Progress::refill`]: the compiler would load the ring's address
+    /// before it is needed, which is a cache miss for every message.
+    #[inline(never)]
+    fn spill(&self, ring: &mut Ring, newest: u32, message: (u32, u32)) {
+        if self.inflight_count == 2 {
+            ring.push_back((newest, self.inflight_bytes.saturating_sub(self.oldest_bytes)));
+        }
+        ring.push_back(message);
+    }
+
+    /// Takes the oldest message from the ring.
+    #[inline(never)]
+    fn refill(&mut self, ring: &mut Ring) {
+        (self.oldest_last, self.oldest_bytes) =
+            ring.pop_front().expect("three were in flight, two in the ring");
+        if self.inflight_count == 2 {
+            // The newest is known from `next` again.
+            ring.clear();
         }
     }
 
@@ -70,6 +85,7 @@ impl Progress {
     }
 
     /// The last index of the oldest message in flight. The window must not be empty.
+    #[inline]
     fn oldest_inflight(&self) -> LogIndex {
         let newest = self.next.0 - 1;
         if self.inflight_count == 1 {

@@ -399,7 +399,7 @@ fn width_code(value: u64) -> u8 {
 /// Encodes a record at the start of `out`, and returns its aligned size and checksum. The payload is copied
 /// once and checksummed while it is in the cache. `out` needs room for the payload plus
 /// [`RECORD_OVERHEAD_MAX`].
-#[inline]
+#[inline(always)]
 pub(crate) fn encode_record(out: &mut [u8], lsn: Lsn, header: &RecordHeader, payload: &[u8]) -> (usize, u32) {
     assert!(out.len() >= payload.len() + RECORD_OVERHEAD_MAX && payload.len() <= PAYLOAD_MAX as usize);
     out[0..4].copy_from_slice(&record_seed(lsn).to_le_bytes());

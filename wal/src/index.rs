@@ -149,7 +149,7 @@ impl Chunk {
 
 /// One stream.
 #[derive(Debug)]
-#[repr(align(64))]
+#[repr(C, align(64))]
 pub(crate) struct Stream {
     pub(crate) id: StreamId,
     /// First entry in the log; `next` if there is none.
@@ -161,9 +161,9 @@ pub(crate) struct Stream {
     /// Invariant: the entries of `full`, then `tail` are consecutive and end at `next`; they may start before
     /// `first`.
     tail: Chunk,
-    full: VecDeque<Chunk>,
     /// The size of its entry records. Removed entries are assumed to have the mean size.
     pub(crate) bytes: u64,
+    full: VecDeque<Chunk>,
     /// The newest state and where its record is.
     pub(crate) state: Vec<u8>,
     pub(crate) state_at: Option<Lsn>,
@@ -173,8 +173,8 @@ pub(crate) struct Stream {
     pub(crate) compacted_at: Option<Lsn>,
 }
 
-// Three cache lines. Unaligned it would span four, and the last would not be prefetched.
-const _: () = assert!(size_of::<Stream>() == 192);
+// Three cache lines. An append touches the first two.
+const _: () = assert!(size_of::<Stream>() == 192 && std::mem::offset_of!(Stream, full) <= 128);
 
 impl Stream {
     fn new(id: StreamId) -> Stream {
@@ -191,6 +191,13 @@ impl Stream {
             state_copy_at: None,
             compacted_at: None,
         }
+    }
+
+    /// Prefetches what an append reads.
+    #[inline(always)]
+    pub(crate) fn prefetch(&self) {
+        prefetch(&self.id);
+        prefetch(&self.bytes);
     }
 
     /// The older of the two records of the newest state.

@@ -163,7 +163,7 @@ impl<D: Disk> Wal<D> {
     ///
     /// An entry without payload may use the reserve, so a new leader can write its no-op and serve reads on a
     /// full log. Entries accepted by [`Wal::admit`] are not refused.
-    #[inline]
+    #[inline(always)]
     pub fn append(
         &mut self,
         stream: StreamSlot,
@@ -190,7 +190,7 @@ impl<D: Disk> Wal<D> {
             note: header.note,
         };
         let replaced = if replaces { self.note_replaced(stream, header.index) } else { None };
-        let (lsn, ticket) = self.put(&record, payload);
+        let (lsn, ticket) = self.put_inline(&record, payload);
         self.replaced = self.replaced.wrapping_add(u32::from(replaces));
         if let Some(dead_until) = replaced {
             self.reclaim.note_rewrite(LastRewrite { slot: stream, begin: lsn, end: lsn, dead_until });
@@ -206,7 +206,7 @@ impl<D: Disk> Wal<D> {
     /// Prefetches a stream's cache lines. Call it a few appends before appending to this stream.
     #[inline]
     pub fn prefetch(&self, stream: StreamSlot) {
-        crate::index::prefetch(self.index.stream(stream));
+        self.index.stream(stream).prefetch();
     }
 
     /// Prefetches the end of the stream's index. Call it a few appends after [`Wal::prefetch`], which loads
@@ -254,8 +254,14 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Puts an admitted record into the open batch, opening the next one if it does not fit.
-    #[inline]
+    #[inline(never)]
     fn put(&mut self, record: &RecordHeader, payload: &[u8]) -> (Lsn, Ticket) {
+        self.put_inline(record, payload)
+    }
+
+    /// [`Wal::put`] for entries. Inlined, the header stays in registers and its kind is a constant.
+    #[inline(always)]
+    fn put_inline(&mut self, record: &RecordHeader, payload: &[u8]) -> (Lsn, Ticket) {
         let fits = self.open.as_ref().is_some_and(|b| b.fits(payload.len())) && !self.directory.is_full();
         if !fits || self.is_cut_here() {
             self.next_batch(payload.len());

@@ -101,11 +101,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// Hints that a proposal for this group follows after a few others.
+    #[inline]
     pub fn prefetch(&self, slot: Slot) {
-        self.prefetch_slot(slot.0);
+        self.prefetch_leader(slot.0);
         self.parts.log.prefetch(slot.0);
     }
 
+    /// Prefetches what any step of a group reads. A slot that does not exist is ignored.
     #[inline(always)]
     pub(super) fn prefetch_slot(&self, slot: u32) {
         if let (Some(group), Some(hot)) =
@@ -114,6 +116,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             prefetch(group);
             prefetch(hot);
         }
+    }
+
+    /// Like [`Core::prefetch_slot`], for a leader. Unlike a follower, it has a deadline while it is busy.
+    #[inline(always)]
+    pub(super) fn prefetch_leader(&self, slot: u32) {
+        self.prefetch_slot(slot);
+        self.parts.groups.prefetch_timer(slot);
     }
 
     /// The slot of a group, if it lives here.

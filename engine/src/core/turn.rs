@@ -8,6 +8,7 @@ use super::base::slot::SlotFlags;
 use super::state::Core;
 use crate::api::StateMachine;
 use crate::ids::Slot;
+use crate::prefetch::{AHEAD, ahead_of};
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Runs a turn: handles durable writes and due deadlines, flushes the touched groups, submits the log, applies entries, and
@@ -109,7 +110,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     fn expire_deadlines(&mut self) {
         let mut slots = std::mem::take(&mut self.scratch.slots);
         self.parts.groups.take_expired(self.parts.now, &mut slots);
-        for slot in slots.drain(..) {
+        for (n, &slot) in slots.iter().enumerate() {
+            ahead_of(n, AHEAD).filter_map(|at| slots.get(at)).for_each(|&next| self.prefetch_slot(next));
             let deadline = self.raft[slot as usize].next_deadline();
             if deadline <= self.parts.now {
                 self.step(slot, |group, env| group.on_deadline(env));
@@ -118,11 +120,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 self.parts.groups.arm(slot, deadline);
             }
         }
+        slots.clear();
         self.scratch.slots = slots;
-        while let Some(slot) = self.parts.groups.pop_commit_notice(self.parts.now) {
-            self.step(slot, |group, env| group.flush_commit(env));
-            self.end_step(slot);
-        }
+        self.send_commit_notices();
         self.pulse_when_due();
         self.balance_when_due();
         if self.dynamic.next_poll() <= self.parts.now {
@@ -132,6 +132,19 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.invite_when_due();
         self.repair_when_due();
         self.scan_expiries_when_due();
+    }
+
+    fn send_commit_notices(&mut self) {
+        let now = self.parts.now;
+        let due = |core: &Self, position| core.parts.groups.peek_commit_notice(position, now);
+        (0..AHEAD).map_while(|position| due(self, position)).for_each(|next| self.prefetch_leader(next));
+        while let Some(slot) = self.parts.groups.pop_commit_notice(now) {
+            if let Some(next) = due(self, AHEAD - 1) {
+                self.prefetch_leader(next);
+            }
+            self.step(slot, |group, env| group.flush_commit(env));
+            self.end_step(slot);
+        }
     }
 
     fn flush_groups(&mut self) {

@@ -1,6 +1,7 @@
 //! A minimal state machine.
 
 use logdrive_shard::GroupId;
+use logdrive_wal::crc32c_append;
 
 use crate::api::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, Replies, StateMachine};
 
@@ -46,9 +47,11 @@ impl StateMachine for DigestMachine {
     }
 
     fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
+        entries.iter().for_each(|entry| crate::prefetch::prefetch(&self.groups[entry.slot as usize]));
         for entry in entries {
             let group = &mut self.groups[entry.slot as usize];
-            group.digest = mix(mix(group.digest ^ entry.index.0) ^ u64::from(crc32c::crc32c(entry.payload)));
+            group.digest =
+                mix(mix(group.digest ^ entry.index.0) ^ u64::from(crc32c_append(0, entry.payload)));
             group.entries += 1;
             replies.push(&[]);
         }

@@ -92,6 +92,8 @@ pub(super) struct Table {
     mask: u32,
     /// How many times the group has been frozen.
     epoch: u32,
+    /// The chunk that [`Table::insert_new`] last added to.
+    loaded_into: u32,
     len: usize,
     /// The total size of the keys and values.
     bytes: u64,
@@ -342,7 +344,15 @@ impl Table {
         let hash = hash_of(key);
         let record = Record::new(key, value, end, self.epoch, order(hash));
         let digest = record.digest();
-        self.insert(hash, place(address(hash), self.mask, self.chunks()), record);
+        let place = place(address(hash), self.mask, self.chunks());
+        // Keys arrive chunk by chunk, and chunks are of similar size. Growing from nothing would hash each key twice more.
+        let before = self.chunk(self.loaded_into as usize).len();
+        self.loaded_into = place as u32;
+        let chunk = chunk_mut(&mut self.first, &mut self.rest, place);
+        if chunk.capacity() == 0 {
+            *chunk = Chunk::with_capacity(before.min(2 * CHUNK_KEYS) * 3 / 4);
+        }
+        self.insert(hash, place, record);
         digest
     }
 

@@ -162,6 +162,7 @@ impl Overlay {
         // The records are scattered in memory, so prefetch the first ones during the sort.
         records.iter().take(PREFETCHED_MAX).for_each(|record| record.prefetch());
         records.sort_unstable_by(|a, b| a.order().cmp(&b.order()).then_with(|| a.key().cmp(b.key())));
+        records.iter().take(AHEAD + 1).for_each(|record| record.prefetch());
         records
     }
 

@@ -27,6 +27,7 @@ pub struct Appends<'a> {
 impl<'a> Iterator for Appends<'a> {
     type Item = (Address, Append, Entries<'a>);
 
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             let (is_fetched, item) = self.step()?;
@@ -39,6 +40,7 @@ impl<'a> Iterator for Appends<'a> {
 
 impl<'a> Appends<'a> {
     /// The next record with its entries, and whether it answers a fetch.
+    #[inline(always)]
     fn step(&mut self) -> Option<(bool, (Address, Append, Entries<'a>))> {
         let m = self.appends.next()?;
         let term = m.term.to_native();
@@ -93,6 +95,7 @@ impl Entries<'_> {
 impl<'a> Iterator for Entries<'a> {
     type Item = (EntryKind, &'a [u8]);
 
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         let word = self.words.next()?.to_native();
         let (payload, later) = self.payloads.split_at((word & LENGTH_MASK) as usize);
@@ -118,6 +121,7 @@ pub struct AppendReplies<'a> {
 impl Iterator for AppendReplies<'_> {
     type Item = (Address, AppendReply);
 
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         let m = loop {
             let m = self.replies.next()?;

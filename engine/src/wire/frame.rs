@@ -26,9 +26,9 @@ use rkyv::rancor::Failure;
 use rkyv::ser::allocator::SubAllocator;
 
 use super::records::{
-    Body, ECHO_DELAY_STEP_US, TERM_ELSEWHERE, WireAppend, WireAppendReply, WireHeartbeat, WireHeartbeatReply,
-    WireHint, WirePulse, WireReadIndex, WireSnapshotAnswer, WireSnapshotOffer, WireSnapshotPart, WireTerm,
-    WireTermReport, WireTimeoutNow, WireVoteReply, WireVoteRequest,
+    ArchivedBody, Body, ECHO_DELAY_STEP_US, TERM_ELSEWHERE, WireAppend, WireAppendReply, WireHeartbeat,
+    WireHeartbeatReply, WireHint, WirePulse, WireReadIndex, WireSnapshotAnswer, WireSnapshotOffer,
+    WireSnapshotPart, WireTerm, WireTermReport, WireTimeoutNow, WireVoteReply, WireVoteRequest,
 };
 use super::replicas::ReplicaNews;
 use super::snapshots::{
@@ -128,6 +128,8 @@ pub struct FrameBuilder {
     /// Replica updates, which end the payload area.
     news: Vec<u8>,
     body: Body,
+    /// The total size of the records in `body`. Every message asks for the frame's size, and adding up all arrays is slow.
+    record_bytes: usize,
 }
 
 impl FrameBuilder {
@@ -147,7 +149,7 @@ impl FrameBuilder {
         let before = self.body.entries.len();
         for (kind, payload) in entries {
             assert!(payload.len() <= LENGTH_MASK as usize, "a payload of {} bytes", payload.len());
-            self.body.entries.push((kind as u32) << KIND_SHIFT | payload.len() as u32);
+            self.add(|body| &mut body.entries, (kind as u32) << KIND_SHIFT | payload.len() as u32);
             self.frame.extend_from_slice(payload);
         }
         let added = self.body.entries.len() - before;
@@ -168,7 +170,7 @@ impl FrameBuilder {
         let mut count = 0;
         for (kind, payload) in entries {
             assert!(payload.len() <= LENGTH_MASK as usize, "a payload of {} bytes", payload.len());
-            self.body.entries.push((kind as u32) << KIND_SHIFT | payload.len() as u32);
+            self.add(|body| &mut body.entries, (kind as u32) << KIND_SHIFT | payload.len() as u32);
             self.frame.extend_from_slice(payload);
             count += 1;
         }
@@ -180,115 +182,137 @@ impl FrameBuilder {
 
     /// Asks for entries that this member's disk has lost.
     pub fn fetch(&mut self, to: Address, first: LogIndex, last: LogIndex) {
-        self.body.hints.push(WireHint { index: last.0, term: 0 });
+        self.add(|body| &mut body.hints, WireHint { index: last.0, term: 0 });
         let Address { slot, history } = to;
         let question = WireAppendReply { term: 0, index: first.0, slot, history, outcome: OUTCOME_FETCH };
-        self.body.append_replies.push(question);
+        self.add(|body| &mut body.append_replies, question);
     }
 
+    #[inline]
     fn close_append(&mut self, to: Address, m: &Append, flag: u32) {
         let entry_term_gap = match m.term.0.checked_sub(m.entry_term.0) {
             Some(gap) if gap < u64::from(TERM_ELSEWHERE) => gap as u32,
             _ => {
-                self.body.entry_terms.push(m.entry_term.0);
+                self.add(|body| &mut body.entry_terms, m.entry_term.0);
                 TERM_ELSEWHERE
             }
         };
-        self.body.appends.push(WireAppend {
-            term: m.term.0,
-            prev_index: m.prev_index.0,
-            prev_term: m.prev_term.0,
-            commit: m.commit.0,
-            slot: to.slot,
-            history: to.history,
-            count: m.count | flag,
-            entry_term_gap,
-        });
+        self.add(
+            |body| &mut body.appends,
+            WireAppend {
+                term: m.term.0,
+                prev_index: m.prev_index.0,
+                prev_term: m.prev_term.0,
+                commit: m.commit.0,
+                slot: to.slot,
+                history: to.history,
+                count: m.count | flag,
+                entry_term_gap,
+            },
+        );
     }
 
     /// Adds an append reply.
+    #[inline]
     pub fn append_reply(&mut self, to: Address, m: &AppendReply) {
         let (outcome, index) = match m.outcome {
             AppendOutcome::Matched(index) => (OUTCOME_MATCHED, index),
             AppendOutcome::Rejected { prev_index, hint_index, hint_term } => {
-                self.body.hints.push(WireHint { index: hint_index.0, term: hint_term.0 });
+                self.add(|body| &mut body.hints, WireHint { index: hint_index.0, term: hint_term.0 });
                 (OUTCOME_REJECTED, prev_index)
             }
         };
         let Address { slot, history } = to;
         let reply = WireAppendReply { term: m.term.0, index: index.0, slot, history, outcome };
-        self.body.append_replies.push(reply);
+        self.add(|body| &mut body.append_replies, reply);
     }
 
     /// Adds a heartbeat.
+    #[inline]
     pub fn heartbeat(&mut self, to: Address, m: &Heartbeat) {
         let Address { slot, history } = to;
         let heartbeat = WireHeartbeat { term: m.term.0, commit: m.commit.0, round: m.round, slot, history };
-        self.body.heartbeats.push(heartbeat);
+        self.add(|body| &mut body.heartbeats, heartbeat);
     }
 
     /// Adds a heartbeat reply.
     pub fn heartbeat_reply(&mut self, to: Address, m: &HeartbeatReply) {
         let Address { slot, history } = to;
-        self.body.heartbeat_replies.push(WireHeartbeatReply {
-            term: m.term.0,
-            round: m.round,
-            slot,
-            history,
-        });
+        self.add(
+            |body| &mut body.heartbeat_replies,
+            WireHeartbeatReply { term: m.term.0, round: m.round, slot, history },
+        );
     }
 
     /// Adds a vote request.
     pub fn vote_request(&mut self, to: Address, m: &VoteRequest) {
-        self.body.vote_requests.push(WireVoteRequest {
-            term: m.term.0,
-            last_index: m.last_index.0,
-            last_term: m.last_term.0,
-            slot: to.slot,
-            history: to.history,
-            flags: flags(m.pre_vote, m.transfer),
-        });
+        self.add(
+            |body| &mut body.vote_requests,
+            WireVoteRequest {
+                term: m.term.0,
+                last_index: m.last_index.0,
+                last_term: m.last_term.0,
+                slot: to.slot,
+                history: to.history,
+                flags: flags(m.pre_vote, m.transfer),
+            },
+        );
     }
 
     /// Adds a vote reply.
     pub fn vote_reply(&mut self, to: Address, m: &VoteReply) {
-        self.body.vote_replies.push(WireVoteReply {
-            term: m.term.0,
-            slot: to.slot,
-            history: to.history,
-            flags: flags(m.pre_vote, m.granted),
-        });
+        self.add(
+            |body| &mut body.vote_replies,
+            WireVoteReply {
+                term: m.term.0,
+                slot: to.slot,
+                history: to.history,
+                flags: flags(m.pre_vote, m.granted),
+            },
+        );
     }
 
     /// Adds a `TimeoutNow`, which tells the receiver to campaign.
     pub fn timeout_now(&mut self, to: Address, m: &TimeoutNow) {
-        self.body.timeouts.push(WireTimeoutNow { term: m.term.0, slot: to.slot, history: to.history });
+        self.add(
+            |body| &mut body.timeouts,
+            WireTimeoutNow { term: m.term.0, slot: to.slot, history: to.history },
+        );
     }
 
     /// Adds a read index request.
     pub fn read_index_request(&mut self, to: Address, m: &ReadIndexRequest) {
         let Address { slot, history } = to;
-        self.body.read_requests.push(WireReadIndex { term: m.term.0, id: m.id, index: 0, slot, history });
+        self.add(
+            |body| &mut body.read_requests,
+            WireReadIndex { term: m.term.0, id: m.id, index: 0, slot, history },
+        );
     }
 
     /// Adds a read index reply.
     pub fn read_index_reply(&mut self, to: Address, m: &ReadIndexReply) {
         let Address { slot, history } = to;
         let index = m.index.map_or(0, |index| index.0);
-        self.body.read_replies.push(WireReadIndex { term: m.term.0, id: m.id, index, slot, history });
+        self.add(
+            |body| &mut body.read_replies,
+            WireReadIndex { term: m.term.0, id: m.id, index, slot, history },
+        );
     }
 
     /// Adds a term query.
     pub fn term_query(&mut self, to: Address, m: &TermQuery) {
-        self.body.term_queries.push(WireTerm { term: m.term.0, slot: to.slot, history: to.history });
+        self.add(
+            |body| &mut body.term_queries,
+            WireTerm { term: m.term.0, slot: to.slot, history: to.history },
+        );
     }
 
     /// Adds a term report.
     pub fn term_report(&mut self, to: Address, m: &TermReport) {
         let Address { slot, history } = to;
-        self.body.report_voters.extend(m.voters.iter().map(|voter| voter.0));
+        m.voters.iter().for_each(|voter| self.add(|body| &mut body.report_voters, voter.0));
         let voters = m.voters.len() as u64;
-        self.body.term_reports.push(WireTermReport { term: m.term.0, slot, history, voters });
+        self.add(|body| &mut body.term_reports, WireTermReport { term: m.term.0, slot, history, voters });
     }
 
     /// Adds a snapshot offer with its file header, which is at most [`crate::snapshot::HEADER_BYTES`] long.
@@ -299,7 +323,7 @@ impl FrameBuilder {
         let Address { slot, history } = to;
         let (term, snapshot, attempt) = (m.term.0, m.snapshot.0, m.attempt);
         let offer = WireSnapshotOffer { term, snapshot, slot, history, attempt, bytes };
-        self.body.snapshot_offers.push(offer);
+        self.add(|body| &mut body.snapshot_offers, offer);
     }
 
     /// Adds a part of a chunk: [`PART_BYTES_MAX`] bytes at most.
@@ -311,7 +335,7 @@ impl FrameBuilder {
         let SnapshotPart { term, snapshot, number, offset } = *m;
         let (term, snapshot) = (term.0, snapshot.0);
         let part = WireSnapshotPart { term, snapshot, number, slot, history, offset, bytes };
-        self.body.snapshot_parts.push(part);
+        self.add(|body| &mut body.snapshot_parts, part);
     }
 
     /// Adds a snapshot receiver's answer.
@@ -321,32 +345,39 @@ impl FrameBuilder {
         let (term, snapshot, verdict) = (term.0, snapshot.0, verdict as u32);
         let answer =
             WireSnapshotAnswer { term, snapshot, next, slot, history, offset, window, attempt, verdict };
-        self.body.snapshot_answers.push(answer);
+        self.add(|body| &mut body.snapshot_answers, answer);
     }
 
     /// Adds a snapshot relay message.
     pub fn snapshot_relay(&mut self, to: Address, m: &SnapshotRelay) {
         let Address { slot, history } = to;
         let SnapshotRelay { term, to, at_least, word } = *m;
-        self.body.snapshot_answers.push(WireSnapshotAnswer {
-            term: term.0,
-            snapshot: 0,
-            next: at_least.0,
-            slot,
-            history,
-            offset: 0,
-            window: to.0,
-            attempt: 0,
-            verdict: word as u32,
-        });
+        self.add(
+            |body| &mut body.snapshot_answers,
+            WireSnapshotAnswer {
+                term: term.0,
+                snapshot: 0,
+                next: at_least.0,
+                slot,
+                history,
+                offset: 0,
+                window: to.0,
+                attempt: 0,
+                verdict: word as u32,
+            },
+        );
     }
 
     /// Sets the frame's pulse, replacing any earlier one.
     pub fn pulse(&mut self, pulse: Pulse) {
         let Pulse { seq, echo, healthy, full, drained, support_epoch, promise_ms, durable_end } = pulse;
         let flags = flags(healthy, full) | u64::from(drained) << 2;
+        self.record_bytes -= size_of_val(&self.body.pulses[..]);
         self.body.pulses.clear();
-        self.body.pulses.push(WirePulse { seq, echo, durable_end, flags, support_epoch, promise_ms });
+        self.add(
+            |body| &mut body.pulses,
+            WirePulse { seq, echo, durable_end, flags, support_epoch, promise_ms },
+        );
     }
 
     /// Marks the sender as behind: it can lead if necessary, but leadership should not be transferred to it.
@@ -380,8 +411,9 @@ impl FrameBuilder {
     }
 
     /// Whether there is nothing to send.
+    #[inline]
     pub fn is_empty(&self) -> bool {
-        self.body.is_empty() && self.news.is_empty()
+        self.record_bytes == 0 && self.news.is_empty()
     }
 
     /// Whether there is more to send than a pulse.
@@ -391,9 +423,10 @@ impl FrameBuilder {
 
     /// The frame's current length. Finish the frame before another message could push it past
     /// [`FRAME_BYTES_MAX`].
+    #[inline]
     pub fn bytes(&self) -> usize {
         let areas = self.offers.len() + self.parts.len() + self.news.len();
-        self.frame.len().max(HEADER_LEN) + areas + self.body.bytes()
+        self.frame.len().max(HEADER_LEN) + areas + size_of::<ArchivedBody>() + self.record_bytes
     }
 
     /// Appends the whole frame to `out` (by a swap of buffers if `out` is empty) and leaves the builder empty.
@@ -430,9 +463,18 @@ impl FrameBuilder {
         self.parts.clear();
         self.news.clear();
         self.body.clear();
+        self.record_bytes = 0;
+    }
+
+    /// Adds a record to one of the body's arrays.
+    #[inline(always)]
+    fn add<T>(&mut self, array: impl FnOnce(&mut Body) -> &mut Vec<T>, record: T) {
+        array(&mut self.body).push(record);
+        self.record_bytes += size_of::<T>();
     }
 
     /// Makes room for the header.
+    #[inline]
     fn start(&mut self) {
         if self.frame.is_empty() {
             self.frame.resize(HEADER_LEN, 0);

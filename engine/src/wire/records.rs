@@ -245,10 +245,6 @@ const _: () =
     assert!(<WireAppendReply as Archive>::COPY_OPTIMIZATION.is_enabled() || cfg!(target_endian = "big"));
 
 impl Body {
-    pub(super) fn is_empty(&self) -> bool {
-        self.pulses.is_empty() && self.has_only_pulses()
-    }
-
     #[inline]
     pub(super) fn has_only_pulses(&self) -> bool {
         self.appends.is_empty()
@@ -288,30 +284,6 @@ impl Body {
         self.snapshot_offers.clear();
         self.snapshot_parts.clear();
         self.snapshot_answers.clear();
-    }
-
-    /// Bytes on the wire.
-    pub(super) fn bytes(&self) -> usize {
-        size_of::<ArchivedBody>()
-            + size_of_val(&self.pulses[..])
-            + size_of_val(&self.appends[..])
-            + size_of_val(&self.entries[..])
-            + size_of_val(&self.entry_terms[..])
-            + size_of_val(&self.append_replies[..])
-            + size_of_val(&self.hints[..])
-            + size_of_val(&self.heartbeats[..])
-            + size_of_val(&self.heartbeat_replies[..])
-            + size_of_val(&self.vote_requests[..])
-            + size_of_val(&self.vote_replies[..])
-            + size_of_val(&self.timeouts[..])
-            + size_of_val(&self.read_requests[..])
-            + size_of_val(&self.read_replies[..])
-            + size_of_val(&self.term_queries[..])
-            + size_of_val(&self.term_reports[..])
-            + size_of_val(&self.report_voters[..])
-            + size_of_val(&self.snapshot_offers[..])
-            + size_of_val(&self.snapshot_parts[..])
-            + size_of_val(&self.snapshot_answers[..])
     }
 }
 

@@ -181,6 +181,11 @@ impl<'a> FrameView<'a> {
         Some(self.body.append_replies.get(n)?.slot.to_native())
     }
 
+    /// The receiver's slot of the `n`th heartbeat, for prefetching; `None` past the end.
+    pub(crate) fn heartbeat_slot(&self, n: usize) -> Option<u32> {
+        Some(self.body.heartbeats.get(n)?.slot.to_native())
+    }
+
     /// The append replies.
     pub fn append_replies(&self) -> AppendReplies<'a> {
         AppendReplies { replies: self.body.append_replies.iter(), hints: self.body.hints.iter() }

@@ -24,7 +24,7 @@ const HEAVY_JOBS_MAX: u32 = 2;
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Takes the place of applying: notes which groups have entries for the machine.
     pub(in crate::core) fn queue_committed(&mut self) {
-        while let Some(slot) = self.parts.groups.begin_apply(&self.raft) {
+        while let Some(slot) = self.parts.groups.begin_apply() {
             self.parts.groups.end_apply(slot, false);
             self.update_backpressure(slot);
             self.on_disk().wake(slot);

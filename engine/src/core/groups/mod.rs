@@ -9,13 +9,12 @@ use std::collections::VecDeque;
 use std::ops::{Index, IndexMut};
 use std::time::Duration;
 
-use logdrive_shard::{Group, GroupId, Moment};
+use logdrive_shard::{GroupId, Moment};
 
 use self::table::SlotTable;
 use self::timers::TimerWheel;
 use super::base::replica::LocalReplica;
 use super::base::slot::{SlotFlags, SlotState, put};
-use crate::prefetch::{AHEAD, prefetch};
 
 /// The groups of a core. Indexing by slot gives a group's hot state.
 pub(crate) struct Groups {
@@ -121,6 +120,11 @@ impl Groups {
         }
     }
 
+    #[inline(always)]
+    pub(crate) fn prefetch_timer(&self, slot: u32) {
+        self.timers.prefetch(slot);
+    }
+
     /// Appends the groups whose timers have expired to `slots`.
     #[inline]
     pub(crate) fn take_expired(&mut self, now: Moment, slots: &mut Vec<u32>) {
@@ -135,7 +139,7 @@ impl Groups {
     // -- work queues --------------------------------------------------------------------------------------------------
 
     /// Queues a group for [`logdrive_shard::Group::flush`] at the end of the turn.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn queue_flush(&mut self, slot: u32) {
         if self[slot].flags.set(SlotFlags::FLUSH) {
             self.flush.push(slot);
@@ -161,15 +165,16 @@ impl Groups {
         }
     }
 
-    /// Takes the next group with entries to apply, and prefetches a later one. Follow it with [`Groups::end_apply`].
+    /// Takes the next group with entries to apply. Follow it with [`Groups::end_apply`].
     #[inline(always)]
-    pub(crate) fn begin_apply(&mut self, raft: &[Group]) -> Option<u32> {
-        let slot = self.apply.pop_front()?;
-        if let Some(&next) = self.apply.get(AHEAD) {
-            prefetch(&self[next]);
-            prefetch(&raft[next as usize]);
-        }
-        Some(slot)
+    pub(crate) fn begin_apply(&mut self) -> Option<u32> {
+        self.apply.pop_front()
+    }
+
+    /// The group at a position in the queue of those with entries to apply.
+    #[inline(always)]
+    pub(crate) fn peek_apply(&self, position: usize) -> Option<u32> {
+        self.apply.get(position).copied()
     }
 
     /// Puts a group back at the end of the queue if it has more to apply.
@@ -221,6 +226,12 @@ impl Groups {
         self.notices.pop_front();
         self[slot].flags.clear(SlotFlags::COMMIT_NOTICE);
         Some(slot)
+    }
+
+    /// The group at a position in the queue of commit notices, if its notice is due.
+    #[inline(always)]
+    pub(crate) fn peek_commit_notice(&self, position: usize, now: Moment) -> Option<u32> {
+        self.notices.get(position).filter(|notice| notice.0 <= now).map(|notice| notice.1)
     }
 
     #[inline]

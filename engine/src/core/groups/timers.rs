@@ -55,12 +55,25 @@ impl TimerWheel {
     }
 
     /// Arms `slot` to expire at `at` or up to two ticks later, unless it is already armed for an earlier moment.
+    #[inline]
     pub fn arm(&mut self, slot: u32, at: Moment) {
         // Round up, so that nothing expires early. A deadline in the past expires with the next tick.
         let tick = (at.0 >> TICK_SHIFT).saturating_add(1).max(self.hand + 1);
-        if at == Moment::NEVER || tick >= self.nodes[slot as usize].tick {
-            return;
+        if at != Moment::NEVER && tick < self.nodes[slot as usize].tick {
+            self.link(slot, tick);
         }
+    }
+
+    #[inline(always)]
+    pub(super) fn prefetch(&self, slot: u32) {
+        if let Some(node) = self.nodes.get(slot as usize) {
+            crate::prefetch::prefetch(node);
+        }
+    }
+
+    /// Moves a slot to the list of `tick`.
+    #[inline(never)]
+    fn link(&mut self, slot: u32, tick: u64) {
         self.unlink(slot);
         let bucket = bucket_of(tick);
         let head = self.heads[bucket];
@@ -148,11 +161,11 @@ impl TimerWheel {
         }
         // Search the later words, then wrap around. This word's bits below `bit` come last.
         let later = if word == 63 { 0 } else { self.summary & (!0 << (word + 1)) };
-        let relay_messages = if later != 0 { later } else { self.summary };
-        if relay_messages == 0 {
+        let words = if later != 0 { later } else { self.summary };
+        if words == 0 {
             return None;
         }
-        let word = relay_messages.trailing_zeros() as usize;
+        let word = words.trailing_zeros() as usize;
         Some(word * 64 + self.occupied[word].trailing_zeros() as usize)
     }
 }

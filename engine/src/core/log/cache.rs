@@ -4,31 +4,63 @@
 //! steady state a few chunks circulate and stay in the processor's caches. Over the size limit, the oldest chunk is evicted with
 //! all its entries; they can be read back from the log.
 //!
-//! A group's cached entries are one contiguous run that ends at its last entry, see [`CacheWindow`].
+//! A group's cached entries are one contiguous run that ends at its last entry, see [`CacheWindow`]. Its references point straight
+//! into the chunks, where a header precedes each payload. Reading an entry costs one cache miss, and releasing it none.
 
 use crate::core::base::slot::SlotState;
 use crate::core::base::window::{CacheWindow, NIL, Spills};
+use crate::prefetch::prefetch_bytes;
 use crate::wire::EntryKind;
 
 /// Bytes of a chunk.
 pub(crate) const CHUNK_BYTES: usize = 64 << 10;
 /// A larger payload gets a chunk of its own.
 const SHARED_PAYLOAD_BYTES_MAX: usize = CHUNK_BYTES / 4;
-/// The most entries in one chunk, so that entries without payload fill it too.
-const CHUNK_MEMBERS_MAX: usize = 4096;
 /// Empty chunks whose memory is kept.
 const CHUNKS_KEPT: usize = 64;
+/// The size of an [`EntryHeader`]. Entries begin at multiples of it.
+const HEADER_BYTES: usize = 16;
+/// A reference holds an entry's offset, in units of [`HEADER_BYTES`], in this many low bits. The other bits number the chunk.
+const OFFSET_BITS: u32 = (CHUNK_BYTES / HEADER_BYTES).ilog2();
+/// The largest size limit. Even with the smallest chunks, their numbers then fit into a reference.
+const BYTES_MAX: u64 = 15 << 30;
+const _: () = assert!(BYTES_MAX / SHARED_PAYLOAD_BYTES_MAX as u64 + 1024 < 1 << (32 - OFFSET_BITS));
+/// How much of an entry to prefetch. The hardware prefetcher handles the rest.
+const PREFETCH_BYTES: usize = 192;
 
-/// The location of an entry's payload.
+/// What precedes a payload in its chunk.
 #[derive(Clone, Copy, Debug)]
-struct CachedEntry {
+struct EntryHeader {
     index: u64,
     slot: u32,
-    /// `NIL` if this record is free.
-    chunk: u32,
-    offset: u32,
+    /// Below 2^30.
     len: u32,
     kind: EntryKind,
+}
+
+impl EntryHeader {
+    #[inline(always)]
+    fn encode(self) -> [u8; HEADER_BYTES] {
+        let high = u64::from(self.slot) << 32 | u64::from(self.len << 2 | self.kind as u32);
+        (u128::from(high) << 64 | u128::from(self.index)).to_le_bytes()
+    }
+
+    #[inline(always)]
+    fn decode(bytes: &[u8]) -> EntryHeader {
+        let word = u128::from_le_bytes(*bytes.first_chunk().expect("a header precedes every entry"));
+        let (index, high) = (word as u64, (word >> 64) as u64);
+        let kind = EntryKind::from_number(high as u8 & 3).expect("there are four kinds");
+        EntryHeader { index, slot: (high >> 32) as u32, len: high as u32 >> 2, kind }
+    }
+}
+
+/// The bytes that an entry takes in its chunk.
+fn entry_bytes(payload_bytes: usize) -> usize {
+    HEADER_BYTES + payload_bytes.next_multiple_of(HEADER_BYTES)
+}
+
+fn reference_to(chunk: u32, offset: usize) -> u32 {
+    chunk << OFFSET_BITS | (offset / HEADER_BYTES) as u32
 }
 
 #[derive(Debug)]
@@ -36,8 +68,6 @@ struct Chunk {
     data: Vec<u8>,
     /// Entries in it that are in a window.
     live: u32,
-    /// The entries that were added to it. Some of the references may have been released and reused since.
-    members: Vec<u32>,
     /// Neighbours in order of age.
     older: u32,
     newer: u32,
@@ -46,8 +76,6 @@ struct Chunk {
 /// The payloads of the recent entries of all groups.
 #[derive(Debug)]
 pub(super) struct EntryCache {
-    heads: Vec<CachedEntry>,
-    heads_free: Vec<u32>,
     chunks: Vec<Chunk>,
     /// Unused chunks that have kept their memory.
     chunks_free: Vec<u32>,
@@ -66,8 +94,6 @@ pub(super) struct EntryCache {
 impl EntryCache {
     pub(super) fn new(bytes_max: u64) -> EntryCache {
         EntryCache {
-            heads: Vec::new(),
-            heads_free: Vec::new(),
             chunks: Vec::new(),
             chunks_free: Vec::new(),
             chunks_bare: Vec::new(),
@@ -76,7 +102,7 @@ impl EntryCache {
             current: NIL,
             spills: Spills::default(),
             bytes: 0,
-            bytes_max: bytes_max.max(4 * CHUNK_BYTES as u64),
+            bytes_max: bytes_max.clamp(4 * CHUNK_BYTES as u64, BYTES_MAX),
             evictions: 0,
         }
     }
@@ -102,6 +128,7 @@ impl EntryCache {
     }
 
     /// Adds a group's next entry.
+    #[inline(always)]
     pub(super) fn push(
         &mut self,
         window: &mut CacheWindow,
@@ -110,47 +137,42 @@ impl EntryCache {
         kind: EntryKind,
         payload: &[u8],
     ) {
-        let chunk = self.chunk_for(payload.len());
+        let bytes = entry_bytes(payload.len());
+        let chunk = self.chunk_for(bytes);
         let into = &mut self.chunks[chunk as usize];
-        let head = CachedEntry {
-            index,
-            slot,
-            chunk,
-            offset: into.data.len() as u32,
-            len: payload.len() as u32,
-            kind,
-        };
+        let offset = into.data.len();
+        into.data.extend_from_slice(&EntryHeader { index, slot, len: payload.len() as u32, kind }.encode());
         into.data.extend_from_slice(payload);
+        into.data.resize(offset + bytes, 0);
         into.live += 1;
-        let reference = match self.heads_free.pop() {
-            Some(free) => {
-                self.heads[free as usize] = head;
-                free
-            }
-            None => {
-                self.heads.push(head);
-                (self.heads.len() - 1) as u32
-            }
-        };
-        self.chunks[chunk as usize].members.push(reference);
-        window.push(&mut self.spills, slot, index, reference);
+        window.push(&mut self.spills, slot, index, reference_to(chunk, offset));
     }
 
     /// The entry at `index`, if it is cached.
     #[inline(always)]
     pub(super) fn get(&self, window: &CacheWindow, index: u64) -> Option<(EntryKind, &[u8])> {
-        let head = self.head(window, index)?;
-        let start = head.offset as usize;
-        Some((head.kind, &self.chunks[head.chunk as usize].data[start..start + head.len as usize]))
+        let bytes = self.bytes_from(window, index)?;
+        let header = EntryHeader::decode(bytes);
+        debug_assert_eq!(header.index, index);
+        Some((header.kind, &bytes[HEADER_BYTES..HEADER_BYTES + header.len as usize]))
     }
 
     /// Payload bytes of the entry at `index`, if it is cached.
     #[inline(always)]
     pub(super) fn len_of(&self, window: &CacheWindow, index: u64) -> Option<u32> {
-        self.head(window, index).map(|head| head.len)
+        self.bytes_from(window, index).map(|bytes| EntryHeader::decode(bytes).len)
+    }
+
+    /// Prefetches the beginning of the entry at `index`, if it is cached.
+    #[inline(always)]
+    pub(super) fn prefetch(&self, window: &CacheWindow, index: u64) {
+        if let Some(bytes) = self.bytes_from(window, index) {
+            prefetch_bytes(bytes.get(..PREFETCH_BYTES).unwrap_or(bytes));
+        }
     }
 
     /// Releases the entries before `index`.
+    #[inline(always)]
     pub(super) fn release(&mut self, window: &mut CacheWindow, index: u64) {
         while let Some(reference) = window.pop_before(&mut self.spills, index) {
             self.free(reference);
@@ -158,6 +180,7 @@ impl EntryCache {
     }
 
     /// Removes the entries from `index` on: they were replaced.
+    #[inline(always)]
     pub(super) fn truncate(&mut self, window: &mut CacheWindow, index: u64) {
         while let Some(reference) = window.pop_from(&mut self.spills, index) {
             self.free(reference);
@@ -186,46 +209,39 @@ impl EntryCache {
         if self.chunks[chunk as usize].live == 0 {
             return self.retire(chunk);
         }
-        let mut members = std::mem::take(&mut self.chunks[chunk as usize].members);
-        for reference in members.drain(..) {
-            let CachedEntry { index, slot, chunk: home, .. } = self.heads[reference as usize];
-            if home != chunk {
-                continue;
+        // Freeing the last entry retires the chunk.
+        let mut offset = 0;
+        while self.chunks[chunk as usize].live > 0 {
+            let header = EntryHeader::decode(&self.chunks[chunk as usize].data[offset..]);
+            let (window, index) = (&mut states[header.slot as usize].window, header.index);
+            if window.contains(index) && window.reference(&self.spills, index) == reference_to(chunk, offset)
+            {
+                while let Some(evicted) = window.pop_before(&mut self.spills, index + 1) {
+                    self.free(evicted);
+                    self.evictions += 1;
+                }
             }
-            let window = &mut states[slot as usize].window;
-            while let Some(evicted) = window.pop_before(&mut self.spills, index + 1) {
-                self.free(evicted);
-                self.evictions += 1;
-            }
+            offset += entry_bytes(header.len as usize);
         }
-        // Freeing the last entry has retired the chunk.
-        let emptied = &mut self.chunks[chunk as usize];
-        assert_eq!(emptied.live, 0, "every live entry of a chunk is in a window");
-        emptied.members = members;
     }
 
+    /// The chunk of the entry at `index`, from that entry's header on.
     #[inline(always)]
-    fn head(&self, window: &CacheWindow, index: u64) -> Option<&CachedEntry> {
-        window.contains(index).then(|| {
-            let head = &self.heads[window.reference(&self.spills, index) as usize];
-            debug_assert_eq!(head.index, index);
-            head
-        })
+    fn bytes_from(&self, window: &CacheWindow, index: u64) -> Option<&[u8]> {
+        let reference = window.contains(index).then(|| window.reference(&self.spills, index))?;
+        let offset = (reference & ((1 << OFFSET_BITS) - 1)) as usize * HEADER_BYTES;
+        Some(&self.chunks[(reference >> OFFSET_BITS) as usize].data[offset..])
     }
 
     #[inline(always)]
     fn free(&mut self, reference: u32) {
-        let head = &mut self.heads[reference as usize];
-        let chunk = head.chunk;
-        head.chunk = NIL;
-        self.heads_free.push(reference);
+        let chunk = reference >> OFFSET_BITS;
         let home = &mut self.chunks[chunk as usize];
         home.live -= 1;
         if home.live == 0 {
             if chunk == self.current {
                 // Nothing refers to it: it is filled again from its start.
                 home.data.clear();
-                home.members.clear();
             } else {
                 self.retire(chunk);
             }
@@ -235,12 +251,12 @@ impl EntryCache {
     /// A chunk with room for `len` more bytes.
     #[inline(always)]
     fn chunk_for(&mut self, len: usize) -> u32 {
-        if len > SHARED_PAYLOAD_BYTES_MAX {
+        if len > entry_bytes(SHARED_PAYLOAD_BYTES_MAX) {
             return self.open_chunk(len);
         }
         if self.current != NIL {
             let current = &self.chunks[self.current as usize];
-            if current.data.len() + len <= CHUNK_BYTES && current.members.len() < CHUNK_MEMBERS_MAX {
+            if current.data.len() + len <= CHUNK_BYTES {
                 return self.current;
             }
         }
@@ -253,8 +269,7 @@ impl EntryCache {
     fn open_chunk(&mut self, capacity: usize) -> u32 {
         let reused = if capacity == CHUNK_BYTES { self.chunks_free.pop() } else { None };
         let chunk = reused.or_else(|| self.chunks_bare.pop()).unwrap_or_else(|| {
-            let (data, members) = (Vec::new(), Vec::new());
-            self.chunks.push(Chunk { data, live: 0, members, older: NIL, newer: NIL });
+            self.chunks.push(Chunk { data: Vec::new(), live: 0, older: NIL, newer: NIL });
             (self.chunks.len() - 1) as u32
         });
         let opened = &mut self.chunks[chunk as usize];
@@ -284,7 +299,6 @@ impl EntryCache {
         }
         let retired = &mut self.chunks[chunk as usize];
         self.bytes -= retired.data.capacity() as u64;
-        retired.members.clear();
         if retired.data.capacity() == CHUNK_BYTES && self.chunks_free.len() < CHUNKS_KEPT {
             retired.data.clear();
             self.chunks_free.push(chunk);

@@ -93,7 +93,7 @@ fn entries_without_payload_do_not_grow_a_chunk_for_ever() {
         cache.release(&mut states[1].window, index);
         cache.push(&mut states[1].window, 1, index, EntryKind::Empty, &[]);
     }
-    assert!(cache.chunks.iter().all(|chunk| chunk.members.len() <= CHUNK_MEMBERS_MAX));
-    assert!(cache.heads.len() <= 4, "heads are used again: {}", cache.heads.len());
+    assert!(cache.chunks.iter().all(|chunk| chunk.data.len() <= CHUNK_BYTES));
+    assert!(cache.chunks.len() <= 3, "chunks are used again: {}", cache.chunks.len());
     assert_eq!(cache.get(&states[0].window, 1), Some((EntryKind::Payload, &b"stays"[..])));
 }

@@ -171,14 +171,6 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// Prefetches the end of a stream that was itself prefetched earlier.
-    #[inline(always)]
-    pub(crate) fn prefetch_end(&self, slot: u32) {
-        if let Some(&stream) = self.streams.get(slot as usize) {
-            self.wal.prefetch_end(stream);
-        }
-    }
-
     pub(crate) fn usage(&self) -> LogUsage {
         LogUsage {
             cache_bytes: self.cache.bytes(),

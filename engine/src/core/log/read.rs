@@ -52,6 +52,12 @@ impl<D: Disk> Log<D> {
         cached.or_else(|| Some(self.cold_reads.get(slot, ReadPurpose::Apply, index)?.1.len() as u64))
     }
 
+    /// Prefetches the entry that a group applies next.
+    #[inline(always)]
+    pub(crate) fn prefetch_unapplied(&self, hot: &SlotState) {
+        self.cache.prefetch(&hot.window, hot.applied.0 + 1);
+    }
+
     /// How many entries from `first` on fit into one append. Queues a read if the first is not in memory.
     #[inline(always)]
     pub(crate) fn fit(

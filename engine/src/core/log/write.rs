@@ -57,7 +57,7 @@ impl<D: Disk> Log<D> {
     }
 
     /// Adds a group's next entry to the cache only.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn cache_entry(
         &mut self,
         groups: &mut Groups,
@@ -96,6 +96,7 @@ impl<D: Disk> Log<D> {
         }
     }
 
+    #[cold]
     fn write_or_retain(
         &mut self,
         hot: &mut SlotState,

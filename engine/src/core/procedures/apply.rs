@@ -11,9 +11,11 @@ use crate::core::log::cold_reads::ReadPurpose;
 use crate::core::machine::panic_guard::Panicked;
 use crate::core::machine::sessions::{SessionAnswer, Sessions};
 use crate::core::machine::split::moved_to;
+use crate::core::parts::Parts;
 use crate::core::requests::Requests;
 use crate::core::state::{ApplyRange, Core};
 use crate::mutant;
+use crate::prefetch::{AHEAD, prefetch};
 use crate::wire::EntryKind;
 
 /// An entry's cost against the turn's budget, in addition to its payload.
@@ -135,11 +137,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let parts = &mut self.parts;
         let mut costly = 0;
         // A group that is queued again is not visited twice.
-        for _ in 0..parts.groups.apply_queue_len() {
+        for n in 0..parts.groups.apply_queue_len() {
             if *budget == 0 || costly >= COSTLY_PER_CALL_MAX {
                 break;
             }
-            let Some(slot) = parts.groups.begin_apply(&self.raft) else { break };
+            prefetch_apply_queue(parts, &self.raft, n == 0);
+            let Some(slot) = parts.groups.begin_apply() else { break };
             let hot = &mut parts.groups[slot];
             let group = &self.raft[slot as usize];
             let mut limit =
@@ -208,6 +211,23 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             let done = hot.applied.next().min(self.raft[slot as usize].needed_from());
             self.parts.log.release_cached(hot, done);
         }
+    }
+}
+
+/// Prefetches what the next groups in the apply queue need, in two stages: their states, and then what those point to.
+#[inline(always)]
+fn prefetch_apply_queue<D: Disk>(parts: &Parts<D>, raft: &[Group], is_first: bool) {
+    let groups = &parts.groups;
+    let queued =
+        |distance| (if is_first { 0 } else { distance }..distance + 1).map_while(|at| groups.peek_apply(at));
+    for slot in queued(2 * AHEAD) {
+        prefetch(&groups[slot]);
+        prefetch(&raft[slot as usize]);
+        prefetch(&groups.ids()[slot as usize]);
+    }
+    for slot in queued(AHEAD) {
+        parts.log.prefetch_unapplied(&groups[slot]);
+        parts.requests.prefetch_proposal(&groups[slot]);
     }
 }
 

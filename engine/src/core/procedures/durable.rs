@@ -29,7 +29,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             if mutant::DURABLE_WHEN_WRITTEN.on() { written } else { self.parts.log.wal().durable() };
         while let Some(write) = self.parts.log.pop_durable_write(durable) {
             if let Some(next) = self.parts.log.peek_write(AHEAD) {
-                self.prefetch_slot(next);
+                self.prefetch_leader(next);
             }
             let (slot, epoch, last) = (write.slot, write.epoch, logdrive_shard::LogIndex(write.last));
             self.step(slot, |group, env| group.on_durable(env, epoch, last));

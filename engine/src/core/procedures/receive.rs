@@ -9,7 +9,7 @@ use crate::core::log::EntryMeta;
 use crate::core::log::record::RECORD_BYTES;
 use crate::core::state::Core;
 use crate::ids::LinkId;
-use crate::prefetch::AHEAD;
+use crate::prefetch::{AHEAD, ahead_of};
 use crate::wire::{Address, Entries, EntryKind, FrameError, FrameView, VERSION_MAX};
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
@@ -39,7 +39,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// The slot that a message addresses, if both ends share the group and it is meant for this node's replica.
-    #[inline]
+    #[inline(always)]
     pub(in crate::core) fn addressed_slot(&mut self, link: usize, to: Address) -> Option<u32> {
         let is_shared = self.parts.peers[link].shares(to.slot);
         let hot = self.parts.groups.states().get(to.slot as usize).filter(|_| is_shared);
@@ -87,8 +87,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     fn on_replies(&mut self, link: usize, frame: &FrameView<'_>) {
         let from = self.parts.peers[link].node();
         for (n, (to, message)) in frame.append_replies().enumerate() {
-            if let Some(next) = frame.append_reply_slot(n + AHEAD) {
-                self.prefetch_slot(next);
+            for next in ahead_of(n, AHEAD).map_while(|at| frame.append_reply_slot(at)) {
+                self.prefetch_leader(next);
             }
             let Some(slot) = self.slot_if_sender_counts(link, to, message.term) else { continue };
             self.step(slot, |group, env| group.on_append_reply(env, from, &message));
@@ -139,19 +139,16 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.step(slot, |group, env| group.on_read_index_request(env, from, &message));
             self.end_step(slot);
         }
-        for (to, message) in frame.heartbeats() {
+        for (n, (to, message)) in frame.heartbeats().enumerate() {
+            for next in ahead_of(n, AHEAD).map_while(|at| frame.heartbeat_slot(at)) {
+                self.prefetch_slot(next);
+            }
             let Some(slot) = self.addressed_slot(link, to) else { continue };
             self.step(slot, |group, env| group.on_heartbeat(env, from, &message));
             self.end_step(slot);
         }
         for (n, (to, message, entries)) in frame.appends().enumerate() {
-            if let Some(next) = frame.append_slot(n + 2 * AHEAD) {
-                self.prefetch_slot(next);
-                self.parts.log.prefetch(next);
-            }
-            if let Some(next) = frame.append_slot(n + AHEAD) {
-                self.parts.log.prefetch_end(next);
-            }
+            self.prefetch_appends(frame, n);
             let Some(slot) = self.addressed_slot(link, to) else { continue };
             let end = message.prev_index.0.saturating_add(u64::from(message.count));
             // More is committed than this append carries. A stopped group does not count: it never catches up.
@@ -197,6 +194,20 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         for (to, part, bytes) in frame.snapshot_parts() {
             let Some(slot) = self.addressed_slot(link, to) else { continue };
             self.on_snapshot_part(link, slot, &part, bytes);
+        }
+    }
+
+    /// Prefetches for the appends after the `n`th. Each stage follows a pointer that the one before has loaded.
+    #[inline(always)]
+    fn prefetch_appends(&self, frame: &FrameView<'_>, n: usize) {
+        let hot = |at| self.parts.groups.states().get(frame.append_slot(at)? as usize);
+        let wal = self.parts.log.wal();
+        ahead_of(n, 2 * AHEAD)
+            .map_while(|at| frame.append_slot(at))
+            .for_each(|next| self.prefetch_slot(next));
+        ahead_of(n, AHEAD).map_while(hot).for_each(|next| wal.prefetch(next.stream));
+        if let Some(next) = hot(n + AHEAD / 2) {
+            wal.prefetch_end(next.stream);
         }
     }
 

@@ -30,6 +30,14 @@ impl Requests {
         self.admission.begin(from.0, bytes);
     }
 
+    /// Prefetches a group's oldest unanswered proposal.
+    #[inline(always)]
+    pub(crate) fn prefetch_proposal(&self, hot: &SlotState) {
+        if let Some(first) = self.proposals.first(hot) {
+            crate::prefetch::prefetch(first);
+        }
+    }
+
     /// Answers the proposal of an applied entry, if it was proposed on this node.
     #[inline(always)]
     pub(crate) fn answer_proposal(

@@ -17,6 +17,7 @@ pub(in crate::kv) const PREFETCH_BATCH: usize = 16;
 
 /// Brings the records that these entries will change into the processor's cache. Changes nothing.
 pub(in crate::kv) fn prefetch_keys(groups: &[Table], entries: &[ApplyEntry<'_>]) {
+    entries.iter().for_each(|entry| prefetch(&groups[entry.slot as usize]));
     let mut chunks = [None; PREFETCH_BATCH];
     for (found, entry) in chunks.iter_mut().zip(entries) {
         let Some(key) = key_of(entry.payload) else { continue };

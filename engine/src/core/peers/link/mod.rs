@@ -333,6 +333,7 @@ impl Link {
     }
 
     /// Whether a message without payload still has room.
+    #[inline]
     pub(crate) fn has_room(&self) -> bool {
         // Leave room to announce the replicas of all groups at once.
         let news = self.slots.len().min(self.configured as usize) * REPLICA_NEWS_BYTES;
@@ -340,11 +341,13 @@ impl Link {
     }
 
     /// Whether appends are held back: too much waits to be sent, or was sent and has not arrived.
+    #[inline]
     pub(crate) fn is_full(&self) -> bool {
         self.builder.bytes() as u64 >= self.limits.outbox_bytes_max || self.is_window_full()
     }
 
     /// Whether the frame being built has room for an append with this much payload.
+    #[inline]
     pub(crate) fn has_room_for(&self, payload_bytes: u32) -> bool {
         self.builder.bytes() + payload_bytes as usize <= APPEND_BYTES_MAX as usize + FRAME_MESSAGES_BYTES
     }
@@ -368,11 +371,13 @@ impl Link {
     }
 
     /// Bytes sent or waiting to be sent.
+    #[inline]
     fn bytes(&self) -> u64 {
         let bulk = if self.bulk.is_empty() { 0 } else { self.bulk.bytes() };
         self.sent_bytes + (self.builder.bytes() + bulk) as u64
     }
 
+    #[inline]
     fn is_window_full(&self) -> bool {
         self.bytes() - self.arrived_bytes >= self.limits.inflight_bytes_max
     }
