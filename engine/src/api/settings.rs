@@ -78,7 +78,7 @@ pub struct CoreSettings {
     pub request_bytes_max: u64,
     /// The maximum number of reads pending on one group.
     pub group_reads_max: u32,
-    /// The size of a core's entry cache.
+    /// The size of a core's entry cache. It uses at most 15 GiB.
     pub cache_bytes_max: u64,
     /// Payload bytes in flight to one peer core, over all groups.
     pub peer_inflight_bytes_max: u64,

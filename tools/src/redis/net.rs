@@ -485,8 +485,7 @@ impl ServerState {
         self.frontend.resume(now, key, || socket::presence(&socket.stream));
         let mut is_broken = false;
         while !socket.is_full && !self.frontend.output(key).is_empty() {
-            match socket.poll_send(self.frontend.output(key), |stream, bytes| socket::send_now(stream, bytes))
-            {
+            match socket.poll_send(self.frontend.output(key), socket::send_now) {
                 Poll::Ready(Ok(sent)) => self.frontend.on_sent(now, key, sent),
                 Poll::Pending => socket.is_full = true,
                 Poll::Ready(Err(_)) => {

@@ -13,6 +13,11 @@ use crate::core::state::Core;
 use crate::mutant;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// Whether the log refuses all proposals.
+    pub fn is_log_full(&self) -> bool {
+        self.parts.log.is_full()
+    }
+
     /// Handles the log's requests for compaction, once per turn.
     pub(in crate::core) fn poll_log_pressure(&mut self) {
         while let Some((slot, bytes)) = self.parts.log.poll_pressure(&self.parts.groups) {

@@ -55,17 +55,14 @@ fn lacks_room(error: Error) -> bool {
     matches!(error, Error::OutOfSpace { .. } | Error::Busy { why: Busy::GroupLog, .. })
 }
 
-/// Whether the logs of all running members accept writes. One that refuses only large ones does not make way for other leaders.
+/// Whether the logs of all running members accept writes, at least small ones.
 fn has_room(world: &World, group: GroupId) -> bool {
     let Some(leader) = world.leader_of(group) else { return false };
     let (at, slot) = world.home(leader, group);
     let Some(core) = world.core(at) else { return false };
     let members = core.membership(slot).0.members().map(|node| node.0 as usize - 1);
     let mut members = members.filter(|&node| world.responds(node));
-    members.all(|node| {
-        let status = world.core(world.home(node, group).0).map(|core| core.status());
-        status.is_some_and(|status| !(status.log_out_of_space && status.making_way))
-    })
+    members.all(|node| world.core(world.home(node, group).0).is_some_and(|core| !core.is_log_full()))
 }
 
 fn check(since: Nanos, well_from: Nanos, now: Nanos) -> CheckResult {

@@ -29,8 +29,8 @@ const FALLBACK_PAUSE: Duration = Duration::from_millis(1);
 struct Readiness {
     /// Everything was read, and no event has come since.
     is_drained: bool,
-    /// The peer has closed its end, or the connection failed. No further event will come.
-    has_ended: bool,
+    /// A read may stop short of input for which no further event comes: its end, an error, or what follows urgent data.
+    reads_short: bool,
     waker: Option<Waker>,
 }
 
@@ -60,7 +60,7 @@ impl Listeners {
 }
 
 fn watch(epoll: &OwnedFd, socket: BorrowedFd<'_>) -> io::Result<()> {
-    let flags = EventFlags::IN | EventFlags::OUT | EventFlags::RDHUP | EventFlags::ET;
+    let flags = EventFlags::IN | EventFlags::OUT | EventFlags::RDHUP | EventFlags::PRI | EventFlags::ET;
     Ok(epoll::add(epoll, socket, EventData::new_u64(socket.as_raw_fd() as u64), flags)?)
 }
 
@@ -105,8 +105,9 @@ impl Poller {
     fn on_event(&self, event: Event) {
         let (flags, mut sockets) = (event.flags, self.sockets.borrow_mut());
         let socket = &mut sockets[event.data.u64() as usize];
-        socket.has_ended |= flags.intersects(EventFlags::RDHUP | EventFlags::HUP | EventFlags::ERR);
-        socket.is_drained &= !flags.contains(EventFlags::IN) && !socket.has_ended;
+        socket.reads_short |=
+            flags.intersects(EventFlags::RDHUP | EventFlags::HUP | EventFlags::ERR | EventFlags::PRI);
+        socket.is_drained &= !flags.contains(EventFlags::IN) && !socket.reads_short;
         if let Some(waker) = socket.waker.take() {
             waker.wake();
         }
@@ -139,7 +140,7 @@ impl Polled {
             Poll::Ready(Err(_)) => false,
             Poll::Pending => true,
         };
-        self.with_readiness(|socket| socket.is_drained = is_drained && !socket.has_ended);
+        self.with_readiness(|socket| socket.is_drained = is_drained && !socket.reads_short);
         read
     }
 
@@ -223,6 +224,22 @@ mod tests {
             client.shutdown(Shutdown::Write).unwrap();
             assert_eq!(poll_fn(|context| server.poll_read(context, &mut buffer)).await.unwrap(), 4);
             assert_eq!(poll_fn(|context| server.poll_read(context, &mut buffer)).await.unwrap(), 0);
+        });
+    }
+
+    #[test]
+    fn input_behind_urgent_data_is_read() {
+        with_connection(async |server, mut client| {
+            client.write_all(b"before").unwrap();
+            rustix::net::send(&client, b"!", rustix::net::SendFlags::OOB).unwrap();
+            client.write_all(b"after").unwrap();
+            // Let the poller take the events first.
+            glommio::timer::sleep(Duration::from_millis(20)).await;
+            let (mut buffer, mut count) = ([0; 64], 0);
+            while count < 11 {
+                count += poll_fn(|context| server.poll_read(context, &mut buffer[count..])).await.unwrap();
+            }
+            assert_eq!(&buffer[..count], b"beforeafter");
         });
     }
 

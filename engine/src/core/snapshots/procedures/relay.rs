@@ -41,8 +41,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     // -- the leader ---------------------------------------------------------------------------------------------------
 
-    /// Whether a follower sends this queued snapshot. Asks one to, if this node has no capacity.
-    pub(super) fn is_relayed(&mut self, waiting: &mut Outgoing, has_capacity: bool) -> bool {
+    /// Whether a follower sends this queued snapshot. With `may_ask`, asks one to.
+    pub(super) fn is_relayed(&mut self, waiting: &mut Outgoing, may_ask: bool) -> bool {
         let now = self.parts.now;
         let of = (waiting.slot, waiting.to);
         if let Some(relay) = self.snapshots.transfers.relays.get(&of) {
@@ -53,7 +53,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.snapshots.transfers.relays.remove(&of);
             waiting.relay_from = now.after(self.heartbeats(RELAY_AGAIN));
         }
-        if has_capacity || now < waiting.relay_from || waiting.cause != SendCause::Behind {
+        if !may_ask || now < waiting.relay_from || waiting.cause != SendCause::Behind {
             return false;
         }
         let Some((node, link)) = self.relay_for(waiting) else { return false };

@@ -27,8 +27,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
             let has_capacity = self.snapshots.transfers.outgoing.len() < capacity;
             // A receiver that stands still would hold a place for a long silence, once for each of its groups.
-            if self.parts.peers[waiting.link].in_contact()
-                && !self.is_relayed(waiting, has_capacity)
+            let in_contact = self.parts.peers[waiting.link].in_contact();
+            if !self.is_relayed(waiting, in_contact && !has_capacity)
+                && in_contact
                 && has_capacity
                 && let Some(file) = self.begin_file(slot, waiting.wanted)
             {
