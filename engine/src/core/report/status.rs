@@ -268,6 +268,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         (group.membership(), group.membership_index())
     }
 
+    /// A group's newest configuration that is known to be committed, and its index.
+    pub fn committed_membership(&self, slot: Slot) -> (&Membership, LogIndex) {
+        let (index, membership) = self.raft[slot.0 as usize].committed_membership();
+        (membership, index)
+    }
+
     /// This node's replica of a group, and the lowest replica number that it may still have.
     pub fn replica(&self, slot: Slot) -> (ReplicaNumber, ReplicaNumber) {
         let replica = self.parts.groups.replica(slot.0);

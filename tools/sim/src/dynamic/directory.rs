@@ -199,7 +199,7 @@ impl World {
             if core.term_at(slot, now.commit) > Some(initial_term) {
                 established += u64::from(directory.advance(now.id, Stage::Established));
             }
-            let (membership, index) = core.membership(slot);
+            let (membership, index) = core.committed_membership(slot);
             if index <= now.commit {
                 removed += u64::from(directory.on_committed(now.id, index, membership));
             }

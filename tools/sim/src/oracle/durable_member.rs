@@ -206,6 +206,8 @@ impl DurableMember {
             }
             RecordKind::Copy | RecordKind::Moved => {
                 self.is_scattered = true;
+                // Recovery now also adopts the copies of a rewrite that was abandoned.
+                self.adopt_copies();
                 let (crc, mut same) = (crc32c::crc32c(record.payload), true);
                 if let Some(place) = record.index.checked_sub(self.compacted + 1)
                     && let Some((entry, at)) = self.entries.get_mut(place as usize)
@@ -217,16 +219,21 @@ impl DurableMember {
             }
             RecordKind::RewriteEnd => {
                 self.is_scattered = false;
-                for (index, at) in std::mem::take(&mut self.copies) {
-                    if let Some(place) = index.checked_sub(self.compacted + 1)
-                        && let Some(entry) = self.entries.get_mut(place as usize)
-                    {
-                        entry.1 = at;
-                    }
-                }
+                self.adopt_copies();
                 Ok(())
             }
             _ => Ok(()),
+        }
+    }
+
+    /// Moves entries to their copies, unless they were overwritten since.
+    fn adopt_copies(&mut self) {
+        for (index, at) in std::mem::take(&mut self.copies) {
+            if let Some(place) = index.checked_sub(self.compacted + 1)
+                && let Some(entry) = self.entries.get_mut(place as usize)
+            {
+                entry.1 = entry.1.max(at);
+            }
         }
     }
 
