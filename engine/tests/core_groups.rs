@@ -439,6 +439,21 @@ fn events_and_counters_follow_a_replica() {
 }
 
 #[test]
+fn a_move_that_removes_the_leader_needs_no_election_timeout() {
+    let mut cluster = Cluster::with_group(dynamic(6));
+    for voters in [[4, 5, 6], [1, 2, 3], [4, 5, 6]] {
+        cluster.must_operate(10, move_to(&voters));
+        cluster.run_for(ms(50));
+        assert!(
+            cluster.leading(10).is_some_and(|leader| voters.contains(&leader)),
+            "{}",
+            cluster.describe(10)
+        );
+        cluster.settle_group(10);
+    }
+}
+
+#[test]
 fn new_voters_stop_following_the_leader_that_a_move_removed() {
     let mut cluster = Cluster::with_group(dynamic(6));
     cluster.must_operate(10, move_to(&[4, 5, 6]));

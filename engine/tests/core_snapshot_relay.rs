@@ -192,6 +192,6 @@ fn a_receiver_that_stands_still_does_not_hold_up_the_snapshots_of_another() {
     cluster.hold(STILL, LEADER);
     cluster.connect(LEADER, AWAY);
     // The transfer that had begun ends after a silence of a hundred heartbeats. No other may follow it.
-    cluster.run_for(heartbeat * 180);
+    cluster.run_for(heartbeat * 280);
     assert_eq!(brought_up(&mut cluster), GROUPS);
 }

@@ -98,7 +98,7 @@ pub struct Setup<'a> {
     pub log: &'a LogState,
     /// Entries up to here are applied already. At least `log.first - 1`.
     pub applied: LogIndex,
-    /// The group has never run on this node, so no lease promise from before a restart can still hold.
+    /// This replica has never run before, so no lease promise from before a restart can still hold.
     pub fresh: bool,
     /// The preferred leader. It campaigns at once, and the others give it a head start. `NONE` for no
     /// preference.

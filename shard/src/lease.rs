@@ -10,7 +10,7 @@
 //! - A follower that leaves its leader asks [`Sink::promised`] when the promise expires, and neither votes
 //!   nor campaigns until then. In the same step it calls [`Sink::withdraw_support`], so all later pulses to
 //!   that node carry a new support *epoch*. It cannot vote without leaving first.
-//! - A restarted member does not vote for one election base, which outlasts any earlier promise.
+//! - A restarted member does not vote for one election base, which outlasts any earlier promise. A new replica has made none.
 //! - A follower leaves without waiting or withdrawing in two cases: its leader has given up (it requests
 //!   votes, or it ordered the campaign), or the follower hears from the leader of a later term.
 //!

@@ -192,13 +192,18 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.sessions.forget(slot);
         self.forget_snapshots(slot);
         self.forget_on_disk(slot);
+        // A new replica has promised nothing, so it can vote when its leader hands over at the end of a move. Its predecessor's
+        // promises ended with the committed removal: no leader that counts on them still has a lease. A node that has just started,
+        // or has lost its state, may have been this replica before.
+        let is_new =
+            replica.number.is_some() && !state.lost.state && !self.promises.may_be_bound(self.parts.now);
         let setup = Setup {
             me: self.parts.me,
             memberships: &[],
             hard_state: state,
             log: &LogState { first: LogIndex(1), ..LogState::default() },
             applied: LogIndex(0),
-            fresh: false,
+            fresh: is_new,
             preferred_leader: NodeId::NONE,
             priorities: &self.parts.settings.priorities,
         };
