@@ -291,6 +291,17 @@ impl ClusterStatus {
                 let _ = writeln!(text, "node {} warns: {}", report.node, output::printable(warning));
             }
         }
+        for report in
+            self.nodes.iter().flat_map(|node| &node.report).filter(|_| self.groups_without_leader == 0)
+        {
+            let (node, groups) = (report.node, report.sum(|core| core.leaderless));
+            if groups > 0 {
+                let _ = writeln!(
+                    text,
+                    "node {node} does not hear the leaders of {groups} groups yet: do not stop another node"
+                );
+            }
+        }
         for (node, damaged) in self.damages() {
             let _ = writeln!(
                 text,
@@ -300,7 +311,8 @@ impl ClusterStatus {
         for (node, stopped, at) in self.stops() {
             let _ = writeln!(
                 text,
-                "node {node} has stopped {stopped} groups; they will resume under a version that can apply these entries: {}",
+                "node {node} has stopped {stopped} groups; after an error of its store, fix the cause and restart it; \
+                 after a panic, install a version that can apply these entries: {}",
                 at.join("; ")
             );
         }

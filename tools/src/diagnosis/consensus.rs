@@ -96,7 +96,8 @@ fn stopped(cluster: &Cluster) -> Option<Finding> {
             .then(|| format!("{}: {}", count(groups.stopped, "group"), groups.stopped_at.join("; ")))
     });
     let next = format!(
-        "Install a version that can apply the entry, one node at a time. {} has the details.",
+        "After an error of the store, fix its cause and restart the node. After a panic, install a version that can apply \
+         the entry, one node at a time. {} has the details.",
         cluster.command("group show GROUP")
     );
     Critical.finding(

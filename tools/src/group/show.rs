@@ -304,7 +304,7 @@ impl GroupDetails {
         if let Some(stopped) = &self.stopped {
             let _ = writeln!(
                 text,
-                "stopped: {stopped}; it will resume under a version that can apply that entry"
+                "stopped: {stopped}; it resumes after a restart, once the store works or the version can apply that entry"
             );
         }
         let Snapshots { index, bytes, log_bytes, log_first, .. } = self.snapshot;

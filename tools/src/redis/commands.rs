@@ -196,7 +196,7 @@ impl Connection {
 
     /// Refuses a command that needs a higher cluster level.
     pub(super) fn needs_upgrade<B: Backend>(&mut self, context: &mut CoreContext<B>, what: &str) {
-        self.error(context, format!("ERR {what} requires a cluster upgrade: run `logdrive cluster upgrade`"));
+        self.error(context, format!("ERR {what} requires a cluster upgrade: run `logdrive cluster upgrade`, or start the other nodes of a new cluster"));
     }
 
     /// Replies with Redis 7's error text, quoting as much of the arguments as Redis does.
