@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use logdrive::api::{Busy, Error};
+use logdrive::wire::FrameView;
 use logdrive_shard::GroupId;
 
 use crate::clock::{MILLISECOND, Nanos, SECOND};
@@ -72,6 +73,17 @@ fn check(since: Nanos, well_from: Nanos, now: Nanos) -> CheckResult {
     })
 }
 
+impl SpaceRefusals {
+    /// Ends the periods of the groups that have had room for long enough.
+    fn poll(&mut self, world: &World) {
+        let now = world.now();
+        if now >= self.next_poll_at && !self.periods.is_empty() {
+            self.next_poll_at = now + POLL_INTERVAL;
+            self.periods.retain(|group, period| !period.ends(has_room(world, *group), now));
+        }
+    }
+}
+
 impl Observer for SpaceRefusals {
     fn name(&self) -> &'static str {
         "space refusals"
@@ -97,12 +109,14 @@ impl Observer for SpaceRefusals {
         Ok(())
     }
 
+    /// Used as a timer: pulses are sent even when no group changes.
+    fn frame_left(&mut self, world: &World, _: CoreAt, _: CoreAt, _: &FrameView<'_>) -> CheckResult {
+        self.poll(world);
+        Ok(())
+    }
+
     fn turned(&mut self, world: &World, _: CoreAt, _: &[ChangedSlot]) -> CheckResult {
-        let now = world.now();
-        if now >= self.next_poll_at && !self.periods.is_empty() {
-            self.next_poll_at = now + POLL_INTERVAL;
-            self.periods.retain(|group, period| !period.ends(has_room(world, *group), now));
-        }
+        self.poll(world);
         Ok(())
     }
 
