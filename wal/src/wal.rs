@@ -434,6 +434,11 @@ impl<D: Disk> Wal<D> {
         (!stream.is_empty()).then(|| (stream.first, stream.next - 1))
     }
 
+    /// How many bytes the log has written since the record of a stream's first entry; 0 if it has none.
+    pub fn first_entry_age_bytes(&self, stream: StreamSlot) -> u64 {
+        self.index.stream(stream).first_at().map_or(0, |at| self.durable_end.0.saturating_sub(at.0))
+    }
+
     /// The approximate size of a stream's entries in the log.
     pub fn entry_bytes(&self, stream: StreamSlot) -> u64 {
         self.index.stream(stream).bytes

@@ -174,6 +174,9 @@ pub struct DiskSettings {
     pub queue_entries_max: u64,
     /// The same limit in bytes. Default: 8 MiB.
     pub queue_bytes_max: u64,
+    /// A group keeps no trailing entries from before the last this many bytes of the log. A start reads the log from its oldest
+    /// entry on, so this bounds the time that it takes. Default: 1 GiB.
+    pub trailing_log_bytes: u64,
 }
 
 impl Default for DiskSettings {
@@ -184,6 +187,7 @@ impl Default for DiskSettings {
             sync_interval: Duration::from_secs(1),
             queue_entries_max: 4096,
             queue_bytes_max: 8 << 20,
+            trailing_log_bytes: 1 << 30,
         }
     }
 }

@@ -27,6 +27,29 @@ fn the_log_is_cut_without_a_snapshot_and_a_restart_applies_only_what_the_store_l
 }
 
 #[test]
+fn the_trailing_entries_of_an_idle_group_do_not_keep_the_log_from_being_cut() {
+    let used_after_writes = |trailing_log_bytes| {
+        let mut setup = Setup { groups: 2, ..on_disk(1) };
+        setup.settings.snapshots.keep_trailing_entries = 10;
+        setup.on_disk.as_mut().unwrap().trailing_log_bytes = trailing_log_bytes;
+        let mut cluster = started(setup);
+        (0..5).for_each(|_| cluster.put(2, 1));
+        for _ in 0..200 {
+            let token = cluster.propose(1, 1, &[b'#'; 8_000]);
+            assert!(cluster.wait(1, token).result.is_ok());
+            cluster.run_for(ms(2));
+        }
+        cluster.run_for(ms(100));
+        let used = cluster.core(1).wal().space().used_bytes;
+        cluster.power_cycle();
+        assert_eq!((cluster.count(2, 1), cluster.count(1, b'#')), (Ok(5), Ok(200)));
+        used
+    };
+    let (kept, cut) = (used_after_writes(u64::MAX), used_after_writes(256 << 10));
+    assert!(cut < kept / 2, "{cut} of {kept} bytes");
+}
+
+#[test]
 fn the_entries_of_many_groups_share_one_unsynced_write() {
     let mut cluster = started(lazy(Setup { groups: 128, ..on_disk(1) }));
     cluster.workers(1).latency = 1;

@@ -100,6 +100,10 @@ impl OnDisk {
         self.jobs.push(DiskJob(work));
     }
 
+    pub(super) fn trailing_log_bytes(&self) -> u64 {
+        self.store.settings().trailing_log_bytes
+    }
+
     pub(super) fn sync_interval(&self) -> Duration {
         self.store.settings().sync_interval
     }

@@ -35,6 +35,16 @@ impl<D: Disk> Log<D> {
         self.wal.compact(self.streams[slot as usize], index.0).map(|_| ())
     }
 
+    /// How many bytes the log has written since a group's first entry; 0 for a vacant slot, whose stream may be another's by now.
+    pub(crate) fn first_entry_age_bytes(&self, groups: &Groups, slot: u32) -> u64 {
+        let stream = self.streams[slot as usize];
+        if self.slot_of_stream(groups, stream) == Some(slot) {
+            self.wal.first_entry_age_bytes(stream)
+        } else {
+            0
+        }
+    }
+
     /// Starts a group's next life, with an empty log. `last` is the end of the old log. Returns false if there is no room now.
     pub(crate) fn begin_generation(
         &mut self,

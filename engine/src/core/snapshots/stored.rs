@@ -24,6 +24,8 @@ pub(super) struct StoreWork {
     /// Groups that may have files, with the index of the latest.
     pub(super) files: BTreeMap<u32, LogIndex>,
     pub(super) next_sweep: Moment,
+    /// The end of the log at which to look for old trailing entries again.
+    pub(super) next_expiry_bytes: u64,
 }
 
 /// A snapshot on its way from the store to a file.

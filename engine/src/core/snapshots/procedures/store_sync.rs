@@ -10,6 +10,9 @@ use crate::core::disk::worker::job::Work;
 use crate::core::state::Core;
 use crate::mutant;
 
+/// How many groups lose their old trailing entries after one sync, which bounds the records that this adds to a batch.
+const EXPIRED_PER_SYNC: u64 = 1_024;
+
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Starts a group that the store holds up to `stored`. If recovery got further, it has found a newer file.
     pub(in crate::core) fn start_from_store(&mut self, slot: u32, stored: LogIndex) {
@@ -89,6 +92,28 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.update_backpressure(slot);
             self.answer_waiters(slot, Ok(index));
         }
+        self.expire_trailing_entries();
+    }
+
+    /// Cuts the logs of groups that write seldom. Their few entries would keep every later segment, which a start has to read.
+    fn expire_trailing_entries(&mut self) {
+        let (limit, end) = (self.on_disk().trailing_log_bytes(), self.parts.log.wal().durable_end());
+        if end < self.snapshots.stored.next_expiry_bytes.max(limit) {
+            return;
+        }
+        let cuts_before = self.snapshots.counters.logs_cut;
+        for slot in 0..self.raft.len() as u32 {
+            let is_stopped = self.parts.groups[slot].flags.has(SlotFlags::STOPPED);
+            if is_stopped || self.parts.log.first_entry_age_bytes(&self.parts.groups, slot) <= limit {
+                continue;
+            }
+            if self.snapshots.counters.logs_cut - cuts_before == EXPIRED_PER_SYNC {
+                return;
+            }
+            let held = self.retained_for_transfers(slot, false);
+            self.cut_log(slot, self.snapshots.groups[slot as usize].index.min(held), 0);
+        }
+        self.snapshots.stored.next_expiry_bytes = end.saturating_add(limit / 16);
     }
 
     /// The index after which entries stay for peers. A snapshot of a large state costs far more than entries do, so those for a lagging

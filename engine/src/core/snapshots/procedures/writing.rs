@@ -158,13 +158,20 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let held = self.retained_for_transfers(slot, self.snapshots.groups[at].under_pressure);
         let settings = &self.parts.settings.snapshots;
         let state = &mut self.snapshots.groups[at];
-        let (trailing, upto) = match std::mem::take(&mut state.under_pressure) {
-            true => (0, state.index.min(held)),
+        let trailing = match std::mem::take(&mut state.under_pressure) {
+            true => 0,
             false => {
-                let within_bytes = settings.keep_trailing_bytes / state.entry_bytes.max(1);
-                (settings.keep_trailing_entries.min(within_bytes), state.index.min(held))
+                settings.keep_trailing_entries.min(settings.keep_trailing_bytes / state.entry_bytes.max(1))
             }
         };
+        let upto = state.index.min(held);
+        self.cut_log(slot, upto, trailing);
+    }
+
+    /// Discards the entries up to `trailing` before `upto`, which a durable snapshot covers.
+    pub(super) fn cut_log(&mut self, slot: u32, upto: LogIndex, trailing: u64) {
+        let at = slot as usize;
+        let state = &mut self.snapshots.groups[at];
         let Some(index) = self.raft[at].compactable(upto, trailing) else { return };
         if let Err(error) = self.parts.log.compact(slot, index) {
             if self.snapshots.uncompacted.is_empty() && !self.snapshots.compaction_failure_logged {
