@@ -25,6 +25,8 @@ struct LastReplica {
 pub struct ReplicaLifecycle {
     /// The newest configuration of each group that some member knew to be committed.
     committed: BTreeMap<GroupId, (LogIndex, Membership)>,
+    /// The uncommitted configuration of each leader. It may be committed and replaced within one turn.
+    led: BTreeMap<(GroupId, NodeId), (LogIndex, Membership)>,
     lived: BTreeMap<(GroupId, NodeId), LastReplica>,
     /// Tombstones that are not yet durable. A crash may bring their replicas back intact.
     pending: Vec<(CoreAt, GroupId, Ticket)>,
@@ -82,9 +84,16 @@ impl ReplicaLifecycle {
         };
         let node = world.node_id(at);
         let (membership, index) = core.membership(slot);
-        let newest = self.committed.get(&group).map_or(LogIndex(0), |committed| committed.0);
-        if index <= commit && index > newest {
-            self.committed.insert(group, (index, membership.clone()));
+        let earlier = self.led.remove(&(group, node)).filter(|_| role == Role::Leader);
+        let earlier = earlier.as_ref().map(|(index, membership)| (*index, membership));
+        for (index, membership) in earlier.into_iter().chain([(index, membership)]) {
+            let newest = self.committed.get(&group).map_or(LogIndex(0), |committed| committed.0);
+            if index <= commit && index > newest {
+                self.committed.insert(group, (index, membership.clone()));
+            }
+        }
+        if role == Role::Leader && index > commit {
+            self.led.insert((group, node), (index, membership.clone()));
         }
         let (number, lowest) = core.replica(slot);
         let named = membership.number_of(world.node_id(at));
