@@ -200,6 +200,17 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Some(if is_able { IdStatus::Free } else { IdStatus::Unable })
     }
 
+    /// [`Core::discard_unborn`] here, and on the founders that are in contact.
+    pub(super) fn discard_unborn_everywhere(&mut self, group: GroupId, origin: &GroupOrigin) {
+        self.discard_unborn(group, origin);
+        for at in 0..self.parts.peers.len() {
+            let link = &mut self.parts.peers[at];
+            if origin.founders.contains(&link.node()) {
+                link.send_group_message(group, &GroupMessage::Discard(origin.clone()));
+            }
+        }
+    }
+
     /// Removes a group that can never have a leader, and so cannot commit its own removal.
     pub(super) fn discard_unborn(&mut self, group: GroupId, origin: &GroupOrigin) {
         let Some(slot) = self.hosted_slot(group) else { return };

@@ -156,7 +156,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         match (before.intent(), next.intent()) {
             (Some(Intent::Reserve { .. }), None) => {
-                if let Some((child, origin)) = self.child_of(slot, index, before) {
+                let Some((child, origin)) = self.child_of(slot, index, before) else { return };
+                if self.raft[slot as usize].is_leader() {
+                    // A voter may have bound the id, and then skip this entry with a snapshot.
+                    self.discard_unborn_everywhere(child, &origin);
+                } else {
                     self.discard_unborn(child, &origin);
                 }
             }

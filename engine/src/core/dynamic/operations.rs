@@ -13,7 +13,7 @@ use crate::core::base::replica::LEVEL_WITH_GROUPS;
 use crate::core::state::Core;
 use crate::ids::PortId;
 use crate::mutant;
-use crate::wire::groups::{GroupMessage, GroupOrigin, Stage};
+use crate::wire::groups::{GroupOrigin, Stage};
 
 /// The most requests that wait on one core.
 const OPERATIONS_MAX: usize = 1024;
@@ -158,13 +158,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         if 2 * findings.used.iter().filter(|used| !is_ours(&used.1)).count() >= voters.len() {
             // Another creation took so many founders that this one can never elect a leader.
-            self.discard_unborn(group, &origin);
-            for at in 0..self.parts.peers.len() {
-                let link = &mut self.parts.peers[at];
-                if voters.contains(&link.node()) {
-                    link.send_group_message(group, &GroupMessage::Discard(origin.clone()));
-                }
-            }
+            self.discard_unborn_everywhere(group, &origin);
         } else if findings.used.iter().any(|used| !is_ours(&used.1))
             && findings.stage(is_ours).is_some_and(|stage| stage < Stage::Removed)
         {
