@@ -148,9 +148,9 @@ impl World {
         let is_renumbered = self.operators.upgraded.extract_if(.., |open| *open == (at, group)).count() > 0;
         let others = is_renumbered || self.operators.open.contains(&(at, group));
         let Some((core, slot)) = self.replica(self.node_of(at), group) else { return Ok(()) };
-        let (membership, in_force) = core.membership(slot);
-        // An operation on the group may have waited for this change. Its first entry is never joint.
-        let others = others || (self.shape.is_dynamic && in_force > index && !membership.is_joint());
+        let (_, in_force) = core.membership(slot);
+        // An operation on the group may have followed this change, and got far while a store was still applying.
+        let others = others || (self.shape.is_dynamic && in_force > index);
         let commit = core.group_status(slot).raft.commit;
         ensure(others || in_force <= commit, "a membership change is answered only when complete", || {
             format!("answered with {index}; {in_force} is in force, {commit} is committed")
