@@ -67,6 +67,8 @@ fn seeds_with_rare_sequences_run_clean() {
         plan(Plan::on_disk, 400), // A learner syncs its store during a split.
         // A replica of a removed group cannot read an entry that it has yet to apply.
         Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Disk, 58) },
+        // A start keeps a stream scattered past a complete rewrite, and the next rewrite is cut short.
+        Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Disk, 9_214_228) },
     ] {
         let outcome = run(&plan);
         assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));

@@ -62,6 +62,11 @@ impl Durability {
         let mut verdict = Ok(());
         let followed = log.follow(world.platter(at), said, &mut |record| {
             let (id, life) = life_of(record.stream);
+            for (id, life) in scattered_streams(record).map(life_of) {
+                if let Some(member) = members.get_mut(&id).filter(|member| member.life() == life) {
+                    member.scatter();
+                }
+            }
             if verdict.is_err() || id.0 == 0 {
                 return;
             }
@@ -297,6 +302,13 @@ impl Durability {
 pub(super) fn sees(world: &World, at: CoreAt) -> bool {
     let node = world.node_of(at);
     !world.has_lost_data(node) && !world.disk_lied(node)
+}
+
+/// The streams that a trim record lists as scattered. A start before that record keeps them so, even past a complete rewrite.
+fn scattered_streams(record: &Record<'_>) -> impl Iterator<Item = u64> {
+    let list = if record.kind == RecordKind::Trim { record.payload } else { &[] };
+    let (pairs, _) = list.as_chunks::<8>().0.as_chunks::<2>();
+    pairs.iter().filter(|[_, begin]| *begin == [0xFF; 8]).map(|[stream, _]| u64::from_le_bytes(*stream))
 }
 
 /// Checks that the entry in a record belongs to the record's group.

@@ -205,9 +205,7 @@ impl DurableMember {
                 ensure(same, "a copied entry matches the original", || format!("index {}", record.index))
             }
             RecordKind::Copy | RecordKind::Moved => {
-                self.is_scattered = true;
-                // Recovery now also adopts the copies of a rewrite that was abandoned.
-                self.adopt_copies();
+                self.scatter();
                 let (crc, mut same) = (crc32c::crc32c(record.payload), true);
                 if let Some(place) = record.index.checked_sub(self.compacted + 1)
                     && let Some((entry, at)) = self.entries.get_mut(place as usize)
@@ -224,6 +222,12 @@ impl DurableMember {
             }
             _ => Ok(()),
         }
+    }
+
+    /// From now on recovery adopts each copy by itself, even those of a rewrite that was abandoned.
+    pub(super) fn scatter(&mut self) {
+        self.is_scattered = true;
+        self.adopt_copies();
     }
 
     /// Moves entries to their copies, unless they were overwritten since.
