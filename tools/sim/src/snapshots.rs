@@ -75,9 +75,9 @@ pub(super) fn filler_bytes(plan: &Plan, random: &mut Random) -> u32 {
 }
 
 /// Whether a fault makes a snapshot file look damaged. The node then falls back to an older one, just as with
-/// real damage.
+/// real damage. A short read counts, because it means the end of the file.
 fn looks_damaged(fault: &Fault) -> bool {
-    let fails = !matches!(fault.what, FaultKind::Delay(_) | FaultKind::Stall(_) | FaultKind::Short(_));
+    let fails = !matches!(fault.what, FaultKind::Delay(_) | FaultKind::Stall(_));
     is_corruption(fault) || fault.on == OpKind::Read && fails
 }
 
