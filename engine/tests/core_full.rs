@@ -148,7 +148,7 @@ fn a_group_that_cannot_commit_is_refused_at_its_share_and_the_others_go_on() {
     let mut said = None;
     for n in 0..200 {
         write(&mut cluster, n % 7 + 1, VALUE, "beside large entries");
-        said = said.or(cluster.core(2).status().log_held_by);
+        said = said.or(cluster.core(2).health().log_held_by);
     }
     let said = said.expect("the log was nearly full");
     assert!(

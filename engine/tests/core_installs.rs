@@ -6,7 +6,7 @@ use std::rc::Rc;
 use crate::common::{Answer, Cluster, Setup, ms, payload};
 use logdrive::api::{Error, ReadPolicy};
 use logdrive::core::{Event, Offered, Slot};
-use logdrive::snapshot::{Received, SnapshotId, StoreEvent, WriteId};
+use logdrive::snapshot::{BeginError, Received, SnapshotId, StoreEvent, WriteId};
 use logdrive::wire::{FrameView, VERSION_MAX};
 use logdrive_shard::{LogIndex, NodeId, Term};
 use logdrive_wal::FaultKind;
@@ -68,9 +68,13 @@ fn hand_over(
     (leader, term): (u32, Term),
     (id, header, chunks): &Fetched,
 ) -> Option<WriteId> {
-    let offered = cluster.core(to).offer_snapshot(SLOT, NodeId(leader), term, header).expect("there is room");
+    let offered = cluster.core(to).offer_snapshot(SLOT, NodeId(leader), term, header);
     cluster.wake(to);
-    let Offered::Receive(write) = offered else { return None };
+    let write = match offered {
+        Ok(Offered::Receive(write)) => write,
+        Ok(_) | Err(BeginError::LogFull) => return None,
+        Err(error) => panic!("{error}"),
+    };
     for (number, chunk) in (0..).zip(chunks) {
         if !cluster.is_up(to) {
             break;

@@ -121,7 +121,7 @@ fn new_entries_leave_room_for_the_snapshot_that_repairs_a_full_log() {
         cluster.write(1, &payload(n));
         cluster.run_for(ms(2));
     }
-    assert!(cluster.core(away).status().appends_refused > 0, "the log never filled up");
+    assert!(cluster.core(away).health().appends_refused > 0, "the log never filled up");
     let space = cluster.core(away).wal().space();
     assert!(space.used_bytes < space.budget_bytes, "new entries took the reserve: {space:?}");
     // Only a snapshot beyond the end of its log needs room.

@@ -100,5 +100,6 @@ fn a_survey_takes_slices_and_adds_up_to_the_status() {
     assert!(core.continue_survey(&mut survey) && survey.groups.len() < 300);
     while core.continue_survey(&mut survey) {}
     assert_eq!(survey.status, core.status());
+    assert_eq!(survey.health, core.health());
     assert_eq!(survey.voter_sets[&[1, 2, 3].map(NodeId)[..]], 600);
 }

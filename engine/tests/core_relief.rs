@@ -51,7 +51,7 @@ fn a_leader_whose_disk_is_full_makes_way_and_leads_again_when_there_was_room_for
     cluster.run_until(ms(10_000), |cluster| led_by(cluster, 1) == 3);
     cluster.node(1).snapshots.set_capacity(0);
     fill(&mut cluster, 1);
-    let worst = write_until(&mut cluster, |cluster| cluster.core(1).status().making_way);
+    let worst = write_until(&mut cluster, |cluster| cluster.core(1).health().making_way);
     assert!(worst < ms(3_000), "{worst:?}");
     let worst = write_until(&mut cluster, |cluster| led_by(cluster, 1) == 0);
     assert!(worst < ms(3_000), "{worst:?}");
@@ -64,7 +64,7 @@ fn a_leader_whose_disk_is_full_makes_way_and_leads_again_when_there_was_room_for
     cluster.run_for(ms(5_000));
     assert_eq!(led_by(&mut cluster, 1), 0, "there is room, and for how long?");
     cluster.run_until(ms(60_000), |cluster| led_by(cluster, 1) == 3);
-    assert!(!cluster.core(1).status().making_way);
+    assert!(!cluster.core(1).health().making_way);
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn where_all_logs_are_full_leaders_stay_and_reads_go_on() {
     let mut cluster = Cluster::new(setup);
     cluster.elect();
     cluster.run_until(ms(10_000), |cluster| (1..=3).all(|node| led_by(cluster, node) == 1));
-    write_until(&mut cluster, |cluster| (1..=3).all(|node| cluster.core(node).status().making_way));
+    write_until(&mut cluster, |cluster| (1..=3).all(|node| cluster.core(node).health().making_way));
     let terms = |cluster: &mut Cluster| {
         let term = |group| cluster.core(1).group_status(Cluster::slot(group)).raft.term;
         (1..=3).map(term).collect::<Vec<_>>()
@@ -88,7 +88,7 @@ fn where_all_logs_are_full_leaders_stay_and_reads_go_on() {
         assert!(cluster.wait(leader, token).result.is_ok());
         let refused = cluster.write(group, &[7; 20_000]).result;
         assert!(matches!(refused, Err(Error::OutOfSpace { budget: u64::MAX, .. })), "{refused:?}");
-        let said = cluster.core(leader).status().log_held_by.expect("it is full");
+        let said = cluster.core(leader).health().log_held_by.expect("it is full");
         assert!(said.starts_with("its file system is full"), "{said}");
     }
 }
@@ -108,7 +108,7 @@ fn a_group_whose_snapshots_fail_at_its_leader_is_led_by_a_member_that_can_write_
     let until = cluster.now + ms(5_000).as_nanos() as u64;
     let worst = write_until(&mut cluster, |cluster| cluster.now > until);
     assert!(worst < ms(100), "{worst:?}");
-    let said = cluster.core(1).status().snapshots_failing.expect("they fail");
+    let said = cluster.core(1).health().snapshots_failing.expect("they fail");
     assert!(said.starts_with("of group ") && said.contains("bytes"), "{said}");
     cluster.node(1).snapshots.set_capacity(SPACE);
     cluster.run_until(ms(700_000), |cluster| led_by(cluster, 1) == 1);

@@ -236,7 +236,7 @@ fn a_panic_in_a_split_stops_only_the_parent_until_the_program_is_fixed() {
     begin_split(&mut cluster);
     for _ in 0..2 {
         cluster.run_for(ms(2_000));
-        assert!((1..=3).all(|node| cluster.replica_status(node, 10).unwrap().stopped.is_some()));
+        assert!((1..=3).all(|node| cluster.has_stopped(node, 10)));
         assert_eq!(
             (cluster.count(1, 8), cluster.count(12, 8)),
             (Err(Error::Moved { group: GroupId(12) }), Ok(1))
@@ -255,7 +255,7 @@ fn a_panic_while_routing_fails_one_read_or_stops_one_group() {
     cluster.begin_put(1, 10, 3);
     for _ in 0..3 {
         cluster.run_for(ms(2_000));
-        assert!((1..=3).all(|node| cluster.replica_status(node, 10).unwrap().stopped.is_some()));
+        assert!((1..=3).all(|node| cluster.has_stopped(node, 10)));
         cluster.put(1, 1);
         let leader = cluster.leading(10).unwrap();
         assert!(cluster.operate(leader, 10, split(11, 5)).is_err());

@@ -74,8 +74,8 @@ fn one_bad_command_stops_its_group_and_a_repaired_program_continues_it() {
     );
     for node in 1..=3 {
         assert_eq!(cluster.core(node).applied(slot), LogIndex(index.0 - 1), "on node {node}");
-        let status = cluster.core(node).status();
-        assert_eq!((status.stopped, status.stopped_at), (1, vec![reason.clone()]));
+        let health = cluster.core(node).health();
+        assert_eq!((health.stopped, health.stopped_at), (1, vec![reason.clone()]));
     }
     // Requests to the group fail with the reason.
     let leader = cluster.leader(2);

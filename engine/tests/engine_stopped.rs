@@ -67,7 +67,7 @@ fn a_panic_of_the_state_machine_stops_one_group_of_a_running_cluster() {
     let leader = cluster.leader(2);
     let lost = block_on(cluster.group(leader, 2).propose(5_000_u64.to_le_bytes().to_vec()));
     assert_eq!(lost, Err(Error::Indeterminate));
-    let stopped_on = |id| block_on(cluster.group(id, 2).status()).unwrap().stopped;
+    let stopped_on = |id| block_on(cluster.group(id, 2).apply_failure()).unwrap();
     for id in 1..=3 {
         let failure = eventually("the group has stopped", || stopped_on(id));
         assert_eq!((failure.group, &failure.message[..]), (GroupId(2), "5000 is more than anybody needs"));

@@ -12,7 +12,7 @@ use logdrive::node::NodeError;
 use logdrive::runtime::{Engine, Hooks, StartError};
 use logdrive_catalog::{CatalogService, WithCatalog};
 use logdrive_tools::memory;
-use logdrive_tools::redis::{self, FrontDoorError};
+use logdrive_tools::redis::{self, FrontDoorError, ServiceOptions};
 use miette::Report;
 
 use self::security::Reloader;
@@ -97,13 +97,13 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
 
     let (node, groups, cores) = (config.engine.node, config.engine.groups, config.engine.cores);
     let clients = config.frontend.listen;
-    let frontend = redis::service_with_security(
-        config.frontend,
-        config.replicas,
-        security,
-        Some(monitor.clone()),
-        Some(catalog.clone()),
-    );
+    let mut options = ServiceOptions::default();
+    options.replicas = config.replicas;
+    options.resources = config.resources;
+    options.security = security;
+    options.observer = Some(monitor.clone());
+    options.catalog = Some(catalog.clone());
+    let frontend = redis::service_with_options(config.frontend, options);
     let services = vec![frontend.map_err(|error| frontend_failure(&error))?, catalog.service()];
     let engine = match on_disk {
         Some(machine) => Engine::start_on_disk(config.engine, Some(tls), machine, services),
@@ -227,7 +227,7 @@ fn fitting_segment(wal: &logdrive_wal::Options) -> u64 {
 
 /// Sets the default memory limit. All replicas hold the same data, so if one were killed for running out of memory, all would be.
 fn set_memory(config: &mut NodeConfig) {
-    let limit = &mut config.frontend.limits.memory_bytes_max;
+    let limit = &mut config.resources.memory_bytes_max;
     if *limit == 0 {
         // The rest is for allocator overhead, for snapshots built alongside the live state, and for the system.
         *limit = memory::available_bytes().map_or(0, |bytes| bytes / 4 * 3);
@@ -238,7 +238,7 @@ fn set_memory(config: &mut NodeConfig) {
 /// are refused first. Returns the limit that the log and all clients need together.
 fn reserve_open_files(config: &mut NodeConfig) -> u64 {
     let limit = os::raise_open_files();
-    let (engine, clients) = (&config.engine, &mut config.frontend.limits);
+    let (engine, clients) = (&config.engine, &config.frontend.limits);
     let (cores, wal) = (u64::from(engine.cores), &engine.core.wal);
     let segments = wal.budget_bytes.div_ceil(wal.segment_bytes) + u64::from(wal.segments_ahead);
     let links = engine.nodes.len() as u64 * cores;
@@ -247,8 +247,8 @@ fn reserve_open_files(config: &mut NodeConfig) -> u64 {
         if config.store.engine == StoreEngine::Disk { logdrive_store::Options::OPEN_FILES } else { 0 };
     let needed = OPEN_FILES_BASE + store + http + cores * (segments + links + OPEN_FILES_OF_CORE);
     // If there are too few for both, each gets half, since the log is not always at its maximum size.
-    let reserved = needed.max(clients.files_reserved.into()).min(limit / 2);
-    clients.files_reserved = u32::try_from(reserved).unwrap_or(u32::MAX);
+    let reserved = needed.max(config.resources.files_reserved.into()).min(limit / 2);
+    config.resources.files_reserved = u32::try_from(reserved).unwrap_or(u32::MAX);
     let wanted = needed + u64::from(clients.connections_max) * cores;
     if limit < wanted {
         let clients = limit - reserved;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::process::cluster::now;
 use crate::redis_common::{Client, Cluster, Reply, eventually};
-use logdrive_tools::redis::Limits;
+use logdrive_tools::redis::{Limits, ResourceLimits};
 use redis::cluster::ClusterClient;
 
 #[test]
@@ -245,8 +245,9 @@ fn a_pipeline_may_be_written_to_its_end_before_anything_is_read() {
 
 #[test]
 fn a_client_that_never_reads_is_disconnected() {
-    let limits = Limits { unread_bytes_max: 16 << 20, ..Limits::default() };
-    let cluster = Cluster::start_with(1, 1, 4, limits);
+    let mut resources = ResourceLimits::default();
+    resources.unread_bytes_max = 16 << 20;
+    let cluster = Cluster::start_with_resources(1, 1, 4, resources);
     let mut client = Client::connect(cluster.address(1));
     assert_eq!(client.ask(&["SET", "a", &"x".repeat(100_000)]), Reply::ok());
     client.send_bytes(&Client::encode(&["GET", "a"]).repeat(1_000));

@@ -68,7 +68,7 @@ pub use self::leadership::elections::{ElectionCause, ElectionCounts, VOTE_REFUSA
 pub use self::machine::clocks::LEVEL_WITH_TIME;
 pub use self::peers::round_trips::RoundTrip;
 pub use self::report::metrics::{CoreMetrics, LinkMetrics, RefusedVotes, Survey};
-pub use self::report::types::{CoreStatus, GroupDigest, GroupStatus, GroupSummary};
+pub use self::report::types::{CoreHealth, CoreStatus, GroupDigest, GroupStatus, GroupSummary};
 pub use self::snapshots::procedures::install::Offered;
 pub use self::snapshots::status::{
     SnapshotCounters, SnapshotStatus, TransferCounters, TransferStatus, TransferStep,

@@ -127,7 +127,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         cancelled.into_iter().for_each(|reservation| core.discard_reserved(reservation));
         core.promises.persist(&mut core.parts.log, now);
         if has_panicked {
-            core.parts.counters.panics += 1;
+            core.guard.note_panic();
             core.rebuild_states();
         }
         Ok(core)

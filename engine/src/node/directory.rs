@@ -11,7 +11,7 @@ use super::files::{Files, Format};
 use super::level::{LEVEL_MAX, LEVEL_MIN};
 use super::log_ends::LogEnds;
 use super::saved_nodes::{WITH_HINTS, WITH_REMOVED};
-use super::{NodeError, PeersMemory, Placement, SavedNodes};
+use super::{NodeError, PeersMemory, Placement, Roster, SavedNodes};
 
 /// Version 2 adds boot names and version 3 adds the cluster level. Level 1 is written as version 2, so a
 /// level-1 build can open a directory at that level only.
@@ -168,7 +168,7 @@ impl<D: Disk> NodeDirectory<D> {
         &self.placement
     }
 
-    /// Who founded the groups, and which nodes were added.
+    /// The node list.
     pub fn saved_nodes(&self) -> &SavedNodes {
         &self.saved_nodes
     }
@@ -185,16 +185,14 @@ impl<D: Disk> NodeDirectory<D> {
         Ok(())
     }
 
-    /// Another name for [`NodeDirectory::saved_nodes`].
-    #[deprecated(note = "use `saved_nodes`")]
-    pub fn roster(&self) -> &SavedNodes {
-        self.saved_nodes()
+    /// Who founded the groups, and which nodes were added.
+    pub fn roster(&self) -> &Roster {
+        &self.saved_nodes.roster
     }
 
-    /// Another name for [`NodeDirectory::save_nodes`].
-    #[deprecated(note = "use `save_nodes`")]
-    pub fn save_roster(&mut self, nodes: &SavedNodes) -> Result<(), NodeError> {
-        self.save_nodes(nodes)
+    /// Durably replaces the roster, and keeps the rest of the node list. Leaves out nodes that were removed or do not fit.
+    pub fn save_roster(&mut self, roster: &Roster) -> Result<(), NodeError> {
+        self.save_nodes(&self.saved_nodes.with_roster(roster))
     }
 
     /// The peer records as loaded at startup or last passed to [`NodeDirectory::save_peers`].

@@ -335,7 +335,7 @@ fn start_on_a_full_disk(platter: &SimPlatter, boot: u64) {
     drop(node);
     platter.power_loss();
     let found = NodeDirectory::open(platter.open().unwrap(), &start).unwrap();
-    assert_eq!((found.peers(), &found.saved_nodes().added), (&peers, &saved_nodes.added));
+    assert_eq!((found.peers(), &found.saved_nodes().roster.added), (&peers, &saved_nodes.roster.added));
 }
 
 #[test]
@@ -366,7 +366,7 @@ fn the_founders_are_those_of_the_first_start_and_added_nodes_stay() {
     let platter = bootstrapped();
     let others = Start { founders: &[NodeId(2), NodeId(9)], ..AGAIN };
     let mut node = NodeDirectory::open(platter.open().unwrap(), &others).unwrap();
-    assert_eq!(node.saved_nodes().founders, START.founders);
+    assert_eq!(node.saved_nodes().roster.founders, START.founders);
     let mut saved_nodes = node.saved_nodes().clone();
     let new = crate::ids::PeerAddress { node: NodeId(4), peer: "a:1".to_owned(), client: "a:2".to_owned() };
     assert!(saved_nodes.add(new));
@@ -382,9 +382,9 @@ fn a_directory_of_an_earlier_version_gets_the_founders_of_its_configuration() {
     let platter = bootstrapped();
     platter.remove("nodes");
     let node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
-    assert_eq!(node.saved_nodes().founders, START.founders);
+    assert_eq!(node.saved_nodes().roster.founders, START.founders);
     drop(node);
     let others = Start { founders: &[NodeId(2), NodeId(9)], ..AGAIN };
     let node = NodeDirectory::open(platter.open().unwrap(), &others).unwrap();
-    assert_eq!(node.saved_nodes().founders, START.founders);
+    assert_eq!(node.saved_nodes().roster.founders, START.founders);
 }

@@ -76,7 +76,10 @@ fn the_released_program_opens_a_directory_until_the_level_rises_and_refuses_it_t
     drop(node);
     released_reads(&platter).unwrap();
     let mut node = NodeDirectory::open(platter.open().unwrap(), &AGAIN).unwrap();
-    assert_eq!((&node.saved_nodes().added, node.saved_nodes().version()), (&saved_nodes.added, 1));
+    assert_eq!(
+        (&node.saved_nodes().roster.added, node.saved_nodes().version()),
+        (&saved_nodes.roster.added, 1)
+    );
     node.raise_level(LEVEL_MAX).unwrap();
     node.save_nodes(&saved_nodes).unwrap();
     drop(node);
@@ -120,7 +123,11 @@ fn the_nodes_of_each_level_are_written_and_read_as_they_were_first() {
         let body = saved_nodes.encode(version);
         assert_eq!(hex(&body), expected, "level {level}");
         let read = SavedNodes::decode(&body, version).unwrap();
-        assert_eq!((read.founders.len(), &read.added), (2, &saved_nodes.added), "level {level}");
+        assert_eq!(
+            (read.roster.founders.len(), &read.roster.added),
+            (2, &saved_nodes.roster.added),
+            "level {level}"
+        );
         assert_eq!(read.removed().len(), usize::from(level >= LEVEL_WITH_REMOVALS), "level {level}");
     }
 }

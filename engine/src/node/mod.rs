@@ -58,8 +58,4 @@ pub use lock::{DirectoryLock, has_subdirectories};
 pub use peers::{PeerMemory, PeersMemory, Remember};
 pub use placement::Placement;
 pub(crate) use saved_nodes::is_address;
-pub use saved_nodes::{ADDED_MAX, SavedNodes, added_max};
-
-/// Another name for [`SavedNodes`].
-#[deprecated(note = "use `SavedNodes`")]
-pub type Roster = SavedNodes;
+pub use saved_nodes::{ADDED_MAX, Roster, SavedNodes, added_max};

@@ -34,23 +34,27 @@ pub(super) const WITH_HINTS: u16 = 2;
 /// The first file version with removed nodes.
 pub(super) const WITH_REMOVED: u16 = 3;
 
-/// The founders and added nodes. Saved at the first start and on every change, so that later configuration
-/// edits do not affect them.
+/// The founders and added nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SavedNodes {
+pub struct Roster {
     /// The initial voters of every group, in ascending order. Empty if this node joined an existing cluster;
     /// it then learns each group's members from the leader.
     pub founders: Vec<NodeId>,
     /// Nodes added at run time.
     pub added: Vec<PeerAddress>,
-    // The rest is public only so that callers can write `..Default::default()`.
+}
+
+/// The roster, with address versions, hints and removed nodes. Saved at the first start and on every change, so
+/// that later configuration edits do not affect it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SavedNodes {
+    /// The founders and added nodes.
+    pub roster: Roster,
     /// The address versions of nodes whose address has changed.
-    #[doc(hidden)]
-    pub versions: BTreeMap<NodeId, u32>,
-    #[doc(hidden)]
-    pub hints: Vec<PeerAddress>,
-    #[doc(hidden)]
-    pub removed: BTreeSet<NodeId>,
+    versions: BTreeMap<NodeId, u32>,
+    hints: Vec<PeerAddress>,
+    removed: BTreeSet<NodeId>,
 }
 
 /// The maximum number of nodes added at run time, at a cluster level.
@@ -65,12 +69,50 @@ pub(crate) fn is_address(text: &str) -> bool {
     text.rsplit_once(':').is_some_and(|(host, port)| is_plain(host) && port.parse::<u16>().is_ok())
 }
 
+impl Roster {
+    /// The roster for a first start.
+    pub fn founded_by(founders: &[NodeId]) -> Roster {
+        let mut founders = founders.to_vec();
+        founders.sort_unstable();
+        Roster { founders, added: Vec::new() }
+    }
+
+    /// Adds a node or updates its address. Returns false if the roster is full or the address is too long.
+    #[must_use]
+    pub fn add(&mut self, node: PeerAddress) -> bool {
+        self.add_at(LEVEL_MIN, node)
+    }
+
+    fn add_at(&mut self, level: u16, node: PeerAddress) -> bool {
+        if node.peer.len() > ADDRESS_BYTES_MAX || node.client.len() > ADDRESS_BYTES_MAX {
+            return false;
+        }
+        let is_full = self.added.len() >= added_max(level);
+        match self.added.iter_mut().find(|known| known.node == node.node) {
+            Some(known) => *known = node,
+            None if is_full => return false,
+            None => self.added.push(node),
+        }
+        true
+    }
+}
+
 impl SavedNodes {
     /// The list for a first start.
     pub fn founded_by(founders: &[NodeId]) -> SavedNodes {
-        let mut founders = founders.to_vec();
-        founders.sort_unstable();
-        SavedNodes { founders, ..SavedNodes::default() }
+        SavedNodes { roster: Roster::founded_by(founders), ..SavedNodes::default() }
+    }
+
+    /// This list with another roster. A changed address gets a new version, and removed nodes stay removed.
+    pub(super) fn with_roster(&self, roster: &Roster) -> SavedNodes {
+        let founded = Roster::founded_by(&roster.founders);
+        let mut list = SavedNodes { roster: founded, versions: BTreeMap::new(), ..self.clone() };
+        for node in &roster.added {
+            let is_new = !self.roster.added.contains(node);
+            let version = self.version_of(node.node).saturating_add(is_new.into());
+            list.set(LEVEL_WITH_MANY_NODES, node.clone(), version);
+        }
+        list
     }
 
     /// Adds a node or updates its address. Returns false if the list is full, the address is too long, or the
@@ -83,7 +125,7 @@ impl SavedNodes {
     /// Like [`SavedNodes::add`], with the limit of a cluster level.
     #[must_use]
     pub(crate) fn add_at(&mut self, level: u16, node: PeerAddress) -> bool {
-        let version = match self.added.iter().find(|known| known.node == node.node) {
+        let version = match self.roster.added.iter().find(|known| known.node == node.node) {
             Some(known) if *known == node => return true,
             Some(known) => self.version_of(known.node).saturating_add(1),
             None => 1,
@@ -97,7 +139,7 @@ impl SavedNodes {
             return false;
         }
         self.removed.insert(node);
-        self.added.retain(|known| known.node != node);
+        self.roster.added.retain(|known| known.node != node);
         self.hints.retain(|hint| hint.node != node);
         self.versions.remove(&node);
         true
@@ -109,16 +151,9 @@ impl SavedNodes {
     }
 
     fn set(&mut self, level: u16, node: PeerAddress, version: u32) -> bool {
-        let is_long = node.peer.len() > ADDRESS_BYTES_MAX || node.client.len() > ADDRESS_BYTES_MAX;
-        if is_long || self.removed.contains(&node.node) {
-            return false;
-        }
-        let is_full = self.added.len() >= added_max(level);
         let id = node.node;
-        match self.added.iter_mut().find(|known| known.node == id) {
-            Some(known) => *known = node,
-            None if is_full => return false,
-            None => self.added.push(node),
+        if self.removed.contains(&id) || !self.roster.add_at(level, node) {
+            return false;
         }
         self.hints.retain(|hint| hint.node != id);
         if version > 1 {
@@ -129,13 +164,13 @@ impl SavedNodes {
 
     /// The address version of an added node; 0 for any other.
     fn version_of(&self, node: NodeId) -> u32 {
-        let is_added = self.added.iter().any(|known| known.node == node);
+        let is_added = self.roster.added.iter().any(|known| known.node == node);
         if is_added { self.versions.get(&node).copied().unwrap_or(1) } else { 0 }
     }
 
     /// The list version, which increases with every addition, removal and address change.
     pub(crate) fn version(&self) -> u64 {
-        let added: u64 = self.added.iter().map(|node| u64::from(self.version_of(node.node))).sum();
+        let added: u64 = self.roster.added.iter().map(|node| u64::from(self.version_of(node.node))).sum();
         added + self.removed.len() as u64 * REMOVAL_VERSIONS
     }
 
@@ -148,7 +183,7 @@ impl SavedNodes {
     pub(crate) fn to_gossip(&self, configured: &[PeerAddress]) -> Vec<GossipNode> {
         let told = |address: &PeerAddress, version| GossipNode { address: address.clone(), version };
         let mut all: Vec<GossipNode> =
-            self.added.iter().map(|address| told(address, self.version_of(address.node))).collect();
+            self.roster.added.iter().map(|address| told(address, self.version_of(address.node))).collect();
         let configured = configured.iter().filter(|node| !self.removed.contains(&node.node));
         for address in configured.chain(&self.hints) {
             if !all.iter().any(|known| known.address.node == address.node) {
@@ -192,10 +227,10 @@ impl SavedNodes {
     /// 2 omit removed nodes.
     pub(super) fn encode(&self, version: u16) -> Vec<u8> {
         let mut out = Vec::new();
-        out.put_u16(self.founders.len() as u16);
-        self.founders.iter().for_each(|node| out.put_u32(node.0));
-        out.put_u16(self.added.len() as u16);
-        for node in &self.added {
+        out.put_u16(self.roster.founders.len() as u16);
+        self.roster.founders.iter().for_each(|node| out.put_u32(node.0));
+        out.put_u16(self.roster.added.len() as u16);
+        for node in &self.roster.added {
             put_address(&mut out, node);
             if version >= WITH_HINTS {
                 out.put_u32(self.version_of(node.node));
@@ -223,7 +258,7 @@ impl SavedNodes {
         if count > VOTERS_MAX || !is_ascending || founders.first() == Some(&NodeId::NONE) {
             return None;
         }
-        let mut saved_nodes = SavedNodes { founders, ..SavedNodes::default() };
+        let mut saved_nodes = SavedNodes::founded_by(&founders);
         let count = usize::from(body.u16()?);
         for _ in 0..count {
             let node = address(&mut body)?;
@@ -244,7 +279,7 @@ impl SavedNodes {
                 }
             }
         }
-        let is_whole = saved_nodes.added.len() == count && saved_nodes.hints.len() <= HINTS_MAX;
+        let is_whole = saved_nodes.roster.added.len() == count && saved_nodes.hints.len() <= HINTS_MAX;
         (body.left() == 0 && is_whole).then_some(saved_nodes)
     }
 }
@@ -283,17 +318,28 @@ mod tests {
     #[test]
     fn a_node_is_added_once_and_may_move() {
         let mut saved_nodes = SavedNodes::founded_by(&[NodeId(3), NodeId(1)]);
-        assert_eq!(saved_nodes.founders, [NodeId(1), NodeId(3)]);
+        assert_eq!(saved_nodes.roster.founders, [NodeId(1), NodeId(3)]);
         assert!(saved_nodes.add(address(4, "here")) && saved_nodes.add(address(4, "there")));
-        assert_eq!(saved_nodes.added, [address(4, "there")]);
+        assert_eq!(saved_nodes.roster.added, [address(4, "there")]);
         assert!(!saved_nodes.add(address(5, &"x".repeat(2000))));
         for node in 5..200 {
             assert_eq!(
                 saved_nodes.add(address(node, "h")),
-                saved_nodes.added.len() < ADDED_MAX || node < 4 + ADDED_MAX as u32
+                saved_nodes.roster.added.len() < ADDED_MAX || node < 4 + ADDED_MAX as u32
             );
         }
-        assert_eq!(saved_nodes.added.len(), ADDED_MAX);
+        assert_eq!(saved_nodes.roster.added.len(), ADDED_MAX);
+    }
+
+    #[test]
+    fn a_new_roster_keeps_removals_and_versions_a_changed_address() {
+        let mut list = SavedNodes::founded_by(&[NodeId(1)]);
+        assert!(list.add(address(4, "here")) && list.add(address(5, "h")) && list.remove(NodeId(6)));
+        let mut roster = list.roster.clone();
+        assert!([address(4, "there"), address(6, "h"), address(7, "h")].into_iter().all(|it| roster.add(it)));
+        let replaced = list.with_roster(&roster);
+        assert!(list.add(address(4, "there")) && list.add(address(7, "h")));
+        assert_eq!(replaced, list);
     }
 
     #[test]
@@ -328,7 +374,7 @@ mod tests {
             assert!(asleep.learn(LEVEL_MIN, &node, NodeId(1)), "{node:?}");
             assert!(!asleep.learn(LEVEL_MIN, &node, NodeId(1)), "again: {node:?}");
         }
-        assert_eq!((&asleep.added, asleep.version()), (&awake.added, awake.version()));
+        assert_eq!((&asleep.roster.added, asleep.version()), (&awake.roster.added, awake.version()));
         assert!(!old.iter().any(|node| awake.learn(LEVEL_MIN, node, NodeId(3))));
     }
 
@@ -359,7 +405,7 @@ mod tests {
         // An operator's address wins, whichever node relays it.
         assert!(saved_nodes.learn(LEVEL_MIN, &told(3, "d", 1), NodeId(1)));
         assert!(!saved_nodes.learn(LEVEL_MIN, &told(3, "c", 0), NodeId(3)));
-        assert_eq!((saved_nodes.hints(), &saved_nodes.added), (&[][..], &vec![address(3, "d")]));
+        assert_eq!((saved_nodes.hints(), &saved_nodes.roster.added), (&[][..], &vec![address(3, "d")]));
         for bad in ["", "no port", "a b:1", "a\n:1", ":1"] {
             let address = PeerAddress { node: NodeId(9), peer: bad.to_owned(), client: String::new() };
             assert!(!saved_nodes.learn(LEVEL_MIN, &GossipNode { address, version: 0 }, NodeId(9)), "{bad:?}");

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use logdrive_shard::{GroupId, LogIndex, MembershipChange, NodeId};
 
-use crate::api::{Completions, Error, GroupCounters, GroupOperation, ReadPolicy, SessionCall};
-use crate::core::{CoreStatus, GroupDigest, GroupStatus, GroupSummary};
+use crate::api::{ApplyFailure, Completions, Error, GroupCounters, GroupOperation, ReadPolicy, SessionCall};
+use crate::core::{CoreHealth, CoreStatus, GroupDigest, GroupStatus, GroupSummary};
 use crate::ids::{CoreId, GroupLocation, PeerAddress};
 use crate::mesh::{Kind, SessionKind};
 
@@ -169,6 +169,11 @@ impl CoreClient {
 
     /// The status of each core. Omits cores that have stopped or do not answer within [`ANSWER_MAX`].
     pub async fn node_status(&self) -> Vec<CoreStatus> {
+        self.node_health().await.into_iter().map(|(status, _)| status).collect()
+    }
+
+    /// Like [`CoreClient::node_status`], with the health of each core.
+    pub async fn node_health(&self) -> Vec<(CoreStatus, CoreHealth)> {
         self.ask_cores(InboxItem::Status).await
     }
 
@@ -183,6 +188,11 @@ impl CoreClient {
         let (sender, waiting) = reply();
         self.base().node.inbox(location.core).put(InboxItem::GroupStatus(location.slot, sender))?;
         waiting.await.ok_or(Error::Stopped)?
+    }
+
+    /// As [`super::Group::apply_failure`].
+    pub async fn apply_failure(&self, group: GroupId) -> Result<Option<&'static ApplyFailure>, Error> {
+        super::group::Group::new(self.base().node.clone(), group)?.apply_failure().await
     }
 
     /// As [`super::Group::counters`].

@@ -230,7 +230,7 @@ impl Engine {
     pub fn status(&self) -> Vec<CoreStatus> {
         let asked = self.ask_all(InboxItem::Status).into_iter().flatten();
         let until = clock::now().after(ANSWER_MAX);
-        asked.filter_map(|waiting| waiting.wait_until(until)).collect()
+        asked.filter_map(|waiting| waiting.wait_until(until)).map(|(status, _)| status).collect()
     }
 
     /// Moves all leaders off this node and keeps them off; `false` lets them return.

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use logdrive_shard::{GroupId, LogIndex, MembershipChange, NodeId};
 
-use crate::api::{Answer, Error, GroupCounters, ReadPolicy, Session, SessionCall};
+use crate::api::{Answer, ApplyFailure, Error, GroupCounters, ReadPolicy, Session, SessionCall};
 use crate::core::{GroupDigest, GroupStatus};
 use crate::ids::GroupLocation;
 use crate::mesh::SessionKind;
@@ -172,6 +172,18 @@ impl Group {
         async move {
             let (sender, waiting) = reply();
             group.put(InboxItem::GroupStatus(group.location.slot, sender))?;
+            waiting.await.ok_or(Error::Stopped)?
+        }
+    }
+
+    /// The entry at which the state machine panicked on this node, if any. The group has stopped before it.
+    pub fn apply_failure(
+        &self,
+    ) -> impl Future<Output = Result<Option<&'static ApplyFailure>, Error>> + Send + use<> {
+        let group = self.clone();
+        async move {
+            let (sender, waiting) = reply();
+            group.put(InboxItem::ApplyFailure(group.location.slot, sender))?;
             waiting.await.ok_or(Error::Stopped)?
         }
     }

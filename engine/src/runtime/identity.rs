@@ -70,7 +70,7 @@ pub(crate) fn open(settings: &NodeSettings) -> Result<OpenedNode, StartError> {
     };
     let (identity, placement, saved_nodes) = opened?;
     let dirs = core_dirs(settings, &identity)?;
-    let (locations, groups) = groups(&placement, &saved_nodes.founders, &settings.core);
+    let (locations, groups) = groups(&placement, &saved_nodes.roster.founders, &settings.core);
     let known_nodes = Arc::new(KnownNodes::new(&settings.nodes, &saved_nodes));
     let level = known.level.clone();
     let (cores, names) = (settings.cores, OnceLock::new());
@@ -425,7 +425,7 @@ impl NodeIdentity {
 
     /// Whether this node is a founder that has never connected to a peer.
     pub(crate) fn is_new(&self) -> bool {
-        !self.known.saved_nodes().founders.is_empty() && self.peers.lock().is_empty()
+        !self.known.saved_nodes().roster.founders.is_empty() && self.peers.lock().is_empty()
     }
 
     /// The cluster level stored in the directory.

@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use logdrive_shard::{GroupId, LogIndex, MembershipChange, Moment, NodeId};
 
-use crate::api::{Answer, Busy, Error, GroupCounters, GroupOperation, ReadPolicy};
-use crate::core::{ChangeBatch, CoreStatus, DiskJob, Fatal, GroupDigest, GroupStatus, GroupSummary};
+use crate::api::{Answer, ApplyFailure, Busy, Error, GroupCounters, GroupOperation, ReadPolicy};
+use crate::core::{
+    ChangeBatch, CoreHealth, CoreStatus, DiskJob, Fatal, GroupDigest, GroupStatus, GroupSummary,
+};
 use crate::ids::{PeerAddress, Slot};
 use crate::mesh::Lane;
 use crate::wire::gossip::Greeting;
@@ -89,12 +91,14 @@ pub(crate) enum InboxItem {
     DiskJobs(Vec<DiskJob>),
     /// Check that the core is running.
     Ping(ReplySender<()>),
-    /// The core's status.
-    Status(ReplySender<CoreStatus>),
+    /// The core's status and health.
+    Status(ReplySender<(CoreStatus, CoreHealth)>),
     /// Measurements for monitoring.
     Measure(Scope, ReplySender<CoreReading>),
     /// State of a group.
     GroupStatus(Slot, ReplySender<Result<GroupStatus, Error>>),
+    /// Why a group has stopped.
+    ApplyFailure(Slot, ReplySender<Result<Option<&'static ApplyFailure>, Error>>),
     /// Digest of a group's state.
     GroupDigest(Slot, ReplySender<Result<GroupDigest, Error>>),
     /// The next batch of a change feed.

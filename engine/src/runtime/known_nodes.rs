@@ -194,7 +194,7 @@ impl Lists {
     fn merge(&mut self, saved_nodes: &SavedNodes) {
         self.removed.clone_from(saved_nodes.removed());
         self.listed.retain(|known| !self.removed.contains(&known.node));
-        for node in &saved_nodes.added {
+        for node in &saved_nodes.roster.added {
             if !self.configured.iter().any(|known| known.node == node.node) {
                 self.list(node.clone());
             }

@@ -316,6 +316,7 @@ async fn inbox(task: Rc<CoreTask>, connector: Arc<Connector>, lifecycle: Rc<Life
             matches!(
                 item,
                 InboxItem::GroupStatus(..)
+                    | InboxItem::ApplyFailure(..)
                     | InboxItem::Status(_)
                     | InboxItem::Measure(..)
                     | InboxItem::Ping(_)
@@ -392,12 +393,15 @@ fn take_item(
         }
         InboxItem::Ping(reply) => reply.send(()),
         InboxItem::Status(reply) => {
-            if let Some(status) = task.with_core(|core| core.status()) {
+            if let Some(status) = task.with_core(|core| (core.status(), core.health())) {
                 reply.send(status);
             }
         }
         InboxItem::GroupStatus(slot, reply) => {
             reply.send(task.with_group(slot, |core, slot| core.group_status(slot)))
+        }
+        InboxItem::ApplyFailure(slot, reply) => {
+            reply.send(task.with_group(slot, |core, slot| core.apply_failure(slot)))
         }
         InboxItem::GroupDigest(slot, reply) => {
             task.with_core(|core| core.request_digest(slot, |digest| reply.send(digest)));

@@ -242,6 +242,9 @@ pub enum BeginError {
     /// There is no such snapshot, or it is damaged.
     #[error("snapshot {:016x} is missing or damaged", .0.0)]
     Gone(SnapshotId),
+    /// The log has no room to install an offered snapshot.
+    #[error("the log has no room to install the snapshot: try again when it has")]
+    LogFull,
 }
 
 /// Why a file could not be written.

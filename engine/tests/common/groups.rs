@@ -105,6 +105,12 @@ impl Cluster {
             .map(|slot| core.group_status(slot))
     }
 
+    /// Whether a node's replica has stopped because its state machine panicked.
+    pub fn has_stopped(&self, node: u32, group: u64) -> bool {
+        let core = self.nodes[node as usize - 1].core.as_ref().unwrap();
+        core.apply_failure(core.resolve(by_id(group)).unwrap()).is_some()
+    }
+
     /// The intent of the newest configuration on a node.
     pub fn intent(&self, node: u32, group: u64) -> Option<Intent> {
         self.replica_status(node, group)?.raft.membership.intent().cloned()

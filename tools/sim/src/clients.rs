@@ -20,7 +20,7 @@ use super::random::chance;
 use super::trace::TraceEvent;
 use super::world::World;
 
-/// Keys per group.
+/// Keys per group. As many locks follow them: keys that are only set, with a short TTL. Members must agree on when those expire.
 const KEYS: u64 = 5;
 /// Longer than any run.
 const LONG_MS: i64 = 1 << 40;
@@ -121,7 +121,7 @@ impl World {
             let action = match random.below(6) {
                 _ if !kind.is_write() => KeyAction::Get,
                 _ if number.is_multiple_of(5) && !self.shape.is_dynamic => {
-                    return (KEYS as u32 + key, KeyAction::Lock(1 << (number % 13)));
+                    return (KEYS as u32 + key, KeyAction::Set(number));
                 }
                 0 => KeyAction::Delete,
                 1 | 2 => KeyAction::Increment(random.below(9) as i64 + 1),
@@ -219,20 +219,22 @@ impl World {
             out.resize(out.len() + self.random.clients.below(self.shape.padding) as usize, token as u8);
             return out;
         }
-        let value = if let KeyAction::Set(value) = action { value.to_string() } else { String::new() };
+        let is_lock = u64::from(key) >= KEYS;
+        let value = match action {
+            KeyAction::Set(value) if !is_lock => value.to_string(),
+            _ => String::new(),
+        };
         let (value, key) = (value.as_bytes(), &key.to_le_bytes()[..]);
         let (condition, get) = (Condition::Always, false);
         let command = match action {
+            KeyAction::Set(number) if has_time && is_lock => {
+                AnyCommand::SetFor { key, value, condition, get, expiry: Expiry::After(1 << (number % 13)) }
+            }
             // This expiry is never reached; it only has to be stored.
             KeyAction::Set(number) if has_time && number.is_multiple_of(4) => {
                 AnyCommand::SetFor { key, value, condition, get, expiry: Expiry::After(LONG_MS) }
             }
-            KeyAction::Lock(expiry) if has_time => {
-                AnyCommand::SetFor { key, value, condition, get, expiry: Expiry::After(expiry) }
-            }
-            KeyAction::Set(_) | KeyAction::Lock(_) => {
-                AnyCommand::Basic(Command::Set { key, value, condition, get })
-            }
+            KeyAction::Set(_) => AnyCommand::Basic(Command::Set { key, value, condition, get }),
             KeyAction::Increment(by) => AnyCommand::Basic(Command::Increment { key, by }),
             KeyAction::Delete => AnyCommand::Basic(Command::Delete { keys: &[key] }),
             KeyAction::Get => {

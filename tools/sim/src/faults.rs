@@ -108,6 +108,7 @@ pub enum BugKind {
 
 /// What goes wrong.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum FaultKind {
     /// A process stops, and restarts after the span.
     Crash {

@@ -21,7 +21,7 @@ use super::machine::{AppliedLog, Machine};
 use super::node::{CoreAt, CoreState, RunningCore, SimCore, SimNode};
 use super::observer::{CheckResult, Violation};
 use super::queue::WorldEvent;
-use super::random::{RandomPurpose, chance, stream, within};
+use super::random::{RandomPurpose, chance, level_stream, stream, within};
 use super::shape::DISK_BYTES;
 use super::store::jobs::Jobs;
 use super::world::{CLUSTER, World};
@@ -113,7 +113,7 @@ impl World {
 
     /// Chooses when replica numbering is enabled: from the start, node by node during the run, or never.
     fn choose_level(&mut self) {
-        let mut random = stream(self.plan.seed, RandomPurpose::Level, 0);
+        let mut random = level_stream(self.plan.seed);
         match random.below(6) {
             _ if self.shape.is_dynamic || self.user.is_some() => {
                 self.nodes.iter_mut().for_each(|node| node.level = LEVEL_MAX)
@@ -480,7 +480,7 @@ impl World {
             ("cache evictions", evictions),
             ("read errors", read_errors),
             ("losses healed while running", counters.healed),
-            ("state machines made anew", counters.panics),
+            ("state machines made anew", live.core.panics()),
         ];
         for (name, count) in counts.into_iter().filter(|(_, count)| *count > 0) {
             *self.reached.entry(name).or_default() += count;

@@ -39,14 +39,12 @@ impl ClientOpKind {
 /// An operation on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyAction {
-    /// SET to this value.
+    /// SET to this value. On a lock, a key that is never read, the value is empty and the number selects a short TTL.
     Set(u64),
     /// INCRBY.
     Increment(i64),
     /// DEL.
     Delete,
-    /// SET with a TTL in milliseconds, on a key that is never read. Members must agree on when it expires.
-    Lock(i64),
     /// GET.
     Get,
 }

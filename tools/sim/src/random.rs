@@ -30,13 +30,20 @@ pub enum RandomPurpose {
     Buggify,
     /// Which core a client is connected to, and when lanes between cores are served.
     Mesh,
-    /// When the cluster begins to number its replicas.
-    Level,
 }
 
 /// The stream for a purpose. `thing` distinguishes independent streams within it.
 pub fn stream(seed: u64, purpose: RandomPurpose, thing: u64) -> Random {
-    let mut mixer = Random::new(seed ^ (purpose as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15));
+    numbered_stream(seed, purpose as u64, thing)
+}
+
+/// The stream that decides when the cluster begins to number its replicas.
+pub(super) fn level_stream(seed: u64) -> Random {
+    numbered_stream(seed, RandomPurpose::Mesh as u64 + 1, 0)
+}
+
+fn numbered_stream(seed: u64, purpose: u64, thing: u64) -> Random {
+    let mut mixer = Random::new(seed ^ purpose.wrapping_mul(0x9E37_79B9_7F4A_7C15));
     let first = mixer.next_u64();
     Random::new(first ^ thing.wrapping_mul(0xD1B5_4A32_D192_ED03))
 }

@@ -32,6 +32,7 @@ const POLL_INTERVAL: Nanos = MILLISECOND;
 
 /// The scripts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Trap {
     /// An isolated leader with a slow disk accepts writes. It rejoins while they are in flight, so their
     /// replacements arrive before they complete.

@@ -72,7 +72,7 @@ pub(super) fn check(
         cores,
         groups,
         payload_bytes_max: core.payload_bytes_max,
-        limits: file.clients.clone(),
+        limits: file.clients.frontend(),
     };
     engine.core = core;
     let has_segment_bytes = file.log.segment_bytes.is_some();
@@ -82,6 +82,7 @@ pub(super) fn check(
         NodeConfig {
             engine,
             frontend,
+            resources: file.clients.resources(),
             replicas,
             monitoring,
             log_budget_bytes,

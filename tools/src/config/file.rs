@@ -51,7 +51,7 @@ pub(crate) struct File {
     pub(crate) limits: Limits,
     /// Limits of the Redis frontend.
     #[serde(default)]
-    pub(crate) clients: logdrive_tools::redis::Limits,
+    pub(crate) clients: super::clients::Limits,
 }
 
 /// `[listen]`

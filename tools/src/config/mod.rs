@@ -4,6 +4,7 @@
 //! that the user can fix them in one pass.
 
 mod check;
+mod clients;
 mod file;
 mod internal;
 mod monitoring;
@@ -26,7 +27,7 @@ use std::path::Path;
 
 use logdrive::runtime::NodeSettings;
 use logdrive_shard::NodeId;
-use logdrive_tools::redis::{FrontDoorConfig, ReplicaConfig};
+use logdrive_tools::redis::{FrontDoorConfig, ReplicaConfig, ResourceLimits};
 
 pub(crate) use check::GROUPS_MAX;
 pub(crate) use monitoring::Monitoring;
@@ -45,6 +46,8 @@ pub(crate) struct NodeConfig {
     pub(crate) engine: NodeSettings,
     /// For the Redis frontend.
     pub(crate) frontend: FrontDoorConfig,
+    /// The frontend's limits on memory and files.
+    pub(crate) resources: ResourceLimits,
     /// The addresses for replica reads, if this node has one.
     pub(crate) replicas: Option<ReplicaConfig>,
     /// The HTTP port and the zones.

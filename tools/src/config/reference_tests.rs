@@ -53,7 +53,10 @@ fn load(line: &str) -> Result<(String, String), String> {
     // A missing key means "off".
     security.tls.get_or_insert_default();
     Ok((
-        format!("{:?} {:?} {:?} {security:?}", config.engine, config.frontend, config.store),
+        format!(
+            "{:?} {:?} {:?} {:?} {security:?}",
+            config.engine, config.frontend, config.resources, config.store
+        ),
         warnings.iter().map(ToString::to_string).collect(),
     ))
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use logdrive::core::CoreStatus;
+use logdrive::core::{CoreHealth, CoreStatus};
 use logdrive::runtime::{PeerStatus, Reading};
 use logdrive_wal::Histogram;
 
@@ -36,7 +36,7 @@ pub(super) fn configured(config: &NodeConfig, open_files_wanted: u64) -> Report 
         },
         host: Host {
             open_files_wanted,
-            memory_limit_bytes: config.frontend.limits.memory_bytes_max,
+            memory_limit_bytes: config.resources.memory_bytes_max,
             ..Host::default()
         },
         ..Report::default()
@@ -110,6 +110,10 @@ impl Measured<'_> {
         self.reading.cores.iter().map(|core| &core.survey.status)
     }
 
+    fn health(&self) -> impl Iterator<Item = &CoreHealth> {
+        self.reading.cores.iter().map(|core| &core.survey.health)
+    }
+
     fn sum<N: Into<u64>>(&self, of: impl Fn(&CoreStatus) -> N) -> u64 {
         self.cores().map(|core| of(core).into()).sum()
     }
@@ -130,8 +134,8 @@ impl Measured<'_> {
             leaderless: self.sum(|core| core.leaderless),
             first_leaderless: groups.find(|group| !group.leader.is_some()).map(|group| group.id.0),
             damaged: self.sum(|core| core.damaged),
-            stopped: self.sum(|core| core.stopped),
-            stopped_at: self.cores().flat_map(|core| core.stopped_at.clone()).collect(),
+            stopped: self.health().map(|core| u64::from(core.stopped)).sum(),
+            stopped_at: self.health().flat_map(|core| core.stopped_at.clone()).collect(),
             commit_lag: self.sum(|core| core.commit_lag),
             apply_lag: self.sum(|core| core.apply_lag),
             voter_sets: voter_sets.into_iter().map(|(voters, groups)| VoterSet { voters, groups }).collect(),
@@ -211,7 +215,7 @@ impl Measured<'_> {
             log_used_bytes: self.sum(|core| core.log_used_bytes),
             log_budget_bytes: self.sum(|core| core.log_budget_bytes),
             out_of_space: self.cores().any(|core| core.log_out_of_space),
-            log_held_by: self.cores().find_map(|core| core.log_held_by.clone()),
+            log_held_by: self.health().find_map(|core| core.log_held_by.clone()),
             disk_failing: self.cores().any(|core| core.disk_failing),
             writes: self.total.durable_writes.count(),
             write_p99_ms: p99_ms(&self.total.durable_writes),
@@ -229,7 +233,7 @@ impl Measured<'_> {
             snapshots_automatic: configured.snapshots_automatic,
             snapshots: self.sum(|core| core.snapshots),
             snapshot_bytes: self.sum(|core| core.snapshot_bytes),
-            snapshots_failing: self.cores().find_map(|core| core.snapshots_failing.clone()),
+            snapshots_failing: self.health().find_map(|core| core.snapshots_failing.clone()),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The series of `/metrics`. Their number grows with the peers only: not with groups, cores or clients.
 
-use logdrive::core::{CoreStatus, ElectionCause, ElectionCounts, GroupSummary, VOTE_REFUSALS};
+use logdrive::core::{CoreHealth, CoreStatus, ElectionCause, ElectionCounts, GroupSummary, VOTE_REFUSALS};
 use logdrive::runtime::Reading;
 use logdrive_tools::redis::ClientStats;
 
@@ -127,21 +127,23 @@ fn groups(out: &mut Exposition, report: &Report, reading: &Reading) {
 }
 
 fn backpressure(out: &mut Exposition, reading: &Reading) {
+    let total =
+        |of: fn(&CoreHealth) -> u64| reading.cores.iter().map(|core| of(&core.survey.health)).sum::<u64>();
     out.counter(
         "appends_held_back_total",
         "Times that this node delayed an append because the link to a peer was full.",
     )
-    .value(sum(reading, |core| core.held_back));
+    .value(total(|core| core.held_back));
     out.counter(
         "appends_refused_total",
         "Appends from leaders that this node dropped because its log could not take them.",
     )
-    .value(sum(reading, |core| core.appends_refused));
+    .value(total(|core| core.appends_refused));
     out.counter(
         "reads_given_up_total",
         "Linearizable reads that this node abandoned because their group made no progress.",
     )
-    .value(sum(reading, |core| core.reads_given_up));
+    .value(total(|core| core.reads_given_up));
 }
 
 fn elections(out: &mut Exposition, reading: &Reading) {

@@ -8,7 +8,7 @@ mod nodes;
 mod replicas;
 mod upgrade;
 
-use logdrive::api::Error;
+use logdrive::api::{ApplyFailure, Error};
 use logdrive::core::{GroupStatus, GroupSummary, TransferStatus};
 use logdrive::runtime::{CoreClient, PeerAddress, Scope};
 use logdrive_shard::{
@@ -157,7 +157,8 @@ pub(crate) async fn perform(client: &CoreClient, shared: &NodeContext, request: 
         AdminRequest::Replicas => Ok(json(&replicas::list(client).await)),
         AdminRequest::Show(group) => {
             let status = client.group_status(group).await.map_err(|error| refusal(client, error))?;
-            Ok(json(&GroupReply::new(client, &status)))
+            let stopped = client.apply_failure(group).await.map_err(|error| refusal(client, error))?;
+            Ok(json(&GroupReply::new(client, &status, stopped)))
         }
         AdminRequest::Digest(group) => {
             let state = client.group_digest(group).await.map_err(|error| refusal(client, error))?;
@@ -440,7 +441,7 @@ impl From<&GroupSummary> for GroupRow {
 }
 
 impl GroupReply {
-    fn new(client: &CoreClient, status: &GroupStatus) -> GroupReply {
+    fn new(client: &CoreClient, status: &GroupStatus, stopped: Option<&ApplyFailure>) -> GroupReply {
         let raft = &status.raft;
         let peer = |peer: &PeerReport| {
             let heard = status.heard_nanos_ago.iter().find(|(node, _)| *node == peer.node);
@@ -476,7 +477,7 @@ impl GroupReply {
             durable: raft.durable.0,
             last: raft.last.0,
             lost: lost(status),
-            stopped: status.stopped.as_ref().map(ToString::to_string),
+            stopped: stopped.map(ToString::to_string),
             configuration: Configuration::new(raft),
             sessions: status.sessions,
             snapshot: Snapshots {

@@ -32,17 +32,12 @@ pub struct ReplicaConfig {
     pub nodes: Vec<(NodeId, String)>,
 }
 
-/// The frontend's limits, per core unless stated otherwise. Start from [`Limits::default`], since fields may be added.
+/// The frontend's limits, per core unless stated otherwise. See also [`ResourceLimits`].
 #[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Limits {
     /// Client connections per core. Further clients get `-ERR max number of clients reached`.
     pub connections_max: u32,
-    /// The process's memory usage, in bytes, above which commands that may allocate get `-OOM`. 0 means no limit, but
-    /// `logdrive serve` replaces it with three quarters of the available memory.
-    pub memory_bytes_max: u64,
-    /// File descriptors of the process that are reserved for the log and for peer connections.
-    pub files_reserved: u32,
     /// Unanswered requests per connection. Reading pauses at this limit.
     pub pipeline_requests_max: u32,
     /// Their total size. Reading pauses at this limit, but one request is always accepted.
@@ -50,10 +45,6 @@ pub struct Limits {
     /// Unsent reply bytes per connection at which reading pauses. If the client reads nothing for a while, reading resumes,
     /// because it may be writing a whole pipeline first.
     pub output_bytes_max: u32,
-    /// Unsent reply bytes at which a client that is not reading is disconnected.
-    pub unread_bytes_max: u64,
-    /// The same limit for all clients together. The client with the largest backlog is disconnected.
-    pub unread_bytes_sum_max: u64,
     /// Arguments of one request.
     pub arguments_max: u32,
     /// Bytes of one request.
@@ -72,13 +63,9 @@ impl Default for Limits {
     fn default() -> Limits {
         Limits {
             connections_max: 10_000,
-            memory_bytes_max: 0,
-            files_reserved: 64,
             pipeline_requests_max: 1_024,
             pipeline_bytes_max: 1 << 20,
             output_bytes_max: 1 << 20,
-            unread_bytes_max: 256 << 20,
-            unread_bytes_sum_max: 1 << 30,
             arguments_max: 65_536,
             request_bytes_max: 8 << 20,
             parked_requests_max: 16_384,
@@ -98,6 +85,32 @@ impl Limits {
     /// [`Limits::busy_ms`] as a duration.
     pub fn busy(&self) -> Duration {
         Duration::from_millis(self.busy_ms)
+    }
+}
+
+/// The frontend's limits on memory and files, per core unless stated otherwise. Start from [`ResourceLimits::default`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ResourceLimits {
+    /// The process's memory usage, in bytes, above which commands that may allocate get `-OOM`. 0 means no limit, but
+    /// `logdrive serve` replaces it with three quarters of the available memory.
+    pub memory_bytes_max: u64,
+    /// File descriptors of the process that are reserved for the log and for peer connections.
+    pub files_reserved: u32,
+    /// Unsent reply bytes at which a client that is not reading is disconnected.
+    pub unread_bytes_max: u64,
+    /// The same limit for all clients together. The client with the largest backlog is disconnected.
+    pub unread_bytes_sum_max: u64,
+}
+
+impl Default for ResourceLimits {
+    fn default() -> ResourceLimits {
+        ResourceLimits {
+            memory_bytes_max: 0,
+            files_reserved: 64,
+            unread_bytes_max: 256 << 20,
+            unread_bytes_sum_max: 1 << 30,
+        }
     }
 }
 
@@ -136,7 +149,7 @@ pub enum FrontDoorError {
 
 impl FrontDoorConfig {
     /// Validates the settings.
-    pub(super) fn check(&self) -> Result<(), FrontDoorError> {
+    pub(super) fn check(&self, resources: &ResourceLimits) -> Result<(), FrontDoorError> {
         if crate::redis::slots::SlotMap::new(self.groups).is_none() {
             return Err(FrontDoorError::Groups { groups: self.groups });
         }
@@ -149,8 +162,8 @@ impl FrontDoorConfig {
             ("pipeline_requests_max", u64::from(limits.pipeline_requests_max), 1),
             ("pipeline_bytes_max", u64::from(limits.pipeline_bytes_max), 1),
             ("output_bytes_max", u64::from(limits.output_bytes_max), 1),
-            ("unread_bytes_max", limits.unread_bytes_max, 1),
-            ("unread_bytes_sum_max", limits.unread_bytes_sum_max, 1),
+            ("unread_bytes_max", resources.unread_bytes_max, 1),
+            ("unread_bytes_sum_max", resources.unread_bytes_sum_max, 1),
             // The longest command every client sends: HELLO 3 AUTH user password SETNAME name.
             ("arguments_max", u64::from(limits.arguments_max), 16),
             ("request_bytes_max", u64::from(limits.request_bytes_max), 64 * 1024),

@@ -14,7 +14,7 @@ use crate::redis::backend::{Backend, Topology};
 use crate::redis::commands::clients::Clients;
 use crate::redis::commands::cluster::ReplyCache;
 use crate::redis::commands::slowlog::SlowLog;
-use crate::redis::config::Limits;
+use crate::redis::config::{Limits, ResourceLimits};
 use crate::redis::connection::access::Admission;
 use crate::redis::connection::pipeline::Seq;
 use crate::redis::full_log::FullLog;
@@ -87,6 +87,7 @@ pub(crate) struct Counters {
 #[derive(Debug)]
 pub(crate) struct NodeContext {
     next_client: AtomicU64,
+    pub(crate) resources: ResourceLimits,
     pub(crate) security: Arc<Security>,
     pub(crate) clients: Clients,
     pub(crate) slow: SlowLog,
@@ -99,6 +100,7 @@ impl NodeContext {
     pub(crate) fn new(cores: u16) -> NodeContext {
         NodeContext {
             next_client: AtomicU64::new(1),
+            resources: ResourceLimits::default(),
             security: Arc::default(),
             clients: Clients::default(),
             slow: SlowLog::default(),
@@ -144,6 +146,7 @@ pub(crate) struct CoreContext<B> {
     pub(crate) backend: B,
     pub(crate) topology: Topology,
     pub(crate) limits: Limits,
+    pub(crate) resources: ResourceLimits,
     pub(crate) request_limits: RequestLimits,
     pub(crate) shared: Arc<NodeContext>,
     pub(crate) core: usize,
@@ -191,6 +194,7 @@ impl<B: Backend> CoreContext<B> {
             reply_cache: ReplyCache::new(&topology),
             topology,
             limits,
+            resources: shared.resources,
             request_limits,
             shared,
             core,
@@ -253,7 +257,7 @@ impl<B: Backend> CoreContext<B> {
     /// Whether the process has reached its memory limit, or its store the reserve on disk.
     pub(crate) fn is_out_of_memory(&self) -> bool {
         let bytes = self.memory_bytes.saturating_add(self.pending_growth.bytes());
-        (self.limits.memory_bytes_max > 0 && bytes > self.limits.memory_bytes_max)
+        (self.resources.memory_bytes_max > 0 && bytes > self.resources.memory_bytes_max)
             || crate::disk_space::is_low()
     }
 

@@ -265,7 +265,7 @@ impl<B: Backend> Frontend<B> {
         if !output.raise_limit_if_stalled(now) {
             return;
         }
-        if output.bytes().len() as u64 > self.context.limits.unread_bytes_max {
+        if output.bytes().len() as u64 > self.context.resources.unread_bytes_max {
             self.disconnect_slow_reader(key, "clients.unread_bytes_max");
         } else {
             entry.process_buffered(&mut self.context, now);
@@ -425,7 +425,7 @@ impl<B: Backend> Frontend<B> {
         if output.is_full(0) && !std::mem::replace(&mut output.is_watched, true) {
             self.slow_readers.push(key);
         }
-        if self.context.output_bytes > self.context.limits.unread_bytes_sum_max {
+        if self.context.output_bytes > self.context.resources.unread_bytes_sum_max {
             let most = (0..self.connections.len() as u32).max_by_key(|key| self.output(*key).len());
             self.disconnect_slow_reader(most.unwrap_or(key), "clients.unread_bytes_sum_max");
         }

@@ -45,7 +45,7 @@ use std::net::TcpListener;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 
-pub use config::{FrontDoorConfig, FrontDoorError, Limits, ReplicaConfig};
+pub use config::{FrontDoorConfig, FrontDoorError, Limits, ReplicaConfig, ResourceLimits};
 use logdrive::runtime::{CoreClient, Service};
 use logdrive_catalog::CatalogService;
 use logdrive_shard::NodeId;
@@ -58,18 +58,33 @@ use context::{CoreContext, NodeContext};
 use frontend::Frontend;
 use net::{PortBackend, Server, listen};
 
+/// The optional parts of a frontend. Start from [`ServiceOptions::default`].
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct ServiceOptions {
+    /// A listener to use instead of binding the client address, as in [`service_on`].
+    pub listener: Option<TcpListener>,
+    /// A second address, for reads from replicas.
+    pub replicas: Option<ReplicaConfig>,
+    /// Limits on memory and files.
+    pub resources: ResourceLimits,
+    /// TLS and login requirements.
+    pub security: Arc<Security>,
+    /// The node's monitoring.
+    pub observer: Option<Arc<dyn Observer>>,
+    /// With a catalog, whose service must run too, the frontend follows groups that move and split.
+    pub catalog: Option<CatalogService>,
+}
+
 /// Binds the client address and returns the service that [`Engine::start`](logdrive::runtime::Engine::start) runs on each core.
 /// An address in use fails here, before anything has started.
 pub fn service(config: FrontDoorConfig) -> Result<Box<Service>, FrontDoorError> {
-    config.check()?;
-    let first = listen::listen_with_retry(config.listen)?;
-    service_on(first, config)
+    service_with_options(config, ServiceOptions::default())
 }
 
 /// Like [`service`], on an existing listener that is not shared. For programs that must know the port before the node starts.
 pub fn service_on(listener: TcpListener, config: FrontDoorConfig) -> Result<Box<Service>, FrontDoorError> {
-    config.check()?;
-    serve(listen::share(listener, config.cores)?, Vec::new(), config, Vec::new(), Arc::default(), None, None)
+    service_with_options(config, ServiceOptions { listener: Some(listener), ..ServiceOptions::default() })
 }
 
 /// Like [`service`], with a second address for reads from replicas.
@@ -77,43 +92,31 @@ pub fn service_with_replicas(
     config: FrontDoorConfig,
     replicas: ReplicaConfig,
 ) -> Result<Box<Service>, FrontDoorError> {
-    service_with_security(config, Some(replicas), Arc::default(), None, None)
+    service_with_options(config, ServiceOptions { replicas: Some(replicas), ..ServiceOptions::default() })
 }
 
-/// Like [`service_with_replicas`], with the TLS and login requirements of `security`, and optional monitoring.
-/// With a `catalog`, whose service must run too, it follows groups that move and split.
-pub fn service_with_security(
+/// Like [`service`], with options.
+pub fn service_with_options(
     config: FrontDoorConfig,
-    replicas: Option<ReplicaConfig>,
-    security: Arc<Security>,
-    observer: Option<Arc<dyn Observer>>,
-    catalog: Option<CatalogService>,
+    options: ServiceOptions,
 ) -> Result<Box<Service>, FrontDoorError> {
-    config.check()?;
+    let ServiceOptions { listener, replicas, resources, security, observer, catalog } = options;
+    config.check(&resources)?;
     let open = |address| listen::share(listen::listen_with_retry(address)?, config.cores);
-    let first = open(config.listen)?;
-    let (second, nodes) = match replicas {
+    let first = match listener {
+        Some(listener) => listen::share(listener, config.cores)?,
+        None => open(config.listen)?,
+    };
+    let (second, replicas) = match replicas {
         Some(replicas) => (open(replicas.listen)?, replicas.nodes),
         None => (Vec::new(), Vec::new()),
     };
-    serve(first, second, config, nodes, security, observer, catalog)
-}
-
-/// `first` holds each core's client listener. `second` holds the replica listeners, or is empty if there is no replica address.
-fn serve(
-    first: Vec<TcpListener>,
-    second: Vec<TcpListener>,
-    config: FrontDoorConfig,
-    replicas: Vec<(NodeId, String)>,
-    security: Arc<Security>,
-    observer: Option<Arc<dyn Observer>>,
-    catalog: Option<CatalogService>,
-) -> Result<Box<Service>, FrontDoorError> {
     let mut second = second.into_iter();
     let listeners =
         first.into_iter().map(|first| Ok(Mutex::new(Some(listen::prepare(first, second.next())?))));
     let listeners = listeners.collect::<Result<Vec<_>, FrontDoorError>>()?;
     let mut shared = NodeContext::new(config.cores);
+    shared.resources = resources;
     shared.security = security;
     shared.observer = observer;
     shared.catalog = catalog;

@@ -255,7 +255,7 @@ impl Server {
         self.tick_if_due();
         socket::prepare(&stream);
         let mut state = self.state.borrow_mut();
-        let reserved = state.frontend.context.limits.files_reserved;
+        let reserved = state.frontend.context.resources.files_reserved;
         let others = state.frontend.context.shared.sum(|core| &core.connections);
         if socket::takes_reserved_file(&stream, others, reserved) && !state.frontend.make_room(self.now()) {
             state.frontend.refuse_client();
@@ -364,7 +364,7 @@ impl Server {
         self.client.spawn(async move {
             let now = server.now();
             let status = NodeStatus {
-                cores: server.client.node_status().await,
+                cores: server.client.node_health().await,
                 peers: server.client.peers(),
                 uptime_s: now.since(server.started).as_secs(),
                 memory_bytes: memory::used_bytes(),

@@ -20,7 +20,7 @@ const RECLAIM_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Refuses settings that cannot work with this directory or memory limit.
 pub(super) fn check(config: &NodeConfig) -> Result<(), Failure> {
-    let (options, limit) = (&config.store.options, config.frontend.limits.memory_bytes_max);
+    let (options, limit) = (&config.store.options, config.resources.memory_bytes_max);
     match config.store.engine {
         StoreEngine::Memory if options.dir.exists() => Err(Failure::with_help(
             Exit::Directory,

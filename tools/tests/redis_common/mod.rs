@@ -12,7 +12,10 @@ use logdrive::api::TimingPreset;
 use logdrive::node::LEVEL_MAX;
 use logdrive::runtime::{Engine, NodeSettings, PeerAddress};
 use logdrive_shard::{GroupId, NodeId};
-use logdrive_tools::redis::{FrontDoorConfig, Limits, Machine, service, service_on};
+use logdrive_tools::redis::{
+    FrontDoorConfig, Limits, Machine, ResourceLimits, ServiceOptions, service, service_on,
+    service_with_options,
+};
 use tempfile::TempDir;
 
 use crate::process::cluster::{free_listener, patience};
@@ -48,6 +51,7 @@ pub fn is_aged_ttl(found: &str, set: &str, elapsed: Duration) -> bool {
 struct Node {
     settings: NodeSettings,
     front_door: FrontDoorConfig,
+    resources: Option<ResourceLimits>,
     client_listener: Option<TcpListener>,
     engine: Option<Engine>,
 }
@@ -70,6 +74,12 @@ impl Cluster {
 
     pub fn start_with(nodes: u32, cores: u16, groups: u64, limits: Limits) -> Cluster {
         Cluster::prepare(nodes, cores, groups, limits).run()
+    }
+
+    pub fn start_with_resources(nodes: u32, cores: u16, groups: u64, resources: ResourceLimits) -> Cluster {
+        let mut cluster = Cluster::prepare(nodes, cores, groups, Limits::default());
+        cluster.nodes.iter_mut().for_each(|node| node.resources = Some(resources));
+        cluster.run()
     }
 
     /// A running cluster whose leaders stay in place even if a node stalls for seconds. For tests that need no failover.
@@ -126,7 +136,7 @@ impl Cluster {
                 payload_bytes_max: settings.core.payload_bytes_max,
                 limits: limits.clone(),
             };
-            Node { settings, front_door, client_listener: Some(client), engine: None }
+            Node { settings, front_door, resources: None, client_listener: Some(client), engine: None }
         });
         Cluster { nodes: nodes.collect(), _dir: dir }
     }
@@ -148,9 +158,14 @@ impl Cluster {
         let node = &mut self.nodes[id as usize - 1];
         // A child that another test has just forked holds the old sockets and the directory lock until it calls exec.
         let engine = retry("the node to start", || {
-            let frontend = match node.client_listener.take() {
-                Some(listener) => service_on(listener, node.front_door.clone()),
-                None => service(node.front_door.clone()),
+            let frontend = match (node.client_listener.take(), node.resources) {
+                (listener, Some(resources)) => {
+                    let mut options = ServiceOptions::default();
+                    (options.listener, options.resources) = (listener, resources);
+                    service_with_options(node.front_door.clone(), options)
+                }
+                (Some(listener), None) => service_on(listener, node.front_door.clone()),
+                (None, None) => service(node.front_door.clone()),
             };
             let services = vec![frontend.map_err(|error| error.to_string())?];
             Engine::start(node.settings.clone(), |_| Machine::new(), services)

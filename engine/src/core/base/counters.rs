@@ -35,8 +35,6 @@ pub struct Counters {
     pub healed: u64,
     /// Groups discarded because this node is no longer a member.
     pub retired: u64,
-    /// Times that the state machine panicked at an entry and was replaced.
-    pub panics: u64,
     /// Linearizable reads that timed out without progress.
     pub reads_given_up: u64,
 }

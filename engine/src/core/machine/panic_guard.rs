@@ -37,11 +37,13 @@ pub(crate) struct PanicGuard<M> {
     behind: BTreeMap<u32, LogIndex>,
     /// Entries are applied one at a time until the rebuild is complete.
     one_by_one: bool,
+    /// Times that the state machine panicked at an entry.
+    panics: u64,
 }
 
 impl<M: StateMachine> PanicGuard<M> {
     pub(crate) fn new(make: Option<Box<dyn FnMut() -> M>>) -> PanicGuard<M> {
-        PanicGuard { make, stopped: BTreeMap::new(), behind: BTreeMap::new(), one_by_one: false }
+        PanicGuard { make, stopped: BTreeMap::new(), behind: BTreeMap::new(), one_by_one: false, panics: 0 }
     }
 
     /// Replaces a state machine that panicked during recovery with an empty one, and returns whether it did. The rebuild identifies
@@ -137,6 +139,14 @@ impl<M: StateMachine> PanicGuard<M> {
 
     pub(crate) fn count(&self) -> u32 {
         self.stopped.len() as u32
+    }
+
+    pub(crate) fn note_panic(&mut self) {
+        self.panics += 1;
+    }
+
+    pub(crate) fn panics(&self) -> u64 {
+        self.panics
     }
 
     /// Whether a group's state is still being rebuilt. No snapshot is taken meanwhile.

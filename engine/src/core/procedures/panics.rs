@@ -78,7 +78,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// Replaces the state machine with a new one.
     fn replace_machine(&mut self) {
-        self.parts.counters.panics += 1;
+        self.guard.note_panic();
         let Some(machine) = self.guard.new_machine(self.parts.groups.table()) else { return };
         let broken = std::mem::replace(&mut self.machine, machine);
         let views = self.abandon_all_states();
@@ -141,6 +141,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Why the group has stopped on this node, if its state machine panicked.
     pub fn apply_failure(&self, slot: Slot) -> Option<&'static ApplyFailure> {
         self.guard.failure(slot.0)
+    }
+
+    /// Times that the state machine panicked at an entry and was replaced, since the core opened.
+    pub fn panics(&self) -> u64 {
+        self.guard.panics()
     }
 
     /// The error for requests to a stopped group.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use logdrive_shard::{GroupId, Moment, NodeId};
 use logdrive_wal::{Disk, Histogram};
 
-use super::types::{CoreStatus, GroupSummary};
+use super::types::{CoreHealth, CoreStatus, GroupSummary};
 use crate::api::StateMachine;
 use crate::core::leadership::elections::ElectionCounts;
 use crate::core::peers::round_trips::RoundTrip;
@@ -76,6 +76,8 @@ pub struct LinkMetrics {
 pub struct Survey {
     /// As [`Core::status`].
     pub status: CoreStatus,
+    /// As [`Core::health`].
+    pub health: CoreHealth,
     /// The groups that this node is a member of.
     pub groups: Vec<GroupSummary>,
     /// The size of each one's state, in the same order.
@@ -130,7 +132,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Begins a pass over the groups; [`Core::continue_survey`] makes it.
     pub fn begin_survey(&self) -> Survey {
         let groups = Vec::with_capacity(self.raft.len());
-        Survey { status: self.status_without_roles(), groups, ..Survey::default() }
+        Survey { status: self.status_without_roles(), health: self.health(), groups, ..Survey::default() }
     }
 
     /// Visits the next few groups. Returns whether any are left.

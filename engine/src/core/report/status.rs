@@ -5,7 +5,7 @@ use std::ops::Range;
 use logdrive_shard::{Group, GroupId, LogIndex, Membership, NodeId, ReplicaNumber, Role, Term};
 use logdrive_wal::{Disk, Health, Wal};
 
-use super::types::{CoreStatus, GroupDigest, GroupStatus, GroupSummary};
+use super::types::{CoreHealth, CoreStatus, GroupDigest, GroupStatus, GroupSummary};
 use crate::api::{StateMachine, is_system_group};
 use crate::bounded::ResourceUsage;
 use crate::core::base::counters::Counters;
@@ -34,8 +34,6 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let (space, stats) = (self.parts.log.wal().space(), self.parts.log.wal().stats());
         let (files, snapshots) = (self.snapshots.store().stats(), self.snapshot_counters());
         let transfers = self.transfer_counters();
-        let is_refusing = *self.parts.log.wal().health() == Health::OutOfSpace
-            || self.parts.log.refuses_proposals_of(self.parts.settings.payload_bytes_max.min(LARGE_BYTES));
         let system_groups =
             self.parts.groups.sorted().iter().rev().take_while(|(id, _)| is_system_group(*id)).count();
         CoreStatus {
@@ -45,13 +43,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             proposals: counters.proposals,
             reads: counters.reads,
             busy: counters.busy,
-            held_back: counters.held_back,
-            appends_refused: counters.appends_refused,
-            reads_given_up: counters.reads_given_up,
             log_used_bytes: space.used_bytes,
             log_budget_bytes: space.budget_bytes,
-            log_out_of_space: is_refusing,
-            log_held_by: self.log_held_by(is_refusing),
+            log_out_of_space: self.is_log_refusing(),
             log_writes: stats.writes,
             log_write_bytes: stats.write_bytes,
             log_records: stats.records,
@@ -60,15 +54,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             frames_out: counters.frames_out,
             links_alive: self.parts.peers.iter().filter(|link| link.in_contact()).count() as u32,
             draining: self.parts.eligibility.is_draining(),
-            making_way: self.parts.eligibility.is_out_of_room(),
             disk_failing: self.parts.repairs.is_disk_failing(),
-            stopped: self.guard.count(),
-            stopped_at: self.guard.failures().take(STOPPED_LISTED_MAX).map(ToString::to_string).collect(),
             snapshots: files.files,
             snapshot_bytes: files.file_bytes,
             snapshots_written: snapshots.written,
             snapshots_failed: snapshots.failed,
-            snapshots_failing: self.snapshots_failing(),
             snapshots_installed: snapshots.installed,
             transfer_bytes_sent: transfers.bytes_sent,
             transfer_bytes_taken: transfers.bytes_taken,
@@ -78,6 +68,26 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             group_logs_full: snapshots.logs_full,
             ..CoreStatus::default()
         }
+    }
+
+    /// What holds the core back. Visits all groups.
+    pub fn health(&self) -> CoreHealth {
+        let counters = &self.parts.counters;
+        CoreHealth {
+            held_back: counters.held_back,
+            appends_refused: counters.appends_refused,
+            reads_given_up: counters.reads_given_up,
+            log_held_by: self.log_held_by(self.is_log_refusing()),
+            making_way: self.parts.eligibility.is_out_of_room(),
+            stopped: self.guard.count(),
+            stopped_at: self.guard.failures().take(STOPPED_LISTED_MAX).map(ToString::to_string).collect(),
+            snapshots_failing: self.snapshots_failing(),
+        }
+    }
+
+    fn is_log_refusing(&self) -> bool {
+        *self.parts.log.wal().health() == Health::OutOfSpace
+            || self.parts.log.refuses_proposals_of(self.parts.settings.payload_bytes_max.min(LARGE_BYTES))
     }
 
     /// Adds the roles and lags of some groups to a status.
@@ -121,7 +131,6 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             raft: self.raft[at].report(),
             applied: self.parts.groups[slot.0].applied,
             unreadable: self.unreadable(slot),
-            stopped: self.apply_failure(slot).cloned(),
             sessions: self.sessions.open(slot.0) as u32,
             snapshot: self.snapshot_status(slot),
             transfers: self.transfer_status(slot),

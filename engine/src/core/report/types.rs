@@ -4,7 +4,7 @@ use logdrive_shard::{GroupId, LogIndex, NodeId};
 
 use crate::core::snapshots::status::{SnapshotStatus, TransferStatus};
 
-/// Counts of a core, for status, metrics and benchmarks.
+/// Counts of a core, for status, metrics and benchmarks. See also [`CoreHealth`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 #[allow(missing_docs)]
 pub struct CoreStatus {
@@ -25,17 +25,9 @@ pub struct CoreStatus {
     pub proposals: u64,
     pub reads: u64,
     pub busy: u64,
-    /// Times that an append waited for a slow peer.
-    pub held_back: u64,
-    /// Appends from leaders that were refused because the log was out of space or its backlog was too large.
-    pub appends_refused: u64,
-    /// Linearizable reads that timed out without progress.
-    pub reads_given_up: u64,
     pub log_used_bytes: u64,
     pub log_budget_bytes: u64,
     pub log_out_of_space: bool,
-    /// What fills a nearly full log, with the remedy.
-    pub log_held_by: Option<String>,
     pub log_writes: u64,
     pub log_write_bytes: u64,
     pub log_records: u64,
@@ -45,21 +37,13 @@ pub struct CoreStatus {
     pub links_alive: u32,
     /// Leaders are moved off and stay off.
     pub draining: bool,
-    /// The log accepts no entries. Leaders move to nodes with room, and return after this log has had room for a while.
-    pub making_way: bool,
     /// The log's disk lost repaired data again. Repairs have stopped, and leaders move away.
     pub disk_failing: bool,
-    /// Groups that have stopped on this node because the state machine panicked at an entry.
-    pub stopped: u32,
-    /// The reasons for the first eight of them.
-    pub stopped_at: Vec<String>,
     /// The number of snapshot files, and their size.
     pub snapshots: u64,
     pub snapshot_bytes: u64,
     pub snapshots_written: u64,
     pub snapshots_failed: u64,
-    /// The groups whose last snapshot failed, and why.
-    pub snapshots_failing: Option<String>,
     pub snapshots_installed: u64,
     /// Snapshot bytes sent to other nodes, and received from them.
     pub transfer_bytes_sent: u64,
@@ -70,6 +54,28 @@ pub struct CoreStatus {
     pub transfers_refused: u64,
     /// Times that a group's log reached its limit.
     pub group_logs_full: u64,
+}
+
+/// What holds a core back: backpressure, a full log, stopped groups and failing snapshots.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
+#[non_exhaustive]
+pub struct CoreHealth {
+    /// Times that an append waited for a slow peer.
+    pub held_back: u64,
+    /// Appends from leaders that were refused because the log was out of space or its backlog was too large.
+    pub appends_refused: u64,
+    /// Linearizable reads that timed out without progress.
+    pub reads_given_up: u64,
+    /// What fills a nearly full log, with the remedy.
+    pub log_held_by: Option<String>,
+    /// The log accepts no entries. Leaders move to nodes with room, and return after this log has had room for a while.
+    pub making_way: bool,
+    /// Groups that have stopped on this node because the state machine panicked at an entry.
+    pub stopped: u32,
+    /// The reasons for the first eight of them.
+    pub stopped_at: Vec<String>,
+    /// The groups whose last snapshot failed, and why.
+    pub snapshots_failing: Option<String>,
 }
 
 /// The figures of a group that are cheap enough to list for many groups.
@@ -114,8 +120,6 @@ pub struct GroupStatus {
     /// The first range of entries that the disk lost at run time and that is not repaired yet. Losses from before the start are in
     /// `raft`.
     pub unreadable: Option<(LogIndex, LogIndex)>,
-    /// The entry at which the state machine panicked. The group has stopped before it.
-    pub stopped: Option<crate::api::ApplyFailure>,
     /// Sessions open.
     pub sessions: u32,
     /// Its snapshots on this node.

@@ -22,7 +22,7 @@ pub(crate) fn encode(key: u32, action: KeyAction, out: &mut Vec<u8>) {
     let (kind, operand) = match action {
         KeyAction::Set(value) => (SET, value as i64),
         KeyAction::Increment(by) => (INCREMENT, by),
-        KeyAction::Delete | KeyAction::Lock(_) => (DELETE, 0),
+        KeyAction::Delete => (DELETE, 0),
         KeyAction::Get => return,
     };
     out.push(kind);

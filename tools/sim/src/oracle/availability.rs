@@ -108,7 +108,9 @@ impl Availability {
                 let status = world.core(at).map(|core| core.status());
                 let takes = status.as_ref().is_some_and(|it| !it.log_out_of_space);
                 self.takes_writes.insert(at, takes);
-                can_write &= takes && status.is_some_and(|it| !it.making_way && !it.disk_failing);
+                can_write &= takes
+                    && status.is_some_and(|it| !it.disk_failing)
+                    && world.core(at).is_some_and(|core| !core.health().making_way);
             }
             let healthy = world.is_healthy(node, timeout / POLLS_PER_TIMEOUT) && can_write;
             keep(&mut self.healthy[node], healthy, now);
@@ -189,7 +191,7 @@ fn is_whole(world: &World, node: usize, group: GroupId) -> bool {
     !needs_snapshot
         && world.replica(node, group).map_or(world.is_up(node), |(core, slot)| {
             let status = core.group_status(slot);
-            !status.raft.lost.is_any() && status.unreadable.is_none() && status.stopped.is_none()
+            !status.raft.lost.is_any() && status.unreadable.is_none() && core.apply_failure(slot).is_none()
         })
 }
 

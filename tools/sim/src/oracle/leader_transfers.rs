@@ -156,10 +156,10 @@ fn must_go(world: &World, from: CoreAt, group: GroupId) -> bool {
     let status = core.status();
     let unfit = core.group_status(slot);
     !core.membership(slot).0.is_voter(world.node_id(from))
-        || status.making_way
+        || core.health().making_way
         || status.draining
         || status.disk_failing
         || unfit.snapshot.failure.is_some()
         || unfit.unreadable.is_some()
-        || unfit.stopped.is_some()
+        || core.apply_failure(slot).is_some()
 }

@@ -50,7 +50,6 @@ fn take(action: KeyAction, state: &Option<Vec<u8>>, reply: &mut Vec<u8>) -> Opti
     let state = state.clone();
     let (answer, after) = match action {
         KeyAction::Set(value) => (Reply::Ok, Some(value.to_string().into_bytes())),
-        KeyAction::Lock(_) => (Reply::Ok, None),
         KeyAction::Delete => (Reply::Integer(i64::from(state.is_some())), None),
         KeyAction::Get => {
             match &state {

@@ -41,7 +41,7 @@ impl Observer for Terms {
     }
 
     fn turned(&mut self, world: &World, core: CoreAt, changed: &[ChangedSlot]) -> CheckResult {
-        let panics = world.core(core).map_or(0, |core| core.counters().panics);
+        let panics = world.core(core).map_or(0, |core| core.panics());
         for ChangedSlot { before, now, .. } in changed {
             grows(before, now, panics)
                 .map_err(|broken| broken.in_group(now.id).on_node(world.node_id(core)))?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
-use logdrive::core::CoreStatus;
+use logdrive::core::{CoreHealth, CoreStatus};
 use logdrive::node::LEVEL_MAX;
 use logdrive::runtime::{PeerStatus, RuntimeCounters};
 use logdrive_catalog::Overview;
@@ -103,13 +103,13 @@ struct Totals {
 }
 
 impl Totals {
-    fn of(cores: &[CoreStatus]) -> Totals {
-        cores.iter().fold(Totals::default(), |totals, core| Totals {
+    fn of(cores: &[(CoreStatus, CoreHealth)]) -> Totals {
+        cores.iter().fold(Totals::default(), |totals, (core, health)| Totals {
             groups: totals.groups + u64::from(core.groups),
             leaders: totals.leaders + u64::from(core.leaders),
             leaderless: totals.leaderless + u64::from(core.leaderless),
             damaged: totals.damaged + u64::from(core.damaged),
-            stopped: totals.stopped + u64::from(core.stopped),
+            stopped: totals.stopped + u64::from(health.stopped),
             snapshots: totals.snapshots + core.snapshots,
             snapshot_bytes: totals.snapshot_bytes + core.snapshot_bytes,
             snapshots_written: totals.snapshots_written + core.snapshots_written,
@@ -122,13 +122,13 @@ impl Totals {
             proposals: totals.proposals + core.proposals,
             reads: totals.reads + core.reads,
             busy: totals.busy + core.busy,
-            held_back: totals.held_back + core.held_back,
-            appends_refused: totals.appends_refused + core.appends_refused,
-            reads_given_up: totals.reads_given_up + core.reads_given_up,
+            held_back: totals.held_back + health.held_back,
+            appends_refused: totals.appends_refused + health.appends_refused,
+            reads_given_up: totals.reads_given_up + health.reads_given_up,
             log_used: totals.log_used + core.log_used_bytes,
             log_budget: totals.log_budget + core.log_budget_bytes,
             out_of_space: totals.out_of_space || core.log_out_of_space,
-            making_way: totals.making_way || core.making_way,
+            making_way: totals.making_way || health.making_way,
             disk_failing: totals.disk_failing || core.disk_failing,
             links: totals.links + u64::from(core.links_alive),
         })
@@ -191,7 +191,7 @@ fn fields<B: Backend>(
         "memory" => vec![
             ("used_memory", status.memory_bytes.to_string()),
             ("used_memory_rss", status.resident_bytes.to_string()),
-            ("maxmemory", context.limits.memory_bytes_max.to_string()),
+            ("maxmemory", context.resources.memory_bytes_max.to_string()),
             ("maxmemory_policy", "noeviction".to_owned()),
         ],
         "persistence" => {
@@ -244,7 +244,7 @@ fn logdrive_fields<B: Backend>(
         ("log_used_bytes", totals.log_used.to_string()),
         ("log_budget_bytes", totals.log_budget.to_string()),
         ("log_out_of_space", u8::from(totals.out_of_space).to_string()),
-        ("log_held_by", first_message(status, |core| core.log_held_by.as_deref())),
+        ("log_held_by", first_message(status, |health| health.log_held_by.as_deref())),
         // The log is full, so leadership moves to nodes with free space.
         ("making_way", u8::from(totals.making_way).to_string()),
         // The disk lost data again after a repair and should be replaced.
@@ -253,7 +253,7 @@ fn logdrive_fields<B: Backend>(
         ("snapshot_bytes", totals.snapshot_bytes.to_string()),
         ("snapshots_written", totals.snapshots_written.to_string()),
         ("snapshots_failed", totals.snapshots_failed.to_string()),
-        ("snapshots_failing", first_message(status, |core| core.snapshots_failing.as_deref())),
+        ("snapshots_failing", first_message(status, |health| health.snapshots_failing.as_deref())),
         ("snapshots_installed", totals.snapshots_installed.to_string()),
         ("group_logs_full", totals.group_logs_full.to_string()),
         ("peer_links", totals.links.to_string()),
@@ -280,8 +280,8 @@ fn logdrive_fields<B: Backend>(
 }
 
 /// The first message that any core reports, on one line; empty if there is none.
-fn first_message(status: &NodeStatus, of: impl Fn(&CoreStatus) -> Option<&str>) -> String {
-    status.cores.iter().find_map(of).unwrap_or_default().replace(['\r', '\n'], " ")
+fn first_message(status: &NodeStatus, of: impl Fn(&CoreHealth) -> Option<&str>) -> String {
+    status.cores.iter().find_map(|(_, health)| of(health)).unwrap_or_default().replace(['\r', '\n'], " ")
 }
 
 /// The reply to `LOGDRIVE STATUS`.
@@ -300,7 +300,7 @@ struct StatusJson<'a> {
     memory_bytes: u64,
     connections: u64,
     commands: u64,
-    cores: &'a [CoreStatus],
+    cores: Vec<CoreJson<'a>>,
     peers: &'a [PeerStatus],
     runtime: RuntimeCounters,
     level: u16,
@@ -308,6 +308,14 @@ struct StatusJson<'a> {
     level_max: u16,
     warnings: Vec<String>,
     security: crate::security::Report,
+}
+
+#[derive(Serialize)]
+struct CoreJson<'a> {
+    #[serde(flatten)]
+    status: &'a CoreStatus,
+    #[serde(flatten)]
+    health: &'a CoreHealth,
 }
 
 /// The node's counts as JSON.
@@ -327,7 +335,7 @@ pub(crate) fn status_json<B: Backend>(context: &CoreContext<B>, status: &NodeSta
         memory_bytes: status.resident_bytes,
         connections: context.shared.sum(|c| &c.connections),
         commands: context.shared.sum(|c| &c.commands),
-        cores: &status.cores,
+        cores: status.cores.iter().map(|(status, health)| CoreJson { status, health }).collect(),
         security: context.shared.security.report(),
         peers: &status.peers,
         runtime: status.runtime,
@@ -351,7 +359,7 @@ pub(crate) fn write_config<'n, B: Backend>(
         ("appendfsync", "always".to_owned()),
         ("save", String::new()),
         ("databases", "1".to_owned()),
-        ("maxmemory", context.limits.memory_bytes_max.to_string()),
+        ("maxmemory", context.resources.memory_bytes_max.to_string()),
         ("maxmemory-policy", "noeviction".to_owned()),
         (
             "maxclients",

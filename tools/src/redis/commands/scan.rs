@@ -226,7 +226,7 @@ impl Connection {
                 }
                 scan.charge.get_or_insert_with(|| context.collected.charge(0)).set(scan.keys.len() as u64);
                 if scan.keys.len() > KEYS_BYTES_MAX
-                    || context.collected.bytes() > context.limits.unread_bytes_sum_max
+                    || context.collected.bytes() > context.resources.unread_bytes_sum_max
                 {
                     return self.fail_scan(context, seq, TOO_MANY_KEYS);
                 }

@@ -1,6 +1,6 @@
 //! The reply to each command. Where Redis has the command, the text matches Redis 7.0.15 in cluster mode byte for byte.
 
-use logdrive::core::CoreStatus;
+use logdrive::core::{CoreHealth, CoreStatus};
 use logdrive::runtime::{PeerStatus, RuntimeCounters};
 use logdrive_shard::{GroupId, NodeId};
 
@@ -153,7 +153,8 @@ fn client_side_caching_is_refused_at_once() {
 
 #[test]
 fn a_pipeline_that_builds_long_values_is_refused_before_the_memory_is_looked_at_again() {
-    let mut fixture = Fixture::new(Limits { memory_bytes_max: 10_000_000, ..Limits::default() });
+    let mut fixture = Fixture::new(Limits::default());
+    fixture.frontend.context.resources.memory_bytes_max = 10_000_000;
     let key = fixture.connect();
     fixture.send(key, "SETRANGE a 6000000 x\r\nSETRANGE b 6000000 x\r\nSETRANGE c 6000000 x\r\n");
     assert_eq!(fixture.frontend.context.pending_growth.bytes(), 12_000_000);
@@ -171,7 +172,8 @@ fn a_pipeline_that_builds_long_values_is_refused_before_the_memory_is_looked_at_
 
 #[test]
 fn without_memory_writes_are_refused_and_reads_and_deletes_go_on() {
-    let mut fixture = Fixture::new(Limits { memory_bytes_max: 1_000, ..Limits::default() });
+    let mut fixture = Fixture::new(Limits::default());
+    fixture.frontend.context.resources.memory_bytes_max = 1_000;
     let key = fixture.connect();
     assert_eq!(fixture.ask(key, "SET foo 1"), "+OK\r\n");
     fixture.frontend.context.memory_bytes = 1_001;
@@ -354,15 +356,14 @@ fn status() -> NodeStatus {
         leaderless: 8,
         apply_lag: 5,
         commit_lag: 3,
-        held_back: 7,
-        appends_refused: 2,
-        reads_given_up: 1,
         applied: 1_000,
         ..CoreStatus::default()
     };
+    let mut health = CoreHealth::default();
+    (health.held_back, health.appends_refused, health.reads_given_up) = (7, 2, 1);
     let peer = PeerStatus { node: 2, cores: 1, links: 1, refused: None };
     let runtime = RuntimeCounters { executors_roused: 3, ..RuntimeCounters::default() };
-    let cores = vec![core.clone(), core];
+    let cores = vec![(core, health); 2];
     NodeStatus {
         level: 2,
         cores,

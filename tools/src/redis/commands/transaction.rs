@@ -155,7 +155,7 @@ impl Connection {
         if transaction.crosses_slots || watches_others {
             return self.cross_slot(context);
         }
-        let limit = context.limits.memory_bytes_max;
+        let limit = context.resources.memory_bytes_max;
         if transaction.growth > GROWTH_MAX || limit > 0 && context.memory_bytes + transaction.growth > limit {
             return self.error(context, OUT_OF_MEMORY);
         }
@@ -217,7 +217,7 @@ fn keep<B: Backend>(
     charge: &mut Option<Charge>,
     more: usize,
 ) -> Result<(), String> {
-    let (limit, sum_max) = (context.limits.request_bytes_max, context.limits.unread_bytes_sum_max);
+    let (limit, sum_max) = (context.limits.request_bytes_max, context.resources.unread_bytes_sum_max);
     let charge = charge.get_or_insert_with(|| context.collected.charge(0));
     let bytes = charge.bytes() + more as u64;
     if bytes > u64::from(limit) {
@@ -239,11 +239,8 @@ mod tests {
 
     #[test]
     fn what_is_collected_for_exec_is_bounded_for_one_client_and_for_all() {
-        let mut fixture = Fixture::new(Limits {
-            request_bytes_max: 1_000,
-            unread_bytes_sum_max: 1_500,
-            ..Limits::default()
-        });
+        let mut fixture = Fixture::new(Limits { request_bytes_max: 1_000, ..Limits::default() });
+        fixture.frontend.context.resources.unread_bytes_sum_max = 1_500;
         let (one, other) = (fixture.connect(), fixture.connect());
         let fill = |fixture: &mut Fixture, key: u32, line: &str| {
             (0..50).map(|_| fixture.ask(key, line)).find(|reply| reply.starts_with('-')).unwrap_or_default()

@@ -2,7 +2,7 @@
 //! complete, and blocks later ones. DBSIZE therefore counts the client's earlier writes and none of its later ones.
 
 use logdrive::api::{Error, ReadPolicy};
-use logdrive::core::CoreStatus;
+use logdrive::core::{CoreHealth, CoreStatus};
 use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership};
 use logdrive::kv::{AnyQuery, Query, Reply};
 use logdrive::runtime::{PeerStatus, RuntimeCounters};
@@ -57,7 +57,7 @@ pub(crate) struct Barrier {
 /// What the node says about itself, for INFO and LOGDRIVE STATUS.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeStatus {
-    pub(crate) cores: Vec<CoreStatus>,
+    pub(crate) cores: Vec<(CoreStatus, CoreHealth)>,
     pub(crate) peers: Vec<PeerStatus>,
     pub(crate) uptime_s: u64,
     /// Memory in use, bytes.

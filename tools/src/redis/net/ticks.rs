@@ -72,7 +72,7 @@ impl Server {
             }
         }
         state.follow_catalog();
-        if state.frontend.context.limits.memory_bytes_max > 0 {
+        if state.frontend.context.resources.memory_bytes_max > 0 {
             state.frontend.context.memory_bytes = memory::used_bytes();
         }
         self.security.counters.plain_peer_links.store(self.client.plain_links(), Ordering::Relaxed);

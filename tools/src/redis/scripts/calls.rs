@@ -88,8 +88,10 @@ impl Caller {
         let nowhere = String::from("127.0.0.1:0");
         let node = PeerAddress { node: ME, peer: nowhere.clone(), client: nowhere };
         let topology = Topology::new(0, ME, &[node], &[], 1).expect("one node may have one group");
-        let limits = Limits { memory_bytes_max: 1, ..Limits::default() };
-        let shared = Arc::new(NodeContext::new(1));
+        let limits = Limits::default();
+        let mut shared = NodeContext::new(1);
+        shared.resources.memory_bytes_max = 1;
+        let shared = Arc::new(shared);
         let connection = Connection::new(0, shared.clients.connect(0, Moment(0)), &limits);
         Caller {
             context: CoreContext::new(CapturingBackend::default(), topology, limits, u32::MAX, shared, 0),

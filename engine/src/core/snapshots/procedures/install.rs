@@ -34,8 +34,6 @@ pub enum Offered {
     Unneeded,
     /// The state machine failed to load this snapshot earlier, or another one recently.
     Refused,
-    /// The log has no room to install it.
-    NoRoom,
 }
 
 impl<D: Disk, M: StateMachine> Snapshots<D, M> {
@@ -52,7 +50,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Handles a snapshot that `from`, the leader of `leader_term`, offers. `header` is encoded as in the file.
     ///
     /// # Errors
-    /// If the store cannot accept it, for now or for good.
+    /// If the store or the log cannot accept it, for now or for good.
     pub fn offer_snapshot(
         &mut self,
         slot: Slot,
@@ -72,7 +70,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         if !self.parts.log.has_room_to_install(slot.0) {
             // It would wait here, and keep the sender from sending the snapshots of the groups that fill the log.
-            return Ok(Offered::NoRoom);
+            return Err(BeginError::LogFull);
         }
         let generation = self.parts.log.generation(slot.0);
         let origin = Origin { slot: slot.0, generation, from, leader_term, is_seed: false };

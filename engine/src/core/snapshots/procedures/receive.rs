@@ -104,7 +104,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             Ok(Offered::Here) => SnapshotVerdict::Here,
             Ok(Offered::Unneeded) => SnapshotVerdict::Unneeded,
             Ok(Offered::Refused) => SnapshotVerdict::Refused,
-            Ok(Offered::NoRoom) => SnapshotVerdict::NoRoom,
+            Err(BeginError::LogFull) => SnapshotVerdict::NoRoom,
             Err(BeginError::TooMany { .. }) => {
                 self.make_room_for_receptions();
                 SnapshotVerdict::Busy

@@ -35,8 +35,9 @@ fn reading_pauses_while_the_client_does_not_take_its_replies() {
 
 #[test]
 fn a_client_may_write_all_of_a_pipeline_before_it_reads() {
-    let limits = Limits { output_bytes_max: 100, unread_bytes_max: 7_000, ..Limits::default() };
+    let limits = Limits { output_bytes_max: 100, ..Limits::default() };
     let mut fixture = Fixture::new(limits);
+    fixture.frontend.context.resources.unread_bytes_max = 7_000;
     let key = fixture.connect();
     fixture.send(key, "PING\r\n".repeat(1_000));
     fixture.pass(50);
@@ -53,13 +54,10 @@ fn a_client_may_write_all_of_a_pipeline_before_it_reads() {
 
 #[test]
 fn clients_that_let_too_many_answers_pile_up_are_disconnected() {
-    let limits = Limits {
-        output_bytes_max: 100,
-        unread_bytes_max: 7_000,
-        unread_bytes_sum_max: 10_000,
-        ..Limits::default()
-    };
+    let limits = Limits { output_bytes_max: 100, ..Limits::default() };
     let mut fixture = Fixture::new(limits);
+    let resources = &mut fixture.frontend.context.resources;
+    (resources.unread_bytes_max, resources.unread_bytes_sum_max) = (7_000, 10_000);
     let keys = [fixture.connect(), fixture.connect(), fixture.connect()];
     for (key, pings) in keys.into_iter().zip([1_001, 900, 700]) {
         fixture.send(key, "PING\r\n".repeat(pings));
