@@ -3,6 +3,7 @@
 
 mod allocator;
 mod common;
+mod compatibility;
 mod core_basics;
 mod core_costly;
 mod core_damage;
@@ -55,6 +56,7 @@ mod engine_scale;
 mod engine_silence;
 mod engine_snapshots;
 mod engine_stopped;
+mod exhaustive;
 mod mesh;
 mod own_process;
 mod snapshot_files;

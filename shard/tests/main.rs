@@ -5,6 +5,8 @@ mod allocation;
 mod arbitrary;
 mod clients;
 mod common;
+mod compatibility;
+mod exhaustive;
 mod explore;
 mod explorer;
 mod field;

@@ -1,7 +1,9 @@
 //! All integration tests of the crate. They share one binary, because each binary links everything again.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
+mod compatibility;
 mod doc_links;
+mod exhaustive;
 mod process;
 mod redis_answers;
 mod redis_cluster;

@@ -3,9 +3,11 @@
 
 mod brim;
 mod common;
+mod compatibility;
 mod corruption;
 mod crash;
 mod disk;
+mod exhaustive;
 mod faults;
 mod field;
 mod field_writes;
