@@ -85,6 +85,8 @@ pub(crate) const REMOVED_SERVES: Mutant = Mutant("removed_serves");
 pub(crate) const CHILD_STARTS_EMPTY: Mutant = Mutant("child_starts_empty");
 /// A split does not wait for the child's id to be reserved.
 pub(crate) const SPLIT_UNRESERVED: Mutant = Mutant("split_unreserved");
+/// An empty child is offered to no other founder, so only the parent's leader can report that the split was called off.
+pub(crate) const CHILD_UNSHARED: Mutant = Mutant("child_unshared");
 /// A split ends before a majority holds the state of the child.
 pub(crate) const SPLIT_ENDS_EARLY: Mutant = Mutant("split_ends_early");
 /// A parent takes a snapshot while only its log holds the state of the child.

@@ -344,6 +344,21 @@ fn a_node_that_cannot_write_a_seed_gives_up_and_takes_a_snapshot_later() {
 }
 
 #[test]
+fn voters_that_never_apply_the_end_of_a_split_learn_from_another_that_it_was_called_off() {
+    let mut cluster = Cluster::with_group(Setup { panics_at: Some(b"#\x03"), ..dynamic(3) });
+    cluster.kill(2);
+    cluster.setup.panics_at = None;
+    cluster.start(2);
+    cluster.run_for(ms(3_000));
+    cluster.begin(1, 10, split(11, 5));
+    cluster.run_until(ms(1_000), |cluster| cluster.intent(1, 10).is_some());
+    // This write stops the group on nodes 1 and 3, before the entry that calls the split off.
+    cluster.begin_put(1, 10, 3);
+    cluster.run_until(ms(1_000), |cluster| cluster.hosts(11).contains(&3));
+    cluster.run_until(ms(5_000), |cluster| cluster.hosts(11).is_empty());
+}
+
+#[test]
 fn a_split_that_only_recovery_sees_called_off_leaves_no_child() {
     let mut cluster = Cluster::with_group(Setup { panics_at: Some(b"#\x03"), ..dynamic(3) });
     cluster.begin(1, 10, split(11, 5));

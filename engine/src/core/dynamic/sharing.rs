@@ -10,7 +10,7 @@ use logdrive_wal::Disk;
 use crate::api::StateMachine;
 use crate::core::base::replica::LEVEL_WITH_GROUPS;
 use crate::core::state::Core;
-use crate::wire::groups::{GroupMessage, Share};
+use crate::wire::groups::{GroupMessage, GroupOrigin, Share};
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     #[cold]
@@ -117,6 +117,16 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if self.parts.groups.table().is_dynamic(slot) {
             for node in self.raft[slot as usize].membership().members().collect::<Vec<_>>() {
                 self.share_with(slot, node);
+            }
+        }
+    }
+
+    /// Offers an empty child to the founders that have bound it too. If the split is called off, any of them can then say so. This
+    /// node may never see that entry, because a snapshot of the parent can replace it.
+    pub(super) fn share_with_founders(&mut self, slot: u32, origin: &GroupOrigin) {
+        for at in 0..self.parts.peers.len() {
+            if origin.founders.contains(&self.parts.peers[at].node()) {
+                self.maybe_share(at, slot);
             }
         }
     }

@@ -127,6 +127,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.on_replica_changed(slot);
         }
         self.share_with_members(slot);
+        if origin.parent.is_some() && !mutant::CHILD_UNSHARED.on() {
+            self.share_with_founders(slot, origin);
+        }
         slot
     }
 
