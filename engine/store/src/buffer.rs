@@ -16,13 +16,9 @@ use logdrive::api::{DiskResult, RecordWrite};
 use logdrive::kv::stored::{RowIter, Rows};
 use ring::digest::{SHA256, digest};
 
+use crate::batch::Batch;
 use crate::tree::failed;
 use crate::{Options, StoreError, Tree};
-
-/// The approximate memory of a buffered row, apart from its key and value.
-const ROW_OVERHEAD_BYTES: usize = 96;
-
-type Batch = hashbrown::HashMap<Vec<u8>, Option<Vec<u8>>, ahash::RandomState>;
 
 /// A tree with a write buffer in front.
 pub(crate) struct BufferedTree {
@@ -42,7 +38,6 @@ struct Shared {
 #[derive(Default)]
 struct State {
     open: Batch,
-    open_bytes: usize,
     /// The batch that is being written, or that failed. Reads still find its rows here, and the next batch waits for it.
     sealed: Option<Arc<Batch>>,
     batches_written: u64,
@@ -92,7 +87,7 @@ impl Drop for BufferedTree {
 impl Shared {
     /// Runs until the tree is closed or has failed. The next commit or sync reports a failure.
     fn write_full_batches(&self) {
-        let is_due = |state: &State| state.open_bytes >= self.batch_bytes && state.sealed.is_none();
+        let is_due = |state: &State| state.open.memory_bytes() >= self.batch_bytes && state.sealed.is_none();
         while let Ok(state) = self.wait_while(|state| !is_due(state) && !state.is_closed) {
             if state.is_closed || self.write_open_batch(state).is_err() {
                 return;
@@ -112,14 +107,12 @@ impl Shared {
 
     /// No batch may be sealed.
     fn write_open_batch(&self, mut state: MutexGuard<'_, State>) -> Result<(), StoreError> {
-        let next = Batch::with_capacity_and_hasher(state.open.len(), ahash::RandomState::new());
+        let next = state.open.successor(self.batch_bytes);
         let batch = Arc::new(std::mem::replace(&mut state.open, next));
-        (state.sealed, state.open_bytes) = (Some(Arc::clone(&batch)), 0);
+        state.sealed = Some(Arc::clone(&batch));
         drop(state);
         self.changed.notify_all();
-        let mut rows: Vec<_> = batch.iter().map(|(key, value)| (&key[..], value.as_deref())).collect();
-        rows.sort_unstable_by_key(|row| row.0);
-        catch_unwind(AssertUnwindSafe(|| self.tree.write(&rows)))
+        catch_unwind(AssertUnwindSafe(|| self.tree.write(&batch.sorted())))
             .unwrap_or_else(|_| Err(self.tree.poisoned()))
             .inspect_err(|error| self.fail(error))?;
         let mut state = lock(&self.state);
@@ -148,7 +141,7 @@ impl Rows for BufferedTree {
     fn get(&self, key: &[u8]) -> DiskResult<Option<Vec<u8>>> {
         let state = lock(&self.shared.state);
         if let Some(value) = state.open.get(key).or_else(|| state.sealed.as_ref()?.get(key)) {
-            return Ok(value.clone());
+            return Ok(value.map(<[u8]>::to_vec));
         }
         drop(state);
         Ok(self.tree().get(key)?)
@@ -162,15 +155,10 @@ impl Rows for BufferedTree {
     fn write(&self, rows: Vec<RecordWrite>) -> DiskResult<()> {
         // Wait for room first, so that a commit that fails has had no effect.
         let batch_bytes = self.shared.batch_bytes;
-        let mut state = self.shared.wait_while(|state| state.open_bytes >= 2 * batch_bytes)?;
-        let was_full = state.open_bytes >= batch_bytes;
-        for (key, value) in rows {
-            let fixed = key.len() + ROW_OVERHEAD_BYTES;
-            let bytes = |value: &Option<Vec<u8>>| fixed + value.as_ref().map_or(0, Vec::len);
-            state.open_bytes += bytes(&value);
-            state.open_bytes -= state.open.insert(key, value).as_ref().map_or(0, bytes);
-        }
-        if !was_full && state.open_bytes >= batch_bytes {
+        let mut state = self.shared.wait_while(|state| state.open.memory_bytes() >= 2 * batch_bytes)?;
+        let was_full = state.open.memory_bytes() >= batch_bytes;
+        rows.iter().for_each(|(key, value)| state.open.put(key, value.as_deref()));
+        if !was_full && state.open.memory_bytes() >= batch_bytes {
             self.shared.changed.notify_all();
         }
         Ok(())
@@ -215,7 +203,7 @@ mod tests {
             rows.shared.changed.notify_all();
         });
         // No sync or scan asks for this.
-        drop(rows.shared.wait_while(|state| state.open_bytes > 0).unwrap());
+        drop(rows.shared.wait_while(|state| !state.open.is_empty()).unwrap());
         drop(rows);
         let rows = open(&dir);
         assert!((1..=3).all(|key| rows.get(&[1, key]).unwrap().unwrap()[0] == key));

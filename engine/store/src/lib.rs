@@ -7,12 +7,13 @@
 //! |---|---|
 //! | `machine` | the engine's contract, in terms of [`logdrive::kv::stored`] |
 //! | `cache` | one memory limit for the decoded collections of all groups |
-//! | `buffer` | merges many small commits into one batch, which a thread writes |
+//! | `buffer`, `batch` | merge many small commits into one batch, which a thread writes |
 //! | `tree` | everything that knows fjall |
 //! | `memtable_filter` | lets most reads skip the memtables |
 //!
 //! `FORMAT.md` describes the rows. Deliberately absent: a sync per write, because the Raft log is the durable copy.
 
+mod batch;
 mod buffer;
 mod cache;
 mod error;

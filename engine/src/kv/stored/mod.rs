@@ -129,7 +129,7 @@ impl StoredGroup {
 
     /// Moves the staged rows to `out`.
     pub fn take_staged(&mut self, out: &mut Vec<RecordWrite>) {
-        out.extend(std::iter::from_fn(|| self.staged.pop_first()));
+        out.extend(std::mem::take(&mut self.staged));
         if std::mem::replace(&mut self.saved, self.summary) != self.summary {
             out.push((Summary::key(self.summary.group), Some(self.summary.encode())));
         }

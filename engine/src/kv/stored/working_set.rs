@@ -140,7 +140,7 @@ impl<'a> WorkingSet<'a> {
     /// Stages all changes and empties the set.
     pub(super) fn stage(&mut self) -> DiskResult<()> {
         self.group.summary.update_from(&self.table);
-        while let Some((key, original)) = self.originals.pop_first() {
+        for (key, original) in std::mem::take(&mut self.originals) {
             let collection = self.group.stage_key(self.rows, original, self.table.record(&key))?;
             self.group.keep_cached(collection);
         }
