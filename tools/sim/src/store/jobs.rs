@@ -33,6 +33,8 @@ impl World {
         let state = &mut self.nodes[node];
         lock(&state.journal).sync_interval =
             Duration::from_millis([20, 200, 1_000][self.random.store.below(3) as usize]);
+        lock(&state.journal).trailing_log_bytes =
+            [4 << 10, 256 << 10, 1 << 30][self.random.store.below(3) as usize];
         let store = factory(&state.journal)
             .map_err(|why| Violation::new("a store takes the same calls again", why).on_node(state.id))?;
         state.store = Some(store);

@@ -38,6 +38,7 @@ pub(crate) struct Journal {
     /// Makes `apply` fail.
     pub(super) bug: Bug,
     pub(super) sync_interval: Duration,
+    pub(super) trailing_log_bytes: u64,
     /// These three wait for the checks.
     pub(super) applied: Vec<Applied>,
     pub(super) cuts: Vec<Cut>,
@@ -267,7 +268,9 @@ impl<D: DiskMachine> DiskMachine for Journaled<D> {
 
     fn settings(&self) -> DiskSettings {
         let mut settings = self.machine.settings();
-        settings.sync_interval = lock(&self.journal).sync_interval;
+        let journal = lock(&self.journal);
+        (settings.sync_interval, settings.trailing_log_bytes) =
+            (journal.sync_interval, journal.trailing_log_bytes);
         settings
     }
 }
