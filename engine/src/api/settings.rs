@@ -252,7 +252,7 @@ impl Default for CoreSettings {
 pub struct SnapshotSettings {
     /// A group takes a snapshot after applying this many entries; 0 disables this trigger. Groups are
     /// staggered over the last quarter of the interval. At the default of 10,000, a large group waits longer,
-    /// until its log is twice the size of its last snapshot.
+    /// until its log is four times the size of its last snapshot.
     pub every_entries: u64,
     /// The same trigger in log bytes; 0 disables it. A group also takes a snapshot when it has used a quarter
     /// of the log's entry space. If both triggers are 0, snapshots are taken only on request.

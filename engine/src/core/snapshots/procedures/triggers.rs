@@ -23,7 +23,7 @@ const WAITERS_MAX: usize = 16;
 const CHECK_BYTES: u64 = 1 << 16;
 /// With the default `every_entries`, a snapshot waits until the log is this many times as large as the last one (dissertation, 5.1.2).
 /// Otherwise a large group under small writes would rewrite its state all the time.
-const EXPANSION: u64 = 2;
+const EXPANSION: u64 = 4;
 /// How often to check whether the log is half full.
 const RECLAIM_INTERVAL: Duration = Duration::from_millis(100);
 /// The most groups that one such check queues.
