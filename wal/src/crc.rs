@@ -28,7 +28,7 @@ pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "sse4.2")]
 fn short(crc: u32, bytes: &[u8]) -> u32 {
-    use std::arch::x86_64::{_mm_crc32_u8, _mm_crc32_u64};
+    use std::arch::x86_64::{_mm_crc32_u8, _mm_crc32_u32, _mm_crc32_u64};
     let (words, rest) = bytes.as_chunks::<8>();
     let mut state = u64::from(!crc);
     for word in words {
@@ -36,6 +36,10 @@ fn short(crc: u32, bytes: &[u8]) -> u32 {
     }
     // The instruction leaves the upper half zero.
     let mut state = state as u32;
+    let (halves, rest) = rest.as_chunks::<4>();
+    if let Some(half) = halves.first() {
+        state = _mm_crc32_u32(state, u32::from_le_bytes(*half));
+    }
     for byte in rest {
         state = _mm_crc32_u8(state, *byte);
     }

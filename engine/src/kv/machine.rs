@@ -14,7 +14,7 @@ use super::load::KvLoading;
 use super::read_context::ReadContext;
 use super::reply::{Failure, Reply};
 use super::slots::{Ownership, Split};
-use super::table::{PREFETCH_BATCH, Table, prefetch_keys};
+use super::table::{PREFETCH_BATCH, Prefetcher, Table};
 use super::view::KvView;
 use crate::api::{ApplyEntry, BadSnapshot, Replies, StateMachine};
 
@@ -163,10 +163,9 @@ impl StateMachine for KvMachine {
         if !self.garbage.is_empty() {
             self.garbage.sweep();
         }
-        for batch in entries.chunks(PREFETCH_BATCH) {
-            if batch.len() > 1 {
-                prefetch_keys(&self.groups, batch);
-            }
+        let mut prefetcher = Prefetcher::default();
+        for (n, batch) in entries.chunks(PREFETCH_BATCH).enumerate() {
+            prefetcher.before_batch(n, &self.groups, entries);
             for entry in batch {
                 replies.push_with(|reply| self.execute(entry.slot, entry.index, entry.payload, reply));
                 replies.charge(self.groups[entry.slot as usize].take_copied());

@@ -42,7 +42,7 @@ mod edit;
 mod prefetch;
 mod split_off;
 
-pub(super) use prefetch::{PREFETCH_BATCH, prefetch_keys};
+pub(super) use prefetch::{PREFETCH_BATCH, Prefetcher};
 
 /// One of the small hash tables that make up a [`Table`].
 pub(super) type Chunk = HashTable<Record>;

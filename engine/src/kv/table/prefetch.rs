@@ -1,36 +1,77 @@
-//! Prefetches the records for a batch of commands.
+//! Prefetches the records for a run of commands.
 //!
-//! A lookup is a chain of cache misses: the chunk, its control bytes, the bucket and the key. Commands run
-//! one by one would wait for each miss in turn. Following one link at a time for a whole batch overlaps the
-//! misses.
+//! A lookup is a chain of cache misses: the table, the chunk, its control bytes, the bucket and the key. Commands run one by one would
+//! wait for each miss in turn. Here each batch of commands follows one link at a time, while earlier batches execute.
 
 use crate::api::ApplyEntry;
 use crate::kv::basic::CommandView;
 use crate::kv::codec::AnyCommandView;
 use crate::kv::order::{address, hash_of};
+use crate::kv::record::Record;
 use crate::prefetch::prefetch;
 
-use super::{Table, place};
+use super::{Chunk, Table, place};
 
 /// The batch size: roughly the number of misses that a processor keeps in flight.
-pub(in crate::kv) const PREFETCH_BATCH: usize = 16;
+pub(in crate::kv) const PREFETCH_BATCH: usize = 12;
+/// The first stage is this many batches ahead of execution.
+const LEAD: usize = 4;
 
-/// Brings the records that these entries will change into the processor's cache. Changes nothing.
-pub(in crate::kv) fn prefetch_keys(groups: &[Table], entries: &[ApplyEntry<'_>]) {
-    entries.iter().for_each(|entry| prefetch(&groups[entry.slot as usize]));
-    let mut chunks = [None; PREFETCH_BATCH];
-    for (found, entry) in chunks.iter_mut().zip(entries) {
-        let Some(key) = key_of(entry.payload) else { continue };
-        let (table, hash) = (&groups[entry.slot as usize], hash_of(key));
-        let chunk = table.chunk(place(address(hash), table.mask, table.chunks()));
-        prefetch(chunk);
-        *found = Some((chunk, hash));
+/// The key hashes of the batches under way. It holds no references, because the tables change in between.
+#[derive(Default)]
+pub(in crate::kv) struct Prefetcher {
+    hashes: [[Option<u64>; PREFETCH_BATCH]; LEAD],
+}
+
+impl Prefetcher {
+    /// Call it before executing each batch of `entries`, in order. Changes nothing in the tables.
+    pub(in crate::kv) fn before_batch(&mut self, batch: usize, groups: &[Table], entries: &[ApplyEntry<'_>]) {
+        if entries.len() > 1 {
+            // The first call catches up.
+            let steps = if batch == 0 { 0..LEAD + 1 } else { batch + LEAD..batch + LEAD + 1 };
+            steps.for_each(|step| self.advance(step, groups, entries));
+        }
     }
-    let records = chunks.map(|found| {
-        let (chunk, hash) = found?;
-        chunk.iter_hash(hash).next().inspect(|record| prefetch(*record))
-    });
-    records.into_iter().flatten().for_each(|record| record.prefetch());
+
+    /// Starts the batch `first`, and takes each of the three before it one stage further.
+    fn advance(&mut self, first: usize, groups: &[Table], entries: &[ApplyEntry<'_>]) {
+        let behind = |by: usize| {
+            let batch = first.checked_sub(by)?;
+            Some((batch % LEAD, entries.chunks(PREFETCH_BATCH).nth(batch)?))
+        };
+        if let Some((_, batch)) = behind(0) {
+            batch.iter().for_each(|entry| prefetch(&groups[entry.slot as usize]));
+        }
+        if let Some((at, batch)) = behind(1) {
+            for (hash, entry) in self.hashes[at].iter_mut().zip(batch) {
+                *hash = key_of(entry.payload).map(hash_of);
+                hash.inspect(|hash| prefetch(chunk_of(groups, entry, *hash)));
+            }
+        }
+        if let Some((at, batch)) = behind(2) {
+            self.records(at, groups, batch).for_each(prefetch);
+        }
+        if let Some((at, batch)) = behind(3) {
+            self.records(at, groups, batch).for_each(Record::prefetch);
+        }
+    }
+
+    /// The first record with the hash of each key.
+    fn records<'a>(
+        &'a self,
+        at: usize,
+        groups: &'a [Table],
+        batch: &'a [ApplyEntry<'_>],
+    ) -> impl Iterator<Item = &'a Record> {
+        let first =
+            |(hash, entry): (&Option<u64>, _)| chunk_of(groups, entry, (*hash)?).iter_hash((*hash)?).next();
+        self.hashes[at].iter().zip(batch).filter_map(first)
+    }
+}
+
+fn chunk_of<'a>(groups: &'a [Table], entry: &ApplyEntry<'_>, hash: u64) -> &'a Chunk {
+    let table = &groups[entry.slot as usize];
+    table.chunk(place(address(hash), table.mask, table.chunks()))
 }
 
 /// The command's key, if the command is cheap enough for the lookup to dominate.
