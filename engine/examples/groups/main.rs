@@ -1,16 +1,18 @@
 //! Exercises dynamic groups on real processes. The program starts copies of itself as the nodes, on loopback and in a temporary
 //! directory.
 //!
-//! `cargo run --release -p logdrive --example groups -- churn|idle GROUPS`
+//! `cargo run --release -p logdrive --example groups -- churn GROUPS | idle GROUPS | wide NODES`
 //!
 //! - `churn`: clients create, split, move and remove groups on 12 nodes, and check every value, while nodes join, drain and are killed.
 //! - `idle`: creates the groups on 3 nodes, and measures their memory and CPU time while nothing happens.
+//! - `wide`: starts the nodes, creates 30 replicas on each, and checks them after a move and a kill.
 #![allow(clippy::disallowed_methods, reason = "a measurement reads the clock")]
 
 mod churn;
 mod cluster;
 mod node;
 mod range;
+mod wide;
 
 use std::time::{Duration, Instant};
 
@@ -22,9 +24,10 @@ fn main() {
     match (arguments.first().map(String::as_str), arguments.get(1).and_then(|groups| groups.parse().ok())) {
         (Some("churn"), Some(groups)) => churn::run(groups),
         (Some("idle"), Some(groups @ 1..)) => idle(groups),
+        (Some("wide"), Some(nodes @ 10..=1_000)) => wide::run(nodes as u32),
         (Some("node"), Some(id)) => node::run(id as u32, &arguments[2..]),
         _ => {
-            eprintln!("usage: groups churn|idle GROUPS");
+            eprintln!("usage: groups churn GROUPS | idle GROUPS | wide NODES");
             std::process::exit(2);
         }
     }
