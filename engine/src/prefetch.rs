@@ -15,14 +15,20 @@ pub(crate) fn ahead_of(n: usize, distance: usize) -> std::ops::Range<usize> {
 
 /// Prefetches all cache lines of `value`.
 #[inline(always)]
-pub(crate) fn prefetch<T>(value: &T) {
-    prefetch_lines(std::ptr::from_ref(value).cast(), size_of::<T>());
+pub(crate) fn prefetch<T: ?Sized>(value: &T) {
+    prefetch_lines(std::ptr::from_ref(value).cast(), size_of_val(value));
 }
 
 /// Prefetches all cache lines of `bytes`.
 #[inline(always)]
 pub(crate) fn prefetch_bytes(bytes: &[u8]) {
     prefetch_lines(bytes.as_ptr(), bytes.len());
+}
+
+/// Prefetches the first few cache lines of a vector's allocation, used or not. The hardware prefetcher handles the rest.
+#[inline(always)]
+pub(crate) fn prefetch_allocation<T>(vector: &Vec<T>) {
+    prefetch_lines(vector.as_ptr().cast(), (vector.capacity() * size_of::<T>()).min(256));
 }
 
 #[inline(always)]

@@ -3,6 +3,7 @@
 use logdrive_shard::{GroupId, LogIndex};
 
 use super::BadSnapshot;
+use crate::prefetch::prefetch_allocation;
 
 /// One committed entry.
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +64,17 @@ impl Replies {
     pub fn get(&self, n: usize) -> &[u8] {
         let start = if n == 0 { 0 } else { self.ends[n - 1] };
         &self.bytes[start..self.ends[n]]
+    }
+
+    /// The size of the allocations.
+    pub(crate) fn capacity_bytes(&self) -> usize {
+        self.bytes.capacity() + self.ends.capacity() * size_of::<usize>()
+    }
+
+    /// Prefetches the start of the allocations, for reading or for filling them.
+    pub(crate) fn prefetch(&self) {
+        prefetch_allocation(&self.bytes);
+        prefetch_allocation(&self.ends);
     }
 
     /// Clears the contents but keeps the allocations.

@@ -320,7 +320,8 @@ impl Engine {
     /// thread.
     ///
     /// Fails with [`Fatal::CoreStuck`] if a core takes more than a minute to close, or has stopped responding.
-    /// The directory then stays locked until that core's thread or the process ends.
+    /// Fails with [`Fatal::StoreStuck`] if a machine on disk takes five seconds longer than `drain_max` to finish its calls and sync.
+    /// The directory then stays locked until that thread or the process ends.
     pub fn shutdown(mut self) -> Result<(), Fatal> {
         let runtime = &self.node.settings.runtime;
         self.await_step(InboxItem::HandOver, runtime.hand_over_max);
@@ -343,8 +344,27 @@ impl Engine {
             std::thread::sleep(EXIT_POLL);
         }
         self.join();
-        std::mem::take(&mut self.workers).close();
-        result
+        result.and(self.close_store())
+    }
+
+    /// Ends the workers of a machine on disk. Another thread does that, because a call may never return.
+    fn close_store(mut self) -> Result<(), Fatal> {
+        if self.workers.is_empty() {
+            return Ok(());
+        }
+        let until = clock::now().after(self.node.settings.runtime.drain_max).after(ANSWER_MAX);
+        let (closed, waiting) = reply();
+        let close = move || {
+            std::mem::take(&mut self.workers).close();
+            // Releases the directory's lock.
+            drop(self);
+            closed.send(());
+        };
+        match std::thread::Builder::new().name("logdrive-close".into()).spawn(close) {
+            Ok(_) => waiting.wait_until(until).ok_or(Fatal::StoreStuck),
+            // The workers were dropped here, without the last sync.
+            Err(_) => Ok(()),
+        }
     }
 
     /// Has all cores take a step that lasts at most `limit`. Returns whether they answered in time.

@@ -86,6 +86,10 @@ impl Workers {
         Ok(pool)
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pools.is_empty()
+    }
+
     /// Ends the threads and syncs the store, so that the next start has nothing to apply again.
     pub(crate) fn close(self) {
         let Some(store) = self.pools.first().map(|pool| pool.store.clone()) else { return };
@@ -139,6 +143,7 @@ impl Pool {
                 state.commit_by = now.after(GATHER);
             }
             let job = if now < state.commit_by { state.queue.pop_front() } else { None };
+            DiskJob::prefetch_to_run(state.queue.iter());
             let mut batch = if job.is_none() { std::mem::take(&mut state.uncommitted) } else { Vec::new() };
             let calls =
                 state.has_work() && !state.has_standby && !std::mem::replace(&mut state.is_calling, true);

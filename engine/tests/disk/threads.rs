@@ -9,6 +9,7 @@ use std::thread::ThreadId;
 
 use futures_lite::future::{block_on, poll_once};
 use logdrive::api::{DiskResult, DiskSettings, Error, ReadPolicy, RecordWrite};
+use logdrive::core::Fatal;
 use logdrive::runtime::{Engine, Group, NodeSettings, PeerAddress};
 use logdrive::{GroupId, NodeId};
 
@@ -56,6 +57,21 @@ impl Backend for Arc<Gated> {
         }
         Ok(())
     }
+}
+
+#[test]
+fn shutdown_gives_up_on_a_call_that_never_returns() {
+    let (mut cluster, gated) = (Cluster::new(1, 1, 1), Arc::new(Gated::default()));
+    let mut settings = cluster.settings(1).clone();
+    (settings.runtime.drain_max, settings.runtime.hand_over_max) = (ms(10), ms(10));
+    let machine = Counters(gated.clone(), DiskSettings::default());
+    let engine = Engine::start_on_disk(settings, None, machine, Vec::new()).unwrap();
+    let group = engine.group(GroupId(1)).unwrap();
+    assert_eq!(count(&group), 0);
+    let _closed = gated.gate.write().unwrap();
+    let _sleeping = submit(&group, b"#sleep");
+    eventually("the call", || (gated.sleepers.load(Ordering::Relaxed) > 0).then_some(()));
+    assert!(matches!(engine.shutdown(), Err(Fatal::StoreStuck)));
 }
 
 #[test]

@@ -67,6 +67,11 @@ pub enum Fatal {
         /// The core.
         core: u16,
     },
+    /// A call of a machine on disk did not return during shutdown. The logs are closed, and have every acknowledged write.
+    #[error(
+        "the store did not stop in time: a call is blocked. Look at its disk; the next start applies the latest entries again"
+    )]
+    StoreStuck,
 }
 
 /// How long a client should wait after [`Error::Busy`].

@@ -7,6 +7,7 @@ use super::worker::job::{Batch, DiskJob, GroupJob, Loan, Summary, Task, Work};
 use crate::api::{Error, FROM_STORE, StateMachine};
 use crate::core::base::slot::SlotFlags;
 use crate::core::state::{ApplyRange, Core};
+use crate::prefetch::{prefetch, prefetch_allocation};
 use crate::wire::EntryKind;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
@@ -18,6 +19,24 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             Work::Sync(result) => self.on_store_synced(result),
             Work::Pull(pull) => self.on_pulled(*pull),
             Work::Discard(_) => {}
+        }
+    }
+
+    /// [`Core::complete_disk_job`] for each of `jobs`. A worker wrote them last, so they are prefetched in two stages.
+    pub(crate) fn complete_disk_jobs(&mut self, now: Moment, jobs: Vec<DiskJob>) {
+        let mut jobs = jobs.into_iter();
+        while let Some(job) = jobs.next() {
+            if let Some(DiskJob(Work::Group(later))) = jobs.as_slice().get(3) {
+                prefetch(&**later);
+            }
+            if let Some(DiskJob(Work::Group(soon))) = jobs.as_slice().get(1) {
+                self.prefetch_slot(soon.loan.slot);
+                if let Task::Apply(batch) = &soon.task {
+                    prefetch_allocation(&batch.results);
+                    batch.replies.prefetch();
+                }
+            }
+            self.complete_disk_job(now, job);
         }
     }
 
@@ -52,7 +71,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             (Task::Freeze(Some((stream, sessions))), _) => self.on_frozen(slot, stream, sessions),
             _ if !is_current => {}
             (Task::Freeze(None), outcome) => self.on_freeze_failed(slot, &outcome.err().unwrap_or_default()),
-            (Task::Apply(batch), Ok(_)) => self.on_batch_applied(slot, applied, &batch),
+            (Task::Apply(batch), Ok(_)) => {
+                self.on_batch_applied(slot, applied, &batch);
+                self.on_disk().recycle(batch);
+            }
             (Task::Apply(_), Err(why)) if is_isolated => self.stop_on_disk(slot, why),
             (Task::Apply(batch), Err(_)) => {
                 self.disk_group(slot).isolated_until = applied.plus(batch.kinds.len() as u64)

@@ -116,7 +116,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return None;
         }
         let is_isolated = first <= self.disk_group(slot).isolated_until;
-        let mut batch = self.copy_entries(slot, first, if is_isolated { first } else { limit });
+        let mut batch = self.on_disk().spare_batches.pop().unwrap_or_default();
+        self.copy_entries(slot, first, if is_isolated { first } else { limit }, &mut batch);
         if batch.kinds.is_empty() {
             self.parts.log.read_for_apply(&mut self.parts.groups[slot], slot, first.0, limit.0);
             return None;
@@ -138,8 +139,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Some(Task::Apply(batch))
     }
 
-    fn copy_entries(&self, slot: u32, first: LogIndex, last: LogIndex) -> Batch {
-        let (mut batch, mut costly) = (Batch::default(), 0);
+    fn copy_entries(&self, slot: u32, first: LogIndex, last: LogIndex, batch: &mut Batch) {
+        let mut costly = 0;
         let is_costly =
             |command| self.disk.as_ref().is_some_and(|disk| disk.store.machine().is_costly(command));
         for index in first.0..=last.0 {
@@ -158,7 +159,6 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 break;
             }
         }
-        batch
     }
 
     pub(super) fn lend(&mut self, slot: u32) -> Loan {

@@ -29,7 +29,7 @@ use logdrive_shard::{LogIndex, Moment, SnapshotMeta};
 use logdrive_wal::{Disk, Ticket};
 
 use self::front::DiskFront;
-use self::worker::job::{DigestReply, DiskJob, Read, Summary, Work};
+use self::worker::job::{Batch, DigestReply, DiskJob, Read, Summary, Work};
 use self::worker::record::Owner;
 use self::worker::replica::Replica;
 use self::worker::store::DiskStore;
@@ -41,6 +41,9 @@ use crate::api::{Error, StateMachine};
 const RETRY: Duration = Duration::from_millis(5);
 /// The most bytes of entries in a core's jobs.
 const LENT_BYTES_MAX: u64 = 64 << 20;
+/// The most batches that are kept for reuse, and the largest.
+const SPARE_BATCHES_MAX: usize = 1024;
+const SPARE_BATCH_BYTES_MAX: usize = 4 << 10;
 
 /// A core's side of a machine on disk.
 pub(super) struct OnDisk {
@@ -55,6 +58,8 @@ pub(super) struct OnDisk {
     postponed: BTreeSet<u32>,
     retry_at: Moment,
     jobs: Vec<DiskJob>,
+    /// Empty, for the next jobs.
+    spare_batches: Vec<Batch>,
     lent_bytes: u64,
     heavy_jobs: u32,
 }
@@ -98,6 +103,12 @@ impl OnDisk {
 
     pub(super) fn submit(&mut self, work: Work) {
         self.jobs.push(DiskJob(work));
+    }
+
+    fn recycle(&mut self, batch: Batch) {
+        if self.spare_batches.len() < SPARE_BATCHES_MAX && batch.capacity_bytes() <= SPARE_BATCH_BYTES_MAX {
+            self.spare_batches.push(batch.cleared());
+        }
     }
 
     pub(super) fn trailing_log_bytes(&self) -> u64 {

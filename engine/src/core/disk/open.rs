@@ -51,6 +51,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             postponed: BTreeSet::new(),
             retry_at: Moment::NEVER,
             jobs: Vec::new(),
+            spare_batches: Vec::new(),
             lent_bytes: 0,
             heavy_jobs: 0,
         };

@@ -11,6 +11,7 @@ use crate::api::{DiskResult, Error, RecordWrite, Replies, SnapshotStream};
 use crate::ids::PortId;
 use crate::mutant;
 use crate::panics::contained;
+use crate::prefetch::{prefetch, prefetch_allocation};
 use crate::snapshot::WriteId;
 use crate::wire::EntryKind;
 
@@ -104,6 +105,23 @@ pub(crate) struct Batch {
     pub(crate) replies: Replies,
 }
 
+impl Batch {
+    /// The size of its allocations.
+    pub(crate) fn capacity_bytes(&self) -> usize {
+        self.payloads.capacity_bytes() + self.replies.capacity_bytes()
+    }
+
+    /// Empties it for another job, which saves six allocations. Half of them would be freed by another thread.
+    pub(crate) fn cleared(self) -> Batch {
+        let Batch { mut kinds, mut payloads, mut results, mut replies, .. } = self;
+        kinds.clear();
+        payloads.clear();
+        results.clear();
+        replies.clear();
+        Batch { kinds, payloads, results, replies, ..Batch::default() }
+    }
+}
+
 /// A read whose index is applied.
 pub(crate) struct Read {
     pub(crate) from: (PortId, u64),
@@ -143,6 +161,25 @@ impl DiskJob {
     /// The group that waits for this job, if any does.
     pub fn group(&self) -> Option<GroupId> {
         if let Work::Group(job) = &self.0 { Some(job.loan.id.group) } else { None }
+    }
+
+    /// Prefetches the jobs that a worker will run next, nearest first. A job comes from another thread, so all of it misses the cache.
+    /// Each stage follows a pointer that the call before has loaded.
+    pub(crate) fn prefetch_to_run<'a>(next: impl Iterator<Item = &'a DiskJob>) {
+        for (stage, job) in next.take(3).enumerate() {
+            let Work::Group(job) = &job.0 else { continue };
+            match stage {
+                0 => job.loan.replica.iter().for_each(|replica| prefetch(&*replica.handle)),
+                1 => {
+                    job.loan.replica.iter().for_each(|replica| prefetch(&**replica));
+                    if let Task::Apply(batch) = &job.task {
+                        prefetch_allocation(&batch.kinds);
+                        batch.payloads.prefetch();
+                    }
+                }
+                _ => prefetch(&**job),
+            }
+        }
     }
 
     /// Does the work, except for committing what it stages. Blocks on the store, and contains its panics.

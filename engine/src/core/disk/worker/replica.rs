@@ -154,7 +154,7 @@ impl Replica {
             };
             entries.extend(command.map(|payload| ApplyEntry { slot, group: id.group, index, payload }));
         }
-        let mut replies = Replies::default();
+        let mut replies = std::mem::take(&mut batch.replies);
         if !entries.is_empty() {
             machine.apply(&mut self.handle, &entries, &mut replies)?;
         }
