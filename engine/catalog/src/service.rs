@@ -146,7 +146,7 @@ async fn run(shared: Arc<Shared>, client: CoreClient) {
     }
 
     while client.level() < LEVEL_WITH_CATALOG && !client.is_stopping() {
-        client.sleep(PAUSE).await;
+        client.sleep_coarse(PAUSE).await;
     }
     let mut runner = Runner {
         agent: Agent::new(shared.options.clone()),
@@ -164,7 +164,7 @@ async fn run(shared: Arc<Shared>, client: CoreClient) {
     while !runner.client.is_stopping() {
         runner.watch_groups().await;
         let groups = runner.client.groups() + runner.agent.directory().dynamic_groups.len() as u64;
-        runner.client.sleep(CatalogService::round_time(groups)).await;
+        runner.client.sleep_coarse(CatalogService::round_time(groups)).await;
         runner.collect();
         runner.watch_nodes();
         runner.watch_catalog().await;

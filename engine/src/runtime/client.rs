@@ -345,6 +345,12 @@ impl CoreClient {
         glommio::timer::sleep(duration).await;
     }
 
+    /// Like [`CoreClient::sleep`], for periodic checks. It costs an idle core no wake-up, but ends up to
+    /// [`wake_interval`](super::RuntimeSettings::wake_interval) late, or ten times that on an idle core.
+    pub async fn sleep_coarse(&self, duration: Duration) {
+        self.base().timers.sleep_until(clock::now().after(duration)).await;
+    }
+
     /// Whether the engine is stopping. Services should then close their connections and return.
     pub fn is_stopping(&self) -> bool {
         self.base().node.is_stopping()

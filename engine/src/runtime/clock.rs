@@ -1,6 +1,6 @@
 //! The only place where the engine reads clocks.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use logdrive_shard::Moment;
 use rustix::time::{ClockId, clock_gettime};
@@ -23,10 +23,4 @@ pub(crate) fn time() -> u64 {
 #[allow(clippy::disallowed_methods, reason = "the runtime reads the clock")]
 pub(crate) fn moment_of(deadline: Instant) -> Moment {
     now().after(deadline.saturating_duration_since(Instant::now()))
-}
-
-/// Sleeps for about `period`, until a multiple of it. The periodic checks of all links then share one wake-up.
-pub(crate) async fn tick(period: Duration) {
-    let (now, period) = (now().0, (period.as_nanos() as u64).max(1));
-    glommio::timer::sleep(Duration::from_nanos((now + period / 2).next_multiple_of(period) - now)).await;
 }

@@ -178,7 +178,7 @@ async fn maintain(
     hello: &Hello,
 ) -> LinkEnd {
     loop {
-        clock::tick(REMEMBER_INTERVAL).await;
+        task.base.timers.tick(REMEMBER_INTERVAL).await;
         remember_end(task, connector, link, hello);
         if link.connection.is_plain() && connector.tls_from(TlsMode::Require).is_some() {
             return LinkEnd::TlsRequired;

@@ -18,6 +18,7 @@ use crate::wire::FrameError;
 
 use super::campaign::Campaigns;
 use super::clock;
+use super::coarse_timers::CoarseTimers;
 use super::embedded::Batches;
 use super::erased::RuntimeCore;
 use super::inbox::{InboxItem, Outcome};
@@ -46,6 +47,7 @@ pub(crate) struct TaskContext {
     pub(crate) mesh: RefCell<Mesh<Rc<PortState>>>,
     /// Opened when services should stop.
     pub(crate) stopping: Gate,
+    pub(crate) timers: CoarseTimers,
 }
 
 /// What a [`super::CoreClient`] sees of its core.
@@ -137,6 +139,7 @@ impl CoreTask {
                 turn: Notify::default(),
                 mesh: RefCell::new(mesh),
                 stopping: Gate::default(),
+                timers: CoarseTimers::default(),
             },
             core: RefCell::new(Some(core)),
             pool,
@@ -197,7 +200,7 @@ impl CoreTask {
     }
 
     pub(crate) fn complete_disk_jobs(&self, jobs: Vec<DiskJob>) {
-        self.with_core(|core| jobs.into_iter().for_each(|job| core.complete_disk_job(self.now(), job)));
+        self.with_core(|core| core.complete_disk_jobs(self.now(), jobs));
         self.base.turn.notify();
     }
 
@@ -220,6 +223,10 @@ impl CoreTask {
         let now = clock::now();
         self.now_is_fresh.set(false);
         core.set_clock(now, clock::time());
+        if self.is_idle() && core.pulse_early(now) {
+            // The timer would expire for nothing.
+            self.rearm.notify();
+        }
         if let Err(fatal) = core.turn(now) {
             drop(guard);
             self.fail(&fatal);
@@ -444,6 +451,10 @@ impl CoreTask {
         }
     }
 
+    fn is_idle(&self) -> bool {
+        self.idle_arms.get() >= IDLE_AFTER_ARMS
+    }
+
     /// Keeps the executor waking at every `wake_interval` for a while.
     pub(crate) fn note_work(&self) {
         if self.idle_arms.replace(0) >= IDLE_AFTER_ARMS {
@@ -451,13 +462,13 @@ impl CoreTask {
         }
     }
 
-    /// Wakes the turn task if it is due, and returns how long the timer task should sleep.
+    /// Wakes the turn task and the coarse timers if they are due, and returns how long the timer task should sleep.
     pub(crate) fn arm(&self) -> std::time::Duration {
         let now = clock::now();
+        self.base.timers.expire(now);
         self.idle_arms.set(self.idle_arms.get().saturating_add(1));
         let is_polling = self.saturated.get() || !self.campaigns.borrow().is_empty();
-        let intervals =
-            if is_polling || self.idle_arms.get() < IDLE_AFTER_ARMS { 1 } else { IDLE_WAKE_INTERVALS };
+        let intervals = if self.is_idle() && !is_polling { IDLE_WAKE_INTERVALS } else { 1 };
         let mut armed_for = now.after(self.base.node.settings.runtime.wake_interval * intervals);
         if self.next_deadline.get() <= now || is_polling {
             // The turn will set the next deadline.

@@ -238,9 +238,9 @@ impl Dialler {
             glommio::timer::sleep(backoff.next()).await;
             if self.peer().links.load(Ordering::Relaxed) > 0 {
                 backoff.reset();
-                // Unlike the random pauses, these checks share one wake-up for all peers.
+                // Unlike the random pauses, these checks cost no wake-up.
                 while self.peer().links.load(Ordering::Relaxed) > 0 {
-                    clock::tick(max / 2).await;
+                    self.task.base.timers.tick(max / 2).await;
                 }
             } else if let Err(error) = self.announce().await {
                 self.failed(CoreId(0), &error, true);

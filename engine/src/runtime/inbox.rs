@@ -235,6 +235,11 @@ impl Inbox {
         self.awake_by.store(at.0, Ordering::Relaxed);
     }
 
+    /// The last value of [`Inbox::awake_by`].
+    pub(crate) fn timer_deadline(&self) -> Moment {
+        Moment(self.awake_by.load(Ordering::Relaxed))
+    }
+
     /// Whether the core is overdue by more than `late`.
     pub(crate) fn is_late(&self, now: Moment, late: Duration) -> bool {
         let awake_by = self.awake_by.load(Ordering::Relaxed);

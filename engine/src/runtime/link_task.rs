@@ -9,11 +9,11 @@ use crate::core::Event;
 
 use super::connector::Connector;
 use super::core_task::CoreTask;
+use super::gossip;
 use super::identity::LearnError;
 use super::links::Link;
 use super::notify::yield_once;
 use super::read_buffer::{InvalidMessage, Message, ReadBuffer};
-use super::{clock, gossip};
 
 /// Runs a link until its connection ends.
 pub(crate) async fn run_link(task: &CoreTask, connector: &Connector, link: &Link) -> LinkEnd {
@@ -37,7 +37,7 @@ async fn watch_silence(task: &CoreTask, link: &Link, silence: Duration) -> LinkE
     let (mut before, mut silent) = (0, 0);
     let grace = || task.with_core(|core| core.link_grace(link.id)).unwrap_or_default();
     while silence * silent / SILENCE_CHECKS < silence + grace() {
-        clock::tick(silence / SILENCE_CHECKS).await;
+        task.base.timers.tick(silence / SILENCE_CHECKS).await;
         // Count bytes rather than pulses: a large frame takes a while on a slow link.
         let received = link.connection.received_bytes();
         silent = if received == before && link.is_listening.get() { silent + 1 } else { 0 };

@@ -18,6 +18,7 @@
 //! | `group_admin`, `events` | operations on whole groups, and their events |
 //! | `changes` | change feeds |
 //! | `group_client`, `routing` | finding the leader, and forwarding requests to it |
+//! | `coarse_timers` | periodic checks that cost an idle core no wake-up |
 //! | `watchdog` | waking executors that parked with work to do |
 //!
 //! Deliberately absent: protocol decisions. [`crate::core`] decides what to send, write and answer, and
@@ -30,6 +31,7 @@ mod campaign;
 mod changes;
 mod client;
 mod clock;
+mod coarse_timers;
 mod connect;
 mod connection;
 mod connector;

@@ -16,9 +16,10 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use super::clock;
+use super::inbox::Inbox;
 use super::shared::{Node, count};
 
-/// The time between checks, in wake intervals.
+/// The shortest time between checks, in wake intervals.
 const INTERVALS_PER_CHECK: u32 = 4;
 /// A core overdue by this many wake intervals is woken. That is common on a busy machine, and a needless
 /// wake-up only makes the core poll its channels.
@@ -39,12 +40,18 @@ impl Watchdog {
         let thread = std::thread::Builder::new().name(format!("logdrive-{}-watch", node.settings.node));
         let thread = thread.spawn(move || {
             let interval = node.settings.runtime.wake_interval;
-            while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(interval * INTERVALS_PER_CHECK) {
+            while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(pause(&node, interval)) {
                 wake_late_cores(&node, interval);
             }
         })?;
         Ok(Watchdog { stop: Some(stop), thread: Some(thread) })
     }
+}
+
+/// No core can be late before its timer has expired, which takes longer while it is idle.
+fn pause(node: &Node, interval: Duration) -> Duration {
+    let earliest = node.inboxes.iter().map(Inbox::timer_deadline).min().unwrap_or_default();
+    earliest.since(clock::now()) + interval * INTERVALS_PER_CHECK
 }
 
 fn wake_late_cores(node: &Node, interval: Duration) {

@@ -16,8 +16,10 @@ use crate::config::{self, LoadError, NodeConfig, SecuritySettings, TlsFiles};
 use crate::failure::{Exit, Failure};
 use crate::secrets;
 
+/// The time between two reads of the files.
+const POLL: Duration = Duration::from_secs(1);
 /// A change applies once two reads this far apart agree, so a file that is being written is skipped.
-const POLL: Duration = Duration::from_millis(250);
+const SETTLE: Duration = Duration::from_millis(250);
 const DAY_S: u64 = 86_400;
 /// A certificate that expires within this time is logged daily.
 const EXPIRY_WARNING_S: u64 = 14 * DAY_S;
@@ -119,7 +121,7 @@ impl Reloader {
             let (mut last, mut is_new) = (Inputs::read(settings, None), true);
             loop {
                 self.warn_of_expiry();
-                std::thread::sleep(POLL);
+                std::thread::sleep(if is_new { SETTLE } else { POLL });
                 let inputs = last.read_again(&config);
                 if inputs == last {
                     self.reload(&inputs, std::mem::take(&mut is_new));

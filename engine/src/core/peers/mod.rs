@@ -138,6 +138,15 @@ impl Peers {
         is_due
     }
 
+    /// Makes the pulses due now if they are due `within` that time. Returns whether they are.
+    pub(crate) fn expedite_pulse(&mut self, now: Moment, within: Duration) -> bool {
+        let is_near = self.next_pulse <= now.after(within);
+        if is_near {
+            self.next_pulse = now;
+        }
+        is_near
+    }
+
     /// Whether the pulses that are due include the quiet links.
     pub(crate) fn poll_quiet_pulse(&mut self, now: Moment, interval: Duration) -> bool {
         let is_due = now >= self.next_quiet_pulse;

@@ -1,6 +1,6 @@
 //! Links going up and down, pulses, and handing outgoing frames to the runtime.
 
-use logdrive_shard::{NodeId, Route};
+use logdrive_shard::{Moment, NodeId, Route};
 use logdrive_wal::Disk;
 
 use crate::api::StateMachine;
@@ -153,6 +153,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.end_step(slot);
         }
         self.parts.peers[at].restore_slots(slots);
+    }
+
+    /// Has the next turn send the periodic pulses if they are due within half an interval, and returns whether they are. Idle cores
+    /// that call this whenever they wake fall into step with their peers, and so wake less often.
+    pub(crate) fn pulse_early(&mut self, now: Moment) -> bool {
+        self.parts.peers.expedite_pulse(now, self.config.heartbeat_interval / 2)
     }
 
     /// Sends the periodic pulses, and updates the contact state of all links.

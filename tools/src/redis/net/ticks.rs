@@ -36,7 +36,7 @@ impl Server {
         }
     }
 
-    /// Waits until something needs ticks, for [`TICK_RESTING`] at most.
+    /// Waits until something needs ticks, or for about [`TICK_RESTING`].
     async fn rest(&self) {
         let needed = poll_fn(|context| {
             let mut state = self.state.borrow_mut();
@@ -46,7 +46,7 @@ impl Server {
             set_waker(&mut state.tick_waker, context);
             Poll::Pending
         });
-        needed.or(self.client.sleep(TICK_RESTING)).await;
+        needed.or(self.client.sleep_coarse(TICK_RESTING)).await;
     }
 
     /// Call this before handling input. Returns the time.
