@@ -9,8 +9,6 @@ pub(super) fn hash_of(key: &[u8]) -> u64 {
 }
 
 /// A key's *order*: its sort position in views and scans.
-///
-/// It uses hash bits that a chunk ignores. A chunk uses the top seven bits, and the low bits for the bucket.
 #[inline]
 pub(super) fn order_of(key: &[u8]) -> u32 {
     order(hash_of(key))
@@ -24,4 +22,13 @@ pub(super) fn order(hash: u64) -> u32 {
 #[inline]
 pub(super) fn address(hash: u64) -> u32 {
     (hash >> 25) as u32
+}
+
+/// A key's hash within its chunk. Records store their order, so a chunk can grow or split without a cache miss for each key.
+///
+/// The keys of a chunk differ only in the low bits of the order. Those select the bucket, and the product spreads them to the top
+/// seven bits, which a probe compares first.
+#[inline]
+pub(super) fn bucket_hash(order: u32) -> u64 {
+    u64::from(order).wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }

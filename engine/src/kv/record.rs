@@ -170,13 +170,6 @@ impl Record {
         }
     }
 
-    /// Prefetches the start of the key.
-    pub(super) fn prefetch_key(&self) {
-        if let Body::String(bytes) = &self.body {
-            prefetch_bytes(&bytes[..bytes.len().min(1)]);
-        }
-    }
-
     /// Sets a string value and expiry, in place if the length is unchanged.
     pub(super) fn set(&mut self, value: &[u8], end: u64) {
         let (key_len, value_at, ends) = (self.key().len(), self.value_at(), self.has_expiry());

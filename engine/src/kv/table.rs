@@ -9,7 +9,7 @@ use hashbrown::HashTable;
 use crate::api::VIEWS_PER_GROUP_MAX;
 
 use super::expiry::NEVER;
-use super::order::{address, hash_of, order};
+use super::order::{address, bucket_hash, hash_of, order};
 use super::record::{Content, Record};
 use super::slots::Ownership;
 use super::view::{Overlay, RECORD_HEADER_BYTES, clock_digest};
@@ -211,7 +211,7 @@ impl Table {
             swept += 1;
             // Free every expired key with this hash: colliding keys may have shared one expiry entry.
             while let Ok(found) = chunk_mut(&mut self.first, &mut self.rest, place)
-                .find_entry(hash, |record| !record.is_live(clock))
+                .find_entry(bucket_hash(order(hash)), |record| !record.is_live(clock))
             {
                 let (record, _) = found.remove();
                 self.on_removed(hash, record);
@@ -233,7 +233,7 @@ impl Table {
     pub(super) fn record(&self, key: &[u8]) -> Option<&Record> {
         let hash = hash_of(key);
         self.chunk(place(address(hash), self.mask, self.chunks()))
-            .find(hash, |record| record.key() == key)
+            .find(bucket_hash(order(hash)), |record| record.key() == key)
             .filter(|record| record.is_live(self.clock))
     }
 
@@ -246,7 +246,7 @@ impl Table {
         let hash = hash_of(key);
         let place = place(address(hash), self.mask, self.chunks());
         let chunk = chunk_mut(&mut self.first, &mut self.rest, place);
-        let Some(record) = chunk.find_mut(hash, |record| record.key() == key) else {
+        let Some(record) = chunk.find_mut(bucket_hash(order(hash)), |record| record.key() == key) else {
             let (change, result) = decide(None);
             self.add(key, hash, change);
             return result;
@@ -320,7 +320,9 @@ impl Table {
         let hash = hash_of(key);
         let place = place(address(hash), self.mask, self.chunks());
         let chunk = chunk_mut(&mut self.first, &mut self.rest, place);
-        let Ok(found) = chunk.find_entry(hash, |record| record.key() == key) else { return false };
+        let Ok(found) = chunk.find_entry(bucket_hash(order(hash)), |record| record.key() == key) else {
+            return false;
+        };
         let (record, _) = found.remove();
         let was_there = record.is_live(self.clock);
         self.on_removed(hash, record);
@@ -345,7 +347,7 @@ impl Table {
         let record = Record::new(key, value, end, self.epoch, order(hash));
         let digest = record.digest();
         let place = place(address(hash), self.mask, self.chunks());
-        // Keys arrive chunk by chunk, and chunks are of similar size. Growing from nothing would hash each key twice more.
+        // Keys arrive chunk by chunk, and chunks are of similar size. Growing from nothing would move each key twice more.
         let before = self.chunk(self.loaded_into as usize).len();
         self.loaded_into = place as u32;
         let chunk = chunk_mut(&mut self.first, &mut self.rest, place);
@@ -363,11 +365,7 @@ impl Table {
             self.ends.insert((record.end(), hash));
         }
         let chunk = chunk_mut(&mut self.first, &mut self.rest, place);
-        if chunk.len() == chunk.capacity() {
-            // The chunk is about to grow and rehash every key.
-            chunk.iter().for_each(Record::prefetch_key);
-        }
-        chunk.insert_unique(hash, record, |record| hash_of(record.key()));
+        insert_into(chunk, record);
         if self.len > self.chunks() * CHUNK_KEYS {
             self.split();
         }
@@ -381,11 +379,9 @@ impl Table {
         let from = added & (self.mask >> 1) as usize;
         let keys = std::mem::take(chunk_mut(&mut self.first, &mut self.rest, from));
         let mut halves = [Chunk::with_capacity(keys.len() / 2), Chunk::with_capacity(keys.len() / 2)];
-        keys.iter().for_each(Record::prefetch_key);
         for record in keys {
-            let hash = hash_of(record.key());
-            let half = usize::from(place(address(hash), self.mask, added + 1) == added);
-            halves[half].insert_unique(hash, record, |record| hash_of(record.key()));
+            let half = usize::from(place(record.order().reverse_bits(), self.mask, added + 1) == added);
+            insert_into(&mut halves[half], record);
         }
         let [stay, go] = halves;
         *chunk_mut(&mut self.first, &mut self.rest, from) = stay;
@@ -532,6 +528,10 @@ impl Table {
 
 fn chunk_mut<'a>(first: &'a mut Chunk, rest: &'a mut [Chunk], place: usize) -> &'a mut Chunk {
     if place == 0 { first } else { &mut rest[place - 1] }
+}
+
+fn insert_into(chunk: &mut Chunk, record: Record) {
+    chunk.insert_unique(bucket_hash(record.order()), record, |record| bucket_hash(record.order()));
 }
 
 fn mask_of(chunks: usize) -> u32 {

@@ -2,7 +2,7 @@
 
 use crate::kv::expiry::NEVER;
 use crate::kv::object::{Kind, Object, Value};
-use crate::kv::order::{address, hash_of, order};
+use crate::kv::order::{address, bucket_hash, hash_of, order};
 use crate::kv::record::Record;
 use crate::kv::reply::Failure;
 
@@ -21,7 +21,7 @@ impl Table {
         let place = place(address(hash), self.mask, self.chunks());
         let clock = self.clock;
         let found = chunk_mut(&mut self.first, &mut self.rest, place)
-            .find_mut(hash, |record| record.key() == key)
+            .find_mut(bucket_hash(order(hash)), |record| record.key() == key)
             .filter(|record| record.is_live(clock));
         let Some(record) = found else {
             let mut value = Value::new(kind);

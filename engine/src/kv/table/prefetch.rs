@@ -6,7 +6,7 @@
 use crate::api::ApplyEntry;
 use crate::kv::basic::CommandView;
 use crate::kv::codec::AnyCommandView;
-use crate::kv::order::{address, hash_of};
+use crate::kv::order::{address, bucket_hash, hash_of, order};
 use crate::kv::record::Record;
 use crate::prefetch::prefetch;
 
@@ -63,8 +63,9 @@ impl Prefetcher {
         groups: &'a [Table],
         batch: &'a [ApplyEntry<'_>],
     ) -> impl Iterator<Item = &'a Record> {
-        let first =
-            |(hash, entry): (&Option<u64>, _)| chunk_of(groups, entry, (*hash)?).iter_hash((*hash)?).next();
+        let first = |(hash, entry): (&Option<u64>, _)| {
+            chunk_of(groups, entry, (*hash)?).iter_hash(bucket_hash(order((*hash)?))).next()
+        };
         self.hashes[at].iter().zip(batch).filter_map(first)
     }
 }
