@@ -541,7 +541,7 @@ fn a_state_that_its_snapshot_does_not_stand_for_any_more_gets_another_one_at_onc
 #[test]
 fn by_default_a_large_state_is_not_written_again_for_a_short_log() {
     let default = logdrive::api::SnapshotSettings::default().every_entries;
-    // Snapshots after 12,000 small entries, and after 48,000, on top of a state of 1 MB.
+    // Snapshots after 12,000 small entries, and after 96,000, on top of a state of 1 MB.
     let taken = |every_entries: u64| {
         let mut setup = setup();
         setup.settings.snapshots.every_entries = every_entries;
@@ -549,7 +549,7 @@ fn by_default_a_large_state_is_not_written_again_for_a_short_log() {
         cluster.elect();
         (0..250).for_each(|_| assert!(cluster.write(1, &[7; 4_000]).result.is_ok()));
         snapshot(&mut cluster, 1);
-        [12, 36].map(|thousands| {
+        [12, 84].map(|thousands| {
             for _ in 0..thousands {
                 let last = (0..1_000).fold(0, |_, _| cluster.propose(1, 1, b"x"));
                 assert!(cluster.wait(1, last).result.is_ok());
