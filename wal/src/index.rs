@@ -303,6 +303,17 @@ impl Stream {
     pub(crate) fn first_at(&self) -> Option<Lsn> {
         self.lsn(self.first)
     }
+
+    /// If the first entry lies before `position`: an entry that does too, and whose successor does not.
+    pub(crate) fn last_before(&self, position: Lsn) -> Option<u64> {
+        let is_before = |index| self.lsn(index).is_some_and(|lsn| lsn < position);
+        let (mut before, mut after) = (Some(self.first).filter(|first| is_before(*first))?, self.next);
+        while before + 1 < after {
+            let middle = before + (after - before) / 2;
+            *(if is_before(middle) { &mut before } else { &mut after }) = middle;
+        }
+        Some(before)
+    }
 }
 
 /// Prefetches all cache lines of `value`.

@@ -434,9 +434,10 @@ impl<D: Disk> Wal<D> {
         (!stream.is_empty()).then(|| (stream.first, stream.next - 1))
     }
 
-    /// How many bytes the log has written since the record of a stream's first entry; 0 if it has none.
-    pub fn first_entry_age_bytes(&self, stream: StreamSlot) -> u64 {
-        self.index.stream(stream).first_at().map_or(0, |at| self.durable_end.0.saturating_sub(at.0))
+    /// The end of a stream's first entries after whose records the log has written more than `age_bytes`; `None` if there are none.
+    /// An entry that reclaim has moved counts as written then, unless a later one is old enough.
+    pub fn last_entry_older_than(&self, stream: StreamSlot, age_bytes: u64) -> Option<u64> {
+        self.index.stream(stream).last_before(Lsn(self.durable_end.0.saturating_sub(age_bytes)))
     }
 
     /// The approximate size of a stream's entries in the log.

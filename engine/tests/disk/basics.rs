@@ -50,6 +50,26 @@ fn the_trailing_entries_of_an_idle_group_do_not_keep_the_log_from_being_cut() {
 }
 
 #[test]
+fn an_old_trailing_entry_does_not_take_the_recent_ones_with_it() {
+    let mut setup = Setup { groups: 2, ..on_disk(1) };
+    setup.on_disk.as_mut().unwrap().trailing_log_bytes = 512 << 10;
+    let mut cluster = started(setup);
+    let mut has_cut = false;
+    for round in 0..150 {
+        for (group, bytes) in [(1, 8_000), (2, 2)] {
+            let token = cluster.propose(1, group, &vec![b'#'; bytes]);
+            assert!(cluster.wait(1, token).result.is_ok());
+        }
+        cluster.run_for(ms(5));
+        let status = cluster.core(1).group_status(Cluster::slot(2));
+        let (first, last) = (status.snapshot.log_first.0, status.raft.last.0);
+        assert!(last + 1 - first >= round.min(8), "{first}..={last} in round {round}");
+        has_cut |= first > 1;
+    }
+    assert!(has_cut);
+}
+
+#[test]
 fn the_entries_of_many_groups_share_one_unsynced_write() {
     let mut cluster = started(lazy(Setup { groups: 128, ..on_disk(1) }));
     cluster.workers(1).latency = 1;

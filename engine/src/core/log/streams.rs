@@ -35,14 +35,17 @@ impl<D: Disk> Log<D> {
         self.wal.compact(self.streams[slot as usize], index.0).map(|_| ())
     }
 
-    /// How many bytes the log has written since a group's first entry; 0 for a vacant slot, whose stream may be another's by now.
-    pub(crate) fn first_entry_age_bytes(&self, groups: &Groups, slot: u32) -> u64 {
+    /// See [`Wal::last_entry_older_than`](logdrive_wal::Wal::last_entry_older_than). `None` for a vacant slot, whose stream may be
+    /// another's by now.
+    pub(crate) fn last_entry_older_than(
+        &self,
+        groups: &Groups,
+        slot: u32,
+        age_bytes: u64,
+    ) -> Option<LogIndex> {
         let stream = self.streams[slot as usize];
-        if self.slot_of_stream(groups, stream) == Some(slot) {
-            self.wal.first_entry_age_bytes(stream)
-        } else {
-            0
-        }
+        let last = self.wal.last_entry_older_than(stream, age_bytes)?;
+        (self.slot_of_stream(groups, stream) == Some(slot)).then_some(LogIndex(last))
     }
 
     /// Starts a group's next life, with an empty log. `last` is the end of the old log. Returns false if there is no room now.

@@ -104,14 +104,17 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let cuts_before = self.snapshots.counters.logs_cut;
         for slot in 0..self.raft.len() as u32 {
             let is_stopped = self.parts.groups[slot].flags.has(SlotFlags::STOPPED);
-            if is_stopped || self.parts.log.first_entry_age_bytes(&self.parts.groups, slot) <= limit {
+            let older_than = |bytes| self.parts.log.last_entry_older_than(&self.parts.groups, slot, bytes);
+            // Cutting to half the limit leaves the group alone for a while. Change feeds and peers may still need the rest.
+            let Some(old) = older_than(limit).filter(|_| !is_stopped).and_then(|_| older_than(limit / 2))
+            else {
                 continue;
-            }
+            };
             if self.snapshots.counters.logs_cut - cuts_before == EXPIRED_PER_SYNC {
                 return;
             }
             let held = self.retained_for_transfers(slot, false);
-            self.cut_log(slot, self.snapshots.groups[slot as usize].index.min(held), 0);
+            self.cut_log(slot, self.snapshots.groups[slot as usize].index.min(held).min(old), 0);
         }
         self.snapshots.stored.next_expiry_bytes = end.saturating_add(limit / 16);
     }
