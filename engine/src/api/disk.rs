@@ -174,9 +174,12 @@ pub struct DiskSettings {
     pub queue_entries_max: u64,
     /// The same limit in bytes. Default: 8 MiB.
     pub queue_bytes_max: u64,
-    /// A group keeps no trailing entries from before the last this many bytes of the log. A start reads the log from its oldest
-    /// entry on, so this bounds the time that it takes. Default: 1 GiB.
+    /// Once the log has grown by this much after a group's first entry, the group drops its trailing entries except those in the last
+    /// half. A start reads the log from its oldest entry on, so this shortens it. Entries that a lagging member or a stopped group
+    /// needs stay. Default: 1 GiB.
     pub trailing_log_bytes: u64,
+    /// How long a shutdown waits for the calls in progress, the last sync and the machine's `drop`. Default: 60 s.
+    pub close_max: Duration,
 }
 
 impl Default for DiskSettings {
@@ -188,6 +191,7 @@ impl Default for DiskSettings {
             queue_entries_max: 4096,
             queue_bytes_max: 8 << 20,
             trailing_log_bytes: 1 << 30,
+            close_max: Duration::from_secs(60),
         }
     }
 }

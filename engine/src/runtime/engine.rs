@@ -43,7 +43,7 @@ const CLOSE_MAX: Duration = Duration::from_secs(60);
 const EXIT_POLL: Duration = Duration::from_millis(1);
 
 /// A running node. If dropped without [`Engine::shutdown`], it stops immediately, as if the process had
-/// crashed.
+/// crashed; it waits only for the calls of a machine on disk that are in progress.
 pub struct Engine {
     pub(super) node: Arc<Node>,
     address: SocketAddr,
@@ -320,7 +320,7 @@ impl Engine {
     /// thread.
     ///
     /// Fails with [`Fatal::CoreStuck`] if a core takes more than a minute to close, or has stopped responding.
-    /// Fails with [`Fatal::StoreStuck`] if a machine on disk takes five seconds longer than `drain_max` to finish its calls and sync.
+    /// Fails with [`Fatal::StoreStuck`] if a machine on disk exceeds its [`close_max`](crate::api::DiskSettings::close_max).
     /// The directory then stays locked until that thread or the process ends.
     pub fn shutdown(mut self) -> Result<(), Fatal> {
         let runtime = &self.node.settings.runtime;
@@ -349,10 +349,9 @@ impl Engine {
 
     /// Ends the workers of a machine on disk. Another thread does that, because a call may never return.
     fn close_store(mut self) -> Result<(), Fatal> {
-        if self.workers.is_empty() {
+        let Some(until) = self.workers.close_max().map(|limit| clock::now().after(limit)) else {
             return Ok(());
-        }
-        let until = clock::now().after(self.node.settings.runtime.drain_max).after(ANSWER_MAX);
+        };
         let (closed, waiting) = reply();
         let close = move || {
             std::mem::take(&mut self.workers).close();

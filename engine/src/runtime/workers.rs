@@ -86,8 +86,9 @@ impl Workers {
         Ok(pool)
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.pools.is_empty()
+    /// How long [`Workers::close`] may take; `None` without a machine on disk.
+    pub(crate) fn close_max(&self) -> Option<Duration> {
+        Some(self.pools.first()?.store.settings().close_max)
     }
 
     /// Ends the threads and syncs the store, so that the next start has nothing to apply again.

@@ -64,7 +64,8 @@ fn shutdown_gives_up_on_a_call_that_never_returns() {
     let (mut cluster, gated) = (Cluster::new(1, 1, 1), Arc::new(Gated::default()));
     let mut settings = cluster.settings(1).clone();
     (settings.runtime.drain_max, settings.runtime.hand_over_max) = (ms(10), ms(10));
-    let machine = Counters(gated.clone(), DiskSettings::default());
+    let mut machine = Counters(gated.clone(), DiskSettings::default());
+    machine.1.close_max = ms(10);
     let engine = Engine::start_on_disk(settings, None, machine, Vec::new()).unwrap();
     let group = engine.group(GroupId(1)).unwrap();
     assert_eq!(count(&group), 0);
