@@ -22,6 +22,8 @@ use crate::{CATALOG_GROUPS, LEVEL_WITH_CATALOG};
 /// The pause between two rounds. A round with news visits all groups, so each group adds to the pause.
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_PER_GROUP: Duration = Duration::from_micros(30);
+/// For this long after any news, rounds keep their pace. Later ones wait until the core wakes anyway.
+const ALERT_FOR: Duration = Duration::from_secs(3);
 const INSPECTIONS_MAX: usize = 1024;
 const LOCAL: ReadPolicy = ReadPolicy::Local { min_index: LogIndex(0), max_wait: Duration::ZERO };
 
@@ -67,7 +69,7 @@ impl CatalogService {
         self.0.directory_changes.load(Ordering::Acquire)
     }
 
-    /// How often the nodes of a cluster with this many groups act on news. An operation takes several rounds.
+    /// How often the nodes of a cluster with this many groups act on news during an operation, which takes several rounds.
     pub fn round_time(groups: u64) -> Duration {
         PAUSE + PAUSE_PER_GROUP * groups.min(1 << 14) as u32
     }
@@ -138,6 +140,8 @@ struct Runner {
     finished: Rc<RefCell<Vec<Finished>>>,
     /// The state of the catalog that the agent has.
     applied: Option<(GroupId, LogIndex)>,
+    /// When work last finished, or a bulletin came.
+    news_at: Moment,
 }
 
 async fn run(shared: Arc<Shared>, client: CoreClient) {
@@ -157,6 +161,7 @@ async fn run(shared: Arc<Shared>, client: CoreClient) {
         inspections: BTreeSet::new(),
         finished: Rc::default(),
         applied: None,
+        news_at: Moment(client.now_nanos()),
         shared,
         client,
     };
@@ -164,7 +169,12 @@ async fn run(shared: Arc<Shared>, client: CoreClient) {
     while !runner.client.is_stopping() {
         runner.watch_groups().await;
         let groups = runner.client.groups() + runner.agent.directory().dynamic_groups.len() as u64;
-        runner.client.sleep_coarse(CatalogService::round_time(groups)).await;
+        let pause = CatalogService::round_time(groups);
+        if Moment(runner.client.now_nanos()).since(runner.news_at) < ALERT_FOR {
+            runner.client.sleep(pause).await;
+        } else {
+            runner.client.sleep_coarse(pause).await;
+        }
         runner.collect();
         runner.watch_nodes();
         runner.watch_catalog().await;
@@ -220,6 +230,7 @@ impl Runner {
     fn collect(&mut self) {
         let now = Moment(self.client.now_nanos());
         for finished in self.finished.take() {
+            self.news_at = now;
             match finished {
                 Finished::Task(task, result) => self.agent.on_done(now, task, result),
                 Finished::Inspection(group, report) => {
@@ -254,6 +265,7 @@ impl Runner {
                     .is_none_or(|before| !Arc::ptr_eq(&before, &bulletin))
             {
                 self.agent.on_bulletin(node.0, &bulletin);
+                self.news_at = Moment(self.client.now_nanos());
             }
         }
     }

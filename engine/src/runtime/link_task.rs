@@ -9,11 +9,11 @@ use crate::core::Event;
 
 use super::connector::Connector;
 use super::core_task::CoreTask;
-use super::gossip;
 use super::identity::LearnError;
 use super::links::Link;
 use super::notify::yield_once;
 use super::read_buffer::{InvalidMessage, Message, ReadBuffer};
+use super::{clock, gossip};
 
 /// Runs a link until its connection ends.
 pub(crate) async fn run_link(task: &CoreTask, connector: &Connector, link: &Link) -> LinkEnd {
@@ -24,7 +24,7 @@ pub(crate) async fn run_link(task: &CoreTask, connector: &Connector, link: &Link
     futures_lite::future::or(run, watch_silence(task, link, silence)).await
 }
 
-/// How many consecutive checks must find silence. A pause of this process counts as only one check.
+/// How often per timeout a connection is checked. A pause of this process counts as two checks at most.
 const SILENCE_CHECKS: u32 = 4;
 
 /// The shortest silence that ends a connection.
@@ -34,13 +34,16 @@ const SILENCE_MIN: Duration = Duration::from_millis(500);
 /// continuously. After an outage, TCP's backoff can last as long as the outage did, up to minutes. A new
 /// connection works immediately.
 async fn watch_silence(task: &CoreTask, link: &Link, silence: Duration) -> LinkEnd {
-    let (mut before, mut silent) = (0, 0);
+    let (period, mut before, mut silent) = (silence / SILENCE_CHECKS, 0, Duration::ZERO);
     let grace = || task.with_core(|core| core.link_grace(link.id)).unwrap_or_default();
-    while silence * silent / SILENCE_CHECKS < silence + grace() {
-        task.base.timers.tick(silence / SILENCE_CHECKS).await;
+    // A check can come slightly early, and then the next one would be late by a whole period.
+    while silent + period / 2 < silence + grace() {
+        let began = clock::now();
+        task.base.timers.tick(period).await;
         // Count bytes rather than pulses: a large frame takes a while on a slow link.
         let received = link.connection.received_bytes();
-        silent = if received == before && link.is_listening.get() { silent + 1 } else { 0 };
+        let is_silent = received == before && link.is_listening.get();
+        silent = if is_silent { silent + clock::now().since(began).min(2 * period) } else { Duration::ZERO };
         before = received;
     }
     LinkEnd::Silent { silence: silence + grace() }

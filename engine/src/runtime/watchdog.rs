@@ -48,7 +48,8 @@ impl Watchdog {
     }
 }
 
-/// No core can be late before its timer has expired, which takes longer while it is idle.
+/// The time until the next check, which waits for the first core's timer. So a core that was idle is roused up to ten wake intervals
+/// later than a busy one.
 fn pause(node: &Node, interval: Duration) -> Duration {
     let earliest = node.inboxes.iter().map(Inbox::timer_deadline).min().unwrap_or_default();
     earliest.since(clock::now()) + interval * INTERVALS_PER_CHECK

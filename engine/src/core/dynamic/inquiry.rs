@@ -200,7 +200,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Some(if is_able { IdStatus::Free } else { IdStatus::Unable })
     }
 
-    /// [`Core::discard_unborn`] here, and on the founders that are in contact.
+    /// [`Core::discard_unborn`] here, and on the founders that are connected.
     pub(super) fn discard_unborn_everywhere(&mut self, group: GroupId, origin: &GroupOrigin) {
         self.discard_unborn(group, origin);
         for at in 0..self.parts.peers.len() {

@@ -156,7 +156,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// Has the next turn send the periodic pulses if they are due within half an interval, and returns whether they are. Idle cores
-    /// that call this whenever they wake fall into step with their peers, and so wake less often.
+    /// that call this whenever they wake fall into step with their peers, and so wake less often. If the round trip is half to
+    /// a whole interval, they pulse once per round trip instead.
     pub(crate) fn pulse_early(&mut self, now: Moment) -> bool {
         self.parts.peers.expedite_pulse(now, self.config.heartbeat_interval / 2)
     }
