@@ -108,7 +108,9 @@ pub(crate) struct Batch {
 impl Batch {
     /// The size of its allocations.
     pub(crate) fn capacity_bytes(&self) -> usize {
-        self.payloads.capacity_bytes() + self.replies.capacity_bytes()
+        let per_entry =
+            self.kinds.capacity() + self.results.capacity() * size_of::<(u64, Result<LogIndex, Error>)>();
+        per_entry + self.payloads.capacity_bytes() + self.replies.capacity_bytes()
     }
 
     /// Empties it for another job, which saves six allocations. Half of them would be freed by another thread.
