@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::cluster::{Client, Cluster};
-use crate::node::Request;
+use crate::node::{FOUNDERS, Request};
 
 const GROUPS_PER_NODE: u64 = 10;
 const PERIOD: Duration = Duration::from_secs(10);
@@ -11,9 +11,12 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// Creates groups on each three neighbours of a ring, and checks them after a node was killed and a group has crossed the ring.
 pub(crate) fn run(nodes: u32) {
     let began = Instant::now();
-    let mut cluster = Cluster::start(nodes, nodes);
-    println!("{nodes} nodes have joined in {:.1?}", began.elapsed());
+    let mut cluster = Cluster::start(nodes, FOUNDERS);
     let mut client = Client::new(cluster.dir());
+    // Every node passes a changed node list on to all others, so the list is completed while few are running.
+    (FOUNDERS + 1..=nodes).for_each(|id| _ = client.call(&[1], &Request::AddNode(id)));
+    (FOUNDERS + 1..=nodes).for_each(|id| cluster.spawn(id));
+    println!("{nodes} nodes have joined in {:.1?}", began.elapsed());
     let voters_from = |first: u32| [0, 1, 2].map(|n| (first - 1 + n) % nodes + 1).to_vec();
     let groups_of = |first: u32| u64::from(first) * GROUPS_PER_NODE..u64::from(first + 1) * GROUPS_PER_NODE;
     let mut groups = Vec::new();
