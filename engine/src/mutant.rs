@@ -87,6 +87,8 @@ pub(crate) const CHILD_STARTS_EMPTY: Mutant = Mutant("child_starts_empty");
 pub(crate) const SPLIT_UNRESERVED: Mutant = Mutant("split_unreserved");
 /// An empty child is offered to no other founder, so only the parent's leader can report that the split was called off.
 pub(crate) const CHILD_UNSHARED: Mutant = Mutant("child_unshared");
+/// A split that is called off uses up its child's id only on the voters that had bound it.
+pub(crate) const CANCELLED_ID_STAYS_FREE: Mutant = Mutant("cancelled_id_stays_free");
 /// A split ends before a majority holds the state of the child.
 pub(crate) const SPLIT_ENDS_EARLY: Mutant = Mutant("split_ends_early");
 /// A parent takes a snapshot while only its log holds the state of the child.

@@ -273,6 +273,23 @@ fn a_split_is_called_off_if_a_voter_cannot_split() {
 }
 
 #[test]
+fn a_split_that_was_called_off_is_not_repeated_without_the_only_voter_that_had_bound_its_child() {
+    let mut cluster = Cluster::with_group(dynamic(3));
+    let set_unable = |cluster: &mut Cluster, is_unable| {
+        [2, 3].into_iter().for_each(|node| cluster.core(node).machine().cannot_split.set(is_unable))
+    };
+    set_unable(&mut cluster, true);
+    assert_eq!(cluster.operate(1, 10, split(11, 5)), Err(Error::SplitCancelled { child: GroupId(11) }));
+    cluster.run_for(ms(500));
+    set_unable(&mut cluster, false);
+    cluster.kill(1);
+    cluster.run_until(ms(5_000), |cluster| cluster.leading(10).is_some());
+    cluster.run_for(ms(500));
+    let leader = cluster.leading(10).unwrap();
+    assert_eq!(cluster.operate(leader, 10, split(11, 5)), Err(Error::GroupRemoved { group: GroupId(11) }));
+}
+
+#[test]
 fn an_unreadable_snapshot_costs_a_child_nothing_whether_or_not_it_has_other_copies() {
     for voters in [&[1][..], &[1, 2, 3]] {
         let mut cluster = Cluster::with_group(dynamic(4));

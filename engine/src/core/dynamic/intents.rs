@@ -163,9 +163,23 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 } else {
                     self.discard_unborn(child, &origin);
                 }
+                if before.is_voter(self.parts.me) && !mutant::CANCELLED_ID_STAYS_FREE.on() {
+                    self.dynamic.cancelled.push((child, origin));
+                    self.poll_dynamic_soon();
+                }
             }
             (Some(Intent::Split { .. }), _) => self.resume_snapshot_after_split(slot),
             _ => {}
+        }
+    }
+
+    /// Leaves a tombstone for each cancelled child whose id is still free here. If only a minority had one, a repeated split could
+    /// succeed without them, and they could never hold its child.
+    pub(super) fn bury_cancelled(&mut self) {
+        for (child, origin) in std::mem::take(&mut self.dynamic.cancelled) {
+            if self.dynamic.registry.get(child).is_none() && self.slot_for(child, &origin, true).is_some() {
+                self.discard_unborn(child, &origin);
+            }
         }
     }
 

@@ -34,6 +34,7 @@ use super::base::registry::GroupRegistry;
 use super::machine::split::Seed;
 use super::state::Core;
 use crate::api::{GroupCounters, GroupEvent, StateMachine};
+use crate::wire::groups::GroupOrigin;
 
 /// The pause between two polls, for each request, intent and seed that a poll visits.
 const REST_PER_ITEM: Duration = Duration::from_micros(10);
@@ -51,6 +52,8 @@ pub(super) struct Dynamic {
     inquiries: BTreeMap<GroupId, Inquiry>,
     /// Slots whose configuration has an intent.
     intents: BTreeSet<u32>,
+    /// The children of splits that were called off. This node has yet to bind and discard them.
+    cancelled: Vec<(GroupId, GroupOrigin)>,
     /// By parent and index of the split.
     seeds: BTreeMap<(GroupId, LogIndex), Seed>,
     /// Slots whose first state record is not durable yet, with its ticket once the log has accepted it.
@@ -74,6 +77,7 @@ impl Dynamic {
             operations: Vec::new(),
             inquiries: BTreeMap::new(),
             intents: BTreeSet::new(),
+            cancelled: Vec::new(),
             seeds: BTreeMap::new(),
             binding: BTreeMap::new(),
             vacant: BTreeMap::new(),
@@ -101,6 +105,7 @@ impl Dynamic {
         self.operations.is_empty()
             && self.inquiries.is_empty()
             && self.intents.is_empty()
+            && self.cancelled.is_empty()
             && self.seeds.is_empty()
             && self.binding.is_empty()
             && self.vacant.is_empty()
@@ -117,6 +122,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.dynamic.next_poll = self.parts.now.after(self.poll_interval());
         self.poll_bindings();
         self.poll_untouched_logs();
+        self.bury_cancelled();
         self.poll_seeds();
         self.poll_intents();
         self.poll_operations();
