@@ -502,6 +502,12 @@ impl World {
             }
         }
         for node in 0..self.nodes.len() {
+            // A process whose disk has halted counts as dead, even if only a removal has failed so far.
+            if self.nodes[node].is_up
+                && self.nodes[node].cores.clone().any(|at| self.cores[at].snapshots.halted())
+            {
+                self.stop_node(node, Stop::Kill)?;
+            }
             (self.nodes[node].pending_crash, self.nodes[node].startup_crash) = (None, None);
             for at in self.nodes[node].cores.clone() {
                 for platter in [&self.cores[at].platter, &self.cores[at].snapshots] {

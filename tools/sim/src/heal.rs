@@ -208,6 +208,24 @@ impl World {
                 return Err(broken);
             }
             self.run_for(POLL_INTERVAL)?;
+            if let Some(group) = group {
+                self.restart_after_failed_loads(group)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Restarts the nodes whose store could not load a snapshot because their disk had damaged the file, as the error advises.
+    fn restart_after_failed_loads(&mut self, group: GroupId) -> CheckResult {
+        for node in 0..self.nodes.len() {
+            let failure = self.replica(node, group).and_then(|(core, slot)| core.apply_failure(slot));
+            let has_failed =
+                failure.is_some_and(|failure| failure.to_string().contains("cannot load the snapshot"));
+            if has_failed && self.is_participating(node) && self.disk_lied(node) {
+                self.stop_node(node, Stop::Clean)?;
+                self.nodes[node].disk_is_suspect = true;
+                self.start_node(node)?;
+            }
         }
         Ok(())
     }

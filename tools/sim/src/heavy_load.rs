@@ -63,7 +63,26 @@ impl World {
         let voters = known
             .max_by_key(|(membership, index)| (*index, !membership.is_empty()))
             .map_or(&[][..], |newest| newest.0.voters());
-        voters.len() == 2 && voters.iter().any(is_lost)
+        let present: Vec<usize> = (0..self.nodes.len()).filter(|&node| self.is_participating(node)).collect();
+        let is_blocked = || {
+            self.leader_of(group).is_none_or(|leader| !present.contains(&leader))
+                && self.is_blocked_by_learner(group, &present)
+        };
+        voters.iter().any(is_lost) && (voters.len() == 2 || is_blocked())
+    }
+
+    /// Whether the longest log among `nodes` is a learner's, which another counts as a voter by a configuration that was never
+    /// committed. The learner refuses its vote and cannot lead, so the group may have to wait for an absent voter.
+    pub(crate) fn is_blocked_by_learner(&self, group: GroupId, nodes: &[usize]) -> bool {
+        let replicas =
+            || nodes.iter().filter_map(|&node| Some((self.nodes[node].id, self.replica(node, group)?)));
+        let ends = replicas().map(|(id, (core, slot))| {
+            let last = core.group_status(slot).raft.last;
+            (core.term_at(slot, last), last, core.membership(slot).0.is_voter(id), id)
+        });
+        ends.max().is_some_and(|(_, _, is_voter, id)| {
+            !is_voter && replicas().any(|(_, (core, slot))| core.membership(slot).0.is_voter(id))
+        })
     }
 
     /// Floods leaders that have lost their quorum but not yet noticed.

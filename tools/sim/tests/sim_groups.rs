@@ -69,6 +69,14 @@ fn seeds_with_rare_sequences_run_clean() {
         Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Disk, 58) },
         // A start keeps a stream scattered past a complete rewrite, and the next rewrite is cut short.
         Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Disk, 9_214_228) },
+        // A split is called off and repeated while the only voter that bound its child is away.
+        Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Network, 9_413_567) },
+        // A removed replica's acknowledgements wait for the disk until the next replica exists.
+        Plan { ticks: 3_000, ..Plan::on_disk(Profile::Swarm, 9_500_800) },
+        // The disk damages a snapshot while the store loads it.
+        Plan { ticks: 3_000, ..Plan::on_disk(Profile::Default, 9_501_165) },
+        // A learner has the longest log, and a voter needs its vote.
+        Plan { ticks: 3_000, ..Plan::on_disk(Profile::Network, 9_502_533) },
     ] {
         let outcome = run(&plan);
         assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));

@@ -173,7 +173,8 @@ impl Availability {
             let chosen: Vec<usize> =
                 (0..healthy.len()).filter(|at| choice >> at & 1 == 1).map(|at| healthy[at]).collect();
             let in_contact = chosen.iter().all(|&from| chosen.iter().all(|&to| hears(from, to)));
-            (in_contact && are_quorum(world, group, &chosen)).then_some(chosen)
+            (in_contact && are_quorum(world, group, &chosen) && !world.is_blocked_by_learner(group, &chosen))
+                .then_some(chosen)
         })
     }
 }

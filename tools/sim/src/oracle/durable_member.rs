@@ -158,7 +158,9 @@ impl DurableMember {
             // The old log is discarded; the term and vote are kept.
             let is_new_log = life >> 16 == self.life >> 16;
             let left = if is_new_log { self.entries().collect() } else { Vec::new() };
-            let buried_last = if is_new_log { self.buried_last } else { self.last() };
+            // A removal and the next replica's creation are two lives, and replies can wait for both.
+            let buried_last =
+                if is_new_log || self.last() == LogIndex(0) { self.buried_last } else { self.last() };
             let DurableMember { term, vote, snapshot, .. } = *self;
             *self =
                 DurableMember { life, term, vote, snapshot, left, buried_last, ..DurableMember::default() };
