@@ -215,7 +215,7 @@ impl World {
         Ok(())
     }
 
-    /// Restarts the nodes whose store could not load a snapshot because their disk had damaged the file, as the error advises.
+    /// Restarts the nodes whose store could not load a snapshot because their disk had damaged the file, as an operator would.
     fn restart_after_failed_loads(&mut self, group: GroupId) -> CheckResult {
         for node in 0..self.nodes.len() {
             let failure = self.replica(node, group).and_then(|(core, slot)| core.apply_failure(slot));

@@ -71,7 +71,8 @@ impl DigestSamples {
             if let Ok(GroupDetails { node, applied, configuration, .. }) = show::ask(cluster, &address, group)
             {
                 at.insert(node, (applied, address));
-                if configuration.index >= self.configuration.index {
+                // A node that was never a member has an empty configuration, at the same index as the founding one.
+                if !configuration.voters.is_empty() && configuration.index >= self.configuration.index {
                     self.configuration = configuration;
                 }
             }

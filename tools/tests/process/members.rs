@@ -72,6 +72,14 @@ pub(crate) fn under_load(
 }
 
 #[test]
+fn digests_are_compared_while_a_node_has_no_groups() {
+    let mut cluster = Cluster::start(shape());
+    join_another(&mut cluster);
+    let (code, compared) = ask(&cluster, &["group", "digest", "all", "--wait", "60"]);
+    assert_eq!((code, &compared["equal"]), (DONE, &GROUPS.into()), "{compared}");
+}
+
+#[test]
 fn clients_that_know_only_a_node_without_groups_find_the_others() {
     let mut cluster = Cluster::start(shape());
     join_another(&mut cluster);
