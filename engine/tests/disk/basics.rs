@@ -52,6 +52,7 @@ fn the_trailing_entries_of_an_idle_group_do_not_keep_the_log_from_being_cut() {
 #[test]
 fn an_old_trailing_entry_does_not_take_the_recent_ones_with_it() {
     let mut setup = Setup { groups: 2, ..on_disk(1) };
+    setup.settings.snapshots.keep_trailing_entries = 1_000;
     setup.on_disk.as_mut().unwrap().trailing_log_bytes = 512 << 10;
     let mut cluster = started(setup);
     let mut has_cut = false;
