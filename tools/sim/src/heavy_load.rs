@@ -53,7 +53,7 @@ impl World {
         if is_large { LARGE_BYTES } else { self.shape.padding }
     }
 
-    /// Whether a group has lost one of its two voters, and so need not be available.
+    /// Whether a group need not be available: it has lost one of its two voters, or any voter while a learner blocks its election.
     pub(super) fn is_orphaned(&self, group: GroupId) -> bool {
         let is_lost = |voter: &NodeId| !self.is_participating(voter.0 as usize - 1);
         let homes = (0..self.nodes.len())
