@@ -267,6 +267,53 @@ fn a_damaged_newest_file_is_not_loaded_and_the_older_one_serves_if_the_log_reach
 }
 
 #[test]
+fn a_start_removes_no_older_file_until_the_newest_has_loaded() {
+    for is_damaged in [true, false] {
+        let mut setup = setup();
+        setup.settings.snapshots.every_entries = 0;
+        setup.settings.snapshots.keep_trailing_entries = 1_000;
+        let mut cluster = Cluster::new(setup);
+        cluster.elect();
+        write_all(&mut cluster, 0..50);
+        let older = snapshot(&mut cluster, 1);
+        write_all(&mut cluster, 50..100);
+        let newer = snapshot(&mut cluster, 1);
+        cluster.kill(1);
+        let files = |cluster: &mut Cluster| -> Vec<String> {
+            let names = cluster.node(1).snapshots.list().into_iter().map(|file| file.0);
+            names.filter(|name| name.ends_with(".snapshot")).collect()
+        };
+        let newest = files(&mut cluster).into_iter().max().expect("there are two");
+        assert!(!is_damaged || cluster.node(1).snapshots.flip(&newest, 4096 + 200, 0x10));
+        cluster.setup.settings.snapshots.files.snapshots_kept = 0;
+        cluster.start(1);
+        cluster.elect();
+        cluster.run_for(ms(200));
+        let found = (cluster.core(1).snapshot_status(SLOT).index, files(&mut cluster).len());
+        assert_eq!(found, if is_damaged { (older, 2) } else { (newer, 1) });
+    }
+}
+
+#[test]
+fn a_voter_that_lost_its_configuration_with_its_snapshots_counts_as_damaged() {
+    let mut cluster = Cluster::new(Setup { nodes: 4, founders: 3, level: LEVEL_WITH_GROUPS, ..setup() });
+    cluster.elect();
+    cluster.must_operate(1, move_to(&[1, 2, 4]));
+    write_much(&mut cluster);
+    (1..=4).for_each(|node| cluster.kill(node));
+    for (name, _) in cluster.node(4).snapshots.list() {
+        cluster.node(4).snapshots.remove(&name);
+    }
+    cluster.start(4);
+    assert!(cluster.core(4).group_status(SLOT).raft.membership.is_empty());
+    assert_eq!(cluster.core(4).status().damaged, 1);
+    (1..=3).for_each(|node| cluster.start(node));
+    cluster.run_until(ms(20_000), |cluster| numbers(cluster, 4).len() == 300);
+    cluster.run_until(ms(20_000), |cluster| cluster.core(4).status().damaged == 0);
+    assert_eq!(cluster.core(3).status().damaged, 0, "a removed member has lost nothing");
+}
+
+#[test]
 fn a_full_disk_of_the_snapshots_stops_no_writes_and_is_tried_again() {
     let mut cluster = Cluster::new(setup());
     cluster.elect();

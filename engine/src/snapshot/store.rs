@@ -51,12 +51,22 @@ impl<D: Disk> SnapshotStore<D> {
         disk: D,
         settings: SnapshotFileSettings,
     ) -> Result<(SnapshotStore<D>, Opened), SnapshotOpenError> {
+        let (mut store, opened) = SnapshotStore::open_keeping_all(disk, settings)?;
+        store.retain_all(&[]);
+        Ok((store, opened))
+    }
+
+    /// Like [`SnapshotStore::open`], but keeps every complete file until [`SnapshotStore::retain_all`]. A valid header says nothing
+    /// about the chunks, so an older file may be the only one that loads.
+    pub(crate) fn open_keeping_all(
+        mut disk: D,
+        settings: SnapshotFileSettings,
+    ) -> Result<(SnapshotStore<D>, Opened), SnapshotOpenError> {
         check_settings(&settings)?;
-        let mut disk = disk;
         let (files, partials, opened) = super::open::scan(&mut disk, settings.receives_max)?;
         let damaged = opened.damaged.len() as u64;
         let pace = Pace::new(settings.snapshot_bytes_per_s, settings.chunk_bytes);
-        let mut store = SnapshotStore {
+        let store = SnapshotStore {
             io: DiskQueue::new(disk),
             settings,
             files,
@@ -72,11 +82,16 @@ impl<D: Disk> SnapshotStore<D> {
             served: 0,
             next: 1,
         };
-        let lives: Vec<(GroupId, u32)> = store.files.keys().map(|key| (key.group, key.life)).collect();
-        for (group, life) in lives {
-            store.retain(group, life, false);
-        }
         Ok((store, opened))
+    }
+
+    /// Applies the retention settings to every group that is not `spared`.
+    pub(crate) fn retain_all(&mut self, spared: &[GroupId]) {
+        let mut lives: Vec<(GroupId, u32)> = self.files.keys().map(|key| (key.group, key.life)).collect();
+        lives.dedup();
+        for (group, life) in lives.into_iter().filter(|(group, _)| !spared.contains(group)) {
+            self.retain(group, life, false);
+        }
     }
 
     /// The newest valid snapshot for a generation (`life`) of a group, or `None` if it has no files.
@@ -338,6 +353,9 @@ impl<D: Disk> SnapshotStore<D> {
         let newest = self.newest(group, life).ok().flatten().map_or(LogIndex(0), |header| header.index);
         self.forget_partials(|key| key.group == group && key.life == life && key.index <= newest);
         let kept = self.settings.snapshots_kept as usize + 1;
+        // Ids are random, so a damaged file may sort after a good one with the same index.
+        let in_use = self.of(group, life).filter(|(_, entry)| entry.header.is_ok() && !entry.awaits_accept);
+        let covered = in_use.map(|(key, _)| key.index).next_back().filter(|_| damaged);
         let mut good = 0;
         let mut superfluous = Vec::new();
         for (key, entry) in self.of(group, life).rev() {
@@ -345,7 +363,7 @@ impl<D: Disk> SnapshotStore<D> {
                 Ok(_) if entry.awaits_accept && good == 0 => {}
                 Ok(_) if good < kept => good += 1,
                 Ok(_) => superfluous.push(*key),
-                Err(_) if damaged && good > 0 => superfluous.push(*key),
+                Err(_) if Some(key.index) <= covered => superfluous.push(*key),
                 Err(_) => {}
             }
         }

@@ -79,6 +79,20 @@ fn damage_names_file_and_place_and_when_nothing_is_good_that_is_said() {
 }
 
 #[test]
+fn a_good_snapshot_replaces_a_damaged_one_with_the_same_index_whatever_their_ids() {
+    for id_seed in 100..108 {
+        let (platter, name) = two(Compression::Off, 30_000);
+        platter.flip(&name, 4096 + 50, 1);
+        let mut bench = Bench::open(platter.open().unwrap(), SnapshotFileSettings { id_seed, ..settings() });
+        let id = bench.store.newest(GroupId(1), 0).unwrap().unwrap().id;
+        bench.read(id).unwrap_err();
+        bench.write(meta(1, 20), &state(1, 20, 100)).unwrap();
+        bench.settle();
+        assert_eq!(platter.read_file(&name), None, "seed {id_seed}");
+    }
+}
+
+#[test]
 fn a_damaged_chunk_is_not_sent() {
     let (platter, name) = two(Compression::Off, 30_000);
     platter.flip(&name, 4096 + 2 * 4096 + 50, 1);

@@ -101,6 +101,10 @@ impl Dynamic {
         !self.untouched.is_empty()
     }
 
+    pub(super) fn is_log_untouched(&self, slot: u32) -> bool {
+        self.untouched.contains_key(&slot)
+    }
+
     fn is_idle(&self) -> bool {
         self.operations.is_empty()
             && self.inquiries.is_empty()

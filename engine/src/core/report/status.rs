@@ -96,10 +96,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         for at in slots {
             let (slot, group, hot) = (at as u32, &self.raft[at], &self.parts.groups[at as u32]);
             if !group.is_member() || self.is_system(at) {
-                // A child that lost its snapshot has lost its configuration too.
-                let is_hosted =
-                    self.parts.groups.table().is_dynamic(slot) && !self.parts.groups.is_vacant(slot);
-                status.damaged += u32::from(is_hosted && !group.is_member() && group.lost().is_any());
+                status.damaged += u32::from(!group.is_member() && self.has_lost_configuration(slot));
                 continue;
             }
             match group.role() {
@@ -117,6 +114,17 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             );
             status.apply_lag += group.commit().0 - hot.applied.0;
         }
+    }
+
+    /// Whether a replica is no member only because it lost its configuration with its snapshot. A member that was removed before
+    /// replicas had numbers has losses and no configuration too, but no old log and no leader.
+    fn has_lost_configuration(&self, slot: u32) -> bool {
+        let group = &self.raft[slot as usize];
+        let is_hosted = match self.parts.groups.table().is_dynamic(slot) {
+            true => !self.parts.groups.is_vacant(slot),
+            false => self.dynamic.is_log_untouched(slot) || group.leader().is_some(),
+        };
+        is_hosted && group.lost().is_any()
     }
 
     pub(super) fn is_system(&self, at: usize) -> bool {

@@ -1,7 +1,8 @@
 //! Loads the newest good snapshot of each group: when a core opens, and into a state machine that replaces one that panicked.
 //!
 //! Only a few files are read at a time, which bounds the memory needed on top of the states. Each state is built once. A damaged file is set
-//! aside and the next older one is used; replay then shows whether the log still reaches back to it.
+//! aside and the next older one is used; replay then shows whether the log still reaches back to it. Surplus files are removed only
+//! afterwards.
 
 use std::collections::VecDeque;
 
@@ -42,7 +43,7 @@ struct Loader<'a, D: Disk, M: StateMachine> {
     /// The groups to load, each with its latest life that has files.
     queue: VecDeque<OfGroup>,
     /// Files that failed to load, even if the store considers them valid.
-    bad: Vec<SnapshotId>,
+    bad: Vec<(GroupId, SnapshotId)>,
     loaded: Vec<Loaded>,
     bytes: u64,
 }
@@ -107,6 +108,8 @@ fn load_fitting<D: Disk, M: StateMachine>(
     loop {
         loader.begin(settings.snapshots.loads_at_once.max(1) as usize);
         if loader.loads.is_empty() && loader.queue.is_empty() {
+            let fell_back: Vec<GroupId> = loader.bad.iter().map(|(group, _)| *group).collect();
+            loader.store.retain_all(&fell_back);
             return loader.loaded;
         }
         loader.store.wait(Moment(0), &mut events);
@@ -124,7 +127,8 @@ fn load_fitting<D: Disk, M: StateMachine>(
 impl<D: Disk, M: StateMachine> Loader<'_, D, M> {
     /// The newest file of a group's life that may be good.
     fn choose(&self, (slot, group, life): OfGroup) -> Option<&SnapshotHeader> {
-        let is_good = |header: &&SnapshotHeader| !self.bad.contains(&header.id) && (self.fits)(slot, header);
+        let is_good =
+            |header: &&SnapshotHeader| !self.bad.contains(&(group, header.id)) && (self.fits)(slot, header);
         let newest = self.store.newest(group, life).ok()??;
         if is_good(&newest) {
             return Some(newest);
@@ -213,7 +217,7 @@ impl<D: Disk, M: StateMachine> Loader<'_, D, M> {
             %why,
             "cannot load a snapshot; falling back to an older one and the log, or to the group's leader"
         );
-        self.bad.push(header.id);
+        self.bad.push((header.group, header.id));
         self.queue.push_front((slot, header.group, header.life));
     }
 }

@@ -131,7 +131,7 @@ pub(super) fn open_store<D: Disk>(
         reads_max: snapshots.files.reads_max.max(snapshots.loads_at_once),
         ..snapshots.files.clone()
     };
-    let (store, opened) = SnapshotStore::open(disk, files)?;
+    let (store, opened) = SnapshotStore::open_keeping_all(disk, files)?;
     for file in &opened.half_written {
         tracing::info!(file, "removing a snapshot that the previous run left incomplete");
     }
