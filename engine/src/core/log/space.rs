@@ -10,7 +10,7 @@
 //! entries, and each may have as many bytes uncommitted as remain free in that quarter. One group alone gets an eighth. Many get less each, and
 //! always leave as much for the next one. Their entries stay, and are committed when a quorum returns.
 
-use logdrive_wal::{AppendError, Disk, Health};
+use logdrive_wal::{AppendError, Disk, Health, StreamSlot};
 
 use super::Log;
 use super::record::{ORIGIN_PREFIX_BYTES, RECORD_BYTES, STATE_BYTES};
@@ -114,8 +114,13 @@ impl<D: Disk> Log<D> {
 
     /// Whether there is room for the records that restart a group's log after a snapshot.
     pub(crate) fn has_room_to_install(&mut self, slot: u32) -> bool {
-        let bytes = MOVE_RECORDS * self.state_record_bytes;
-        self.wal.has_reserve_room(bytes) || self.wal.admit_repair(self.streams[slot as usize], bytes)
+        self.make_room_to_move(self.streams[slot as usize], 0)
+    }
+
+    /// Whether there is room for the records that end a stream, and for `more` bytes. A damaged one may use the room for repairs.
+    pub(super) fn make_room_to_move(&mut self, stream: StreamSlot, more: u64) -> bool {
+        let bytes = MOVE_RECORDS * self.state_record_bytes + more;
+        self.wal.has_reserve_room(bytes) || self.wal.admit_repair(stream, bytes)
     }
 
     fn log_error(&self, error: &AppendError) -> Error {

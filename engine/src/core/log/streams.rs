@@ -60,7 +60,7 @@ impl<D: Disk> Log<D> {
         let (id, old) = (groups.id(slot), groups[slot].stream);
         let Some(generation) = self.generation(slot).next() else { return false };
         let state = state_of(groups, slot, state, replica);
-        let Ok(new) = self.begin_stream(stream_of(id, generation), &state) else { return false };
+        let Ok(new) = self.begin_stream(old, stream_of(id, generation), &state) else { return false };
         // The new life's record precedes this compaction in the log, so recovery never sees the compaction alone.
         if last > LogIndex(0)
             && let Err(error) = self.wal.compact(old, last.0)
@@ -91,7 +91,7 @@ impl<D: Disk> Log<D> {
             .next_log()
             .expect("a log diverges from its leader's fewer than 65,536 times");
         let state = state_of(groups, slot, state, groups.replica(slot));
-        let new = self.begin_stream(stream_of(id, generation), &state)?;
+        let new = self.begin_stream(old, stream_of(id, generation), &state)?;
         for (stream, index) in [(new, index.0), (old, last.0)] {
             if index > 0
                 && let Err(error) = self.wal.compact(stream, index)
@@ -173,9 +173,16 @@ impl<D: Disk> Log<D> {
         groups[slot].stream = stream;
     }
 
-    /// Creates a stream with its first state. A log that lost unidentified streams marks every unseen stream as damaged. That mark
-    /// is cleared here, because the state records all that this stream has lost.
-    fn begin_stream(&mut self, id: StreamId, state: &[u8]) -> Result<StreamSlot, logdrive_wal::AppendError> {
+    /// Creates the successor of `old`, with its first state. A log that lost unidentified streams marks every unseen stream as
+    /// damaged. That mark is cleared here, because the state records all that this stream has lost.
+    fn begin_stream(
+        &mut self,
+        old: StreamSlot,
+        id: StreamId,
+        state: &[u8],
+    ) -> Result<StreamSlot, AppendError> {
+        // A damaged stream may be what keeps the log full, and only its successor lets it go.
+        self.make_room_to_move(old, state.len() as u64);
         let stream = self.wal.stream(id);
         self.wal.put_state(stream, state)?;
         if let Err(error) = self.wal.heal(stream) {
