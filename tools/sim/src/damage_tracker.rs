@@ -90,9 +90,15 @@ impl World {
                     && (0..self.cores[at].groups.len() as u32).all(stands)
             })
         };
-        // A log may have lost a dynamic group without a trace. Only the other members can tell.
+        // A log may have lost a dynamic group without a trace, or a configuration with its snapshot. Only the other members can tell.
         let is_missed = |group| {
-            self.replica(node, group).is_none_or(|(core, slot)| !core.replica(slot).0.is_some())
+            let is_gone = match self.replica(node, group) {
+                Some((core, slot)) if core.replica(slot).0.is_some() => {
+                    core.group_status(slot).raft.lost.is_any()
+                }
+                _ => self.is_dynamic(group),
+            };
+            is_gone
                 && (0..self.nodes.len()).any(|other| {
                     !self.is_up(other)
                         || self
@@ -102,11 +108,7 @@ impl World {
         };
         read_since
             && cores.into_iter().all(is_whole)
-            && !self
-                .directory
-                .ids()
-                .filter(|group| self.is_dynamic(*group) && !self.directory[*group].is_contested)
-                .any(is_missed)
+            && !self.directory.ids().filter(|group| !self.directory[*group].is_contested).any(is_missed)
     }
 
     /// Forgets the damage of a node whose directories were replaced.

@@ -77,6 +77,12 @@ fn seeds_with_rare_sequences_run_clean() {
         Plan { ticks: 3_000, ..Plan::on_disk(Profile::Default, 9_501_165) },
         // A learner has the longest log, and a voter needs its vote.
         Plan { ticks: 3_000, ..Plan::on_disk(Profile::Network, 9_502_533) },
+        // A term report arrives after the doubt has ended, and names a new voter.
+        Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Network, 9_630_548) },
+        // A received snapshot replaces a damaged one with the same index, and the node restarts.
+        Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Swarm, 9_640_925) },
+        // A damaged entry of a removed group pins a full log, which has no other room for the tombstone.
+        Plan { ticks: 3_000, ..Plan::on_disk(Profile::Default, 9_504_004) },
     ] {
         let outcome = run(&plan);
         assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));

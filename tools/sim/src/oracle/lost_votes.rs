@@ -20,7 +20,11 @@ struct TermReports {
 }
 
 impl TermReports {
-    fn take(&mut self, from: NodeId, voters: &[NodeId]) {
+    /// Enters a report, unless `me` has all that it needs: it ignores later ones, which may name more voters.
+    fn take(&mut self, me: NodeId, from: NodeId, voters: &[NodeId]) {
+        if !self.reported.is_empty() && self.settles(me).is_ok() {
+            return;
+        }
         self.reported.insert(from);
         self.named.extend(voters);
     }
@@ -73,8 +77,11 @@ impl Observer for LostVotes {
             return Ok(());
         };
         for (slot, setup) in (0..).map(Slot).zip(world.groups_of(at)) {
-            if core.group_status(slot).raft.lost.state {
-                self.members.insert((at, slot), (setup.id, TermReports::default()));
+            let raft = core.group_status(slot).raft;
+            if raft.lost.state {
+                let named =
+                    raft.membership.members().filter(|&node| raft.membership.is_voter(node)).collect();
+                self.members.insert((at, slot), (setup.id, TermReports { named, ..TermReports::default() }));
             }
         }
         Ok(())
@@ -89,7 +96,7 @@ impl Observer for LostVotes {
             if let Some((group, reports)) = self.members.get_mut(&(to, Slot(address.slot)))
                 && world.addressee(to, address) == Some(*group)
             {
-                reports.take(world.node_id(from), &report.voters);
+                reports.take(world.node_id(to), world.node_id(from), &report.voters);
             }
         }
         // A node answers on behalf of its removed replica.
@@ -101,7 +108,7 @@ impl Observer for LostVotes {
             {
                 let voters: Vec<NodeId> =
                     membership.members().filter(|&node| membership.is_voter(node)).collect();
-                reports.take(world.node_id(from), &voters);
+                reports.take(world.node_id(to), world.node_id(from), &voters);
             }
         }
         Ok(())
@@ -150,10 +157,12 @@ mod tests {
     #[test]
     fn whoever_takes_part_again_before_all_who_are_named_have_reported_is_seen() {
         let mut reports = TermReports::default();
-        reports.take(NodeId(2), &[NodeId(1), NodeId(2), NodeId(4)]);
+        reports.take(NodeId(1), NodeId(2), &[NodeId(1), NodeId(2), NodeId(4)]);
         let broken = reports.settles(NodeId(1)).unwrap_err();
         assert_eq!(broken.assertion, "a member that lost its vote hears from every voter");
-        reports.take(NodeId(4), &[NodeId(1), NodeId(2), NodeId(4)]);
+        reports.take(NodeId(1), NodeId(4), &[NodeId(1), NodeId(2), NodeId(4)]);
+        reports.settles(NodeId(1)).unwrap();
+        reports.take(NodeId(1), NodeId(2), &[NodeId(1), NodeId(2), NodeId(3)]);
         reports.settles(NodeId(1)).unwrap();
     }
 }

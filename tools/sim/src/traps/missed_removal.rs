@@ -70,6 +70,8 @@ impl World {
             Some((id, MemberKind::Learner)) => {
                 self.order_steps(group, leader, &[remove, MemberStep::Promote(id)]);
             }
+            // A move may have shrunk the group meanwhile, and two voters would tolerate no damage.
+            _ if membership.voters().len() <= 3 => {}
             _ => self.order_steps(group, leader, &[remove]),
         }
     }
