@@ -83,6 +83,8 @@ fn seeds_with_rare_sequences_run_clean() {
         Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Swarm, 9_640_925) },
         // A damaged entry of a removed group pins a full log, which has no other room for the tombstone.
         Plan { ticks: 3_000, ..Plan::on_disk(Profile::Default, 9_504_004) },
+        // A leader repairs the entry that a new member waits for, and must send it at once.
+        Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Membership, 9_703_691) },
     ] {
         let outcome = run(&plan);
         assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));

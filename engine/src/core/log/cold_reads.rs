@@ -148,6 +148,12 @@ impl ColdReads {
         self.failed.push_back((at, slot, purpose));
     }
 
+    /// Makes a group's retries due at once.
+    pub(super) fn expedite_retries(&mut self, slot: u32) {
+        self.failed.iter_mut().filter(|failed| failed.1 == slot).for_each(|failed| failed.0 = Moment(0));
+        self.failed.make_contiguous().sort_by_key(|failed| failed.0);
+    }
+
     pub(super) fn pause(&mut self, now: Moment, slot: u32, pause: Duration) {
         let from = self.paused.back().map_or(now, |last| last.0.max(now));
         self.paused.push_back((from.after(pause), slot));

@@ -174,6 +174,11 @@ impl<D: Disk> Log<D> {
         self.cold_reads.retry_at(at, slot, purpose);
     }
 
+    /// Retries a group's failed reads at once, because its entries are repaired.
+    pub(crate) fn expedite_read_retries(&mut self, slot: u32) {
+        self.cold_reads.expedite_retries(slot);
+    }
+
     pub(crate) fn pop_read_retry(&mut self, now: Moment) -> Option<(u32, ReadPurpose)> {
         self.cold_reads.pop_retry(now)
     }

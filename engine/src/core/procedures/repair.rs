@@ -43,6 +43,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let durable = self.parts.log.wal().durable();
         for slot in self.parts.repairs.repaired(durable) {
             self.parts.repairs.finish(slot);
+            self.parts.log.expedite_read_retries(slot);
             self.step(slot, |group, env| group.set_log_readable(env, true));
             self.end_step(slot);
             self.parts.counters.healed += 1;
