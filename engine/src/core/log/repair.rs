@@ -125,7 +125,14 @@ impl Repairs {
     }
 
     /// The groups whose entries are all durable again. Call [`Repairs::finish`] for each.
-    pub(crate) fn repaired(&self, durable: Ticket) -> Vec<u32> {
+    pub(crate) fn repaired<D: Disk>(&mut self, log: &Log<D>) -> Vec<u32> {
+        for (&slot, repair) in self.damaged.iter_mut().filter(|(_, repair)| repair.durable_with.is_none()) {
+            // The entries were repaired, replaced by a leader, or compacted.
+            if log.wal.damaged_ranges(log.streams[slot as usize]).is_empty() {
+                (repair.durable_with, repair.fetch_at) = (Some(log.wal.last_ticket()), Moment::NEVER);
+            }
+        }
+        let durable = log.wal.durable();
         let is_durable = |repair: &Repair| repair.durable_with.is_some_and(|ticket| ticket <= durable);
         self.damaged.iter().filter(|(_, repair)| is_durable(repair)).map(|(slot, _)| *slot).collect()
     }
@@ -153,11 +160,7 @@ impl Repairs {
         awaits_snapshot: bool,
     ) -> Option<(u64, u64, usize)> {
         let repair = self.damaged.get_mut(&slot)?;
-        let Some(&(first, last)) = log.wal.damaged_ranges(log.streams[slot as usize]).first() else {
-            // The entries were repaired, replaced by a leader, or compacted.
-            (repair.durable_with, repair.fetch_at) = (Some(log.wal.last_ticket()), Moment::NEVER);
-            return None;
-        };
+        let &(first, last) = log.wal.damaged_ranges(log.streams[slot as usize]).first()?;
         if self.failing {
             repair.fetch_at = Moment::NEVER;
             return None;

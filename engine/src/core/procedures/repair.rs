@@ -40,8 +40,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if self.parts.repairs.is_idle() {
             return;
         }
-        let durable = self.parts.log.wal().durable();
-        for slot in self.parts.repairs.repaired(durable) {
+        for slot in self.parts.repairs.repaired(&self.parts.log) {
             self.parts.repairs.finish(slot);
             self.parts.log.expedite_read_retries(slot);
             self.step(slot, |group, env| group.set_log_readable(env, true));
