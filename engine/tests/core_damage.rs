@@ -284,7 +284,10 @@ fn a_leader_that_cannot_read_what_all_others_wait_for_makes_way() {
 
 #[test]
 fn damage_that_comes_back_stops_the_repairing_and_sheds_leadership_and_the_group_goes_on() {
-    let mut cluster = Cluster::new(cold(31, 1));
+    let mut setup = cold(31, 1);
+    setup.settings.snapshots.keep_trailing_entries = 0;
+    setup.settings.snapshots.files.space_reserve_bytes = 0;
+    let mut cluster = Cluster::new(setup);
     cluster.elect();
     let acknowledged = fill(&mut cluster, 0..320);
     let victim = 2;
@@ -337,6 +340,35 @@ fn damage_that_comes_back_stops_the_repairing_and_sheds_leadership_and_the_group
     for token in unanswered {
         assert!(cluster.wait(1, token).result.is_ok());
     }
+    // Damage that snapshots cover needs no repair.
+    cluster.node(victim).platter.clear_faults();
+    assert!(cluster.core(victim).status().damaged > 0);
+    cluster.run_for(ms(1_000));
+    for slot in (1..=GROUPS).map(Cluster::slot) {
+        let token = cluster.ask(victim, |port, token| Event::Snapshot { port, token, slot });
+        cluster.wait(victim, token).result.unwrap();
+    }
+    cluster.run_until(ms(5_000), |cluster| cluster.core(victim).status().damaged == 0);
+}
+
+#[test]
+fn damage_that_a_snapshot_covers_is_discarded_at_the_start() {
+    let mut setup = cold(41, 3_600);
+    setup.settings.snapshots.files.space_reserve_bytes = 0;
+    let mut cluster = Cluster::new(setup);
+    cluster.elect();
+    let acknowledged = fill(&mut cluster, 0..320);
+    for slot in (1..=GROUPS).map(Cluster::slot) {
+        let token = cluster.ask(2, |port, token| Event::Snapshot { port, token, slot });
+        cluster.wait(2, token).result.unwrap();
+    }
+    damage(&mut cluster, 2, FaultKind::Garbage { sector: 0, seed: 9 });
+    cluster.kill(2);
+    cluster.start(2);
+    assert!(!cluster.core(2).wal().recovered().damage.is_empty());
+    assert!((1..=GROUPS).all(|group| cluster.core(2).unreadable(Cluster::slot(group)).is_none()));
+    cluster.elect();
+    assert_whole(&mut cluster, &acknowledged);
 }
 
 /// One disk loses the end of a group's log, blocks `before ..= before + blocks` from the end. The group's

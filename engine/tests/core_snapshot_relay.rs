@@ -130,6 +130,21 @@ fn what_a_follower_does_not_bring_to_an_end_its_leader_sends() {
 }
 
 #[test]
+fn a_follower_replaces_the_files_that_it_finds_damaged_while_it_sends_them() {
+    let mut cluster = away();
+    for (name, _) in cluster.node(HELPER).snapshots.list() {
+        assert!(!name.ends_with(".snapshot") || cluster.node(HELPER).snapshots.flip(&name, 100_000, 0x10));
+    }
+    let before = cluster.core(HELPER).snapshot_counters().written;
+    cluster.heal();
+    cluster.run_until(ms(60_000), |cluster| cluster.core(HELPER).transfer_counters().failed > 0);
+    // Nobody asks for the file again.
+    [LEADER, AWAY].into_iter().for_each(|node| cluster.kill(node));
+    cluster.run_for(ms(2_000));
+    assert!(cluster.core(HELPER).snapshot_counters().written > before);
+}
+
+#[test]
 fn a_follower_without_a_snapshot_that_helps_says_so() {
     let mut cluster = all_groups_are_behind();
     // Make the helper's snapshots too old to be useful.

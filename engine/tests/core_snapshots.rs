@@ -295,10 +295,32 @@ fn a_start_removes_no_older_file_until_the_newest_has_loaded() {
 }
 
 #[test]
+fn the_log_is_not_compacted_for_a_file_that_the_state_machine_refused() {
+    let mut setup = setup();
+    setup.settings.snapshots.every_entries = 0;
+    setup.settings.snapshots.keep_trailing_entries = 1_000;
+    let mut cluster = Cluster::new(setup);
+    cluster.elect();
+    write_all(&mut cluster, 0..50);
+    let older = snapshot(&mut cluster, 1);
+    write_all(&mut cluster, 50..100);
+    let newer = snapshot(&mut cluster, 1);
+    cluster.kill(1);
+    cluster.setup.refuses = 1;
+    cluster.start(1);
+    assert_eq!(cluster.core(1).snapshot_status(SLOT).index, older);
+    cluster.elect();
+    cluster.run_for(ms(200));
+    assert!(snapshot(&mut cluster, 1) >= newer);
+    assert_eq!((cluster.core(1).snapshot_counters().written, numbers(&mut cluster, 1).len()), (1, 100));
+}
+
+#[test]
 fn a_voter_that_lost_its_configuration_with_its_snapshots_counts_as_damaged() {
     let mut cluster = Cluster::new(Setup { nodes: 4, founders: 3, level: LEVEL_WITH_GROUPS, ..setup() });
-    cluster.elect();
+    cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1).is_some());
     cluster.must_operate(1, move_to(&[1, 2, 4]));
+    assert_eq!(cluster.settle_group(1), [1, 2, 4]);
     write_much(&mut cluster);
     (1..=4).for_each(|node| cluster.kill(node));
     for (name, _) in cluster.node(4).snapshots.list() {

@@ -133,6 +133,12 @@ pub enum DamageKind {
         /// The length decoded so far.
         found: u64,
     },
+    /// The checksums match, but the state machine refused the content.
+    #[error("the state cannot be loaded: {why}")]
+    Unloadable {
+        /// The state machine's reason.
+        why: String,
+    },
 }
 
 /// The directory cannot be used.

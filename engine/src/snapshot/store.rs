@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use logdrive_shard::{GroupId, LogIndex, Moment};
 use logdrive_wal::{Completion, Disk, Op};
 
-use super::error::{BeginError, NoGoodSnapshot, ReadFailure, SnapshotOpenError, WriteFailure};
+use super::error::{
+    BeginError, Damage, DamageKind, NoGoodSnapshot, ReadFailure, SnapshotOpenError, WriteFailure,
+};
 use super::format::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, SnapshotHeader, is_chunk_bytes};
 use super::io::{DiskQueue, Purpose};
 use super::names::{FileKey, SnapshotId};
@@ -52,7 +54,7 @@ impl<D: Disk> SnapshotStore<D> {
         settings: SnapshotFileSettings,
     ) -> Result<(SnapshotStore<D>, Opened), SnapshotOpenError> {
         let (mut store, opened) = SnapshotStore::open_keeping_all(disk, settings)?;
-        store.retain_all(&[]);
+        store.retain_all();
         Ok((store, opened))
     }
 
@@ -85,11 +87,11 @@ impl<D: Disk> SnapshotStore<D> {
         Ok((store, opened))
     }
 
-    /// Applies the retention settings to every group that is not `spared`.
-    pub(crate) fn retain_all(&mut self, spared: &[GroupId]) {
+    /// Applies the retention settings to every group.
+    pub(crate) fn retain_all(&mut self) {
         let mut lives: Vec<(GroupId, u32)> = self.files.keys().map(|key| (key.group, key.life)).collect();
         lives.dedup();
-        for (group, life) in lives.into_iter().filter(|(group, _)| !spared.contains(group)) {
+        for (group, life) in lives {
             self.retain(group, life, false);
         }
     }
@@ -396,10 +398,17 @@ impl<D: Disk> SnapshotStore<D> {
         removed
     }
 
+    /// Stops offering a file whose checksums match, but whose content could not be loaded.
+    pub(crate) fn mark_unloadable(&mut self, header: &SnapshotHeader, why: String) {
+        let damage = Damage { file: header.key().name(), offset: 0, kind: DamageKind::Unloadable { why } };
+        self.mark_unreadable(header.id, &ReadFailure::Damaged(damage));
+    }
+
     /// Stops offering a file that could not be read.
     pub(super) fn mark_unreadable(&mut self, snapshot: SnapshotId, failure: &ReadFailure) {
-        let entry = self.files.iter_mut().find(|(key, _)| key.id == snapshot);
-        if let Some((_, entry)) = entry.filter(|(_, entry)| entry.header.is_ok()) {
+        // A received file keeps its id, so two lives of a group may share one.
+        let entry = self.files.iter_mut().find(|(key, entry)| key.id == snapshot && entry.header.is_ok());
+        if let Some((_, entry)) = entry {
             entry.header = Err(failure.clone());
             self.stats.damaged += 1;
         }

@@ -94,6 +94,8 @@ pub struct Setup {
     pub level: u16,
     /// Nodes started from now on panic on this payload.
     pub panics_at: Option<&'static [u8]>,
+    /// Nodes started from now on refuse this many snapshots.
+    pub refuses: u32,
     /// How many recent entries the state machine keeps per group.
     pub keeps: usize,
     /// The state machines of nodes started from now on support dynamic groups and splits.
@@ -126,6 +128,7 @@ impl Default for Setup {
             turn: 0,
             level: LEVEL_WITH_REPLICAS,
             panics_at: None,
+            refuses: 0,
             keeps: usize::MAX,
             is_dynamic: false,
             on_disk: None,
@@ -243,6 +246,7 @@ impl Cluster {
 
     /// Starts a node without connecting it.
     pub fn start_alone(&mut self, node: u32) {
+        let refuses = self.setup.refuses;
         let founders = if self.setup.founders == 0 { self.setup.nodes } else { self.setup.founders };
         let voters: Vec<NodeId> = (1..=founders).filter(|_| node <= founders).map(NodeId).collect();
         let preferred = |group: u64| match self.setup.preferred && node <= founders {
@@ -275,6 +279,7 @@ impl Cluster {
         let mut tell = |done, total| this.told.push((done, total));
         let panics_at = panics_at.map(<[u8]>::to_vec);
         let make = Box::new(move || Journal {
+            refuses: refuses.into(),
             panics_at: panics_at.clone(),
             keeps,
             is_dynamic,

@@ -99,6 +99,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             if !mutant::MEMBERS_OF_LATER.on() {
                 self.reset_applied_membership(slot, meta);
             }
+            self.rely_on_snapshot_up_to(slot, loaded);
             let was = std::mem::replace(&mut self.parts.groups[slot].applied, loaded);
             if was > loaded {
                 self.guard.rebuild_until(slot, was);

@@ -13,7 +13,7 @@ use super::Snapshots;
 use crate::api::{CoreSettings, StateMachine};
 use crate::core::groups::find_slot;
 use crate::core::machine::sessions::Sessions;
-use crate::snapshot::{BeginError, ReadId, ReadPart, SnapshotHeader, SnapshotId, SnapshotStore, StoreEvent};
+use crate::snapshot::{BeginError, ReadId, ReadPart, SnapshotHeader, SnapshotStore, StoreEvent};
 
 /// The life that a loaded snapshot belongs to, and its metadata.
 pub(crate) type Loaded = Option<(u16, SnapshotMeta)>;
@@ -42,8 +42,6 @@ struct Loader<'a, D: Disk, M: StateMachine> {
     loads: Vec<Load<M::Loading>>,
     /// The groups to load, each with its latest life that has files.
     queue: VecDeque<OfGroup>,
-    /// Files that failed to load, even if the store considers them valid.
-    bad: Vec<(GroupId, SnapshotId)>,
     loaded: Vec<Loaded>,
     bytes: u64,
 }
@@ -98,7 +96,6 @@ fn load_fitting<D: Disk, M: StateMachine>(
         sessions,
         loads: Vec::new(),
         queue: queue.into(),
-        bad: Vec::new(),
         loaded: vec![None; sorted.iter().map(|(_, slot)| *slot as usize + 1).max().unwrap_or(0)],
         bytes: 0,
     };
@@ -108,8 +105,7 @@ fn load_fitting<D: Disk, M: StateMachine>(
     loop {
         loader.begin(settings.snapshots.loads_at_once.max(1) as usize);
         if loader.loads.is_empty() && loader.queue.is_empty() {
-            let fell_back: Vec<GroupId> = loader.bad.iter().map(|(group, _)| *group).collect();
-            loader.store.retain_all(&fell_back);
+            loader.store.retain_all();
             return loader.loaded;
         }
         loader.store.wait(Moment(0), &mut events);
@@ -127,8 +123,7 @@ fn load_fitting<D: Disk, M: StateMachine>(
 impl<D: Disk, M: StateMachine> Loader<'_, D, M> {
     /// The newest file of a group's life that may be good.
     fn choose(&self, (slot, group, life): OfGroup) -> Option<&SnapshotHeader> {
-        let is_good =
-            |header: &&SnapshotHeader| !self.bad.contains(&(group, header.id)) && (self.fits)(slot, header);
+        let is_good = |header: &&SnapshotHeader| (self.fits)(slot, header);
         let newest = self.store.newest(group, life).ok()??;
         if is_good(&newest) {
             return Some(newest);
@@ -217,7 +212,8 @@ impl<D: Disk, M: StateMachine> Loader<'_, D, M> {
             %why,
             "cannot load a snapshot; falling back to an older one and the log, or to the group's leader"
         );
-        self.bad.push((header.group, header.id));
+        // The log must not be compacted for it.
+        self.store.mark_unloadable(header, why.to_string());
         self.queue.push_front((slot, header.group, header.life));
     }
 }

@@ -42,6 +42,33 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             // segments can be recycled at any time.
             self.want_snapshot(slot, true);
         }
+        if self.disk.is_none() {
+            self.cut_skipped_damage(slot);
+        }
+    }
+
+    /// At a start: discards the damaged entries that the group does without, so that they are not reported as awaiting repair.
+    pub(super) fn cut_skipped_damage(&mut self, slot: u32) {
+        if self.unreadable(Slot(slot)).is_some() {
+            self.cut_skipped_entries(slot, self.snapshots.groups[slot as usize].index);
+        }
+    }
+
+    /// Stops relying on a group's snapshot if the store has found it unusable.
+    pub(super) fn forget_unusable_snapshot(&mut self, slot: u32) {
+        let newest =
+            self.snapshots.store.newest(self.parts.groups.id(slot), self.parts.log.generation(slot).number());
+        self.rely_on_snapshot_up_to(slot, newest.ok().flatten().map_or(LogIndex(0), |header| header.index));
+    }
+
+    /// If the group relied on a snapshot after `usable`, asks for another while the state is still there.
+    pub(in crate::core) fn rely_on_snapshot_up_to(&mut self, slot: u32, usable: LogIndex) {
+        let state = &mut self.snapshots.groups[slot as usize];
+        // A machine on disk relies on its store instead.
+        if usable < state.index && self.disk.is_none() {
+            state.index = usable;
+            self.want_snapshot(slot, true);
+        }
     }
 
     /// A configuration is applied.

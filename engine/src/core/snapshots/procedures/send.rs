@@ -161,6 +161,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.snapshots.groups[slot as usize].failure =
             Some(format!("it could not be sent: {failure}").into());
         self.fail_outgoing(at, SnapshotStatus::Failed);
+        self.forget_unusable_snapshot(slot);
     }
 
     pub(super) fn remove_outgoing(&mut self, at: usize) -> Outgoing {
@@ -292,15 +293,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let needed = wanted.at_least.max(LogIndex(self.raft[of].first_index().0 - 1));
         let newest =
             self.snapshots.store.newest(self.parts.groups.id(slot), self.parts.log.generation(slot).number());
-        let newest = newest.ok().flatten().cloned();
-        let Some(header) = newest.clone().filter(|header| header.index >= needed) else {
+        let Some(header) = newest.ok().flatten().filter(|header| header.index >= needed).cloned() else {
             if self.disk.is_some() {
                 self.want_export(slot);
                 return None;
             }
-            // A file that turned out to be damaged is not there any more.
-            let state = &mut self.snapshots.groups[of];
-            state.index = state.index.min(newest.map_or(LogIndex(0), |header| header.index));
+            self.forget_unusable_snapshot(slot);
             self.want_snapshot(slot, true);
             return None;
         };

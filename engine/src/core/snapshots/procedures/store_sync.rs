@@ -22,6 +22,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.snapshots.stored.files.insert(slot, state.index);
         }
         (state.index, state.log_bytes) = (applied, 0);
+        self.cut_skipped_damage(slot);
         if applied > stored {
             let wanted = (self.parts.groups.id(slot), self.parts.log.generation(slot).number(), applied);
             let file = self

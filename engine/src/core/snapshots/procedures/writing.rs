@@ -171,8 +171,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Discards the entries up to `trailing` before `upto`, which a durable snapshot covers.
     pub(super) fn cut_log(&mut self, slot: u32, upto: LogIndex, trailing: u64) {
         let at = slot as usize;
+        let Some(index) = self.raft[at].compactable(upto, trailing) else {
+            if trailing == 0 {
+                self.cut_skipped_entries(slot, upto);
+            }
+            return;
+        };
         let state = &mut self.snapshots.groups[at];
-        let Some(index) = self.raft[at].compactable(upto, trailing) else { return };
         if let Err(error) = self.parts.log.compact(slot, index) {
             if self.snapshots.uncompacted.is_empty() && !self.snapshots.compaction_failure_logged {
                 tracing::warn!(group = %self.parts.groups.id(slot), %error, "cannot compact logs after snapshots; will keep retrying");
@@ -189,6 +194,20 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.sessions.skipped.forget_until(slot, index.0);
         self.parts.log.release_cached(&mut self.parts.groups[slot], index.next());
         self.snapshots.counters.logs_cut += 1;
+    }
+
+    /// Discards the entries up to `upto` that are still on the disk, although Raft's log began after them at the start. If one is
+    /// damaged, nothing else ends its repair or frees its segment.
+    pub(super) fn cut_skipped_entries(&mut self, slot: u32, upto: LogIndex) {
+        let index = upto.min(LogIndex(self.raft[slot as usize].first_index().0 - 1));
+        let stored = self.parts.log.wal().entries(self.parts.groups[slot].stream);
+        if stored.is_some_and(|(first, _)| first <= index.0)
+            && !self.dynamic.is_log_untouched(slot)
+            && let Err(error) = self.parts.log.compact(slot, index)
+        {
+            // The log, or the repair, asks again.
+            tracing::debug!(group = %self.parts.groups.id(slot), %error, "cannot compact the log yet");
+        }
     }
 
     pub(super) fn retry_compactions(&mut self) {
