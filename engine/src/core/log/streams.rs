@@ -209,10 +209,19 @@ impl<D: Disk> Log<D> {
         let Some((_, last)) = self.wal.entries(stream) else { return };
         let stream_id = self.wal.stream_id(stream);
         let (group, generation) = generation_of(stream_id);
-        let buried = groups.table().tombstones().get(&group).map(|tombstone| tombstone.generation);
-        let current = groups.slot_of(group).map(|slot| self.generation(slot)).or(buried);
-        if current.is_none_or(|current| generation >= current) {
+        let tombstone = groups.table().tombstones().get(&group);
+        let current = groups.slot_of(group).map(|slot| self.generation(slot));
+        let Some(current) = current.or(tombstone.map(|tombstone| tombstone.generation)) else {
             // The group was placed on another core, so this one must not discard its data.
+            return;
+        };
+        // A group whose every state record is lost returns only in a new generation, unless the disk reads them again after all.
+        // So its entries stay until damage among them keeps the log full.
+        let is_given_up = generation == current
+            && tombstone.is_some_and(|tombstone| tombstone.state.is_empty())
+            && self.is_full()
+            && !self.wal.damaged_ranges(stream).is_empty();
+        if generation >= current && !is_given_up {
             return;
         }
         if let Err(error) = self.wal.compact(stream, last) {

@@ -11,7 +11,7 @@ use crate::core::groups::Groups;
 /// Groups to check for retirement.
 #[derive(Debug, Default)]
 pub(crate) struct Retirements {
-    /// When to check each group. A group is here at most once; see [`SlotFlags::RETIRING`].
+    /// When to check each group, in ascending order. A group is here at most once; see [`SlotFlags::RETIRING`].
     queue: VecDeque<(Moment, u32)>,
     /// Removals that a peer reported: the committed configuration that removes this node's replica.
     reported: BTreeMap<u32, CommittedMembership>,
@@ -25,16 +25,18 @@ impl Retirements {
         }
     }
 
-    /// Checks a group at `at`, ahead of all others. It must not be in the queue.
-    pub(crate) fn queue_first(&mut self, groups: &mut Groups, at: Moment, slot: u32) {
+    /// Checks a group again at `at`. It goes behind those that are due by then, which may be what it waits for. It must not be in
+    /// the queue.
+    pub(crate) fn postpone(&mut self, groups: &mut Groups, at: Moment, slot: u32) {
         groups[slot].flags.set(SlotFlags::RETIRING);
-        self.queue.push_front((at, slot));
+        self.queue.insert(self.queue.partition_point(|queued| queued.0 <= at), (at, slot));
     }
 
     /// Checks a group now, whether or not it is queued for later.
-    pub(crate) fn expedite(&mut self, groups: &mut Groups, now: Moment, slot: u32) {
+    pub(crate) fn expedite(&mut self, groups: &mut Groups, slot: u32) {
         self.queue.retain(|(_, queued)| *queued != slot);
-        self.queue_first(groups, now, slot);
+        groups[slot].flags.set(SlotFlags::RETIRING);
+        self.queue.push_front((Moment(0), slot));
     }
 
     #[inline]

@@ -61,7 +61,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.step(slot, |group, env| group.on_removed(env));
             self.end_step(slot);
         }
-        self.retirements.expedite(&mut self.parts.groups, self.parts.now, slot);
+        self.retirements.expedite(&mut self.parts.groups, slot);
     }
 
     pub(in crate::core) fn retire_when_due(&mut self) {
@@ -82,7 +82,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         for slot in postponed {
             let at = self.parts.now.after(self.config.heartbeat_interval);
-            self.retirements.queue_first(&mut self.parts.groups, at, slot);
+            self.retirements.postpone(&mut self.parts.groups, at, slot);
         }
     }
 
