@@ -268,7 +268,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let Some(remote) = link.remote(slot).filter(|_| is_new) else { return };
         let state = self.raft[slot as usize].hard_state();
         let answers = !self.parts.groups.replica(slot).number.is_some() && !state.lost.state;
-        let term = if answers { state.term } else { Term(0) };
+        // Term 0 means no answer. A replica that was removed before its first term reports 1, as any upper bound will do.
+        let term = if answers { state.term.max(Term(1)) } else { Term(0) };
         if self.parts.groups.table().is_dynamic(slot) {
             let message = GroupMessage::Members { wanted, index, term, membership: membership.clone() };
             return link.send_group_message(self.parts.groups.id(slot), &message);
