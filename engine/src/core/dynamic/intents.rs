@@ -163,13 +163,17 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 } else {
                     self.discard_unborn(child, &origin);
                 }
-                if before.is_voter(self.parts.me) && !mutant::CANCELLED_ID_STAYS_FREE.on() {
-                    self.dynamic.cancelled.push((child, origin));
-                    self.poll_dynamic_soon();
-                }
+                self.bury_soon(before, (child, origin));
             }
             (Some(Intent::Split { .. }), _) => self.resume_snapshot_after_split(slot),
             _ => {}
+        }
+    }
+
+    fn bury_soon(&mut self, reserving: &Membership, child: (GroupId, GroupOrigin)) {
+        if reserving.is_voter(self.parts.me) && !mutant::CANCELLED_ID_STAYS_FREE.on() {
+            self.dynamic.cancelled.push(child);
+            self.poll_dynamic_soon();
         }
     }
 
@@ -184,7 +188,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// Discards the child of a split that recovery has found to be called off.
-    pub(in crate::core) fn discard_reserved(&mut self, Reservation { parent, index, child }: Reservation) {
+    pub(in crate::core) fn discard_reserved(&mut self, reservation: Reservation) {
+        let Reservation { parent, index, child, membership } = reservation;
+        // The previous run may have ended before it buried the child.
+        let reserved = self.hosted_slot(parent).and_then(|slot| self.child_of(slot, index, &membership));
+        if let Some(reserved) = reserved {
+            self.bury_soon(&membership, reserved);
+        }
         let origin = self.hosted_slot(child).and_then(|slot| self.parts.groups.table().origin(slot)).cloned();
         if let Some(origin) = origin
             && origin.parent.is_some_and(|known| (known.group, known.index) == (parent, index))

@@ -6,11 +6,11 @@ use logdrive_shard::{GroupId, Intent, LogIndex, Membership};
 use logdrive_wal::StreamId;
 
 /// The entry that reserved the id of a child.
-#[derive(Clone, Copy)]
 pub(in crate::core) struct Reservation {
     pub(in crate::core) parent: GroupId,
     pub(in crate::core) index: LogIndex,
     pub(in crate::core) child: GroupId,
+    pub(in crate::core) membership: Membership,
 }
 
 #[derive(Default)]
@@ -35,7 +35,7 @@ impl Leftovers {
         let before = self.reserved.remove(&slot);
         match next.intent() {
             Some(&Intent::Reserve { child, .. }) => {
-                _ = self.reserved.insert(slot, Reservation { parent, index, child })
+                _ = self.reserved.insert(slot, Reservation { parent, index, child, membership: next.clone() })
             }
             None => self.cancelled.extend(before),
             _ => {}
