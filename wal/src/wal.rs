@@ -381,6 +381,11 @@ impl<D: Disk> Wal<D> {
         Space { used_bytes: self.segments.used_bytes(), budget_bytes: self.segments.budget_bytes }
     }
 
+    /// The most that the segments may take now: the budget and a reserve, or more while a log that opened over its budget shrinks.
+    pub fn used_bytes_max(&self) -> u64 {
+        self.segments.limit_bytes().max(self.segments.budget_bytes + self.segments.reserve_bytes())
+    }
+
     /// The part of the budget that entries may use. The rest is reserved for votes, states and reclaim.
     pub fn entry_bytes_max(&self) -> u64 {
         self.segments.budget_bytes - self.segments.reserve_bytes()

@@ -342,8 +342,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             ),
             held("bytes of a frame that waits for its link", outbox, FRAME_BYTES_MAX as u64),
             held("reads of the log", usage.reads, usage.reads_max),
-            // A start at the budget adds a segment so that the node can still vote, and reclaiming may use the reserve beyond it.
-            held("bytes of the log", room.used_bytes, room.budget_bytes + 3 * settings.wal.segment_bytes),
+            held("bytes of the log", room.used_bytes, parts.log.wal().used_bytes_max()),
         ]
     }
 

@@ -22,7 +22,7 @@ impl Segments {
     }
 
     /// The limit for all segments together, including the reserve.
-    pub(super) fn limit_bytes(&self) -> u64 {
+    pub(in crate::wal) fn limit_bytes(&self) -> u64 {
         self.budget_bytes.max(self.over_bytes)
     }
 
