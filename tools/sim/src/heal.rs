@@ -161,12 +161,14 @@ impl World {
         let mut first = None;
         for node in members {
             let (at, slot) = self.home(node, group);
-            let (Some(core), Some(summary)) = (self.core(at), self.summaries(at).get(slot.0 as usize)) else {
+            let Some(core) = self.core(at).filter(|_| (slot.0 as usize) < self.summaries(at).len()) else {
                 return Some(format!("node {} has no running replica", self.nodes[node].id));
             };
             let id = self.nodes[node].id;
-            if summary.leader != self.nodes[leader].id {
-                return Some(format!("node {id} follows {}", summary.leader));
+            // A summary is renewed only when a group steps, which hearing a late pulse need not cause.
+            let followed = Some(core.leader_of(slot)).filter(|&known| known == id || core.hears(known));
+            if followed != Some(self.nodes[leader].id) {
+                return Some(format!("node {id} follows {}", followed.unwrap_or(NodeId::NONE)));
             }
             let status = core.group_status(slot);
             let state =

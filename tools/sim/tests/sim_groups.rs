@@ -85,6 +85,16 @@ fn seeds_with_rare_sequences_run_clean() {
         Plan { ticks: 3_000, ..Plan::on_disk(Profile::Default, 9_504_004) },
         // A leader repairs the entry that a new member waits for, and must send it at once.
         Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Membership, 9_703_691) },
+        // A full log is opened dozens of times, and never runs long enough to reclaim a segment.
+        Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Network, 9_713_519) },
+        // A leader's pulse is late once, and its groups are idle from then on.
+        Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Default, 9_802_193) },
+        // A member in doubt needs the term of a founder that was removed before it had one.
+        Plan { ticks: 3_000, ..Plan::on_disk(Profile::Disk, 9_850_268) },
+        // Damage begins with an entry that the start had skipped, and ends with one that is not applied yet.
+        Plan { ticks: 3_000, ..Plan::on_disk(Profile::Default, 9_852_120) },
+        // A removed group has lost its state records, and its damaged entries pin the log.
+        Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Default, 9_913_197) },
     ] {
         let outcome = run(&plan);
         assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));

@@ -118,14 +118,12 @@ impl LeaderTransfers {
     }
 }
 
-/// Whether the leader that `node` follows still leads, counts it as a member and can read its log. Otherwise nothing tells the
-/// node that it lags.
+/// Whether the leader that `node` follows still leads and counts it as a member. Otherwise that leader does
+/// not track its lag.
 fn is_led_there(world: &World, node: usize, summary: &GroupSummary) -> bool {
     let leader = world.replica(summary.leader.0 as usize - 1, summary.id);
     leader.is_some_and(|(core, slot)| {
-        core.is_leader(slot)
-            && core.membership(slot).0.contains(NodeId(node as u32 + 1))
-            && core.unreadable(slot).is_none()
+        core.is_leader(slot) && core.membership(slot).0.contains(NodeId(node as u32 + 1))
     })
 }
 

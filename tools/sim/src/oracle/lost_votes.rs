@@ -20,11 +20,7 @@ struct TermReports {
 }
 
 impl TermReports {
-    /// Enters a report, unless `me` has all that it needs: it ignores later ones, which may name more voters.
-    fn take(&mut self, me: NodeId, from: NodeId, voters: &[NodeId]) {
-        if !self.reported.is_empty() && self.settles(me).is_ok() {
-            return;
-        }
+    fn take(&mut self, from: NodeId, voters: &[NodeId]) {
         self.reported.insert(from);
         self.named.extend(voters);
     }
@@ -92,23 +88,26 @@ impl Observer for LostVotes {
             return Ok(());
         }
         let Ok(frame) = World::read_own(bytes) else { return Ok(()) };
+        // Reports that arrive after the doubt has ended are ignored, and may name more voters.
         for (address, report) in frame.term_reports() {
-            if let Some((group, reports)) = self.members.get_mut(&(to, Slot(address.slot)))
+            if self.is_in_doubt(world, to, Slot(address.slot))
+                && let Some((group, reports)) = self.members.get_mut(&(to, Slot(address.slot)))
                 && world.addressee(to, address) == Some(*group)
             {
-                reports.take(world.node_id(to), world.node_id(from), &report.voters);
+                reports.take(world.node_id(from), &report.voters);
             }
         }
         // A node answers on behalf of its removed replica.
         for news in frame.replica_news() {
             let Some((slot, term, membership)) = members_in(world, to, &news) else { continue };
-            if let Some((_, reports)) = self.members.get_mut(&(to, slot))
+            if self.is_in_doubt(world, to, slot)
+                && let Some((_, reports)) = self.members.get_mut(&(to, slot))
                 && term > Term(0)
                 && let Ok(membership) = Membership::decode(membership)
             {
                 let voters: Vec<NodeId> =
                     membership.members().filter(|&node| membership.is_voter(node)).collect();
-                reports.take(world.node_id(to), world.node_id(from), &voters);
+                reports.take(world.node_id(from), &voters);
             }
         }
         Ok(())
@@ -157,12 +156,10 @@ mod tests {
     #[test]
     fn whoever_takes_part_again_before_all_who_are_named_have_reported_is_seen() {
         let mut reports = TermReports::default();
-        reports.take(NodeId(1), NodeId(2), &[NodeId(1), NodeId(2), NodeId(4)]);
+        reports.take(NodeId(2), &[NodeId(1), NodeId(2), NodeId(4)]);
         let broken = reports.settles(NodeId(1)).unwrap_err();
         assert_eq!(broken.assertion, "a member that lost its vote hears from every voter");
-        reports.take(NodeId(1), NodeId(4), &[NodeId(1), NodeId(2), NodeId(4)]);
-        reports.settles(NodeId(1)).unwrap();
-        reports.take(NodeId(1), NodeId(2), &[NodeId(1), NodeId(2), NodeId(3)]);
+        reports.take(NodeId(4), &[NodeId(1), NodeId(2), NodeId(4)]);
         reports.settles(NodeId(1)).unwrap();
     }
 }
