@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::mpsc::{Receiver, channel};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use logdrive::node::LEVEL_MAX;
@@ -21,8 +21,27 @@ pub(crate) fn patience() -> Duration {
     Duration::from_secs(seconds.unwrap_or(60))
 }
 
-/// Clusters run one at a time, so that they do not disturb each other's timing.
-static ONE_CLUSTER: Mutex<()> = Mutex::new(());
+/// A cluster mostly waits, so two share the machine well. One per core of a large machine would crowd its disk.
+const CLUSTERS_MAX: u32 = 2;
+static CLUSTERS: Mutex<u32> = Mutex::new(0);
+static CLUSTER_ENDED: Condvar = Condvar::new();
+
+/// The right to run a cluster.
+struct Permit;
+
+impl Permit {
+    fn acquire() -> Permit {
+        *CLUSTER_ENDED.wait_while(CLUSTERS.lock().unwrap(), |count| *count >= CLUSTERS_MAX).unwrap() += 1;
+        Permit
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        *CLUSTERS.lock().unwrap() -= 1;
+        CLUSTER_ENDED.notify_one();
+    }
+}
 
 #[allow(clippy::disallowed_methods, reason = "tests of processes wait in real time")]
 pub(crate) fn now() -> Instant {
@@ -216,12 +235,12 @@ impl Node {
     }
 }
 
-/// A cluster; only one at a time.
+/// A cluster. Creating one waits until fewer than [`CLUSTERS_MAX`] exist.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     pub(crate) shape: Shape,
     dir: tempfile::TempDir,
-    _alone: MutexGuard<'static, ()>,
+    _permit: Permit,
 }
 
 impl Cluster {
@@ -248,7 +267,7 @@ impl Cluster {
 
     /// The directories and files of a cluster, nothing started.
     pub(crate) fn prepare(shape: Shape) -> Cluster {
-        let alone = ONE_CLUSTER.lock().unwrap_or_else(PoisonError::into_inner);
+        let permit = Permit::acquire();
         let dir = temp_dir();
         let ports: Vec<(u16, u16)> = (0..shape.nodes).map(|_| (free_port(), free_port())).collect();
         let list: String = (1..).zip(&ports).map(|(id, ports)| node_entry(id, *ports)).collect();
@@ -266,7 +285,7 @@ impl Cluster {
             }
         };
         let nodes = (1..).zip(&ports).map(node).collect();
-        Cluster { nodes, shape, dir, _alone: alone }
+        Cluster { nodes, shape, dir, _permit: permit }
     }
 
     /// Prepares a node that will join, without starting it. Returns its index.
