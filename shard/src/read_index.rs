@@ -157,7 +157,14 @@ impl Group {
 
     /// At the leader's deadline, resends the current round to peers that have not confirmed it.
     pub(crate) fn repeat_round<S: Sink>(&mut self, env: &mut Env<'_, S>) {
-        if !self.flags.has(Flags::ROUND_OPEN) || std::mem::take(&mut self.cold.leader.reads.answered) {
+        if !self.flags.has(Flags::ROUND_OPEN) {
+            return;
+        }
+        if self.is_quorum(self.cold.leader.reads.confirmed) {
+            // The quorum has shrunk since the last reply, and no peer may be left to send another.
+            return self.maybe_confirm_reads(env);
+        }
+        if std::mem::take(&mut self.cold.leader.reads.answered) {
             return;
         }
         for peer in 0..self.peers() {
@@ -194,7 +201,7 @@ impl Group {
 #[cfg(test)]
 mod tests {
     use crate::testing::{LeaderOfThree, SingleVoter};
-    use crate::{Config, HeartbeatReply, LogIndex, NodeId, Refused, Term};
+    use crate::{Config, HeartbeatReply, LogIndex, MemberStep, MembershipChange, NodeId, Refused, Term};
 
     #[test]
     fn reads_of_a_turn_share_a_round_and_later_ones_get_a_later_round() {
@@ -231,6 +238,24 @@ mod tests {
         assert_eq!(led.outputs.confirmed, [(round, LogIndex(1))]);
         answer(&mut led, 3, 1, round);
         assert_eq!(led.outputs.confirmed.len(), 1, "once");
+    }
+
+    #[test]
+    fn a_round_is_confirmed_if_its_leader_becomes_the_only_voter() {
+        let mut led = LeaderOfThree::of_three();
+        let round = led.step(|group, env| group.read_index(env)).expect("it leads");
+        led.flush();
+        for node in [3, 2] {
+            let change = MembershipChange::of(&[MemberStep::Remove(NodeId(node))]);
+            led.step(|group, env| group.change_membership(env, &change)).expect("it leads");
+            led.flush();
+            let last = led.group.last_index().0;
+            led.durable(last);
+            led.matched(2, last);
+        }
+        assert_eq!(led.group.membership().voters(), [NodeId(1)]);
+        led.wait_for_deadline();
+        assert_eq!(led.outputs.confirmed, [(round, LogIndex(1))]);
     }
 
     #[test]

@@ -95,6 +95,8 @@ fn seeds_with_rare_sequences_run_clean() {
         Plan { ticks: 3_000, ..Plan::on_disk(Profile::Default, 9_852_120) },
         // A removed group has lost its state records, and its damaged entries pin the log.
         Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Default, 9_913_197) },
+        // A group moves to its leader alone while a read waits for confirmation.
+        Plan { ticks: 3_000, ..Plan::with_dynamic_groups(Profile::Network, 10_011_599) },
     ] {
         let outcome = run(&plan);
         assert!(outcome.broken.is_none(), "{}", report::failure(&outcome));
