@@ -221,7 +221,9 @@ impl<D: Disk> Log<D> {
             && tombstone.is_some_and(|tombstone| tombstone.state.is_empty())
             && self.is_full()
             && !self.wal.damaged_ranges(stream).is_empty();
-        if generation >= current && !is_given_up {
+        if is_given_up {
+            tracing::warn!(%group, "discarding the entries of a group whose state records are lost, because they keep the log full");
+        } else if generation >= current {
             return;
         }
         if let Err(error) = self.wal.compact(stream, last) {
