@@ -27,6 +27,7 @@ mod core_replicas;
 mod core_scale;
 mod core_sessions;
 mod core_slices;
+mod core_snapshot_damage;
 mod core_snapshot_random;
 mod core_snapshot_relay;
 mod core_snapshot_transfer;

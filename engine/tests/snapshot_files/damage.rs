@@ -93,6 +93,29 @@ fn a_good_snapshot_replaces_a_damaged_one_with_the_same_index_whatever_their_ids
 }
 
 #[test]
+fn damage_is_noted_for_each_of_two_lives_that_received_the_same_snapshot() {
+    let mut from = Bench::open(sim(1), settings());
+    let id = from.write(meta(1, 20), &state(1, 20, 10_000)).unwrap();
+    let (header, chunks) = from.chunks(id);
+    let mut to = Bench::open(sim(2), settings());
+    for life in [0, 1] {
+        let write = to.store.begin_receive(&header, life).unwrap();
+        for (number, chunk) in (0..).zip(&chunks) {
+            to.give(write, id, number, chunk).unwrap();
+        }
+        to.wait(write).unwrap();
+    }
+    let platter = to.store.disk().platter();
+    for (name, _) in platter.list() {
+        assert!(platter.flip(&name, 4096 + 50, 1));
+    }
+    for life in [0, 1] {
+        to.read(id).unwrap_err();
+        assert!(to.store.newest(GroupId(1), life).is_err(), "life {life}");
+    }
+}
+
+#[test]
 fn a_damaged_chunk_is_not_sent() {
     let (platter, name) = two(Compression::Off, 30_000);
     platter.flip(&name, 4096 + 2 * 4096 + 50, 1);

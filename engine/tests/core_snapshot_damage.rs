@@ -1,0 +1,160 @@
+//! A start that finds snapshots missing, damaged or refused by the state machine.
+
+use crate::common::groups::move_to;
+use crate::common::{Cluster, Setup, ms, payload};
+use crate::core_snapshots::{SLOT, numbers, rest, setup, snapshot, write_all};
+use logdrive::api::Error;
+use logdrive::core::LEVEL_WITH_GROUPS;
+use logdrive_shard::LogIndex;
+
+/// Writes enough for the compacted segments to be recycled.
+fn write_much(cluster: &mut Cluster) {
+    for n in 0..300 {
+        let bytes = [&payload(n)[..], &[0; 20_000]].concat();
+        assert!(cluster.write(1, &bytes).result.is_ok(), "write {n}");
+    }
+    rest(cluster, 1);
+    cluster.run_for(ms(2_000));
+}
+
+#[test]
+fn field_14_a_gap_between_snapshot_and_log_after_a_restart_is_noticed() {
+    let mut cluster = Cluster::new(setup());
+    cluster.elect();
+    write_much(&mut cluster);
+    let files = cluster.node(1).snapshots.list();
+    cluster.kill(1);
+    // The newest file is gone, and the log no longer reaches back to the older one.
+    let newest = files.iter().map(|file| file.0.clone()).filter(|name| name.ends_with(".snapshot")).max();
+    let newest = newest.unwrap_or_else(|| panic!("{files:?}"));
+    let kept = cluster.node(1).snapshots.read_file(&newest);
+    assert!(kept.is_some() && cluster.node(1).snapshots.remove(&newest));
+    cluster.start(1);
+    cluster.run_for(ms(5_000));
+    let token = cluster.propose(1, 1, b"no");
+    assert_eq!(cluster.wait(1, token).result, Err(Error::GroupCorrupt));
+    assert!(!cluster.core(1).is_leader(SLOT));
+    assert!(cluster.core(1).group_status(SLOT).raft.lost.is_any());
+}
+
+#[test]
+fn field_30_a_state_older_than_the_start_of_the_log_is_noticed_and_the_only_copy_is_left_as_it_is() {
+    let mut cluster = Cluster::new(setup());
+    cluster.elect();
+    lose_and_restore_snapshots(cluster);
+}
+
+#[test]
+fn a_group_that_shrank_to_one_voter_keeps_its_log_while_its_snapshots_are_missing() {
+    let mut cluster = Cluster::new(Setup { nodes: 3, level: LEVEL_WITH_GROUPS, ..setup() });
+    cluster.elect();
+    cluster.must_operate(1, move_to(&[1]));
+    assert_eq!(cluster.settle_group(1), [1]);
+    (2..=3).for_each(|node| cluster.kill(node));
+    lose_and_restore_snapshots(cluster);
+}
+
+fn lose_and_restore_snapshots(mut cluster: Cluster) {
+    write_much(&mut cluster);
+    cluster.kill(1);
+    let backup = cluster.node(1).snapshots.copy(9);
+    for (name, _) in backup.list() {
+        cluster.node(1).snapshots.remove(&name);
+    }
+    cluster.start(1);
+    cluster.run_for(ms(5_000));
+    let token = cluster.propose(1, 1, b"no");
+    assert_eq!(cluster.wait(1, token).result, Err(Error::GroupCorrupt));
+    cluster.kill(1);
+    // The operator restores the directory.
+    cluster.node(1).snapshots = backup;
+    cluster.start(1);
+    cluster.elect();
+    cluster.run_for(ms(200));
+    assert_eq!(numbers(&mut cluster, 1).len(), 300);
+    write_all(&mut cluster, 300..310);
+}
+
+/// A killed node with two snapshots, and a log of 120 writes that reaches back to the older. Returns their indexes too.
+fn two_snapshots() -> (Cluster, LogIndex, LogIndex) {
+    let mut setup = setup();
+    setup.settings.snapshots.every_entries = 0;
+    setup.settings.snapshots.keep_trailing_entries = 1_000;
+    let mut cluster = Cluster::new(setup);
+    cluster.elect();
+    write_all(&mut cluster, 0..50);
+    let older = snapshot(&mut cluster, 1);
+    write_all(&mut cluster, 50..100);
+    let newer = snapshot(&mut cluster, 1);
+    assert!(newer > older && older > LogIndex(40));
+    write_all(&mut cluster, 100..120);
+    cluster.kill(1);
+    (cluster, older, newer)
+}
+
+fn snapshot_files(cluster: &mut Cluster) -> Vec<String> {
+    let names = cluster.node(1).snapshots.list().into_iter().map(|file| file.0);
+    names.filter(|name| name.ends_with(".snapshot")).collect()
+}
+
+fn damage_newest(cluster: &mut Cluster) {
+    let newest = snapshot_files(cluster).into_iter().max().expect("there are two");
+    assert!(cluster.node(1).snapshots.flip(&newest, 4096 + 200, 0x10));
+}
+
+/// Starts the node, and checks that it begins from the snapshot at `index` and recovers all writes.
+fn recover_from(cluster: &mut Cluster, index: LogIndex) {
+    cluster.start(1);
+    assert_eq!(cluster.core(1).snapshot_status(SLOT).index, index);
+    cluster.elect();
+    cluster.run_for(ms(200));
+    assert_eq!(numbers(cluster, 1).len(), 120);
+}
+
+#[test]
+fn a_damaged_newest_file_is_not_loaded_and_the_older_one_serves_if_the_log_reaches_back_to_it() {
+    let (mut cluster, older, _) = two_snapshots();
+    damage_newest(&mut cluster);
+    recover_from(&mut cluster, older);
+}
+
+#[test]
+fn a_start_removes_no_older_file_until_the_newest_has_loaded() {
+    for is_damaged in [true, false] {
+        let (mut cluster, older, newer) = two_snapshots();
+        if is_damaged {
+            damage_newest(&mut cluster);
+        }
+        cluster.setup.settings.snapshots.files.snapshots_kept = 0;
+        recover_from(&mut cluster, if is_damaged { older } else { newer });
+        assert_eq!(snapshot_files(&mut cluster).len(), if is_damaged { 2 } else { 1 });
+    }
+}
+
+#[test]
+fn the_log_is_not_compacted_for_a_file_that_the_state_machine_refused() {
+    let (mut cluster, older, newer) = two_snapshots();
+    cluster.setup.refuses = 1;
+    recover_from(&mut cluster, older);
+    assert!(snapshot(&mut cluster, 1) > newer);
+}
+
+#[test]
+fn a_voter_that_lost_its_configuration_with_its_snapshots_counts_as_damaged() {
+    let mut cluster = Cluster::new(Setup { nodes: 4, founders: 3, level: LEVEL_WITH_GROUPS, ..setup() });
+    cluster.run_until(ms(20_000), |cluster| cluster.find_leader(1).is_some());
+    cluster.must_operate(1, move_to(&[1, 2, 4]));
+    assert_eq!(cluster.settle_group(1), [1, 2, 4]);
+    write_much(&mut cluster);
+    (1..=4).for_each(|node| cluster.kill(node));
+    for (name, _) in cluster.node(4).snapshots.list() {
+        cluster.node(4).snapshots.remove(&name);
+    }
+    cluster.start(4);
+    assert!(cluster.core(4).group_status(SLOT).raft.membership.is_empty());
+    assert_eq!(cluster.core(4).status().damaged, 1);
+    (1..=3).for_each(|node| cluster.start(node));
+    cluster.run_until(ms(20_000), |cluster| numbers(cluster, 4).len() == 300);
+    cluster.run_until(ms(20_000), |cluster| cluster.core(4).status().damaged == 0);
+    assert_eq!(cluster.core(3).status().damaged, 0, "a removed member has lost nothing");
+}
