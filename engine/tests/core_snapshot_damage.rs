@@ -135,6 +135,8 @@ fn a_start_removes_no_older_file_until_the_newest_has_loaded() {
 fn the_log_is_not_compacted_for_a_file_that_the_state_machine_refused() {
     let (mut cluster, older, newer) = two_snapshots();
     cluster.setup.refuses = 1;
+    // The older file is surplus only if the newer one loads.
+    cluster.setup.settings.snapshots.files.snapshots_kept = 0;
     recover_from(&mut cluster, older);
     assert!(snapshot(&mut cluster, 1) > newer);
 }

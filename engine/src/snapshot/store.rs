@@ -32,6 +32,8 @@ pub struct SnapshotStore<D: Disk> {
     pub(super) stats: StoreStats,
     /// There has been a new request since the last poll.
     pub(super) moved: bool,
+    /// No file is removed as surplus until [`SnapshotStore::retain_all`].
+    keeps_all: bool,
     /// The number of ids generated.
     pub(super) ids: u64,
     pace: Pace,
@@ -78,6 +80,7 @@ impl<D: Disk> SnapshotStore<D> {
             events: Vec::new(),
             stats: StoreStats { damaged, ..StoreStats::default() },
             moved: true,
+            keeps_all: true,
             ids: 0,
             pace,
             paced: false,
@@ -87,8 +90,14 @@ impl<D: Disk> SnapshotStore<D> {
         Ok((store, opened))
     }
 
-    /// Applies the retention settings to every group.
+    /// Keeps every complete file until [`SnapshotStore::retain_all`].
+    pub(crate) fn keep_all(&mut self) {
+        self.keeps_all = true;
+    }
+
+    /// Applies the retention settings to every group, now and from now on.
     pub(crate) fn retain_all(&mut self) {
+        self.keeps_all = false;
         let mut lives: Vec<(GroupId, u32)> = self.files.keys().map(|key| (key.group, key.life)).collect();
         lives.dedup();
         for (group, life) in lives {
@@ -116,9 +125,12 @@ impl<D: Disk> SnapshotStore<D> {
         self.files.values().filter_map(|entry| entry.header.as_ref().ok())
     }
 
-    /// The header of a valid snapshot.
+    /// The header of a valid snapshot. A received file keeps its id, so two lives of a group may share one; the later counts.
     pub fn header(&self, snapshot: SnapshotId) -> Option<&SnapshotHeader> {
-        self.snapshots().find(|header| header.id == snapshot)
+        self.files
+            .values()
+            .filter_map(|entry| entry.header.as_ref().ok())
+            .rfind(|header| header.id == snapshot)
     }
 
     /// The encoded header of a valid snapshot, to send ahead of its chunks.
@@ -129,7 +141,7 @@ impl<D: Disk> SnapshotStore<D> {
     /// Marks a received snapshot as installed. Older ones are then removed according to the retention
     /// settings.
     pub fn accept(&mut self, snapshot: SnapshotId) {
-        let Some((&key, entry)) = self.files.iter_mut().find(|(key, _)| key.id == snapshot) else { return };
+        let Some((&key, entry)) = self.files.iter_mut().rfind(|(key, _)| key.id == snapshot) else { return };
         entry.awaits_accept = false;
         self.retain(key.group, key.life, true);
     }
@@ -137,7 +149,7 @@ impl<D: Disk> SnapshotStore<D> {
     /// Removes a snapshot regardless of the retention settings. Returns false if it does not exist or is
     /// being read.
     pub fn remove(&mut self, snapshot: SnapshotId) -> bool {
-        let Some(key) = self.files.keys().find(|key| key.id == snapshot).copied() else { return false };
+        let Some(key) = self.files.keys().rfind(|key| key.id == snapshot).copied() else { return false };
         !self.is_read(key) && self.remove_file(key)
     }
 
@@ -352,6 +364,9 @@ impl<D: Disk> SnapshotStore<D> {
     /// With `damaged`, it also removes unreadable ones. Pass that only after writing a newer snapshot: until
     /// then they may be needed, and the device may read them again after a restart.
     pub(super) fn retain(&mut self, group: GroupId, life: u32, damaged: bool) {
+        if self.keeps_all {
+            return;
+        }
         let newest = self.newest(group, life).ok().flatten().map_or(LogIndex(0), |header| header.index);
         self.forget_partials(|key| key.group == group && key.life == life && key.index <= newest);
         let kept = self.settings.snapshots_kept as usize + 1;
@@ -406,8 +421,7 @@ impl<D: Disk> SnapshotStore<D> {
 
     /// Stops offering a file that could not be read.
     pub(super) fn mark_unreadable(&mut self, snapshot: SnapshotId, failure: &ReadFailure) {
-        // A received file keeps its id, so two lives of a group may share one.
-        let entry = self.files.iter_mut().find(|(key, entry)| key.id == snapshot && entry.header.is_ok());
+        let entry = self.files.iter_mut().rfind(|(key, entry)| key.id == snapshot && entry.header.is_ok());
         if let Some((_, entry)) = entry {
             entry.header = Err(failure.clone());
             self.stats.damaged += 1;

@@ -109,7 +109,7 @@ fn damage_is_noted_for_each_of_two_lives_that_received_the_same_snapshot() {
     for (name, _) in platter.list() {
         assert!(platter.flip(&name, 4096 + 50, 1));
     }
-    for life in [0, 1] {
+    for life in [1, 0] {
         to.read(id).unwrap_err();
         assert!(to.store.newest(GroupId(1), life).is_err(), "life {life}");
     }

@@ -70,6 +70,7 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
         fits: Fits<'_>,
     ) -> Vec<Loaded> {
         self.more = true;
+        self.store.keep_all();
         load_fitting(&mut self.store, machine, sessions, groups, fits, &mut self.events, &mut |_, _| {})
     }
 }
