@@ -226,7 +226,10 @@ impl<D: Disk> Log<D> {
         } else if generation >= current {
             return;
         }
-        if let Err(error) = self.wal.compact(stream, last) {
+        // No successor precedes that record, and recovery takes a compaction within a log as proof of commitment. So it must lie
+        // past every entry, including those that cannot be read now.
+        let index = if is_given_up { last.saturating_add(u32::MAX.into()) } else { last };
+        if let Err(error) = self.wal.compact(stream, index) {
             tracing::debug!(%group, ?generation, %error, "could not yet discard an earlier generation of the group's log");
         }
     }
