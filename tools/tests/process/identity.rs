@@ -4,7 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use super::admin::wait_for_output;
-use super::cluster::{Cluster, Shape, edit, wait_for};
+use super::cluster::{Addresses, Cluster, Shape, edit, wait_for};
+use super::retry::RetryingClient;
 
 /// The exit code for a refused data directory.
 const DIRECTORY: i32 = 3;
@@ -89,8 +90,10 @@ fn two_processes_on_one_directory_are_refused() {
 #[test]
 fn a_node_that_lost_its_disk_is_refused_by_its_peers() {
     let mut cluster = Cluster::start(Shape { nodes: 3, ..one_node() });
-    let mut client = cluster.client();
-    let mut set = |n: u32| redis::cmd("SET").arg(format!("key:{n}")).arg(n).exec(&mut client);
+    // Once refused, node 1 knows no leaders, and a client that took its slot map would find none.
+    let others = Addresses(cluster.addresses().0.split_off(1));
+    let set =
+        |n: u32| redis::cmd("SET").arg(format!("key:{n}")).arg(n).exec(&mut RetryingClient::new(&others));
     set(1).unwrap();
     cluster.nodes[0].kill();
     fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
