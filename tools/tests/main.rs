@@ -10,4 +10,5 @@ mod redis_cluster;
 mod redis_common;
 mod redis_expiry;
 mod redis_held;
+mod redis_server;
 mod redis_tools;

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use crate::process::cluster::{self, Shape, now};
 use crate::redis_common::{Client, Cluster, Reply, is_aged_ttl};
+use crate::redis_server::Redis;
 
 /// The words of a line. Those with spaces are in quotes.
 fn words(line: &str) -> Vec<String> {
@@ -110,6 +111,10 @@ fn files() -> Vec<PathBuf> {
 fn commands_are_answered_as_redis_answers_them() {
     let cluster = Cluster::start(1, 1, 3);
     check_answers(cluster.address(1));
+    // If Redis 7 is installed, check the files against it too.
+    if let Some(redis) = Redis::start() {
+        check_answers(redis.address);
+    }
 }
 
 #[test]
