@@ -97,6 +97,7 @@ impl Group {
     }
 
     /// The last index, from `from` to `end`, up to which the log already has entries of `term`.
+    #[inline]
     fn present_until(&self, from: LogIndex, end: LogIndex, term: Term) -> LogIndex {
         let older = &self.cold.older_runs;
         if from >= self.tail.last || from == end || self.tail.term_at(older, from.next()) != Some(term) {
@@ -205,6 +206,7 @@ impl Group {
 struct Conflict;
 
 /// Whether an append is internally consistent.
+#[inline]
 fn is_sane(message: &Append, memberships: &[(LogIndex, Membership)]) -> bool {
     let end = message.prev_index.0.checked_add(u64::from(message.count));
     let entry_term = if message.count == 0 { message.term } else { message.entry_term };

@@ -205,6 +205,7 @@ impl Group {
     // -- accessors ------------------------------------------------------------------------------------------------
 
     /// When to call [`Group::on_deadline`]; [`Moment::NEVER`] for an idle group.
+    #[inline]
     pub fn next_deadline(&self) -> Moment {
         if self.flags.has(Flags::FORWARD) {
             self.deadline.min(self.cold.forward.retry_at)
@@ -215,6 +216,7 @@ impl Group {
 
     /// The last index that may be applied: `min(commit, durable)`. Check it after [`Sink::committed`] and
     /// after [`Group::on_durable`].
+    #[inline]
     pub fn applicable(&self) -> LogIndex {
         self.commit.min(self.durable)
     }
@@ -275,6 +277,7 @@ impl Group {
     }
 
     /// The term of the entry at `index` (also at `first_index - 1`); `None` outside the log.
+    #[inline]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.tail.term_at(&self.cold.older_runs, index)
     }
@@ -287,6 +290,7 @@ impl Group {
 
     /// The lowest index that a member may still need, for the caller's entry cache. A non-leader sends
     /// nothing, and returns the index after its last.
+    #[inline]
     pub fn needed_from(&self) -> LogIndex {
         if !self.is_leader() {
             return self.tail.last.next();
@@ -357,11 +361,13 @@ impl Group {
 
     // -- peers ----------------------------------------------------------------------------------------------------
 
+    #[inline]
     pub(crate) fn peers(&self) -> usize {
         usize::from(self.peer_count)
     }
 
     /// The position of `node` among the peers and guests.
+    #[inline]
     pub(crate) fn peer(&self, node: NodeId) -> Option<usize> {
         if !node.is_some() {
             return None;
@@ -374,6 +380,7 @@ impl Group {
         })
     }
 
+    #[inline]
     pub(crate) fn id(&self, peer: usize) -> NodeId {
         match peer.checked_sub(INLINE_PEERS) {
             None => self.ids[peer],
@@ -381,6 +388,7 @@ impl Group {
         }
     }
 
+    #[inline]
     pub(crate) fn route(&self, peer: usize) -> Route {
         match peer.checked_sub(INLINE_PEERS) {
             None => self.routes[peer],
@@ -396,6 +404,7 @@ impl Group {
     }
 
     /// Whether the peer has a route and, with `check_quorum`, is in contact.
+    #[inline]
     pub(crate) fn is_reachable(&self, config: &Config, peer: usize) -> bool {
         self.route(peer) != Route::NONE && (self.alive.contains(peer) || !config.check_quorum)
     }
@@ -425,6 +434,7 @@ impl Group {
     }
 
     /// Progress of a peer, if this member leads.
+    #[inline]
     pub(crate) fn progress(&self, peer: usize) -> Option<&Progress> {
         let RoleState::Leader(leader) = &self.role else { return None };
         Some(match peer.checked_sub(INLINE_PEERS) {

@@ -78,6 +78,7 @@ pub(crate) fn quorum(voters: usize) -> usize {
 }
 
 /// The highest index that a majority has reached. `indexes` holds one index per voter and is reordered.
+#[inline]
 pub(crate) fn reached_by_quorum(indexes: &mut [LogIndex]) -> LogIndex {
     match *indexes {
         [] => LogIndex(0),

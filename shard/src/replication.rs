@@ -427,6 +427,7 @@ impl Group {
     ///
     /// # Panics
     /// If `index` was not applicable: something uncommitted, or not durable here, was applied.
+    #[inline]
     pub fn on_applied(&mut self, index: LogIndex) {
         assert!(index <= self.applicable(), "applied {index}, applicable is {}", self.applicable());
     }

@@ -108,6 +108,7 @@ impl LeaderCold {
 
 impl Leader {
     /// Progress of one peer, inline or not, and its ring.
+    #[inline]
     pub(crate) fn progress<'a>(
         &'a mut self,
         cold: &'a mut LeaderCold,

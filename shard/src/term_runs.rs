@@ -49,6 +49,7 @@ impl Tail {
     }
 
     /// The term of the entry at `index` (or of the position before the first entry); `None` outside the log.
+    #[inline]
     pub(crate) fn term_at(&self, older: &OlderRuns, index: LogIndex) -> Option<Term> {
         if index > self.last {
             None
@@ -60,6 +61,7 @@ impl Tail {
     }
 
     /// The last index of the run that `index` belongs to. `index` is in the log.
+    #[inline]
     pub(crate) fn run_end(&self, older: &OlderRuns, index: LogIndex) -> LogIndex {
         if index >= self.run_first {
             return self.last;
@@ -83,6 +85,7 @@ impl Tail {
     }
 
     /// Appends `count` entries of `term`, which is at least the last one's.
+    #[inline]
     pub(crate) fn append(&mut self, older: &mut OlderRuns, count: u64, term: Term) {
         assert!(term >= self.run_term, "an entry of term {term} after one of term {}", self.run_term);
         if term > self.run_term {
@@ -142,6 +145,7 @@ impl Tail {
 }
 
 impl OlderRuns {
+    #[inline]
     fn term_at(&self, index: LogIndex) -> Option<Term> {
         let after = self.runs.partition_point(|&(first, _)| first <= index);
         after.checked_sub(1).map(|run| self.runs[run].1)

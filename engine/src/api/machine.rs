@@ -61,6 +61,7 @@ impl Replies {
     }
 
     /// The reply to entry `n`.
+    #[inline]
     pub fn get(&self, n: usize) -> &[u8] {
         let start = if n == 0 { 0 } else { self.ends[n - 1] };
         &self.bytes[start..self.ends[n]]

@@ -172,16 +172,19 @@ impl<'a> FrameView<'a> {
     }
 
     /// The receiver's slot of the `n`th append, for prefetching; `None` past the end.
+    #[inline]
     pub fn append_slot(&self, n: usize) -> Option<u32> {
         Some(self.body.appends.get(n)?.slot.to_native())
     }
 
     /// The receiver's slot of the `n`th append reply, for prefetching; `None` past the end.
+    #[inline]
     pub fn append_reply_slot(&self, n: usize) -> Option<u32> {
         Some(self.body.append_replies.get(n)?.slot.to_native())
     }
 
     /// The receiver's slot of the `n`th heartbeat, for prefetching; `None` past the end.
+    #[inline]
     pub(crate) fn heartbeat_slot(&self, n: usize) -> Option<u32> {
         Some(self.body.heartbeats.get(n)?.slot.to_native())
     }

@@ -78,6 +78,7 @@ impl Group {
     }
 
     /// Whether a peer has been removed but still receives the log.
+    #[inline]
     pub(crate) fn is_departing(&self, peer: usize) -> bool {
         self.flags.has(Flags::SLOW_PATH) && self.cold.members.departing.contains(peer)
     }

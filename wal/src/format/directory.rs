@@ -94,6 +94,7 @@ impl Directory {
     }
 
     /// Reserves `bytes` plus one effect. A recovered directory may exceed the limit for new ones.
+    #[inline]
     fn make_room(&mut self, bytes: usize) {
         let wanted = self.len + bytes + EFFECT_BYTES_MAX;
         if self.bytes.len() < wanted {

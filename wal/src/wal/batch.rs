@@ -6,6 +6,9 @@ use crate::format::{
 };
 use crate::wal::Ticket;
 
+/// How far past its end a batch's buffer is prefetched: a few short records.
+const PREFETCH_AHEAD_BYTES: usize = 512;
+
 /// A batch in memory. It is open while it grows, then closed, and gets its header when it is submitted.
 pub(crate) struct Batch {
     pub(crate) buffer: Buffer,
@@ -59,6 +62,10 @@ impl Batch {
     pub(crate) fn put(&mut self, header: &RecordHeader, payload: &[u8]) -> Lsn {
         let lsn = self.lsn.plus(self.len as u64);
         let out = &mut self.buffer.as_mut_slice()[self.len..];
+        // The checksum reads the record back, and would wait for each of its cache lines.
+        if let Some(ahead) = out.get(PREFETCH_AHEAD_BYTES..PREFETCH_AHEAD_BYTES + 192) {
+            ahead.as_chunks::<64>().0.iter().for_each(|line| crate::index::prefetch(&line[0]));
+        }
         let (bytes, crc) = encode_record(out, lsn, header, payload);
         self.len += bytes;
         self.digest = digest_append(self.digest, crc);

@@ -83,6 +83,7 @@ pub(super) struct AwaitingDurable {
 
 impl AwaitingDurable {
     /// Whether the limit of deferred messages is reached.
+    #[inline]
     pub(super) fn is_full(&self) -> bool {
         self.deferred.len() >= DEFERRED_MAX
     }
@@ -98,19 +99,19 @@ impl AwaitingDurable {
     }
 
     /// Defers a message until the writes of the current step are durable.
+    #[inline]
     pub(super) fn defer(&mut self, deferred: Deferred) {
         self.deferred.push_back(deferred);
         self.open += 1;
     }
 
     /// The step ended; its writes are covered by `ticket`.
+    #[inline]
     pub(super) fn seal(&mut self, ticket: Ticket) {
-        if self.open > 0 {
-            let end = self.deferred.len();
-            for deferred in self.deferred.range_mut(end - self.open..) {
-                deferred.ticket = ticket;
-            }
-            self.open = 0;
+        while self.open > 0 {
+            let at = self.deferred.len() - self.open;
+            self.deferred[at].ticket = ticket;
+            self.open -= 1;
         }
     }
 
@@ -123,6 +124,7 @@ impl AwaitingDurable {
     }
 
     /// The next deferred message that may be delivered.
+    #[inline]
     pub(super) fn pop_deferred(&mut self, durable: Ticket) -> Option<Deferred> {
         if self.deferred.front()?.ticket > durable {
             return None;
@@ -131,6 +133,7 @@ impl AwaitingDurable {
     }
 
     /// Notes that entries up to `last` were written under `ticket`.
+    #[inline]
     pub(super) fn note_write(
         &mut self,
         hot: &mut SlotState,
@@ -151,11 +154,13 @@ impl AwaitingDurable {
     }
 
     /// The slot of the write `ahead` positions from the front.
+    #[inline]
     pub(super) fn peek_write(&self, ahead: usize) -> Option<u32> {
         Some(self.writes.get(ahead)?.slot)
     }
 
     /// The next write that is durable.
+    #[inline]
     pub(super) fn pop_durable_write(&mut self, durable: Ticket) -> Option<PendingWrite> {
         if self.writes.front()?.ticket > durable {
             return None;

@@ -124,6 +124,7 @@ impl ColdReads {
 
     /// Drops a group's read once all its entries are applied, even if `last` is beyond them. Otherwise it would block a place that
     /// other groups need.
+    #[inline]
     pub(super) fn drop_applied(&mut self, slot: u32, last: u64) {
         for place in &mut self.slab {
             let Some(load) = place.as_ref().filter(|load| load.is(slot, ReadPurpose::Apply)) else {
@@ -137,6 +138,7 @@ impl ColdReads {
     }
 
     /// Invalidates a group's reads that reach `index`, from where its log was replaced.
+    #[inline]
     pub(super) fn void(&mut self, slot: u32, index: u64) {
         for load in self.slab.iter_mut().flatten() {
             load.void |= load.want.slot == slot && load.want.last >= index;

@@ -59,6 +59,7 @@ impl Ports {
         self.answer(port, token, Err(error), &[]);
     }
 
+    #[inline]
     pub(super) fn answer(&mut self, port: PortId, token: u64, result: Result<LogIndex, Error>, reply: &[u8]) {
         let to = &mut self.ports[port.0 as usize];
         to.outstanding -= 1;

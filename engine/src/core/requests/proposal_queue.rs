@@ -26,6 +26,7 @@ pub(super) struct ProposalQueues {
 
 impl ProposalQueues {
     /// Appends a proposal, with its index and term, to a group's queue.
+    #[inline]
     pub(super) fn push(
         &mut self,
         hot: &mut SlotState,
@@ -63,6 +64,7 @@ impl ProposalQueues {
     }
 
     /// Takes a group's first proposal if it is the one at `index`.
+    #[inline]
     pub(super) fn pop_at(&mut self, hot: &mut SlotState, index: u64) -> Option<PendingProposal> {
         let at = hot.pending_head;
         if at == NIL || self.slab[at as usize].index != index {
