@@ -352,6 +352,11 @@ fn cpu_time() -> Duration {
 }
 
 fn main() {
+    // This also keeps `cargo test` from compiling another copy of the core.
+    if cfg!(debug_assertions) {
+        eprintln!("core_loop measures optimised code: run it with --release");
+        std::process::exit(2);
+    }
     let mut arguments = std::env::args().skip(1).map(|text| text.parse::<u64>().expect("a number"));
     let groups = arguments.next().unwrap_or(1024);
     let clients = arguments.next().unwrap_or(1024);

@@ -271,7 +271,12 @@ fn ten_thousand_idle_groups_are_not_touched() {
     setup.settings.wal.budget_bytes = 128 << 20;
     let mut cluster = Cluster::new(setup);
     cluster.elect();
-    cluster.run_until(ms(60_000), |cluster| misplaced(cluster) == 0);
+    // Counting them after every step would take most of the test's time.
+    let is_balanced = (0..600).any(|_| {
+        cluster.run_for(ms(100));
+        misplaced(&mut cluster) == 0
+    });
+    assert!(is_balanced);
     cluster.settle();
     cluster.run_for(ms(2_000));
     let steps: Vec<u64> = (1..=3).map(|node| cluster.core(node).counters().steps).collect();

@@ -170,7 +170,7 @@ impl World {
     }
 
     /// Fails every operation on a node's disks until the process has stopped and one restart has failed.
-    pub(super) fn lose_disk(&mut self, node: usize) {
+    pub fn lose_disk(&mut self, node: usize) {
         self.nodes[node].disk_is_suspect = true;
         let every = [OpKind::List, OpKind::Open, OpKind::Read, OpKind::Write, OpKind::Sync, OpKind::SyncDir];
         for at in self.nodes[node].cores.clone() {

@@ -151,7 +151,7 @@ impl World {
 
     /// Schedules a start unless an earlier one is pending. A node has at most one pending start, however many
     /// faults stopped it.
-    pub(super) fn start_later(&mut self, node: usize, pause: Nanos) {
+    pub fn start_later(&mut self, node: usize, pause: Nanos) {
         let at = self.now + pause;
         if at < self.nodes[node].starts_at {
             self.nodes[node].starts_at = at;
@@ -525,31 +525,5 @@ impl World {
         }
         self.reschedule_lanes(node);
         self.deliver_delayed();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::plan::{Plan, Profile};
-    use crate::trace::Trace;
-
-    #[test]
-    fn a_node_that_is_refused_is_started_once_more_however_often_that_was_ordered() {
-        let only = Some("none".parse().unwrap());
-        let plan = Plan { clients: 0, only, ..Plan::new(Profile::Default, 1) };
-        let mut world = World::new(plan.clone(), Trace::new(plan.groups as usize, None));
-        world.start().unwrap();
-        world.run_for(SECOND).unwrap();
-        world.stop_node(0, Stop::Kill).unwrap();
-        world.lose_disk(0);
-        let boot = world.nodes[0].boot;
-        for pause in [3, 1, 5, 2] {
-            world.start_later(0, pause * MILLISECOND);
-        }
-        world.run_for(100 * MILLISECOND).unwrap();
-        assert_eq!((world.nodes[0].boot, world.nodes[0].is_up), (boot + 1, false), "the disk refused it");
-        world.run_for(SECOND).unwrap();
-        assert_eq!((world.nodes[0].boot, world.nodes[0].is_up), (boot + 2, true));
     }
 }

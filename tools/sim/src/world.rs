@@ -292,6 +292,11 @@ impl World {
         self.nodes[node].is_up
     }
 
+    /// The number of a node's latest start.
+    pub fn boot(&self, node: usize) -> u64 {
+        self.nodes[node].boot
+    }
+
     /// Whether a node is running and not paused.
     pub fn responds(&self, node: usize) -> bool {
         self.nodes[node].responds(self.now)

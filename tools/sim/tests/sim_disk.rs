@@ -139,3 +139,22 @@ fn a_node_that_gave_up_its_disk_is_started_anew_when_troubles_end() {
         ensure(!has_given_up(world), "disks are sound", String::new)
     });
 }
+
+#[test]
+fn a_node_that_is_refused_is_started_once_more_however_often_that_was_ordered() {
+    let only = Some("none".parse().unwrap());
+    let plan = Plan { clients: 0, only, ..Plan::new(Profile::Default, 1) };
+    let mut world = World::new(plan.clone(), Trace::new(plan.groups as usize, None));
+    world.start().unwrap();
+    world.run_for(SECOND).unwrap();
+    world.stop_node(0, Stop::Kill).unwrap();
+    world.lose_disk(0);
+    let boot = world.boot(0);
+    for pause in [3, 1, 5, 2] {
+        world.start_later(0, pause * MILLISECOND);
+    }
+    world.run_for(100 * MILLISECOND).unwrap();
+    assert_eq!((world.boot(0), world.is_up(0)), (boot + 1, false), "the disk refused it");
+    world.run_for(SECOND).unwrap();
+    assert_eq!((world.boot(0), world.is_up(0)), (boot + 2, true));
+}

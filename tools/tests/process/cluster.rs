@@ -21,8 +21,8 @@ pub(crate) fn patience() -> Duration {
     Duration::from_secs(seconds.unwrap_or(60))
 }
 
-/// A cluster mostly waits, so two share the machine well. One per core of a large machine would crowd its disk.
-const CLUSTERS_MAX: u32 = 2;
+/// A cluster mostly waits, so several share a machine well. One per core of a large machine would crowd its disk.
+const CLUSTERS_MAX: u32 = 4;
 static CLUSTERS: Mutex<u32> = Mutex::new(0);
 static CLUSTER_ENDED: Condvar = Condvar::new();
 

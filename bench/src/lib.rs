@@ -1,0 +1,96 @@
+//! Benchmarks for logdrive: a cluster under load, and the log, snapshots and disk in isolation.
+//!
+//! Every result records its conditions: the machine, the disk's raw speed, whether writes are durable, the revision and other
+//! load on the machine. It also includes a check that the acknowledged writes are present.
+//!
+//! This library is the body of the `logdrive-bench` binary. Cargo compiles a library beside the engine, but a binary only after it.
+
+/// The allocator of the `logdrive` binary, so that the figures apply to real nodes.
+#[allow(dead_code, reason = "only a node asks how much memory is in use")]
+mod allocator;
+mod child;
+mod cli;
+mod clock;
+mod compare;
+mod directory;
+mod disk_probe;
+mod environment;
+mod failover;
+mod format;
+mod latency;
+mod load;
+mod machine;
+mod payload;
+mod progress;
+mod report;
+mod results;
+mod run;
+mod signals;
+mod snapshot;
+mod space;
+mod stats;
+mod terminal;
+mod tune;
+mod usage;
+mod wal;
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::Parser;
+use tracing_subscriber::EnvFilter;
+
+use cli::{Cli, Command};
+
+/// Exit code of a benchmark whose final data check failed.
+const CHECK_FAILED: u8 = 2;
+/// Exit code of `compare --fail-if-worse`.
+const WORSE: u8 = 3;
+
+/// Runs the command line of this process.
+pub fn main() -> ExitCode {
+    allocator::tune();
+    logdrive::runtime::abort_on_panics();
+    tracing_subscriber::fmt()
+        .with_env_filter(EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn")))
+        .with_ansi(false)
+        .with_writer(|| terminal::StderrLog)
+        .init();
+    let code = execute().unwrap_or_else(|error| {
+        terminal::error(&format!("logdrive-bench: {error:#}"));
+        if error.is::<report::CheckFailed>() { CHECK_FAILED } else { 1 }
+    });
+    directory::remove_temporary();
+    ExitCode::from(signals::exit_code().filter(|_| code != CHECK_FAILED).unwrap_or(code))
+}
+
+/// Returns the exit code.
+fn execute() -> Result<u8> {
+    let variants = cli::sweep::expand(cli::resolve_alias(std::env::args_os().collect()))?;
+    signals::install()?;
+    let check_passed = match &Cli::parse_from(&variants[0].arguments).command {
+        Command::Run(_) => run::run(&mut variants.into_iter().filter_map(plan).collect::<Vec<_>>()),
+        Command::Compare(arguments) => {
+            let is_worse = compare::run(arguments)? == stats::Verdict::Worse;
+            return Ok(if is_worse && arguments.fail_if_worse { WORSE } else { 0 });
+        }
+        Command::Tune(arguments) => tune::run(arguments).map(|()| true),
+        Command::Report(arguments) => results::report(arguments).map(|()| true),
+        Command::Failover(arguments) => failover::run(arguments).map(|()| true),
+        Command::Wal(arguments) => wal::run(arguments),
+        Command::WalSweep(arguments) => wal::run_sweep(arguments),
+        Command::WalSoak(arguments) => wal::run_soak(arguments),
+        Command::WalRecovery(arguments) => wal::run_recovery(arguments),
+        Command::Snapshot(arguments) => snapshot::run(arguments),
+        Command::Disk(arguments) => disk_probe::run(arguments).map(|()| true),
+        Command::Generator => load::generator::run().map(|()| true),
+        Command::Worker(arguments) => run::worker::run(arguments).map(|()| true),
+        Command::Node(arguments) => failover::node::run(arguments).map(|()| true),
+    }?;
+    Ok(if check_passed { 0 } else { CHECK_FAILED })
+}
+
+fn plan(variant: cli::sweep::Variant) -> Option<run::PointPlan> {
+    let Command::Run(arguments) = Cli::parse_from(&variant.arguments).command else { return None };
+    Some(run::PointPlan { arguments: *arguments, choices: variant.choices })
+}
