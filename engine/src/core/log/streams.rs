@@ -226,10 +226,9 @@ impl<D: Disk> Log<D> {
         } else if generation >= current {
             return;
         }
-        // No successor precedes that record, and recovery takes a compaction within a log as proof of commitment. So it must lie
-        // past every entry, including those that cannot be read now.
-        let index = if is_given_up { last.saturating_add(u32::MAX.into()) } else { last };
-        if let Err(error) = self.wal.compact(stream, index) {
+        // Recovery takes a compaction within a log as proof of commitment, and the successor's state record may be missing or come
+        // later. So this one must lie past every entry, including those that cannot be read now.
+        if let Err(error) = self.wal.compact(stream, last.saturating_add(u32::MAX.into())) {
             tracing::debug!(%group, ?generation, %error, "could not yet discard an earlier generation of the group's log");
         }
     }
