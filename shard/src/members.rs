@@ -14,7 +14,9 @@ use crate::joint::JointConfig;
 use crate::mutant;
 use crate::quorum::{PEERS_MAX, PeerSet};
 use crate::role::Flags;
-use crate::{Env, Group, LogIndex, LogState, MemberKind, Membership, ReplicaNumber, Sink, SnapshotMeta};
+use crate::{
+    Env, Group, LogIndex, LogState, MemberKind, Membership, NodeId, ReplicaNumber, Sink, SnapshotMeta,
+};
 
 /// The maximum number of configurations kept. A log holds at most one uncommitted configuration, so any that
 /// is dropped is committed, whether or not this member knows it.
@@ -115,6 +117,13 @@ impl Group {
             true => membership.kind(self.cold.me),
             false => MemberKind::Stranger,
         }
+    }
+
+    /// The other voters of a small group in which every member votes, this one included. Unlike [`Group::membership`], it reads only the
+    /// group's hot state. `None` for all other configurations.
+    #[inline]
+    pub fn other_voters(&self) -> Option<&[NodeId]> {
+        self.ids.get(..self.peers()).filter(|_| !self.flags.has(Flags::SLOW_PATH))
     }
 
     /// Whether the current configuration, committed or not, ends the group.

@@ -87,13 +87,25 @@ impl Clocks {
         self.own = Some(time as i64 - millis(now));
     }
 
-    /// The time for a group with these members; 0 if too few of their clocks are known.
-    pub(crate) fn group_time(&self, now: Moment, me: NodeId, membership: &Membership) -> u64 {
-        let mut clock = self.of_majority(me, membership.voters());
-        if membership.is_joint() {
-            clock = clock.min(self.of_majority(me, membership.outgoing()));
-        }
+    /// The time for a group; 0 if too few of its members' clocks are known.
+    pub(crate) fn group_time(&self, now: Moment, me: NodeId, group: &Group) -> u64 {
+        let of_members = || self.of_members(me, group.membership());
+        // Every request asks, and the configuration is three cache misses away.
+        let clock = match group.other_voters() {
+            Some([]) => self.own,
+            Some(&[a, b]) => {
+                let (own, a, b) = (self.own, self.of(me, a), self.of(me, b));
+                own.max(a).min(b).max(own.min(a))
+            }
+            _ => of_members(),
+        };
+        debug_assert_eq!(clock, of_members());
         clock.map_or(0, |clock| time_at(clock, now))
+    }
+
+    fn of_members(&self, me: NodeId, membership: &Membership) -> Option<i64> {
+        let clock = self.of_majority(me, membership.voters());
+        if membership.is_joint() { clock.min(self.of_majority(me, membership.outgoing())) } else { clock }
     }
 
     /// The index and time of this leader's last time entry, if it has reached `time` or is still uncommitted.

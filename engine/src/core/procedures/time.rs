@@ -35,7 +35,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// What time it is for a group; 0 if too few clocks are known.
     fn time_of(&self, slot: u32) -> u64 {
-        self.clocks.group_time(self.parts.now, self.parts.me, self.raft[slot as usize].membership())
+        self.clocks.group_time(self.parts.now, self.parts.me, &self.raft[slot as usize])
     }
 
     /// The time for a read; 0 if the state machine does not need one.
