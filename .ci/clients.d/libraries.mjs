@@ -147,6 +147,16 @@ async function checkSessions() {
   await client.close();
 }
 
+async function checkClientSideCache(writer) {
+  const reader = createCluster({ rootNodes: urls, RESP: 3, clientSideCache: { maxEntries: 10 } });
+  await reader.connect();
+  for (let n = 0; n < 100; n++) {
+    await writer.set("tracked", n);
+    assert.deepEqual(await Promise.all([reader.get("tracked"), reader.get("tracked")]), [String(n), String(n)]);
+  }
+  await reader.close();
+}
+
 const limiter = (storeClient, points, duration) =>
   new RateLimiterRedis({ storeClient, points, duration, keyPrefix: `limit:${duration}` });
 
@@ -217,6 +227,7 @@ const checks = {
   "a lock: redlock": checkLock,
   "a cache: cache-manager with @keyv/redis": checkCache,
   "sessions: express-session with connect-redis": checkSessions,
+  "client-side caching: node-redis": checkClientSideCache,
   "a rate limiter: rate-limiter-flexible": checkLimit,
   "a queue: node-resque": checkQueue,
 };

@@ -26,7 +26,7 @@ use crate::redis::connection::barrier::BarrierKind;
 use crate::redis::connection::request_order::EngineRequest;
 use crate::redis::connection::{Closing, Connection};
 use crate::redis::context::{CoreContext, Owner};
-use crate::redis::resp::reply::Writer;
+use crate::redis::resp::reply::{Protocol, Writer};
 use crate::redis::resp::request::{Arguments, decimal};
 use crate::redis::resp::shape::ReplyShape;
 use crate::redis::slots::slot_of;
@@ -39,7 +39,7 @@ pub(super) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of r
 pub(super) const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 const OUT_OF_DISK: &str =
     "OUTOFSPACE the disk has less than store.reserve_bytes free: delete keys or add space";
-const NO_TRACKING: &str = "ERR client-side caching is not supported: connect without it";
+const NO_TRACKING: &str = "ERR CLIENT TRACKING needs RESP3, and supports neither BCAST nor REDIRECT";
 pub(super) const SYNTAX: &str = "ERR syntax error";
 pub(super) const BAD_NAME: &str = "ERR Client names cannot contain spaces, newlines or special characters.";
 
@@ -346,16 +346,32 @@ impl Connection {
                 }
                 self.ok(context);
             }
-            // Tracking is unsupported: every successive leader of a group would have to invalidate the client's cache.
-            (b"tracking", 3..) if is(arguments.get(2), "off") => self.ok(context),
-            (b"tracking", 3..) => self.error(context, NO_TRACKING),
-            (b"caching", 3) => self.error(context, NO_TRACKING),
+            (b"tracking", 3..) => self.set_tracking(context, arguments),
+            (b"caching", 3) if is(arguments.get(2), "yes") || is(arguments.get(2), "no") => self.ok(context),
+            (b"caching", 3) => self.error(context, SYNTAX),
             (
                 b"id" | b"info" | b"kill" | b"getname" | b"setname" | b"setinfo" | b"tracking" | b"caching",
                 _,
             ) => self.wrong_sub_arity(context, "client", &sub),
             _ => self.unknown_subcommand(context, arguments),
         }
+    }
+
+    /// CLIENT TRACKING ON|OFF [OPTIN|OPTOUT] [NOLOOP]. The options change nothing, because every reply is invalidated.
+    fn set_tracking<B: Backend>(&mut self, context: &mut CoreContext<B>, arguments: Arguments<'_>) {
+        let is_any = |at, names: &[&str]| names.iter().any(|name| is(arguments.get(at), name));
+        if is_any(2, &["off"]) {
+            return self.ok(context);
+        }
+        let mut options = 3..arguments.len();
+        if self.protocol != Protocol::Resp3 || options.clone().any(|at| is_any(at, &["bcast", "redirect"])) {
+            return self.error(context, NO_TRACKING);
+        }
+        if !is_any(2, &["on"]) || !options.all(|at| is_any(at, &["optin", "optout", "noloop"])) {
+            return self.error(context, SYNTAX);
+        }
+        self.has_tracked = true;
+        self.ok(context);
     }
 
     pub(super) fn wrong_sub_arity<B: Backend>(

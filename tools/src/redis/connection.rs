@@ -39,6 +39,10 @@ const VALUE_BYTES_MIN: u64 = 64;
 /// How long a client is assumed to be connected after its last sign of life.
 const PRESENCE_VALID_FOR: Duration = Duration::from_millis(50);
 
+/// The push message that empties a client's cache. Invalidating keys when they change would take every successive leader of their
+/// group, so each reply to a tracking client is invalidated at once.
+const INVALIDATE_ALL: &[u8] = b">2\r\n$10\r\ninvalidate\r\n_\r\n";
+
 /// The stage of closing that a connection has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Closing {
@@ -65,6 +69,8 @@ pub(crate) struct Connection {
     pub(super) access: Access,
     pub(crate) protocol: Protocol,
     pub(crate) readonly: bool,
+    /// The client has turned CLIENT TRACKING on. This outlasts OFF, which may overtake pending reads.
+    pub(super) has_tracked: bool,
     /// The client connected to the replica address.
     pub(crate) to_replica: bool,
     pub(crate) name: Vec<u8>,
@@ -111,6 +117,7 @@ impl Connection {
             access: Access::unrestricted(),
             protocol: Protocol::Resp2,
             readonly: false,
+            has_tracked: false,
             to_replica: false,
             name: Vec::new(),
             closing: Closing::Open,
@@ -232,12 +239,18 @@ impl Connection {
         if !self.pending_growth.is_empty() {
             self.pending_growth.remove(&seq);
         }
-        if is_first {
-            write(&mut Writer::new(self.output.buffer(), pending.protocol));
-            self.pipeline.pop();
+        let out = if is_first {
+            self.output.buffer()
         } else {
             pending.answer = context.take_buffer();
-            write(&mut Writer::new(&mut pending.answer, pending.protocol));
+            &mut pending.answer
+        };
+        write(&mut Writer::new(out, pending.protocol));
+        if self.has_tracked && pending.protocol == Protocol::Resp3 {
+            out.extend_from_slice(INVALIDATE_ALL);
+        }
+        if is_first {
+            self.pipeline.pop();
         }
     }
 

@@ -140,15 +140,26 @@ fn connection_commands_answer_as_redis() {
 }
 
 #[test]
-fn client_side_caching_is_refused_at_once() {
-    let refused = "-ERR client-side caching is not supported: connect without it~";
-    check(&[
-        ("CLIENT TRACKING ON", refused),
+fn every_reply_to_a_tracking_client_is_invalidated_at_once() {
+    let refused = "-ERR CLIENT TRACKING needs RESP3, and supports neither BCAST nor REDIRECT\r\n";
+    let (mut fixture, key) = fixture();
+    assert_eq!(fixture.ask(key, "CLIENT TRACKING ON"), refused);
+    fixture.ask(key, "HELLO 3");
+    for (line, expected) in [
         ("CLIENT TRACKING ON BCAST NOLOOP", refused),
-        ("CLIENT CACHING YES", refused),
-        ("CLIENT TRACKING OFF", "+OK~"),
+        ("CLIENT TRACKING ON REDIRECT 1", refused),
+        ("CLIENT TRACKING ON FOO", "-ERR syntax error~"),
         ("CLIENT TRACKING", "-ERR wrong number of arguments for 'client|tracking' command~"),
-    ]);
+        ("SET a 1", "+OK~"),
+        ("CLIENT TRACKING ON OPTIN", "+OK~"),
+        ("CLIENT CACHING YES", "+OK~"),
+    ] {
+        assert_eq!(fixture.ask(key, line), expected.replace('~', "\r\n"), "{line}");
+    }
+    fixture.send(key, "GET a\r\nGET b\r\nCLIENT TRACKING OFF\r\n");
+    fixture.answer_all();
+    let expected = "$1~1~>2~$10~invalidate~_~_~>2~$10~invalidate~_~+OK~";
+    assert_eq!(fixture.received(key), expected.replace('~', "\r\n"));
 }
 
 #[test]
