@@ -10,6 +10,7 @@ use crate::clients::history::Op;
 use crate::clients::machine::{Command, Machine, Work};
 use crate::common::node::Start;
 use crate::common::{Cluster, config, ms};
+use crate::sweep::sweep;
 use crate::timed::Timed;
 use logdrive_shard::{Config, LogIndex, Role, Term};
 
@@ -244,8 +245,8 @@ fn highest_term(cluster: &Cluster) -> u64 {
 #[test]
 fn seven_nodes_far_apart_elect_less_than_once_an_hour_with_wan_settings() {
     let wan = Config { election_base: ms(2_000), election_spread: ms(2_000), ..config() };
-    let elections = elections_far_apart(wan, 1, 60);
-    println!("wan settings: {elections} elections in an hour");
+    let elections = elections_far_apart(wan, 1, sweep(60));
+    println!("wan settings: {elections} elections in {} minutes", sweep(60));
     assert_eq!(elections, 0);
     let elections = elections_far_apart(config(), 1, 5);
     assert!(elections > 0, "the same network does cost leaders when a second of silence is too much");

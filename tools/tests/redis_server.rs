@@ -14,8 +14,12 @@ pub(crate) struct Redis {
 }
 
 impl Redis {
-    /// `None` if none is installed.
+    /// `None` unless Redis 7 is installed.
     pub(crate) fn start() -> Option<Redis> {
+        let version = Command::new("redis-server").arg("--version").output().ok()?.stdout;
+        if !version.starts_with(b"Redis server v=7.") {
+            return None;
+        }
         let (address, bus_port) = (SocketAddr::from(([127, 0, 0, 1], free_port())), free_port());
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let mut command = Command::new("redis-server");
