@@ -131,6 +131,7 @@ impl Connection {
         if verdict == Verdict::Accepted && context.admission.policy.rights_of(Some(&login.user)).is_some() {
             self.set_user(context, now, Some(login.user));
             let reply = self.complete_hello(login.hello);
+            self.pipeline.expect(seq).protocol = self.protocol;
             self.answer(context, seq, true, |writer| writer.encoded(&reply));
         } else {
             let text = if verdict == Verdict::Throttled { THROTTLED } else { WRONG_PASSWORD };

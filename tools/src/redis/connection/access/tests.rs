@@ -58,6 +58,15 @@ fn example(command: &Command) -> String {
 }
 
 #[test]
+fn a_login_that_returns_a_tracking_client_to_resp2_gets_no_push_message() {
+    let mut fixture = secured();
+    let key = log_in(&mut fixture, "read");
+    check(&mut fixture, key, &[("HELLO 3", "%7"), ("CLIENT TRACKING ON", "+OK")]);
+    let reply = ask(&mut fixture, key, "HELLO 2 AUTH read right");
+    assert!(reply.starts_with("*14") && !reply.contains("invalidate"), "{reply}");
+}
+
+#[test]
 fn no_command_runs_before_the_login() {
     let mut fixture = secured();
     for command in table::ALL.iter().filter(|command| !matches!(command.id, Id::Auth | Id::Quit)) {
