@@ -1,6 +1,6 @@
 //! Three cores elect, commit, apply, answer, read, restart, catch up.
 
-use crate::common::{Cluster, Setup, ms, payload};
+use crate::common::{Cluster, Setup, Simulated, ms, payload};
 use logdrive::api::{Error, ReadPolicy};
 use logdrive_shard::{LogIndex, NodeId};
 
@@ -65,14 +65,14 @@ fn a_restarted_node_replays_what_its_disk_has_and_catches_up() {
     }
     cluster.settle();
     cluster.start_alone(2);
-    let replayed: usize = cluster.core(2).machine().entries.iter().map(Vec::len).sum();
+    let replayed: usize = cluster.core(2).journal().entries.iter().map(Vec::len).sum();
     assert!((192..=256).contains(&replayed), "nearly all was known committed before: {replayed}");
     for other in [1, 3] {
         cluster.connect(2, other);
     }
     cluster.elect();
     cluster.settle();
-    let applied: usize = cluster.core(2).machine().entries.iter().map(Vec::len).sum();
+    let applied: usize = cluster.core(2).journal().entries.iter().map(Vec::len).sum();
     assert_eq!(applied, 384);
 }
 
@@ -101,7 +101,7 @@ fn all_nodes_may_lose_power_and_nothing_acknowledged_is_lost() {
     for (group, leader, token, payload) in sent {
         if cluster.answer(leader, token).is_some_and(|answer| answer.result.is_ok()) {
             acknowledged += 1;
-            let entries = &cluster.core(1).machine().entries[group as usize - 1];
+            let entries = &cluster.core(1).journal().entries[group as usize - 1];
             assert_eq!(entries.iter().filter(|entry| entry.1 == payload).count(), 1);
         }
     }
@@ -133,7 +133,7 @@ fn a_follower_catches_up_from_cold_log_reads() {
     cluster.start(3);
     cluster.elect();
     cluster.settle();
-    assert_eq!(cluster.core(3).machine().entries.iter().map(Vec::len).sum::<usize>(), 2000);
+    assert_eq!(cluster.core(3).journal().entries.iter().map(Vec::len).sum::<usize>(), 2000);
     let cold: u64 = [1, 2].map(|node| cluster.core(node).counters().cold_entries).iter().sum();
     assert!(cold >= 1000, "{cold} entries came from the log");
 }
@@ -234,7 +234,7 @@ fn requests_to_groups_that_do_not_live_here_and_oversized_payloads_are_refused()
     let token = cluster.propose(leader, 1, &[]);
     assert!(cluster.wait(leader, token).result.is_ok(), "an empty payload is a payload");
     cluster.settle();
-    assert_eq!(cluster.core(leader).machine().entries[0].len(), 2);
+    assert_eq!(cluster.core(leader).journal().entries[0].len(), 2);
 }
 
 #[test]

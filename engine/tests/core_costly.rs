@@ -6,7 +6,7 @@ use logdrive::api::ReadPolicy;
 use logdrive::core::Event;
 use logdrive::kv::{AnyCommand, AnyQuery, Expiry, Query, Reply};
 
-use crate::common::{Cluster, Setup, ms};
+use crate::common::{Cluster, Setup, Simulated, ms};
 
 const GROUP: u64 = 1;
 const VALUE_BYTES: usize = 1 << 20;
@@ -48,7 +48,7 @@ fn a_pipeline_of_short_entries_that_answer_with_a_long_value_is_applied_a_few_at
     cluster.run_for(Duration::from_secs(1));
     cluster.settle();
     for node in 1..=3 {
-        let machine = cluster.core(node).machine();
+        let machine = cluster.core(node).journal();
         assert_eq!(machine.kv.get(0, b"k").map(<[u8]>::len), Some(VALUE_BYTES));
         let bytes = machine.reply_bytes_max;
         assert!(

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::common::{Cluster, Setup, ms, payload};
+use crate::common::{Cluster, Setup, Simulated, ms, payload};
 use crate::sweep::sweep;
 use logdrive::core::Event;
 use logdrive_shard::{HistoryEvent, Random, StepDown};
@@ -43,7 +43,7 @@ fn assert_whole(cluster: &mut Cluster, acknowledged: &BTreeMap<u64, Vec<Vec<u8>>
     for node in 1..=3 {
         assert_eq!(cluster.core(node).status().damaged, 0, "node {node}");
         for (&group, writes) in acknowledged {
-            let applied = &cluster.core(node).machine().entries[group as usize - 1];
+            let applied = &cluster.core(node).journal().entries[group as usize - 1];
             let mut found = applied.iter().map(|(_, payload)| payload);
             for write in writes {
                 assert!(found.any(|payload| payload == write), "node {node}, group {group} lost a write");
@@ -325,7 +325,7 @@ fn damage_that_comes_back_stops_the_repairing_and_sheds_leadership_and_the_group
     assert_eq!(cluster.core(victim).counters().healed, asked.healed);
     assert!(cluster.core(victim).wal().damaged_entries() >= found);
     for (group, writes) in &acknowledged {
-        let applied = &cluster.core(1).machine().entries[*group as usize - 1];
+        let applied = &cluster.core(1).journal().entries[*group as usize - 1];
         assert!(writes.iter().all(|write| applied.iter().any(|(_, payload)| payload == write)));
     }
     // Commits do not count that disk: with another node down, writes wait.

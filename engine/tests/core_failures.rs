@@ -1,6 +1,6 @@
 //! What clients see when nodes, links and disks fail.
 
-use crate::common::{Cluster, MS, Setup, ms, payload};
+use crate::common::{Cluster, MS, Setup, Simulated, ms, payload};
 use logdrive::api::{Busy, Error, ReadPolicy, TimingPreset};
 use logdrive::core::{Event, Fatal};
 use logdrive_shard::{LogIndex, Moment, NodeId};
@@ -48,7 +48,7 @@ fn a_limit_of_10_pending_with_followers_delayed_3_s_gives_busy_appends_nothing_a
     assert!(answer.result.is_ok(), "{answer:?}");
     cluster.run_for(ms(10_000));
     cluster.settle();
-    assert_eq!(cluster.core(leader).machine().entries[0].len(), 11);
+    assert_eq!(cluster.core(leader).journal().entries[0].len(), 11);
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn replies_blocked_leader_killed_the_clients_retry_applies_twice() {
     cluster.start(leader);
     cluster.elect();
     cluster.settle();
-    let applied = cluster.core(leader).machine().entries[0].clone();
+    let applied = cluster.core(leader).journal().entries[0].clone();
     assert_eq!(applied.iter().filter(|entry| entry.1 == b"once?").count(), 2);
 }
 
@@ -138,7 +138,7 @@ fn two_of_three_killed_pending_is_indeterminate_new_is_refused_local_reads_work_
     cluster.start(others[1]);
     cluster.elect();
     cluster.settle();
-    let payloads: Vec<_> = cluster.core(leader).machine().entries[0].iter().map(|e| e.1.clone()).collect();
+    let payloads: Vec<_> = cluster.core(leader).journal().entries[0].iter().map(|e| e.1.clone()).collect();
     assert_eq!(payloads.first().map(Vec::as_slice), Some(&b"before"[..]));
     assert_eq!(payloads.last().map(Vec::as_slice), Some(&b"after"[..]));
     assert!(!payloads.contains(&b"refused".to_vec()));
@@ -161,7 +161,7 @@ fn a_leader_cut_off_steps_down_and_its_uncommitted_entries_are_replaced() {
     cluster.heal();
     cluster.elect();
     cluster.settle();
-    let entries = cluster.core(old).machine().entries[0].clone();
+    let entries = cluster.core(old).journal().entries[0].clone();
     assert_eq!(entries.iter().map(|entry| entry.1.clone()).collect::<Vec<_>>(), [b"kept".to_vec()]);
 }
 
@@ -189,7 +189,7 @@ fn a_proposal_that_the_next_leader_commits_is_answered_by_the_old_one() {
     assert_eq!(cluster.answer(old, token), None);
     others.iter().for_each(|&other| cluster.unhold(other, old));
     let answer = cluster.wait(old, token);
-    let entries = cluster.core(old).machine().entries[0].clone();
+    let entries = cluster.core(old).journal().entries[0].clone();
     assert_eq!(entries, [(answer.result.expect("it was committed").0, b"kept".to_vec())]);
 }
 
@@ -208,7 +208,7 @@ fn a_proposal_whose_place_another_entry_takes_was_not_written() {
         assert!(matches!(result, Err(Error::NotLeader { .. })), "{result:?}");
     }
     cluster.settle();
-    let entries = cluster.core(old).machine().entries[0].clone();
+    let entries = cluster.core(old).journal().entries[0].clone();
     assert_eq!(entries.iter().map(|entry| entry.1.clone()).collect::<Vec<_>>(), [b"kept".to_vec()]);
 }
 
@@ -270,7 +270,7 @@ fn out_of_space_proposals_say_so_reads_go_on_and_a_restart_still_works() {
     cluster.start(leader);
     cluster.elect();
     cluster.settle();
-    assert_eq!(cluster.core(leader).machine().entries[0].len() as u64, written);
+    assert_eq!(cluster.core(leader).journal().entries[0].len() as u64, written);
 }
 
 #[test]
@@ -402,7 +402,7 @@ fn a_slow_peer_neither_holds_back_others_nor_grows_memory() {
         cluster.receive(slow, from, &bytes, now);
     }
     cluster.settle();
-    let applied: usize = cluster.core(slow).machine().entries.iter().map(Vec::len).sum();
+    let applied: usize = cluster.core(slow).journal().entries.iter().map(Vec::len).sum();
     assert_eq!(applied, proposed);
 }
 
@@ -440,7 +440,7 @@ fn a_core_whose_disk_is_stuck_is_not_alive() {
     cluster.settle();
     let leader = cluster.leader(1);
     // Its writes now hang, but its loop keeps running.
-    cluster.core(leader).wal().disk().set_latency(100_000 * MS..100_001 * MS);
+    cluster.core(leader).log_disk().set_latency(100_000 * MS..100_001 * MS);
     let token = cluster.propose(leader, 1, b"stuck here, durable elsewhere");
     cluster.run_until(ms(5_000), |cluster| {
         (1..=3).any(|node| node != leader && cluster.core(node).is_leader(Cluster::slot(1)))
@@ -491,5 +491,5 @@ fn elections_beyond_the_reserve_vouch_for_nothing_and_heal_with_more_budget() {
     cluster.elect();
     assert!(cluster.write(1, b"again").result.is_ok());
     cluster.settle();
-    assert_eq!(cluster.core(1).machine().entries[0].len(), written + 1);
+    assert_eq!(cluster.core(1).journal().entries[0].len(), written + 1);
 }

@@ -8,7 +8,7 @@ use logdrive::core::{Event, GROUP_ID_MAX, GroupRegistry, LEVEL_WITH_GROUPS};
 use logdrive_shard::{BadChange, GroupId, LogIndex, NodeId};
 
 use crate::common::groups::{by_id, create, dynamic, move_to, split};
-use crate::common::{Cluster, MS, Setup, ms};
+use crate::common::{Cluster, MS, Setup, Simulated, ms};
 
 const NOBODY: [u32; 0] = [];
 
@@ -219,7 +219,7 @@ fn slots_and_log_space_are_reused() {
     }
     cluster.power_cycle();
     assert_eq!(cluster.core(1).status().groups, 2);
-    assert!(cluster.core(1).machine().entries.len() < 10, "tombstones take no slots at a start");
+    assert!(cluster.core(1).journal().entries.len() < 10, "tombstones take no slots at a start");
     assert_eq!(cluster.operate(1, 11, create(&[1, 2, 3])), Err(Error::GroupRemoved { group: GroupId(11) }));
     assert_eq!(cluster.count(10, 9), Ok(1));
 }
@@ -234,7 +234,7 @@ fn a_slot_is_not_reused_while_its_writes_are_in_flight() {
             .replica_status(3, 10)
             .is_some_and(|it| it.raft.membership.is_removal() && it.raft.durable == it.raft.last)
     });
-    cluster.core(3).wal().disk().set_latency(3_000 * MS..3_001 * MS);
+    cluster.core(3).log_disk().set_latency(3_000 * MS..3_001 * MS);
     cluster.run_for(ms(2_000));
     assert_eq!(cluster.hosts(10), NOBODY);
     assert_eq!(cluster.core(3).slot_of(GroupId(10)), slot);

@@ -10,7 +10,7 @@ use logdrive::core::{Event, LinkDemand};
 use logdrive_shard::{GroupId, Moment, Random, Role, Term};
 
 use crate::common::groups::{by_id, create, dynamic, move_to, split};
-use crate::common::{Answer, Cluster, MS, Setup, ms};
+use crate::common::{Answer, Cluster, MS, Setup, Simulated, ms};
 use crate::sweep::sweep;
 
 const KEYS: u64 = 16;
@@ -282,8 +282,8 @@ impl Run {
             9 => (1..=nodes).for_each(|other| cluster.disconnect(node, other)),
             10..13 => cluster.hold(node, other),
             13..16 => cluster.set_delay(node, other, Duration::from_micros(random.below(20_000))),
-            16..18 => cluster.core(node).wal().disk().set_latency(1..2 + random.below(30 * MS)),
-            18..20 => cluster.core(node).snapshot_disk().set_latency(1..2 + random.below(100 * MS)),
+            16..18 => cluster.core(node).log_disk().set_latency(1..2 + random.below(30 * MS)),
+            18..20 => cluster.core(node).snapshots_disk().set_latency(1..2 + random.below(100 * MS)),
             20 => cluster.node(node).snapshots.set_capacity(0),
             30..33 if self.has_damage && cluster.is_up(1) => self.damage(),
             22..30 => self.heal(),
@@ -377,10 +377,10 @@ impl Run {
             assert!(!known.is_removed, "group {group} is back");
             let core = self.cluster.core(leader);
             let slot = core.resolve(by_id(group)).unwrap().0;
-            for (_, payload) in core.machine().entries[slot as usize].iter().filter(|entry| entry.0 > 0) {
+            for (_, payload) in core.journal().entries[slot as usize].iter().filter(|entry| entry.0 > 0) {
                 let is_owner = payload[2..10] == known.root.to_le_bytes()
                     && payload[1] >= known.first_key
-                    && core.machine().entry_moved(slot, payload).is_none();
+                    && core.journal().entry_moved(slot, payload).is_none();
                 assert!(is_owner, "group {group} has a write of another group");
                 assert!(found.insert(payload.clone()), "a write in group {group} exists twice");
             }

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use crate::common::{Answer, Cluster, Setup, ms, payload};
+use crate::common::{Answer, Cluster, Setup, Simulated, ms, payload};
 use logdrive::api::{Error, ReadPolicy};
 use logdrive::core::{Event, Offered, Slot};
 use logdrive::snapshot::{BeginError, Received, SnapshotId, StoreEvent, WriteId};
@@ -32,7 +32,7 @@ fn snapshot(cluster: &mut Cluster, node: u32) -> LogIndex {
 }
 
 fn journal(cluster: &mut Cluster, node: u32) -> Vec<Vec<u8>> {
-    cluster.core(node).machine().entries[0].iter().map(|entry| entry.1.clone()).collect()
+    cluster.core(node).journal().entries[0].iter().map(|entry| entry.1.clone()).collect()
 }
 
 fn term(cluster: &mut Cluster, node: u32) -> Term {

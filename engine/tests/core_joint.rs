@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::common::{Cluster, MS, Setup, ms, payload};
+use crate::common::{Cluster, MS, Setup, Simulated, ms, payload};
 use crate::sweep::is_full;
 use logdrive_shard::{MemberStep, MembershipChange, NodeId, Term};
 
@@ -188,7 +188,7 @@ impl JointChange {
     fn nothing_acknowledged_is_lost(&mut self, what: &str) {
         let leader = self.cluster.leader(GROUP);
         let entries: Vec<Vec<u8>> =
-            self.cluster.core(leader).machine().entries[0].iter().map(|entry| entry.1.clone()).collect();
+            self.cluster.core(leader).journal().entries[0].iter().map(|entry| entry.1.clone()).collect();
         for n in 0..5 {
             assert!(entries.contains(&payload(n)), "{what}: payload {n} is lost");
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, MS, Setup, ms};
+use crate::common::{Cluster, MS, Setup, Simulated, ms};
 use logdrive::api::{Busy, Error, ReadPolicy, TimingPreset};
 use logdrive::core::Event;
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, Moment, NodeId};
@@ -123,7 +123,7 @@ fn a_transfer_to_a_node_that_cannot_catch_up_times_out_and_proposals_go_on() {
     let (mut cluster, leader) = unbalanced();
     let (slow, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     // Its disk is slower than an election timeout, so it does not acknowledge in time.
-    cluster.core(slow).wal().disk().set_latency(700 * MS..701 * MS);
+    cluster.core(slow).log_disk().set_latency(700 * MS..701 * MS);
     assert!(cluster.write(1, b"not there yet").result.is_ok(), "the other two are a majority");
     let term = cluster.core(leader).group_status(Cluster::slot(1)).raft.term;
     let (order, begun) = (cluster.transfer(leader, 1, slow), cluster.now);
@@ -152,7 +152,7 @@ fn a_transfer_to_a_node_that_cannot_catch_up_times_out_and_proposals_go_on() {
     // The best target is the fully caught-up follower.
     let best = cluster.transfer(leader, 1, 0);
     assert_eq!(cluster.wait(leader, best).reply, other.to_le_bytes());
-    cluster.core(slow).wal().disk().set_latency(100_000..300_000);
+    cluster.core(slow).log_disk().set_latency(100_000..300_000);
     cluster.run_for(ms(1_000));
     cluster.settle();
 }
@@ -202,7 +202,7 @@ fn a_transfer_that_is_called_off_ends_for_all_who_wait_for_it_and_proposals_go_o
     let refused = cancel(&mut cluster, slow).result;
     assert_eq!(refused, Err(Error::NotLeader { leader: NodeId(leader) }));
 
-    cluster.core(slow).wal().disk().set_latency(700 * MS..701 * MS);
+    cluster.core(slow).log_disk().set_latency(700 * MS..701 * MS);
     assert!(cluster.write(1, b"not there yet").result.is_ok());
     let begun = cluster.now;
     let orders = [cluster.transfer(leader, 1, slow), cluster.transfer(leader, 1, slow)];
@@ -215,7 +215,7 @@ fn a_transfer_that_is_called_off_ends_for_all_who_wait_for_it_and_proposals_go_o
     assert!(cluster.write(1, b"at once").result.is_ok());
     assert!(cluster.now - begun < 100 * MS, "nobody waited for the end of the transfer's time");
     assert_eq!(cluster.core(leader).requests_waiting(), 0);
-    cluster.core(slow).wal().disk().set_latency(100_000..300_000);
+    cluster.core(slow).log_disk().set_latency(100_000..300_000);
     cluster.run_for(ms(2_000));
     assert_eq!(cluster.leader(1), leader, "it was not told to campaign");
     cluster.settle();
@@ -355,7 +355,7 @@ fn field_45_a_leader_does_not_apply_what_its_own_log_does_not_hold() {
     cluster.elect();
     cluster.settle();
     let leader = cluster.leader(1);
-    cluster.core(leader).wal().disk().set_latency(500 * MS..501 * MS);
+    cluster.core(leader).log_disk().set_latency(500 * MS..501 * MS);
     let token = cluster.propose(leader, 1, b"durable elsewhere first");
     cluster.run_for(ms(100));
     let status = cluster.core(leader).group_status(Cluster::slot(1));

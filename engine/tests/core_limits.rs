@@ -3,7 +3,7 @@
 
 use crate::common::{Cluster, Setup};
 use logdrive::api::{CoreSettings, Error, LimitError, PAYLOAD_BYTES_MAX};
-use logdrive::core::{Core, CoreId, CoreOptions, Disks, OpenError};
+use logdrive::core::{Core, CoreId, CoreOptions, Disks, ErasedDisk, ErasedMachine, OpenError};
 use logdrive_shard::{Moment, NodeId};
 use logdrive_wal::{SimDisk, SimOptions};
 
@@ -61,9 +61,9 @@ fn refusal(change: impl FnOnce(&mut CoreSettings)) -> OpenError {
     change(&mut settings);
     let (node, core, groups) = (NodeId(1), CoreId(0), Vec::new());
     let options = CoreOptions { node, core, cluster: 7, boot: 1, seed: 1, groups, settings };
-    let disk = |seed| SimDisk::new(SimOptions { seed, capacity_bytes: 256 << 20 });
+    let disk = |seed| ErasedDisk::new(SimDisk::new(SimOptions { seed, capacity_bytes: 256 << 20 }));
     let disks = Disks { log: disk(1), snapshots: disk(2) };
-    let machine = crate::common::Journal::default();
+    let machine = ErasedMachine::new(crate::common::Journal::default());
     match Core::open(Moment(0), options, disks, machine, &mut |_, _| {}) {
         Ok(_) => panic!("it was not refused"),
         Err(error) => error,

@@ -1,6 +1,6 @@
 //! Membership changes, on cores with a simulated network and disks.
 
-use crate::common::{Answer, Cluster, Setup, ms, payload};
+use crate::common::{Answer, Cluster, Setup, Simulated, ms, payload};
 use logdrive::api::{Error, ReadPolicy};
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId, Role, Term, Transition};
 
@@ -50,7 +50,7 @@ fn a_node_that_was_not_there_does_nothing_until_it_is_made_a_member_and_then_cat
     let index = cluster.must_change(2, &change(LEARN));
     await_applied(&mut cluster, 2, 4);
     assert_eq!(cluster.membership(4, 2), "voters 1 2 3, learners 4");
-    assert_eq!(cluster.core(4).machine().entries[1].len(), 50);
+    assert_eq!(cluster.core(4).journal().entries[1].len(), 50);
     let next = cluster.must_change(2, &change(PROMOTE));
     assert!(next > index);
     write(&mut cluster, 2, 50, 10);
@@ -93,7 +93,7 @@ fn every_group_moves_from_one_node_to_another_while_it_is_written() {
         assert_eq!(cluster.membership(leader, group), "voters 2 3 4");
         for node in 2..=4 {
             await_applied(&mut cluster, group, node);
-            let entries = &cluster.core(node).machine().entries[group as usize - 1];
+            let entries = &cluster.core(node).journal().entries[group as usize - 1];
             assert_eq!(entries.len(), 30, "group {group} on node {node}");
         }
     }
@@ -307,7 +307,7 @@ fn a_removed_member_gives_its_log_up_keeps_its_vote_and_can_learn_again_from_the
     let blank = |cluster: &mut Cluster| {
         let status = cluster.core(gone).group_status(Cluster::slot(1));
         let is_blank = status.raft.last == LogIndex(0) && status.raft.membership.is_empty();
-        (is_blank, status.raft.term, cluster.core(gone).machine().entries[0].len())
+        (is_blank, status.raft.term, cluster.core(gone).journal().entries[0].len())
     };
     assert!(!blank(&mut cluster).0, "not at once: it may be made a member again");
     let before = blank(&mut cluster).1;
@@ -324,18 +324,18 @@ fn a_removed_member_gives_its_log_up_keeps_its_vote_and_can_learn_again_from_the
         cluster.start(gone);
         assert_eq!(blank(&mut cluster), (true, before, 0));
         await_applied(&mut cluster, 2, gone);
-        assert_eq!(cluster.core(gone).machine().entries[1].len(), 5);
+        assert_eq!(cluster.core(gone).journal().entries[1].len(), 5);
     }
     let leader = cluster.leader(1);
     assert_eq!(cluster.core(leader).group_status(Cluster::slot(1)).raft.term, before, "nobody was disturbed");
     cluster.must_change(1, &change(&[MemberStep::AddLearner(NodeId(gone))]));
     await_applied(&mut cluster, 1, gone);
     cluster.must_change(1, &change(&[MemberStep::Promote(NodeId(gone))]));
-    assert_eq!(cluster.core(gone).machine().entries[0].len(), 35);
+    assert_eq!(cluster.core(gone).journal().entries[0].len(), 35);
     cluster.power_loss(gone);
     cluster.start(gone);
     await_applied(&mut cluster, 1, gone);
-    assert_eq!(cluster.core(gone).machine().entries[0].len(), 35, "its second life is what counts");
+    assert_eq!(cluster.core(gone).journal().entries[0].len(), 35, "its second life is what counts");
 }
 
 #[test]

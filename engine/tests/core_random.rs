@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, MS, Setup, ms};
+use crate::common::{Cluster, MS, Setup, Simulated, ms};
 use crate::sweep::sweep;
 use logdrive_shard::Random;
 
@@ -80,7 +80,7 @@ fn run(seed: u64) {
                 let node = random.below(u64::from(nodes)) as u32 + 1;
                 if cluster.is_up(node) {
                     let low = random.below(5 * MS);
-                    cluster.core(node).wal().disk().set_latency(low..low + 1 + random.below(20 * MS));
+                    cluster.core(node).log_disk().set_latency(low..low + 1 + random.below(20 * MS));
                 }
             }
             _ => {}
@@ -104,7 +104,7 @@ fn run(seed: u64) {
             assert_ne!(cluster.node(sent.node).boot, sent.boot, "seed {seed}: {} has no answer", sent.token);
             continue;
         };
-        let entries = &cluster.core(1).machine().entries[sent.group as usize - 1];
+        let entries = &cluster.core(1).journal().entries[sent.group as usize - 1];
         let times = entries.iter().filter(|entry| entry.1 == sent.payload).count();
         match answer.result {
             Ok(index) => {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, Setup, ms};
+use crate::common::{Cluster, Setup, Simulated, ms};
 use logdrive::api::Error;
 use logdrive_shard::{HistoryEvent, MemberStep, MembershipChange, NodeId, TransferEnd};
 
@@ -128,7 +128,7 @@ fn a_node_that_comes_back_leads_nothing_before_it_is_level() {
     }
     cluster.start(1);
     // It catches up slowly.
-    cluster.core(1).wal().disk().set_latency(ms(20).as_nanos() as u64..ms(21).as_nanos() as u64);
+    cluster.core(1).log_disk().set_latency(ms(20).as_nanos() as u64..ms(21).as_nanos() as u64);
     let behind = |cluster: &mut Cluster| {
         (1..=30).any(|group| {
             let slot = Cluster::slot(group);

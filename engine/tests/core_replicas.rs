@@ -1,7 +1,7 @@
 //! No acknowledged write is lost when members are removed, go down or return. Uses a simulated network and
 //! disks.
 
-use crate::common::{Cluster, Setup, ms, payload};
+use crate::common::{Cluster, Setup, Simulated, ms, payload};
 use logdrive::api::Error;
 use logdrive::core::LEVEL_WITH_REPLICAS;
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId, Role};
@@ -39,7 +39,7 @@ fn has_forgotten(cluster: &mut Cluster, node: u32) -> bool {
 /// Waits until all these nodes have applied `count` payloads.
 fn await_payloads(cluster: &mut Cluster, nodes: &[u32], count: usize) {
     cluster.run_until(ms(20_000), |cluster| {
-        nodes.iter().all(|&node| cluster.core(node).machine().entries[0].len() == count)
+        nodes.iter().all(|&node| cluster.core(node).journal().entries[0].len() == count)
     });
 }
 
@@ -210,7 +210,7 @@ fn a_new_replica_is_announced_only_once_its_number_is_durable() {
     let mut cluster = cluster(4, LEVEL_WITH_REPLICAS);
     write(&mut cluster, 0, 5);
     cluster.run_for(ms(1_000));
-    cluster.core(4).wal().disk().set_latency(100_000_000..100_000_001);
+    cluster.core(4).log_disk().set_latency(100_000_000..100_000_001);
     cluster.must_change(1, &add(4));
     cluster.run_until(ms(1_000), |cluster| cluster.core(4).replica(Cluster::slot(1)).0.is_some());
     cluster.run_for(ms(90));

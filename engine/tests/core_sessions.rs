@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, Setup, ms};
+use crate::common::{Cluster, Setup, Simulated, ms};
 use logdrive::api::Error;
 use logdrive_shard::{LogIndex, SESSION_WINDOW, SessionOp};
 
@@ -22,7 +22,7 @@ fn times_applied(cluster: &mut Cluster, payload: &[u8]) -> Vec<usize> {
     let running = cluster.running();
     running
         .into_iter()
-        .map(|node| cluster.core(node).machine().entries[0].iter().filter(|(_, p)| p == payload).count())
+        .map(|node| cluster.core(node).journal().entries[0].iter().filter(|(_, p)| p == payload).count())
         .collect()
 }
 
@@ -160,7 +160,7 @@ fn what_a_session_may_not_do_is_refused_by_name() {
     let token = cluster.session(follower, 1, command(session, 1, b"elsewhere"));
     let answer = cluster.wait(follower, token);
     assert!(matches!(answer.result, Err(Error::NotLeader { leader: node }) if node.0 == leader));
-    assert!(cluster.core(leader).machine().entries[0].is_empty());
+    assert!(cluster.core(leader).journal().entries[0].is_empty());
 }
 
 #[test]

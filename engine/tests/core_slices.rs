@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, Setup, Slice, ms, payload};
+use crate::common::{Cluster, Setup, Simulated, Slice, ms, payload};
 use logdrive::core::{Event, Slot};
 
 const SLOT: Slot = Slot(0);
@@ -93,7 +93,7 @@ fn slices_of_ever_slower_machines(is_busy: bool) -> Vec<usize> {
     cluster.start(1);
     cluster.elect();
     assert!(cluster.core(1).snapshot_status(SLOT).index >= written, "what slices wrote is a snapshot");
-    assert_eq!(cluster.core(1).machine().entries[0].len(), 200);
+    assert_eq!(cluster.core(1).journal().entries[0].len(), 200);
     counts
 }
 

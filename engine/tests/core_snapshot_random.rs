@@ -1,6 +1,6 @@
 //! Constant snapshots under random faults. All nodes converge in the end.
 
-use crate::common::{Cluster, Setup, ms, payload};
+use crate::common::{Cluster, Setup, Simulated, ms, payload};
 use crate::sweep::sweep;
 use logdrive::core::Event;
 use logdrive_shard::Random;
@@ -46,7 +46,7 @@ fn trouble(cluster: &mut Cluster, random: &mut Random, written: &mut u64) {
                 let slot = Cluster::slot(group);
                 cluster.ask(node, |port, token| Event::Snapshot { port, token, slot });
             } else {
-                cluster.core(node).machine().refuses.set(1);
+                cluster.core(node).journal().refuses.set(1);
             }
         }
         11 => {
@@ -83,7 +83,7 @@ fn whatever_happens_while_snapshots_are_taken_and_sent_all_come_together() {
             if !cluster.is_up(node) {
                 cluster.start(node);
             }
-            cluster.core(node).machine().refuses.set(0);
+            cluster.core(node).journal().refuses.set(0);
         }
         cluster.heal();
         cluster.elect();

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::common::{Cluster, Setup, ms, payload};
+use crate::common::{Cluster, Setup, Simulated, ms, payload};
 use logdrive::core::{Event, Slot, TransferStep};
 use logdrive::wire::{FrameView, HEADER_LEN, VERSION_MAX};
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, Moment, NodeId};
@@ -332,7 +332,7 @@ fn a_receiver_whose_disk_is_full_is_brought_up_when_it_has_room() {
 fn a_snapshot_that_the_state_machine_refuses_is_not_sent_again_and_both_ends_say_so() {
     let mut cluster = Cluster::new(setup());
     let (leader, away) = one_is_away(&mut cluster, 200);
-    cluster.core(away).machine().refuses.set(u32::MAX);
+    cluster.core(away).journal().refuses.set(u32::MAX);
     cluster.heal();
     cluster.run_until(ms(20_000), |cluster| cluster.core(leader).transfer_counters().refused > 0);
     let once = cluster.core(leader).snapshot_status(SLOT).file_bytes;
@@ -350,7 +350,7 @@ fn a_snapshot_that_the_state_machine_refuses_is_not_sent_again_and_both_ends_say
     snapshot(&mut cluster, leader, 1);
     cluster.run_for(ms(30_000));
     assert_eq!(cluster.core(away).snapshot_counters().installs_failed, 2);
-    cluster.core(away).machine().refuses.set(0);
+    cluster.core(away).journal().refuses.set(0);
     write_all(&mut cluster, 1, 210..220);
     snapshot(&mut cluster, leader, 1);
     cluster.run_until(ms(20_000), |cluster| brought_up(cluster, away) == 1);

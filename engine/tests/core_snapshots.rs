@@ -1,6 +1,6 @@
 //! Local snapshots keep logs short, and a restart recovers the state after any crash.
 
-use crate::common::{Cluster, Setup, ms, payload};
+use crate::common::{Cluster, Setup, Simulated, ms, payload};
 use logdrive::api::Error;
 use logdrive::core::{Event, Slot};
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId, SessionOp};
@@ -34,7 +34,7 @@ pub(crate) fn snapshot(cluster: &mut Cluster, node: u32) -> LogIndex {
 }
 
 pub(crate) fn numbers(cluster: &mut Cluster, node: u32) -> Vec<Vec<u8>> {
-    cluster.core(node).machine().entries[0].iter().map(|entry| entry.1.clone()).collect()
+    cluster.core(node).journal().entries[0].iter().map(|entry| entry.1.clone()).collect()
 }
 
 #[test]
@@ -385,7 +385,7 @@ fn a_start_loads_a_few_snapshots_at_a_time_and_tells_how_far_it_is() {
     }
     cluster.kill(1);
     cluster.start(1);
-    let (now, most) = cluster.core(1).machine().loads;
+    let (now, most) = cluster.core(1).journal().loads;
     assert_eq!((now, most), (0, 3));
     // Progress covers the snapshots and then the log. Each phase completes and never goes backwards.
     let told = cluster.node(1).told.clone();
@@ -395,7 +395,7 @@ fn a_start_loads_a_few_snapshots_at_a_time_and_tells_how_far_it_is() {
     assert!(of_snapshots.is_sorted() && of_snapshots.last() >= Some(&(12 * 60_000)), "{told:?}");
     cluster.elect();
     for group in 1..=12 {
-        assert_eq!(cluster.core(1).machine().entries[group - 1].len(), 30);
+        assert_eq!(cluster.core(1).journal().entries[group - 1].len(), 30);
     }
 }
 

@@ -1,6 +1,6 @@
 //! What a core does when its disk has no room even for votes.
 
-use crate::common::{Cluster, Setup, TestCore, ms};
+use crate::common::{Cluster, Setup, Simulated, TestCore, ms};
 use logdrive::core::Event;
 use logdrive::wire::{Address, FrameBuilder, VERSION_MAX};
 use logdrive_shard::{LogIndex, Moment, Term, VoteRequest};
@@ -166,7 +166,7 @@ fn a_hard_state_that_found_no_space_is_written_after_a_newer_one_and_undoes_a_vo
     // Space returns, and the log notices during a turn's submit. From now on, every operation completes at
     // the next poll.
     cluster.node(full).platter.set_capacity(SPACE);
-    cluster.core(full).wal().disk().release();
+    cluster.core(full).log_disk().release();
     let mut now = cluster.now;
     while !vital_room(cluster.core(full)) {
         now += 101_000_000;

@@ -6,7 +6,7 @@ use logdrive::core::Event;
 use logdrive_shard::{GroupId, Intent, LogIndex, MemberStep, MembershipChange, Moment, NodeId, SessionOp};
 
 use crate::common::groups::{by_id, create, dynamic, move_to, split};
-use crate::common::{Answer, Cluster, MS, Setup, ms};
+use crate::common::{Answer, Cluster, MS, Setup, Simulated, ms};
 
 const MOVED: Error = Error::Moved { group: GroupId(11) };
 
@@ -59,7 +59,7 @@ fn a_split_cuts_nothing_before_a_majority_has_bound_the_child_durably() {
             .replica_status(1, 10)
             .is_some_and(|it| it.raft.membership.intent().is_some() && it.raft.commit == it.raft.last)
     });
-    cluster.core(2).wal().disk().set_latency(100 * MS..101 * MS);
+    cluster.core(2).log_disk().set_latency(100 * MS..101 * MS);
     cluster.run_for(ms(90));
     assert_eq!(cluster.hosts(11), [1, 2]);
     assert!(matches!(cluster.intent(1, 10), Some(Intent::Reserve { .. })));
@@ -267,7 +267,7 @@ fn a_panic_while_routing_fails_one_read_or_stops_one_group() {
 #[test]
 fn a_split_is_called_off_if_a_voter_cannot_split() {
     let mut cluster = Cluster::with_group(dynamic(3));
-    cluster.core(3).machine().cannot_split.set(true);
+    cluster.core(3).journal().cannot_split.set(true);
     assert_eq!(cluster.operate(1, 10, split(11, 5)), Err(Error::SplitCancelled { child: GroupId(11) }));
     assert_eq!(cluster.count(10, 9), Ok(1));
 }
@@ -276,7 +276,7 @@ fn a_split_is_called_off_if_a_voter_cannot_split() {
 fn a_split_that_was_called_off_is_not_repeated_without_the_only_voter_that_had_bound_its_child() {
     let mut cluster = Cluster::with_group(dynamic(3));
     let set_unable = |cluster: &mut Cluster, is_unable| {
-        [2, 3].into_iter().for_each(|node| cluster.core(node).machine().cannot_split.set(is_unable))
+        [2, 3].into_iter().for_each(|node| cluster.core(node).journal().cannot_split.set(is_unable))
     };
     set_unable(&mut cluster, true);
     assert_eq!(cluster.operate(1, 10, split(11, 5)), Err(Error::SplitCancelled { child: GroupId(11) }));

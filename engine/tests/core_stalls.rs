@@ -1,7 +1,7 @@
 //! Disk stalls. A leader keeps its groups through a short stall and sheds them in a long one, even when idle.
 //! No acknowledged write is lost.
 
-use crate::common::{Cluster, MS, Setup, ms, payload};
+use crate::common::{Cluster, MS, Setup, Simulated, ms, payload};
 use logdrive::api::TimingPreset;
 use logdrive_wal::{Fault, FaultKind, OpKind};
 
@@ -76,7 +76,7 @@ fn stalls_from_a_millisecond_to_half_a_minute_cost_no_acknowledged_write_and_onl
         cluster.settle();
         for node in 1..=3 {
             for (group, write) in &acknowledged {
-                let applied = &cluster.core(node).machine().entries[*group as usize - 1];
+                let applied = &cluster.core(node).journal().entries[*group as usize - 1];
                 assert!(applied.iter().any(|(_, payload)| payload == write), "{length} ms, node {node}");
             }
         }

@@ -1,7 +1,7 @@
 //! When the state machine panics on an entry, one group stops and everything else keeps running.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-use crate::common::{Cluster, Setup, ms, payload};
+use crate::common::{Cluster, Setup, Simulated, ms, payload};
 use logdrive::api::{Error, ReadPolicy, Retry};
 use logdrive::core::{Event, LEVEL_WITH_REPLICAS, Slot};
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId, SessionOp};
@@ -54,7 +54,7 @@ fn others_are_equal(cluster: &mut Cluster) {
             let last = cluster.core(leader).group_status(slot).raft.last;
             nodes.iter().all(|&node| cluster.core(node).applied(slot) == last)
         });
-        let of = |cluster: &mut Cluster, node| cluster.core(node).machine().entries[slot.0 as usize].clone();
+        let of = |cluster: &mut Cluster, node| cluster.core(node).journal().entries[slot.0 as usize].clone();
         let first = of(cluster, nodes[0]);
         assert!(first.iter().all(|entry| entry.1 != BAD));
         nodes.iter().for_each(|&node| assert_eq!(of(cluster, node), first, "group {group} on node {node}"));
@@ -110,7 +110,7 @@ fn one_bad_command_stops_its_group_and_a_repaired_program_continues_it() {
     cluster.elect();
     assert!(cluster.write(2, b"at last").result.is_ok());
     cluster.settle();
-    let entries = &cluster.core(1).machine().entries[1];
+    let entries = &cluster.core(1).journal().entries[1];
     assert_eq!(entries.iter().filter(|entry| entry.1 == BAD).count(), 1, "applied, and once");
     assert!(entries.iter().any(|entry| entry.0 == index.0 && entry.1 == BAD));
 }
@@ -165,7 +165,7 @@ fn all_other_groups_come_back_from_their_snapshots_and_logs() {
     let leader = cluster.leader(1);
     let token = cluster.session(leader, 1, op);
     assert_eq!(cluster.wait(leader, token), first, "the reply to it is known");
-    let entries = &cluster.core(leader).machine().entries[0];
+    let entries = &cluster.core(leader).journal().entries[0];
     assert_eq!(entries.iter().filter(|entry| entry.1 == b"once").count(), 1);
     assert!(entries.len() > 150);
     // Snapshots continue too.
@@ -228,7 +228,7 @@ fn snapshots_of_a_stopped_group_are_readable_and_lose_nothing() {
         assert!(cluster.write(2, b"at last").result.is_ok());
         all_have_the_last(&mut cluster, slot);
         for node in 1..=4 {
-            let entries = &cluster.core(node).machine().entries[1];
+            let entries = &cluster.core(node).journal().entries[1];
             assert!((0..50).all(|n| entries.iter().any(|entry| entry.1 == payload(n))), "on node {node}");
         }
     }

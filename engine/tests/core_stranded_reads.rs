@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use crate::common::{Cluster, MS, Setup, ms, payload};
+use crate::common::{Cluster, MS, Setup, Simulated, ms, payload};
 use logdrive::api::{Error, ReadPolicy, Retry};
 use logdrive::wire::{FrameView, VERSION_MAX};
 use logdrive_shard::{MemberStep, MembershipChange, NodeId};
@@ -116,7 +116,7 @@ fn a_confirmed_read_at_a_leader_whose_log_hangs_ends() {
     let (mut cluster, leader) = three();
     let slot = Cluster::slot(1);
     let latency = 60_000 * MS;
-    cluster.core(leader).wal().disk().set_latency(latency..latency + 1);
+    cluster.core(leader).log_disk().set_latency(latency..latency + 1);
     let written = cluster.propose(leader, 1, b"durable on the others only");
     let before = cluster.core(leader).group_status(slot).raft.commit;
     cluster.run_until(ms(500), |cluster| cluster.core(leader).group_status(slot).raft.commit > before);

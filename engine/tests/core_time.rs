@@ -6,7 +6,7 @@ use logdrive::api::{Busy, Error, ReadPolicy};
 use logdrive::core::Event;
 use logdrive::kv::{AnyCommand, AnyQuery, Condition, Expiry, Query, Reply};
 
-use crate::common::{Cluster, Setup, ms};
+use crate::common::{Cluster, Setup, Simulated, ms};
 
 const GROUP: u64 = 1;
 const HOUR: i64 = 3_600_000;
@@ -103,7 +103,7 @@ fn an_idle_group_is_told_the_time_once_when_something_ends_and_never_otherwise()
     cluster.run_for(ms(20_000));
     assert_eq!(last_index(&mut cluster), last + told, "everything has expired");
     for node in 1..=3 {
-        assert_eq!(cluster.core(node).machine().kv.len(0), 0, "node {node} has not freed its memory");
+        assert_eq!(cluster.core(node).journal().kv.len(0), 0, "node {node} has not freed its memory");
     }
 }
 

@@ -9,7 +9,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use logdrive::api::{Completions, CoreSettings};
-use logdrive::core::{Core, CoreId, CoreOptions, Disks, Event, GroupSetup, LinkId, PortId, Slot};
+use logdrive::core::{
+    Core, CoreId, CoreOptions, Disks, ErasedCore, ErasedDisk, ErasedMachine, Event, GroupSetup, LinkId,
+    PortId, Slot,
+};
 use logdrive_shard::{GroupId, Moment, NodeId, Random};
 use logdrive_wal::{RingDisk, RingOptions};
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -36,8 +39,6 @@ const DRAIN_MAX: Duration = Duration::from_secs(30);
 /// The longest sleep when idle.
 const SLEEP_MAX_NANOS: u64 = 5_000_000;
 
-type BenchCore = Core<RingDisk, CountingMachine>;
-
 /// Rejects the options that need executors, sockets or a key-value machine.
 pub(super) fn validate(arguments: &RunArgs) -> Result<()> {
     let (defaults, sizes) = (RunArgs::from_options(&[])?, arguments.value());
@@ -58,7 +59,7 @@ pub(super) fn validate(arguments: &RunArgs) -> Result<()> {
 }
 
 struct DrivenCore {
-    core: BenchCore,
+    core: ErasedCore,
     port: PortId,
     /// Incoming frames with their links. The buffers return to `spare`.
     inbox: Vec<(LinkId, Vec<u8>)>,
@@ -66,6 +67,16 @@ struct DrivenCore {
     /// When each of this node's clients submitted its proposal.
     started: Vec<u64>,
     idle: Vec<u32>,
+}
+
+impl DrivenCore {
+    fn event_fd(&mut self) -> i32 {
+        self.core.wal().disk().downcast_mut::<RingDisk>().expect("it was opened on one").event_fd()
+    }
+
+    fn applied(&self) -> u64 {
+        self.core.machine().downcast_ref::<CountingMachine>().expect("it was opened with one").applied()
+    }
 }
 
 pub(super) struct Cores<'a> {
@@ -177,7 +188,8 @@ impl<'a> Cores<'a> {
             };
             let machine = CountingMachine::new(MachineKind::Digest, Arc::new(AtomicU64::new(0)));
             let now = Moment(clock::now_nanos());
-            let mut core = Core::open(now, options, Disks { log, snapshots }, machine, &mut |_, _| ())
+            let disks = Disks { log: ErasedDisk::new(log), snapshots: ErasedDisk::new(snapshots) };
+            let mut core = Core::open(now, options, disks, ErasedMachine::new(machine), &mut |_, _| ())
                 .context("cannot open a core")?;
             let port = core.add_port();
             let clients = load.clients / cluster.nodes + u32::from(node < load.clients % cluster.nodes);
@@ -300,7 +312,7 @@ impl<'a> Cores<'a> {
         let now = clock::now_nanos();
         let deadline = self.members.iter().map(|m| m.core.next_deadline().0).min().unwrap_or(u64::MAX);
         let nanos = deadline.saturating_sub(now).min(SLEEP_MAX_NANOS);
-        let fds: Vec<i32> = self.members.iter_mut().map(|m| m.core.wal().disk().event_fd()).collect();
+        let fds: Vec<i32> = self.members.iter_mut().map(DrivenCore::event_fd).collect();
         let mut polled = Vec::with_capacity(fds.len());
         for &fd in &fds {
             // SAFETY: the descriptors belong to the disks of `self.members`, which outlive this call.
@@ -435,7 +447,7 @@ impl<'a> Cores<'a> {
                 bail!("the nodes did not converge; {} unanswered", plural(self.outstanding, "proposal"));
             }
         }
-        let found: Vec<u64> = self.members.iter().map(|m| m.core.machine().applied()).collect();
+        let found: Vec<u64> = self.members.iter().map(DrivenCore::applied).collect();
         let digest = |member: &DrivenCore, slot| member.core.group_digest(Slot(slot)).digest;
         let differ = slots
             .filter(|&slot| self.members.iter().any(|m| digest(m, slot) != digest(&self.members[0], slot)))

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use logdrive::api::{Completions, CoreSettings, Error, GroupOperation, StateMachine, TimingPreset};
-use logdrive::core::{Core, CoreId, CoreOptions, Disks, Event, GroupSetup, PortId, Slot};
+use logdrive::core::{
+    Core, CoreId, CoreOptions, Disks, ErasedCore, ErasedDisk, ErasedMachine, Event, GroupSetup, PortId, Slot,
+};
 use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership, SLOTS, initial_slots, slot_of};
 use logdrive::kv::{self, KvMachine};
 use logdrive_catalog::*;
@@ -17,7 +19,7 @@ const STEP_NANOS: u64 = 10_000_000;
 const STEPS_MAX: u32 = 6_000;
 
 struct Node {
-    core: Core<SimDisk, WithCatalog<KvMachine>>,
+    core: ErasedCore,
     port: PortId,
     options: Options,
     agent: Agent,
@@ -144,8 +146,8 @@ impl Cluster {
             .entry(id)
             .or_insert_with(|| [boot, !boot].map(blank))
             .each_ref()
-            .map(|disk| disk.open().unwrap());
-        let machine = Box::new(|| WithCatalog::new(KvMachine::new()));
+            .map(|disk| ErasedDisk::new(disk.open().unwrap()));
+        let machine = Box::new(|| ErasedMachine::new(WithCatalog::new(KvMachine::new())));
         let mut core =
             Core::open_with(Moment(self.now), options, Disks { log, snapshots }, machine, &mut |_, _| {})
                 .unwrap();
@@ -184,8 +186,8 @@ impl Cluster {
         let (now, peers) = (Moment(self.now), self.peers());
         let (mut frames, mut actions) = (Vec::new(), Vec::new());
         for (&id, node) in &mut self.nodes {
-            node.core.wal().disk().advance(now.0);
-            node.core.snapshot_disk().advance(now.0);
+            node.core.wal().disk().downcast_mut::<SimDisk>().unwrap().advance(now.0);
+            node.core.snapshot_disk().downcast_mut::<SimDisk>().unwrap().advance(now.0);
             node.core.turn(now).unwrap();
             let (mut answers, mut links) = (Completions::default(), Vec::new());
             node.core.ports_with_answers(&mut Vec::new());

@@ -12,6 +12,7 @@ use crate::wire::FrameError;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Handles one event. An error means that the peer sent an invalid frame: close that connection.
+    #[inline(never)]
     pub fn handle(&mut self, now: Moment, event: Event<'_>) -> Result<(), FrameError> {
         self.advance_clock(now);
         if !matches!(event, Event::SnapshotDisk) {

@@ -17,7 +17,7 @@
 //!
 //! | layer | modules | |
 //! |---|---|---|
-//! | entry points | `open`, `handle`, `turn`, `report` | start reading at `turn` |
+//! | entry points | `open`, `handle`, `turn`, `report`, `erased` | start reading at `turn` |
 //! | procedures | `procedures`, `snapshots::procedures`, `dynamic`, `disk` | coordinate several owners; one file per activity |
 //! | assembly | `state`, `parts`, `sink` | [`Core`]; the owners that a Raft step can reach; where the step's output goes |
 //! | owners | `snapshots`, `recovery` | snapshots in progress; replaying the log |
@@ -35,6 +35,7 @@
 mod base;
 mod disk;
 mod dynamic;
+mod erased;
 mod feeds;
 mod groups;
 mod handle;
@@ -62,6 +63,7 @@ pub use self::base::replica::{LEVEL_WITH_GROUPS, LEVEL_WITH_REPLICAS};
 pub use self::disk::front::DiskFront;
 pub use self::disk::worker::job::DiskJob;
 pub use self::disk::worker::store::DiskStore;
+pub use self::erased::{ErasedCore, ErasedDisk, ErasedMachine};
 pub(crate) use self::feeds::{ChangeBatch, FeedRequest};
 pub use self::groups::timers::TimerWheel;
 pub use self::leadership::elections::{ElectionCause, ElectionCounts, VOTE_REFUSALS};

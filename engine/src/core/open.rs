@@ -60,6 +60,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Core::open_on(now, options, disks, (machine, Some(make)), None, progress)
     }
 
+    #[inline(never)]
     pub(super) fn open_on(
         now: Moment,
         options: CoreOptions,

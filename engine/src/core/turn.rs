@@ -13,6 +13,7 @@ use crate::prefetch::{AHEAD, ahead_of};
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Runs a turn: handles durable writes and due deadlines, flushes the touched groups, submits the log, applies entries, and
     /// produces answers and one frame per link. Read `now` after the turn's events were collected.
+    #[inline(never)]
     pub fn turn(&mut self, now: Moment) -> Result<(), Fatal> {
         self.advance_clock(now);
         self.answer_pulses();
@@ -50,6 +51,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// When [`Core::turn`] must be called at the latest if nothing happens.
+    #[inline(never)]
     pub fn next_deadline(&self) -> Moment {
         if self.pending_work().iter().any(|(_, pending)| *pending) {
             return self.parts.now;
@@ -172,6 +174,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// Makes everything durable and closes the log cleanly. The commit indexes are saved too, so that the next start can apply all
     /// committed entries without asking its peers. Blocks.
+    #[inline(never)]
     pub fn close(mut self, now: Moment) -> Result<(), Fatal> {
         let core = self.id.0;
         for (slot, group) in (0..).zip(&self.raft) {

@@ -1,10 +1,9 @@
 //! Explicitly requested campaigns whose callers are waiting for the result.
 
 use logdrive_shard::{Moment, NodeId};
-use logdrive_wal::Disk;
 
-use crate::api::{Busy, Error, StateMachine};
-use crate::core::{Core, Event};
+use crate::api::{Busy, Error};
+use crate::core::{ErasedCore, Event};
 use crate::ids::Slot;
 
 use super::reply::ReplySender;
@@ -27,10 +26,10 @@ const CAMPAIGNS_MAX: usize = 4096;
 
 impl Campaigns {
     /// Starts a campaign by this node, `me`. Replies when it becomes leader, or with a timeout at `give_up`.
-    pub(crate) fn begin<D: Disk, M: StateMachine>(
+    pub(crate) fn begin(
         &mut self,
         now: Moment,
-        core: &mut Core<D, M>,
+        core: &mut ErasedCore,
         give_up: Moment,
         (slot, me): (Slot, NodeId),
         reply: ReplySender<Result<(), Error>>,
@@ -47,7 +46,7 @@ impl Campaigns {
     }
 
     /// Answers the campaigns that have been won or have timed out.
-    pub(crate) fn check<D: Disk, M: StateMachine>(&mut self, now: Moment, core: &Core<D, M>) {
+    pub(crate) fn check(&mut self, now: Moment, core: &ErasedCore) {
         let mut next = 0;
         while let Some(campaign) = self.waiting.get(next) {
             let leader = core.resolve(campaign.slot).map(|slot| core.leader_of(slot));

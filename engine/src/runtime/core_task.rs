@@ -11,7 +11,7 @@ use std::sync::Arc;
 use logdrive_shard::{GroupId, MembershipChange, Moment, NodeId};
 
 use crate::api::{Completions, Error, GroupEvent, GroupOperation, ReadPolicy};
-use crate::core::{Core, DiskJob, Event};
+use crate::core::{Core, DiskJob, ErasedCore, Event};
 use crate::ids::{CoreId, LinkId, PortId, Slot};
 use crate::mesh::{Batch, Kind, Limits, Mesh, Owner};
 use crate::wire::FrameError;
@@ -20,7 +20,6 @@ use super::campaign::Campaigns;
 use super::clock;
 use super::coarse_timers::CoarseTimers;
 use super::embedded::Batches;
-use super::erased::RuntimeCore;
 use super::inbox::{InboxItem, Outcome};
 use super::links::Links;
 use super::notify::{Gate, Notify};
@@ -66,7 +65,7 @@ pub(crate) trait LocalCore {
 pub(crate) struct CoreTask {
     pub(crate) base: TaskContext,
     /// `None` once the core has been closed or abandoned.
-    core: RefCell<Option<RuntimeCore>>,
+    core: RefCell<Option<ErasedCore>>,
     /// The workers of a machine on disk.
     pool: Option<Arc<Pool>>,
     now: Cell<Moment>,
@@ -118,7 +117,7 @@ impl CoreTask {
     pub(crate) fn new(
         node: Arc<Node>,
         id: CoreId,
-        mut core: RuntimeCore,
+        mut core: ErasedCore,
         pool: Option<Arc<Pool>>,
     ) -> Rc<CoreTask> {
         core.time_slices(clock::now);
@@ -171,7 +170,7 @@ impl CoreTask {
     }
 
     /// Runs `f` with the core, if it is still there.
-    pub(crate) fn with_core<R>(&self, f: impl FnOnce(&mut RuntimeCore) -> R) -> Option<R> {
+    pub(crate) fn with_core<R>(&self, f: impl FnOnce(&mut ErasedCore) -> R) -> Option<R> {
         self.core.borrow_mut().as_mut().map(f)
     }
 
@@ -179,7 +178,7 @@ impl CoreTask {
     pub(crate) fn with_group<R>(
         &self,
         slot: Slot,
-        f: impl FnOnce(&mut RuntimeCore, Slot) -> R,
+        f: impl FnOnce(&mut ErasedCore, Slot) -> R,
     ) -> Result<R, Error> {
         self.with_core(|core| core.resolve(slot).map(|slot| f(core, slot)))
             .ok_or(Error::Stopped)?
@@ -187,7 +186,7 @@ impl CoreTask {
     }
 
     /// Takes the core out, to close or to drop it.
-    pub(crate) fn take_core(&self) -> Option<RuntimeCore> {
+    pub(crate) fn take_core(&self) -> Option<ErasedCore> {
         self.core.borrow_mut().take()
     }
 
@@ -289,7 +288,7 @@ impl CoreTask {
     fn publish(
         &self,
         now: Moment,
-        core: &RuntimeCore,
+        core: &ErasedCore,
         leaders: &[(Slot, NodeId)],
         mut events: Vec<GroupEvent>,
     ) {
@@ -308,7 +307,7 @@ impl CoreTask {
         node.subscribers.publish(&events);
     }
 
-    fn deliver(&self, port: PortId, core: &mut RuntimeCore, answers: &mut Completions) {
+    fn deliver(&self, port: PortId, core: &mut ErasedCore, answers: &mut Completions) {
         let mut mesh = self.base.mesh.borrow_mut();
         match mesh.owner(port) {
             Owner::Client(state) => {

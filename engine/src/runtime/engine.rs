@@ -11,13 +11,12 @@ use std::time::Duration;
 use logdrive_shard::{GroupId, NodeId, VOTERS_MAX};
 
 use crate::api::{DiskMachine, Error, StateMachine};
-use crate::core::{CoreOptions, CoreStatus, DiskStore, Fatal};
+use crate::core::{CoreOptions, CoreStatus, DiskStore, ErasedMachine, Fatal};
 use crate::ids::{CoreId, PeerAddress};
 
 use super::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
 use super::client::Service;
 use super::connector::Connector;
-use super::erased::ErasedMachine;
 use super::group::Group;
 use super::group_client::GroupClient;
 use super::identity::{DirectoryWriter, OpenedNode};

@@ -7,12 +7,10 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use logdrive_shard::NodeId;
-use logdrive_wal::Disk;
 use rustix::io::Errno;
 use rustix::net::{SendFlags, send};
 
-use crate::api::StateMachine;
-use crate::core::Core;
+use crate::core::ErasedCore;
 use crate::ids::{CoreId, LinkId};
 
 use super::connection::{Connection, OUT_KEEP_BYTES};
@@ -177,7 +175,7 @@ impl Links {
     }
 
     /// Sends the core's pending frames for a link. Returns true if the socket filled up.
-    pub(crate) fn flush<D: Disk, M: StateMachine>(&self, id: LinkId, core: &mut Core<D, M>) -> bool {
+    pub(crate) fn flush(&self, id: LinkId, core: &mut ErasedCore) -> bool {
         let links = self.links.borrow();
         let Some(Some(link)) = links.get(usize::from(id.0)) else { return false };
         if link.blocked.get() || link.closed.get() {

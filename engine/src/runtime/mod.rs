@@ -9,7 +9,6 @@
 //! |---|---|
 //! | `engine`, `thread` | starting and stopping the node and each core's thread |
 //! | `core_task` | one core's inputs and turns |
-//! | `erased` | the state machine behind an object-safe interface |
 //! | `inbox` | input from other threads, including the lanes of [`crate::mesh`] |
 //! | `accept`, `dial`, `connect` | establishing connections |
 //! | `links`, `link_task` | sending and receiving frames |
@@ -40,7 +39,6 @@ mod demand;
 mod dial;
 mod embedded;
 mod engine;
-mod erased;
 mod events;
 mod fd;
 mod gossip;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement};
 use logdrive_wal::{DurableWrites, RingDisk, RingOptions};
 
-use crate::core::{Core, CoreOptions, Disks, Event, Fatal, OpenError};
+use crate::core::{Core, CoreOptions, Disks, ErasedCore, ErasedDisk, ErasedMachine, Event, Fatal, OpenError};
 use crate::ids::CoreId;
 use crate::panics::message_of;
 
@@ -19,7 +19,6 @@ use super::client::{CoreClient, Service};
 use super::connector::Connector;
 use super::core_task::{CoreTask, TurnBuffers, TurnOutcome};
 use super::dial::dial;
-use super::erased::{ErasedMachine, RuntimeCore};
 use super::inbox::InboxItem;
 use super::notify::Notify;
 use super::reply::ReplySender;
@@ -80,10 +79,12 @@ fn open_and_run(start: CoreStart, machine: Machine) {
     let CoreStart { node, connector, id, options, dirs, services, listener, opened, go } = start;
 
     let pool = if let Machine::OnDisk(pool) = &machine { Some(pool.clone()) } else { None };
-    let open = || -> Result<(LocalExecutor, RuntimeCore), StartError> {
+    let open = || -> Result<(LocalExecutor, ErasedCore), StartError> {
         let executor = executor(&node, id, &dirs.log)?;
         let durable_writes = node.settings.runtime.durable_writes;
-        let open = |dir, options| RingDisk::open(dir, options).map_err(|error| StartError::ring(id.0, error));
+        let open = |dir, options| {
+            RingDisk::open(dir, options).map(ErasedDisk::new).map_err(|error| StartError::ring(id.0, error))
+        };
         let log = open(&dirs.log, RingOptions { durable_writes, ..RingOptions::default() })?;
         // Occasional large files need no registered buffers. Probing the disk is pointless too: files are
         // synced as a whole, and nothing waits for a single chunk.
@@ -275,9 +276,9 @@ async fn deadlines(task: Rc<CoreTask>) {
 
 /// Notifies the core of completions on its log disk or snapshot disk.
 async fn completions(task: Rc<CoreTask>, lifecycle: Rc<Lifecycle>, of_snapshots: bool) {
-    let event_fd = task.with_core(|core| match of_snapshots {
-        false => core.wal().disk().event_fd(),
-        true => core.snapshot_disk().event_fd(),
+    let event_fd = task.with_core(|core| {
+        let disk = if of_snapshots { core.snapshot_disk() } else { core.wal().disk() };
+        disk.downcast_mut::<RingDisk>().expect("the runtime opens only real disks").event_fd()
     });
     let Some(event_fd) = event_fd else { return };
     let event = match fd::EventFd::duplicate(event_fd) {

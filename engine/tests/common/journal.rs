@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use logdrive::api::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, Replies, StateMachine};
-use logdrive::core::DiskFront;
+use logdrive::core::{DiskFront, ErasedMachine};
 use logdrive::kv::{AnyCommandView, KvMachine};
 use logdrive_shard::GroupId;
 
@@ -32,9 +32,9 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Wraps the stand-in of a machine on disk, so that the tests compile only one type of core.
-    pub fn around(front: DiskFront) -> Journal {
-        Journal { front: Some(front), is_dynamic: true, ..Journal::default() }
+    /// Wraps the stand-in of a machine on disk, so that the tests find a journal in every core.
+    pub fn around(front: DiskFront) -> ErasedMachine {
+        ErasedMachine::new(Journal { front: Some(front), is_dynamic: true, ..Journal::default() })
     }
 }
 

@@ -16,7 +16,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use logdrive::api::{Completions, Error, ReadPolicy};
-use logdrive::core::{Core, CoreId, CoreOptions, Disks, Event, Fatal, GroupSetup, PortId, Slot};
+use logdrive::core::{
+    Core, CoreId, CoreOptions, Disks, ErasedCore, ErasedDisk, ErasedMachine, Event, Fatal, GroupSetup,
+    PortId, Slot,
+};
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId, SessionOp};
 use logdrive_wal::{SimDisk, SimOptions, SimPlatter};
 
@@ -31,7 +34,28 @@ pub struct Answer {
     pub reply: Vec<u8>,
 }
 
-pub type TestCore = Core<SimDisk, Journal>;
+pub type TestCore = ErasedCore;
+
+/// The parts of a [`TestCore`] with their own types.
+pub trait Simulated {
+    fn journal(&self) -> &Journal;
+    fn log_disk(&mut self) -> &mut SimDisk;
+    fn snapshots_disk(&mut self) -> &mut SimDisk;
+}
+
+impl Simulated for TestCore {
+    fn journal(&self) -> &Journal {
+        self.machine().downcast_ref().unwrap()
+    }
+
+    fn log_disk(&mut self) -> &mut SimDisk {
+        self.wal().disk().downcast_mut().unwrap()
+    }
+
+    fn snapshots_disk(&mut self) -> &mut SimDisk {
+        self.snapshot_disk().downcast_mut().unwrap()
+    }
+}
 
 /// A node. Only its disks remain while it is down.
 pub struct Node {
@@ -211,17 +235,19 @@ impl Cluster {
         let this = self.node(node);
         assert!(this.core.is_none(), "node {node} runs already");
         this.boot += 1;
-        let open = |platter: &SimPlatter| platter.open().expect("the disk opens");
+        let open = |platter: &SimPlatter| ErasedDisk::new(platter.open().expect("the disk opens"));
         let disks = Disks { log: open(&this.platter), snapshots: open(&this.snapshots) };
         this.told.clear();
         let mut tell = |done, total| this.told.push((done, total));
         let panics_at = panics_at.map(<[u8]>::to_vec);
-        let make = Box::new(move || Journal {
-            refuses: refuses.into(),
-            panics_at: panics_at.clone(),
-            keeps,
-            is_dynamic,
-            ..Journal::default()
+        let make = Box::new(move || {
+            ErasedMachine::new(Journal {
+                refuses: refuses.into(),
+                panics_at: panics_at.clone(),
+                keeps,
+                is_dynamic,
+                ..Journal::default()
+            })
         });
         this.workers = on_disk.map(|settings| SimWorkers::new(this.store.clone(), settings, options.seed));
         let core = match this.workers.as_ref().map(|workers| workers.store.clone()) {
@@ -230,10 +256,10 @@ impl Cluster {
         };
         let mut core = core.unwrap_or_else(|error| panic!("node {node} does not open: {error}"));
         core.set_level(level);
-        core.wal().disk().advance(now);
-        core.wal().disk().set_latency(latency.clone());
-        core.snapshot_disk().advance(now);
-        core.snapshot_disk().set_latency(latency);
+        core.log_disk().advance(now);
+        core.log_disk().set_latency(latency.clone());
+        core.snapshots_disk().advance(now);
+        core.snapshots_disk().set_latency(latency);
         this.port = core.add_port();
         this.core = Some(core);
         this.dirty = true;
@@ -389,9 +415,9 @@ impl Cluster {
         let running = self.running();
         for group in 1..=self.setup.groups {
             let slot = group as usize - 1;
-            let first = self.core(running[0]).machine().entries[slot].clone();
+            let first = self.core(running[0]).journal().entries[slot].clone();
             for &node in &running[1..] {
-                assert_eq!(self.core(node).machine().entries[slot], first, "group {group} on node {node}");
+                assert_eq!(self.core(node).journal().entries[slot], first, "group {group} on node {node}");
             }
         }
     }
@@ -478,9 +504,9 @@ impl Cluster {
             return;
         }
         this.dirty = false;
-        core.wal().disk().advance(now);
+        core.log_disk().advance(now);
         if this.snapshot_due.is_some_and(|due| due <= now) {
-            core.snapshot_disk().advance(now);
+            core.snapshots_disk().advance(now);
         }
         let looks = this.timed.as_ref().map(|timed| timed.clock.get());
         if let Err(fatal) = core.turn(Moment(now)) {
@@ -489,8 +515,8 @@ impl Cluster {
             return;
         }
         assert_eq!(looks, this.timed.as_ref().map(|timed| timed.clock.get()), "a slice within a turn");
-        this.disk_due = core.wal().disk().next_due();
-        this.snapshot_due = core.snapshot_disk().next_due();
+        this.disk_due = core.log_disk().next_due();
+        this.snapshot_due = core.snapshots_disk().next_due();
         this.workers.iter_mut().for_each(|workers| workers.collect(now, core));
         let frames = self.collect(node);
         self.slice(node, frames);
@@ -525,8 +551,8 @@ impl Cluster {
             timed.clock.set(now);
             core.work_on_snapshots(Moment(now));
             timed.slices.push(Slice { at: now, took: timed.clock.get() - now, frames });
-            this.disk_due = core.wal().disk().next_due();
-            this.snapshot_due = core.snapshot_disk().next_due();
+            this.disk_due = core.log_disk().next_due();
+            this.snapshot_due = core.snapshots_disk().next_due();
         }
     }
 

@@ -1,5 +1,6 @@
 //! What a machine on disk gets while nothing fails.
 
+use crate::common::Simulated;
 use logdrive::api::{Busy, StateMachine};
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId};
 
@@ -147,7 +148,7 @@ fn a_member_gets_entries_within_its_share_and_otherwise_a_snapshot_whose_files_g
         cluster.start(3);
         cluster.converge(1);
         assert_eq!([1, 2, 3].map(|node| cluster.core(node).snapshot_counters().begun), [0, snapshots, 0]);
-        assert_eq!(cluster.core(3).machine().state_bytes(0), 9 * 1500);
+        assert_eq!(cluster.core(3).journal().state_bytes(0), 9 * 1500);
         cluster.run_until(ms(20_000), |cluster| {
             cluster.nodes.iter().all(|node| node.snapshots.list().is_empty())
         });
@@ -207,8 +208,8 @@ fn an_expiry_is_committed_before_a_read_shows_it_and_without_any_read() {
     assert_eq!(is_held(&mut cluster), (index, true));
     cluster.run_for(ms(50));
     cluster.power_cycle();
-    cluster.run_until(ms(100), |cluster| cluster.core(1).machine().next_end(None).is_some());
-    cluster.run_until(ms(2_000), |cluster| cluster.core(1).machine().next_end(None).is_none());
+    cluster.run_until(ms(100), |cluster| cluster.core(1).journal().next_end(None).is_some());
+    cluster.run_until(ms(2_000), |cluster| cluster.core(1).journal().next_end(None).is_none());
     // The next scan is a second away.
     let index = cluster.write(1, b"T........\x01").result.unwrap();
     cluster.run_for(ms(200));

@@ -1,5 +1,6 @@
 //! Crashes at every step between the data, its index and the log, and random faults from seeds.
 
+use crate::common::Simulated;
 use logdrive_shard::Random;
 
 use super::*;
@@ -64,7 +65,7 @@ fn while_a_group_is_removed() {
         cluster.insist_on(1, split(10, 20));
         (20..26).for_each(|key| cluster.put(10, key));
         cluster.run_for(ms(50));
-        cluster.core(1).wal().disk().set_latency(5 * MS..6 * MS);
+        cluster.core(1).log_disk().set_latency(5 * MS..6 * MS);
         (cluster, client)
     };
     crash_at_every_step(1, prepare, |cluster, _| {

@@ -12,6 +12,7 @@ use crate::wire::EntryKind;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Takes back one of this core's jobs, after [`DiskJob::run`] and [`DiskJob::commit`]. As after an event, a turn must follow.
+    #[inline(never)]
     pub fn complete_disk_job(&mut self, now: Moment, job: DiskJob) {
         self.advance_clock(now);
         match job.0 {

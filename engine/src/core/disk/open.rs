@@ -26,6 +26,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     ///
     /// # Errors
     /// [`OpenError`].
+    #[inline(never)]
     pub fn open_on_disk(
         now: Moment,
         options: CoreOptions,

@@ -16,6 +16,7 @@ const DIGESTS_MAX: usize = 16;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Like [`Core::group_digest`], for either kind of machine. One on disk calls `reply` later, from a job, so a turn must follow.
+    #[inline(never)]
     pub fn request_digest(
         &mut self,
         slot: Slot,

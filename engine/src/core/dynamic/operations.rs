@@ -42,6 +42,7 @@ struct Progress {
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Requests an operation on a whole group. It is answered on `port`, with index 0 and no reply. As after an event, a turn must
     /// follow.
+    #[inline(never)]
     pub fn operate(
         &mut self,
         now: Moment,

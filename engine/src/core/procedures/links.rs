@@ -213,6 +213,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// Appends the next frame for a link to `out`. Returns false if there is none. Call it until then: the turn's frame may be
     /// followed by one with snapshot parts, which must not be sent while the socket is full.
+    #[inline(never)]
     pub fn take_frames(&mut self, link: LinkId, out: &mut Vec<u8>) -> bool {
         let at = link.0 as usize;
         if !self.parts.peers.get(at).is_some_and(Link::has_frames) {

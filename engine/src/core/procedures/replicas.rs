@@ -31,6 +31,7 @@ use crate::wire::{Address, ReplicaNews};
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Sets the cluster level, which says what all nodes support. Call it after opening, and whenever the level rises. The default
     /// is 1, the level of the first release.
+    #[inline(never)]
     pub fn set_level(&mut self, level: u16) {
         if level <= self.level {
             return;

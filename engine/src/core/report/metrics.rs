@@ -91,6 +91,7 @@ pub struct Survey {
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Elections, links and the disk. The cost depends only on the number of links.
+    #[inline(never)]
     pub fn metrics(&self, now: Moment) -> CoreMetrics {
         let refused_votes =
             self.parts.elections.refusals().map(|(&(candidate, reason), refused)| RefusedVotes {
@@ -136,6 +137,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// Visits the next few groups. Returns whether any are left.
+    #[inline(never)]
     pub fn continue_survey(&self, survey: &mut Survey) -> bool {
         let slots = survey.next_slot..(survey.next_slot + SURVEY_SLICE).min(self.raft.len());
         survey.next_slot = slots.end;

@@ -22,6 +22,7 @@ const STOPPED_LISTED_MAX: usize = 8;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// The status of the core. Visits all groups.
+    #[inline(never)]
     pub fn status(&self) -> CoreStatus {
         let mut status = self.status_without_roles();
         self.count_roles(0..self.raft.len(), &mut status);
@@ -71,6 +72,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// What holds the core back. Visits all groups.
+    #[inline(never)]
     pub fn health(&self) -> CoreHealth {
         let counters = &self.parts.counters;
         CoreHealth {
@@ -132,6 +134,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// One group's state.
+    #[inline(never)]
     pub fn group_status(&self, slot: Slot) -> GroupStatus {
         let at = slot.0 as usize;
         GroupStatus {
@@ -159,6 +162,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// The digest of a group's state. Blocks the core for a time proportional to the state's size.
     /// A machine on disk needs [`Core::request_digest`] instead.
+    #[inline(never)]
     pub fn group_digest(&self, slot: Slot) -> GroupDigest {
         let applied = self.parts.groups[slot.0].applied;
         GroupDigest { applied, digest: self.machine.digest(slot.0) ^ self.sessions.digest(slot.0) }

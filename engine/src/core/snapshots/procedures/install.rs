@@ -51,6 +51,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     ///
     /// # Errors
     /// If the store or the log cannot accept it, for now or for good.
+    #[inline(never)]
     pub fn offer_snapshot(
         &mut self,
         slot: Slot,

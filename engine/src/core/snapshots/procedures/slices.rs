@@ -37,6 +37,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
 
     /// Runs one slice of snapshot work, if one is due, until its time is up. The next turn sends the messages and writes that
     /// result.
+    #[inline(never)]
     pub fn work_on_snapshots(&mut self, now: Moment) {
         self.advance_clock(now);
         let Some(mut timed) = self.snapshots.slices.timed.take() else { return };

@@ -1,9 +1,7 @@
-//! The embedding program's state machine behind an object-safe interface.
-//!
-//! The runtime and its core are compiled once, in this crate, instead of in every program and after every
-//! change of its machine. That costs one indirect call per batch of entries and one per proposal.
+//! A state machine whose type is not part of the core's.
 
 use std::any::Any;
+use std::fmt;
 
 use logdrive_shard::GroupId;
 
@@ -14,12 +12,28 @@ type Opaque = Box<dyn Any>;
 
 const SAME_MACHINE: &str = "views and loads return to the type of machine that made them";
 
+trait AnyMachine: StateMachine<View = Opaque, Loading = Opaque> + Any {}
+
+impl<M: StateMachine> AnyMachine for Boxing<M> {}
+
 /// Any state machine.
-pub(crate) struct ErasedMachine(Box<dyn StateMachine<View = Opaque, Loading = Opaque>>);
+pub struct ErasedMachine(Box<dyn AnyMachine>);
 
 impl ErasedMachine {
-    pub(crate) fn new(machine: impl StateMachine) -> ErasedMachine {
+    /// Wraps `machine`.
+    pub fn new(machine: impl StateMachine) -> ErasedMachine {
         ErasedMachine(Box::new(Boxing(machine)))
+    }
+
+    /// The wrapped machine, if it is an `M`.
+    pub fn downcast_ref<M: StateMachine>(&self) -> Option<&M> {
+        (&*self.0 as &dyn Any).downcast_ref().map(|Boxing(machine)| machine)
+    }
+}
+
+impl fmt::Debug for ErasedMachine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ErasedMachine").finish_non_exhaustive()
     }
 }
 
@@ -162,6 +176,3 @@ impl<M: StateMachine> StateMachine for Boxing<M> {
         self.0.finish_load(slot, *loading.downcast().expect(SAME_MACHINE))
     }
 }
-
-/// The core that the runtime drives.
-pub(crate) type RuntimeCore = crate::core::Core<logdrive_wal::RingDisk, ErasedMachine>;
