@@ -56,6 +56,9 @@ mod panics;
 mod prefetch;
 pub mod runtime;
 pub mod snapshot;
+#[cfg(test)]
+#[path = "../tests/sweep.rs"]
+mod sweep;
 pub mod wire;
 
 pub use logdrive_shard::{

@@ -1,12 +1,11 @@
-//! Cores that sleep or are stuck. An executor can park with runnable tasks: this happens occasionally when its thread is
+//! Cores that sleep. An executor can park with runnable tasks: this happens occasionally when its thread is
 //! descheduled between polling its rings and running a task. A very short preemption timer makes it happen constantly.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
-use logdrive::core::{CoreId, Fatal};
 use logdrive::runtime::Service;
 use rustix::event::{Timespec, poll};
 use rustix::io::Errno;
@@ -56,37 +55,4 @@ fn cores_that_sleep_before_their_first_task_or_after_their_last_are_woken() {
     assert_eq!(woken.load(SeqCst), 2, "the start returns once every core runs");
     cluster.shutdown(1);
     assert_eq!(woken.load(SeqCst), 4);
-}
-
-#[test]
-fn status_and_shutdown_give_up_on_a_stuck_core_and_its_directory_stays_locked() {
-    let (must_block, is_blocked) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-    let (release, released) = mpsc::channel::<()>();
-    let shared = (must_block.clone(), is_blocked.clone(), Arc::new(Mutex::new(released)));
-    let service: Box<Service> = Box::new(move |client| {
-        let (must_block, is_blocked, released) = shared.clone();
-        Box::pin(async move {
-            if client.core() == CoreId(0) {
-                while !must_block.load(SeqCst) {
-                    glommio::timer::sleep(Duration::from_millis(2)).await;
-                }
-                is_blocked.store(true, SeqCst);
-                let _ = released.lock().unwrap().recv_timeout(Duration::from_secs(120));
-            }
-        })
-    });
-    let mut cluster = Cluster::new(1, 2, 2);
-    let runtime = &mut cluster.settings(1).runtime;
-    (runtime.hand_over_max, runtime.services_stop_max, runtime.drain_max) = Default::default();
-    cluster.try_start(1, vec![service]).unwrap();
-    cluster.set(1, "a", "kept");
-    must_block.store(true, SeqCst);
-    eventually("core 0 blocks", || is_blocked.load(SeqCst).then_some(()));
-
-    assert!(cluster.engine(1).status().len() < 2);
-    assert_eq!(cluster.engines[0].take().unwrap().shutdown(), Err(Fatal::CoreStuck { core: 0 }));
-    assert!(cluster.try_start(1, Vec::new()).is_err());
-    drop(release);
-    eventually("the directory is free", || cluster.try_start(1, Vec::new()).ok());
-    assert_eq!(cluster.get(1, "a").as_deref(), Some("kept"));
 }

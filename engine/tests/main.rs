@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod allocator;
+mod blocked_core;
 mod common;
 mod compatibility;
 mod core_basics;

@@ -12,3 +12,4 @@ mod redis_expiry;
 mod redis_held;
 mod redis_server;
 mod redis_tools;
+mod sweep;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::common::{Entry, Streams, header, payload, settle, small};
-use crate::sweep::sweep;
+use crate::sweep::{stride, sweep};
 use logdrive_wal::{
     EntryHeader, FaultKind, OpenError, Options, ReadError, Recovery, SimDisk, SimOptions, SimPlatter,
     StreamId, Wal,
@@ -357,7 +357,7 @@ fn every_flipped_byte_of_a_small_log_is_cut_named_or_harmless() {
     let mut counts = Counts::default();
     for (name, len) in log.platter.list() {
         let bytes = log.platter.read_file(&name).unwrap();
-        for offset in 0..len {
+        for offset in (0..len).step_by(stride()) {
             let block = &bytes[offset as usize / 4096 * 4096..]
                 [..4096.min(bytes.len() - offset as usize / 4096 * 4096)];
             // Blocks that nothing was written to are all alike.
@@ -369,7 +369,7 @@ fn every_flipped_byte_of_a_small_log_is_cut_named_or_harmless() {
         }
     }
     println!("{counts:?}");
-    assert!(counts.named > 300 && counts.harmless > 1000, "{counts:?}");
+    assert!(counts.named > 300 / stride() as u32 && counts.harmless > 1000 / stride() as u32, "{counts:?}");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{Streams, Told, batches, header, payload, settle, small};
+use crate::sweep::stride;
 use logdrive_wal::{
     OpenError, Options, RingDisk, RingError, RingOptions, SimDisk, SimOptions, SimPlatter, StreamId, Wal,
 };
@@ -244,7 +245,7 @@ fn every_flipped_byte_is_a_cut_named_damage_or_harmless_and_never_a_wrong_entry(
         }
         let (mut cut, mut named, mut refusals, mut harmless) = (0, 0, 0, 0);
         for (name, len) in platter.list() {
-            for offset in (0..len).step_by(7) {
+            for offset in (0..len).step_by(7 * stride()) {
                 let flipped = platter.copy(offset);
                 flipped.flip(&name, offset, 1 << (offset % 8));
                 let what = format!("{name} {offset}");
@@ -268,6 +269,7 @@ fn every_flipped_byte_is_a_cut_named_damage_or_harmless_and_never_a_wrong_entry(
             }
         }
         println!("marked {marked}: {cut} cut, {named} named, {refusals} refused, {harmless} harmless");
+        let [cut, named, harmless] = [cut, named, harmless].map(|count| count * stride());
         assert!((cut > 50) != marked && named > 100 && harmless > 1000 && refusals < 20);
     }
 }

@@ -4,6 +4,7 @@
 
 use crate::common::ordered::{HOT, Ordered, same, summary};
 use crate::common::{Streams, Told, append, batches, header, payload, settle};
+use crate::sweep::sweep;
 use logdrive_wal::{AppendError, Options, SimDisk, SimOptions, SimPlatter, StreamId, Wal};
 
 type Log = Wal<SimDisk>;
@@ -385,10 +386,6 @@ fn busy(seed: u64) -> (Busy, Log, SimPlatter) {
     let options = Options { budget_bytes: 10 * SEGMENT, ..smallest() };
     let (wal, platter) = new_log(&options);
     (Busy { random: seed, now: 0, model: Streams::default(), options }, wal, platter)
-}
-
-fn sweep(full: u64) -> u64 {
-    if std::env::var("LOGDRIVE_SWEEPS").is_ok_and(|how| how == "full") { full } else { full.div_ceil(10) }
 }
 
 #[test]

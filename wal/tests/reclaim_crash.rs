@@ -3,6 +3,7 @@
 
 use crate::common::ordered::{HOT, Ordered, same, summary};
 use crate::common::{Op, Streams, header, payload, random};
+use crate::sweep::stride;
 use logdrive_wal::{Health, Options, SimDisk, SimOptions, SimPlatter, StreamId, Ticket, Wal};
 
 type Log = Wal<SimDisk>;
@@ -181,7 +182,7 @@ fn sweep(how: Crash, options: &Options) {
         assert!(whole.rewrites > 5 && whole.recycled > 5, "seed {seed}: {} rewrites", whole.rewrites);
         let mut crashes = 0;
         // Crash at every operation once the log is recycling segments. Another test covers the start.
-        for at in 100.. {
+        for at in (100..).step_by(stride()) {
             let platter = fresh(seed * 1000 + at);
             let what = format!("{how:?}, seed {seed}, operation {at}");
             let (life, halted) = live_until(&platter, options, &Streams::default(), seed, at, turns, how);
@@ -199,7 +200,7 @@ fn sweep(how: Crash, options: &Options) {
             check(&second, &found, &format!("{what}, second life"));
             drop(wal);
         }
-        assert!(crashes > 300, "only {crashes} crashes");
+        assert!(crashes > 300 / stride(), "only {crashes} crashes");
     }
 }
 

@@ -3,6 +3,7 @@
 use logdrive_catalog::{CATALOG_GROUPS, Change, Command, Phase};
 
 use crate::cluster::{Cluster, NODES};
+use crate::sweep::is_full;
 
 #[derive(Clone, Copy, Debug)]
 enum Victim {
@@ -50,9 +51,11 @@ fn interrupt(victim: Victim, steps: u32, prepare: impl Fn(&mut Cluster) -> Chang
     true
 }
 
+/// In a short sweep, the victims take turns.
 fn at_every_step(prepare: impl Fn(&mut Cluster) -> Change) {
-    for victim in [Victim::CatalogLeader, Victim::GroupLeader, Victim::AllNodes] {
-        let steps = (0..200).take_while(|steps| interrupt(victim, *steps, &prepare)).count();
+    for (turn, victim) in (0..).zip([Victim::CatalogLeader, Victim::GroupLeader, Victim::AllNodes]) {
+        let mut tried = (0..200).filter(|steps| is_full() || steps % 3 == turn);
+        let steps = tried.find(|steps| !interrupt(victim, *steps, &prepare)).unwrap_or(200);
         println!("{victim:?}: {steps} steps");
         assert!((8..200).contains(&steps));
     }

@@ -6,4 +6,5 @@ mod cluster;
 mod interruptions;
 mod plans;
 mod state;
+mod sweep;
 mod trouble;

@@ -423,6 +423,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(crate::sweep::sweep(256) as u32))]
+
         #[test]
         fn members_are_in_both_orders(steps in prop::collection::vec((0..40_u8, 0..12_i8, 0..4_u8), 1..300)) {
             let (mut sorted, mut model) = (Sorted::default(), BTreeMap::new());

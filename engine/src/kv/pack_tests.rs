@@ -41,6 +41,8 @@ fn step() -> impl Strategy<Value = PackAction> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(crate::sweep::sweep(256) as u32))]
+
     #[test]
     fn a_pack_is_a_list_and_copies_stay_what_they_were(steps in vec(step(), 1..400)) {
         let (mut pack, mut model) = (Pack::default(), Model::new());

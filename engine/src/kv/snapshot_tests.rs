@@ -272,7 +272,10 @@ proptest! {
 
 /// Set `LOGDRIVE_KV_CASES` to run more cases.
 fn cases() -> u32 {
-    std::env::var("LOGDRIVE_KV_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(150)
+    std::env::var("LOGDRIVE_KV_CASES")
+        .ok()
+        .and_then(|cases| cases.parse().ok())
+        .unwrap_or(crate::sweep::sweep(150) as u32)
 }
 
 #[test]

@@ -231,7 +231,7 @@ fn reseal(frame: &mut [u8]) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(512))]
+    #![proptest_config(ProptestConfig::with_cases(crate::sweep::sweep(512) as u32))]
 
     #[test]
     fn what_was_added_is_read_back_in_order(mut all in messages(), pulse in pulse(), boot in any::<u64>()) {

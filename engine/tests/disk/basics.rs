@@ -1,10 +1,10 @@
 //! What a machine on disk gets while nothing fails.
 
-use crate::common::Simulated;
 use logdrive::api::{Busy, StateMachine};
 use logdrive_shard::{LogIndex, MemberStep, MembershipChange, NodeId};
 
 use super::*;
+use crate::common::Simulated;
 use crate::common::groups::split;
 
 fn lazy(mut setup: Setup) -> Setup {

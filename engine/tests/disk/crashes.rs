@@ -1,19 +1,23 @@
 //! Crashes at every step between the data, its index and the log, and random faults from seeds.
 
-use crate::common::Simulated;
 use logdrive_shard::Random;
 
 use super::*;
+use crate::common::Simulated;
 use crate::common::groups::{move_to, split};
+use crate::sweep::{is_full, sweep};
 
 /// Runs `act` again and again, with a crash of `victim` one step later each time. The store keeps none of its unsynced writes, one, or all.
+/// A short sweep tries these in turn, one at each step.
 fn crash_at_every_step(
     victim: u32,
     prepare: impl Fn() -> (Cluster, Client),
     act: impl Fn(&mut Cluster, &mut Client),
 ) {
     for step in 1.. {
-        for (survivors, keeps_power) in [(0, false), (1, false), (usize::MAX, false), (0, true)] {
+        let crashes = [(0, false), (1, false), (usize::MAX, false), (0, true)];
+        for &(survivors, keeps_power) in if is_full() { &crashes } else { &crashes[step as usize % 4..][..1] }
+        {
             println!("step {step}, {survivors} survivors, keeps power: {keeps_power}");
             let (mut cluster, mut client) = prepare();
             let mut store = cluster.store(victim);
@@ -129,7 +133,7 @@ fn what_a_killed_process_left_unsynced_survives_a_later_power_loss() {
 fn random_faults_lose_and_repeat_nothing() {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
     let first = number("LOGDRIVE_SEED", 1);
-    for seed in first..first + number("LOGDRIVE_SEEDS", 12) {
+    for seed in first..first + number("LOGDRIVE_SEEDS", sweep(12).max(3)) {
         println!("seed {seed}");
         run_with_faults(seed);
     }

@@ -54,7 +54,7 @@ fn swarms() {
 #[test]
 fn the_same_seed_is_the_same_run() {
     for (seed, profile) in Profile::ALL.into_iter().filter(|profile| *profile != Profile::Scale).enumerate() {
-        let plan = Plan { ticks: 3_000, ..Plan::new(profile, 50 + seed as u64) };
+        let plan = Plan { ticks: sweep(3_000).max(1_000), ..Plan::new(profile, 50 + seed as u64) };
         let [one, other] = [(); 2].map(|()| run(&plan));
         assert_eq!((one.hash, one.turns), (other.hash, other.turns), "{profile} seed {}", plan.seed);
     }

@@ -2,8 +2,8 @@
 
 use super::admin::{DONE, say, wait_for_groups};
 use super::cluster::{Cluster, Shape, wait_for};
-use super::crash::{check_cluster, check_node, wait_for_writes};
-use super::members::{all_done, join_another, under_load, wait_for_voters};
+use super::load::{check_cluster, check_node, under_load, wait_for_writes};
+use super::members::{all_done, join_another, wait_for_voters};
 
 /// Frequent snapshots, after which the logs are compacted.
 fn shape() -> Shape {

@@ -22,7 +22,7 @@ pub(crate) fn patience() -> Duration {
 }
 
 /// A cluster mostly waits, so several share a machine well. One per core of a large machine would crowd its disk.
-const CLUSTERS_MAX: u32 = 4;
+const CLUSTERS_MAX: u32 = 6;
 static CLUSTERS: Mutex<u32> = Mutex::new(0);
 static CLUSTER_ENDED: Condvar = Condvar::new();
 

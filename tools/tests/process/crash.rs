@@ -1,22 +1,16 @@
 //! Nodes are killed with `kill -9` under load: nothing that was acknowledged is lost.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-
 use redis::Commands;
 use rustix::process::Signal;
 
-use super::cluster::{Addresses, Cluster, Node, Shape, wait_for};
-use super::retry::{RetryingClient, final_reply, retry};
+use super::cluster::{Cluster, Node, Shape, wait_for};
+use super::load::{Acknowledged, check_cluster, check_node, under_load, wait_for_writes};
+use super::retry::final_reply;
 
-pub(crate) const WRITERS: u64 = 8;
 /// Kills, each of a random node.
 const ROUNDS: u64 = 5;
-/// Writes acknowledged between two events: with all nodes, and with one of them dead.
-const WRITES_BETWEEN: u64 = 300;
 /// The seed fixes the order of the victims, but not the timing.
 const SEED: u64 = 0x5eed;
-/// Keys read in one pipeline.
-const PIPELINE: usize = 256;
 
 /// A small generator for the choice of the victim.
 fn next_random(state: &mut u64) -> u64 {
@@ -24,107 +18,15 @@ fn next_random(state: &mut u64) -> u64 {
     *state >> 33
 }
 
-fn key(writer: u64, n: u64) -> String {
-    format!("w{writer}:{n}")
-}
-
-fn value(writer: u64, n: u64) -> String {
-    format!("value {n} of {writer}")
-}
-
-/// Writes new keys until stopped, and returns the acknowledged ones. A failed write has an unknown outcome and is not retried.
-pub(crate) fn write(
-    cluster: &Addresses,
-    writer: u64,
-    acknowledged: &AtomicU64,
-    stop: &AtomicBool,
-) -> Vec<u64> {
-    let mut client = cluster.client();
-    let mut done = Vec::new();
-    for n in 0.. {
-        if stop.load(Ordering::Relaxed) {
-            break;
-        }
-        match client.set::<_, _, ()>(key(writer, n), value(writer, n)) {
-            Ok(()) => {
-                done.push(n);
-                acknowledged.fetch_add(1, Ordering::Relaxed);
-            }
-            Err(_) => client = cluster.client(),
-        }
-    }
-    done
-}
-
-pub(crate) fn wait_for_writes(acknowledged: &AtomicU64) {
-    let from = acknowledged.load(Ordering::Relaxed);
-    wait_for("writes to be acknowledged", || {
-        (acknowledged.load(Ordering::Relaxed) >= from + WRITES_BETWEEN).then_some(())
-    });
-}
-
-/// Checks that a node's local state has every acknowledged write.
-pub(crate) fn check_node(node: &Node, written: &[Vec<u64>]) {
-    let mut connection = node.connect().unwrap();
-    redis::cmd("READONLY").exec(&mut connection).unwrap();
-    for (writer, numbers) in (0..).zip(written) {
-        for chunk in numbers.chunks(PIPELINE) {
-            let mut pipe = redis::pipe();
-            for n in chunk {
-                pipe.get(key(writer, *n));
-            }
-            let values: Vec<Option<String>> = retry("the values", || pipe.query(&mut connection));
-            for (n, found) in chunk.iter().zip(values) {
-                let lost = format!("acknowledged, but not on node {}: {}", node.id, key(writer, *n));
-                assert_eq!(found, Some(value(writer, *n)), "{lost}");
-            }
-        }
-    }
-}
-
-/// Checks that the leaders return every acknowledged write.
-pub(crate) fn check_cluster(addresses: &Addresses, written: &[Vec<u64>]) {
-    let mut client = RetryingClient::new(addresses);
-    for (writer, numbers) in (0..).zip(written) {
-        for n in numbers {
-            let found: Option<String> = client.get(key(writer, *n)).unwrap();
-            assert_eq!(found, Some(value(writer, *n)), "acknowledged and lost: {}", key(writer, *n));
-        }
-    }
-}
-
 /// Writes under load while `events` happen, and then looks for every acknowledged write: through the leaders, and on each node
 /// once all have caught up.
-fn check_under_load(shape: Shape, events: impl FnOnce(&mut Cluster, &AtomicU64)) {
+fn check_under_load(shape: Shape, events: impl FnOnce(&mut Cluster, &Acknowledged)) {
     let mut cluster = Cluster::start(shape);
-    let (acknowledged, stop) = (AtomicU64::new(0), AtomicBool::new(false));
-    // The writers know only the addresses, which stay the same while nodes come and go.
-    let addresses = cluster.addresses();
-    let written: Vec<Vec<u64>> = std::thread::scope(|scope| {
-        let stop_at_end = StopGuard(&stop);
-        let start = |writer| {
-            let (addresses, acknowledged, stop) = (&addresses, &acknowledged, &stop);
-            scope.spawn(move || write(addresses, writer, acknowledged, stop))
-        };
-        let writers: Vec<_> = (0..WRITERS).map(start).collect();
-        events(&mut cluster, &acknowledged);
-        wait_for_writes(&acknowledged);
-        drop(stop_at_end);
-        writers.into_iter().map(|writer| writer.join().unwrap()).collect()
-    });
+    let written = under_load(&mut cluster, events);
     cluster.wait_for_leaders();
     cluster.wait_for_equal_digests();
-    check_cluster(&addresses, &written);
+    check_cluster(&cluster.addresses(), &written);
     cluster.nodes.iter().for_each(|node| check_node(node, &written));
-}
-
-/// Stops the writers however the test ends, because the thread scope waits for them.
-pub(crate) struct StopGuard<'a>(pub(crate) &'a AtomicBool);
-
-impl Drop for StopGuard<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 #[test]

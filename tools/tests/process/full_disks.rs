@@ -5,6 +5,7 @@ use redis::Commands;
 use super::admin::{DONE, ask};
 use super::cluster::{Cluster, Node, Shape, logdrive, now, patience, text, wait_for};
 use super::mounted::Mounted;
+use crate::sweep::sweep;
 
 /// A log that needs no more than a small file system has.
 const SMALL: &str = "[log]\nsegment_bytes = \"1 MiB\"\nbatch_bytes = \"64 KiB\"\nbudget_bytes = \"10 MiB\"\n\
@@ -90,7 +91,7 @@ fn one_orphaned_group_and_one_lost_node_stop_nobody_however_much_is_overwritten(
     });
     let mut client = cluster.addresses().client();
     let value = "v".repeat(60_000);
-    for n in 0..20 * BUDGET_BYTES / value.len() as u64 {
+    for n in 0..sweep(20).max(3) * BUDGET_BYTES / value.len() as u64 {
         let key = &keys[n as usize % keys.len()];
         // Such a small log may be full for a moment, while a busy machine takes snapshots.
         let until = now() + patience();

@@ -1,15 +1,16 @@
 //! A cluster with a large state. Snapshots catch up a node that missed many overwrites, and a new empty node, while clients
 //! write. Every key ends up the same on all nodes.
 //!
-//! `LOGDRIVE_GROWN_MIB` (default 16) sets the total size of the 1 KiB values, half of which are overwritten while the node is
+//! `LOGDRIVE_GROWN_MIB` (16 in a full sweep) sets the total size of the 1 KiB values, half of which are overwritten while the node is
 //! down. `LOGDRIVE_GROWN_GROUPS` (default 32) sets the number of groups. Each step prints its duration and may take up to
 //! `LOGDRIVE_PATIENCE_S`.
 
 use super::admin::{DONE, ask};
 use super::catchup::{logs, wait_for_cuts};
 use super::cluster::{Addresses, Cluster, Shape, now, wait_for};
-use super::crash::{check_cluster, check_node, wait_for_writes};
-use super::members::{join_another, under_load, wait_for_voters};
+use super::load::{check_cluster, check_node, under_load, wait_for_writes};
+use super::members::{join_another, wait_for_voters};
+use crate::sweep::sweep;
 
 const VALUE_BYTES: usize = 1024;
 /// Keys in one pipeline.
@@ -28,7 +29,7 @@ struct Size {
 
 impl Size {
     fn get() -> Size {
-        let mib = from_environment("LOGDRIVE_GROWN_MIB", 16);
+        let mib = from_environment("LOGDRIVE_GROWN_MIB", sweep(16).max(4));
         Size {
             groups: from_environment("LOGDRIVE_GROWN_GROUPS", 32),
             keys: mib * (1 << 20) / VALUE_BYTES as u64,

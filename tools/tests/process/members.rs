@@ -1,12 +1,10 @@
 //! Nodes that come and go while clients write: a fourth node joins, learns, votes; an old one leaves; nothing acknowledged is lost.
 
-use std::sync::atomic::{AtomicBool, AtomicU64};
-
 use rustix::process::Signal;
 
 use super::admin::{DONE, UNWELL, ask, say, wait_for_groups, wait_for_output};
 use super::cluster::{Addresses, Cluster, Node, Shape, wait_for};
-use super::crash::{StopGuard, WRITERS, check_cluster, check_node, wait_for_writes, write};
+use super::load::{check_cluster, check_node, under_load, wait_for_writes};
 use super::retry::RetryingClient;
 
 pub(crate) const GROUPS: u64 = 12;
@@ -47,28 +45,6 @@ pub(crate) fn wait_for_voters(cluster: &Cluster, expected: &[u64]) {
             && configuration["settled"] == true
             && configuration["learners"] == serde_json::json!([])
     });
-}
-
-/// Writes while `events` happen; returns what was acknowledged, by writer.
-pub(crate) fn under_load(
-    cluster: &mut Cluster,
-    events: impl FnOnce(&mut Cluster, &AtomicU64),
-) -> Vec<Vec<u64>> {
-    let (acknowledged, stop) = (AtomicU64::new(0), AtomicBool::new(false));
-    let addresses = cluster.addresses();
-    std::thread::scope(|scope| {
-        let stop_at_end = StopGuard(&stop);
-        let start = |writer| {
-            let (addresses, acknowledged, stop) = (&addresses, &acknowledged, &stop);
-            scope.spawn(move || write(addresses, writer, acknowledged, stop))
-        };
-        let writers: Vec<_> = (0..WRITERS).map(start).collect();
-        wait_for_writes(&acknowledged);
-        events(cluster, &acknowledged);
-        wait_for_writes(&acknowledged);
-        drop(stop_at_end);
-        writers.into_iter().map(|writer| writer.join().unwrap()).collect()
-    })
 }
 
 #[test]

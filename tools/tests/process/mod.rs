@@ -16,6 +16,7 @@ mod full_disks;
 mod grown;
 mod identity;
 mod import;
+mod load;
 mod log;
 mod members;
 mod memory;

@@ -1,6 +1,6 @@
 //! Nodes that keep their keys on disk.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use redis::Commands;
 use rustix::process::Signal;
@@ -8,8 +8,8 @@ use rustix::process::Signal;
 use super::admin::{REFUSED, UNWELL, wait_for_json, wait_for_output};
 use super::catchup::{logs, wait_for_cuts};
 use super::cluster::{Addresses, Cluster, Node, Shape, edit, logdrive, text, wait_for};
-use super::crash::{StopGuard, check_cluster, check_node, wait_for_writes};
-use super::members::{join_another, under_load, wait_for_voters};
+use super::load::{Acknowledged, StopGuard, check_cluster, check_node, under_load, wait_for_writes};
+use super::members::{join_another, wait_for_voters};
 use super::mounted::Mounted;
 use super::retry::retry;
 
@@ -54,7 +54,7 @@ fn value(n: u64) -> Vec<u8> {
 }
 
 /// Appends ascending numbers to a list, and returns the acknowledged ones. It sends each only once, which a cluster client would not.
-fn append(addresses: &Addresses, key: u64, acknowledged: &AtomicU64, stop: &AtomicBool) -> Vec<u64> {
+fn append(addresses: &Addresses, key: u64, acknowledged: &Acknowledged, stop: &AtomicBool) -> Vec<u64> {
     let (mut done, mut numbers) = (Vec::new(), 0..);
     for url in addresses.0.iter().cycle().take_while(|_| !stop.load(Ordering::Relaxed)) {
         std::thread::sleep(std::time::Duration::from_millis(20));
@@ -62,7 +62,7 @@ fn append(addresses: &Addresses, key: u64, acknowledged: &AtomicU64, stop: &Atom
         for n in numbers.by_ref().take_while(|_| !stop.load(Ordering::Relaxed)) {
             let Ok(()) = connection.rpush(key, format!("{n:0500}")) else { break };
             done.push(n);
-            acknowledged.fetch_add(1, Ordering::Relaxed);
+            acknowledged.add_one();
         }
     }
     done
@@ -71,7 +71,8 @@ fn append(addresses: &Addresses, key: u64, acknowledged: &AtomicU64, stop: &Atom
 #[test]
 fn killed_nodes_apply_no_entry_twice_and_leave_none_out() {
     let mut cluster = Cluster::start(Shape { cores: 2, ..shape(3) });
-    let (addresses, acknowledged, stop) = (&cluster.addresses(), &AtomicU64::new(0), &AtomicBool::new(false));
+    let (addresses, acknowledged, stop) =
+        (&cluster.addresses(), &Acknowledged::default(), &AtomicBool::new(false));
     let written = std::thread::scope(|scope| {
         let stop_at_end = StopGuard(stop);
         let writers =

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::admin::{DONE, REFUSED, UNWELL, say, wait_for_json};
 use super::cluster::{Addresses, Cluster, Node, Shape, edit, logdrive, now, text, wait_for};
-use super::crash::StopGuard;
+use super::load::StopGuard;
 use super::retry::{rerun_if_disturbed, retry};
 
 const GROUPS: u64 = 6;

@@ -2,8 +2,8 @@
 
 use super::admin::{DONE, UNWELL, ask_node};
 use super::cluster::{Cluster, Shape, wait_for};
-use super::crash::{check_cluster, check_node, wait_for_writes};
-use super::members::{GROUPS, under_load};
+use super::load::{check_cluster, check_node, under_load, wait_for_writes};
+use super::members::GROUPS;
 
 /// Registers another node with the reachable ones, and starts it.
 fn join(cluster: &mut Cluster, by_way_of: usize) -> usize {

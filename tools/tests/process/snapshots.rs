@@ -8,7 +8,7 @@ use redis::Commands;
 
 use super::admin::{DONE, ask};
 use super::cluster::{Addresses, Cluster, Node, Shape, logdrive, text, wait_for};
-use super::crash::StopGuard;
+use super::load::StopGuard;
 use super::retry::final_reply;
 
 /// Far below the defaults, so that all of it happens in seconds: the log holds 10 MiB at most.

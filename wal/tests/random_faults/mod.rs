@@ -22,7 +22,7 @@ use logdrive_wal::{
 use self::faults::{BadBlock, Dice, Targets, bad_reads, full_disk};
 use self::model::{BULK, Model, STATE_PREFIX, Write, entry, last_index};
 use crate::common::{Told, small};
-use crate::sweep::is_full;
+use crate::sweep::sweep;
 
 type Log = Wal<SimDisk>;
 
@@ -439,7 +439,7 @@ impl Run {
 #[test]
 fn random_faults_cause_no_silent_loss_no_false_damage_and_no_stuck_log() {
     let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
-    let count = number("LOGDRIVE_SEEDS").unwrap_or(if is_full() { 1000 } else { 200 });
+    let count = number("LOGDRIVE_SEEDS").unwrap_or(sweep(1000));
     let seeds = number("LOGDRIVE_SEED").map_or(0..count, |seed| seed..seed + 1);
     for seed in seeds {
         let result = std::panic::catch_unwind(|| Run::new(seed, &WEIGHTS).run());

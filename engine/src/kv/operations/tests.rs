@@ -112,6 +112,8 @@ fn line() -> impl Strategy<Value = String> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(crate::sweep::sweep(256) as u32))]
+
     /// A view of all types is unaffected by later writes, and the loaded state behaves like the original.
     #[test]
     fn snapshots_have_all_types_as_they_were(before in vec(line(), 1..150), after in vec(line(), 0..80), part in 1..5_000_usize) {
