@@ -124,12 +124,15 @@ fn a_disk_that_is_gone_ends_its_node_and_comes_back() {
 fn a_node_that_gave_up_its_disk_is_started_anew_when_troubles_end() {
     let has_given_up =
         |world: &World| world.cores().any(|at| world.core(at).is_some_and(|core| core.status().disk_failing));
-    play(60, |world| {
+    play(64, |world| {
         for choice in 1..7 {
             let (group, span) = (choice, 20 * SECOND);
             let what = FaultKind::Trap { group, what: Trap::Unread, choice };
             world.apply_fault(Fault { id: FaultId(choice), at: world.now(), span, what })?;
-            world.run_for(span + SECOND)?;
+            let until = world.now() + span + SECOND;
+            while world.now() < until && !has_given_up(world) {
+                world.run_for(100 * MILLISECOND)?;
+            }
             if has_given_up(world) {
                 break;
             }

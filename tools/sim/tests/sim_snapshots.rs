@@ -1,6 +1,6 @@
 //! Simulated runs reach every step of snapshotting and lose no data.
 
-use crate::sim_coverage::cover;
+use crate::sim_coverage::{cover, cover_from};
 use logdrive_sim::plan::{Plan, Profile};
 
 /// Paths that the seeds below must reach.
@@ -20,7 +20,7 @@ fn snapshots_are_written_sent_installed_and_damaged_and_all_members_end_equal() 
     let plan =
         |seed| Plan { ticks: 12_000, ..Plan::new([Profile::Disk, Profile::Swarm][seed as usize % 2], seed) };
     let faults = ["snapshots ordered", "snapshot damaged", "snapshot disk fault"];
-    cover(0..24, plan, &[&PATHS[..], &faults].concat());
+    cover_from(&[6], 0..24, plan, &[&PATHS[..], &faults].concat());
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Simulated runs cover every trap, every buggify point and some rare paths.
 
-use crate::sim_coverage::cover;
+use crate::sim_coverage::cover_from;
 use logdrive_sim::buggify::PLACES;
 use logdrive_sim::plan::{Plan, Profile};
 use logdrive_sim::traps::Trap;
@@ -16,5 +16,5 @@ fn every_trap_strikes_and_every_place_does_its_worst_and_nothing_is_lost() {
     };
     let places = PLACES.iter().map(|(_, path, _)| *path);
     let wanted: Vec<&str> = Trap::ALL.map(Trap::name).into_iter().chain(places).chain(PATHS).collect();
-    cover(164..192, plan, &wanted);
+    cover_from(&[186, 180, 174, 172, 171, 170], 164..192, plan, &wanted);
 }
