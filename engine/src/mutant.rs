@@ -137,5 +137,7 @@ pub(crate) const BINDING_TOLD_EARLY: Mutant = Mutant("binding_told_early");
 pub(crate) const CHILD_LOG_FROM_START: Mutant = Mutant("child_log_from_start");
 /// A parent applies a write to data that has gone to its child.
 pub(crate) const MOVED_WRITE_APPLIED: Mutant = Mutant("moved_write_applied");
+/// A superseded stream is compacted at its last entry, which recovery takes as proof of commitment.
+pub(crate) const DISCARD_COMMITS: Mutant = Mutant("discard_commits");
 /// The snapshots of a group that left a node are never deleted.
 pub(crate) const SNAPSHOTS_OUTLIVE_REPLICA: Mutant = Mutant("snapshots_outlive_replica");

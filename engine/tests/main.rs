@@ -8,6 +8,7 @@ mod compatibility;
 mod core_basics;
 mod core_costly;
 mod core_damage;
+mod core_discards;
 mod core_failures;
 mod core_field;
 mod core_full;

@@ -10,6 +10,7 @@ use crate::core::base::generation::{Generation, generation_of, stream_of};
 use crate::core::base::replica::LocalReplica;
 use crate::core::base::slot::{SlotFlags, put};
 use crate::core::groups::Groups;
+use crate::mutant;
 
 impl<D: Disk> Log<D> {
     pub(crate) fn generation(&self, slot: u32) -> Generation {
@@ -228,7 +229,8 @@ impl<D: Disk> Log<D> {
         }
         // Recovery takes a compaction within a log as proof of commitment, and the successor's state record may be missing or come
         // later. So this one must lie past every entry, including those that cannot be read now.
-        if let Err(error) = self.wal.compact(stream, last.saturating_add(u32::MAX.into())) {
+        let index = if mutant::DISCARD_COMMITS.on() { last } else { last.saturating_add(u32::MAX.into()) };
+        if let Err(error) = self.wal.compact(stream, index) {
             tracing::debug!(%group, ?generation, %error, "could not yet discard an earlier generation of the group's log");
         }
     }
