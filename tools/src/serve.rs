@@ -139,7 +139,12 @@ fn hooks() -> Hooks {
         // Poisoned only if another core's thread panicked, and then this process is about to end.
         let Ok(mut reported) = reported.lock() else { return };
         if total >= PROGRESS_BYTES_MIN && reported.insert(core, tenths) != Some(tenths) {
-            tracing::info!("core {}: recovered {} of {} of the log", core.0, Bytes(done), Bytes(total));
+            tracing::info!(
+                "core {}: recovered {} of {} in this pass (snapshots first, then the log)",
+                core.0,
+                Bytes(done),
+                Bytes(total)
+            );
         }
     };
     let on_fatal = |fatal: &Fatal| {

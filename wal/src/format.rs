@@ -495,11 +495,11 @@ pub(crate) fn decode_record(bytes: &[u8], lsn: Option<Lsn>) -> Result<Record<'_>
     if let Some(lsn) = lsn {
         check_record(bytes, lsn)?;
     }
+    // Each field is read as the upper end of a whole word. A copy of variable length would be a call, and stall the load after it.
     let field = |number: usize| {
-        let mut value = [0u8; 8];
-        let source = &bytes[starts[number]..starts[number + 1]];
-        value[..source.len()].copy_from_slice(source);
-        u64::from_le_bytes(value)
+        let (start, end) = (starts[number], starts[number + 1]);
+        let word = bytes[..end].last_chunk().expect("a record's fixed part is longer than a word");
+        u64::from_le_bytes(*word) >> (64 - 8 * (end - start))
     };
     let code = u32_at(bytes, 4).unwrap_or(0) >> 28;
     let kind = Kind::from_code(code).ok_or(RecordFault::Kind(code))?;

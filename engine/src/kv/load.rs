@@ -4,7 +4,7 @@ use crate::api::BadSnapshot;
 
 use super::expiry::NEVER;
 use super::object::{Kind, Object, Value};
-use super::order::order_of;
+use super::order::{hash_of, order};
 use super::pack::{Unpacked, unpack};
 use super::record::ObjectDigest;
 use super::slots::Ownership;
@@ -16,6 +16,9 @@ use super::view::{
 
 /// The maximum size of a key plus value, equal to the log's payload limit.
 const RECORD_BYTES_MAX: u64 = 1 << 28;
+
+/// An incomplete item grows by at least this much before it is tried again.
+const PENDING_STEP_BYTES: usize = 512;
 
 /// What is read next.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -74,17 +77,25 @@ impl KvLoading {
     }
 
     /// Consumes the next bytes.
-    pub(super) fn push(&mut self, bytes: &[u8]) -> Result<(), BadSnapshot> {
-        if self.pending.is_empty() {
-            let used = self.read(bytes)?;
-            self.pending.extend_from_slice(&bytes[used..]);
-        } else {
+    pub(super) fn push(&mut self, mut bytes: &[u8]) -> Result<(), BadSnapshot> {
+        // Only about as much is copied as completes the pending item. The rest is read in place.
+        while !self.pending.is_empty() && !bytes.is_empty() {
             let mut pending = std::mem::take(&mut self.pending);
-            pending.extend_from_slice(bytes);
+            let earlier = pending.len();
+            let added = bytes.len().min(earlier.max(PENDING_STEP_BYTES));
+            pending.extend_from_slice(&bytes[..added]);
             let used = self.read(&pending)?;
-            pending.drain(..used);
+            if used >= earlier {
+                pending.clear();
+                bytes = &bytes[used - earlier..];
+            } else {
+                pending.drain(..used);
+                bytes = &bytes[added..];
+            }
             self.pending = pending;
         }
+        let used = self.read(bytes)?;
+        self.pending.extend_from_slice(&bytes[used..]);
         Ok(())
     }
 
@@ -200,12 +211,13 @@ impl KvLoading {
             return Err(BadSnapshot::Malformed { at: self.at, what, found: end });
         }
         let (key, value) = record.split_at(key_len as usize);
-        self.check_order(key)?;
+        let hash = hash_of(key);
+        self.check_order(order(hash), key)?;
         if is_object {
             self.begin_object(key, end, second, value)?;
             return Ok(Some(rest));
         }
-        self.digest = self.digest.wrapping_add(self.table.insert_new(key, value, end));
+        self.digest = self.digest.wrapping_add(self.table.insert_new(hash, key, value, end));
         if let Expect::Records(left) = &mut self.expect {
             *left -= 1;
         }
@@ -257,8 +269,7 @@ impl KvLoading {
     }
 
     /// Requires strictly ascending keys, which rules out duplicates and detects reordered parts.
-    fn check_order(&mut self, key: &[u8]) -> Result<(), BadSnapshot> {
-        let order = order_of(key);
+    fn check_order(&mut self, order: u32, key: &[u8]) -> Result<(), BadSnapshot> {
         match &mut self.last {
             Some((last, last_key)) => {
                 if (order, key) <= (*last, &last_key[..]) {

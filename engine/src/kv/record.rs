@@ -79,10 +79,13 @@ impl<'a> Content<'a> {
 
 impl Record {
     pub(super) fn new(key: &[u8], value: &[u8], end: u64, epoch: u32, order: u32) -> Record {
-        let bytes = match end {
-            NEVER => [key, value].concat(),
-            end => [key, &end.to_le_bytes(), value].concat(),
-        };
+        let mut bytes =
+            Vec::with_capacity(key.len() + if end == NEVER { 0 } else { EXPIRY_BYTES } + value.len());
+        bytes.extend_from_slice(key);
+        if end != NEVER {
+            bytes.extend_from_slice(&end.to_le_bytes());
+        }
+        bytes.extend_from_slice(value);
         let len = bytes.len() as u32;
         Record { key_len: key_len(key, end), len, epoch, order, body: Body::String(bytes.into_boxed_slice()) }
     }

@@ -342,8 +342,7 @@ impl Table {
     }
 
     /// Adds a key that the table does not have; returns its part of the digest.
-    pub(super) fn insert_new(&mut self, key: &[u8], value: &[u8], end: u64) -> u64 {
-        let hash = hash_of(key);
+    pub(super) fn insert_new(&mut self, hash: u64, key: &[u8], value: &[u8], end: u64) -> u64 {
         let record = Record::new(key, value, end, self.epoch, order(hash));
         let digest = record.digest();
         let place = place(address(hash), self.mask, self.chunks());
