@@ -1,4 +1,4 @@
-//! How long sweeps are. `cargo test` runs a tenth of each; with `LOGDRIVE_SWEEPS=full` it runs all, as `.ci/run` does.
+//! How long sweeps are. `cargo test` runs about a tenth of each; with `LOGDRIVE_SWEEPS=full` it runs all, as `.ci/run` does.
 #![allow(dead_code, reason = "several crates link to this file, and each uses a part")]
 
 pub(crate) fn is_full() -> bool {

@@ -1,7 +1,5 @@
 //! Result files: reading them, and the `report` command.
 
-use std::fs::File;
-use std::io::BufReader;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -16,8 +14,8 @@ use crate::terminal;
 
 pub(crate) fn load(path: &Path) -> Result<Results> {
     let name = path.display();
-    let file = File::open(path).with_context(|| format!("cannot read {name}"))?;
-    let mut results: Results = serde_json::from_reader(BufReader::new(file))
+    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {name}"))?;
+    let mut results: Results = serde_json::from_str(&text)
         .with_context(|| format!("{name} is not a result of logdrive-bench (write one with --json)"))?;
     ensure!(results.format == FORMAT, "{name} has format {}: use the program that wrote it", results.format);
     results.points.retain(|point| !point.runs.is_empty());

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use logdrive::api::{ApplyEntry, Replies, SnapshotSettings, StateMachine};
+use logdrive::core::ErasedDisk;
 use logdrive::kv::{Command, Condition, KvMachine};
 use logdrive::snapshot::{
     ReadPart, Share, SnapshotFileSettings, SnapshotMeta, SnapshotStore, StoreEvent, WriteId,
@@ -79,7 +80,9 @@ pub(super) struct SingleGroup {
     random: Random,
     keys: u64,
     index: u64,
-    store: SnapshotStore<RingDisk>,
+    store: SnapshotStore<ErasedDisk>,
+    /// Signals the completions of the store's disk.
+    event_fd: i32,
     events: Vec<StoreEvent>,
     settings: SnapshotSettings,
     share: Share,
@@ -99,13 +102,14 @@ impl SingleGroup {
     pub(super) fn new(directory: &Path, keys: u64, arguments: &SnapshotArgs) -> Result<SingleGroup> {
         let ring = RingOptions { buffers: 0, background: true, ..RingOptions::default() };
         let disk = RingDisk::open(directory, ring).context("cannot open the snapshot directory")?;
+        let event_fd = disk.event_fd();
         let settings = SnapshotSettings {
             // Older snapshots are not needed.
             files: SnapshotFileSettings { snapshots_kept: 0, ..SnapshotFileSettings::default() },
             ..SnapshotSettings::default()
         };
-        let (store, _) =
-            SnapshotStore::open(disk, settings.files.clone()).context("cannot open the snapshot store")?;
+        let (store, _) = SnapshotStore::open(ErasedDisk::new(disk), settings.files.clone())
+            .context("cannot open the snapshot store")?;
         let share = Share::new(settings.slice_time, settings.slice_interval);
         let mut machine = KvMachine::new();
         machine.open(&[GROUP, GroupId(2)]);
@@ -118,6 +122,7 @@ impl SingleGroup {
             keys,
             index: 0,
             store,
+            event_fd,
             events: Vec::new(),
             settings,
             share,
@@ -362,9 +367,8 @@ impl SingleGroup {
     }
 
     fn poll_disk(&self, timeout: Timespec) -> bool {
-        let raw = self.store.disk().event_fd();
         // SAFETY: the descriptor is that of the store's disk, which outlives this call.
-        let fd = unsafe { BorrowedFd::borrow_raw(raw) };
+        let fd = unsafe { BorrowedFd::borrow_raw(self.event_fd) };
         let mut polled = [PollFd::from_borrowed_fd(fd, PollFlags::IN)];
         // The result does not matter: the next poll checks everything.
         let _ = rustix::event::poll(&mut polled, Some(&timeout));

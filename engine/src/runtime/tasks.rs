@@ -5,6 +5,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
+use std::pin::Pin;
 use std::rc::Rc;
 
 use glommio::{Task, TaskQueueHandle};
@@ -25,6 +26,11 @@ impl TaskSet {
     /// Schedules a task on this executor. It never runs immediately, so callers may hold borrows. Does
     /// nothing once the set is cancelled.
     pub(crate) fn spawn(self: &Rc<Self>, future: impl Future<Output = ()> + 'static) {
+        self.spawn_boxed(Box::pin(future));
+    }
+
+    /// The executor's code for a task is large, and would be compiled again for each type of future.
+    fn spawn_boxed(self: &Rc<Self>, future: Pin<Box<dyn Future<Output = ()>>>) {
         if self.closed.get() {
             return;
         }

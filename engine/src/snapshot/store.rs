@@ -51,6 +51,7 @@ impl<D: Disk> SnapshotStore<D> {
     /// # Errors
     /// The directory cannot be listed or modified, or a setting is out of range. Damaged files are not an
     /// error.
+    #[inline(never)]
     pub fn open(
         disk: D,
         settings: SnapshotFileSettings,
@@ -171,6 +172,7 @@ impl<D: Disk> SnapshotStore<D> {
 
     /// Handles completions, submits the writes that are allowed now, and reports events. Returns true if
     /// there is more to do immediately.
+    #[inline(never)]
     pub fn poll(&mut self, now: Moment, events: &mut Vec<StoreEvent>) -> bool {
         self.pace.advance(now);
         self.moved = false;

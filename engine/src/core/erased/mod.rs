@@ -1,9 +1,9 @@
 //! One instantiation of [`Core`] for any disk and any state machine.
 //!
-//! It is compiled once, in this crate. Every other pair of type arguments compiles the core and its log again, which takes
-//! an optimised build about 40 seconds. The price is an indirect call per disk operation, batch of entries and proposal.
+//! It is compiled once, in this crate. Every other pair of type arguments compiles the core and its log again.
+//! The price is an indirect call per disk operation, batch of entries and proposal.
 //!
-//! Other crates reuse a generic function only if it is `#[inline(never)]`, so the core's large entry points are.
+//! Other crates reuse a generic function only if it is `#[inline(never)]`, so the large entry points of the core and its snapshot store are.
 
 mod disk;
 mod machine;
