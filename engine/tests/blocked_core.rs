@@ -39,10 +39,12 @@ fn blocked() -> (mpsc::Sender<()>, Cluster) {
 
 #[test]
 fn status_and_shutdown_give_up_on_a_stuck_core_and_its_directory_stays_locked() {
+    // On a node of its own, so that the timeouts overlap.
     let status = std::thread::spawn(|| {
-        let (release, cluster) = blocked();
+        let (release, mut cluster) = blocked();
         let answers = cluster.engine(1).status().len();
         drop(release);
+        cluster.shutdown(1);
         answers
     });
     let (release, mut cluster) = blocked();

@@ -1,5 +1,5 @@
 //! Fault injection points, where a simulator can make code do less at once or act early. Such behaviour is
-//! legal but rare. Outside a simulator the points never fire and are compiled out.
+//! legal but rare. Outside a simulator the points never fire.
 
 /// An injection point, named after its effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -11,7 +11,7 @@ pub const CUT_BATCH: Point = Point("log batches cut short");
 /// Decides whether injection points fire. It is part of [`Disk`](crate::Disk), because all code with such
 /// points has a disk. The default is a compile-time `false`.
 pub trait Buggify {
-    /// Whether the point fires this time. It is a constant for real disks, so hot paths may call it.
+    /// Whether the point fires this time. For real disks it costs at most a branch, so hot paths may call it.
     #[inline(always)]
     fn strikes(&mut self, point: Point) -> bool {
         let _ = point;

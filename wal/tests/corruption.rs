@@ -1,6 +1,8 @@
 //! Flips every byte, garbles every sector and loses or replaces every block of a small log, and flips random
 //! bits of larger ones. The result must be an unattested tail cut off, reported damage, or no effect on
 //! unused bytes. It must never be a wrong entry or a silent loss.
+//!
+//! Unless the sweep is full, tests of "every" byte try one in seven.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -9,7 +9,6 @@ use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use crate::common::{Streams, header, payload, small};
-use crate::sweep::sweep;
 use logdrive_wal::{DurableWrites, Options, RingDisk, RingError, RingOptions, StreamId, Wal};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
@@ -170,7 +169,7 @@ fn killed_fifty_times_while_appending_nothing_acknowledged_is_lost() {
     if let Ok(directory) = std::env::var(CHILD) {
         child(Path::new(&directory));
     }
-    let rounds = std::env::var("LOGDRIVE_KILLS").map_or(sweep(50), |text| text.parse().unwrap());
+    let rounds = std::env::var("LOGDRIVE_KILLS").map_or(50, |text| text.parse().unwrap());
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let mut acknowledged = 0;
     for round in 0..rounds {

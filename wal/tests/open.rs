@@ -1,4 +1,6 @@
 //! Directories that do not open, and what is cut where a log was torn.
+//!
+//! Unless the sweep is full, tests of "every" byte try one in seven.
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{Streams, Told, batches, header, payload, settle, small};
@@ -269,7 +271,7 @@ fn every_flipped_byte_is_a_cut_named_damage_or_harmless_and_never_a_wrong_entry(
             }
         }
         println!("marked {marked}: {cut} cut, {named} named, {refusals} refused, {harmless} harmless");
-        let [cut, named, harmless] = [cut, named, harmless].map(|count| count * stride());
+        let [cut, named, refusals, harmless] = [cut, named, refusals, harmless].map(|count| count * stride());
         assert!((cut > 50) != marked && named > 100 && harmless > 1000 && refusals < 20);
     }
 }

@@ -1,4 +1,6 @@
 //! While streams are rewritten the process is killed, or power is lost, at every operation of the disk (FIELD 24).
+//!
+//! Unless the sweep is full, tests of "every" operation try one in seven.
 #![allow(clippy::unwrap_used)]
 
 use crate::common::ordered::{HOT, Ordered, same, summary};

@@ -14,8 +14,8 @@ use crate::terminal;
 
 pub(crate) fn load(path: &Path) -> Result<Results> {
     let name = path.display();
-    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {name}"))?;
-    let mut results: Results = serde_json::from_str(&text)
+    let bytes = std::fs::read(path).with_context(|| format!("cannot read {name}"))?;
+    let mut results: Results = serde_json::from_str(&String::from_utf8_lossy(&bytes))
         .with_context(|| format!("{name} is not a result of logdrive-bench (write one with --json)"))?;
     ensure!(results.format == FORMAT, "{name} has format {}: use the program that wrote it", results.format);
     results.points.retain(|point| !point.runs.is_empty());

@@ -31,7 +31,8 @@ fn check_under_load(shape: Shape, events: impl FnOnce(&mut Cluster, &Acknowledge
 
 #[test]
 fn nothing_acknowledged_is_lost_when_random_nodes_are_killed() {
-    check_under_load(Shape::default(), |cluster, acknowledged| {
+    // With segments of the default size.
+    check_under_load(Shape { more: "[log]\n", ..Shape::default() }, |cluster, acknowledged| {
         let mut random = SEED;
         for _ in 0..ROUNDS {
             wait_for_writes(acknowledged);

@@ -91,7 +91,8 @@ fn one_orphaned_group_and_one_lost_node_stop_nobody_however_much_is_overwritten(
     });
     let mut client = cluster.addresses().client();
     let value = "v".repeat(60_000);
-    for n in 0..sweep(20).max(3) * BUDGET_BYTES / value.len() as u64 {
+    // More than the file systems hold.
+    for n in 0..sweep(20).max(7) * BUDGET_BYTES / value.len() as u64 {
         let key = &keys[n as usize % keys.len()];
         // Such a small log may be full for a moment, while a busy machine takes snapshots.
         let until = now() + patience();

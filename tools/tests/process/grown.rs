@@ -2,7 +2,7 @@
 //! write. Every key ends up the same on all nodes.
 //!
 //! `LOGDRIVE_GROWN_MIB` (16 in a full sweep) sets the total size of the 1 KiB values, half of which are overwritten while the node is
-//! down. `LOGDRIVE_GROWN_GROUPS` (default 32) sets the number of groups. Each step prints its duration and may take up to
+//! down. `LOGDRIVE_GROWN_GROUPS` (32) sets the number of groups. Each step prints its duration and may take up to
 //! `LOGDRIVE_PATIENCE_S`.
 
 use super::admin::{DONE, ask};
@@ -31,7 +31,7 @@ impl Size {
     fn get() -> Size {
         let mib = from_environment("LOGDRIVE_GROWN_MIB", sweep(16).max(4));
         Size {
-            groups: from_environment("LOGDRIVE_GROWN_GROUPS", 32),
+            groups: from_environment("LOGDRIVE_GROWN_GROUPS", sweep(32).max(8)),
             keys: mib * (1 << 20) / VALUE_BYTES as u64,
         }
     }

@@ -7,11 +7,12 @@ use redis::Commands;
 
 use super::cluster::{Addresses, Cluster, Node, wait_for};
 use super::retry::{RetryingClient, retry};
+use crate::sweep::is_full;
 
 const WRITERS: u64 = 8;
 /// Writes acknowledged between two events.
 const WRITES_BETWEEN: u64 = 300;
-/// A writer's pause while the test waits for something else. At full speed, the writers would take most of the tests' CPU time.
+/// A writer's pause while the test waits for something else. It saves CPU time; a full sweep has none.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Keys read in one pipeline.
 const PIPELINE: usize = 256;
@@ -25,7 +26,9 @@ pub(crate) struct Acknowledged {
 
 impl Acknowledged {
     pub(crate) fn add_one(&self) {
-        if self.count.fetch_add(1, Ordering::Relaxed) >= self.full_speed_until.load(Ordering::Relaxed) {
+        if self.count.fetch_add(1, Ordering::Relaxed) >= self.full_speed_until.load(Ordering::Relaxed)
+            && !is_full()
+        {
             std::thread::sleep(PAUSE);
         }
     }

@@ -24,7 +24,9 @@ fn under_load(secured: &Secured, scheme: &'static str, change: impl FnOnce()) {
             let n = count.load(SeqCst);
             wait_for("a write", || client.set::<_, _, ()>(format!("{scheme}{n}"), n).ok());
             count.store(n + 1, SeqCst);
-            std::thread::sleep(std::time::Duration::from_millis(5));
+            if !crate::sweep::is_full() {
+                std::thread::sleep(std::time::Duration::from_millis(5));
+            }
         }
     });
     let progress = |from: u64| wait_for("writes", || Some(written.load(SeqCst)).filter(|n| *n > from + 10));
