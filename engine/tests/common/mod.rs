@@ -9,6 +9,7 @@ pub mod members;
 mod network;
 mod setup;
 pub mod store;
+mod test_core;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -17,8 +18,7 @@ use std::time::Duration;
 
 use logdrive::api::{Completions, Error, ReadPolicy};
 use logdrive::core::{
-    Core, CoreId, CoreOptions, Disks, ErasedCore, ErasedDisk, ErasedMachine, Event, Fatal, GroupSetup,
-    PortId, Slot,
+    Core, CoreId, CoreOptions, Disks, ErasedDisk, ErasedMachine, Event, Fatal, GroupSetup, PortId, Slot,
 };
 use logdrive_shard::{GroupId, LogIndex, Moment, NodeId, SessionOp};
 use logdrive_wal::{SimDisk, SimOptions, SimPlatter};
@@ -26,35 +26,13 @@ use logdrive_wal::{SimDisk, SimOptions, SimPlatter};
 pub use journal::Journal;
 pub use setup::Setup;
 use store::{SimStore, SimWorkers};
+pub use test_core::{Simulated, TestCore};
 
 /// A recorded answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
     pub result: Result<LogIndex, Error>,
     pub reply: Vec<u8>,
-}
-
-pub type TestCore = ErasedCore;
-
-/// The parts of a [`TestCore`] with their own types.
-pub trait Simulated {
-    fn journal(&self) -> &Journal;
-    fn log_disk(&mut self) -> &mut SimDisk;
-    fn snapshots_disk(&mut self) -> &mut SimDisk;
-}
-
-impl Simulated for TestCore {
-    fn journal(&self) -> &Journal {
-        self.machine().downcast_ref().unwrap()
-    }
-
-    fn log_disk(&mut self) -> &mut SimDisk {
-        self.wal().disk().downcast_mut().unwrap()
-    }
-
-    fn snapshots_disk(&mut self) -> &mut SimDisk {
-        self.snapshot_disk().downcast_mut().unwrap()
-    }
 }
 
 /// A node. Only its disks remain while it is down.

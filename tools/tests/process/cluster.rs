@@ -395,8 +395,8 @@ fn node_entry(id: u32, (clients, peers): (u16, u16)) -> String {
     format!("[[nodes]]\nid = {id}\nclients = \"127.0.0.1:{clients}\"\npeers = \"127.0.0.1:{peers}\"\n")
 }
 
-/// Other tests share the disk, so a slow write must not cost a node its leaders. Filling segments of the default size with
-/// zeros would take longer than most tests.
+/// Other tests share the disk, so a slow write must not cost a node its leaders. Small segments spare it the zeros that
+/// fill each new one.
 fn node_file(cluster: u64, id: u32, shape: &Shape, list: &str) -> String {
     let Shape { groups, cores, timing, more, .. } = shape;
     let log = if more.contains("[log]") { "" } else { "[log]\nsegment_bytes = \"4 MiB\"\n" };

@@ -12,7 +12,7 @@ use crate::sweep::is_full;
 const WRITERS: u64 = 8;
 /// Writes acknowledged between two events.
 const WRITES_BETWEEN: u64 = 300;
-/// A writer's pause while the test waits for something else. It saves CPU time; a full sweep has none.
+/// A writer's pause while the test waits for something else. A full sweep has none.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Keys read in one pipeline.
 const PIPELINE: usize = 256;
