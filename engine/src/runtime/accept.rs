@@ -55,7 +55,7 @@ async fn accept(task: Rc<CoreTask>, connector: Arc<Connector>, listener: TcpList
         let socket = match socket {
             Ok(socket) => socket,
             Err(error) => {
-                if connector.refusals.admit(clock::now()).is_some() {
+                if connector.log.accept_failed.admit(clock::now()).is_some() {
                     tracing::warn!(%error, "cannot accept peer connections");
                 }
                 glommio::timer::sleep(ACCEPT_PAUSE).await;
@@ -67,7 +67,7 @@ async fn accept(task: Rc<CoreTask>, connector: Arc<Connector>, listener: TcpList
         let mut permit = take();
         if permit.is_none() {
             count(&counters.handshakes_over_limit);
-            if let Some(suppressed) = connector.refusals.admit(clock::now()) {
+            if let Some(suppressed) = connector.log.over_limit.admit(clock::now()) {
                 tracing::warn!(suppressed, "too many handshakes at the peer address: closing one connection");
             }
             unidentified.evict_one(clock::now());
@@ -115,7 +115,7 @@ async fn greet(task: Rc<CoreTask>, socket: OwnedFd, permit: Permit, pending: Rc<
         }
         Err(error) => {
             count(&node.counters.handshakes_failed);
-            if let Some(suppressed) = permit.connector.refusals.admit(clock::now()) {
+            if let Some(suppressed) = permit.connector.log.closed.admit(clock::now()) {
                 tracing::info!(%from, %error, suppressed, "a connection to the peer address was closed");
             }
         }

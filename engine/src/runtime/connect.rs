@@ -234,7 +234,7 @@ pub(crate) fn report_failure(
     if !(is_announcement && peer.is_refused()) && peer.refuse(&error.to_string()) {
         peer.is_refusal_unlogged.store(true, Ordering::Relaxed);
     }
-    if peer.is_refusal_unlogged.load(Ordering::Relaxed) && connector.refusals.admit(clock::now()).is_some() {
+    if peer.is_refusal_unlogged.load(Ordering::Relaxed) && connector.log.refused.admit(clock::now()).is_some() {
         peer.is_refusal_unlogged.store(false, Ordering::Relaxed);
         tracing::warn!(%from, %error, "the peer is not connected");
     }

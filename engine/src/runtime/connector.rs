@@ -20,12 +20,21 @@ pub(crate) struct Connector {
     pub(crate) identity: NodeIdentity,
     handshakes: AtomicU32,
     tls: Option<Arc<dyn PeerTls>>,
-    pub(super) refusals: LogThrottle,
+    pub(super) log: LogThrottles,
+}
+
+/// One throttle for each log line, so that a flood of one cannot hide the others.
+#[derive(Default)]
+pub(super) struct LogThrottles {
+    pub(super) accept_failed: LogThrottle,
+    pub(super) over_limit: LogThrottle,
+    pub(super) closed: LogThrottle,
+    pub(super) refused: LogThrottle,
 }
 
 impl Connector {
     pub(crate) fn new(identity: NodeIdentity, tls: Option<Arc<dyn PeerTls>>) -> Connector {
-        Connector { identity, handshakes: AtomicU32::new(0), tls, refusals: LogThrottle::default() }
+        Connector { identity, handshakes: AtomicU32::new(0), tls, log: LogThrottles::default() }
     }
 
     /// The node's TLS, if it has reached `mode`.

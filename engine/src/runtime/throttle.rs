@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use logdrive_shard::Moment;
 
-/// Admits one log line a second, from any number of threads.
+/// Admits one log line a second, from any number of threads. Use one for each message, or a flood of one hides the others.
 #[derive(Debug, Default)]
 pub struct LogThrottle {
     next: AtomicU64,

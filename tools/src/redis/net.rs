@@ -242,7 +242,7 @@ impl Server {
                 None => return,
                 Some(Ok(stream)) => self.open(stream, to_replica),
                 Some(Err(error)) => {
-                    if self.security.log.admit(self.now()).is_some() {
+                    if self.security.accept_log.admit(self.now()).is_some() {
                         tracing::warn!(%error, "a client connection could not be accepted");
                     }
                     self.client.sleep(ACCEPT_PAUSE).await;

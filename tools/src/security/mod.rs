@@ -164,10 +164,9 @@ pub struct Security {
     epoch: AtomicU64,
     helpers: Option<Helpers>,
     pub(crate) counters: Counters,
-    /// Failed logins have their own throttle, so that refused connections cannot hide them.
     login_log: LogThrottle,
-    /// For every other log line that a client can cause without logging in.
-    pub(crate) log: LogThrottle,
+    refusal_log: LogThrottle,
+    pub(crate) accept_log: LogThrottle,
 }
 
 #[derive(Debug)]
@@ -268,7 +267,7 @@ impl Security {
     /// Counts and logs a refused client.
     pub(crate) fn on_refused(&self, now: Moment, from: &str, reason: impl fmt::Display) {
         self.counters.connections_refused.fetch_add(1, Ordering::Relaxed);
-        if let Some(suppressed) = self.log.admit(now) {
+        if let Some(suppressed) = self.refusal_log.admit(now) {
             tracing::warn!(%from, %reason, suppressed, "a client was refused");
         }
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
+use logdrive::runtime::RuntimeSettings;
 use logdrive_tls::Authority;
 use redis::Commands;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -200,6 +201,19 @@ fn unfinished_handshakes_are_closed_and_make_one_log_line_a_second() {
         assert!(lines <= started.elapsed().as_secs() + 1, "{}", node.stderr());
     }
     secured.wait_for_report(0, "all refusals to be counted", |it| it.connections_refused >= 80);
+}
+
+#[test]
+fn a_flood_of_one_log_line_does_not_hide_another() {
+    let secured = Secured::prepare(1, 1, "require").start();
+    let node = &secured.cluster.nodes[0];
+    // Beyond the limit on handshakes, a new connection is logged and then evicts a silent one, which is logged too.
+    let _silent: Vec<_> = (0..=RuntimeSettings::default().handshakes_max).map(|_| tcp(&node.peers)).collect();
+    secured.wait_for_log(0, "too many handshakes at the peer address");
+    secured.wait_for_log(0, "a connection to the peer address was closed");
+    let log = node.stderr();
+    let first = log.lines().find(|line| line.contains("peer address was closed")).unwrap();
+    assert!(first.contains("suppressed=0"), "{log}");
 }
 
 #[test]
