@@ -56,6 +56,7 @@ mod engine_nodes;
 mod engine_pause;
 mod engine_roused;
 mod engine_scale;
+mod engine_services;
 mod engine_silence;
 mod engine_snapshots;
 mod engine_stopped;

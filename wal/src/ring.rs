@@ -17,7 +17,7 @@ pub(crate) use self::lock::LOCK_FILE;
 use std::collections::VecDeque;
 use std::ffi::CString;
 use std::fs::File;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 
 use io_uring::IoUring;
@@ -167,6 +167,11 @@ impl RingDisk {
     /// [`Disk::poll`] collects itself do not signal it.
     pub fn event_fd(&self) -> RawFd {
         self.event.as_raw_fd()
+    }
+
+    /// A duplicate of [`RingDisk::event_fd`].
+    pub fn clone_event_fd(&self) -> std::io::Result<OwnedFd> {
+        self.event.try_clone().map(OwnedFd::from)
     }
 
     /// The detected properties of the disk.

@@ -120,6 +120,7 @@ pub(crate) fn run(child: &ChildArgs) -> Result<()> {
 /// Writes to each watched group of this core as soon as this node leads it, so that the time of the first commit does not depend on when
 /// the load happens to pick the group.
 async fn time_recovery(core: CoreClient, machine: MachineKind, watch: Arc<RecoveryWatch>) {
+    core.opt_out_of_glommio();
     let (groups, since) = loop {
         match watch.groups.get() {
             Some(groups) => break groups,

@@ -39,6 +39,7 @@ pub(super) async fn serve(
     machine: MachineKind,
     assignments: Arc<AssignmentSlot>,
 ) {
+    core.opt_out_of_glommio();
     let cores = u32::from(core.cores());
     let number = (core.node().0 - 1) * cores + u32::from(core.core().0);
     let mut taken = 0;

@@ -5,18 +5,16 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::net::{Ipv4Addr, SocketAddr};
-use std::pin::Pin;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::ValueEnum;
-use futures_lite::{AsyncRead, AsyncWrite, future};
-use glommio::net::{TcpListener, TcpStream};
+use futures_lite::future;
 use logdrive::api::{Completions, Error};
-use logdrive::runtime::{CoreClient, Port};
+use logdrive::runtime::{AsyncSocket, CoreClient, Port};
 use logdrive_shard::{GroupId, NodeId};
 
 use crate::cli::MachineKind;
@@ -40,16 +38,17 @@ pub(super) async fn serve(
     directory: GatewayAddresses,
     bound: Sender<(u16, SocketAddr)>,
 ) {
+    core.opt_out_of_glommio();
     let listening = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
-        .and_then(|listener| Ok((listener.local_addr()?, listener)));
+        .and_then(|listener| Ok((listener.local_addr()?, core.socket(listener))));
     let (address, listener) = match listening {
         Ok(listening) => listening,
         Err(error) => return tracing::error!("the gateway cannot listen: {error}"),
     };
     let _ = bound.send((core.core().0, address));
     let accept = async {
-        while let Ok(stream) = listener.accept().await {
-            let _ = stream.set_nodelay(true);
+        while let Ok(stream) = poll_fn(|context| listener.poll_accept(context)).await {
+            let _ = rustix::net::sockopt::set_tcp_nodelay(&stream, true);
             let mut connection = GatewayConnection {
                 stream,
                 core: core.clone(),
@@ -80,7 +79,7 @@ enum GatewayReply {
 }
 
 struct GatewayConnection {
-    stream: TcpStream,
+    stream: AsyncSocket,
     core: CoreClient,
     port: Port,
     directory: GatewayAddresses,
@@ -111,14 +110,14 @@ impl GatewayConnection {
             });
         }
         while !self.output.is_empty()
-            && let Poll::Ready(written) = Pin::new(&mut self.stream).poll_write(context, &self.output)?
+            && let Poll::Ready(written) = self.stream.poll_send(context, &self.output)?
         {
             ensure!(written > 0, "closed");
             self.output.drain(..written);
         }
         if self.waiting.len() < REQUESTS_MAX
             && self.output.len() < OUTPUT_BYTES_MAX
-            && let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(context, &mut self.scratch)?
+            && let Poll::Ready(read) = self.stream.poll_recv(context, &mut self.scratch)?
         {
             ensure!(read > 0 && self.input.len() < INPUT_BYTES_MAX, "closed");
             let mut input = std::mem::take(&mut self.input);

@@ -2,21 +2,22 @@
 //!
 //! Core 0 accepts for the whole node, reads which core the peer wants, and hands the socket to that core.
 
+use std::future::poll_fn;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use glommio::net::TcpListener;
-
 use crate::wire::gossip::Greeting;
 use crate::wire::handshake::{Handshake, Reject};
 
+use super::clock;
 use super::connect::{admit_peer, link_up, our_groups, report_failure, send_greeting, serve_link};
 use super::connection::{Connection, Detached};
 use super::connector::{Connector, Permit};
 use super::core_task::CoreTask;
 use super::dial::dial;
+use super::executor::{AsyncSocket, sleep};
 use super::handshake_io::{HandshakeFailed, read_header, receive, refuse, send, within};
 use super::inbox::InboxItem;
 use super::links::Link;
@@ -24,7 +25,6 @@ use super::notify::yield_once;
 use super::peer::Peer;
 use super::shared::count;
 use super::unidentified::{Unidentified, UnidentifiedList};
-use super::{clock, fd};
 
 /// Starts accepting and dialling.
 pub(crate) fn start(
@@ -33,8 +33,8 @@ pub(crate) fn start(
     listener: Option<std::net::TcpListener>,
 ) {
     if let Some(listener) = listener {
-        let listener = fd::listener(listener);
-        task.base.tasks.spawn(accept(task.clone(), connector.clone(), listener));
+        let listener = AsyncSocket::new(task.base.executor.clone(), listener.into());
+        task.base.executor.spawn(accept(task.clone(), connector.clone(), listener));
     }
     for peer in task.base.node.peers() {
         dial(task, connector, peer);
@@ -44,21 +44,17 @@ pub(crate) fn start(
 /// The pause after a failed accept, which most likely ran out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-async fn accept(task: Rc<CoreTask>, connector: Arc<Connector>, listener: TcpListener) {
+async fn accept(task: Rc<CoreTask>, connector: Arc<Connector>, listener: AsyncSocket) {
     let counters = &task.base.node.counters;
     let mut unidentified = UnidentifiedList::default();
     loop {
-        let socket = match listener.accept().await {
-            Ok(stream) => fd::socket_of(&stream),
-            Err(error) => Err(error.into()),
-        };
-        let socket = match socket {
-            Ok(socket) => socket,
+        let socket = match poll_fn(|context| listener.poll_accept(context)).await {
+            Ok(socket) => socket.into_fd(),
             Err(error) => {
                 if connector.log.accept_failed.admit(clock::now()).is_some() {
                     tracing::warn!(%error, "cannot accept peer connections");
                 }
-                glommio::timer::sleep(ACCEPT_PAUSE).await;
+                sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
@@ -75,7 +71,7 @@ async fn accept(task: Rc<CoreTask>, connector: Arc<Connector>, listener: TcpList
             permit = take();
         }
         if let Some(permit) = permit {
-            task.base.tasks.spawn(greet(task.clone(), socket, permit, unidentified.add(clock::now())));
+            task.base.executor.spawn(greet(task.clone(), socket, permit, unidentified.add(clock::now())));
         }
         // A flood of connections must not keep the turn from running.
         yield_once().await;
@@ -131,7 +127,7 @@ pub(crate) fn adopt(
     permit: Permit,
 ) {
     let (core_task, connector) = (task.clone(), connector.clone());
-    task.base.tasks.spawn(async move {
+    task.base.executor.spawn(async move {
         let task = core_task;
         let timeout = task.base.node.settings.runtime.handshake_timeout;
         let from = peer_name(&socket.socket);

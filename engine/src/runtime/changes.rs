@@ -16,6 +16,7 @@ use crate::api::{Change, ChangesError};
 use crate::core::{ChangeBatch, FeedRequest};
 
 use super::core_task::CoreTask;
+use super::executor::sleep;
 use super::inbox::InboxItem;
 use super::reply::{ReplyReceiver, ReplySender, reply};
 use super::shared::Node;
@@ -109,7 +110,7 @@ pub(super) async fn fetch(
         task.base.turn.notify();
         let withdrawn = async {
             loop {
-                glommio::timer::sleep(CHECK_INTERVAL).await;
+                sleep(CHECK_INTERVAL).await;
                 if task.with_core(|core| core.withdraw_changes(group, id)) != Some(false) {
                     return None;
                 }

@@ -1,7 +1,8 @@
 //! The batched API for services that run on a core's executor.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use super::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
 use super::changes::Changes;
 use super::clock;
 use super::core_task::{LocalCore, TaskContext};
+use super::executor::{AsyncSocket, GlommioUse};
 use super::group_client::GroupClient;
 use super::inbox::InboxItem;
 use super::meter::Reading;
@@ -35,7 +37,11 @@ use super::status::{LedGroups, PeerStatus, RuntimeCounters, Scope};
 #[derive(Clone)]
 pub struct CoreClient {
     core: Rc<dyn LocalCore>,
+    glommio: GlommioClaim,
 }
+
+/// A service's claim on glommio, until it opts out. It outlives the service, whose tasks may keep running.
+pub(super) type GlommioClaim = Rc<Cell<Option<GlommioUse>>>;
 
 /// A consumer of answers on a core. Dropping it closes the port: answers that come later are dropped.
 pub struct Port {
@@ -45,7 +51,11 @@ pub struct Port {
 
 impl CoreClient {
     pub(crate) fn new(core: Rc<dyn LocalCore>) -> CoreClient {
-        CoreClient { core }
+        CoreClient::for_service(core, GlommioClaim::default())
+    }
+
+    pub(super) fn for_service(core: Rc<dyn LocalCore>, glommio: GlommioClaim) -> CoreClient {
+        CoreClient { core, glommio }
     }
 
     pub(super) fn base(&self) -> &TaskContext {
@@ -317,7 +327,7 @@ impl CoreClient {
         let until = clock::now().after(ANSWER_MAX);
         for waiting in asked {
             let too_long = async {
-                glommio::timer::sleep(until.since(clock::now())).await;
+                self.sleep(until.since(clock::now())).await;
                 None
             };
             answers.extend(futures_lite::future::or(waiting, too_long).await);
@@ -342,13 +352,13 @@ impl CoreClient {
 
     /// Sleeps (so that users need not depend on the runtime's timers).
     pub async fn sleep(&self, duration: Duration) {
-        glommio::timer::sleep(duration).await;
+        self.base().executor.sleep(duration).await;
     }
 
     /// Like [`CoreClient::sleep`], for periodic checks. It costs an idle core no wake-up, but ends up to
     /// [`wake_interval`](super::RuntimeSettings::wake_interval) late, or ten times that on an idle core.
     pub async fn sleep_coarse(&self, duration: Duration) {
-        self.base().timers.sleep_until(clock::now().after(duration)).await;
+        self.base().coarse_timers.sleep_until(clock::now().after(duration)).await;
     }
 
     /// Whether the engine is stopping. Services should then close their connections and return.
@@ -370,7 +380,21 @@ impl CoreClient {
     /// Runs a task on this core's executor. It is cancelled if it is still running when the engine has
     /// stopped.
     pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        self.base().tasks.spawn(task);
+        self.base().executor.spawn(task);
+    }
+
+    /// Has this core watch a listening or connected stream socket, such as a [`std::net::TcpListener`]. Makes it nonblocking.
+    pub fn socket(&self, socket: impl Into<OwnedFd>) -> AsyncSocket {
+        AsyncSocket::new(self.base().executor.clone(), socket.into())
+    }
+
+    /// Declares that this service and its tasks use none of glommio's tasks, timers, sockets or files. They use [`CoreClient::spawn`],
+    /// [`CoreClient::sleep`] and [`CoreClient::socket`] instead, and any future that another task or thread wakes.
+    ///
+    /// Once all services of a core have called this, it stops running glommio, and each wake-up costs much less. Anything that
+    /// still waits for glommio may then wait for ever.
+    pub fn opt_out_of_glommio(&self) {
+        self.glommio.take();
     }
 }
 
@@ -471,5 +495,5 @@ impl Drop for Port {
 }
 
 /// Code that runs on every core alongside the groups, such as the Redis frontend. It is called once on each
-/// core's executor.
+/// core's executor. It may use glommio, unless it calls [`CoreClient::opt_out_of_glommio`].
 pub type Service = dyn Fn(CoreClient) -> Pin<Box<dyn Future<Output = ()>>> + Send + Sync;

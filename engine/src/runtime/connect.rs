@@ -178,7 +178,7 @@ async fn maintain(
     hello: &Hello,
 ) -> LinkEnd {
     loop {
-        task.base.timers.tick(REMEMBER_INTERVAL).await;
+        task.base.coarse_timers.tick(REMEMBER_INTERVAL).await;
         remember_end(task, connector, link, hello);
         if link.connection.is_plain() && connector.tls_from(TlsMode::Require).is_some() {
             return LinkEnd::TlsRequired;
@@ -234,7 +234,8 @@ pub(crate) fn report_failure(
     if !(is_announcement && peer.is_refused()) && peer.refuse(&error.to_string()) {
         peer.is_refusal_unlogged.store(true, Ordering::Relaxed);
     }
-    if peer.is_refusal_unlogged.load(Ordering::Relaxed) && connector.log.refused.admit(clock::now()).is_some() {
+    if peer.is_refusal_unlogged.load(Ordering::Relaxed) && connector.log.refused.admit(clock::now()).is_some()
+    {
         peer.is_refusal_unlogged.store(false, Ordering::Relaxed);
         tracing::warn!(%from, %error, "the peer is not connected");
     }

@@ -4,25 +4,20 @@ use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use futures_lite::{AsyncRead, AsyncWrite};
-use glommio::net::TcpStream;
 use logdrive_shard::NodeId;
 use rustix::net::{Shutdown, shutdown};
 
-use super::fd;
+use super::executor::{self, AsyncSocket};
 use super::settings::RuntimeSettings;
 use super::tls::{PeerTls, TlsSession};
 
 /// Encrypted bytes read at once.
 const TLS_BUFFER_BYTES: usize = 256 << 10;
 
-/// A connection as the executor sees it: one descriptor for direct system calls, one that glommio waits on.
 pub(crate) struct Connection {
-    pub(super) socket: OwnedFd,
-    stream: RefCell<TcpStream>,
+    pub(super) socket: AsyncSocket,
     tls: Option<Box<RefCell<Encryption>>>,
     /// The total bytes read from the socket.
     received: Cell<u64>,
@@ -37,28 +32,25 @@ impl Connection {
             socket.set_recv_buffer_size(settings.socket_buffer_bytes)?;
         }
         socket.set_tcp_nodelay(true)?;
-        socket.set_nonblocking(true)?;
         // Pulses are sent continuously, so unacknowledged bytes reveal a peer that lost power or its cable.
         socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
         // Retransmit at a constant interval: under packet loss, exponential backoff would outlast the
         // election timeout.
         socket.set_tcp_thin_linear_timeouts(true)?;
-        let stream = fd::stream(socket.try_clone()?.into());
         Ok(Connection {
-            socket: socket.into(),
-            stream: RefCell::new(stream),
+            socket: AsyncSocket::new(executor::current(), socket.into()),
             tls: None,
             received: Cell::new(0),
         })
     }
 
     pub(crate) async fn accept_tls(&mut self, tls: &dyn PeerTls, received: Vec<u8>) -> io::Result<()> {
-        self.tls = Some(Encryption::new(tls.accept(self.stream.get_mut(), received).await?)?);
+        self.tls = Some(Encryption::new(tls.accept(&mut self.socket, received).await?)?);
         Ok(())
     }
 
     pub(crate) async fn dial_tls(&mut self, tls: &dyn PeerTls, node: NodeId) -> io::Result<()> {
-        self.tls = Some(Encryption::new(tls.dial(self.stream.get_mut(), node).await?)?);
+        self.tls = Some(Encryption::new(tls.dial(&mut self.socket, node).await?)?);
         Ok(())
     }
 
@@ -92,8 +84,7 @@ impl Connection {
     }
 
     async fn read_socket(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count =
-            poll_fn(|context| Pin::new(&mut *self.stream.borrow_mut()).poll_read(context, buffer)).await?;
+        let count = poll_fn(|context| self.socket.poll_recv(context, buffer)).await?;
         self.received.set(self.received.get() + count as u64);
         Ok(count)
     }
@@ -111,7 +102,7 @@ impl Connection {
 
     /// Writes bytes that went through [`Connection::encrypt`].
     pub(super) fn poll_write(&self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.stream.borrow_mut()).poll_write(context, bytes)
+        self.socket.poll_send(context, bytes)
     }
 
     pub(crate) async fn write_all(&self, mut message: Vec<u8>) -> io::Result<()> {
@@ -151,7 +142,7 @@ impl Connection {
 
     /// Leaves this executor, to be handed to another core.
     pub(crate) fn detach(self) -> Detached {
-        Detached { socket: self.socket, tls: self.tls }
+        Detached { socket: self.socket.into_fd(), tls: self.tls }
     }
 }
 

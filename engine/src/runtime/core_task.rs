@@ -18,8 +18,8 @@ use crate::wire::FrameError;
 
 use super::campaign::Campaigns;
 use super::clock;
-use super::coarse_timers::CoarseTimers;
 use super::embedded::Batches;
+use super::executor::{Executor, Timers};
 use super::inbox::{InboxItem, Outcome};
 use super::links::Links;
 use super::notify::{Gate, Notify};
@@ -27,7 +27,6 @@ use super::port::PortState;
 use super::reply::ReplySender;
 use super::session::SessionRequest;
 use super::shared::{Node, count};
-use super::tasks::TaskSet;
 use super::workers::Pool;
 
 /// A core is idle once its timer was armed this often without any work but pulses.
@@ -39,14 +38,15 @@ const IDLE_WAKE_INTERVALS: u32 = 10;
 pub(crate) struct TaskContext {
     pub(crate) node: Arc<Node>,
     pub(crate) id: CoreId,
-    pub(crate) tasks: Rc<TaskSet>,
+    pub(crate) executor: Rc<Executor>,
     /// Signals that there is input for a turn.
     pub(crate) turn: Notify,
     /// The port owners, and this turn's batches for other cores.
     pub(crate) mesh: RefCell<Mesh<Rc<PortState>>>,
     /// Opened when services should stop.
     pub(crate) stopping: Gate,
-    pub(crate) timers: CoarseTimers,
+    /// For periodic checks. These timers never wake the core: they expire when it wakes for its own.
+    pub(crate) coarse_timers: Timers,
 }
 
 /// What a [`super::CoreClient`] sees of its core.
@@ -117,6 +117,7 @@ impl CoreTask {
     pub(crate) fn new(
         node: Arc<Node>,
         id: CoreId,
+        executor: Rc<Executor>,
         mut core: ErasedCore,
         pool: Option<Arc<Pool>>,
     ) -> Rc<CoreTask> {
@@ -134,11 +135,11 @@ impl CoreTask {
             base: TaskContext {
                 node,
                 id,
-                tasks: Rc::default(),
+                executor,
                 turn: Notify::default(),
                 mesh: RefCell::new(mesh),
                 stopping: Gate::default(),
-                timers: CoarseTimers::default(),
+                coarse_timers: Timers::default(),
             },
             core: RefCell::new(Some(core)),
             pool,
@@ -464,7 +465,7 @@ impl CoreTask {
     /// Wakes the turn task and the coarse timers if they are due, and returns how long the timer task should sleep.
     pub(crate) fn arm(&self) -> std::time::Duration {
         let now = clock::now();
-        self.base.timers.expire(now);
+        self.base.coarse_timers.expire(now);
         self.idle_arms.set(self.idle_arms.get().saturating_add(1));
         let is_polling = self.saturated.get() || !self.campaigns.borrow().is_empty();
         let intervals = if self.is_idle() && !is_polling { IDLE_WAKE_INTERVALS } else { 1 };

@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use glommio::net::TcpStream;
 use logdrive_shard::Moment;
 
 use crate::ids::CoreId;
@@ -27,6 +26,7 @@ use super::connect::{admit_peer, link_up, our_groups, report_failure, send_greet
 use super::connection::Connection;
 use super::connector::Connector;
 use super::core_task::CoreTask;
+use super::executor::sleep;
 use super::handshake_io::{HandshakeFailed, receive, receive_greeting, refuse, send, within};
 use super::link_task::LinkEnd;
 use super::links::Link;
@@ -36,7 +36,7 @@ use super::resolve::look_up;
 use super::settings::RuntimeSettings;
 use super::shared::count;
 use super::tls::TlsMode;
-use super::{clock, fd};
+use super::{clock, executor};
 
 /// Starts dialling a peer, or announcing this node to it, depending on which id is lower.
 pub(crate) fn dial(task: &Rc<CoreTask>, connector: &Arc<Connector>, peer: Arc<Peer>) {
@@ -55,9 +55,9 @@ pub(crate) fn dial(task: &Rc<CoreTask>, connector: &Arc<Connector>, peer: Arc<Pe
         connect_time: Cell::new(None),
     };
     if is_lower {
-        task.base.tasks.spawn(dialler.dial_node());
+        task.base.executor.spawn(dialler.dial_node());
     } else if task.base.id == CoreId(0) {
-        task.base.tasks.spawn(dialler.keep_announcing());
+        task.base.executor.spawn(dialler.keep_announcing());
     }
 }
 
@@ -95,7 +95,7 @@ impl Dialler {
         let others = self.clone();
         self.dial_core(CoreId(0), move |cores| {
             for core in dialled.get()..cores {
-                others.task.base.tasks.spawn(others.clone().dial_core(CoreId(core), |_| {}));
+                others.task.base.executor.spawn(others.clone().dial_core(CoreId(core), |_| {}));
             }
             dialled.set(dialled.get().max(cores));
         })
@@ -127,7 +127,7 @@ impl Dialler {
                     Err(error) => self.failed(core, &error, false),
                 }
             }
-            glommio::timer::sleep(backoff.next().min(wait_max)).await;
+            sleep(backoff.next().min(wait_max)).await;
         }
     }
 
@@ -155,7 +155,7 @@ impl Dialler {
         let mut pauses = Backoff::new(TLS_CHECK_INTERVAL, TLS_CHECK_INTERVAL);
         let mut has_failed = false;
         loop {
-            let pause = async { Some(glommio::timer::Timer::new(pauses.next()).await) };
+            let pause = async { Some(sleep(pauses.next()).await) };
             let end = async {
                 ended.notified().await;
                 None
@@ -204,8 +204,7 @@ impl Dialler {
     async fn connect(&self, timeout: Duration) -> Result<Connection, HandshakeFailed> {
         let address = self.resolve().await?;
         let began = clock::now();
-        let stream = TcpStream::connect_timeout(address, timeout).await;
-        let socket = fd::socket_of(&stream.map_err(io::Error::from)?)?;
+        let socket = executor::connect(address, timeout).await?;
         self.connect_time.set(Some(clock::now().since(began)));
         Ok(Connection::new(socket, self.runtime())?)
     }
@@ -235,12 +234,12 @@ impl Dialler {
         let max = self.runtime().dial_backoff_max;
         let mut backoff = Backoff::new(max, max * ANNOUNCE_BACKOFF);
         while !self.is_removed() {
-            glommio::timer::sleep(backoff.next()).await;
+            sleep(backoff.next()).await;
             if self.peer().links.load(Ordering::Relaxed) > 0 {
                 backoff.reset();
                 // Unlike the random pauses, these checks cost no wake-up.
                 while self.peer().links.load(Ordering::Relaxed) > 0 {
-                    self.task.base.timers.tick(max / 2).await;
+                    self.task.base.coarse_timers.tick(max / 2).await;
                 }
             } else if let Err(error) = self.announce().await {
                 self.failed(CoreId(0), &error, true);
@@ -263,7 +262,7 @@ impl Dialler {
     async fn resolve(&self) -> io::Result<SocketAddr> {
         let base = &self.task.base;
         let name = base.node.known_nodes.peer_address(self.peer().node).unwrap_or_default();
-        let addresses = look_up(&base.tasks, &self.peer().addresses, name, self.urgent_timeout()).await?;
+        let addresses = look_up(&self.peer().addresses, name, self.urgent_timeout()).await?;
         Ok(addresses[self.attempt.get() % addresses.len()])
     }
 

@@ -10,6 +10,7 @@ use crate::wire::handshake::{
 };
 
 use super::connection::Connection;
+use super::executor::sleep;
 use super::identity::{LearnError, NotSaved};
 
 impl Greeting {
@@ -99,7 +100,7 @@ pub(crate) async fn within<T>(
     work: impl Future<Output = Result<T, HandshakeFailed>>,
 ) -> Result<T, HandshakeFailed> {
     let too_long = async {
-        glommio::timer::sleep(time).await;
+        sleep(time).await;
         Err(HandshakeFailed::TimedOut)
     };
     futures_lite::future::or(work, too_long).await

@@ -39,7 +39,7 @@ async fn watch_silence(task: &CoreTask, link: &Link, silence: Duration) -> LinkE
     // A check can come slightly early, and then the next one would be late by a whole period.
     while silent + period / 2 < silence + grace() {
         let began = clock::now();
-        task.base.timers.tick(period).await;
+        task.base.coarse_timers.tick(period).await;
         // Count bytes rather than pulses: a large frame takes a while on a slow link.
         let received = link.connection.received_bytes();
         let is_silent = received == before && link.is_listening.get();

@@ -12,6 +12,7 @@ use crate::ids::PeerAddress;
 
 use super::clock;
 use super::core_task::CoreTask;
+use super::executor::sleep;
 use super::inbox::InboxItem;
 use super::reply::{ReplySender, reply};
 use super::shared::Node;
@@ -109,7 +110,7 @@ async fn measure(task: &CoreTask, scope: Scope) -> Option<CoreReading> {
         if !has_more {
             return Some(reading);
         }
-        glommio::timer::sleep(SURVEY_PAUSE).await;
+        sleep(SURVEY_PAUSE).await;
         began = clock::now();
     }
 }

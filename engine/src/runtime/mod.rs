@@ -1,4 +1,4 @@
-//! Runs the cores on glommio, one executor each, with TCP, timers and cross-core wake-ups. This is the API
+//! Runs the cores, each on its own thread and executor, with TCP, timers and cross-core wake-ups. This is the API
 //! for embedding programs, the Redis frontend and the benchmarks.
 //!
 //! - [`Engine`] starts and stops a node. [`Group`] is a thread-safe handle to one group.
@@ -8,6 +8,7 @@
 //! | modules | job |
 //! |---|---|
 //! | `engine`, `thread` | starting and stopping the node and each core's thread |
+//! | `executor` | one core's tasks, timers and sockets |
 //! | `core_task` | one core's inputs and turns |
 //! | `inbox` | input from other threads, including the lanes of [`crate::mesh`] |
 //! | `accept`, `dial`, `connect` | establishing connections |
@@ -17,7 +18,6 @@
 //! | `group_admin`, `events` | operations on whole groups, and their events |
 //! | `changes` | change feeds |
 //! | `group_client`, `routing` | finding the leader, and forwarding requests to it |
-//! | `coarse_timers` | periodic checks that cost an idle core no wake-up |
 //! | `watchdog` | waking executors that parked with work to do |
 //!
 //! Deliberately absent: protocol decisions. [`crate::core`] decides what to send, write and answer, and
@@ -30,7 +30,6 @@ mod campaign;
 mod changes;
 mod client;
 mod clock;
-mod coarse_timers;
 mod connect;
 mod connection;
 mod connector;
@@ -40,7 +39,7 @@ mod dial;
 mod embedded;
 mod engine;
 mod events;
-mod fd;
+mod executor;
 mod gossip;
 mod group;
 mod group_admin;
@@ -67,7 +66,6 @@ mod settings;
 mod shared;
 mod start_error;
 mod status;
-mod tasks;
 mod thread;
 mod throttle;
 mod tls;
@@ -83,6 +81,7 @@ pub use changes::Changes;
 pub use client::{CoreClient, Port, Service};
 pub use engine::{Engine, GROUPS_MAX};
 pub use events::GroupEvents;
+pub use executor::AsyncSocket;
 pub use group::Group;
 pub use group_client::GroupClient;
 pub use meter::{Meter, Reading};

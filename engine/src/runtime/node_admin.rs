@@ -10,6 +10,7 @@ use crate::node::{LEVEL_WITH_REMOVALS, is_address};
 
 use super::admin_error::{AddNodeError, RemoveNodeError};
 use super::connector::Connector;
+use super::executor::sleep;
 use super::gossip::spread;
 use super::reply::{ReplySender, reply};
 use super::shared::Node;
@@ -88,7 +89,7 @@ async fn check_groups(node: &Node, member: NodeId) -> Result<(), RemoveNodeError
         if !groups.with_member.is_empty() || ask == CHECKS_MAX {
             return Err(RemoveNodeError::Member { node: member, groups: groups.shared });
         }
-        glommio::timer::sleep(CHECK_INTERVAL).await;
+        sleep(CHECK_INTERVAL).await;
     }
     Ok(())
 }

@@ -6,12 +6,11 @@
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::panic::catch_unwind;
-use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::clock;
-use super::tasks::TaskSet;
+use super::executor::{self, GlommioUse, sleep};
 
 /// How often to check whether a lookup has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -56,7 +55,6 @@ impl AddressCache {
 /// Resolves `host:port` to at least one address. If addresses are cached, waits at most `timeout` for fresh
 /// ones.
 pub(crate) async fn look_up(
-    tasks: &Rc<TaskSet>,
     cache: &Arc<AddressCache>,
     name: String,
     timeout: Duration,
@@ -71,20 +69,20 @@ pub(crate) async fn look_up(
     }
     if cache.begin() {
         let (cache, name) = (cache.clone(), name.clone());
-        tasks.spawn(async move {
+        executor::current().spawn(async move {
             let answer = resolve(name.clone()).await;
             cache.end(&name, answer.ok());
         });
     }
     let until = clock::now().after(timeout);
     while cache.resolved().is_resolving && clock::now() < until {
-        glommio::timer::sleep(POLL_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
     cache.known(&name).ok_or_else(|| not_found(&name))
 }
 
 async fn resolve(name: String) -> io::Result<Vec<SocketAddr>> {
-    let asked = name.clone();
+    let (asked, _pool) = (name.clone(), GlommioUse::new(executor::current()));
     // A panic in the pool would leave this task waiting for ever.
     let resolved = glommio::executor()
         .spawn_blocking(move || catch_unwind(|| asked.to_socket_addrs().map(Vec::from_iter)))

@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::io;
+use std::os::fd::OwnedFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -15,12 +16,13 @@ use crate::core::{Core, CoreOptions, Disks, ErasedCore, ErasedDisk, ErasedMachin
 use crate::ids::CoreId;
 use crate::panics::message_of;
 
-use super::client::{CoreClient, Service};
+use super::client::{CoreClient, GlommioClaim, Service};
 use super::connector::Connector;
 use super::core_task::{CoreTask, TurnBuffers, TurnOutcome};
 use super::dial::dial;
+use super::executor::{AsyncSocket, Executor, GlommioUse, sleep};
 use super::inbox::InboxItem;
-use super::notify::Notify;
+use super::notify::{Notify, yield_once};
 use super::reply::ReplySender;
 use super::routing::Router;
 use super::settings::print_before_exit;
@@ -28,7 +30,7 @@ use super::shared::Node;
 use super::start_error::StartError;
 use super::status::LedGroups;
 use super::workers::Pool;
-use super::{accept, changes, clock, fd, gossip, meter, node_admin, upgrade};
+use super::{accept, changes, clock, gossip, meter, node_admin, upgrade};
 
 /// Creates a core's state machine, on that core's thread.
 pub(crate) type MachineFactory = Arc<dyn Fn(CoreId) -> ErasedMachine + Send + Sync>;
@@ -79,8 +81,8 @@ fn open_and_run(start: CoreStart, machine: Machine) {
     let CoreStart { node, connector, id, options, dirs, services, listener, opened, go } = start;
 
     let pool = if let Machine::OnDisk(pool) = &machine { Some(pool.clone()) } else { None };
-    let open = || -> Result<(LocalExecutor, ErasedCore), StartError> {
-        let executor = executor(&node, id, &dirs.log)?;
+    let open = || -> Result<(LocalExecutor, Rc<Executor>, ErasedCore), StartError> {
+        let (host, executor) = (glommio_executor(&node, id, &dirs.log)?, executor(&node, id)?);
         let durable_writes = node.settings.runtime.durable_writes;
         let open = |dir, options| {
             RingDisk::open(dir, options).map(ErasedDisk::new).map_err(|error| StartError::ring(id.0, error))
@@ -119,9 +121,9 @@ fn open_and_run(start: CoreStart, machine: Machine) {
             };
             StartError::Log { core: id.0, dir, error }
         })?;
-        Ok((executor, core))
+        Ok((host, executor, core))
     };
-    let (executor, mut core) = match open() {
+    let (host, executor, mut core) = match open() {
         Ok(open) => open,
         Err(error) => {
             // This fails only if another core failed first.
@@ -138,14 +140,20 @@ fn open_and_run(start: CoreStart, machine: Machine) {
     let watched = node.clone();
     let _registration = watched.executor_threads[usize::from(id.0)].begin();
     watched.inbox(id).awake_by(clock::now());
-    executor.run(async move {
-        let task = CoreTask::new(node, id, core, pool);
-        let lifecycle = Rc::new(Lifecycle::default());
-        lifecycle.clone().run(task, connector, services, listener).await;
-    });
+    host.run(executor.clone().run(async move {
+        let task = CoreTask::new(node, id, executor, core, pool);
+        Rc::new(Lifecycle::default()).run(task, connector, services, listener).await;
+    }));
 }
 
-fn executor(node: &Node, id: CoreId, log_dir: &std::path::Path) -> Result<LocalExecutor, StartError> {
+fn executor(node: &Node, id: CoreId) -> Result<Rc<Executor>, StartError> {
+    let settings = &node.settings;
+    let spin = Duration::from_micros(settings.pin_from.map_or(0, |_| settings.spin_us));
+    Executor::new(settings.runtime.preempt_timer, spin)
+        .map_err(|error| StartError::Executor { core: id.0, error })
+}
+
+fn glommio_executor(node: &Node, id: CoreId, log_dir: &std::path::Path) -> Result<LocalExecutor, StartError> {
     let settings = &node.settings;
     let placement = match settings.pin_from {
         Some(first) => Placement::Fixed(first + usize::from(id.0)),
@@ -187,21 +195,23 @@ impl Lifecycle {
         services: Arc<Vec<Box<Service>>>,
         listener: Option<std::net::TcpListener>,
     ) {
-        let tasks = task.base.tasks.clone();
-        tasks.spawn(turns(task.clone(), self.clone()));
-        tasks.spawn(deadlines(task.clone()));
+        let executor = task.base.executor.clone();
+        executor.spawn(turns(task.clone(), self.clone()));
+        executor.spawn(deadlines(task.clone()));
         for of_snapshots in [false, true] {
-            tasks.spawn(completions(task.clone(), self.clone(), of_snapshots));
+            executor.spawn(completions(task.clone(), self.clone(), of_snapshots));
         }
-        tasks.spawn(inbox(task.clone(), connector.clone(), self.clone()));
+        executor.spawn(inbox(task.clone(), connector.clone(), self.clone()));
         // Another core may have learned of a higher level while this one opened.
         gossip::send_to_all(&task, &connector);
         accept::start(&task, &connector, listener);
-        let client = CoreClient::new(task.clone());
-        for service in services.iter() {
+        let claim = |_| GlommioClaim::new(Cell::new(Some(GlommioUse::new(executor.clone()))));
+        let claims: Vec<_> = services.iter().map(claim).collect();
+        for (service, claim) in services.iter().zip(&claims) {
+            let client = CoreClient::for_service(task.clone(), claim.clone());
             self.services.set(self.services.get() + 1);
-            let (service, lifecycle) = (service(client.clone()), self.clone());
-            tasks.spawn(async move {
+            let (service, lifecycle) = (service(client), self.clone());
+            executor.spawn(async move {
                 service.await;
                 lifecycle.services.set(lifecycle.services.get() - 1);
                 lifecycle.service_ended.notify();
@@ -220,8 +230,9 @@ impl Lifecycle {
         task.base.node.inbox(task.base.id).close();
         task.links.close_all();
         task.base.node.on_core_stopped();
-        drop(client);
-        tasks.cancel_all().await;
+        executor.cancel_others();
+        // glommio drops the tasks of its own that those have cancelled.
+        yield_once().await;
         let core = task.take_core();
         task.batches.borrow_mut().abandon();
         if let StopRequest::Close(reply) = stop {
@@ -259,18 +270,10 @@ async fn turns(task: Rc<CoreTask>, lifecycle: Rc<Lifecycle>) {
     }
 }
 
-/// Wakes the turn task at the core's next deadline. Also wakes the executor every few milliseconds while it has
-/// work, because glommio can park with runnable tasks.
+/// Wakes the turn task at the core's next deadline.
 async fn deadlines(task: Rc<CoreTask>) {
     loop {
-        let mut timer = glommio::timer::Timer::new(task.arm());
-        std::future::poll_fn(|context| {
-            if task.rearm.poll(context).is_ready() {
-                return std::task::Poll::Ready(());
-            }
-            std::pin::Pin::new(&mut timer).poll(context).map(|_| ())
-        })
-        .await;
+        futures_lite::future::or(task.rearm.notified(), task.base.executor.sleep(task.arm())).await;
     }
 }
 
@@ -278,22 +281,22 @@ async fn deadlines(task: Rc<CoreTask>) {
 async fn completions(task: Rc<CoreTask>, lifecycle: Rc<Lifecycle>, of_snapshots: bool) {
     let event_fd = task.with_core(|core| {
         let disk = if of_snapshots { core.snapshot_disk() } else { core.wal().disk() };
-        disk.downcast_mut::<RingDisk>().expect("the runtime opens only real disks").event_fd()
+        disk.downcast_mut::<RingDisk>().expect("the runtime opens only real disks").clone_event_fd()
     });
     let Some(event_fd) = event_fd else { return };
-    let event = match fd::EventFd::duplicate(event_fd) {
-        Ok(event) => event,
-        Err(error) => {
-            tracing::error!(%error, of_snapshots, "cannot wait on a disk's eventfd");
-            lifecycle.end(StopRequest::Abandon);
-            return;
-        }
+    let error = match event_fd {
+        Ok(event_fd) => relay_completions(&task, event_fd, of_snapshots).await,
+        Err(error) => error,
     };
+    tracing::error!(%error, of_snapshots, "cannot wait on a disk's eventfd");
+    lifecycle.end(StopRequest::Abandon);
+}
+
+async fn relay_completions(task: &CoreTask, event_fd: OwnedFd, of_snapshots: bool) -> io::Error {
+    let event = AsyncSocket::new(task.base.executor.clone(), event_fd);
     loop {
-        if let Err(error) = event.readable().await {
-            tracing::error!(%error, of_snapshots, "cannot read a disk's eventfd");
-            lifecycle.end(StopRequest::Abandon);
-            return;
+        if let Err(error) = event.signalled().await {
+            return error;
         }
         task.note_work();
         // Only frames are refused.
@@ -356,10 +359,15 @@ fn take_item(
             task.base.turn.notify();
         }
         InboxItem::AddNode(node, reply) => {
-            task.base.tasks.spawn(node_admin::add(task.base.node.clone(), connector.clone(), node, reply));
+            task.base.executor.spawn(node_admin::add(task.base.node.clone(), connector.clone(), node, reply));
         }
         InboxItem::RemoveNode(node, reply) => {
-            task.base.tasks.spawn(node_admin::remove(task.base.node.clone(), connector.clone(), node, reply));
+            task.base.executor.spawn(node_admin::remove(
+                task.base.node.clone(),
+                connector.clone(),
+                node,
+                reply,
+            ));
         }
         InboxItem::LedGroups(member, reply) => {
             let mut groups = LedGroups::default();
@@ -374,7 +382,7 @@ fn take_item(
         InboxItem::Dial(peer) => dial(task, connector, peer),
         InboxItem::Upgrade(without, reply) => {
             let (node, connector) = (task.base.node.clone(), connector.clone());
-            task.base.tasks.spawn(upgrade::upgrade(node, connector, without, reply));
+            task.base.executor.spawn(upgrade::upgrade(node, connector, without, reply));
         }
         InboxItem::ResumeDialling => task.parked_diallers.open(),
         InboxItem::SendGossip => gossip::send_to_all(task, connector),
@@ -388,9 +396,11 @@ fn take_item(
                 reply.send(list);
             }
         }
-        InboxItem::Measure(scope, reply) => task.base.tasks.spawn(meter::answer(task.clone(), scope, reply)),
+        InboxItem::Measure(scope, reply) => {
+            task.base.executor.spawn(meter::answer(task.clone(), scope, reply))
+        }
         InboxItem::Changes { group, from, reply } => {
-            task.base.tasks.spawn(changes::fetch(task.clone(), group, from, reply))
+            task.base.executor.spawn(changes::fetch(task.clone(), group, from, reply))
         }
         InboxItem::Ping(reply) => reply.send(()),
         InboxItem::Status(reply) => {
@@ -417,9 +427,9 @@ fn take_item(
         InboxItem::Accepted { socket, greeting, permit } => {
             accept::adopt(task, connector, socket, *greeting, permit);
         }
-        InboxItem::HandOver(reply) => task.base.tasks.spawn(hand_over(task.clone(), reply)),
+        InboxItem::HandOver(reply) => task.base.executor.spawn(hand_over(task.clone(), reply)),
         InboxItem::StopServices(reply) => {
-            task.base.tasks.spawn(stop_services(task.clone(), lifecycle.clone(), reply))
+            task.base.executor.spawn(stop_services(task.clone(), lifecycle.clone(), reply))
         }
         InboxItem::Close(reply) => lifecycle.end(StopRequest::Close(reply)),
         InboxItem::Abandon => lifecycle.end(StopRequest::Abandon),
@@ -440,7 +450,7 @@ async fn hand_over(task: Rc<CoreTask>, reply: ReplySender<()>) {
     let _ = task.input(Event::HandOver);
     let give_up = clock::now().after(task.base.node.settings.runtime.hand_over_max);
     while clock::now() < give_up {
-        glommio::timer::sleep(STOP_POLL).await;
+        sleep(STOP_POLL).await;
         let status = task.with_core(|core| core.status());
         if status.is_none_or(|status| status.leaders == 0 || status.links_alive == 0) {
             break;
@@ -458,7 +468,7 @@ async fn stop_services(task: Rc<CoreTask>, lifecycle: Rc<Lifecycle>, reply: Repl
         }
     };
     let too_long = async {
-        glommio::timer::sleep(task.base.node.settings.runtime.services_stop_max).await;
+        sleep(task.base.node.settings.runtime.services_stop_max).await;
         tracing::warn!(core = task.base.id.0, "services did not stop in time; cancelling them");
     };
     futures_lite::future::or(ended, too_long).await;
@@ -473,7 +483,7 @@ async fn drain(task: &Rc<CoreTask>) {
         if waiting == 0 && task.mesh_unanswered() == 0 {
             return;
         }
-        glommio::timer::sleep(STOP_POLL).await;
+        sleep(STOP_POLL).await;
     }
     tracing::warn!(
         core = task.base.id.0,

@@ -1,4 +1,4 @@
-//! A watchdog thread that keeps the executors running.
+//! A watchdog thread that keeps the executors running while they start, stop or wait in glommio.
 //!
 //! glommio can park with runnable tasks. This happens when its preemption timer expires between polling the
 //! rings and running the first task queue, for example because the thread was descheduled. Normally the next

@@ -112,9 +112,8 @@ pub fn service_with_options(
         None => (Vec::new(), Vec::new()),
     };
     let mut second = second.into_iter();
-    let listeners =
-        first.into_iter().map(|first| Ok(Mutex::new(Some(listen::prepare(first, second.next())?))));
-    let listeners = listeners.collect::<Result<Vec<_>, FrontDoorError>>()?;
+    let of_core = |first| Mutex::new(Some([first].into_iter().chain(second.next()).collect()));
+    let listeners: Vec<_> = first.into_iter().map(of_core).collect();
     let mut shared = NodeContext::new(config.cores);
     shared.resources = resources;
     shared.security = security;
@@ -126,6 +125,7 @@ pub fn service_with_options(
     }
     let replicas: Arc<[(NodeId, String)]> = replicas.into();
     Ok(Box::new(move |client: CoreClient| {
+        client.opt_out_of_glommio();
         let core = usize::from(client.core().0);
         let listener = listeners.get(core).and_then(|place| {
             // A panic elsewhere cannot have left the socket half taken.
@@ -148,7 +148,7 @@ pub fn service_with_options(
 
 async fn run(
     client: CoreClient,
-    listeners: net::Listeners,
+    listeners: Vec<TcpListener>,
     shared: Arc<NodeContext>,
     (config, replicas): (FrontDoorConfig, Arc<[(NodeId, String)]>),
 ) {

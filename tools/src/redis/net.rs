@@ -4,7 +4,6 @@
 //! waking the connection tasks. A connection's own task writes only after its socket buffer was full.
 
 pub(super) mod listen;
-mod poller;
 mod port_backend;
 mod socket;
 mod ticks;
@@ -13,17 +12,16 @@ mod tls;
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
+use std::net::TcpListener;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use logdrive::api::Completions;
-use logdrive::runtime::{CoreClient, Port, TLS_FIRST_BYTE};
+use logdrive::runtime::{AsyncSocket, CoreClient, Port, TLS_FIRST_BYTE};
 use logdrive_shard::{Moment, NodeId};
 
-pub(crate) use self::poller::Listeners;
-use self::poller::{Polled, Poller};
 pub(crate) use self::port_backend::PortBackend;
 pub(super) use self::ticks::TICK;
 use self::tls::Encryption;
@@ -52,7 +50,7 @@ const LOGIN_WATCH: Duration = Duration::from_secs(1);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 
 struct Socket {
-    stream: Polled,
+    stream: AsyncSocket,
     tls: Option<Box<Encryption>>,
     /// Nothing was read yet, so it may turn out to be TLS.
     is_new: bool,
@@ -71,7 +69,7 @@ impl Socket {
     fn poll_send(
         &mut self,
         output: &[u8],
-        mut send: impl FnMut(&Polled, &[u8]) -> Poll<io::Result<usize>>,
+        mut send: impl FnMut(&AsyncSocket, &[u8]) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         match &mut self.tls {
             None => send(&self.stream, output),
@@ -82,7 +80,7 @@ impl Socket {
     fn poll_receive(&mut self, context: &mut Context<'_>, input: &mut [u8]) -> Poll<io::Result<usize>> {
         match &self.tls {
             Some(tls) if tls.is_closed() => Poll::Ready(Ok(0)),
-            _ => self.stream.poll_read(context, input),
+            _ => self.stream.poll_recv(context, input),
         }
     }
 }
@@ -137,12 +135,12 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Serves clients until the engine stops.
+    /// Serves clients until the engine stops. A second listener is for the replica address.
     pub(crate) async fn serve(
         (client, cluster, replicas): (CoreClient, u64, Arc<[(NodeId, String)]>),
         port: Rc<Port>,
         frontend: Frontend<PortBackend>,
-        listeners: Listeners,
+        listeners: Vec<TcpListener>,
     ) {
         let server = Rc::new(Server {
             started: Moment(client.now_nanos()),
@@ -167,10 +165,8 @@ impl Server {
             }),
         });
         server.client.spawn(server.clone().take_answers(port));
-        let (poller, listeners) = Poller::new(listeners);
-        server.client.spawn(poller.run());
         for (listener, to_replica) in listeners.into_iter().zip([false, true]) {
-            server.client.spawn(server.clone().accept(listener, to_replica));
+            server.client.spawn(server.clone().accept(server.client.socket(listener), to_replica));
         }
         server.client.spawn(server.clone().tick_until_stopped());
         server.client.stopping().await;
@@ -225,7 +221,7 @@ impl Server {
     }
 
     /// The accept task. `to_replica` is true for the replica address.
-    async fn accept(self: Rc<Self>, listener: Polled, to_replica: bool) {
+    async fn accept(self: Rc<Self>, listener: AsyncSocket, to_replica: bool) {
         let stopped = || {
             poll_fn(|context| {
                 let mut state = self.state.borrow_mut();
@@ -251,7 +247,7 @@ impl Server {
         }
     }
 
-    fn open(self: &Rc<Self>, stream: Polled, to_replica: bool) {
+    fn open(self: &Rc<Self>, stream: AsyncSocket, to_replica: bool) {
         self.tick_if_due();
         socket::prepare(&stream);
         let mut state = self.state.borrow_mut();
@@ -404,7 +400,7 @@ impl ServerState {
             let Some(socket) = self.sockets[key as usize].as_mut() else { return Poll::Ready(Next::Close) };
             if socket.is_full {
                 match socket
-                    .poll_send(self.frontend.output(key), |stream, bytes| stream.poll_write(context, bytes))
+                    .poll_send(self.frontend.output(key), |stream, bytes| stream.poll_send(context, bytes))
                 {
                     Poll::Ready(Ok(sent)) => {
                         self.frontend.on_sent(now(), key, sent);

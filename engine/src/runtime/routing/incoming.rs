@@ -5,7 +5,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_lite::FutureExt;
-use glommio::timer::sleep;
 use logdrive_shard::NodeId;
 
 use super::channel::{Ended, Outbox, PULSE_INTERVAL, read_from};
@@ -16,6 +15,7 @@ use crate::runtime::connect::{admit_peer, send_greeting};
 use crate::runtime::connection::{Connection, Detached};
 use crate::runtime::connector::{Connector, Permit};
 use crate::runtime::core_task::CoreTask;
+use crate::runtime::executor::sleep;
 use crate::runtime::handshake_io::{HandshakeFailed, within};
 use crate::runtime::shared::count;
 use crate::wire::Reject;
@@ -96,7 +96,7 @@ impl Incoming {
         self.executing.update(|count| count + 1);
         let (incoming, payload) = (self.clone(), payload.to_vec());
         let is_read = matches!(action, Action::Read { .. });
-        self.task.base.tasks.spawn(async move {
+        self.task.base.executor.spawn(async move {
             let outcome = match clock::now() < expires {
                 true => incoming.local.execute(group, action, &payload).await,
                 false => Err(Error::Unavailable),

@@ -22,7 +22,7 @@ impl Local {
     pub(super) fn start(task: &Rc<CoreTask>) -> Rc<Local> {
         let client = CoreClient::new(task.clone());
         let local = Rc::new(Local { port: client.open_port(), client, pending: Pending::default() });
-        task.base.tasks.spawn(local.clone().deliver());
+        task.base.executor.spawn(local.clone().deliver());
         local
     }
 

@@ -8,8 +8,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_lite::FutureExt;
-use glommio::net::TcpStream;
-use glommio::timer::sleep;
 use logdrive_shard::{GroupId, Moment};
 
 use super::Outcome;
@@ -22,12 +20,13 @@ use crate::runtime::connect::{admit_peer, durable_end};
 use crate::runtime::connection::Connection;
 use crate::runtime::connector::Connector;
 use crate::runtime::core_task::CoreTask;
+use crate::runtime::executor::sleep;
 use crate::runtime::handshake_io::{HandshakeFailed, receive_greeting, within};
 use crate::runtime::notify::Gate;
 use crate::runtime::peer::Peer;
 use crate::runtime::resolve::look_up;
 use crate::runtime::tls::TlsMode;
-use crate::runtime::{clock, fd};
+use crate::runtime::{clock, executor};
 use crate::wire::Handshake;
 use crate::wire::gossip::Introduction;
 use crate::wire::requests::{Action, Message, VERSION_WITH_REQUESTS};
@@ -91,7 +90,7 @@ impl Outgoing {
             outbox: Outbox::default(),
             pending: Pending::default(),
         });
-        outgoing.task.base.tasks.spawn(outgoing.clone().run());
+        outgoing.task.base.executor.spawn(outgoing.clone().run());
         outgoing
     }
 
@@ -170,11 +169,10 @@ impl Outgoing {
         let (task, connector, to) = (&self.task, &self.connector, self.peer.node);
         let runtime = &task.base.node.settings.runtime;
         let name = task.base.node.known_nodes.peer_address(to).unwrap_or_default();
-        let addresses = look_up(&task.base.tasks, &self.peer.addresses, name, DIAL_PATIENCE).await?;
+        let addresses = look_up(&self.peer.addresses, name, DIAL_PATIENCE).await?;
         let address = addresses[self.failures.get() % addresses.len()];
-        let stream =
-            TcpStream::connect_timeout(address, runtime.connect_timeout).await.map_err(io::Error::from)?;
-        let mut connection = Connection::new(fd::socket_of(&stream)?, runtime)?;
+        let mut connection =
+            Connection::new(executor::connect(address, runtime.connect_timeout).await?, runtime)?;
         connector.secure_dialled(&mut connection, to).await?;
 
         // Any core will do. This choice spreads the load, and between equal nodes it is usually the core that has the group.

@@ -6,7 +6,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use glommio::timer::sleep;
 use logdrive_shard::{GroupId, Moment, NodeId};
 
 use super::channel::QUEUE_FULL;
@@ -19,6 +18,7 @@ use crate::runtime::clock;
 use crate::runtime::connection::Detached;
 use crate::runtime::connector::{Connector, Permit};
 use crate::runtime::core_task::CoreTask;
+use crate::runtime::executor::sleep;
 use crate::runtime::inbox::Call;
 use crate::runtime::reply::ReplySender;
 use crate::wire::gossip::Greeting;
@@ -69,7 +69,7 @@ impl Router {
         let Call { group, members, action, payload, deadline } = call;
         let mut call =
             Running { route: Route::new(group, action, members), payload, deadline, reply: Some(reply) };
-        self.task.base.tasks.spawn(async move {
+        self.task.base.executor.spawn(async move {
             let too_late = async {
                 sleep(deadline.since(clock::now())).await;
                 None
@@ -82,7 +82,7 @@ impl Router {
 
     /// Serves a connection on which another node forwards requests.
     pub(crate) fn adopt(&self, socket: Detached, greeting: Box<Greeting>, permit: Permit) {
-        self.task.base.tasks.spawn(incoming::serve(
+        self.task.base.executor.spawn(incoming::serve(
             self.task.clone(),
             self.local().clone(),
             socket,

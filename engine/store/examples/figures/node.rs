@@ -27,6 +27,7 @@ pub(crate) fn run(workload: Workload) -> DiskResult<()> {
     (settings.listener, settings.bootstrap) = (Some(listener.into()), true);
     let (sender, outcome) = std::sync::mpsc::channel();
     let load: Box<Service> = Box::new(move |client| {
+        client.opt_out_of_glommio();
         let (workload, sender) = (workload.clone(), sender.clone());
         Box::pin(async move {
             while !(1..=workload.args.groups).all(|group| client.leader_of(GroupId(group)).is_some()) {

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::Listeners;
 use crate::redis::config::FrontDoorError;
 
 /// Connections waiting to be accepted, per core.
@@ -67,13 +66,6 @@ pub(crate) fn share(first: TcpListener, cores: u16) -> Result<Vec<TcpListener>, 
         Ok(listeners)
     };
     open().map_err(|error| FrontDoorError::Listen { address, error })
-}
-
-/// Prepares one core's listeners: for the client address, and for the replica address if there is one.
-pub(crate) fn prepare(first: TcpListener, second: Option<TcpListener>) -> Result<Listeners, FrontDoorError> {
-    let address = first.local_addr().unwrap_or(SocketAddr::from(([0, 0, 0, 0], 0)));
-    Listeners::new([first].into_iter().chain(second))
-        .map_err(|error| FrontDoorError::Listen { address, error })
 }
 
 #[cfg(test)]

@@ -6,11 +6,11 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use futures_lite::{AsyncRead, AsyncWrite};
+use logdrive::runtime::AsyncSocket;
 use logdrive::runtime::TlsSession;
 use logdrive_shard::Moment;
 use logdrive_tls::Session;
 
-use super::poller::Polled;
 use super::{Server, ServerState, Stopping, set_waker};
 use crate::redis::connection::access::Transport;
 use crate::redis::net::socket;
@@ -62,7 +62,7 @@ impl Encryption {
     }
 
     /// Sends close_notify if the socket has room. OpenSSL reports an error without it.
-    pub(super) fn close(&mut self, stream: &Polled) {
+    pub(super) fn close(&mut self, stream: &AsyncSocket) {
         self.session.close(&mut self.records);
         let _ = socket::send_now(stream, &self.records[self.sent..]);
     }
@@ -137,7 +137,7 @@ struct SharedSocket<'a> {
 }
 
 impl SharedSocket<'_> {
-    fn with<T>(&self, call: impl FnOnce(&Polled) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    fn with<T>(&self, call: impl FnOnce(&AsyncSocket) -> Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         match &self.server.state.borrow().sockets[self.key as usize] {
             Some(socket) => call(&socket.stream),
             None => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
@@ -151,13 +151,13 @@ impl AsyncRead for SharedSocket<'_> {
         context: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        self.with(|stream| stream.poll_read(context, buffer))
+        self.with(|stream| stream.poll_recv(context, buffer))
     }
 }
 
 impl AsyncWrite for SharedSocket<'_> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.with(|stream| stream.poll_write(context, bytes))
+        self.with(|stream| stream.poll_send(context, bytes))
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {

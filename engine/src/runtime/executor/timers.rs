@@ -1,6 +1,4 @@
-//! Timers that never wake a core. They expire when it wakes for its own timer.
-//!
-//! A wake-up is most of what an idle core costs, and periodic checks can share those that the pulses need anyway.
+//! Sleeping tasks by deadline.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -10,20 +8,20 @@ use std::time::Duration;
 
 use logdrive_shard::Moment;
 
-use super::clock;
+use crate::runtime::clock;
 
 #[derive(Default)]
-pub(crate) struct CoarseTimers {
+pub(crate) struct Timers {
     /// By deadline and a unique number.
     sleepers: RefCell<BTreeMap<(Moment, u64), Waker>>,
     next_number: Cell<u64>,
 }
 
 /// Removes a sleeper whose future is dropped.
-struct Registration<'a>(&'a CoarseTimers, (Moment, u64));
+struct Registration<'a>(&'a Timers, (Moment, u64));
 
-impl CoarseTimers {
-    /// Sleeps until the first call of [`CoarseTimers::expire`] at or after `deadline`.
+impl Timers {
+    /// Sleeps until the first call of [`Timers::expire`] at or after `deadline`.
     pub(crate) async fn sleep_until(&self, deadline: Moment) {
         let key = (deadline, self.next_number.replace(self.next_number.get() + 1));
         self.sleepers.borrow_mut().insert(key, Waker::noop().clone());
@@ -42,6 +40,10 @@ impl CoarseTimers {
     pub(crate) async fn tick(&self, period: Duration) {
         let (now, period) = (clock::now().0, (period.as_nanos() as u64).max(1));
         self.sleep_until(Moment((now + period / 2).next_multiple_of(period))).await;
+    }
+
+    pub(super) fn earliest(&self) -> Moment {
+        self.sleepers.borrow().first_key_value().map_or(Moment::NEVER, |((deadline, _), _)| *deadline)
     }
 
     /// Wakes the sleepers that are due.
@@ -76,7 +78,7 @@ mod tests {
 
     #[test]
     fn a_sleep_ends_at_the_first_expiry_after_its_deadline_and_a_dropped_one_leaves_nothing() {
-        let timers = CoarseTimers::default();
+        let timers = Timers::default();
         let mut sleep = pin!(timers.sleep_until(Moment(10)));
         assert_eq!(block_on(poll_once(timers.sleep_until(Moment(10)))), None);
         for now in [0, 9] {

@@ -1,0 +1,78 @@
+//! The loop while something needs glommio: it yields after each pass, and lets glommio wait for the epoll descriptor.
+
+use std::future::poll_fn;
+use std::os::fd::{FromRawFd, IntoRawFd};
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::Poll;
+use std::time::Duration;
+
+use futures_lite::{AsyncReadExt, FutureExt};
+
+use super::Executor;
+use crate::runtime::clock;
+
+/// How often to look for events while the process has no file descriptor left to wait with.
+const FALLBACK_PAUSE: Duration = Duration::from_millis(1);
+/// glommio can park with runnable tasks, so it gets a timer too, this long after the loop's own.
+const BACKSTOP_DELAY: Duration = Duration::from_millis(5);
+/// The same if the loop has no timer.
+const BACKSTOP_MAX: Duration = Duration::from_secs(1);
+
+/// Keeps glommio's I/O, timers and tasks running for as long as it lives.
+pub(crate) struct GlommioUse(Rc<Executor>);
+
+impl GlommioUse {
+    pub(crate) fn new(executor: Rc<Executor>) -> GlommioUse {
+        executor.glommio_uses.update(|uses| uses + 1);
+        GlommioUse(executor)
+    }
+}
+
+impl Drop for GlommioUse {
+    fn drop(&mut self) {
+        self.0.glommio_uses.update(|uses| uses - 1);
+    }
+}
+
+/// Runs the loop until it is finished, or nothing needs glommio any more.
+pub(super) async fn run(executor: &Executor) {
+    let tasks = &executor.tasks;
+    tasks.set_host(Some(poll_fn(|context| Poll::Ready(context.waker().clone())).await));
+    let mut events = pin!(poll_events(executor));
+    poll_fn(|context| {
+        let _ = events.as_mut().poll(context);
+        tasks.take_remote();
+        tasks.run_ready();
+        if tasks.is_finished() || !executor.needs_glommio() {
+            return Poll::Ready(());
+        }
+        if tasks.has_ready() {
+            context.waker().wake_by_ref();
+        }
+        executor.poller.set_alarm(executor.timers.earliest());
+        Poll::Pending
+    })
+    .await;
+    tasks.set_host(None);
+}
+
+/// Never ends.
+async fn poll_events(executor: &Executor) {
+    loop {
+        let until_alarm = executor.timers.earliest().since(clock::now()).min(BACKSTOP_MAX);
+        readable(executor).or(glommio::timer::sleep(until_alarm + BACKSTOP_DELAY)).await;
+        executor.poll(false);
+    }
+}
+
+/// Waits until there are events. glommio cannot wait for an arbitrary descriptor, but a new stream waits until its descriptor is
+/// readable before it first reads. That read then fails, because this is no socket.
+pub(super) async fn readable(executor: &Executor) {
+    let Ok(duplicate) = executor.poller.fd().try_clone_to_owned() else {
+        return glommio::timer::sleep(FALLBACK_PAUSE).await;
+    };
+    // SAFETY: the duplicate is owned here and given away; nothing else closes it.
+    let mut stream = unsafe { glommio::net::TcpStream::from_raw_fd(duplicate.into_raw_fd()) };
+    let _ = stream.read(&mut [0]).await;
+}

@@ -1,0 +1,88 @@
+//! Services with sockets: on glommio, and on the core's own loop.
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+use std::future::poll_fn;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::mpsc::{Sender, channel};
+use std::time::Duration;
+
+use futures_lite::{AsyncReadExt, AsyncWriteExt};
+use logdrive::api::Completions;
+use logdrive::runtime::{ByteStream, CoreClient, Service};
+use logdrive_shard::GroupId;
+
+use crate::engine_common::Cluster;
+
+/// For each byte, commits an entry and replies with the number of glommio's scheduler runs since the last reply.
+async fn serve(client: CoreClient, mut stream: impl ByteStream) {
+    let (port, mut answers) = (client.open_port(), Completions::default());
+    while stream.read_exact(&mut [0]).await.is_ok() {
+        port.propose(0, GroupId(1), b"anything");
+        port.answers(&mut answers).await;
+        assert!(answers.iter().all(|(answer, _)| answer.result.is_ok()));
+        client.sleep(Duration::from_millis(1)).await;
+        let runs = glommio::executor().executor_stats().scheduler_runs();
+        stream.write_all(&runs.to_le_bytes()).await.unwrap();
+    }
+}
+
+/// It returns at once, and its detached tasks keep running.
+fn on_glommio(bound: Sender<SocketAddr>) -> Box<Service> {
+    Box::new(move |client| {
+        let listener = glommio::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        bound.send(listener.local_addr().unwrap()).unwrap();
+        let accept = async move {
+            let stream = listener.accept().await.unwrap();
+            glommio::timer::sleep(Duration::from_millis(1)).await;
+            serve(client, stream).await;
+        };
+        glommio::spawn_local(accept).detach();
+        Box::pin(async {})
+    })
+}
+
+fn opted_out(bound: Sender<SocketAddr>) -> Box<Service> {
+    Box::new(move |client| {
+        client.opt_out_of_glommio();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        bound.send(listener.local_addr().unwrap()).unwrap();
+        let listener = client.socket(listener);
+        Box::pin(async move {
+            let stream = poll_fn(|context| listener.poll_accept(context)).await.unwrap();
+            serve(client, stream).await;
+        })
+    })
+}
+
+/// How often glommio ran during a few requests to each of these services of one node.
+fn glommio_runs(services: &[fn(Sender<SocketAddr>) -> Box<Service>]) -> Vec<u64> {
+    let (bound, addresses) = channel();
+    let mut cluster = Cluster::new(1, 1, 1);
+    cluster.try_start(1, services.iter().map(|service| service(bound.clone())).collect()).unwrap();
+    cluster.set(1, "a", "the group has a leader");
+    let runs = |address| {
+        let mut stream = TcpStream::connect(address).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        let ask = |_| {
+            let mut runs = [0; 8];
+            stream.write_all(b"!").and_then(|()| stream.read_exact(&mut runs)).unwrap();
+            u64::from_le_bytes(runs)
+        };
+        (0..20).map(ask).skip(1).sum()
+    };
+    let runs = addresses.iter().take(services.len()).map(runs).collect();
+    cluster.shutdown(1);
+    runs
+}
+
+#[test]
+fn a_service_may_use_glommio_also_beside_one_that_opts_out() {
+    assert!(glommio_runs(&[on_glommio])[0] > 0);
+    assert!(glommio_runs(&[opted_out, on_glommio]).iter().all(|runs| *runs > 0));
+}
+
+#[test]
+fn a_core_does_not_run_glommio_once_all_services_have_opted_out() {
+    assert_eq!(glommio_runs(&[opted_out, opted_out]), [0, 0]);
+}
