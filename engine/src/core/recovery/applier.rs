@@ -10,10 +10,18 @@ use crate::api::{ApplyEntry, COSTLY_PER_CALL_MAX, Replies, StateMachine};
 use crate::core::machine::sessions::Sessions;
 use crate::core::machine::split::{Seed, apply_split, moved_to};
 use crate::panics::contained;
+use crate::prefetch::prefetch_bytes;
 use crate::wire::EntryKind;
 
 /// Payload bytes applied in one call.
-const REPLAY_BYTES: usize = 256 << 10;
+const CALL_BYTES: usize = 256 << 10;
+/// Payload bytes that are collected and then applied group by group. In the log's order, every entry would miss the processor's
+/// caches and TLB in another group's state, and the calls would evict what reading the log needs.
+const SORTED_BYTES: usize = 32 << 20;
+/// An entry's size for both limits, in addition to its payload.
+const ENTRY_BYTES: usize = 64;
+/// How much of a payload to prefetch. The hardware prefetcher handles the rest.
+const PREFETCH_BYTES: usize = 256;
 
 /// The state machine during recovery, and the entries that wait to be applied.
 pub(super) struct Applier<M> {
@@ -57,6 +65,9 @@ impl<M: StateMachine> Applier<M> {
     }
 
     pub(super) fn push(&mut self, ids: &[GroupId], slot: u32, index: u64, entry: &TailEntry) {
+        if entry.kind == EntryKind::Session && !self.sessions.has_unsettled() {
+            self.flush(ids);
+        }
         if self.panicked.is_some() {
             return;
         }
@@ -81,7 +92,8 @@ impl<M: StateMachine> Applier<M> {
         self.bytes.extend_from_slice(payload);
         self.entries.push((slot, index, self.bytes.len()));
         self.costly += u32::from(self.machine.costly().is_some_and(|is_costly| is_costly(payload)));
-        let is_full = self.bytes.len() + self.entries.len() * 64 >= REPLAY_BYTES;
+        let bytes_max = if self.sessions.has_unsettled() { CALL_BYTES } else { SORTED_BYTES };
+        let is_full = self.bytes.len() + self.entries.len() * ENTRY_BYTES >= bytes_max;
         if is_full || self.costly >= COSTLY_PER_CALL_MAX {
             self.flush(ids);
         }
@@ -133,19 +145,41 @@ impl<M: StateMachine> Applier<M> {
         self.sessions.forget(slot);
     }
 
+    /// Applies the entries that wait.
     pub(super) fn flush(&mut self, ids: &[GroupId]) {
-        self.costly = 0;
-        let mut start = 0;
-        let entries = self.entries.iter().map(|&(slot, index, end)| {
-            let payload = &self.bytes[start..end];
-            start = end;
-            ApplyEntry { slot, group: ids[slot as usize], index: LogIndex(index), payload }
-        });
-        let entries: Vec<_> = entries.collect();
-        if !entries.is_empty() {
+        let (mut bytes, mut waiting) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.entries));
+        let mut order: Vec<u64> =
+            (0..).zip(&waiting).map(|(n, entry)| u64::from(entry.0) << 32 | n).collect();
+        // Sessions refer to positions in a single call.
+        let is_one_call = self.sessions.has_unsettled();
+        if !is_one_call {
+            order.sort_unstable();
+        }
+        let (mut call, mut call_bytes) = (Vec::new(), 0);
+        for n in order.into_iter().map(|key| key as u32 as usize) {
+            let (slot, index, end) = waiting[n];
+            let payload = &bytes[n.checked_sub(1).map_or(0, |before| waiting[before].2)..end];
+            prefetch_bytes(&payload[..payload.len().min(PREFETCH_BYTES)]);
+            call.push(ApplyEntry { slot, group: ids[slot as usize], index: LogIndex(index), payload });
+            call_bytes += payload.len() + ENTRY_BYTES;
+            if call_bytes >= CALL_BYTES && !is_one_call {
+                self.apply(&call);
+                call.clear();
+                call_bytes = 0;
+            }
+        }
+        self.apply(&call);
+        bytes.clear();
+        waiting.clear();
+        (self.bytes, self.entries, self.costly) = (bytes, waiting, 0);
+    }
+
+    /// One call of the state machine.
+    fn apply(&mut self, entries: &[ApplyEntry<'_>]) {
+        if !entries.is_empty() && self.panicked.is_none() {
             let (machine, replies) = (&mut self.machine, &mut self.replies);
             let mut apply = || {
-                machine.apply(&entries, replies);
+                machine.apply(entries, replies);
                 assert_eq!(replies.len(), entries.len(), "the state machine gives one reply per entry");
             };
             match self.contains {
@@ -154,7 +188,6 @@ impl<M: StateMachine> Applier<M> {
             }
         }
         if self.panicked.is_some() {
-            self.entries.clear();
             return;
         }
         if self.sessions.has_unsettled() {
@@ -168,7 +201,5 @@ impl<M: StateMachine> Applier<M> {
         }
         self.applied += entries.len() as u64;
         self.replies.clear();
-        self.entries.clear();
-        self.bytes.clear();
     }
 }
