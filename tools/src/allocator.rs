@@ -16,14 +16,14 @@ static ALLOCATOR: Counting = Counting;
 /// Wraps mimalloc and counts the bytes in use.
 struct Counting;
 
-/// The number of per-thread counters, each on its own cache line. Additional threads share them.
-const COUNTS: usize = 16;
+/// The first threads to allocate, which include the cores, each get a counter of their own. All later ones share one more.
+const OWN_COUNTS: usize = 1_024;
 
 #[repr(align(128))]
 struct Count(AtomicI64);
 
-static ALLOCATED: [Count; COUNTS] = [const { Count(AtomicI64::new(0)) }; COUNTS];
-static NEXT: AtomicUsize = AtomicUsize::new(0);
+static ALLOCATED: [Count; OWN_COUNTS + 1] = [const { Count(AtomicI64::new(0)) }; OWN_COUNTS + 1];
+static THREADS: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
     /// The index of this thread's counter.
@@ -33,17 +33,25 @@ thread_local! {
 fn count(bytes: i64) {
     let mine = COUNTER_INDEX.try_with(|mine| {
         if mine.get() == usize::MAX {
-            mine.set(NEXT.fetch_add(1, Ordering::Relaxed) % COUNTS);
+            mine.set(THREADS.fetch_add(1, Ordering::Relaxed).min(OWN_COUNTS));
         }
         mine.get()
     });
     // An exiting thread can free memory after its thread-locals are destroyed.
-    ALLOCATED[mine.unwrap_or(0)].0.fetch_add(bytes, Ordering::Relaxed);
+    let index = mine.unwrap_or(OWN_COUNTS);
+    let Count(count) = &ALLOCATED[index];
+    if index < OWN_COUNTS {
+        // An atomic addition would wait for all earlier stores, which often miss the cache.
+        count.store(count.load(Ordering::Relaxed) + bytes, Ordering::Relaxed);
+    } else {
+        count.fetch_add(bytes, Ordering::Relaxed);
+    }
 }
 
 /// Bytes allocated and not yet freed.
 pub(crate) fn used_bytes() -> u64 {
-    let given: i64 = ALLOCATED.iter().map(|count| count.0.load(Ordering::Relaxed)).sum();
+    let counts = ALLOCATED[..OWN_COUNTS].iter().take(THREADS.load(Ordering::Relaxed));
+    let given: i64 = counts.chain(ALLOCATED.last()).map(|count| count.0.load(Ordering::Relaxed)).sum();
     given.max(0) as u64
 }
 
@@ -103,11 +111,14 @@ mod tests {
 
     #[test]
     fn what_is_in_use_is_counted() {
-        let before = used_bytes();
-        let block = vec![1_u8; 256 << 20];
-        assert!(used_bytes() > before + (200 << 20), "{before}");
-        drop(block);
-        assert!(used_bytes() < before + (100 << 20), "{before}");
+        for earlier_threads in [0, OWN_COUNTS] {
+            (0..earlier_threads).for_each(|_| drop(std::thread::spawn(|| vec![1_u8]).join()));
+            let before = used_bytes();
+            let block = std::thread::spawn(|| vec![1_u8; 256 << 20]).join().unwrap();
+            assert!(used_bytes() > before + (200 << 20), "{before}");
+            drop(block);
+            assert!(used_bytes() < before + (100 << 20), "{before}");
+        }
     }
 
     /// Another mimalloc version may number its options differently. No other option defaults to 10,000.
