@@ -16,7 +16,7 @@ const STALLED_WRITE_MS: f64 = 1_000.0;
 /// With less free space than this, or than the log's budget, the engine takes no snapshots.
 const SNAPSHOT_RESERVE_BYTES: u64 = 64 << 20;
 
-const SPACE_REMEDY: &str = "If the file system is full (`df -h`), free some space: no restart is needed. Otherwise raise `budget_bytes` under [log] and restart the node.";
+const SPACE_REMEDY: &str = "If the file system is nearly full (`df -h`), free some space: the log shrinks only when snapshots have room. No restart is needed. If it has plenty of room, raise `budget_bytes` under [log] and restart the node.";
 
 fn silent_cores(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster.by_node(|report| {
