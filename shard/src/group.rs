@@ -300,6 +300,12 @@ impl Group {
         matched.min().unwrap_or(self.tail.last).next()
     }
 
+    /// Whether there is any other member to replicate to.
+    #[inline]
+    pub fn has_peers(&self) -> bool {
+        self.peers() > 0
+    }
+
     /// Whether this node leads and `peer` could take over at once: it is a voter in contact that has all
     /// committed entries. Cheap enough for leader balancing.
     pub fn peer_caught_up(&self, peer: NodeId) -> bool {

@@ -4,7 +4,7 @@
 use crate::group::NUMBER_MAX;
 use crate::inflights::APPEND_ENTRIES_MAX;
 use crate::mutant;
-use crate::progress::State;
+use crate::progress::{Progress, State};
 use crate::quorum::{PeerSet, SELF, reached_by_quorum};
 use crate::role::{Flags, INLINE_PEERS, RoleState};
 use crate::sink::places;
@@ -308,7 +308,10 @@ impl Group {
             progress.next = progress.next.max(index.next());
             self.maybe_commit(env);
         }
-        self.send_appends(env, peer);
+        let has_everything = |it: &Progress| it.state == State::Replicate && it.next > self.tail.last;
+        if !self.progress(peer).is_some_and(has_everything) {
+            self.send_appends(env, peer);
+        }
         if self.flags.has(Flags::TRANSFER) {
             self.maybe_order_campaign(env, peer);
         }
@@ -359,6 +362,8 @@ impl Group {
         let own = if mutant::OWN_COPY_EARLY.on() { self.tail.last } else { self.durable };
         let index = if self.flags.has(Flags::SLOW_PATH) {
             self.reached_by_voters(self.ack_limit(own))
+        } else if self.peers() == 2 {
+            reached_by_quorum(&mut [leader.progress[0].matched, leader.progress[1].matched, own])
         } else {
             let peers = self.peers();
             let mut reached = [LogIndex(0); VOTERS_MAX];

@@ -155,7 +155,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         for slot in slots.drain(..) {
             self.parts.groups[slot].flags.clear(SlotFlags::FLUSH);
             self.step(slot, |group, env| group.flush(env));
-            self.end_step(slot);
+            self.end_step_inline(slot);
         }
         // A flush never queues another flush.
         assert!(!self.parts.groups.has_flushes());

@@ -31,11 +31,6 @@ pub(crate) struct Spills {
 }
 
 impl CacheWindow {
-    /// Whether nothing is cached.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.count == 0
-    }
-
     /// The first cached index; `None` if nothing is.
     pub(crate) fn first(&self) -> Option<u64> {
         (self.count > 0).then_some(self.first)

@@ -14,6 +14,9 @@ use crate::core::base::slot::{SlotFlags, SlotState};
 use crate::core::groups::Groups;
 use crate::wire::EntryKind;
 
+/// A group's entries are far apart if each came with another turn. Many entries probably came together.
+const PREFETCH_ENTRIES: u64 = 4;
+
 /// Payload bytes read back at once to be applied.
 const APPLY_READ_BYTES_MAX: u32 = 1 << 20;
 /// The first token of reads for change feeds, above all others.
@@ -52,10 +55,12 @@ impl<D: Disk> Log<D> {
         cached.or_else(|| Some(self.cold_reads.get(slot, ReadPurpose::Apply, index)?.1.len() as u64))
     }
 
-    /// Prefetches the entry that a group applies next.
+    /// Prefetches the first few entries that a group applies next, up to `last`.
     #[inline(always)]
-    pub(crate) fn prefetch_unapplied(&self, hot: &SlotState) {
-        self.cache.prefetch(&hot.window, hot.applied.0 + 1);
+    pub(crate) fn prefetch_unapplied(&self, hot: &SlotState, last: LogIndex) {
+        for index in hot.applied.0 + 1..last.0.min(hot.applied.0 + PREFETCH_ENTRIES) + 1 {
+            self.cache.prefetch(&hot.window, index);
+        }
     }
 
     /// How many entries from `first` on fit into one append. Queues a read if the first is not in memory.

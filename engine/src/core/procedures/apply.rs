@@ -205,9 +205,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// Releases cached entries that are applied here and known to every voter.
+    #[inline(always)]
     pub(super) fn release_cache(&mut self, slot: u32) {
         let hot = &mut self.parts.groups[slot];
-        if !hot.window.is_empty() {
+        if hot.window.first().is_some_and(|first| first <= hot.applied.0) {
             let done = hot.applied.next().min(self.raft[slot as usize].needed_from());
             self.parts.log.release_cached(hot, done);
         }
@@ -226,7 +227,7 @@ fn prefetch_apply_queue<D: Disk>(parts: &Parts<D>, raft: &[Group], is_first: boo
         prefetch(&groups.ids()[slot as usize]);
     }
     for slot in queued(AHEAD) {
-        parts.log.prefetch_unapplied(&groups[slot]);
+        parts.log.prefetch_unapplied(&groups[slot], raft[slot as usize].applicable());
         parts.requests.prefetch_proposal(&groups[slot]);
     }
 }

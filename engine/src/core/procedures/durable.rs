@@ -33,7 +33,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
             let (slot, epoch, last) = (write.slot, write.epoch, logdrive_shard::LogIndex(write.last));
             self.step(slot, |group, env| group.on_durable(env, epoch, last));
-            self.end_step(slot);
+            self.end_step_inline(slot);
             if self.raft[slot as usize].applicable() > self.parts.groups[slot].applied {
                 self.parts.groups.queue_apply(slot);
             }

@@ -116,7 +116,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let commit = self.parts.effects.commit;
         let meta = EntryMeta { index: proposed.first, term: proposed.term, epoch: proposed.epoch, commit };
         self.parts.log.write_entry(&mut self.parts.groups, at, meta, entry);
-        self.end_step(at);
+        self.end_step_inline(at);
         self.parts.requests.on_appended(&mut self.parts.groups, at, proposed.first);
         self.parts.groups.queue_flush(at);
         Ok((proposed.first, proposed.term))

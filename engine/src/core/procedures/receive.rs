@@ -92,7 +92,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
             let Some(slot) = self.slot_if_sender_counts(link, to, message.term) else { continue };
             self.step(slot, |group, env| group.on_append_reply(env, from, &message));
-            self.end_step(slot);
+            self.end_step_inline(slot);
             self.release_cache(slot);
         }
         for (to, message) in frame.heartbeat_replies() {
@@ -145,7 +145,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             }
             let Some(slot) = self.addressed_slot(link, to) else { continue };
             self.step(slot, |group, env| group.on_heartbeat(env, from, &message));
-            self.end_step(slot);
+            self.end_step_inline(slot);
         }
         for (n, (to, message, entries)) in frame.appends().enumerate() {
             self.prefetch_appends(frame, n);
@@ -274,7 +274,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 self.parts.log.write_entry(&mut self.parts.groups, slot, meta, (kind, payload));
             }
         }
-        self.end_step(slot);
+        self.end_step_inline(slot);
     }
 
     /// Decodes the configurations of an append into `scratch.memberships`. Returns false if one is invalid.
