@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use logdrive::core::{CoreId, Fatal};
 use logdrive::node::NodeError;
-use logdrive::runtime::{Engine, Hooks, StartError};
+use logdrive::runtime::{Engine, Hooks, Service, StartError};
 use logdrive_catalog::{CatalogService, WithCatalog};
 use logdrive_tools::memory;
 use logdrive_tools::redis::{self, FrontDoorError, ServiceOptions};
@@ -104,7 +104,8 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     options.observer = Some(monitor.clone());
     options.catalog = Some(catalog.clone());
     let frontend = redis::service_with_options(config.frontend, options);
-    let services = vec![frontend.map_err(|error| frontend_failure(&error))?, catalog.service()];
+    let services = [frontend.map_err(|error| frontend_failure(&error))?, catalog.service()];
+    let services = services.map(without_glommio).into();
     let engine = match on_disk {
         Some(machine) => Engine::start_on_disk(config.engine, Some(tls), machine, services),
         None => Engine::start_with_tls(
@@ -129,6 +130,13 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     engine.shutdown().map_err(|fatal| Failure::with_help(Exit::Failed, fatal.to_string(), ""))?;
     say(format_args!("stopped node={node}"));
     Ok(Exit::Done)
+}
+
+fn without_glommio(service: Box<Service>) -> Box<Service> {
+    Box::new(move |client| {
+        client.opt_out_of_glommio();
+        service(client)
+    })
 }
 
 /// The callbacks through which the engine reports to this process.

@@ -54,10 +54,7 @@ impl CatalogService {
     /// The service to start the engine with, on every node. It creates the catalog once the cluster has [`LEVEL_WITH_CATALOG`].
     pub fn service(&self) -> Box<Service> {
         let shared = self.0.clone();
-        Box::new(move |client| {
-            client.opt_out_of_glommio();
-            Box::pin(run(shared.clone(), client))
-        })
+        Box::new(move |client| Box::pin(run(shared.clone(), client)))
     }
 
     /// Where groups are. The pointer stays the same while nothing changes.

@@ -383,7 +383,7 @@ impl CoreClient {
         self.base().executor.spawn(task);
     }
 
-    /// Has this core watch a listening or connected stream socket, such as a [`std::net::TcpListener`]. Makes it nonblocking.
+    /// Has this core watch a listening or connected TCP socket, such as a [`std::net::TcpListener`]. Makes it nonblocking.
     pub fn socket(&self, socket: impl Into<OwnedFd>) -> AsyncSocket {
         AsyncSocket::new(self.base().executor.clone(), socket.into())
     }
@@ -392,7 +392,8 @@ impl CoreClient {
     /// [`CoreClient::sleep`] and [`CoreClient::socket`] instead, and any future that another task or thread wakes.
     ///
     /// Once all services of a core have called this, it stops running glommio, and each wake-up costs much less. Anything that
-    /// still waits for glommio may then wait for ever.
+    /// still waits for glommio may then wait for ever. So a library's service should leave this call to the program, which may wrap it
+    /// in one that needs glommio.
     pub fn opt_out_of_glommio(&self) {
         self.glommio.take();
     }

@@ -246,12 +246,6 @@ impl Inbox {
         awake_by != 0 && now > Moment(awake_by).after(late)
     }
 
-    /// Wakes the executor even if a wake-up is already pending. Returns false if there is no waker.
-    pub(crate) fn wake(&self) -> bool {
-        let waker = self.waker.lock().unwrap_or_else(PoisonError::into_inner);
-        waker.as_ref().inspect(|waker| waker.wake_by_ref()).is_some()
-    }
-
     /// Polled only by the core's inbox task. The first waker is kept, because cross-thread wakers are
     /// expensive and the task never changes.
     pub(crate) fn poll_signal(&self, context: &mut Context<'_>) -> Poll<()> {
@@ -306,23 +300,18 @@ mod tests {
     }
 
     #[test]
-    fn a_core_that_is_late_is_woken_though_it_was_signalled_before() {
+    fn signals_share_one_wake_up_and_a_core_is_late_after_its_deadline() {
         let late = Duration::from_nanos(100);
         let inbox = Inbox::new(1, 3, 100);
         let count = Arc::new(Count::default());
         let waker = Waker::from(count.clone());
         assert!(!inbox.is_late(Moment(1_000), late), "it has not begun");
         inbox.awake_by(Moment(500));
-        assert!(!inbox.wake(), "there is nobody to wake");
         assert!(inbox.poll_signal(&mut Context::from_waker(&waker)).is_pending());
         inbox.signal();
         inbox.signal();
         assert_eq!(count.0.load(Ordering::Relaxed), 1, "one wake-up until the core polls");
         assert!(!inbox.is_late(Moment(600), late) && inbox.is_late(Moment(601), late));
-        assert!(inbox.wake() && inbox.wake());
-        assert_eq!(count.0.load(Ordering::Relaxed), 3);
-        inbox.close();
-        assert!(!inbox.wake(), "it has ended");
     }
 
     #[test]

@@ -1,20 +1,21 @@
-//! Interrupting a parked executor with a signal, for the watchdog.
+//! Waking a parked executor, or interrupting it with a signal, for the watchdog.
 
 use std::sync::{Mutex, Once, PoisonError};
+use std::task::Waker;
 
 /// Used only to interrupt system calls. It is ignored by default, so a late delivery is harmless.
 const SIGNAL: libc::c_int = libc::SIGURG;
 
 /// An executor's thread, while the executor is running.
 #[derive(Default)]
-pub(crate) struct ExecutorThread(Mutex<Option<libc::pthread_t>>);
+pub(crate) struct ExecutorThread(Mutex<Option<(libc::pthread_t, Waker)>>);
 
 /// Unregisters the thread when dropped.
 pub(crate) struct ThreadRegistration<'a>(&'a ExecutorThread);
 
 impl ExecutorThread {
     /// Registers the current thread, which is about to run the executor.
-    pub(crate) fn begin(&self) -> ThreadRegistration<'_> {
+    pub(crate) fn begin(&self, rouser: Waker) -> ThreadRegistration<'_> {
         handle_signal();
         // SAFETY: the set is initialised by `sigemptyset` before it is used, and a null old set is allowed (pthread_sigmask(3)).
         let thread = unsafe {
@@ -24,8 +25,14 @@ impl ExecutorThread {
             libc::pthread_sigmask(libc::SIG_UNBLOCK, set.as_ptr(), std::ptr::null_mut());
             libc::pthread_self()
         };
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(thread);
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((thread, rouser));
         ThreadRegistration(self)
+    }
+
+    /// Wakes the executor even if a wake-up is already pending. Returns false if no thread is registered.
+    pub(crate) fn wake(&self) -> bool {
+        let thread = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        thread.as_ref().inspect(|(_, rouser)| rouser.wake_by_ref()).is_some()
     }
 
     /// Interrupts the thread's blocking system call. Returns false if no thread is registered.
@@ -33,7 +40,7 @@ impl ExecutorThread {
         let thread = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // SAFETY: the thread cannot exit while we hold the lock, because dropping its `ThreadRegistration`
         // takes the lock first.
-        thread.is_some_and(|thread| unsafe { libc::pthread_kill(thread, SIGNAL) } == 0)
+        thread.as_ref().is_some_and(|(thread, _)| unsafe { libc::pthread_kill(*thread, SIGNAL) } == 0)
     }
 }
 
@@ -75,7 +82,7 @@ mod tests {
         let sleeper = Arc::new(ExecutorThread::default());
         let asleep = Arc::clone(&sleeper);
         let thread = std::thread::spawn(move || {
-            let _asleep = asleep.begin();
+            let _asleep = asleep.begin(Waker::noop().clone());
             rustix::event::poll(&mut [], None).map(|_| ())
         });
         // The signal may arrive before the thread sleeps.

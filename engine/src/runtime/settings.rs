@@ -119,7 +119,7 @@ pub struct RuntimeSettings {
     pub io_memory_bytes: usize,
     /// How the logs make their writes durable.
     pub durable_writes: logdrive_wal::DurableWrites,
-    /// An executor looks for I/O at least this often while tasks are ready.
+    /// An executor looks for I/O this often while tasks are ready, or after each pass over them if that takes longer.
     pub preempt_timer: Duration,
     /// An executor with work wakes at least this often, and an idle one a tenth as often.
     pub wake_interval: Duration,

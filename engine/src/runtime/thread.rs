@@ -138,7 +138,7 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         return;
     }
     let watched = node.clone();
-    let _registration = watched.executor_threads[usize::from(id.0)].begin();
+    let _registration = watched.executor_threads[usize::from(id.0)].begin(executor.rouser());
     watched.inbox(id).awake_by(clock::now());
     host.run(executor.clone().run(async move {
         let task = CoreTask::new(node, id, executor, core, pool);

@@ -6,7 +6,7 @@
 //! among the runnable ones, no timer is armed, and other wakers believe that the core is awake. During
 //! startup and shutdown there are no timers at all. A node without traffic could hang forever.
 //!
-//! Only another thread can help. The watchdog wakes the core through its inbox. If that is not enough, it
+//! Only another thread can help. The watchdog wakes the executor. If that is not enough, it
 //! interrupts the executor's system call with a signal, which needs no cooperation from our tasks.
 
 use std::io;
@@ -59,9 +59,9 @@ fn wake_late_cores(node: &Node, interval: Duration) {
     let now = clock::now();
     for (inbox, thread) in node.inboxes.iter().zip(&node.executor_threads) {
         if inbox.is_late(now, interval * INTERVALS_LATE) {
-            let is_woken = inbox.wake();
-            let is_registration = inbox.is_late(now, interval * INTERVALS_ASLEEP);
-            if (is_registration && thread.interrupt()) || is_woken {
+            let is_woken = thread.wake();
+            let is_asleep = inbox.is_late(now, interval * INTERVALS_ASLEEP);
+            if (is_asleep && thread.interrupt()) || is_woken {
                 count(&node.counters.executors_roused);
             }
         }

@@ -77,7 +77,7 @@ pub struct ServiceOptions {
 }
 
 /// Binds the client address and returns the service that [`Engine::start`](logdrive::runtime::Engine::start) runs on each core.
-/// An address in use fails here, before anything has started.
+/// An address in use fails here, before anything has started. The service needs no glommio; see [`CoreClient::opt_out_of_glommio`].
 pub fn service(config: FrontDoorConfig) -> Result<Box<Service>, FrontDoorError> {
     service_with_options(config, ServiceOptions::default())
 }
@@ -125,7 +125,6 @@ pub fn service_with_options(
     }
     let replicas: Arc<[(NodeId, String)]> = replicas.into();
     Ok(Box::new(move |client: CoreClient| {
-        client.opt_out_of_glommio();
         let core = usize::from(client.core().0);
         let listener = listeners.get(core).and_then(|place| {
             // A panic elsewhere cannot have left the socket half taken.

@@ -43,7 +43,7 @@ pub(super) async fn run(executor: &Executor) {
     poll_fn(|context| {
         let _ = events.as_mut().poll(context);
         tasks.take_remote();
-        tasks.run_ready();
+        tasks.run_ready(|| glommio::executor().need_preempt());
         if tasks.is_finished() || !executor.needs_glommio() {
             return Poll::Ready(());
         }

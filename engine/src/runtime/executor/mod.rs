@@ -26,6 +26,7 @@ mod timers;
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::rc::Rc;
+use std::task::Waker;
 use std::time::Duration;
 
 use logdrive_shard::Moment;
@@ -56,7 +57,7 @@ pub(crate) struct Executor {
     tasks: Tasks,
     timers: Timers,
     poller: Poller,
-    /// The longest time between polls for I/O while tasks are ready.
+    /// While tasks stay ready, the first pass to end after this time is followed by a poll for I/O.
     poll_interval: Duration,
     /// How long to poll before sleeping.
     spin: Duration,
@@ -106,6 +107,11 @@ impl Executor {
         self.timers.sleep_until(clock::now().after(duration)).await;
     }
 
+    /// For the watchdog: wakes the loop from any thread, even if glommio has parked after an earlier wake-up.
+    pub(crate) fn rouser(&self) -> Waker {
+        self.tasks.rouser()
+    }
+
     fn needs_glommio(&self) -> bool {
         self.glommio_uses.get() > 0
     }
@@ -114,7 +120,7 @@ impl Executor {
     fn run_alone(&self) {
         let mut poll_at = Moment(0);
         loop {
-            self.tasks.run_ready();
+            self.tasks.run_ready(|| false);
             if self.tasks.is_finished() || self.needs_glommio() {
                 return;
             }

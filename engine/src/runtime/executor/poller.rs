@@ -84,8 +84,12 @@ impl Poller {
     /// Fetches events for [`Poller::dispatch`].
     pub(super) fn collect(&self, block: bool) {
         let timeout = (!block).then(Timespec::default);
-        // This fails only when a signal interrupts it.
-        let _ = epoll::wait(&self.epoll, spare_capacity(&mut *self.events.borrow_mut()), timeout.as_ref());
+        let result =
+            epoll::wait(&self.epoll, spare_capacity(&mut *self.events.borrow_mut()), timeout.as_ref());
+        // Only a signal makes it fail. After a stop, what has arrived meanwhile must be seen together with the expired timers.
+        if result.is_err() && block {
+            self.collect(false);
+        }
     }
 
     /// Wakes the tasks of the descriptors that have events.

@@ -1,4 +1,4 @@
-//! Nonblocking sockets on a core's executor.
+//! Nonblocking TCP sockets on a core's executor.
 
 use std::future::poll_fn;
 use std::io;
@@ -17,7 +17,7 @@ use socket2::{Domain, SockRef, Socket, Type};
 use super::poller::{Direction, Readiness};
 use super::{Executor, current};
 
-/// A listening or connected stream socket that a core's executor watches; see [`CoreClient::socket`](crate::runtime::CoreClient::socket).
+/// A listening or connected TCP socket that a core's executor watches; see [`CoreClient::socket`](crate::runtime::CoreClient::socket).
 ///
 /// One task at a time may wait to accept or receive, and one to send. Options and addresses are available through [`AsFd`].
 pub struct AsyncSocket {
@@ -47,7 +47,7 @@ impl AsyncSocket {
         }
         let recv = || Ok(rustix::net::recv(self, &mut *buffer, RecvFlags::DONTWAIT)?.0);
         let read = self.poll_io(context, Direction::Read, recv);
-        // A short read has emptied the socket, which saves the call that would say so.
+        // A short read has emptied a TCP socket, which saves the call that would say so.
         let is_drained = match read {
             Poll::Ready(Ok(count)) => count > 0 && count < buffer.len(),
             Poll::Ready(Err(_)) => false,

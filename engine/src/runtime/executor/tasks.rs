@@ -54,6 +54,8 @@ struct RemoteState {
     is_blocked: bool,
     /// The loop's own waker, while it waits in glommio. Only the core's thread clones and drops it.
     host: Option<Waker>,
+    /// It was woken since the last pass. glommio queues every wake-up from another thread, and panics at 32,767 for one task.
+    is_host_woken: bool,
 }
 
 impl Tasks {
@@ -84,11 +86,14 @@ impl Tasks {
         slots[slot] = Some(Task { future, header, waker });
     }
 
-    /// Polls each task that is ready now. Those that are woken meanwhile wait for the next call.
-    pub(super) fn run_ready(&self) {
+    /// Polls each task that is ready now, until `must_yield`. Those that are woken meanwhile wait for the next call.
+    pub(super) fn run_ready(&self, must_yield: impl Fn() -> bool) {
         self.locally(|| {
             for _ in 0..READY.with_borrow(VecDeque::len) {
                 READY.with_borrow_mut(VecDeque::pop_front).into_iter().for_each(|slot| self.run(slot));
+                if must_yield() {
+                    break;
+                }
             }
         });
     }
@@ -132,7 +137,7 @@ impl Tasks {
     /// Queues the tasks that were woken from outside the loop.
     pub(super) fn take_remote(&self) {
         let mut remote = self.remote.lock();
-        remote.is_blocked = false;
+        (remote.is_blocked, remote.is_host_woken) = (false, false);
         READY.with_borrow_mut(|ready| ready.extend(remote.woken.drain(..)));
     }
 
@@ -144,8 +149,13 @@ impl Tasks {
     /// Has the loop make another pass, unless it is making one.
     pub(super) fn wake_host(&self) {
         if !self.remote.is_running_here() {
-            self.remote.wake(None);
+            self.remote.notify(None);
         }
+    }
+
+    /// Wakes the loop even if it was woken before.
+    pub(super) fn rouser(&self) -> Waker {
+        self.remote.clone().into()
     }
 
     pub(super) fn cancel_others(&self) {
@@ -166,13 +176,22 @@ impl Wake for Header {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        let slot = (!self.is_queued.swap(true, Ordering::AcqRel)).then_some(self.slot);
-        if self.remote.is_running_here() {
-            READY.with_borrow_mut(|ready| ready.extend(slot));
-        } else {
-            // Also for a task that is queued: the watchdog wakes one when glommio has parked with work to do.
-            self.remote.wake(slot);
+        if self.is_queued.swap(true, Ordering::AcqRel) {
+            return;
         }
+        if self.remote.is_running_here() {
+            READY.with_borrow_mut(|ready| ready.push_back(self.slot));
+        } else {
+            self.remote.notify(Some(self.slot));
+        }
+    }
+}
+
+/// See [`Tasks::rouser`].
+impl Wake for Remote {
+    fn wake(self: Arc<Self>) {
+        self.lock().is_host_woken = false;
+        self.notify(None);
     }
 }
 
@@ -185,10 +204,12 @@ impl Remote {
         RUNNING.get() == std::ptr::from_ref(self).addr()
     }
 
-    fn wake(&self, slot: Option<usize>) {
+    fn notify(&self, slot: Option<usize>) {
         let mut state = self.lock();
         state.woken.extend(slot);
-        state.host.iter().for_each(Waker::wake_by_ref);
+        if !std::mem::replace(&mut state.is_host_woken, true) {
+            state.host.iter().for_each(Waker::wake_by_ref);
+        }
         if std::mem::take(&mut state.is_blocked) {
             drop(state);
             // This fails only after 2^64 writes.

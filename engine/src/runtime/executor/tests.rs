@@ -66,6 +66,23 @@ fn no_wake_up_from_another_thread_is_lost_without_any_timer() {
 }
 
 #[test]
+fn very_many_wake_ups_from_another_thread_may_arrive_during_one_pass() {
+    on_each_loop(async || {
+        let woken = Rc::new(Cell::new(0));
+        let (senders, answers): (Vec<_>, Vec<_>) = (0..40_000).map(|_| reply::<()>()).unzip();
+        for answer in answers {
+            let woken = woken.clone();
+            current().spawn(async move { answer.await.unwrap_or_else(|| woken.update(|count| count + 1)) });
+        }
+        yield_once().await;
+        std::thread::spawn(move || drop(senders)).join().unwrap();
+        while woken.get() < 40_000 {
+            sleep(MS).await;
+        }
+    });
+}
+
+#[test]
 fn a_sleep_never_ends_early_and_a_shorter_one_overtakes_it() {
     on_each_loop(async || {
         current().spawn(sleep(Duration::MAX));
