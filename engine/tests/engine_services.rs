@@ -14,6 +14,9 @@ use logdrive_shard::GroupId;
 
 use crate::engine_common::Cluster;
 
+/// Makes a service that reports the address it listens on.
+type MakeService = fn(Sender<SocketAddr>) -> Box<Service>;
+
 /// For each byte, commits an entry and replies with the number of glommio's scheduler runs since the last reply.
 async fn serve(client: CoreClient, mut stream: impl ByteStream) {
     let (port, mut answers) = (client.open_port(), Completions::default());
@@ -56,7 +59,7 @@ fn opted_out(bound: Sender<SocketAddr>) -> Box<Service> {
 }
 
 /// How often glommio ran during a few requests to each of these services of one node.
-fn glommio_runs(services: &[fn(Sender<SocketAddr>) -> Box<Service>]) -> Vec<u64> {
+fn glommio_runs(services: &[MakeService]) -> Vec<u64> {
     let (bound, addresses) = channel();
     let mut cluster = Cluster::new(1, 1, 1);
     cluster.try_start(1, services.iter().map(|service| service(bound.clone())).collect()).unwrap();

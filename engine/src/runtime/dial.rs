@@ -155,7 +155,10 @@ impl Dialler {
         let mut pauses = Backoff::new(TLS_CHECK_INTERVAL, TLS_CHECK_INTERVAL);
         let mut has_failed = false;
         loop {
-            let pause = async { Some(sleep(pauses.next()).await) };
+            let pause = async {
+                sleep(pauses.next()).await;
+                Some(())
+            };
             let end = async {
                 ended.notified().await;
                 None

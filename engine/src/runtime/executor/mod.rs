@@ -152,6 +152,7 @@ impl Executor {
         self.tasks.locally(|| {
             self.poller.dispatch();
             let now = clock::now();
+            self.poller.expire_alarm(now);
             self.timers.expire(now);
             now
         })

@@ -81,6 +81,11 @@ impl Poller {
         }
     }
 
+    /// An alarm that has gone off must be set again even for the same time, which a coarse clock may still show.
+    pub(super) fn expire_alarm(&self, now: Moment) {
+        self.alarm_at.update(|at| if at <= now { Moment::NEVER } else { at });
+    }
+
     /// Fetches events for [`Poller::dispatch`].
     pub(super) fn collect(&self, block: bool) {
         let timeout = (!block).then(Timespec::default);
