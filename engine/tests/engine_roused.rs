@@ -16,8 +16,8 @@ use crate::engine_common::{Cluster, eventually};
 fn a_node_that_nobody_sends_anything_turns_though_its_executor_parks_with_work_to_do() {
     let mut cluster = Cluster::new(1, 1, 1);
     cluster.settings(1).runtime.preempt_timer = Duration::from_micros(20);
-    // A core parks in glommio only while a service may need it.
-    cluster.try_start(1, vec![Box::new(|_| Box::pin(async {}))]).unwrap();
+    // Without services, nothing opts out of glommio.
+    cluster.start_node(1);
     for round in 0..20 {
         cluster.set(1, "a", &round.to_string());
     }

@@ -246,8 +246,7 @@ impl Inbox {
         awake_by != 0 && now > Moment(awake_by).after(late)
     }
 
-    /// Polled only by the core's inbox task. The first waker is kept, because cross-thread wakers are
-    /// expensive and the task never changes.
+    /// Polled only by the core's inbox task. The first waker is kept, because the task never changes.
     pub(crate) fn poll_signal(&self, context: &mut Context<'_>) -> Poll<()> {
         if self.signalled.swap(false, Ordering::AcqRel) {
             return Poll::Ready(());

@@ -207,6 +207,8 @@ impl Lifecycle {
         accept::start(&task, &connector, listener);
         let claim = |_| GlommioClaim::new(Cell::new(Some(GlommioUse::new(executor.clone()))));
         let claims: Vec<_> = services.iter().map(claim).collect();
+        // The state machine may use glommio too, and only a service can opt out.
+        let _without_services = services.is_empty().then(|| GlommioUse::new(executor.clone()));
         for (service, claim) in services.iter().zip(&claims) {
             let client = CoreClient::for_service(task.clone(), claim.clone());
             self.services.set(self.services.get() + 1);

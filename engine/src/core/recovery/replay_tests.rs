@@ -7,8 +7,9 @@ use crate::core::log::record::{self, StateBlob, entry_note};
 use crate::core::machine::sessions::Sessions;
 use crate::core::recovery::applier::Applier;
 use crate::core::recovery::replay::Replay;
-use crate::kv::{AnyCommand, KvMachine};
 
+#[path = "applier_tests.rs"]
+mod batches;
 #[path = "replay_unsure_tests.rs"]
 mod unsure;
 
@@ -112,39 +113,6 @@ fn entries_are_applied_once_a_later_record_proves_them_committed() {
     assert_eq!((groups[0].applied, groups[0].tail.len(), groups[0].log.last), (3, 1, LogIndex(4)));
     assert_eq!((groups[1].applied, groups[1].tail.len()), (0, 1));
     assert_eq!(foreign_records, 1);
-}
-
-#[test]
-fn short_entries_about_long_values_are_applied_a_few_at_once_when_the_log_is_read_back() {
-    let (ids, mut machine) = ([GroupId(5)], KvMachine::new());
-    machine.open(&ids);
-    let mut applier = Applier::new(machine, Sessions::new(1), Moment(0), false);
-    let mut payload = Vec::new();
-    AnyCommand::GetDelete { key: b"k" }.encode(&mut payload);
-    let entry = TailEntry { kind: EntryKind::Payload, payload: payload.into(), term: Term(1) };
-    for index in 1..=100 {
-        applier.push(&ids, 0, index, &entry);
-        assert!(applier.entries.len() < 8, "{} entries wait for one call", applier.entries.len());
-    }
-    applier.flush(&ids);
-    assert_eq!(applier.applied, 100);
-}
-
-#[test]
-fn entries_are_applied_group_by_group_and_in_order_within_each() {
-    let ids = [GroupId(5), GroupId(6), GroupId(7)];
-    let mut applier = Applier::new(Journal::default(), Sessions::new(3), Moment(0), false);
-    let mut pushed = Applied::new();
-    // Enough for several calls, with some empty payloads.
-    for n in 0..3_000_u64 {
-        let (slot, payload) = ((n * n % 7 % 3) as u32, vec![n as u8; n as usize % 500]);
-        let entry = TailEntry { kind: EntryKind::Payload, payload: payload.clone().into(), term: Term(1) };
-        applier.push(&ids, slot, n + 1, &entry);
-        pushed.push((slot, n + 1, payload));
-    }
-    applier.flush(&ids);
-    pushed.sort();
-    assert!(applier.machine.0 == pushed);
 }
 
 #[test]
