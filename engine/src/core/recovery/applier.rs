@@ -10,18 +10,12 @@ use crate::api::{ApplyEntry, COSTLY_PER_CALL_MAX, Replies, StateMachine};
 use crate::core::machine::sessions::Sessions;
 use crate::core::machine::split::{Seed, apply_split, moved_to};
 use crate::panics::contained;
-use crate::prefetch::prefetch_bytes;
 use crate::wire::EntryKind;
 
 /// Payload bytes applied in one call.
-const CALL_BYTES: usize = 256 << 10;
-/// Payload bytes that are collected and then applied group by group. In the log's order, every entry would miss the processor's
-/// caches and TLB in another group's state, and the calls would evict what reading the log needs.
-const SORTED_BYTES: usize = 32 << 20;
-/// An entry's size for both limits, in addition to its payload.
+const CALL_BYTES: usize = 64 << 10;
+/// An entry's size for that limit, in addition to its payload.
 const ENTRY_BYTES: usize = 64;
-/// How much of a payload to prefetch. The hardware prefetcher handles the rest.
-const PREFETCH_BYTES: usize = 256;
 
 /// The state machine during recovery, and the entries that wait to be applied.
 pub(super) struct Applier<M> {
@@ -65,13 +59,10 @@ impl<M: StateMachine> Applier<M> {
     }
 
     pub(super) fn push(&mut self, ids: &[GroupId], slot: u32, index: u64, entry: &TailEntry) {
-        if entry.kind == EntryKind::Session && !self.sessions.has_unsettled() {
-            self.flush(ids);
-        }
         if self.panicked.is_some() {
             return;
         }
-        if self.machine.supports_splits() {
+        if self.machine.has_split() {
             match moved_to(&self.machine, slot, entry.kind, &entry.payload) {
                 Ok(None) => {}
                 Ok(Some(_)) => return self.sessions.skipped.insert(slot, index),
@@ -92,8 +83,7 @@ impl<M: StateMachine> Applier<M> {
         self.bytes.extend_from_slice(payload);
         self.entries.push((slot, index, self.bytes.len()));
         self.costly += u32::from(self.machine.costly().is_some_and(|is_costly| is_costly(payload)));
-        let bytes_max = if self.sessions.has_unsettled() { CALL_BYTES } else { SORTED_BYTES };
-        let is_full = self.bytes.len() + self.entries.len() * ENTRY_BYTES >= bytes_max;
+        let is_full = self.bytes.len() + self.entries.len() * ENTRY_BYTES >= CALL_BYTES;
         if is_full || self.costly >= COSTLY_PER_CALL_MAX {
             self.flush(ids);
         }
@@ -148,26 +138,12 @@ impl<M: StateMachine> Applier<M> {
     /// Applies the entries that wait.
     pub(super) fn flush(&mut self, ids: &[GroupId]) {
         let (mut bytes, mut waiting) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.entries));
-        let mut order: Vec<u64> =
-            (0..).zip(&waiting).map(|(n, entry)| u64::from(entry.0) << 32 | n).collect();
-        // Sessions refer to positions in a single call.
-        let is_one_call = self.sessions.has_unsettled();
-        if !is_one_call {
-            order.sort_unstable();
-        }
-        let (mut call, mut call_bytes) = (Vec::new(), 0);
-        for n in order.into_iter().map(|key| key as u32 as usize) {
-            let (slot, index, end) = waiting[n];
-            let payload = &bytes[n.checked_sub(1).map_or(0, |before| waiting[before].2)..end];
-            prefetch_bytes(&payload[..payload.len().min(PREFETCH_BYTES)]);
-            call.push(ApplyEntry { slot, group: ids[slot as usize], index: LogIndex(index), payload });
-            call_bytes += payload.len() + ENTRY_BYTES;
-            if call_bytes >= CALL_BYTES && !is_one_call {
-                self.apply(&call);
-                call.clear();
-                call_bytes = 0;
-            }
-        }
+        let mut start = 0;
+        let to_entry = |&(slot, index, end): &(u32, u64, usize)| {
+            let payload = &bytes[std::mem::replace(&mut start, end)..end];
+            ApplyEntry { slot, group: ids[slot as usize], index: LogIndex(index), payload }
+        };
+        let call: Vec<_> = waiting.iter().map(to_entry).collect();
         self.apply(&call);
         bytes.clear();
         waiting.clear();

@@ -18,20 +18,3 @@ fn short_entries_about_long_values_are_applied_a_few_at_once_when_the_log_is_rea
     applier.flush(&ids);
     assert_eq!(applier.applied, 100);
 }
-
-#[test]
-fn entries_are_applied_group_by_group_and_in_order_within_each() {
-    let ids = [GroupId(5), GroupId(6), GroupId(7)];
-    let mut applier = Applier::new(Journal::default(), Sessions::new(3), Moment(0), false);
-    let mut pushed = Applied::new();
-    // Enough for several calls, with some empty payloads.
-    for n in 0..3_000_u64 {
-        let (slot, payload) = ((n * n % 7 % 3) as u32, vec![n as u8; n as usize % 500]);
-        let entry = TailEntry { kind: EntryKind::Payload, payload: payload.clone().into(), term: Term(1) };
-        applier.push(&ids, slot, n + 1, &entry);
-        pushed.push((slot, n + 1, payload));
-    }
-    applier.flush(&ids);
-    pushed.sort();
-    assert!(applier.machine.0 == pushed);
-}

@@ -1,8 +1,10 @@
 //! Rebuilding the groups from their snapshots and the log when a core opens.
 //!
-//! `replay` receives the log's records and routes each to its `group`. `applier` applies the entries that are known to be committed.
+//! `by_group` sorts the log's records, and `replay` routes each to its `group`. `applier` applies the entries that are known to be
+//! committed.
 
 mod applier;
+mod by_group;
 mod gap;
 pub(super) mod group;
 pub(super) mod leftovers;
@@ -14,6 +16,7 @@ use logdrive_shard::{GroupId, LogIndex, Moment};
 use logdrive_wal::{Disk, Wal};
 
 use self::applier::Applier;
+use self::by_group::{ByGroup, WINDOW_BYTES};
 use self::group::RecoveredGroup;
 use self::leftovers::Reservation;
 use self::replay::Replay;
@@ -88,7 +91,10 @@ pub(super) fn recover<D: Disk, M: StateMachine>(
     };
     replay.applier.is_deferred = records.is_some();
     start_from_snapshots(&mut replay, &mut store, settings, records.unwrap_or(&BTreeMap::new()));
-    let mut wal = Wal::open(disks.log, settings.wal.clone(), now.0, &mut replay)?;
+    let mut by_group = ByGroup::new(&mut replay, WINDOW_BYTES);
+    let mut wal = Wal::open(disks.log, settings.wal.clone(), now.0, &mut by_group)?;
+    by_group.flush();
+    drop(by_group);
     settings.bound_groups(wal.entry_bytes_max());
     wal.keep_format_of_first_release(true);
     if let Some(unknown) = replay.unknown {
