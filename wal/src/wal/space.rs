@@ -33,6 +33,8 @@ pub(super) struct Spare {
 /// All segment files of a log.
 pub(super) struct Segments {
     list: VecDeque<Segment>,
+    /// A guess for [`Segments::at_next`]. Any value is valid.
+    found_last: usize,
     /// Bytes of the files of `list`.
     used_bytes: u64,
     /// Whether the last of `list` takes batches.
@@ -61,6 +63,7 @@ impl Segments {
     pub(super) fn new(options: &Options, budget_bytes: u64, next_id: SegmentId) -> Segments {
         Segments {
             list: VecDeque::new(),
+            found_last: 0,
             used_bytes: 0,
             active: false,
             prepared: VecDeque::new(),
@@ -194,6 +197,14 @@ impl Segments {
         let number = self.list.partition_point(|s| s.start <= lsn).checked_sub(1)?;
         (lsn < self.list[number].end).then_some(number)
     }
+    /// Like [`Segments::at`], for the many positions of a stream: most lie in the same segment as the one before.
+    #[inline]
+    fn at_next(&mut self, lsn: Lsn) -> Option<usize> {
+        if !self.list.get(self.found_last).is_some_and(|s| (s.start..s.end).contains(&lsn)) {
+            self.found_last = self.at(lsn)?;
+        }
+        Some(self.found_last)
+    }
     pub(super) fn by_id(&mut self, segment_id: SegmentId) -> Option<&mut Segment> {
         let number = self.list.partition_point(|s| s.segment_id < segment_id);
         self.list.get_mut(number).filter(|s| s.segment_id == segment_id)
@@ -233,7 +244,7 @@ impl Segments {
     /// Counts the entry at `lsn`, of approximately `bytes`, as dead. Returns false if it is not in a segment
     /// yet.
     pub(super) fn note_dead(&mut self, lsn: Lsn, bytes: u64) -> bool {
-        let Some(number) = self.at(lsn) else { return false };
+        let Some(number) = self.at_next(lsn) else { return false };
         let segment = &mut self.list[number];
         segment.dead = (segment.dead + 1).min(segment.entries);
         segment.live_bytes = segment.live_bytes.saturating_sub(bytes);
@@ -246,7 +257,7 @@ impl Segments {
         }
     }
     pub(super) fn note_live(&mut self, lsn: Lsn, bytes: u64) {
-        if let Some(number) = self.at(lsn) {
+        if let Some(number) = self.at_next(lsn) {
             let segment = &mut self.list[number];
             segment.dead = segment.dead.saturating_sub(1);
             segment.live_bytes += bytes;
