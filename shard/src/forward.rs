@@ -95,7 +95,9 @@ impl Group {
 
     /// Retries the request if its deadline has passed.
     pub(crate) fn maybe_ask_again<S: Sink>(&mut self, env: &mut Env<'_, S>) {
-        if self.cold.forward.in_flight == 0 || env.now < self.cold.forward.retry_at {
+        // The flag is in the hot state, and rarely set.
+        let is_waiting = self.flags.has(Flags::FORWARD) && self.cold.forward.in_flight != 0;
+        if !is_waiting || env.now < self.cold.forward.retry_at {
             return;
         }
         match self.is_member() {

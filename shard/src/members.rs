@@ -134,7 +134,11 @@ impl Group {
 
     /// Whether this replica is a member of the current configuration.
     pub fn is_member(&self) -> bool {
-        self.kind_in(self.membership()) != MemberKind::Stranger
+        let is_named = || self.kind_in(self.membership()) != MemberKind::Stranger;
+        // Reports ask this of every group, and the configuration is three cache misses away.
+        let is_plain_voter = !self.flags.has(Flags::SLOW_PATH);
+        debug_assert!(!is_plain_voter || is_named());
+        is_plain_voter || is_named()
     }
 
     /// The newest configuration that is known to be committed, with its index. Empty if none is.
