@@ -1,5 +1,6 @@
 //! `logdrive serve`: runs one node until it receives a stop signal.
 
+mod prefault;
 mod security;
 mod store;
 
@@ -106,6 +107,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let frontend = redis::service_with_options(config.frontend, options);
     let services = [frontend.map_err(|error| frontend_failure(&error))?, catalog.service()];
     let services = services.map(without_glommio).into();
+    let prefaulter = prefault::Prefaulter::start(cores);
     let engine = match on_disk {
         Some(machine) => Engine::start_on_disk(config.engine, Some(tls), machine, services),
         None => Engine::start_with_tls(
@@ -115,6 +117,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
             services,
         ),
     };
+    drop(prefaulter);
     let engine = engine.map_err(|error| start_failure(&error))?;
     monitor.watch(engine.meter()).map_err(|error| Failure::io("the monitoring thread", &error))?;
     warn(config.listed.warnings(&engine.removed_nodes()));
