@@ -104,15 +104,25 @@ pub(crate) enum LoadError {
 
 /// Reads and validates a file. Also returns the warnings, for the caller to print.
 pub(crate) fn load(path: &Path) -> Result<(NodeConfig, Vec<Problem>), LoadError> {
+    load_from(path, read(path))
+}
+
+/// The same, given the result of [`read`].
+pub(crate) fn load_from(
+    path: &Path,
+    bytes: std::io::Result<Vec<u8>>,
+) -> Result<(NodeConfig, Vec<Problem>), LoadError> {
     let name = path.display().to_string();
-    let bytes = read(path).map_err(|error| LoadError::Unreadable { name: name.clone(), error })?;
+    let bytes = bytes.map_err(|error| LoadError::Unreadable { name: name.clone(), error })?;
     let text = text::decode(&name, &bytes).map_err(|problem| LoadError::Invalid(problem.into()))?;
     let base = path.parent().unwrap_or(Path::new(""));
     parse(&name, text, base).map_err(LoadError::Invalid)
 }
 
-fn read(path: &Path) -> std::io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
+/// The bytes of a configuration file.
+pub(crate) fn read(path: &Path) -> std::io::Result<Vec<u8>> {
+    // Enough for most files in one read.
+    let mut bytes = Vec::with_capacity(4 << 10);
     if std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
         return Err(std::io::Error::other(format!(
             "over {}, too large for a configuration",

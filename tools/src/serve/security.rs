@@ -61,9 +61,17 @@ impl Inputs {
     }
 
     /// Certificates and accounts are reloaded even if the configuration is invalid, is missing, or came from a pipe.
-    fn read_again(&self, config: &Path) -> Inputs {
-        let error = match config.is_file().then(|| config::load(config)) {
-            Some(Ok((config, _))) => return Inputs::read(config.security, None),
+    ///
+    /// `parsed` holds the file that the settings came from. Parsing it every second would be a tenth of an idle node's work.
+    fn read_again(&self, config: &Path, parsed: &mut Option<Vec<u8>>) -> Inputs {
+        let file = config.is_file().then(|| config::read(config));
+        let bytes = file.as_ref().and_then(|file| file.as_ref().ok()).cloned();
+        let is_known = bytes.is_some() && bytes == *parsed;
+        let error = match file.filter(|_| !is_known).map(|file| config::load_from(config, file)) {
+            Some(Ok((config, _))) => {
+                *parsed = bytes;
+                return Inputs::read(config.security, None);
+            }
             Some(Err(LoadError::Invalid(invalid))) => invalid.problems.first().map(ToString::to_string),
             Some(Err(error)) => Some(error.to_string()),
             None => None,
@@ -119,10 +127,11 @@ impl Reloader {
     pub(super) fn spawn(mut self, config: PathBuf, settings: SecuritySettings) -> Result<(), Failure> {
         let follow = move || {
             let (mut last, mut is_new) = (Inputs::read(settings, None), true);
+            let mut parsed = None;
             loop {
                 self.warn_of_expiry();
                 std::thread::sleep(if is_new { SETTLE } else { POLL });
-                let inputs = last.read_again(&config);
+                let inputs = last.read_again(&config, &mut parsed);
                 if inputs == last {
                     self.reload(&inputs, std::mem::take(&mut is_new));
                 } else {
