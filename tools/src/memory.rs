@@ -22,7 +22,9 @@ pub fn resident_bytes() -> u64 {
     // Reading from procfs never waits for a disk.
     let Ok(text) = std::fs::read_to_string("/proc/self/statm") else { return 0 };
     let pages: u64 = text.split(' ').nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);
-    pages * rustix::param::page_size() as u64
+    // rustix would read the kernel's auxiliary vector, and crash under Valgrind.
+    // SAFETY: `sysconf` accepts any name.
+    pages * u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(0)
 }
 
 /// The machine's memory, or the cgroup's limit if that is lower.
