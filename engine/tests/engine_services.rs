@@ -89,3 +89,40 @@ fn a_service_may_use_glommio_also_beside_one_that_opts_out() {
 fn a_core_does_not_run_glommio_once_all_services_have_opted_out() {
     assert_eq!(glommio_runs(&[opted_out, opted_out]), [0, 0]);
 }
+
+/// The runtime collects small proposals. Large ones, other requests and a full batch must not overtake them.
+#[test]
+fn requests_reach_a_group_in_the_order_in_which_they_were_made() {
+    const REQUESTS: u64 = 1_000;
+    let (done, indexes) = channel();
+    let service = move |client: CoreClient, done: Sender<Vec<(u64, u64)>>| async move {
+        let (port, mut answers, group) = (client.open_port(), Completions::default(), GroupId(1));
+        while client.leader_of(group) != client.node() {
+            client.sleep(Duration::from_millis(5)).await;
+        }
+        for token in 0..REQUESTS {
+            match token {
+                300 | 700 | 701 => port.open_session(token, group),
+                500 | 703 => port.propose(token, group, &[0; 5_000]),
+                800.. => port.propose(token, group, &[0; 1_000]),
+                _ => port.propose(token, group, &[0; 10]),
+            }
+        }
+        // Closing a port does not take back its proposals.
+        client.open_port().propose(0, group, b"nobody waits for this");
+        port.propose(REQUESTS + 1, group, b"");
+        let mut indexes = Vec::new();
+        while indexes.len() <= REQUESTS as usize {
+            port.answers(&mut answers).await;
+            indexes.extend(answers.iter().map(|(answer, _)| (answer.token, answer.result.unwrap().0)));
+        }
+        done.send(indexes).unwrap();
+    };
+    let mut cluster = Cluster::new(1, 1, 1);
+    cluster.try_start(1, vec![Box::new(move |client| Box::pin(service(client, done.clone())))]).unwrap();
+    let indexes = indexes.recv_timeout(Duration::from_secs(60)).unwrap();
+    let first = indexes[0].1;
+    let expected = (0..REQUESTS).chain([REQUESTS + 1]).map(|token| (token, first + token));
+    assert_eq!(indexes, expected.collect::<Vec<_>>());
+    cluster.shutdown(1);
+}

@@ -4,10 +4,12 @@ use logdrive_shard::Moment;
 use logdrive_wal::Disk;
 
 use super::procedures::read::ReadRequest;
+use super::requests::proposal_batch::{BatchedProposal, ProposalBatch};
 use super::state::Core;
 use crate::api::StateMachine;
 use crate::event::Event;
 use crate::ids::Slot;
+use crate::prefetch::{AHEAD, ahead_of};
 use crate::wire::FrameError;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
@@ -23,7 +25,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             Event::LinkUp { hello } => self.on_link_up(hello),
             Event::LinkDown { link } => self.on_link_down(link),
             Event::Propose { port, token, slot, payload } => {
-                self.on_propose(port, token, self.target(slot), payload);
+                // The misses for the group's Raft state, hot state and stream overlap, instead of following each other.
+                let slot = self.target(slot);
+                self.prefetch(slot);
+                self.on_propose(port, token, slot, payload);
             }
             Event::Session { port, token, slot, op } => self.on_session(port, token, self.target(slot), op),
             Event::Read { port, token, slot, policy, request } => {
@@ -45,6 +50,25 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         self.parts.log.maybe_submit_early(self.parts.now);
         Ok(())
+    }
+
+    /// Handles each proposal of `batch` like [`Event::Propose`], and empties it.
+    #[inline(never)]
+    pub(crate) fn handle_proposals(&mut self, now: Moment, batch: &mut ProposalBatch) {
+        self.advance_clock(now);
+        self.foreground_at = self.parts.now;
+        batch.proposals.iter_mut().for_each(|proposal| proposal.slot = self.target(proposal.slot));
+        let slot_at = |at: usize| batch.proposals.get(at).map(|next| next.slot.0);
+        let mut payloads = &batch.payloads[..];
+        for (n, &BatchedProposal { port, token, slot, bytes }) in batch.proposals.iter().enumerate() {
+            ahead_of(n, AHEAD).map_while(slot_at).for_each(|next| self.parts.groups.prefetch_timer(next));
+            self.prefetch_writes(n, slot_at);
+            let payload = payloads.split_off(..bytes).expect("every proposal has its payload");
+            self.on_propose(port, token, slot, payload);
+            self.parts.log.maybe_submit_early(self.parts.now);
+        }
+        batch.proposals.clear();
+        batch.payloads.clear();
     }
 
     /// The slot that a request is for. An unknown id stays out of range, so the request is refused.

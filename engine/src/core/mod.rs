@@ -71,6 +71,7 @@ pub use self::machine::clocks::LEVEL_WITH_TIME;
 pub use self::peers::round_trips::RoundTrip;
 pub use self::report::metrics::{CoreMetrics, LinkMetrics, RefusedVotes, Survey};
 pub use self::report::types::{CoreHealth, CoreStatus, GroupDigest, GroupStatus, GroupSummary};
+pub(crate) use self::requests::proposal_batch::ProposalBatch;
 pub use self::snapshots::procedures::install::Offered;
 pub use self::snapshots::status::{
     SnapshotCounters, SnapshotStatus, TransferCounters, TransferStatus, TransferStep,

@@ -17,7 +17,7 @@ use super::parts::Parts;
 use super::snapshots::Snapshots;
 use crate::api::{Completions, Replies, StateMachine};
 use crate::ids::{CoreId, PortId, Slot};
-use crate::prefetch::prefetch;
+use crate::prefetch::{AHEAD, ahead_of, prefetch};
 
 /// One core: its groups, their log and their state machine.
 pub struct Core<D: Disk, M: StateMachine> {
@@ -123,6 +123,18 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(super) fn prefetch_leader(&self, slot: u32) {
         self.prefetch_slot(slot);
         self.parts.groups.prefetch_timer(slot);
+    }
+
+    /// Prefetches for the groups after the `n`th in a queue of writes. Each stage follows a pointer that the one before has loaded.
+    #[inline(always)]
+    pub(super) fn prefetch_writes(&self, n: usize, slot_at: impl Fn(usize) -> Option<u32>) {
+        let hot = |at| self.parts.groups.states().get(slot_at(at)? as usize);
+        let wal = self.parts.log.wal();
+        ahead_of(n, 2 * AHEAD).map_while(&slot_at).for_each(|next| self.prefetch_slot(next));
+        ahead_of(n, AHEAD).map_while(hot).for_each(|next| wal.prefetch(next.stream));
+        if let Some(next) = hot(n + AHEAD / 2) {
+            wal.prefetch_end(next.stream);
+        }
     }
 
     /// The slot of a group, if it lives here.

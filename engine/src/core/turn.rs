@@ -152,13 +152,15 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     fn flush_groups(&mut self) {
         let mut slots = std::mem::take(&mut self.scratch.slots);
         self.parts.groups.take_flushes(&mut slots);
-        for slot in slots.drain(..) {
+        for (n, &slot) in slots.iter().enumerate() {
+            ahead_of(n, AHEAD).map_while(|at| slots.get(at)).for_each(|&next| self.prefetch_leader(next));
             self.parts.groups[slot].flags.clear(SlotFlags::FLUSH);
             self.step(slot, |group, env| group.flush(env));
             self.end_step_inline(slot);
         }
         // A flush never queues another flush.
         assert!(!self.parts.groups.has_flushes());
+        slots.clear();
         self.scratch.slots = slots;
     }
 

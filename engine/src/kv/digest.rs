@@ -4,6 +4,7 @@ use logdrive_shard::GroupId;
 use logdrive_wal::crc32c_append;
 
 use crate::api::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, Replies, StateMachine};
+use crate::prefetch::{AHEAD, ahead_of, prefetch};
 
 #[derive(Clone, Copy, Debug, Default)]
 struct GroupDigest {
@@ -47,8 +48,9 @@ impl StateMachine for DigestMachine {
     }
 
     fn apply(&mut self, entries: &[ApplyEntry<'_>], replies: &mut Replies) {
-        entries.iter().for_each(|entry| crate::prefetch::prefetch(&self.groups[entry.slot as usize]));
-        for entry in entries {
+        for (n, entry) in entries.iter().enumerate() {
+            let later = ahead_of(n, AHEAD).map_while(|at| entries.get(at));
+            later.for_each(|next| prefetch(&self.groups[next.slot as usize]));
             let group = &mut self.groups[entry.slot as usize];
             group.digest =
                 mix(mix(group.digest ^ entry.index.0) ^ u64::from(crc32c_append(0, entry.payload)));

@@ -4,14 +4,14 @@
 //! the turn task. That task queues behind all other ready tasks, so one turn serves all their inputs; this is
 //! how batches form. No task awaits while holding the core, so borrowing it never fails.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, RefCell, RefMut};
 use std::rc::Rc;
 use std::sync::Arc;
 
 use logdrive_shard::{GroupId, MembershipChange, Moment, NodeId};
 
 use crate::api::{Completions, Error, GroupEvent, GroupOperation, ReadPolicy};
-use crate::core::{Core, DiskJob, ErasedCore, Event};
+use crate::core::{Core, DiskJob, ErasedCore, Event, ProposalBatch};
 use crate::ids::{CoreId, LinkId, PortId, Slot};
 use crate::mesh::{Batch, Kind, Limits, Mesh, Owner};
 use crate::wire::FrameError;
@@ -66,6 +66,8 @@ pub(crate) struct CoreTask {
     pub(crate) base: TaskContext,
     /// `None` once the core has been closed or abandoned.
     core: RefCell<Option<ErasedCore>>,
+    /// Proposals that the core has not seen yet. It gets them before anything else uses it, so all inputs keep their order.
+    proposals: RefCell<ProposalBatch>,
     /// The workers of a machine on disk.
     pool: Option<Arc<Pool>>,
     now: Cell<Moment>,
@@ -142,6 +144,7 @@ impl CoreTask {
                 coarse_timers: Timers::default(),
             },
             core: RefCell::new(Some(core)),
+            proposals: RefCell::default(),
             pool,
             now: Cell::new(clock::now()),
             now_is_fresh: Cell::new(false),
@@ -172,7 +175,17 @@ impl CoreTask {
 
     /// Runs `f` with the core, if it is still there.
     pub(crate) fn with_core<R>(&self, f: impl FnOnce(&mut ErasedCore) -> R) -> Option<R> {
-        self.core.borrow_mut().as_mut().map(f)
+        self.core().as_mut().map(f)
+    }
+
+    /// Borrows the core, once it has handled all proposals.
+    #[inline(never)]
+    fn core(&self) -> RefMut<'_, Option<ErasedCore>> {
+        let (mut core, mut proposals) = (self.core.borrow_mut(), self.proposals.borrow_mut());
+        if let Some(core) = core.as_mut().filter(|_| !proposals.is_empty()) {
+            core.handle_proposals(self.now(), &mut proposals);
+        }
+        core
     }
 
     /// Runs `f` with the core and a group's real slot.
@@ -188,7 +201,7 @@ impl CoreTask {
 
     /// Takes the core out, to close or to drop it.
     pub(crate) fn take_core(&self) -> Option<ErasedCore> {
-        self.core.borrow_mut().take()
+        self.core().take()
     }
 
     /// Passes an event to the core. Fails only for an invalid frame.
@@ -218,7 +231,7 @@ impl CoreTask {
 
     /// Runs one turn and delivers its output.
     pub(crate) fn turn(&self, scratch: &mut TurnBuffers) -> TurnOutcome {
-        let mut guard = self.core.borrow_mut();
+        let mut guard = self.core();
         let Some(core) = guard.as_mut() else { return TurnOutcome::Failed };
         let now = clock::now();
         self.now_is_fresh.set(false);
@@ -478,6 +491,8 @@ impl CoreTask {
         }
         self.armed_for.set(armed_for);
         self.base.node.inbox(self.base.id).awake_by(armed_for);
+        self.base.node.executor_threads[usize::from(self.base.id.0)]
+            .set_alone(!self.base.executor.needs_glommio());
         armed_for.since(now)
     }
 
@@ -504,12 +519,12 @@ impl LocalCore for CoreTask {
     }
 
     fn request(&self, event: Event<'_>) -> Result<(), Error> {
-        let now = self.now();
-        self.with_core(|core| {
-            let taken = core.handle(now, event);
+        let is_batched = matches!(event, Event::Propose { port, token, slot, payload }
+            if self.core.borrow().is_some() && self.proposals.borrow_mut().push(port, token, slot, payload));
+        if !is_batched {
+            let taken = self.with_core(|core| core.handle(self.now(), event)).ok_or(Error::Stopped)?;
             debug_assert!(taken.is_ok(), "only frames are refused");
-        })
-        .ok_or(Error::Stopped)?;
+        }
         self.base.turn.notify();
         Ok(())
     }

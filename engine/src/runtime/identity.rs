@@ -18,7 +18,7 @@ use logdrive_wal::{RingDisk, RingOptions};
 
 use crate::api::CoreSettings;
 use crate::core::{Disks, GroupSetup};
-use crate::ids::{CoreId, GroupLocation, PeerAddress, Slot};
+use crate::ids::{CoreId, PeerAddress};
 use crate::node::{
     DirectoryLock, Identity, LEVEL_MAX, NodeDirectory, NodeError, Own, PeersMemory, Placement, Remember,
     SavedNodes, Start, added_max, has_subdirectories, judge, versions_at,
@@ -28,6 +28,7 @@ use crate::wire::{BootName, BootNames, Hello, Reject};
 
 use super::admin_error::{AddNodeError, RemoveNodeError};
 use super::known_nodes::KnownNodes;
+use super::locations::Locations;
 use super::reply::{ReplySender, reply};
 use super::settings::NodeSettings;
 use super::start_error::StartError;
@@ -38,7 +39,7 @@ pub(crate) struct OpenedNode {
     pub(crate) memory: NodeIdentity,
     pub(crate) writer: DirectoryWriter,
     /// Indexed by group id minus 1.
-    pub(crate) locations: Vec<Option<GroupLocation>>,
+    pub(crate) locations: Locations,
     /// By core, by slot.
     pub(crate) groups: Vec<Vec<GroupSetup>>,
     /// By core.
@@ -70,7 +71,8 @@ pub(crate) fn open(settings: &NodeSettings) -> Result<OpenedNode, StartError> {
     };
     let (identity, placement, saved_nodes) = opened?;
     let dirs = core_dirs(settings, &identity)?;
-    let (locations, groups) = groups(&placement, &saved_nodes.roster.founders, &settings.core);
+    let locations = Locations::new(&placement);
+    let groups = groups(&placement, &saved_nodes.roster.founders, &settings.core);
     let known_nodes = Arc::new(KnownNodes::new(&settings.nodes, &saved_nodes));
     let level = known.level.clone();
     let (cores, names) = (settings.cores, OnceLock::new());
@@ -79,27 +81,20 @@ pub(crate) fn open(settings: &NodeSettings) -> Result<OpenedNode, StartError> {
     Ok(OpenedNode { identity, memory, writer, locations, groups, dirs, known_nodes, level })
 }
 
-/// Computes each group's location and each core's groups. Every group has a slot on every node, so any node
+/// Computes each core's groups. Every group has a slot on every node, so any node
 /// can become a member at any time. The founders are every group's initial voters, and preferred leaders
 /// rotate among those with the highest priority.
-fn groups(
-    placement: &Placement,
-    founders: &[NodeId],
-    settings: &CoreSettings,
-) -> (Vec<Option<GroupLocation>>, Vec<Vec<GroupSetup>>) {
+fn groups(placement: &Placement, founders: &[NodeId], settings: &CoreSettings) -> Vec<Vec<GroupSetup>> {
     let leaders = settings.most_wanted(founders);
-    let mut locations = vec![None; placement.groups() as usize];
     let of_core = |core: u16| {
-        let setups = placement.groups_of(CoreId(core)).zip(0..).map(|(id, slot)| {
-            locations[(id.0 - 1) as usize] = Some(GroupLocation { core: CoreId(core), slot: Slot(slot) });
+        let setups = placement.groups_of(CoreId(core)).map(|id| {
             let turn = (id.0 - 1).checked_rem(leaders.len() as u64);
             let preferred_leader = turn.map_or(NodeId::NONE, |turn| leaders[turn as usize]);
             GroupSetup { id, founders: founders.to_vec(), preferred_leader }
         });
         setups.collect()
     };
-    let groups = (0..placement.cores()).map(of_core).collect();
-    (locations, groups)
+    (0..placement.cores()).map(of_core).collect()
 }
 
 /// Returns each core's directories. Log directories are created only on the first start, so that a missing

@@ -1,5 +1,6 @@
 //! Waking a parked executor, or interrupting it with a signal, for the watchdog.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, Once, PoisonError};
 use std::task::Waker;
 
@@ -8,7 +9,10 @@ const SIGNAL: libc::c_int = libc::SIGURG;
 
 /// An executor's thread, while the executor is running.
 #[derive(Default)]
-pub(crate) struct ExecutorThread(Mutex<Option<(libc::pthread_t, Waker)>>);
+pub(crate) struct ExecutorThread {
+    running: Mutex<Option<(libc::pthread_t, Waker)>>,
+    is_alone: AtomicBool,
+}
 
 /// Unregisters the thread when dropped.
 pub(crate) struct ThreadRegistration<'a>(&'a ExecutorThread);
@@ -25,19 +29,28 @@ impl ExecutorThread {
             libc::pthread_sigmask(libc::SIG_UNBLOCK, set.as_ptr(), std::ptr::null_mut());
             libc::pthread_self()
         };
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((thread, rouser));
+        *self.running.lock().unwrap_or_else(PoisonError::into_inner) = Some((thread, rouser));
         ThreadRegistration(self)
+    }
+
+    /// Notes whether the loop runs without glommio, and so cannot oversleep.
+    pub(crate) fn set_alone(&self, is_alone: bool) {
+        self.is_alone.store(is_alone, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_alone(&self) -> bool {
+        self.is_alone.load(Ordering::Relaxed)
     }
 
     /// Wakes the executor even if a wake-up is already pending. Returns false if no thread is registered.
     pub(crate) fn wake(&self) -> bool {
-        let thread = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let thread = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         thread.as_ref().inspect(|(_, rouser)| rouser.wake_by_ref()).is_some()
     }
 
     /// Interrupts the thread's blocking system call. Returns false if no thread is registered.
     pub(crate) fn interrupt(&self) -> bool {
-        let thread = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let thread = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         // SAFETY: the thread cannot exit while we hold the lock, because dropping its `ThreadRegistration`
         // takes the lock first.
         thread.as_ref().is_some_and(|(thread, _)| unsafe { libc::pthread_kill(*thread, SIGNAL) } == 0)
@@ -46,7 +59,7 @@ impl ExecutorThread {
 
 impl Drop for ThreadRegistration<'_> {
     fn drop(&mut self) {
-        *self.0.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.running.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 }
 

@@ -51,6 +51,7 @@ mod interrupt;
 mod known_nodes;
 mod link_task;
 mod links;
+mod locations;
 mod meter;
 mod node_admin;
 mod notify;

@@ -16,6 +16,7 @@ use super::events::Subscribers;
 use super::inbox::Inbox;
 use super::interrupt::ExecutorThread;
 use super::known_nodes::KnownNodes;
+use super::locations::Locations;
 use super::peer::Peer;
 use super::settings::NodeSettings;
 use super::status::{PeerStatus, RuntimeCounters};
@@ -70,8 +71,7 @@ pub(crate) fn count(counter: &AtomicU64) {
 
 pub(crate) struct Node {
     pub(crate) settings: NodeSettings,
-    /// Indexed by group id minus 1; `None` if the group is not on this node.
-    locations: Vec<Option<GroupLocation>>,
+    locations: Locations,
     /// Leader of each group as last seen here, by group id. Written only by the core that hosts the group.
     leaders: Vec<AtomicU32>,
     last_led: LastLed,
@@ -99,7 +99,7 @@ impl Node {
     /// `is_preferred` says, for each group in id order, whether this node is its preferred leader.
     pub(crate) fn new(
         settings: NodeSettings,
-        locations: Vec<Option<GroupLocation>>,
+        locations: Locations,
         is_preferred: &[bool],
         known_nodes: Arc<KnownNodes>,
         level: Arc<AtomicU16>,
@@ -133,10 +133,7 @@ impl Node {
     }
 
     pub(crate) fn location(&self, group: GroupId) -> Option<GroupLocation> {
-        match self.locations.get(usize::try_from(group.0.checked_sub(1)?).ok()?) {
-            Some(location) => *location,
-            None => self.dynamic_location(group),
-        }
+        self.locations.get(group).or_else(|| self.dynamic_location(group))
     }
 
     #[inline(never)]

@@ -17,10 +17,13 @@ use std::time::Duration;
 
 use super::clock;
 use super::inbox::Inbox;
+use super::interrupt::ExecutorThread;
 use super::shared::{Node, count};
 
 /// The shortest time between checks, in wake intervals.
 const INTERVALS_PER_CHECK: u32 = 4;
+/// The same while no core waits in glommio. The checks then serve only a core that begins to, or stops.
+const INTERVALS_AT_REST: u32 = 100;
 /// A core overdue by this many wake intervals is woken. That is common on a busy machine, and a needless
 /// wake-up only makes the core poll its channels.
 const INTERVALS_LATE: u32 = 2;
@@ -52,7 +55,8 @@ impl Watchdog {
 /// later than a busy one.
 fn pause(node: &Node, interval: Duration) -> Duration {
     let earliest = node.inboxes.iter().map(Inbox::timer_deadline).min().unwrap_or_default();
-    earliest.since(clock::now()) + interval * INTERVALS_PER_CHECK
+    let is_at_rest = node.executor_threads.iter().all(ExecutorThread::is_alone);
+    earliest.since(clock::now()) + interval * if is_at_rest { INTERVALS_AT_REST } else { INTERVALS_PER_CHECK }
 }
 
 fn wake_late_cores(node: &Node, interval: Duration) {

@@ -17,8 +17,6 @@ const ENTRY_BYTES_KEPT: usize = 64 << 10;
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Proposes a payload, first stamping it with the time if the state machine reserves a field for it.
     pub(in crate::core) fn on_propose(&mut self, port: PortId, token: u64, slot: Slot, payload: &[u8]) {
-        // The misses for the group's Raft state, hot state and stream overlap, instead of following each other.
-        self.prefetch(slot);
         let Some(place) = self.machine.time_at(payload) else {
             return self.propose_or_refuse(port, token, slot, (EntryKind::Payload, payload));
         };

@@ -148,7 +148,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.end_step_inline(slot);
         }
         for (n, (to, message, entries)) in frame.appends().enumerate() {
-            self.prefetch_appends(frame, n);
+            self.prefetch_writes(n, |at| frame.append_slot(at));
             let Some(slot) = self.addressed_slot(link, to) else { continue };
             let end = message.prev_index.0.saturating_add(u64::from(message.count));
             // More is committed than this append carries. A stopped group does not count: it never catches up.
@@ -194,20 +194,6 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         for (to, part, bytes) in frame.snapshot_parts() {
             let Some(slot) = self.addressed_slot(link, to) else { continue };
             self.on_snapshot_part(link, slot, &part, bytes);
-        }
-    }
-
-    /// Prefetches for the appends after the `n`th. Each stage follows a pointer that the one before has loaded.
-    #[inline(always)]
-    fn prefetch_appends(&self, frame: &FrameView<'_>, n: usize) {
-        let hot = |at| self.parts.groups.states().get(frame.append_slot(at)? as usize);
-        let wal = self.parts.log.wal();
-        ahead_of(n, 2 * AHEAD)
-            .map_while(|at| frame.append_slot(at))
-            .for_each(|next| self.prefetch_slot(next));
-        ahead_of(n, AHEAD).map_while(hot).for_each(|next| wal.prefetch(next.stream));
-        if let Some(next) = hot(n + AHEAD / 2) {
-            wal.prefetch_end(next.stream);
         }
     }
 

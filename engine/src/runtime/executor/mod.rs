@@ -112,7 +112,7 @@ impl Executor {
         self.tasks.rouser()
     }
 
-    fn needs_glommio(&self) -> bool {
+    pub(crate) fn needs_glommio(&self) -> bool {
         self.glommio_uses.get() > 0
     }
 
