@@ -52,9 +52,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         Ok(())
     }
 
-    /// Handles each proposal of `batch` like [`Event::Propose`], and empties it.
+    /// Handles each proposal of a batch like [`Event::Propose`], and empties it.
     #[inline(never)]
-    pub(crate) fn handle_proposals(&mut self, now: Moment, batch: &mut ProposalBatch) {
+    pub(crate) fn handle_proposals(&mut self, now: Moment, waiting: &mut ProposalBatch) {
+        // After a panic, the ports that are dropped must not find the same proposals waiting again.
+        let mut batch = std::mem::take(waiting);
         self.advance_clock(now);
         self.foreground_at = self.parts.now;
         batch.proposals.iter_mut().for_each(|proposal| proposal.slot = self.target(proposal.slot));
@@ -69,6 +71,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         batch.proposals.clear();
         batch.payloads.clear();
+        *waiting = batch;
     }
 
     /// The slot that a request is for. An unknown id stays out of range, so the request is refused.

@@ -1,7 +1,7 @@
 //! Drives one core on its executor.
 //!
-//! Any task with an input (a frame, a disk completion or a request) passes it straight to the core and wakes
-//! the turn task. That task queues behind all other ready tasks, so one turn serves all their inputs; this is
+//! Any task with an input (a frame, a disk completion or a request) passes it to the core, small proposals several at a time, and
+//! wakes the turn task. That task queues behind all other ready tasks, so one turn serves all their inputs; this is
 //! how batches form. No task awaits while holding the core, so borrowing it never fails.
 
 use std::cell::{Cell, RefCell, RefMut};
@@ -491,8 +491,6 @@ impl CoreTask {
         }
         self.armed_for.set(armed_for);
         self.base.node.inbox(self.base.id).awake_by(armed_for);
-        self.base.node.executor_threads[usize::from(self.base.id.0)]
-            .set_alone(!self.base.executor.needs_glommio());
         armed_for.since(now)
     }
 

@@ -38,7 +38,6 @@ pub(crate) struct OpenedNode {
     pub(crate) identity: Identity,
     pub(crate) memory: NodeIdentity,
     pub(crate) writer: DirectoryWriter,
-    /// Indexed by group id minus 1.
     pub(crate) locations: Locations,
     /// By core, by slot.
     pub(crate) groups: Vec<Vec<GroupSetup>>,

@@ -35,11 +35,11 @@ impl ExecutorThread {
 
     /// Notes whether the loop runs without glommio, and so cannot oversleep.
     pub(crate) fn set_alone(&self, is_alone: bool) {
-        self.is_alone.store(is_alone, Ordering::Relaxed);
+        self.is_alone.store(is_alone, Ordering::SeqCst);
     }
 
     pub(crate) fn is_alone(&self) -> bool {
-        self.is_alone.load(Ordering::Relaxed)
+        self.is_alone.load(Ordering::SeqCst)
     }
 
     /// Wakes the executor even if a wake-up is already pending. Returns false if no thread is registered.

@@ -84,6 +84,8 @@ pub(crate) struct Node {
     /// By core.
     pub(crate) inboxes: Vec<Inbox>,
     pub(crate) executor_threads: Vec<ExecutorThread>,
+    /// Unparks the watchdog.
+    pub(crate) watchdog: Mutex<Option<std::thread::Thread>>,
     /// All nodes with their addresses.
     pub(crate) known_nodes: Arc<KnownNodes>,
     peers: RwLock<Vec<Arc<Peer>>>,
@@ -122,6 +124,7 @@ impl Node {
             leadership_epoch: AtomicU64::new(0),
             inboxes,
             executor_threads,
+            watchdog: Mutex::new(None),
             known_nodes,
             peers,
             level,

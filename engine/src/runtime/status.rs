@@ -37,7 +37,7 @@ pub struct RuntimeCounters {
     /// How often an overloaded core paused reading from its links.
     pub reads_paused: u64,
     /// How often the watchdog woke an overdue core, which had either parked with work to do or been starved
-    /// of CPU.
+    /// of CPU. While no core uses glommio, it looks only once a second.
     pub executors_roused: u64,
 }
 

@@ -30,7 +30,7 @@ use super::shared::Node;
 use super::start_error::StartError;
 use super::status::LedGroups;
 use super::workers::Pool;
-use super::{accept, changes, clock, gossip, meter, node_admin, upgrade};
+use super::{accept, changes, clock, gossip, meter, node_admin, upgrade, watchdog};
 
 /// Creates a core's state machine, on that core's thread.
 pub(crate) type MachineFactory = Arc<dyn Fn(CoreId) -> ErasedMachine + Send + Sync>;
@@ -140,10 +140,12 @@ fn open_and_run(start: CoreStart, machine: Machine) {
     let watched = node.clone();
     let _registration = watched.executor_threads[usize::from(id.0)].begin(executor.rouser());
     watched.inbox(id).awake_by(clock::now());
-    host.run(executor.clone().run(async move {
-        let task = CoreTask::new(node, id, executor, core, pool);
+    let owned = executor.clone();
+    let main = async move {
+        let task = CoreTask::new(node, id, owned, core, pool);
         Rc::new(Lifecycle::default()).run(task, connector, services, listener).await;
-    }));
+    };
+    host.run(executor.run(main, |is_alone| watchdog::set_alone(&watched, id, is_alone)));
 }
 
 fn executor(node: &Node, id: CoreId) -> Result<Rc<Executor>, StartError> {

@@ -10,10 +10,12 @@
 //! interrupts the executor's system call with a signal, which needs no cooperation from our tasks.
 
 use std::io;
-use std::sync::Arc;
-use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
-use std::thread::JoinHandle;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, PoisonError};
+use std::thread::{JoinHandle, Thread};
 use std::time::Duration;
+
+use crate::ids::CoreId;
 
 use super::clock;
 use super::inbox::Inbox;
@@ -22,7 +24,7 @@ use super::shared::{Node, count};
 
 /// The shortest time between checks, in wake intervals.
 const INTERVALS_PER_CHECK: u32 = 4;
-/// The same while no core waits in glommio. The checks then serve only a core that begins to, or stops.
+/// The time between checks while no core waits in glommio. They then only count the cores that are stuck or starved.
 const INTERVALS_AT_REST: u32 = 100;
 /// A core overdue by this many wake intervals is woken. That is common on a busy machine, and a needless
 /// wake-up only makes the core poll its channels.
@@ -33,30 +35,43 @@ const INTERVALS_ASLEEP: u32 = 25;
 
 /// The watchdog thread. Dropping this ends it.
 pub(crate) struct Watchdog {
-    stop: Option<Sender<()>>,
+    stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Watchdog {
     pub(crate) fn start(node: Arc<Node>) -> io::Result<Watchdog> {
-        let (stop, stopped) = channel::<()>();
+        let stop = Arc::new(AtomicBool::new(false));
+        let stopped = stop.clone();
         let thread = std::thread::Builder::new().name(format!("logdrive-{}-watch", node.settings.node));
         let thread = thread.spawn(move || {
+            *node.watchdog.lock().unwrap_or_else(PoisonError::into_inner) = Some(std::thread::current());
             let interval = node.settings.runtime.wake_interval;
-            while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(pause(&node, interval)) {
+            while !stopped.load(Ordering::Acquire) {
+                std::thread::park_timeout(pause(&node, interval));
                 wake_late_cores(&node, interval);
             }
         })?;
-        Ok(Watchdog { stop: Some(stop), thread: Some(thread) })
+        Ok(Watchdog { stop, thread: Some(thread) })
+    }
+}
+
+/// Notes whether a core's loop runs without glommio. If it does not, the watchdog stops resting.
+pub(super) fn set_alone(node: &Node, core: CoreId, is_alone: bool) {
+    node.executor_threads[usize::from(core.0)].set_alone(is_alone);
+    if !is_alone {
+        node.watchdog.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(Thread::unpark);
     }
 }
 
 /// The time until the next check, which waits for the first core's timer. So a core that was idle is roused up to ten wake intervals
 /// later than a busy one.
 fn pause(node: &Node, interval: Duration) -> Duration {
+    if node.executor_threads.iter().all(ExecutorThread::is_alone) {
+        return interval * INTERVALS_AT_REST;
+    }
     let earliest = node.inboxes.iter().map(Inbox::timer_deadline).min().unwrap_or_default();
-    let is_at_rest = node.executor_threads.iter().all(ExecutorThread::is_alone);
-    earliest.since(clock::now()) + interval * if is_at_rest { INTERVALS_AT_REST } else { INTERVALS_PER_CHECK }
+    earliest.since(clock::now()) + interval * INTERVALS_PER_CHECK
 }
 
 fn wake_late_cores(node: &Node, interval: Duration) {
@@ -74,8 +89,9 @@ fn wake_late_cores(node: &Node, interval: Duration) {
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
-        self.stop.take();
+        self.stop.store(true, Ordering::Release);
         if let Some(thread) = self.thread.take() {
+            thread.thread().unpark();
             // It cannot panic.
             let _ = thread.join();
         }

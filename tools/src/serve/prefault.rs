@@ -7,13 +7,13 @@
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-use logdrive_tools::memory::used_bytes;
+use logdrive_tools::memory::{available_bytes, used_bytes};
 
 /// The pages that are kept ready.
 const AHEAD_BYTES: usize = 64 << 20;
 /// They are topped up whenever the memory in use has grown by this much.
 const STEP_BYTES: u64 = 8 << 20;
-/// A smaller state loads quickly anyway, and may have to fit into little memory.
+/// A smaller state loads quickly anyway.
 const FROM_BYTES: u64 = 256 << 20;
 const PAGE_BYTES: usize = 4 << 10;
 const POLL: Duration = Duration::from_millis(10);
@@ -29,12 +29,14 @@ impl Prefaulter {
         if std::thread::available_parallelism().ok()?.get() <= usize::from(cores) {
             return None;
         }
+        // The extra pages must never be what exceeds a container's limit.
+        let until = available_bytes()? / 2;
         let (stop, stopped) = channel();
         let follow = move || {
             let mut due_at = FROM_BYTES;
             while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(POLL) {
                 let used = used_bytes();
-                if used >= due_at {
+                if (due_at..until).contains(&used) {
                     due_at = used + STEP_BYTES;
                     touch_next_pages();
                 }

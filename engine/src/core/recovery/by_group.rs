@@ -123,6 +123,9 @@ impl Recovery for ByGroup<'_> {
     }
 
     fn progress(&mut self, done: u64, total: u64) {
+        if done >= total {
+            self.flush();
+        }
         self.inner.progress(done, total);
     }
 }

@@ -91,7 +91,8 @@ pub(super) fn recover<D: Disk, M: StateMachine>(
     };
     replay.applier.is_deferred = records.is_some();
     start_from_snapshots(&mut replay, &mut store, settings, records.unwrap_or(&BTreeMap::new()));
-    let mut by_group = ByGroup::new(&mut replay, WINDOW_BYTES);
+    let window_bytes = if replay.applier.is_deferred { 0 } else { WINDOW_BYTES };
+    let mut by_group = ByGroup::new(&mut replay, window_bytes);
     let mut wal = Wal::open(disks.log, settings.wal.clone(), now.0, &mut by_group)?;
     by_group.flush();
     drop(by_group);

@@ -74,7 +74,13 @@ impl Executor {
     }
 
     /// Runs tasks until `main` ends, then drops the others. Await this on a glommio executor.
-    pub(crate) async fn run(self: Rc<Self>, main: impl Future<Output = ()> + 'static) {
+    ///
+    /// `set_alone` learns when the loop begins to run without glommio, and when it is about to return to it.
+    pub(crate) async fn run(
+        self: Rc<Self>,
+        main: impl Future<Output = ()> + 'static,
+        set_alone: impl Fn(bool),
+    ) {
         CURRENT.set(Some(self.clone()));
         let executor = self.clone();
         self.spawn(async move {
@@ -85,7 +91,9 @@ impl Executor {
             if self.needs_glommio() {
                 host::run(&self).await;
             } else {
+                set_alone(true);
                 self.run_alone();
+                set_alone(false);
             }
         }
         CURRENT.set(None);
@@ -112,7 +120,7 @@ impl Executor {
         self.tasks.rouser()
     }
 
-    pub(crate) fn needs_glommio(&self) -> bool {
+    fn needs_glommio(&self) -> bool {
         self.glommio_uses.get() > 0
     }
 

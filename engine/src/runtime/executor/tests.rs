@@ -20,8 +20,27 @@ fn on_each_loop(test: impl AsyncFn() + Copy + 'static) {
         let host = glommio::LocalExecutorBuilder::default().io_memory(64 << 10);
         // With a long timer, glommio does not park with ready tasks. An engine has its watchdog for that.
         let host = host.preempt_timer(Duration::from_secs(60)).make().unwrap();
-        host.run(executor.run(async move { test().await }));
+        host.run(executor.run(async move { test().await }, |_| ()));
     }
+}
+
+#[test]
+fn the_loop_reports_before_it_returns_to_glommio() {
+    let reports = Rc::new(RefCell::new(Vec::new()));
+    let seen = reports.clone();
+    let main = async move {
+        assert_eq!(*seen.borrow(), [true]);
+        let glommio = GlommioUse::new(current());
+        glommio::timer::sleep(MS).await;
+        assert_eq!(*seen.borrow(), [true, false]);
+        drop(glommio);
+        sleep(MS).await;
+    };
+    let host = glommio::LocalExecutorBuilder::default().io_memory(64 << 10);
+    let host = host.preempt_timer(Duration::from_secs(60)).make().unwrap();
+    let executor = Executor::new(MS, Duration::ZERO).unwrap();
+    host.run(executor.run(main, |is_alone| reports.borrow_mut().push(is_alone)));
+    assert_eq!(*reports.borrow(), [true, false, true, false]);
 }
 
 async fn connection() -> (AsyncSocket, TcpStream) {
