@@ -116,7 +116,7 @@ fn a_sleep_never_ends_early_and_a_shorter_one_overtakes_it() {
 #[test]
 fn a_task_that_is_always_ready_starves_neither_timers_nor_sockets() {
     let executor = Executor::new(MS, Duration::ZERO).unwrap();
-    futures_lite::future::block_on(executor.run(async {
+    let main = async {
         let (mut server, mut client) = connection().await;
         current().spawn(async {
             loop {
@@ -130,7 +130,8 @@ fn a_task_that_is_always_ready_starves_neither_timers_nor_sockets() {
         let mut text = String::new();
         server.read_to_string(&mut text).await.unwrap();
         assert_eq!(text, "late");
-    }));
+    };
+    futures_lite::future::block_on(executor.run(main, |_| ()));
 }
 
 #[test]
@@ -145,7 +146,7 @@ fn the_end_of_the_main_task_drops_the_others_and_what_they_spawn_meanwhile() {
     let (executor, held) = (Executor::new(MS, Duration::ZERO).unwrap(), Rc::new(()));
     let spawner = SpawnsWhenDropped(held.clone());
     executor.spawn(async move { drop((spawner, sleep(Duration::MAX).await)) });
-    futures_lite::future::block_on(executor.clone().run(sleep(MS)));
+    futures_lite::future::block_on(executor.clone().run(sleep(MS), |_| ()));
     assert_eq!((Rc::strong_count(&held), Rc::strong_count(&executor)), (1, 1));
 }
 
