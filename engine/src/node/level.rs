@@ -7,6 +7,7 @@
 //! - Level 4 adds groups that are created, moved, split and removed at run time.
 //! - Level 5 ([`LEVEL_WITH_FORWARDING`]) ensures that every node takes requests that others forward to it. It also adds
 //!   bulletins, the catalog, and lists of more than 64 added nodes.
+//! - Level 6 ([`LEVEL_WITH_LIMITS`]) bounds what one entry can cost the replicas that apply it.
 //!
 //! Each data directory stores a level. It only increases, for the whole cluster at once, through
 //! `logdrive cluster upgrade`. A node adopts the highest level it hears of and saves it before passing it on.
@@ -25,6 +26,8 @@ pub const LEVEL_MAX: u16 = VERSION_MAX - 1;
 pub const LEVEL_WITH_TYPES: u16 = 3;
 /// The first level at which every node takes forwarded requests.
 pub const LEVEL_WITH_FORWARDING: u16 = 5;
+/// The first level whose entries carry limits on the work and memory that applying them takes.
+pub const LEVEL_WITH_LIMITS: u16 = 6;
 
 /// The frame versions allowed at a level. Each level requires its own minimum version.
 pub fn versions_at(level: u16) -> Versions {

@@ -53,7 +53,9 @@ pub use crate::wire::gossip::LEVEL_WITH_REMOVALS;
 pub use admission::{Accepted, Own, judge};
 pub use directory::{Identity, NodeDirectory, Start};
 pub use error::NodeError;
-pub use level::{LEVEL_MAX, LEVEL_MIN, LEVEL_WITH_FORWARDING, LEVEL_WITH_TYPES, versions_at};
+pub use level::{
+    LEVEL_MAX, LEVEL_MIN, LEVEL_WITH_FORWARDING, LEVEL_WITH_LIMITS, LEVEL_WITH_TYPES, versions_at,
+};
 pub use lock::{DirectoryLock, has_subdirectories};
 pub use peers::{PeerMemory, PeersMemory, Remember};
 pub use placement::Placement;

@@ -17,7 +17,8 @@ pub const VERSION_MIN: u16 = 2;
 ///   without a replica.
 /// - Version 5 (commit 8cc5c81) identifies builds that support cluster level 4, and adds messages about dynamic groups.
 /// - Version 6 identifies builds that support cluster level 5 and take forwarded requests. Unused links go quiet.
-pub const VERSION_MAX: u16 = 6;
+/// - Version 7 identifies builds that support cluster level 6.
+pub const VERSION_MAX: u16 = 7;
 
 /// The first version with replica updates.
 pub(crate) const VERSION_WITH_NEWS: u16 = 3;
