@@ -246,6 +246,9 @@ fn run(
         redis.set("call", raising)?;
         complete(lua, &redis)?;
         let environment = environment(lua, redis)?;
+        // Lua cannot collect a table that holds a Rust function with a handle to that table. The scope drops the handle.
+        let own = environment.clone();
+        environment.raw_set("loadstring", scope.create_function(move |lua, text| load(lua, &own, &text))?)?;
         for (name, list) in [("KEYS", &request.keys), ("ARGV", &request.arguments)] {
             let texts = list.iter().map(|text| lua.create_string(text)).collect::<Result<Vec<_>>>()?;
             environment.raw_set(name, lua.create_sequence_from(texts)?)?;
@@ -314,8 +317,6 @@ fn environment(lua: &Lua, redis: Table) -> Result<Table> {
         environment.raw_set(*name, copy)?;
     }
     environment.raw_set("redis", redis)?;
-    let own = environment.clone();
-    environment.raw_set("loadstring", lua.create_function(move |lua, text| load(lua, &own, &text))?)?;
     let metatable = lua.create_table()?;
     let refuse = |what: &'static str| {
         lua.create_function(move |_, (_, name): (Value, Value)| -> Result<()> {
@@ -405,5 +406,60 @@ fn error_text(error: &Error, digest: Digest) -> String {
     match has_code {
         true => format!("{bare} script: {}", hex(digest)),
         false => format!("ERR {text} script: {}", hex(digest)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logdrive::api::StateMachine;
+    use logdrive::kv::KvMachine;
+    use logdrive_shard::GroupId;
+
+    use super::*;
+    use crate::redis::resp::reply::Protocol;
+
+    fn run_script(vm: &mut Vm, script: &str) -> String {
+        let mut machine = KvMachine::new();
+        machine.open(&[GroupId(1)]);
+        let request = ScriptRequest {
+            digest: store::add(script.as_bytes()),
+            is_read_only: false,
+            is_out_of_memory: false,
+            protocol: Protocol::Resp2,
+            slots: (0, u16::MAX),
+            keys: vec![b"k"],
+            arguments: vec![&[b'x'; 1_000]],
+        };
+        String::from_utf8_lossy(&vm.run(&request, machine.draft(0, 0)).0.reply).into_owned()
+    }
+
+    /// Finalizers release more objects, so one collection is not enough.
+    fn live_bytes(vm: &Vm) -> usize {
+        (0..3).for_each(|_| vm.lua.gc_collect().unwrap());
+        vm.lua.used_memory()
+    }
+
+    #[test]
+    fn scripts_leak_no_lua_memory() {
+        let mut vm = Vm::new().unwrap();
+        for (script, expected) in [
+            ("return 1", ":1"),
+            ("return loadstring('return #ARGV[1]')()", ":1000"),
+            ("redis.call('SET', KEYS[1], ARGV[1]) return redis.call('STRLEN', KEYS[1])", ":1000"),
+            ("ARGV[2] = string.gmatch(ARGV[1], 'x') return ARGV[2]()", "$1"),
+            ("return cjson.decode(cjson.encode({7}))[1]", ":7"),
+            ("return select(2, pcall(redis.call, 'NOTHING'))", "-ERR"),
+            ("error(KEYS)", "-ERR"),
+        ] {
+            let mut live_after = |runs| {
+                for _ in 0..runs {
+                    let reply = run_script(&mut vm, script);
+                    assert!(reply.starts_with(expected), "{script}: {reply}");
+                }
+                live_bytes(&vm)
+            };
+            let (before, after) = (live_after(20), live_after(100));
+            assert!(after < before + 10_000, "{script}: {before} bytes, then {after}");
+        }
     }
 }
