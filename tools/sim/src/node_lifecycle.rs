@@ -380,7 +380,7 @@ impl World {
         self.note_cuts()?;
         self.show_disk(at)?;
         for applied in &replayed {
-            self.notify(|observer, world| observer.applied(world, at, applied))?;
+            self.show_applied(at, applied)?;
         }
         self.count_snapshot_start(at);
         self.count_losses(at);

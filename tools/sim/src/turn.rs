@@ -6,6 +6,7 @@ use logdrive_shard::{AppendOutcome, GroupId, LogIndex, Moment, NodeId, Role, Ter
 
 use super::clock::{MICROSECOND, MILLISECOND, Nanos, SECOND};
 use super::faults::{Stop, TurnPoint};
+use super::machine::Applied;
 use super::node::CoreAt;
 use super::observer::{ChangedSlot, CheckResult, Violation, ensure};
 use super::placement::NO_GROUP;
@@ -155,6 +156,15 @@ impl World {
         std::mem::replace(&mut live.durable_end, durable_end) != durable_end
     }
 
+    /// Records a command that a core has applied, and tells the observers.
+    pub(super) fn show_applied(&mut self, at: CoreAt, applied: &Applied) -> CheckResult {
+        let attempt = applied.attempt.and_then(|attempt| self.client_history.attempts.get(attempt as usize));
+        if let Some(attempt) = attempt {
+            self.applied_positions.entry(attempt.op).or_insert(applied.place + 1);
+        }
+        self.notify(|observer, world| observer.applied(world, at, applied))
+    }
+
     /// Tells the observers what a turn did.
     fn show_turn(&mut self, at: CoreAt) -> CheckResult {
         self.show_disk(at)?;
@@ -168,7 +178,7 @@ impl World {
         self.note_stages(at, &changed);
         for applied in &applied {
             self.trace.mix(applied.index.0 ^ u64::from(applied.crc) << 32);
-            self.notify(|observer, world| observer.applied(world, at, applied))?;
+            self.show_applied(at, applied)?;
         }
         if !changed.is_empty() || has_new_slots || self.log_moved(at) {
             self.trace_changes(at, &changed);

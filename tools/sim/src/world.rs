@@ -90,6 +90,8 @@ pub struct World {
     pub(super) client_history: ClientHistory,
     /// The group of each attempt. After a split, it may differ from that of the operation.
     pub(super) attempt_groups: Vec<GroupId>,
+    /// By operation: its group's count of commands once it was applied.
+    pub(super) applied_positions: BTreeMap<u64, u64>,
     pub(super) faults: Vec<Fault>,
     /// All faults applied so far, including those that have ended.
     pub(super) active: Vec<ActiveFault>,
@@ -163,6 +165,7 @@ impl World {
             directory: Directory::new(plan.groups),
             group_operator: GroupOperator::new(seed),
             attempt_groups: Vec::new(),
+            applied_positions: BTreeMap::new(),
             clients: Vec::new(),
             clients_run: true,
             client_connections: BTreeMap::new(),

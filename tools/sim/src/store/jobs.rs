@@ -76,9 +76,7 @@ impl World {
         }
         self.reach("store: batches of jobs");
         self.note_cuts()?;
-        applied
-            .iter()
-            .try_for_each(|applied| self.notify(|observer, world| observer.applied(world, at, applied)))
+        applied.iter().try_for_each(|applied| self.show_applied(at, applied))
     }
 
     /// Runs the jobs that are due, with those that would share their commit, and hands back the finished ones.
