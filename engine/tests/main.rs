@@ -28,6 +28,7 @@ mod core_relief;
 mod core_replicas;
 mod core_scale;
 mod core_sessions;
+mod core_shortage;
 mod core_slices;
 mod core_snapshot_damage;
 mod core_snapshot_random;

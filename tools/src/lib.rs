@@ -6,3 +6,4 @@ pub mod redis;
 pub mod security;
 
 pub use logdrive_sim as sim;
+pub mod shortage;

@@ -248,6 +248,7 @@ fn set_memory(config: &mut NodeConfig) {
         // The rest is for allocator overhead, for snapshots built alongside the live state, and for the system.
         *limit = memory::available_bytes().map_or(0, |bytes| bytes / 4 * 3);
     }
+    logdrive_tools::shortage::limit_memory(*limit);
 }
 
 /// Each log segment and each client takes a file descriptor. A log that cannot open its next segment stops all writes, so clients

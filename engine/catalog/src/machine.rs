@@ -160,6 +160,14 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
         self.inner.split(slot, child, argument)
     }
 
+    fn may_grow(&self, payload: &[u8]) -> bool {
+        self.inner.may_grow(payload)
+    }
+
+    fn shortage(&self) -> Option<logdrive::api::Shortage> {
+        self.inner.shortage()
+    }
+
     fn costly(&self) -> Option<fn(&[u8]) -> bool> {
         self.inner.costly()
     }

@@ -92,6 +92,14 @@ pub trait DiskMachine: Send + Sync + 'static {
     fn state_bytes(&self, _group: &Self::Group) -> u64 {
         0
     }
+    /// See [`StateMachine::may_grow`](super::StateMachine::may_grow). Runs on a core.
+    fn may_grow(&self, _payload: &[u8]) -> bool {
+        false
+    }
+    /// What this node is short of, if anything. Report the disk while the store can still free space. Runs on a core, often.
+    fn shortage(&self) -> Option<super::Shortage> {
+        None
+    }
     /// Whether an entry may cost far more than its length. One `apply` gets only a few of those. Runs on a core.
     fn is_costly(&self, _payload: &[u8]) -> bool {
         false

@@ -237,6 +237,14 @@ pub enum Error {
         /// The budget, or `u64::MAX` if the file system is full.
         budget: u64,
     },
+    /// The entry may add data, and a replica has no room for more. Nothing was appended; reads and deletes still work.
+    #[error("node {node} is out of {shortage}: delete data, or give it more; nothing was appended")]
+    NoRoom {
+        /// One of the nodes without room.
+        node: NodeId,
+        /// What it lacks.
+        shortage: super::Shortage,
+    },
     /// The engine is stopping; nothing was appended.
     #[error("the engine is stopping; nothing was appended")]
     Stopped,
@@ -363,6 +371,7 @@ impl Error {
             | Error::NodeUnreachable { .. }
             | Error::TransferTimedOut { .. } => Retry::After(Duration::from_millis(100)),
             Error::OutOfSpace { .. }
+            | Error::NoRoom { .. }
             | Error::ReplicaFailed { .. }
             | Error::GroupCorrupt
             | Error::ApplyFailed(_)

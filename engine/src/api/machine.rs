@@ -2,7 +2,7 @@
 
 use logdrive_shard::{GroupId, LogIndex};
 
-use super::BadSnapshot;
+use super::{BadSnapshot, Shortage};
 use crate::prefetch::prefetch_allocation;
 
 /// One committed entry.
@@ -230,6 +230,17 @@ pub trait StateMachine: 'static {
     /// triggers, budgets and status reports.
     fn state_bytes(&self, _slot: u32) -> u64 {
         0
+    }
+
+    /// Whether a payload may add data. A leader refuses these during a [`Shortage`], and keeps accepting the others. With the default,
+    /// nothing is refused until the log is full, and then deletes are refused too.
+    fn may_grow(&self, _payload: &[u8]) -> bool {
+        false
+    }
+    /// What this node is short of, if anything. The engine asks often, and itself notices when snapshots of
+    /// [`StateMachine::state_bytes`] would no longer fit on the disk. The answer may differ between nodes, so `apply` must ignore it.
+    fn shortage(&self) -> Option<Shortage> {
+        None
     }
 
     /// Whether the machine implements [`StateMachine::add_group`], so that groups can be created at run time.

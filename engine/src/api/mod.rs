@@ -10,6 +10,7 @@ mod machine;
 mod per_group;
 mod session;
 mod settings;
+mod shortage;
 mod snapshot;
 
 pub use changes::{Change, ChangesError};
@@ -25,4 +26,5 @@ pub use per_group::{GroupState, PerGroup};
 pub use session::{Session, SessionCall};
 pub(crate) use settings::EVERY_ENTRIES_DEFAULT;
 pub use settings::{CoreSettings, LimitError, PAYLOAD_BYTES_MAX, ReadPolicy, SnapshotSettings, TimingPreset};
+pub use shortage::Shortage;
 pub use snapshot::{BadSnapshot, BytesLoading, BytesView, exactly};

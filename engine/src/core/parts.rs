@@ -16,7 +16,7 @@ use super::log::repair::Repairs;
 use super::membership::invitations::Invitations;
 use super::peers::{Peers, unpack_route};
 use super::requests::Requests;
-use crate::api::CoreSettings;
+use crate::api::{CoreSettings, Shortage};
 use crate::wire::Address;
 use crate::wire::replicas::word;
 
@@ -26,6 +26,9 @@ pub(super) struct Parts<D: Disk> {
     pub(super) now: Moment,
     pub(super) settings: CoreSettings,
     pub(super) counters: Counters,
+    /// What keeps the state on this core from growing, and when to find out again.
+    pub(super) shortage: Option<Shortage>,
+    pub(super) next_shortage_check: Moment,
 
     pub(super) groups: Groups,
     pub(super) requests: Requests,
@@ -82,6 +85,8 @@ impl<D: Disk> Parts<D> {
             me: options.node,
             now,
             counters: Counters::default(),
+            shortage: None,
+            next_shortage_check: now,
             groups,
             requests: Requests::new(slots, &settings),
             log,

@@ -38,6 +38,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.parts.requests.expire_local_reads(&self.parts.groups, self.parts.now);
         self.parts.requests.expire_doubts(&mut self.parts.groups, &self.raft, self.parts.now);
         self.expire_stalled_reads();
+        self.watch_shortage();
         self.poll_snapshots();
         if self.disk.is_some() {
             self.dispatch_disk_jobs();

@@ -173,6 +173,10 @@ impl StateMachine for KvMachine {
         }
     }
 
+    fn may_grow(&self, payload: &[u8]) -> bool {
+        super::growth::may_grow(payload)
+    }
+
     fn costly(&self) -> Option<fn(&[u8]) -> bool> {
         Some(is_costly)
     }

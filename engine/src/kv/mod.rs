@@ -30,6 +30,7 @@ mod expiry;
 mod expiry_schedule;
 mod garbage;
 mod glob;
+mod growth;
 mod load;
 mod machine;
 mod object;

@@ -78,6 +78,8 @@ pub(crate) struct Node {
     pub(crate) bulletins: Bulletins,
     /// The cores and leaders of the dynamic groups.
     pub(crate) registry: Arc<GroupRegistry>,
+    /// The free space that all cores together need for their snapshots.
+    pub(crate) disk_claims: Arc<AtomicU64>,
     pub(crate) subscribers: Subscribers,
     cores_running: AtomicU16,
     leadership_epoch: AtomicU64,
@@ -119,6 +121,7 @@ impl Node {
             locations,
             bulletins: Bulletins::default(),
             registry: Arc::new(GroupRegistry::new(settings.cores, settings.groups)),
+            disk_claims: Arc::default(),
             subscribers: Subscribers::new(),
             cores_running: AtomicU16::new(settings.cores),
             leadership_epoch: AtomicU64::new(0),

@@ -25,7 +25,7 @@ pub(super) enum Purpose {
     /// Closing a file whose owner is gone.
     Close,
     /// Removing an obsolete file.
-    Removal { name: String },
+    Removal { name: String, bytes: u64 },
     /// Syncing the directory after removals.
     Removed,
 }

@@ -45,6 +45,7 @@
 //! | `names` | file names and snapshot ids |
 //! | `error`, `types` | errors, settings and events |
 //! | `store`, `open` | the file list, retention and polling |
+//! | `space` | how much of the file system snapshots may take |
 //! | `io` | in-flight disk operations |
 //! | `output` | one file, from its first chunk to the directory sync |
 //! | `write`, `receive`, `read` | the sources and readers of files |
@@ -69,6 +70,7 @@ pub(crate) mod pace;
 mod read;
 mod receive;
 mod reception;
+mod space;
 mod store;
 mod time_share;
 mod types;

@@ -69,6 +69,8 @@ pub(super) struct Output {
     /// Chunks waiting for the file to open, for the rate limit, or for earlier chunks.
     pub(super) queue: VecDeque<Piece>,
     pub(super) in_flight: u32,
+    /// The bytes of chunks that were handed to the disk.
+    pub(super) written_bytes: u64,
     pub(super) failure: Option<WriteFailure>,
     /// The caller is waiting for room.
     pub(super) wants_room: bool,
@@ -91,6 +93,7 @@ impl Output {
             file: None,
             queue: VecDeque::new(),
             in_flight: 0,
+            written_bytes: 0,
             failure: None,
             wants_room: false,
             header: None,
@@ -142,6 +145,7 @@ impl Output {
     pub(super) fn write_next<D: Disk>(&mut self, io: &mut DiskQueue<D>) -> u32 {
         let (Some(file), Some(piece)) = (self.file, self.queue.pop_front()) else { return 0 };
         let Piece { offset, buffer, len } = piece;
+        self.written_bytes += u64::from(len);
         self.submit(io, Op::Write { file, offset, buffer, len, durable: false });
         len
     }

@@ -46,7 +46,8 @@ impl<D: Disk> SnapshotStore<D> {
             return Err(BeginError::Header(super::error::DamageKind::Name));
         }
         let there_bytes = there.map_or(0, |partial| partial.bytes);
-        if let Err(error) = self.check_space(header.file_bytes().saturating_sub(there_bytes)) {
+        let bytes = header.file_bytes();
+        if let Err(error) = self.check_space((key.group, life), bytes, bytes.saturating_sub(there_bytes)) {
             // Remove abandoned partial files to make room for the next attempt.
             self.forget_partials(|other| other != key);
             return Err(error);

@@ -15,6 +15,7 @@ use super::open::{PartialFile, StoredFile};
 use super::output::{Output, Source, Stage, pump};
 use super::pace::Pace;
 use super::read::ActiveRead;
+use super::space::Space;
 use super::types::{Opened, SnapshotFileSettings, StoreEvent, StoreStats, WriteId};
 
 /// The maximum number of submit-and-collect rounds per poll.
@@ -30,6 +31,7 @@ pub struct SnapshotStore<D: Disk> {
     pub(super) reads: BTreeMap<u64, ActiveRead>,
     pub(super) events: Vec<StoreEvent>,
     pub(super) stats: StoreStats,
+    pub(super) space: Space,
     /// There has been a new request since the last poll.
     pub(super) moved: bool,
     /// No file is removed as surplus until [`SnapshotStore::retain_all`].
@@ -80,6 +82,7 @@ impl<D: Disk> SnapshotStore<D> {
             reads: BTreeMap::new(),
             events: Vec::new(),
             stats: StoreStats { damaged, ..StoreStats::default() },
+            space: Space::default(),
             moved: true,
             keeps_all: true,
             ids: 0,
@@ -99,6 +102,10 @@ impl<D: Disk> SnapshotStore<D> {
     /// Applies the retention settings to every group, now and from now on.
     pub(crate) fn retain_all(&mut self) {
         self.keeps_all = false;
+        self.retain_each();
+    }
+
+    pub(super) fn retain_each(&mut self) {
         let mut lives: Vec<(GroupId, u32)> = self.files.keys().map(|key| (key.group, key.life)).collect();
         lives.dedup();
         for (group, life) in lives {
@@ -278,7 +285,8 @@ impl<D: Disk> SnapshotStore<D> {
             }
             Purpose::Read { read } => self.on_read_opened(read, completion),
             Purpose::Chunk { read, number } => self.on_chunk_read(read, number, completion),
-            Purpose::Removal { name } => {
+            Purpose::Removal { name, bytes } => {
+                self.space.removing_bytes -= bytes;
                 if let Err(error) = completion.result {
                     tracing::warn!(name, %error, "cannot remove an old snapshot; will retry at the next start");
                 }
@@ -324,11 +332,12 @@ impl<D: Disk> SnapshotStore<D> {
                 return;
             }
             self.served = number;
+            let Output { key, queue, .. } = &self.outputs[&number];
+            let (offset, needed) = queue.front().map_or((0, 0), |piece| (piece.offset, u64::from(piece.len)));
+            let reserve = self.reserve_after((key.group, key.life), offset + needed);
             let Some(output) = self.outputs.get_mut(&number) else { return };
-            let (free, reserve) = (self.io.disk.free_bytes(), self.settings.space_reserve_bytes);
-            let needed = output.queue.front().map_or(0, |piece| u64::from(piece.len));
+            let free = self.io.disk.free_bytes();
             if free < needed.saturating_add(reserve) {
-                let offset = output.queue.front().map_or(0, |piece| piece.offset);
                 let file = output.working_name();
                 output.fail(&mut self.io, WriteFailure::NoSpace { file, offset, free, reserve });
                 continue;
@@ -371,7 +380,7 @@ impl<D: Disk> SnapshotStore<D> {
         }
         let newest = self.newest(group, life).ok().flatten().map_or(LogIndex(0), |header| header.index);
         self.forget_partials(|key| key.group == group && key.life == life && key.index <= newest);
-        let kept = self.settings.snapshots_kept as usize + 1;
+        let kept = if self.space.is_tight { 1 } else { self.settings.snapshots_kept as usize + 1 };
         // Ids are random, so a damaged file may sort after a good one with the same index.
         let in_use = self.of(group, life).filter(|(_, entry)| entry.header.is_ok() && !entry.awaits_accept);
         let covered = in_use.map(|(key, _)| key.index).next_back().filter(|_| damaged);
@@ -398,21 +407,21 @@ impl<D: Disk> SnapshotStore<D> {
     pub(super) fn forget_partials(&mut self, which: impl Fn(FileKey) -> bool) {
         let keys: Vec<FileKey> = self.partials.keys().copied().filter(|key| which(*key)).collect();
         for key in keys {
-            self.partials.remove(&key);
-            let name = key.partial();
-            self.io.submit(Purpose::Removal { name: name.clone() }, Op::Unlink { name });
-            self.moved = true;
+            let bytes = self.partials.remove(&key).map_or(0, |partial| partial.bytes);
+            self.unlink(key.partial(), bytes);
         }
     }
 
     fn remove_file(&mut self, key: FileKey) -> bool {
-        let removed = self.files.remove(&key).is_some();
-        if removed {
-            let name = key.name();
-            self.io.submit(Purpose::Removal { name: name.clone() }, Op::Unlink { name });
-            self.moved = true;
-        }
-        removed
+        let Some(file) = self.files.remove(&key) else { return false };
+        self.unlink(key.name(), file.bytes);
+        true
+    }
+
+    fn unlink(&mut self, name: String, bytes: u64) {
+        self.space.removing_bytes += bytes;
+        self.io.submit(Purpose::Removal { name: name.clone(), bytes }, Op::Unlink { name });
+        self.moved = true;
     }
 
     /// Stops offering a file whose checksums match, but whose content could not be loaded.
@@ -483,14 +492,6 @@ impl<D: Disk> SnapshotStore<D> {
         }
         self.stats.too_many += 1;
         Err(BeginError::TooMany { what, under_way: max, setting })
-    }
-
-    pub(super) fn check_space(&mut self, needed: u64) -> Result<(), BeginError> {
-        let (free, reserve) = (self.io.disk.free_bytes(), self.settings.space_reserve_bytes);
-        if free >= needed.saturating_add(reserve) {
-            return Ok(());
-        }
-        Err(BeginError::NoSpace { root: self.io.disk.root(), needed, free, reserve })
     }
 }
 

@@ -54,7 +54,8 @@ pub struct SnapshotFileSettings {
     pub chunk_bytes: u32,
     /// How new files are compressed. Existing files are readable with any setting.
     pub compression: Compression,
-    /// How many older snapshots to keep per group generation, in addition to the newest.
+    /// How many older snapshots to keep per group generation, in addition to the newest. A core keeps none while its disk
+    /// is nearly full.
     pub snapshots_kept: u32,
     /// The total disk write rate for local and received snapshots; 0 means no limit.
     pub snapshot_bytes_per_s: u64,

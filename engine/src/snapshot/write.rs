@@ -33,7 +33,8 @@ impl<D: Disk> SnapshotStore<D> {
             return Err(BeginError::Sessions { bytes, max });
         }
         self.check_writes()?;
-        self.check_space((HEADER_BYTES as u64 + bytes).saturating_add(state_bytes))?;
+        let file_bytes = (HEADER_BYTES as u64 + bytes).saturating_add(state_bytes);
+        self.check_space((meta.group, meta.life), file_bytes, file_bytes)?;
         let id = self.new_id(&meta);
         let header = SnapshotHeader {
             id,

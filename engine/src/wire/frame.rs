@@ -26,15 +26,17 @@ use rkyv::rancor::Failure;
 use rkyv::ser::allocator::SubAllocator;
 
 use super::records::{
-    ArchivedBody, Body, ECHO_DELAY_STEP_US, TERM_ELSEWHERE, WireAppend, WireAppendReply, WireHeartbeat,
-    WireHeartbeatReply, WireHint, WirePulse, WireReadIndex, WireSnapshotAnswer, WireSnapshotOffer,
-    WireSnapshotPart, WireTerm, WireTermReport, WireTimeoutNow, WireVoteReply, WireVoteRequest,
+    ArchivedBody, Body, ECHO_DELAY_STEP_US, PULSE_SHORT_OF_DISK, PULSE_SHORT_OF_MEMORY, PULSE_SHORTAGES,
+    TERM_ELSEWHERE, WireAppend, WireAppendReply, WireHeartbeat, WireHeartbeatReply, WireHint, WirePulse,
+    WireReadIndex, WireSnapshotAnswer, WireSnapshotOffer, WireSnapshotPart, WireTerm, WireTermReport,
+    WireTimeoutNow, WireVoteReply, WireVoteRequest,
 };
 use super::replicas::ReplicaNews;
 use super::snapshots::{
     OFFER_BYTES_MAX, PART_BYTES_MAX, SnapshotAnswer, SnapshotOffer, SnapshotPart, SnapshotRelay,
 };
-use super::version::{VERSION_MAX, VERSION_MIN, VERSION_WITH_NEWS};
+use super::version::{VERSION_MAX, VERSION_MIN, VERSION_WITH_NEWS, VERSION_WITH_SHORTAGE};
+use crate::api::Shortage;
 
 /// The header length in bytes.
 pub const HEADER_LEN: usize = 32;
@@ -392,8 +394,19 @@ impl FrameBuilder {
     /// version 3 or later.
     pub fn pulse_time(&mut self, time: u64) {
         if let Some(pulse) = self.body.pulses.first_mut() {
-            let time = if time >> 48 == 0 { time } else { 0 };
-            pulse.flags = pulse.flags & 0xffff | time << 16;
+            let time = if time >> 46 == 0 { time } else { 0 };
+            pulse.flags = pulse.flags & (0xffff | PULSE_SHORTAGES) | time << 16;
+        }
+    }
+
+    /// Adds what the sender is short of. Sent only in frame version 7 or later.
+    pub(crate) fn pulse_shortage(&mut self, shortage: Option<Shortage>) {
+        if let Some(pulse) = self.body.pulses.first_mut() {
+            pulse.flags |= match shortage {
+                Some(Shortage::Memory) => PULSE_SHORT_OF_MEMORY,
+                Some(Shortage::Disk) => PULSE_SHORT_OF_DISK,
+                None => 0,
+            };
         }
     }
 
@@ -435,6 +448,9 @@ impl FrameBuilder {
         self.start();
         self.frame.extend_from_slice(&self.offers);
         self.frame.extend_from_slice(&self.parts);
+        if version < VERSION_WITH_SHORTAGE {
+            self.body.pulses.iter_mut().for_each(|pulse| pulse.flags &= !PULSE_SHORTAGES);
+        }
         if version < VERSION_WITH_NEWS {
             self.news.clear();
             // Version 2 pulses have three flags and no time or echo delay.

@@ -137,13 +137,20 @@ pub(super) struct WirePulse {
     /// - Bit 3: behind.
     /// - Bits 4 to 15: the echo delay in units of 32 microseconds, plus one; or 0. Sent only to a peer whose
     ///   introduction requests it.
-    /// - Bits 16 and up: the sender's clock in milliseconds since 1970, or 0.
+    /// - Bits 16 to 61: the sender's clock in milliseconds since 1970, or 0.
+    ///
+    /// Version 7 adds bit 62, short of memory, and bit 63, short of disk space.
     pub(super) flags: u64,
     /// The sender's support for the receiver's leaders. The epoch changes when a group withdraws support. The
     /// promise runs from the receipt of the echoed pulse; 0 means no promise.
     pub(super) support_epoch: u32,
     pub(super) promise_ms: u32,
 }
+
+/// See [`WirePulse::flags`].
+pub(super) const PULSE_SHORT_OF_MEMORY: u64 = 1 << 62;
+pub(super) const PULSE_SHORT_OF_DISK: u64 = 1 << 63;
+pub(super) const PULSE_SHORTAGES: u64 = PULSE_SHORT_OF_MEMORY | PULSE_SHORT_OF_DISK;
 
 /// A read index request or reply.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]

@@ -17,7 +17,7 @@ pub const VERSION_MIN: u16 = 2;
 ///   without a replica.
 /// - Version 5 (commit 8cc5c81) identifies builds that support cluster level 4, and adds messages about dynamic groups.
 /// - Version 6 identifies builds that support cluster level 5 and take forwarded requests. Unused links go quiet.
-/// - Version 7 identifies builds that support cluster level 6.
+/// - Version 7 identifies builds that support cluster level 6. Pulses report a shortage of memory or disk.
 pub const VERSION_MAX: u16 = 7;
 
 /// The first version with replica updates.
@@ -29,3 +29,5 @@ pub(crate) const VERSION_WITH_LEADERS: u16 = 4;
 pub(crate) const VERSION_WITH_GROUPS: u16 = 5;
 /// The first version in which unused links go quiet.
 pub(crate) const VERSION_WITH_QUIET: u16 = 6;
+/// The first version in which pulses report a shortage.
+pub(crate) const VERSION_WITH_SHORTAGE: u16 = 7;

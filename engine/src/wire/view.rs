@@ -11,7 +11,7 @@ use crate::snapshot::SnapshotId;
 use super::appends::{AppendReplies, Appends, address};
 use super::error::FrameError;
 use super::frame::{Address, FRAME_BYTES_MAX, HEADER_LEN, MAGIC, OUTCOME_FETCH, OUTCOME_MATCHED, Pulse};
-use super::records::{ArchivedBody, ECHO_DELAY_STEP_US};
+use super::records::{ArchivedBody, ECHO_DELAY_STEP_US, PULSE_SHORT_OF_DISK, PULSE_SHORTAGES};
 use super::replicas;
 use super::replicas::ReplicaNews;
 use super::snapshots::{
@@ -19,6 +19,7 @@ use super::snapshots::{
 };
 use super::validate::{check, check_snapshots};
 use super::version::{VERSION_MAX, VERSION_MIN, VERSION_WITH_NEWS};
+use crate::api::Shortage;
 
 /// A field of the header.
 fn field<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
@@ -131,7 +132,16 @@ impl<'a> FrameView<'a> {
 
     /// The sender's clock in milliseconds since 1970, or 0 if the frame does not carry it.
     pub fn pulse_time(&self) -> u64 {
-        self.body.pulses.first().map_or(0, |pulse| pulse.flags.to_native() >> 16)
+        self.body.pulses.first().map_or(0, |pulse| (pulse.flags.to_native() & !PULSE_SHORTAGES) >> 16)
+    }
+
+    /// What the sender of the frame's pulse is short of.
+    pub(crate) fn pulse_shortage(&self) -> Option<Shortage> {
+        match self.body.pulses.first()?.flags.to_native() & PULSE_SHORTAGES {
+            0 => None,
+            PULSE_SHORT_OF_DISK => Some(Shortage::Disk),
+            _ => Some(Shortage::Memory),
+        }
     }
 
     /// How long the sender held the pulse that it echoes, if it says so.

@@ -154,6 +154,10 @@ impl DiskMachine for KvStore {
         group.lock().group.bytes()
     }
 
+    fn may_grow(&self, payload: &[u8]) -> bool {
+        StoredGroup::may_grow(payload)
+    }
+
     fn is_costly(&self, payload: &[u8]) -> bool {
         StoredGroup::is_costly(payload)
     }

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use logdrive::api::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, Replies, StateMachine};
+use logdrive::api::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, Replies, Shortage, StateMachine};
 use logdrive::core::{DiskFront, ErasedMachine};
 use logdrive::kv::{AnyCommandView, KvMachine};
 use logdrive_shard::GroupId;
@@ -23,6 +23,8 @@ pub struct Journal {
     pub kv: KvMachine,
     /// The most reply bytes produced by one `apply`.
     pub reply_bytes_max: usize,
+    /// What it reports. Only payloads that start with `+` may grow.
+    pub shortage: Cell<Option<Shortage>>,
     /// Supports dynamic groups and splits. A payload or query that starts with `#` has its key in the next byte. A split at a key
     /// moves that key and all higher ones, and leaves a marker at index 0: the key, then the child.
     pub is_dynamic: bool,
@@ -49,6 +51,7 @@ impl Default for Journal {
             loads: (0, 0),
             kv: KvMachine::new(),
             reply_bytes_max: 0,
+            shortage: Cell::new(None),
             is_dynamic: false,
             cannot_split: Cell::new(false),
             front: None,
@@ -191,7 +194,18 @@ impl StateMachine for Journal {
     }
 
     fn state_bytes(&self, slot: u32) -> u64 {
-        self.front.as_ref().map_or(0, |front| front.state_bytes(slot))
+        let grown =
+            self.entries.get(slot as usize).into_iter().flatten().filter(|entry| self.may_grow(&entry.1));
+        let own = || grown.map(|entry| entry.1.len() as u64).sum();
+        self.front.as_ref().map_or_else(own, |front| front.state_bytes(slot))
+    }
+
+    fn may_grow(&self, payload: &[u8]) -> bool {
+        payload.starts_with(b"+")
+    }
+
+    fn shortage(&self) -> Option<Shortage> {
+        self.shortage.get()
     }
 
     fn tidy(&mut self) -> bool {

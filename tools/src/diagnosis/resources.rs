@@ -17,6 +17,8 @@ const STALLED_WRITE_MS: f64 = 1_000.0;
 const SNAPSHOT_RESERVE_BYTES: u64 = 64 << 20;
 
 const SPACE_REMEDY: &str = "If the file system is nearly full (`df -h`), free some space: the log shrinks only when snapshots have room. No restart is needed. If it has plenty of room, raise `budget_bytes` under [log] and restart the node.";
+const DATA_REMEDY: &str =
+    "Delete keys, or add space. Reads and deletes still work, and other writes resume without a restart.";
 
 fn silent_cores(cluster: &Cluster) -> Option<Finding> {
     let evidence = cluster.by_node(|report| {
@@ -49,11 +51,15 @@ pub(super) fn lacks_room_for_log(Report { storage, host, .. }: &Report) -> bool 
 }
 
 fn full(cluster: &Cluster) -> Option<Finding> {
-    let evidence = cluster.by_node(|report| match report.storage.below_reserve {
-        true => Some(format!("free space is below `store.reserve_bytes`: {}", space(report))),
-        false => report.storage.out_of_space.then(|| space(report)),
-    });
-    Critical.finding("disk_full", "A node is out of space and refuses writes", evidence, SPACE_REMEDY)
+    let evidence =
+        cluster.by_node(|report| match (report.storage.below_reserve, report.storage.keys_on_disk) {
+            (true, true) => Some(format!("free space is below `store.reserve_bytes`: {}", space(report))),
+            (true, false) => Some(format!("the free space is needed for snapshots: {}", space(report))),
+            (false, _) => report.storage.out_of_space.then(|| space(report)),
+        });
+    let is_log_full = cluster.reports().any(|report| report.storage.out_of_space);
+    let next = if is_log_full { SPACE_REMEDY } else { DATA_REMEDY };
+    Critical.finding("disk_full", "A node is out of space and refuses writes", evidence, next)
 }
 
 fn filling(cluster: &Cluster) -> Option<Finding> {

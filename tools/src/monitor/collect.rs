@@ -229,7 +229,12 @@ impl Measured<'_> {
                 .max()
                 .map_or(0.0, millis),
             keys_on_disk: configured.keys_on_disk,
-            below_reserve: logdrive_tools::disk_space::is_low(),
+            below_reserve: logdrive_tools::disk_space::is_low()
+                || self
+                    .reading
+                    .cores
+                    .iter()
+                    .any(|core| core.metrics.shortage == Some(logdrive::api::Shortage::Disk)),
             snapshots_automatic: configured.snapshots_automatic,
             snapshots: self.sum(|core| core.snapshots),
             snapshot_bytes: self.sum(|core| core.snapshot_bytes),

@@ -134,7 +134,7 @@ pub(crate) struct Storage {
     pub(crate) recent_write_p99_ms: Option<f64>,
     pub(crate) oldest_write_ms: f64,
     pub(crate) keys_on_disk: bool,
-    /// The disk has less free space than `store.reserve_bytes`.
+    /// The disk has no room for more data: what is free is needed for compactions or snapshots.
     pub(crate) below_reserve: bool,
     pub(crate) snapshots_automatic: bool,
     pub(crate) snapshots: u64,

@@ -180,6 +180,15 @@ impl Node {
         kill_process(pid, signal).unwrap();
     }
 
+    /// The most memory that the process has had, as the kernel counts it.
+    pub(crate) fn peak_resident_bytes(&self) -> u64 {
+        let path = format!("/proc/{}/status", self.process.as_ref().unwrap().child.id());
+        let status = std::fs::read_to_string(path).unwrap();
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+        let peak = peak.unwrap_or_else(|| panic!("node {} has died: {}", self.id, self.stderr()));
+        peak.trim_end_matches("kB").trim().parse::<u64>().unwrap() << 10
+    }
+
     pub(crate) fn wait_end(&mut self) -> ExitStatus {
         let what = format!("the end of node {}", self.id);
         let mut process = self.process.take().unwrap();

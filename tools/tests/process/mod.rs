@@ -16,6 +16,7 @@ mod full_disks;
 mod grown;
 mod identity;
 mod import;
+mod limits;
 mod load;
 mod log;
 mod members;

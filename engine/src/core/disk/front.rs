@@ -88,6 +88,12 @@ impl StateMachine for DiskFront {
         let after = (behind.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
         self.known.borrow().expiries.range(after).next().copied()
     }
+    fn may_grow(&self, payload: &[u8]) -> bool {
+        self.store.machine().may_grow(payload)
+    }
+    fn shortage(&self) -> Option<crate::api::Shortage> {
+        self.store.machine().shortage()
+    }
     fn state_bytes(&self, slot: u32) -> u64 {
         self.known.borrow().summaries.get(slot as usize).map_or(0, |summary| summary.state_bytes)
     }

@@ -82,6 +82,12 @@ macro_rules! forward_plain_methods {
         fn tidy(&mut self) -> bool {
             self.0.tidy()
         }
+        fn may_grow(&self, payload: &[u8]) -> bool {
+            self.0.may_grow(payload)
+        }
+        fn shortage(&self) -> Option<crate::api::Shortage> {
+            self.0.shortage()
+        }
         fn state_bytes(&self, slot: u32) -> u64 {
             self.0.state_bytes(slot)
         }

@@ -7,11 +7,11 @@ mod slot_set;
 use std::ops::{Index, IndexMut};
 use std::time::Duration;
 
-use logdrive_shard::{Config as ShardConfig, Group, Moment, NodeId, ReplicaNumber, Route};
+use logdrive_shard::{Config as ShardConfig, Group, Membership, Moment, NodeId, ReplicaNumber, Route};
 
 use self::link::quiet::QUIET_INTERVAL;
 use self::link::{Link, LinkLimits};
-use crate::api::CoreSettings;
+use crate::api::{CoreSettings, Shortage};
 use crate::ids::{CoreId, LinkId};
 use crate::wire::{FrameView, PeerHello};
 
@@ -27,6 +27,8 @@ pub(crate) struct Peers {
     woken: Vec<NodeId>,
     /// Some peer has reported that its log is full.
     any_full: bool,
+    /// Some peer has reported a shortage.
+    any_shortage: bool,
 }
 
 impl Peers {
@@ -37,6 +39,7 @@ impl Peers {
             next_quiet_pulse: Moment(0),
             woken: Vec::new(),
             any_full: false,
+            any_shortage: false,
         }
     }
 
@@ -119,6 +122,7 @@ impl Peers {
         let has_pulse = self.links[at].receive(now, frame, bytes, heartbeat);
         if has_pulse {
             self.any_full = self.links.iter().any(|link| link.peer_full);
+            self.any_shortage = self.links.iter().any(|link| link.peer_shortage.is_some());
         }
         has_pulse
     }
@@ -256,6 +260,36 @@ impl Peers {
             able += usize::from(link.contact && !link.peer_full);
         }
         !full || able > voters.len() / 2
+    }
+
+    #[inline]
+    pub(crate) fn any_shortage(&self) -> bool {
+        self.any_shortage
+    }
+
+    /// A member whose shortage keeps a group from growing. Only members in contact count, since the others apply nothing meanwhile.
+    pub(crate) fn blocking_shortage(
+        &self,
+        (me, own): (NodeId, Option<Shortage>),
+        slot: u32,
+        members: &Membership,
+    ) -> Option<(NodeId, Shortage)> {
+        let reported = |node: NodeId| match node == me {
+            true => Some(own),
+            false => {
+                let link = &self.links[self.link_to(slot, node)?];
+                link.contact.then_some(link.peer_shortage)
+            }
+        };
+        let lacks = |node: &NodeId, shortage| reported(*node) == Some(Some(shortage));
+        if let Some(node) = members.members().find(|node| lacks(node, Shortage::Memory)) {
+            return Some((node, Shortage::Memory));
+        }
+        [members.voters(), members.outgoing()].into_iter().find_map(|voters| {
+            let with_room = voters.iter().filter(|voter| reported(**voter) == Some(None)).count();
+            let short = voters.iter().find(|voter| lacks(voter, Shortage::Disk))?;
+            (with_room <= voters.len() / 2).then_some((*short, Shortage::Disk))
+        })
     }
 }
 

@@ -91,7 +91,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.scratch.ranges = ranges;
             return false;
         }
-        *budget = budget.saturating_sub(replies.cost());
+        let cost = replies.cost();
+        *budget = budget.saturating_sub(cost);
         parts.counters.applied += entries.len() as u64;
         let has_sessions = self.sessions.has_unsettled();
         let (requests, groups, raft) = (&mut parts.requests, &mut parts.groups, &self.raft[..]);
@@ -109,6 +110,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         self.scratch.entries = recycle(entries);
         replies.clear();
+        self.count_growth(cost);
         self.end_batch(ranges, &configs) && is_cut
     }
 

@@ -115,6 +115,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             self.promises.may_be_bound(self.parts.now) || self.parts.eligibility.is_behind(self.parts.now);
         self.parts.peers[link].pulse(self.parts.now, news);
         self.parts.peers[link].frame().pulse_is_behind(is_behind);
+        self.parts.peers[link].frame().pulse_shortage(self.parts.shortage);
         self.parts.peers[link].frame().pulse_time(self.clocks.reported(self.parts.now));
     }
 

@@ -21,5 +21,6 @@ mod receive;
 mod repair;
 mod replicas;
 mod retire;
+mod shortage;
 mod step;
 mod time;

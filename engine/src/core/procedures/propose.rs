@@ -108,6 +108,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if self.parts.log.wal().backlog_bytes() > self.parts.settings.log_backlog_bytes_max {
             return Err(busy(Busy::LogBacklog));
         }
+        self.admit_growth(at, entry)?;
         admit(self, slot, payload.len() as u64)?;
         let proposed = self.step(at, |group, env| group.propose(env, 1, payload.len() as u32));
         let proposed = proposed.map_err(refusal_error)?;

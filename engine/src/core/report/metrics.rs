@@ -30,6 +30,8 @@ pub struct CoreMetrics {
     pub durable_writes: Histogram,
     /// The age of the oldest write in flight; zero without one.
     pub oldest_write: Duration,
+    /// What keeps the state on this core from growing.
+    pub shortage: Option<crate::api::Shortage>,
 }
 
 /// The votes refused to one candidate for one reason.
@@ -120,6 +122,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             elections: self.parts.elections.counts(),
             refused_votes: refused_votes.collect(),
             links: links.collect(),
+            shortage: self.parts.shortage,
             durable_writes: *self.parts.log.wal().write_latency(),
             oldest_write: self
                 .parts

@@ -6,6 +6,7 @@
 //!
 //! The code that drives this state is in `procedures`. It lives in this folder so that the rest of the core cannot reach the fields.
 
+mod disk_plan;
 mod jobs;
 pub(super) mod load;
 pub(super) mod procedures;
@@ -19,6 +20,7 @@ use std::collections::VecDeque;
 use logdrive_shard::{GroupId, LogIndex, Membership, Moment, NodeId};
 use logdrive_wal::{Disk, Ticket};
 
+use self::disk_plan::DiskPlan;
 use self::jobs::{Incoming, Install, InstallRefusal, Slices, Writing};
 use self::schedule::{FailureBackoff, OVERLAPPING_MAX, check_shift};
 use self::status::SnapshotCounters;
@@ -45,6 +47,10 @@ struct GroupSnapshots {
     index: LogIndex,
     /// Bytes of its file.
     file_bytes: u64,
+    /// The index of a snapshot, and the size that the state machine reported for that state.
+    measured: Option<(LogIndex, u64)>,
+    /// The same size for the snapshot being written.
+    frozen_bytes: u64,
     /// When it became durable; `None` if that was before the core opened.
     at: Option<Moment>,
     /// Approximate bytes of the entries applied after it.
@@ -84,6 +90,7 @@ pub(super) struct Snapshots<D: Disk, M: StateMachine> {
     installs: Vec<Install<M::Loading>>,
     slices: Slices,
     failures: FailureBackoff,
+    plan: DiskPlan,
     /// Groups whose compaction failed for lack of room and must be retried. Each is here once.
     uncompacted: Vec<u32>,
     /// That failure has been logged.
@@ -160,6 +167,7 @@ impl<D: Disk, M: StateMachine> Snapshots<D, M> {
             installs: Vec::new(),
             slices: Slices::default(),
             failures: FailureBackoff::default(),
+            plan: DiskPlan::default(),
             uncompacted: Vec::new(),
             compaction_failure_logged: false,
             ended_lives: Vec::new(),

@@ -20,6 +20,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(super) struct FailureBackoff {
     count: u32,
+    failed_at: Moment,
     /// No snapshot begins before this.
     pub(super) pause_until: Moment,
 }
@@ -33,6 +34,12 @@ impl FailureBackoff {
         let pause = PAUSE_MIN * 2_u32.saturating_pow(self.count.min(16));
         self.pause_until = now.after(pause.min(PAUSE_MAX));
         self.count += 1;
+        self.failed_at = now;
+    }
+
+    /// Cuts the pause to the shortest, for a snapshot that may succeed where others have failed.
+    pub(super) fn shorten(&mut self) {
+        self.pause_until = self.pause_until.min(self.failed_at.after(PAUSE_MIN));
     }
 
     pub(super) fn clear(&mut self) {

@@ -80,6 +80,11 @@ impl StoredGroup {
         codec::is_costly(payload)
     }
 
+    /// See [`StateMachine::may_grow`](crate::api::StateMachine::may_grow).
+    pub fn may_grow(payload: &[u8]) -> bool {
+        super::growth::may_grow(payload)
+    }
+
     /// Opens a group, which reads one row. An unknown group is empty.
     pub fn open(rows: &dyn Rows, group: GroupId) -> DiskResult<StoredGroup> {
         let summary = Summary::read(rows, group)?;

@@ -86,6 +86,17 @@ impl Incoming {
         Err(HandshakeFailed::Refused(Reject::Removed { node: peer }))
     }
 
+    /// Replaces an error that a node of an earlier release could not decode.
+    fn known_to_peers(&self, error: Error) -> Error {
+        let level = self.task.base.node.level.load(std::sync::atomic::Ordering::Acquire);
+        match error {
+            Error::NoRoom { .. } if level < crate::node::LEVEL_WITH_LIMITS => {
+                Error::OutOfSpace { used: 0, budget: u64::MAX }
+            }
+            error => error,
+        }
+    }
+
     async fn take(self: &Rc<Incoming>, message: Message, payload: &[u8]) -> Result<(), HandshakeFailed> {
         let Message::Request { id, expires, group, action } = message else {
             return Err(HandshakeFailed::Unexpected);
@@ -101,6 +112,7 @@ impl Incoming {
                 true => incoming.local.execute(group, action, &payload).await,
                 false => Err(Error::Unavailable),
             };
+            let outcome = outcome.map_err(|error| incoming.known_to_peers(error));
             incoming.executing.update(|count| count - 1);
             incoming.outbox.push_answer(id, outcome, is_read);
         });

@@ -8,7 +8,7 @@ use std::time::Duration;
 use logdrive_shard::{BadChange, GroupId, LogIndex, MemberKind, Moment, NodeId};
 
 use super::{Action, Message};
-use crate::api::{Busy, Error, GroupOperation, ReadPolicy, Retry, SessionCall};
+use crate::api::{Busy, Error, GroupOperation, ReadPolicy, Retry, SessionCall, Shortage};
 use crate::wire::bytes::Reader;
 
 pub(super) trait Field: Sized {
@@ -116,6 +116,7 @@ variants!(Error {
     36 Unavailable,
     37 ReplicaFailed { node },
     38 ReplyTooLarge { bytes, limit },
+    39 NoRoom { node, shortage },
 } else summary);
 
 /// Replaces an error whose details make sense only on the node that had it. The receiver knows which node that is.
@@ -143,6 +144,11 @@ variants!(Busy {
     14 Removing,
     15 ApplyQueue,
 } else |_| Busy::Queue);
+
+variants!(Shortage {
+    1 Memory,
+    2 Disk,
+});
 
 variants!(BadChange {
     1 WrongKind { node, kind },

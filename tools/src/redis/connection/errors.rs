@@ -1,6 +1,6 @@
 //! Error replies for requests that are redirected, refused or failed by the engine.
 
-use logdrive::api::Error;
+use logdrive::api::{Error, Shortage};
 
 use super::pipeline::RetryReason;
 use crate::redis::backend::Backend;
@@ -34,7 +34,11 @@ pub(super) fn error_text<B: Backend>(context: &CoreContext<B>, error: &Error) ->
             context.counters().indeterminate.add(1);
             format!("INDETERMINATE {error}")
         }
-        Error::OutOfSpace { .. } => {
+        Error::NoRoom { shortage: Shortage::Memory, .. } => {
+            context.counters().out_of_memory.add(1);
+            format!("OOM command not allowed when used memory > 'maxmemory': {error}")
+        }
+        Error::OutOfSpace { .. } | Error::NoRoom { .. } => {
             context.counters().out_of_space.add(1);
             format!("OUTOFSPACE {error}")
         }

@@ -166,6 +166,14 @@ impl DiskMachine for StoreMachine {
         self.store.state_bytes(&group.keys)
     }
 
+    fn may_grow(&self, payload: &[u8]) -> bool {
+        self.store.may_grow(payload)
+    }
+
+    fn shortage(&self) -> Option<logdrive::api::Shortage> {
+        crate::shortage::current()
+    }
+
     fn is_costly(&self, payload: &[u8]) -> bool {
         self.store.is_costly(payload)
     }

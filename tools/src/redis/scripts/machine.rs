@@ -73,6 +73,14 @@ impl StateMachine for Machine {
         self.kv.apply(entries, replies);
     }
 
+    fn may_grow(&self, payload: &[u8]) -> bool {
+        self.kv.may_grow(payload)
+    }
+
+    fn shortage(&self) -> Option<logdrive::api::Shortage> {
+        crate::shortage::current()
+    }
+
     fn costly(&self) -> Option<fn(&[u8]) -> bool> {
         self.kv.costly()
     }

@@ -118,6 +118,12 @@ impl<M: DiskMachine> DiskMachine for Boxing<M> {
     fn state_bytes(&self, group: &Handle) -> u64 {
         self.0.state_bytes(shared(group))
     }
+    fn may_grow(&self, payload: &[u8]) -> bool {
+        self.0.may_grow(payload)
+    }
+    fn shortage(&self) -> Option<crate::api::Shortage> {
+        self.0.shortage()
+    }
     fn is_costly(&self, payload: &[u8]) -> bool {
         self.0.is_costly(payload)
     }

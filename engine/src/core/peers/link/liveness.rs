@@ -37,6 +37,7 @@ impl Link {
         let Some(pulse) = frame.pulse() else { return false };
         self.wants_answer |= self.on_pulse(now, pulse);
         self.peer_behind = frame.pulse_is_behind();
+        self.peer_shortage = frame.pulse_shortage();
         self.reported_time = frame.pulse_time();
         // A quiet peer may hold an echo for longer than it can report.
         if frame.pulse_echo_delay().is_some() || self.grace(now).is_zero() {

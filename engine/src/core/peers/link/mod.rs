@@ -121,6 +121,7 @@ pub(crate) struct Link {
     peer_healthy: bool,
     /// Its log is nearly full.
     pub(super) peer_full: bool,
+    pub(super) peer_shortage: Option<crate::api::Shortage>,
     /// It wants no leadership.
     peer_drained: bool,
     /// It is catching up or has just started, so balancing gives it no leaders.
@@ -184,6 +185,7 @@ impl Link {
             heard_at: Moment(0),
             peer_healthy: false,
             peer_full: false,
+            peer_shortage: None,
             peer_drained: false,
             peer_behind: false,
             echoed_sent_at: Moment(0),
@@ -248,6 +250,7 @@ impl Link {
         self.wants_answer = false;
         self.peer_healthy = false;
         self.peer_full = false;
+        self.peer_shortage = None;
         self.peer_drained = false;
         self.peer_behind = false;
         self.heard_at = Moment(0);

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `lifecycle` | the entry points: opening, each turn, events of the store, resetting a group |
 //! | `triggers` | which group needs a snapshot, and when |
+//! | `disk_space` | keeping room for the snapshots that free the disk |
 //! | `slices` | dividing the work on a file into slices |
 //! | `writing` | from the frozen state to the durable file; log compaction |
 //! | `install` | replacing a group's log and state with a received file |
@@ -16,6 +17,7 @@
 //! | `receive` | the receiver's end |
 //! | `store_sync`, `export`, `restore` | for a machine on disk: syncs in place of snapshots; from the store to a file, and back |
 
+mod disk_space;
 mod export;
 pub(crate) mod install;
 mod lifecycle;

@@ -35,6 +35,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Counts the applied entries `first ..= last`, of `bytes` in total, towards a group's next snapshot.
     #[inline]
     pub(in crate::core) fn count_applied(&mut self, slot: u32, first: u64, last: u64, bytes: u64) {
+        self.count_growth(bytes);
         let hot = &mut self.parts.groups[slot];
         let bytes = u64::from(hot.uncounted_bytes) + bytes;
         hot.uncounted_bytes = (bytes % CHECK_BYTES) as u16;
@@ -164,8 +165,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// A small snapshot spends nearly all its time waiting for two syncs, and one old segment can hold entries of thousands of groups. So
     /// while the log is half full, snapshots that only wait for the disk do not count against `at_once`: their syncs overlap.
     pub(super) fn may_begin_snapshot(&self) -> bool {
-        let (writings, at_once) =
-            (&self.snapshots.writings, self.parts.settings.snapshots.at_once.max(1) as usize);
+        let writings = &self.snapshots.writings;
+        // A tight disk has room for one second copy of the largest group.
+        let at_once = if self.snapshots.store.is_tight() { 1 } else { self.parts.settings.snapshots.at_once };
+        let at_once = at_once.max(1) as usize;
         writings.len() < at_once
             || (writings.len() < OVERLAPPING_MAX as usize
                 && writings.iter().filter(|writing| !writing.is_finished).count() < at_once

@@ -51,12 +51,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             membership: state.membership.encode(),
             sessions: self.sessions.encoded(slot),
         };
-        let write = match self.snapshots.store.begin_write(meta, self.machine.state_bytes(slot)) {
+        let (state_bytes, file_bytes) = (self.machine.state_bytes(slot), self.next_file_bytes(slot));
+        let write = match self.snapshots.store.begin_write(meta, file_bytes.min(state_bytes)) {
             Ok(write) => write,
             Err(error) => return self.on_snapshot_failed(slot, &error.to_string()),
         };
         let state = &mut self.snapshots.groups[at];
-        state.is_busy = true;
+        (state.is_busy, state.frozen_bytes) = (true, state_bytes);
         let log_bytes = state.log_bytes;
         self.snapshots.writings.push(Writing {
             slot,
@@ -132,6 +133,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             state.entry_bytes = (writing.log_bytes + writing.uncounted_bytes) / entries;
             (state.index, state.file_bytes, state.at) = (index, file_bytes, Some(self.parts.now));
             state.log_bytes = state.log_bytes.saturating_sub(writing.log_bytes);
+            state.measured = Some((index, state.frozen_bytes));
         }
         self.compact_log(slot);
         self.maybe_log_full(slot);

@@ -1,0 +1,72 @@
+//! How much of the file system snapshots may take.
+//!
+//! They normally leave `space_reserve_bytes` free for the log. But only snapshots can free a disk that the data has filled. While space
+//! is **tight**, each group keeps just its newest file, so a new file may borrow as much of the reserve as the old one gives back.
+
+use logdrive_shard::GroupId;
+use logdrive_wal::Disk;
+
+use super::error::BeginError;
+use super::store::SnapshotStore;
+
+/// What the store knows about space, beyond its settings.
+#[derive(Debug, Default)]
+pub(super) struct Space {
+    pub(super) is_tight: bool,
+    /// The log takes no proposals until snapshots let it discard entries.
+    is_log_full: bool,
+    /// The size of the files that are being removed.
+    pub(super) removing_bytes: u64,
+}
+
+impl<D: Disk> SnapshotStore<D> {
+    /// The free space, counting files as free while they are being written or removed.
+    pub(crate) fn available_bytes(&mut self) -> u64 {
+        let writing: u64 = self.outputs.values().map(|output| output.written_bytes).sum();
+        self.io.disk.free_bytes().saturating_add(writing + self.space.removing_bytes)
+    }
+
+    pub(crate) fn reserve_bytes(&self) -> u64 {
+        self.settings.space_reserve_bytes
+    }
+
+    pub(crate) fn is_tight(&self) -> bool {
+        self.space.is_tight
+    }
+
+    /// Returns whether space has just become tight, in which case older snapshots are being removed.
+    pub(crate) fn set_tight(&mut self, is_tight: bool, is_log_full: bool) -> bool {
+        self.space.is_log_full = is_log_full;
+        let has_begun = !std::mem::replace(&mut self.space.is_tight, is_tight) && is_tight;
+        if has_begun {
+            self.retain_each();
+        }
+        has_begun
+    }
+
+    /// What must stay free once a group's new file has reached `bytes`.
+    pub(super) fn reserve_after(&self, (group, life): (GroupId, u32), bytes: u64) -> u64 {
+        let reserve = self.settings.space_reserve_bytes;
+        if !self.space.is_tight {
+            return reserve;
+        }
+        let replaced = self.newest(group, life).ok().flatten().map_or(0, |header| header.file_bytes());
+        // The other half stays for the snapshots that follow deletes.
+        let reserve = if self.space.is_log_full { reserve / 2 } else { reserve };
+        if bytes <= replaced { 0 } else { reserve.saturating_sub(replaced) }
+    }
+
+    /// Checks that there is room for the `needed` bytes that a group's new file of `bytes` still lacks.
+    pub(super) fn check_space(
+        &mut self,
+        of: (GroupId, u32),
+        bytes: u64,
+        needed: u64,
+    ) -> Result<(), BeginError> {
+        let (free, reserve) = (self.io.disk.free_bytes(), self.reserve_after(of, bytes));
+        if free >= needed.saturating_add(reserve) {
+            return Ok(());
+        }
+        Err(BeginError::NoSpace { root: self.io.disk.root(), needed, free, reserve })
+    }
+}

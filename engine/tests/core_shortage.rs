@@ -1,0 +1,82 @@
+//! A cluster that its own data has filled refuses growth, and takes it again after deletes.
+
+use logdrive::api::{Error, Shortage};
+use logdrive_shard::NodeId;
+
+use crate::common::{Cluster, Setup, Simulated, ms};
+
+const GROUPS: u64 = 4;
+/// The journal keeps this many entries of each group, so a small entry then deletes a large one.
+const KEEPS: usize = 100;
+const DISK_BYTES: u64 = 6 << 20;
+const GROW: &[u8] = &[b'+'; 20_000];
+const DELETE: &[u8] = b"-";
+
+fn small_disks(every_bytes: u64) -> Cluster {
+    let mut setup = Setup { groups: GROUPS, keeps: KEEPS, ..Setup::default() };
+    setup.settings.snapshots.every_bytes = every_bytes;
+    setup.settings.snapshots.files.space_reserve_bytes = 512 << 10;
+    let mut cluster = Cluster::new(setup);
+    (1..=3).for_each(|node| cluster.node(node).snapshots.set_capacity(DISK_BYTES));
+    cluster.elect();
+    cluster
+}
+
+/// Grows the groups until that has been refused for a second. Returns the bytes accepted.
+fn fill(cluster: &mut Cluster) -> u64 {
+    let (mut accepted, mut refusals) = (0, 0);
+    for group in (1..=GROUPS).cycle() {
+        match cluster.write(group, GROW).result {
+            Ok(_) => (accepted, refusals) = (accepted + GROW.len() as u64, 0),
+            Err(Error::NoRoom { shortage: Shortage::Disk, .. }) if refusals == 100 => break,
+            Err(Error::NoRoom { shortage: Shortage::Disk, .. }) => refusals += 1,
+            Err(error) => panic!("after {accepted} bytes: {error}"),
+        }
+        assert!(accepted < DISK_BYTES, "the state no longer fits");
+        cluster.run_for(ms(10));
+    }
+    accepted
+}
+
+#[test]
+fn filled_disks_take_deletes_and_then_growth() {
+    // With frequent snapshots the older files fill the disk; with rare ones the state has none yet.
+    for every_bytes in [128 << 10, 8 << 20] {
+        let mut cluster = small_disks(every_bytes);
+        for _ in 0..2 {
+            let accepted = fill(&mut cluster);
+            assert!(accepted > DISK_BYTES * 2 / 5, "{accepted}");
+            cluster.power_cycle();
+            cluster.elect();
+            cluster.run_for(ms(2_000));
+            for group in (1..=GROUPS).cycle().take(KEEPS * GROUPS as usize) {
+                assert!(cluster.write(group, DELETE).result.is_ok());
+            }
+            cluster.run_for(ms(2_000));
+        }
+        for node in 1..=3 {
+            assert_eq!(cluster.core(node).snapshot_counters().failed, 0);
+        }
+    }
+}
+
+#[test]
+fn one_replica_without_memory_stops_growth_but_one_without_disk_does_not() {
+    let mut cluster = Cluster::new(Setup { groups: 1, ..Setup::default() });
+    cluster.elect();
+    cluster.run_for(ms(5_000));
+    let leader = cluster.leader(1);
+    let (one, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let mut grow_after = |node, shortage| {
+        cluster.core(node).journal().shortage.set(shortage);
+        cluster.run_for(ms(100));
+        assert!(cluster.write(1, DELETE).result.is_ok());
+        cluster.write(1, GROW).result.err()
+    };
+    let memory = Error::NoRoom { node: NodeId(one), shortage: Shortage::Memory };
+    assert_eq!(grow_after(one, Some(Shortage::Memory)), Some(memory));
+    assert_eq!(grow_after(one, Some(Shortage::Disk)), None);
+    let refused = grow_after(other, Some(Shortage::Disk));
+    assert!(matches!(refused, Some(Error::NoRoom { shortage: Shortage::Disk, .. })), "{refused:?}");
+    assert_eq!(grow_after(one, None), None);
+}

@@ -1,0 +1,20 @@
+//! What this process is short of, as its state machines report it to the engine.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use logdrive::api::Shortage;
+
+static MEMORY_BYTES_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
+
+/// Sets the memory in use above which the groups that have a replica here stop growing; 0 means no limit.
+pub fn limit_memory(bytes: u64) {
+    MEMORY_BYTES_MAX.store(if bytes == 0 { u64::MAX } else { bytes }, Ordering::Relaxed);
+}
+
+pub(crate) fn current() -> Option<Shortage> {
+    let limit = MEMORY_BYTES_MAX.load(Ordering::Relaxed);
+    if limit < u64::MAX && crate::memory::used_bytes() > limit {
+        return Some(Shortage::Memory);
+    }
+    crate::disk_space::is_low().then_some(Shortage::Disk)
+}
