@@ -162,6 +162,10 @@ pub trait DiskMachine: Send + Sync + 'static {
         None
     }
 
+    /// Reports the [cluster level](crate::node::LEVEL_MAX) after the start and whenever it rises, once per core. A store that has gained a
+    /// format writes it only from the level at which no node can go back to an older build. Runs on a core.
+    fn set_level(&self, _level: u16) {}
+
     /// How the engine drives this machine. Asked once, at the start.
     fn settings(&self) -> DiskSettings {
         DiskSettings::default()

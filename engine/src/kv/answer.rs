@@ -23,7 +23,6 @@ pub(super) fn answer(context: &ReadContext<'_>, request: &[u8], reply: &mut Vec<
 
 pub(super) fn answer_query(context: &ReadContext<'_>, query: AnyQueryView<'_>, reply: &mut Vec<u8>) {
     let end = |key| context.find(key).map_or(-2, |present| i64::try_from(present.end).unwrap_or(-1));
-    let record = |key| context.group.record(key).filter(|record| context.is_live(record.end()));
     let answer = match query {
         AnyQueryView::Basic(QueryView::Get { key }) => {
             match context.find(key).map(|present| present.value.string()) {
@@ -56,11 +55,11 @@ pub(super) fn answer_query(context: &ReadContext<'_>, query: AnyQueryView<'_>, r
             context.find(key).map_or(Reply::Nil, |present| Reply::Value(name_of(present.value)))
         }
         AnyQueryView::Versions { keys } => {
-            let versions = keys.map(|key| record(key).map_or(0, Record::version));
+            let versions = keys.map(|key| version_at(context, key));
             let bytes: Vec<u8> = versions.flat_map(u64::to_le_bytes).collect();
             return Reply::Value(&bytes).encode(reply);
         }
-        AnyQueryView::Memory { key } => record(key)
+        AnyQueryView::Memory { key } => live_record(context, key)
             .map_or(Reply::Nil, |record| Reply::Integer((size_of::<Record>() + record.len()) as i64)),
         AnyQueryView::Call { operation, arguments } => {
             return operations::answer(context, operation, &arguments.collect::<Vec<_>>(), reply);
@@ -69,6 +68,15 @@ pub(super) fn answer_query(context: &ReadContext<'_>, query: AnyQueryView<'_>, r
         AnyQueryView::Basic(QueryView::Digest) => Reply::Integer(context.group.digest() as i64),
     };
     answer.encode(reply);
+}
+
+/// The version that a transaction would watch.
+pub(super) fn version_at(context: &ReadContext<'_>, key: &[u8]) -> u64 {
+    live_record(context, key).map_or(0, Record::version)
+}
+
+fn live_record<'a>(context: &ReadContext<'a>, key: &[u8]) -> Option<&'a Record> {
+    context.group.record(key).filter(|record| context.is_live(record.end()))
 }
 
 fn name_of(content: Content<'_>) -> &'static [u8] {

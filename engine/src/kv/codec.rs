@@ -1,10 +1,10 @@
 //! Command encoding.
 //!
 //! ```text
-//! byte 0   version: 1, 2 or 3
+//! byte 0   version: 1 to 4
 //! byte 1   operation
 //! byte 2   flags
-//! then     versions 2 and 3: time (u64), milliseconds since 1970; 0 until the leader appends the entry
+//! then     from version 2: time (u64), milliseconds since 1970; 0 until the leader appends the entry
 //! then     strings, each a length (u32) and bytes; they fill the rest exactly
 //! ```
 //!
@@ -16,6 +16,8 @@
 //!   [`StateMachine::time_at`](crate::api::StateMachine::time_at).
 //! - Version 3 (since 1832d61) needs level 3. It has transactions and the collection operations numbered in
 //!   [`Operation`].
+//! - Version 4 (since COMMIT) needs level 6. It is version 3 with [limits](super::limit_entry). In place of the flags, it has the
+//!   memory that the entry may take: `(8 + n % 8) << (n / 8)` bytes. The steps of a transaction never have this version.
 //!
 //! A transaction is operation 0 of version 3. Its first string holds pairs of strings: each watched key and
 //! its version (u64). Its steps follow as encoded commands and queries, so query numbers are permanent too.
@@ -28,6 +30,7 @@ use super::operations::Operation;
 const UNTIMED: u8 = 1;
 const TIMED: u8 = 2;
 const TYPED: u8 = 3;
+const LIMITED: u8 = 4;
 
 /// The offsets of the timestamp and of the strings that follow it.
 const TIME_AT: usize = 3;
@@ -290,6 +293,7 @@ impl<'a> AnyCommandView<'a> {
         let (time, operation, flags, strings) = split_timed(payload)?;
         let command = match payload[0] {
             TYPED => AnyCommandView::read_typed(operation, flags, strings),
+            LIMITED => AnyCommandView::read_typed(operation, 0, strings),
             _ => AnyCommandView::read(operation, flags, strings),
         };
         Ok((time, command?))
@@ -375,14 +379,43 @@ pub(super) fn is_costly(payload: &[u8]) -> bool {
     match payload {
         [UNTIMED | TIMED, SET | SET_FOR, flags, ..] => flags & FLAG_GET != 0,
         [TIMED, EXPIRE | GET_EXPIRE | GET_DELETE | APPEND | SET_RANGE, ..] => true,
-        [TYPED, operation, ..] => Operation::numbered(*operation).is_none_or(Operation::is_long),
+        [TYPED | LIMITED, operation, ..] => Operation::numbered(*operation).is_none_or(Operation::is_long),
         _ => false,
     }
 }
 
+/// Makes an encoded [transaction](AnyCommand::Transaction) or [call](AnyCommand::Call) subject to limits. Needs cluster level 6.
+///
+/// The entry fails and changes nothing if the sizes of its keys show that it may take more than `memory_bytes` ([`Failure::NoRoom`]),
+/// or more memory or work than any entry may ([`Failure::EntryTooLarge`]). The amount is rounded down by up to an eighth. Other
+/// commands are left as they are: they cost little more than one value at a time.
+///
+/// [`Failure::NoRoom`]: super::Failure::NoRoom
+/// [`Failure::EntryTooLarge`]: super::Failure::EntryTooLarge
+pub fn limit_entry(payload: &mut [u8], memory_bytes: u64) {
+    if let [version @ (TYPED | LIMITED), _, code, ..] = payload {
+        let bytes = memory_bytes.clamp(8, u32::MAX.into());
+        let shift = bytes.ilog2() - 3;
+        (*version, *code) = (LIMITED, (shift << 3) as u8 | (bytes >> shift) as u8 & 7);
+    }
+}
+
+/// The memory that [`limit_entry`] has allowed an entry.
+pub(super) fn allowance(payload: &[u8]) -> Option<u64> {
+    let [LIMITED, _, code, ..] = *payload else { return None };
+    Some((8 + u64::from(code & 7)) << (code >> 3))
+}
+
+/// Whether a command may add far more data than it carries. False is certain.
+#[inline]
+pub(super) fn may_build(payload: &[u8]) -> bool {
+    matches!(payload, [TIMED, SET_RANGE, ..])
+        || matches!(payload, [TYPED | LIMITED, ..]) && is_costly(payload)
+}
+
 /// Where in a payload the leader writes the time.
 pub(super) fn time_at(payload: &[u8]) -> Option<usize> {
-    (matches!(payload.first(), Some(&(TIMED | TYPED))) && payload.len() >= TIMED_STRINGS_AT)
+    (matches!(payload.first(), Some(&(TIMED | TYPED | LIMITED))) && payload.len() >= TIMED_STRINGS_AT)
         .then_some(TIME_AT)
 }
 
@@ -393,7 +426,7 @@ fn split_timed(payload: &[u8]) -> Result<(u64, u8, u8, Strings<'_>), Malformed> 
     match (*version, rest.split_first_chunk::<8>()) {
         // The first release rejects higher operations in version 1, so this build must too.
         (UNTIMED, _) if *operation <= UNTIMED_MAX => Ok((0, *operation, *flags, Strings::new(rest))),
-        (TIMED | TYPED, Some((time, rest))) => {
+        (TIMED | TYPED | LIMITED, Some((time, rest))) => {
             Ok((u64::from_le_bytes(*time), *operation, *flags, Strings::new(rest)))
         }
         _ => Err(Malformed),

@@ -3,6 +3,7 @@
 use super::answer::answer;
 use super::codec::AnyCommandView;
 use super::digest::mix;
+use super::pack::unless_read_fails;
 use super::read_context::ReadContext;
 use super::record::Record;
 use super::reply::{Failure, Reply};
@@ -23,6 +24,7 @@ pub struct Draft<'a> {
     /// The keys accessed, with their original versions.
     watched: Vec<(Vec<u8>, u64)>,
     saw_expired: bool,
+    has_failed: bool,
     /// The seed for random choices. It changes with each query.
     seed: u64,
 }
@@ -30,9 +32,17 @@ pub struct Draft<'a> {
 impl<'a> Draft<'a> {
     pub(super) fn new(group: &'a Table, time: u64, seed: u64) -> Draft<'a> {
         let mut copy = Table::default();
-        copy.begin(group.index() + 1);
+        copy.begin(group.index() + 1, false);
         copy.advance_clock(time.max(group.clock()));
-        Draft { group, fetch: None, copy, watched: Vec::new(), saw_expired: false, seed: mix(seed) }
+        Draft {
+            group,
+            fetch: None,
+            copy,
+            watched: Vec::new(),
+            saw_expired: false,
+            has_failed: false,
+            seed: mix(seed),
+        }
     }
 
     /// Takes the group's keys from `fetch`.
@@ -45,7 +55,7 @@ impl<'a> Draft<'a> {
         self.take(keys);
         match AnyCommandView::decode(payload) {
             Err(_) | Ok(AnyCommandView::Clear) => Reply::Failed(Failure::Malformed).encode(reply),
-            Ok(command) => self.copy.execute(command, reply),
+            Ok(command) => self.run(reply, |copy, reply| copy.execute(command, reply)),
         }
     }
 
@@ -53,7 +63,18 @@ impl<'a> Draft<'a> {
     pub fn query(&mut self, keys: &[&[u8]], request: &[u8], reply: &mut Vec<u8>) {
         self.take(keys);
         self.seed = self.seed.wrapping_add(1);
-        answer(&ReadContext::new(&self.copy, 0, self.seed), request, reply);
+        let seed = self.seed;
+        self.run(reply, |copy, reply| answer(&ReadContext::new(copy, 0, seed), request, reply));
+    }
+
+    /// If the store fails, its error replaces whatever the draft is used for. Until then, every call fails.
+    fn run(&mut self, reply: &mut Vec<u8>, call: impl FnOnce(&mut Table, &mut Vec<u8>)) {
+        let start = reply.len();
+        self.has_failed = self.has_failed || unless_read_fails(|| call(&mut self.copy, reply)).is_none();
+        if self.has_failed {
+            reply.truncate(start);
+            Reply::Failed(Failure::Malformed).encode(reply);
+        }
     }
 
     /// The time at which the commands take effect, in milliseconds since 1970.

@@ -4,11 +4,11 @@ use super::basic::{CommandView, Condition};
 use super::codec::AnyCommandView;
 use super::decimal::{DECIMAL_BYTES_MAX, Decimal, Digits, decimal, integer};
 use super::encoding::Pairs;
+use super::entry::transact;
 use super::expiry::{ExpireIf, Expiry, NEVER};
 use super::operations;
 use super::reply::{Failure, Reply};
 use super::table::{Change, LiveValue, Table};
-use super::transaction::transact;
 
 /// The maximum size of a key plus value that a command may build from a shorter one. It is close to what a
 /// client can send, so a short command costs no more than a long one. It is a constant because a setting
@@ -54,7 +54,10 @@ impl Table {
             AnyCommandView::Call { operation, arguments } => {
                 return operations::execute(self, operation, &arguments.collect::<Vec<_>>(), reply);
             }
-            AnyCommandView::Transaction { watched, steps } => return transact(self, watched, steps, reply),
+            AnyCommandView::Transaction { watched, steps } => {
+                let Ok(()) = transact(self, watched, steps, reply);
+                return;
+            }
             AnyCommandView::Clear | AnyCommandView::Time => Reply::Ok,
         };
         answer.encode(reply);

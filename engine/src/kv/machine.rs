@@ -6,8 +6,9 @@ use std::rc::Rc;
 use logdrive_shard::{GroupId, LogIndex};
 
 use super::answer::answer;
-use super::codec::{AnyCommandView, TIME_ENTRY, is_costly, time_at};
+use super::codec::{AnyCommandView, TIME_ENTRY, allowance, is_costly, time_at};
 use super::draft::Draft;
+use super::entry;
 use super::expiry_schedule::ExpirySchedule;
 use super::garbage::Garbage;
 use super::load::KvLoading;
@@ -80,7 +81,8 @@ impl KvMachine {
         let Ok((time, command)) = AnyCommandView::decode_timed(payload) else {
             return Reply::Failed(Failure::Malformed).encode(reply);
         };
-        self.groups[slot as usize].begin(index.0);
+        let allowance = allowance(payload);
+        self.groups[slot as usize].begin(index.0, allowance.is_some());
         self.groups[slot as usize].advance_clock(time);
         if command == AnyCommandView::Clear {
             let mut empty = Table::default();
@@ -89,7 +91,12 @@ impl KvMachine {
             self.replace(slot, empty);
         }
         let group = &mut self.groups[slot as usize];
-        group.execute(command, reply);
+        match allowance {
+            None => group.execute(command, reply),
+            Some(_) => {
+                let Ok(()) = entry::execute(group, command, allowance, reply);
+            }
+        }
         self.schedule.note(slot, group);
     }
 

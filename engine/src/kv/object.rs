@@ -322,6 +322,20 @@ impl Value {
         }
     }
 
+    /// The reverse of [`Value::packs`].
+    pub(super) fn from_packs(kind: Kind, pack: Pack, members: Option<Pack>) -> Value {
+        match members {
+            Some(members) => Value::Sorted(Box::new(Sorted { scores: pack, members: NamedItems(members) })),
+            None => Value::from_pack(kind, pack),
+        }
+    }
+
+    /// [`Value::pack`], and the members of a sorted set by name.
+    pub(super) fn packs(&self) -> [Option<&Pack>; 2] {
+        let members = if let Value::Sorted(sorted) = self { Some(&sorted.members.0) } else { None };
+        [Some(self.pack()), members]
+    }
+
     pub(super) fn kind(&self) -> Kind {
         match self {
             Value::Hash(_) => Kind::Hash,
@@ -346,11 +360,7 @@ impl Value {
 
     /// The approximate memory used.
     pub(super) fn footprint(&self) -> usize {
-        let members = match self {
-            Value::Sorted(sorted) => sorted.members.0.footprint(),
-            _ => 0,
-        };
-        self.pack().footprint() + members
+        self.packs().into_iter().flatten().map(Pack::footprint).sum()
     }
 
     /// Appends an item from a snapshot after the one named `last`. Returns false if it is invalid or out of

@@ -10,11 +10,20 @@
 //! memory than their bytes, and freeing them takes a few thousand steps. A clone shares all parts, at a few
 //! bytes each, and a write copies only the part that it touches. This lets a view keep a large collection
 //! frozen while the live one changes.
+//!
+//! The parts of a collection on disk are [`pages`], which are read as commands reach them.
+
+mod pages;
+mod parts;
+mod source;
 
 use std::cmp::Ordering;
-use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
+
+pub(super) use self::pages::{Root, page_key};
+use self::parts::{Part, Parts};
+pub(super) use self::source::{Damaged, reading_from, unless_read_fails};
 
 /// A part that grows beyond this is split, unless it is a single item.
 const PART_BYTES_MAX: usize = 2 << 10;
@@ -32,17 +41,11 @@ pub(super) struct Item<'a> {
     pub(super) value: &'a [u8],
 }
 
-#[derive(Clone, Debug)]
-struct Part {
-    items: Rc<Vec<u8>>,
-    count: u32,
-}
-
 /// A sequence of items. The caller maintains their order.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pack {
     /// Invariant: none is empty.
-    parts: VecDeque<Part>,
+    parts: Parts,
     len: usize,
     bytes: usize,
 }
@@ -84,6 +87,11 @@ impl Pack {
         self.parts.iter().map(|part| &part.items[..])
     }
 
+    /// The number of [`Pack::pieces`].
+    pub(super) fn piece_count(&self) -> usize {
+        self.parts.len()
+    }
+
     /// Piece `n` of [`Pack::pieces`].
     pub(super) fn piece(&self, n: usize) -> Option<&[u8]> {
         self.parts.get(n).map(|part| &part.items[..])
@@ -91,17 +99,10 @@ impl Pack {
 
     /// Appends one of the [`Pack::pieces`] as a part of its own. `None` unless it consists of items whose names are long enough.
     pub(super) fn push_piece(&mut self, piece: &[u8], name_bytes_min: usize) -> Option<()> {
-        let (mut rest, mut count) = (piece, 0);
-        while count == 0 || !rest.is_empty() {
-            match unpack(rest) {
-                Unpacked::Item(item, len) if item.name.len() >= name_bytes_min => rest = &rest[len..],
-                _ => return None,
-            }
-            count += 1;
-        }
-        self.parts.push_back(Part { items: Rc::new(piece.to_vec()), count });
-        self.len += count as usize;
+        let part = Part::checked(piece.to_vec(), name_bytes_min)?;
+        self.len += part.count as usize;
         self.bytes += piece.len();
+        self.parts.insert(self.parts.len(), part);
         Some(())
     }
 
@@ -118,7 +119,7 @@ impl Pack {
     /// Finds the first item for which `order` is not `Less`, and whether it is `Equal`. The items must be
     /// sorted accordingly.
     pub(super) fn search(&self, order: impl Fn(&[u8]) -> Ordering) -> (Place, bool) {
-        let after = self.parts.partition_point(|part| order(read(&part.items).0.name) != Ordering::Greater);
+        let after = self.parts.partition_point(|name| order(name) != Ordering::Greater);
         let index = after.saturating_sub(1);
         let mut place = Place { part: index, at: 0, nth: 0, len: 0 };
         let Some(part) = self.parts.get(index) else { return (place, false) };
@@ -139,13 +140,7 @@ impl Pack {
 
     /// How many items come before a place.
     pub(super) fn position(&self, place: Place) -> usize {
-        let (len, before) = (self.parts.len(), place.part);
-        if before <= len / 2 {
-            self.parts.range(..before).map(|part| part.count as usize).sum::<usize>() + place.nth
-        } else {
-            let behind: usize = self.parts.range(before..).map(|part| part.count as usize).sum();
-            self.len - behind + place.nth
-        }
+        self.parts.items_before(place.part, self.len) + place.nth
     }
 
     /// The place of the item at `position`, or the end if that is out of range.
@@ -155,21 +150,8 @@ impl Pack {
         };
         let (part, nth) = if position >= self.len {
             (last, self.parts[last].count as usize)
-        } else if position <= self.len / 2 {
-            let mut left = position;
-            let part = self.parts.iter().position(|part| {
-                let is_here = left < part.count as usize;
-                left -= if is_here { 0 } else { part.count as usize };
-                is_here
-            });
-            (part.unwrap_or(last), left)
         } else {
-            let (mut end, mut index) = (self.len, self.parts.len());
-            while end > position {
-                index -= 1;
-                end -= self.parts[index].count as usize;
-            }
-            (index, position - end)
+            self.parts.locate(position, self.len)
         };
         let items = &self.parts[part].items;
         let mut place = Place { part, at: 0, nth, len: 0 };
@@ -198,19 +180,19 @@ impl Pack {
 
     /// The items from `position` onwards.
     pub(super) fn iter_from(&self, position: usize) -> Items<'_> {
-        let place = self.place(position);
-        Items { pack: self, part: place.part, at: place.at }
+        self.iter_at(self.place(position))
     }
 
     /// The items from `place` onwards.
     pub(super) fn iter_at(&self, place: Place) -> Items<'_> {
-        Items { pack: self, part: place.part, at: place.at }
+        let rest = self.parts.get(place.part).map_or(&[][..], |part| &part.items[place.at..]);
+        Items { pack: self, part: place.part, rest }
     }
 
     /// Appends an item. Its name is given in two pieces.
     pub(super) fn push_back(&mut self, name: [&[u8]; 2], value: &[u8]) {
         let part = self.parts.len().saturating_sub(1);
-        let (at, nth) = self.parts.back().map_or((0, 0), |part| (part.items.len(), part.count as usize));
+        let (at, nth) = self.parts.get(part).map_or((0, 0), |part| (part.items.len(), part.count as usize));
         self.insert(Place { part, at, nth, len: 0 }, name, value);
     }
 
@@ -236,15 +218,18 @@ impl Pack {
             (_, true) if has_room(self.parts.get(part + 1)) => (part + 1, 0),
             (true, _) | (_, true) => {
                 let part = if at == 0 { part } else { part + 1 };
-                self.parts.insert(part, Part { items: Rc::new(Vec::new()), count: 0 });
-                (part, 0)
+                let mut items = Vec::new();
+                splice(&mut items, 0, 0, &pieces);
+                return self.parts.insert(part, Part { items: Rc::new(items), count: 1 });
             }
             _ => (part, at),
         };
-        let target = &mut self.parts[part];
-        splice(Rc::make_mut(&mut target.items), at, 0, &pieces);
-        target.count += 1;
-        if target.items.len() > PART_BYTES_MAX && target.count > 1 {
+        let is_too_large = self.parts.update(part, |target| {
+            splice(Rc::make_mut(&mut target.items), at, 0, &pieces);
+            target.count += 1;
+            is_too_large(target)
+        });
+        if is_too_large {
             self.split(part);
         }
     }
@@ -255,9 +240,11 @@ impl Pack {
         let pieces = [&header[..header_len], name[0], name[1], value];
         let added: usize = pieces.iter().map(|piece| piece.len()).sum();
         self.bytes = self.bytes - place.len + added;
-        let part = &mut self.parts[place.part];
-        splice(Rc::make_mut(&mut part.items), place.at, place.len, &pieces);
-        if part.items.len() > PART_BYTES_MAX && part.count > 1 {
+        let is_too_large = self.parts.update(place.part, |part| {
+            splice(Rc::make_mut(&mut part.items), place.at, place.len, &pieces);
+            is_too_large(part)
+        });
+        if is_too_large {
             self.split(place.part);
         }
     }
@@ -295,36 +282,37 @@ impl Pack {
     fn cut(&mut self, part: usize, bytes: Range<usize>, items: usize) {
         self.len -= items;
         self.bytes -= bytes.len();
-        let here = &mut self.parts[part];
-        if here.count as usize == items {
-            self.parts.remove(part);
-            return;
+        if self.parts[part].count as usize == items {
+            return self.parts.remove(part);
         }
-        here.count -= items as u32;
-        splice(Rc::make_mut(&mut here.items), bytes.start, bytes.len(), &[]);
+        self.parts.update(part, |here| {
+            here.count -= items as u32;
+            splice(Rc::make_mut(&mut here.items), bytes.start, bytes.len(), &[]);
+        });
     }
 
     /// Splits a part at the item nearest its middle.
     fn split(&mut self, index: usize) {
-        let part = &mut self.parts[index];
-        let (mut at, mut nth) = (0, 0);
-        while nth + 1 < part.count {
-            let next = at + read(&part.items[at..]).1;
-            if nth > 0 && next > part.items.len() / 2 {
-                break;
+        let behind = self.parts.update(index, |part| {
+            let (mut at, mut nth) = (0, 0);
+            while nth + 1 < part.count {
+                let next = at + read(&part.items[at..]).1;
+                if nth > 0 && next > part.items.len() / 2 {
+                    break;
+                }
+                (at, nth) = (next, nth + 1);
             }
-            (at, nth) = (next, nth + 1);
-        }
-        let behind = Part { items: Rc::new(part.items[at..].to_vec()), count: part.count - nth };
-        part.count = nth;
-        let items = Rc::make_mut(&mut part.items);
-        items.truncate(at);
-        items.shrink_to(PART_BYTES_MAX);
+            let behind = Part { items: Rc::new(part.items[at..].to_vec()), count: part.count - nth };
+            part.count = nth;
+            let items = Rc::make_mut(&mut part.items);
+            items.truncate(at);
+            items.shrink_to(PART_BYTES_MAX);
+            behind
+        });
         self.parts.insert(index + 1, behind);
         // A long item may leave either half too large.
         for half in [index + 1, index] {
-            let part = &self.parts[half];
-            if part.items.len() > PART_BYTES_MAX && part.count > 1 {
+            if is_too_large(&self.parts[half]) {
                 self.split(half);
             }
         }
@@ -340,11 +328,17 @@ impl Pack {
             _ if fits(len(index + 1)) => index,
             _ => return,
         };
-        let Some(behind) = self.parts.remove(first + 1) else { return };
-        let part = &mut self.parts[first];
-        Rc::make_mut(&mut part.items).extend_from_slice(&behind.items);
-        part.count += behind.count;
+        let behind = self.parts[first + 1].clone();
+        self.parts.remove(first + 1);
+        self.parts.update(first, |part| {
+            Rc::make_mut(&mut part.items).extend_from_slice(&behind.items);
+            part.count += behind.count;
+        });
     }
+}
+
+fn is_too_large(part: &Part) -> bool {
+    part.items.len() > PART_BYTES_MAX && part.count > 1
 }
 
 /// An iterator over items.
@@ -352,21 +346,20 @@ impl Pack {
 pub(super) struct Items<'a> {
     pack: &'a Pack,
     part: usize,
-    at: usize,
+    /// The items that are left in that part.
+    rest: &'a [u8],
 }
 
 impl<'a> Iterator for Items<'a> {
     type Item = Item<'a>;
 
     fn next(&mut self) -> Option<Item<'a>> {
-        let mut part = self.pack.parts.get(self.part)?;
-        if self.at == part.items.len() {
+        if self.rest.is_empty() {
+            self.rest = &self.pack.parts.get(self.part + 1)?.items;
             self.part += 1;
-            self.at = 0;
-            part = self.pack.parts.get(self.part)?;
         }
-        let (item, len) = read(&part.items[self.at..]);
-        self.at += len;
+        let (item, len) = read(self.rest);
+        self.rest = &self.rest[len..];
         Some(item)
     }
 }

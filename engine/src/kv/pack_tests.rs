@@ -10,7 +10,7 @@ fn check(pack: &Pack, model: &Model) {
     let items = pack.iter().map(|item| (item.name.to_vec(), item.value.to_vec()));
     assert!(items.eq(model.iter().cloned()));
     assert_eq!(pack.pieces().map(<[u8]>::len).sum::<usize>(), pack.bytes());
-    for part in &pack.parts {
+    for part in pack.parts.iter() {
         assert!(part.count > 0 && (part.count == 1 || part.items.len() <= PART_BYTES_MAX));
     }
     for position in [0, model.len() / 3, model.len() * 2 / 3, model.len().saturating_sub(1), model.len()] {

@@ -126,10 +126,20 @@ pub enum Failure {
     /// The command's collections are too large in total.
     #[error("ERR the keys hold too much for one command")]
     KeysTooLarge,
+    /// The entry may take more memory or work than any [limited](super::limit_entry) entry may.
+    #[error(
+        "ERR the command, transaction or script may copy or examine too much data at once; nothing was written: use fewer or smaller keys"
+    )]
+    EntryTooLarge,
+    /// The entry may take more memory than it was [allowed](super::limit_entry).
+    #[error(
+        "OOM the command, transaction or script may need more memory than the nodes can spare (clients.memory_bytes_max); nothing was written: delete keys, or use fewer or smaller ones"
+    )]
+    NoRoom,
 }
 
 /// Indexed by failure code minus 1.
-const FAILURES: [Failure; 33] = [
+const FAILURES: [Failure; 35] = [
     Failure::NotAnInteger,
     Failure::Overflow,
     Failure::Malformed,
@@ -163,6 +173,8 @@ const FAILURES: [Failure; 33] = [
     Failure::ScoresOfNames,
     Failure::KeyFull,
     Failure::KeysTooLarge,
+    Failure::EntryTooLarge,
+    Failure::NoRoom,
 ];
 
 /// The result of a command or query.
@@ -272,6 +284,12 @@ pub(super) fn put_values<'v>(out: &mut Vec<u8>, values: impl Iterator<Item = Opt
         out.extend_from_slice(value);
     }
     out[count_at..count_at + 4].copy_from_slice(&count.to_le_bytes());
+}
+
+/// Begins a [`Reply::Values`]. Each of the `count` values must follow as a length (u32) and its bytes.
+pub(super) fn begin_values(out: &mut Vec<u8>, count: usize) {
+    out.push(VALUES);
+    out.extend_from_slice(&(count as u32).to_le_bytes());
 }
 
 /// The values of a [`Reply::Values`], in the order of the keys.

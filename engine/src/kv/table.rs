@@ -40,9 +40,11 @@ const EPOCHS_MAX: u32 = u32::MAX / 2;
 
 mod edit;
 mod prefetch;
+mod saving;
 mod split_off;
 
 pub(super) use prefetch::{PREFETCH_BATCH, Prefetcher};
+use saving::{is_alive, note_undo, save, seen};
 
 /// One of the small hash tables that make up a [`Table`].
 pub(super) type Chunk = HashTable<Record>;
@@ -102,6 +104,8 @@ pub(super) struct Table {
     clock: u64,
     /// The entry that is being applied.
     index: u64,
+    /// Whether that entry is [limited](super::limit_entry).
+    is_limited: bool,
     /// Whether the current operation is charged for the data it examines, which may far exceed its arguments.
     is_long: bool,
     /// Whether the group has ever held a collection. All replicas agree on this, even after the last one is
@@ -152,8 +156,13 @@ impl Table {
     }
 
     /// Starts applying the entry at `index`.
-    pub(super) fn begin(&mut self, index: u64) {
-        self.index = index;
+    pub(super) fn begin(&mut self, index: u64, is_limited: bool) {
+        (self.index, self.is_limited) = (index, is_limited);
+    }
+
+    /// Whether the entry being applied is [limited](super::limit_entry).
+    pub(super) fn is_limited(&self) -> bool {
+        self.is_limited
     }
 
     /// Sets whether the next operation is charged for the data it examines.
@@ -275,6 +284,7 @@ impl Table {
             }
             Change::Set(value, end) => record.set(value, end),
             Change::Expire(_) | Change::Write(..) => {
+                let is_seen = is_seen && !note_undo(&self.views, record, change);
                 if is_seen {
                     save(&self.views, record.clone());
                     record.set_epoch(self.epoch);
@@ -541,26 +551,4 @@ fn mask_of(chunks: usize) -> u32 {
 fn place(address: u32, mask: u32, chunks: usize) -> usize {
     let place = (address & mask) as usize;
     if place < chunks { place } else { (address & (mask >> 1)) as usize }
-}
-
-/// Whether anything other than the table still holds the view.
-fn is_alive(view: &Rc<RefCell<Overlay>>) -> bool {
-    Rc::strong_count(view) > 1
-}
-
-/// Whether any view has yet to write the record.
-#[inline(never)]
-fn seen(views: &[Rc<RefCell<Overlay>>], record: &Record) -> bool {
-    views.iter().any(|view| is_alive(view) && view.borrow().awaits(record))
-}
-
-/// Gives a record that was changed or removed to the views that have yet to write it.
-#[inline(never)]
-fn save(views: &[Rc<RefCell<Overlay>>], record: Record) {
-    let mut waiting = views.iter().filter(|view| is_alive(view) && view.borrow().awaits(&record));
-    let Some(last) = waiting.next_back() else { return };
-    for view in waiting {
-        view.borrow_mut().save(record.clone());
-    }
-    last.borrow_mut().save(record);
 }

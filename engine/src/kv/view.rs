@@ -42,6 +42,7 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::rc::Rc;
 
 use super::digest::mix;
@@ -50,6 +51,7 @@ use super::record::{Content, ObjectDigest, Record};
 use super::saved::SavedRecords;
 use super::slots::Ownership;
 use super::table::{Chunk, Table};
+use super::undo::Undo;
 
 pub(super) const MAGIC: [u8; 4] = *b"LDKV";
 pub(super) const VERSION_UNTIMED: u32 = 1;
@@ -102,6 +104,8 @@ pub(super) struct Overlay {
     /// All keys of a lower order are written.
     next: u64,
     saved: SavedRecords,
+    /// Small changes to long strings, which were made in place.
+    pub(super) undo: Undo,
     /// The frozen table, if the group has since replaced it.
     detached: Option<Rc<Table>>,
 }
@@ -122,6 +126,7 @@ impl Overlay {
             ownership: table.ownership,
             next: 0,
             saved: SavedRecords::new(keys),
+            undo: Undo::default(),
             detached: None,
         }
     }
@@ -145,7 +150,7 @@ impl Overlay {
     }
 
     pub(super) fn saved_bytes(&self) -> u64 {
-        self.saved.bytes()
+        self.saved.bytes() + self.undo.bytes()
     }
 
     pub(super) fn detach(&mut self, table: Rc<Table>) {
@@ -179,6 +184,7 @@ impl Overlay {
     fn advance(&mut self, next: u64) {
         self.next = next;
         self.saved.drop_below(next);
+        self.undo.drop_below(next);
     }
 
     /// Takes the overlay apart for incremental freeing.
@@ -245,7 +251,7 @@ impl KvView {
             let end = end.min(overlay.end_for(left, table.chunk_bytes(chunk), range));
             let records = overlay.unwritten(chunk, end);
             looked += chunk.len().saturating_sub(records.len());
-            let next = self.put(&records, start + bytes_max, start, out).unwrap_or(end);
+            let next = self.put(&records, &overlay.undo, start..start + bytes_max, out).unwrap_or(end);
             overlay.advance(next);
             if !self.put_unfinished(start + bytes_max, out) {
                 return false;
@@ -267,10 +273,16 @@ impl KvView {
         true
     }
 
-    /// Appends records until `out` reaches `len_max`, and at least one if it is still at `start`. Returns the
+    /// Appends records until `out` reaches the end of `part`, and at least one if it is still at its start. Returns the
     /// order of the first record left over.
-    fn put(&mut self, records: &[&Record], len_max: usize, start: usize, out: &mut Vec<u8>) -> Option<u64> {
-        let mut at = 0;
+    fn put(
+        &mut self,
+        records: &[&Record],
+        undo: &Undo,
+        part: Range<usize>,
+        out: &mut Vec<u8>,
+    ) -> Option<u64> {
+        let (Range { start, end: len_max }, mut at) = (part, 0);
         // Progress is stored as an order, so the rare keys that share one must be written together.
         for same in records.chunk_by(|a, b| a.order() == b.order()) {
             let bytes: usize = same.iter().map(|record| RECORD_HEADER_BYTES + record.len()).sum();
@@ -278,7 +290,8 @@ impl KvView {
                 return Some(u64::from(same[0].order()));
             }
             if same.iter().any(|record| record.object().is_some() && record.len() > WHOLE_BYTES_MAX) {
-                let unfinished = |record: &&Record| Unfinished { record: (*record).clone(), pieces: None };
+                let unfinished =
+                    |record: &&Record| Unfinished { record: undo.restore(record).into_owned(), pieces: None };
                 self.unfinished.extend(same.iter().map(unfinished));
                 return Some(u64::from(same[0].order()) + 1);
             }
@@ -287,7 +300,8 @@ impl KvView {
                 if let Some(next) = records.get(at + AHEAD) {
                     next.prefetch();
                 }
-                put_head(record, out);
+                let record = undo.restore(record);
+                put_head(&record, out);
                 if let Some(object) = record.object() {
                     object.value.pack().pieces().for_each(|piece| out.extend_from_slice(piece));
                 }

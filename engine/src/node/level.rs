@@ -8,6 +8,7 @@
 //! - Level 5 ([`LEVEL_WITH_FORWARDING`]) ensures that every node takes requests that others forward to it. It also adds
 //!   bulletins, the catalog, and lists of more than 64 added nodes.
 //! - Level 6 ([`LEVEL_WITH_LIMITS`]) bounds what one entry can cost the replicas that apply it.
+//!   Key-value entries may be [limited](crate::kv::limit_entry), and the store on disk keeps collections as trees.
 //!
 //! Each data directory stores a level. It only increases, for the whole cluster at once, through
 //! `logdrive cluster upgrade`. A node adopts the highest level it hears of and saves it before passing it on.

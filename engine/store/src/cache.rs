@@ -1,6 +1,7 @@
-//! One memory limit for the decoded collections of all groups.
+//! The handles of groups, and one memory limit for the collections that they keep decoded. Only chains are kept: see `FORMAT.md`.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use logdrive::kv::slots::Ownership;
@@ -16,6 +17,7 @@ pub(crate) struct Shared {
     pub(crate) group: StoredGroup,
     /// The group's key in [`Usage::groups`].
     last_use: Option<u64>,
+    level: Arc<AtomicU16>,
 }
 
 impl KvGroup {
@@ -24,18 +26,19 @@ impl KvGroup {
         self.lock().group.ownership()
     }
 
-    pub(crate) fn new(group: StoredGroup) -> KvGroup {
-        KvGroup(Arc::new(Mutex::new(Shared { group, last_use: None })))
-    }
-
     pub(crate) fn lock(&self) -> MutexGuard<'_, Shared> {
-        lock(&self.0)
+        let mut shared = lock(&self.0);
+        let level = shared.level.load(Ordering::Relaxed);
+        shared.group.set_level(level);
+        shared
     }
 }
 
 pub(crate) struct CollectionCache {
     bytes_max: usize,
     usage: Mutex<Usage>,
+    /// The cluster level, which all handles follow.
+    level: Arc<AtomicU16>,
 }
 
 #[derive(Default)]
@@ -48,7 +51,15 @@ struct Usage {
 
 impl CollectionCache {
     pub(crate) fn new(bytes_max: usize) -> CollectionCache {
-        CollectionCache { bytes_max, usage: Mutex::default() }
+        CollectionCache { bytes_max, usage: Mutex::default(), level: Arc::default() }
+    }
+
+    pub(crate) fn set_level(&self, level: u16) {
+        self.level.fetch_max(level, Ordering::Relaxed);
+    }
+
+    pub(crate) fn handle(&self, group: StoredGroup) -> KvGroup {
+        KvGroup(Arc::new(Mutex::new(Shared { group, last_use: None, level: Arc::clone(&self.level) })))
     }
 
     /// Runs a call that may decode collections, and then enforces the limit. The latest collection stays even if it exceeds the limit

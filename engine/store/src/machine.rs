@@ -99,7 +99,7 @@ impl DiskMachine for KvStore {
     }
 
     fn open(&self, group: GroupId) -> DiskResult<KvGroup> {
-        StoredGroup::open(self.rows()?, group).map(KvGroup::new)
+        StoredGroup::open(self.rows()?, group).map(|group| self.cache.handle(group))
     }
 
     fn apply(
@@ -204,6 +204,10 @@ impl DiskMachine for KvStore {
 
     fn query_moved(&self, group: &KvGroup, request: &[u8]) -> Option<GroupId> {
         group.ownership()?.query_moved(request)
+    }
+
+    fn set_level(&self, level: u16) {
+        self.cache.set_level(level);
     }
 
     fn settings(&self) -> DiskSettings {

@@ -2,18 +2,19 @@
 
 use logdrive::kv::stored::StoredGroup;
 use logdrive::kv::{AnyCommand, AnyQuery, Command, Condition, Draft, Expiry, Operation, Query, Scanned};
+use logdrive::node::LEVEL_WITH_LIMITS;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use crate::pair::Pair;
-use crate::requests::{Random, encode, request, set};
+use crate::requests::{Random, call, encode, request, set};
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 40, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn any_history_gives_the_same_replies_and_digests(seeds in prop::collection::vec(any::<u64>().no_shrink(), 1..400)) {
-        let mut pair = Pair::new();
+        let mut pair = Pair::at_level(LEVEL_WITH_LIMITS - (seeds[0] % 2) as u16);
         seeds.into_iter().for_each(|seed| step(&mut pair, &mut Random(seed)));
         pair.query(0, &request(Query::Digest));
         let (all, _) = pair.ask(0, &request(AnyQuery::Scan { from: 0, looks: 1000, pattern: b"", type_name: b"" }));
@@ -30,6 +31,7 @@ fn step(pair: &mut Pair, random: &mut Random) {
     match random.below(100) {
         0 => pair.split(random.below(2) == 0),
         1 => pair.exchange(random.pick(&[61, 4096, 1 << 20])),
+        2 if random.below(2) == 0 => pair.level = LEVEL_WITH_LIMITS,
         2..5 => pair.reopen(),
         5..10 => pair.tidy(),
         10..14 => pair.query(0, &request(Query::Digest)),
@@ -46,7 +48,7 @@ fn step(pair: &mut Pair, random: &mut Random) {
             assert_eq!(found, script(pair.memory.draft(0, time)));
         }
         18..45 => pair.query(time, &random.query()),
-        _ => pair.apply((0..random.pick(&[1, 1, 3, 10])).map(|_| random.command()).collect()),
+        _ => drop(pair.apply((0..random.pick(&[1, 1, 3, 10])).map(|_| random.entry()).collect())),
     }
 }
 
@@ -57,9 +59,9 @@ fn with_keys(count: u32, expiry: Expiry) -> Pair {
 }
 
 #[test]
-fn a_write_to_a_large_collection_touches_few_rows() {
-    let mut pair = Pair::new();
-    let call = |operation, arguments: &[&[u8]]| vec![encode(AnyCommand::Call { operation, arguments })];
+fn a_write_to_a_cached_chain_touches_few_rows() {
+    let mut pair = Pair::at_level(LEVEL_WITH_LIMITS - 1);
+    let call = |operation, arguments: &[&[u8]]| vec![call(operation, arguments)];
     let text = &[b'x'; 200][..];
     pair.apply(call(Operation::RPush, &[text; 5000]));
     assert!(pair.rows.written.take() > 400);
@@ -151,17 +153,15 @@ fn a_truncated_or_altered_snapshot_is_refused() {
 
 #[test]
 fn a_truncated_row_of_a_collection_is_an_error() {
-    let mut pair = Pair::new();
-    pair.apply(vec![encode(AnyCommand::Call {
-        operation: Operation::RPush,
-        arguments: &[&[7; 300][..]; 10],
-    })]);
-    let good = pair.rows.rows.borrow().clone();
-    for (key, row) in good.iter().skip(1) {
-        for len in 0..row.len() {
-            pair.rows.rows.replace(good.clone());
-            pair.rows.rows.borrow_mut().insert(key.clone(), row[..len].to_vec());
-            assert!(pair.stored.digest(&pair.rows).unwrap_err().to_string().contains("damaged"));
+    for mut pair in [LEVEL_WITH_LIMITS - 1, LEVEL_WITH_LIMITS].map(Pair::at_level) {
+        pair.apply(vec![call(Operation::RPush, &[&[7; 300][..]; 10])]);
+        let good = pair.rows.rows.borrow().clone();
+        for (key, row) in good.iter().skip(1) {
+            for len in 0..row.len() {
+                pair.rows.rows.replace(good.clone());
+                pair.rows.rows.borrow_mut().insert(key.clone(), row[..len].to_vec());
+                assert!(pair.stored.digest(&pair.rows).unwrap_err().to_string().contains("damaged"));
+            }
         }
     }
 }
@@ -172,10 +172,26 @@ fn rows_are_laid_out_as_the_format_says() {
     let mut pair = Pair::new();
     let push = encode(AnyCommand::Call { operation: Operation::RPush, arguments: &[b"l", b"e"] });
     pair.apply(vec![set(b"k", b"v", Expiry::At(9)), push]);
+    assert_eq!(dump(&pair), include_str!("rows-1.txt"));
+}
+
+/// The same for both ways to store several parts. Long runs of the letter x are left out.
+#[test]
+fn chains_and_trees_are_laid_out_as_the_format_says() {
+    let rows = [LEVEL_WITH_LIMITS - 1, LEVEL_WITH_LIMITS].map(|level| {
+        let (mut pair, member) = (Pair::at_level(level), |last: &str| "x".repeat(1100) + last);
+        pair.apply(vec![call(
+            Operation::ZAdd,
+            &[b"z", b"1", member("a").as_bytes(), b"2", member("b").as_bytes()],
+        )]);
+        dump(&pair).replace(&"78".repeat(1100), "..")
+    });
+    assert_eq!(rows.join("\n"), include_str!("rows-of-parts.txt"));
+}
+
+fn dump(pair: &Pair) -> String {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let rows: String =
-        pair.rows.rows.borrow().iter().map(|(key, row)| format!("{}={}\n", hex(key), hex(row))).collect();
-    assert_eq!(rows, include_str!("rows-1.txt"));
+    pair.rows.rows.borrow().iter().map(|(key, row)| format!("{}={}\n", hex(key), hex(row))).collect()
 }
 
 #[test]

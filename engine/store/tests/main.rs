@@ -2,7 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "the helpers of tests fail the test")]
 
+mod entries;
 mod equivalence;
 mod files;
+mod heap;
+mod large;
 mod pair;
 mod requests;

@@ -1,7 +1,7 @@
 //! A group in memory and a stored group that must behave alike.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use logdrive::api::{ApplyEntry, DiskResult, RecordWrite, Replies, StateMachine};
@@ -20,6 +20,11 @@ pub(crate) struct FakeRows {
     pub(crate) fails_in: Cell<usize>,
     pub(crate) read: Cell<usize>,
     pub(crate) written: Cell<usize>,
+    pub(crate) read_bytes: Cell<usize>,
+    pub(crate) written_bytes: Cell<usize>,
+    /// The deleted rows, and how many of them scans have passed on the way to their first row.
+    tombstones: RefCell<BTreeSet<Vec<u8>>>,
+    pub(crate) tombstones_passed: Cell<usize>,
 }
 
 impl FakeRows {
@@ -41,11 +46,16 @@ impl FakeRows {
 impl Rows for FakeRows {
     fn get(&self, key: &[u8]) -> DiskResult<Option<Vec<u8>>> {
         self.read.update(|count| count + 1);
-        self.access().map(|()| self.rows.borrow().get(key).cloned())
+        let row = self.rows.borrow().get(key).cloned();
+        self.read_bytes.update(|bytes| bytes + key.len() + row.as_ref().map_or(0, Vec::len));
+        self.access().map(|()| row)
     }
 
     fn range(&self, keys: Range<Vec<u8>>) -> DiskResult<RowIter> {
         let rows = self.rows.borrow();
+        let first = rows.range(keys.clone()).next().map_or(&keys.end, |(key, _)| key).clone();
+        let passed = self.tombstones.borrow().range(keys.start.clone()..first).count();
+        self.tombstones_passed.update(|count| count + passed);
         let rows = rows.range(keys).map(|(key, value)| self.access().map(|()| (key.clone(), value.clone())));
         Ok(Box::new(rows.collect::<Vec<_>>().into_iter()))
     }
@@ -54,6 +64,8 @@ impl Rows for FakeRows {
         self.access()?;
         self.written.update(|count| count + rows.len());
         for (key, value) in rows {
+            self.written_bytes.update(|bytes| bytes + key.len() + value.as_ref().map_or(0, Vec::len));
+            self.tombstones.borrow_mut().extend(value.is_none().then(|| key.clone()));
             match value {
                 Some(value) => self.rows.borrow_mut().insert(key, value),
                 None => self.rows.borrow_mut().remove(&key),
@@ -72,19 +84,33 @@ pub(crate) struct Pair {
     pub(crate) stored: StoredGroup,
     pub(crate) rows: FakeRows,
     pub(crate) time: u64,
+    pub(crate) level: u16,
     group: GroupId,
     index: u64,
 }
 
 impl Pair {
     pub(crate) fn new() -> Pair {
+        Pair::at_level(logdrive::node::LEVEL_MAX)
+    }
+
+    pub(crate) fn at_level(level: u16) -> Pair {
         let (mut memory, rows, group) = (KvMachine::new(), FakeRows::default(), GroupId(1));
         memory.open(&[group]);
-        Pair { memory, stored: StoredGroup::open(&rows, group).unwrap(), rows, time: 0, group, index: 0 }
+        Pair {
+            memory,
+            stored: StoredGroup::open(&rows, group).unwrap(),
+            rows,
+            time: 0,
+            level,
+            group,
+            index: 0,
+        }
     }
 
     /// Makes a call and commits it. After an injected error it reopens the group and tries again, as the engine does.
     pub(crate) fn run<R>(&mut self, call: impl Fn(&mut StoredGroup, &FakeRows) -> DiskResult<R>) -> R {
+        self.stored.set_level(self.level);
         let result = call(&mut self.stored, &self.rows)
             .and_then(|result| self.rows.commit(&mut self.stored).map(|()| result));
         self.rows.fails_in.set(0);
@@ -100,8 +126,8 @@ impl Pair {
         self.stored = StoredGroup::open(&self.rows, self.group).unwrap();
     }
 
-    /// Applies one batch, with a millisecond between its entries.
-    pub(crate) fn apply(&mut self, mut payloads: Vec<Vec<u8>>) {
+    /// Applies one batch, with a millisecond between its entries. Returns the last reply.
+    pub(crate) fn apply(&mut self, mut payloads: Vec<Vec<u8>>) -> Vec<u8> {
         let mut entries = Vec::new();
         for payload in &mut payloads {
             (self.index, self.time) = (self.index + 1, self.time + 1);
@@ -122,6 +148,14 @@ impl Pair {
         if let Some((due, _)) = self.memory.next_end(None) {
             assert!(self.stored.next_expiry().unwrap() <= due);
         }
+        found.get(entries.len() - 1).to_vec()
+    }
+
+    /// Applies an entry to the stored group alone, and discards the result.
+    pub(crate) fn rehearse(&mut self, payload: &[u8]) {
+        let entry = ApplyEntry { slot: 0, group: self.group, index: LogIndex(self.index + 1), payload };
+        self.stored.apply(&self.rows, &[entry], &mut Replies::default()).unwrap();
+        self.reopen();
     }
 
     /// The stored group's reply, and whether it depends on an expiry.
@@ -175,9 +209,11 @@ impl Pair {
         let id = GroupId(self.group.0 + 1);
         let half = self.memory.split(0, id, &split.encode()).unwrap();
         if follows_child {
+            let level = self.level;
             self.run(|parent, rows| {
                 StoredGroup::destroy(rows, id)?;
                 let mut child = StoredGroup::open(rows, id)?;
+                child.set_level(level);
                 parent.fork(rows, &mut child, split).and_then(|()| rows.commit(&mut child))
             });
             StoredGroup::destroy(&self.rows, std::mem::replace(&mut self.group, id)).unwrap();

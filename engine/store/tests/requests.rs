@@ -14,6 +14,10 @@ pub(crate) fn request<'a>(query: impl Into<AnyQuery<'a>>) -> Vec<u8> {
     request
 }
 
+pub(crate) fn call(operation: Operation, arguments: &[&[u8]]) -> Vec<u8> {
+    encode(AnyCommand::Call { operation, arguments })
+}
+
 pub(crate) fn set(key: &[u8], value: &[u8], expiry: Expiry) -> Vec<u8> {
     encode(AnyCommand::SetFor { key, value, condition: Condition::Always, get: false, expiry })
 }
@@ -95,7 +99,16 @@ impl Random {
         }
     }
 
-    pub(crate) fn command(&mut self) -> Vec<u8> {
+    /// A command, which may be limited so tightly that the sizes of its keys decide.
+    pub(crate) fn entry(&mut self) -> Vec<u8> {
+        let mut payload = self.command();
+        if self.below(2) == 0 {
+            logdrive::kv::limit_entry(&mut payload, 1 << (10 + self.below(12)));
+        }
+        payload
+    }
+
+    fn command(&mut self) -> Vec<u8> {
         let (key, other, value) = (&self.key(b't')[..], &self.key(b't')[..], &self.member()[..]);
         let expiry =
             self.pick(&[Expiry::Never, Expiry::Keep, Expiry::After(2), Expiry::After(40), Expiry::At(100)]);

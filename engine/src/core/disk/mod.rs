@@ -115,6 +115,10 @@ impl OnDisk {
         self.store.settings().trailing_log_bytes
     }
 
+    pub(super) fn set_level(&self, level: u16) {
+        self.store.machine().set_level(level);
+    }
+
     pub(super) fn sync_interval(&self) -> Duration {
         self.store.settings().sync_interval
     }

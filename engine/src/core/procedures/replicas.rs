@@ -37,6 +37,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return;
         }
         self.level = level;
+        self.disk.iter().for_each(|disk| disk.set_level(level));
         if level < LEVEL_WITH_REPLICAS {
             return;
         }

@@ -4,7 +4,7 @@
 pub const OBJECT_BYTES_MAX: usize = 64 << 20;
 
 /// The maximum total size of the collections in one operation, which processes them without a pause.
-pub(super) const KEYS_BYTES_MAX: usize = 4 * OBJECT_BYTES_MAX;
+pub(in crate::kv) const KEYS_BYTES_MAX: usize = 4 * OBJECT_BYTES_MAX;
 
 /// The maximum number of member lookups in one operation. More could stall the core for seconds.
 pub(super) const LOOKUPS_MAX: usize = 8 << 20;

@@ -133,10 +133,11 @@ pub(super) fn insert(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>
 pub(super) fn remove(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
     let [key, wanted, element] = *arguments else { return Err(Failure::Syntax) };
     let wanted = number(wanted)?;
+    let first = usize::try_from(wanted).ok().filter(|count| *count > 0).unwrap_or(usize::MAX);
     let removed = group.edit(key, Kind::List, |value| {
         let list = list_mut(value)?;
         let equal = elements(list, 0).enumerate().filter(|(_, other)| *other == element);
-        let mut found: Vec<usize> = equal.map(|(position, _)| position).collect();
+        let mut found: Vec<usize> = equal.map(|(position, _)| position).take(first).collect();
         let count = match usize::try_from(wanted.unsigned_abs()) {
             Ok(0) | Err(_) => found.len(),
             Ok(count) => count.min(found.len()),

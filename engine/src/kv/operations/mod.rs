@@ -18,6 +18,7 @@ mod sorted;
 mod sorted_algebra;
 mod sorted_ranges;
 
+pub(super) use limits::KEYS_BYTES_MAX;
 pub use limits::OBJECT_BYTES_MAX;
 use outcome::Outcome;
 
@@ -166,6 +167,15 @@ impl Operation {
     /// Whether its cost may far exceed the size of its arguments.
     pub(super) fn is_long(self) -> bool {
         matches!(self.handler(), Handler::LongWrite(_) | Handler::Take(_))
+    }
+
+    /// Whether it builds a collection from others.
+    pub(super) fn is_store(self) -> bool {
+        use Operation::*;
+        matches!(
+            self,
+            SInterStore | SUnionStore | SDiffStore | ZRangeStore | ZUnionStore | ZInterStore | ZDiffStore
+        )
     }
 
     /// Whether it may examine far more data than it returns.

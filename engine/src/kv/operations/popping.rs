@@ -1,9 +1,12 @@
 //! Operations that pop from lists and sorted sets.
 
+use std::ops::Range;
+
+use crate::kv::encoding::put_string;
 use crate::kv::object::{Kind, Sorted, elements};
 use crate::kv::pack::Pack;
 use crate::kv::read_context::ReadContext;
-use crate::kv::reply::{Failure, Reply, VALUES_BYTES_MAX};
+use crate::kv::reply::{Failure, Reply, VALUES_BYTES_MAX, begin_values};
 use crate::kv::table::Table;
 
 use super::lists::{Side, list, list_mut, push};
@@ -12,7 +15,7 @@ use super::outcome::{Outcome, reply_value, reply_values};
 use super::sorted::{sorted, sorted_mut};
 
 /// The positions of `count` elements at an end.
-fn at_end(side: Side, count: usize, len: usize) -> std::ops::Range<usize> {
+fn at_end(side: Side, count: usize, len: usize) -> Range<usize> {
     match side {
         Side::First => 0..count.min(len),
         Side::Last => len - count.min(len)..len,
@@ -28,33 +31,71 @@ fn check_reply(bytes: usize, items: usize) -> Result<(), Failure> {
 /// The encoding overhead per item of a reply.
 const REPLY_ITEM_BYTES: usize = 8;
 
-/// Takes elements from an end of a list, the outermost first.
-fn take(list: &mut Pack, side: Side, count: usize) -> Result<Vec<Vec<u8>>, Failure> {
-    let range = at_end(side, count, list.len());
-    let taken = elements(list, range.start).take(range.len());
-    let mut taken: Vec<Vec<u8>> = taken.map(<[u8]>::to_vec).collect();
-    if side == Side::Last {
-        taken.reverse();
-    }
-    check_reply(taken.iter().map(Vec::len).sum(), taken.len())?;
-    list.remove_range(range);
-    Ok(taken)
+/// Items are reversed this many at a time. References to millions of short ones would take more memory than the items.
+const REVERSED_AT_ONCE: usize = 4096;
+
+/// The items at these positions, the outermost first.
+fn outermost_first<I: Iterator>(
+    range: Range<usize>,
+    side: Side,
+    items_from: impl Fn(usize) -> I,
+) -> impl Iterator<Item = I::Item> {
+    let (forward, backward) = if side == Side::First { (range.len(), 0..0) } else { (0, range.clone()) };
+    let first = (forward > 0).then(|| items_from(range.start).take(forward));
+    let last = backward.step_by(REVERSED_AT_ONCE).rev().flat_map(move |start| {
+        items_from(start).take(REVERSED_AT_ONCE.min(range.end - start)).collect::<Vec<_>>().into_iter().rev()
+    });
+    first.into_iter().flatten().chain(last)
 }
 
-/// Takes members from an end of a sorted set, the outermost first; each is followed by its score in eight bytes.
-fn take_scored(sorted: &mut Sorted, side: Side, count: usize) -> Result<Vec<Vec<u8>>, Failure> {
+/// Moves elements from an end of a list to the reply, where they follow `key` if there is one. Returns whether there were any.
+fn take(
+    list: &mut Pack,
+    (side, count): (Side, usize),
+    key: Option<&[u8]>,
+    reply: &mut Vec<u8>,
+) -> Result<bool, Failure> {
+    let range = at_end(side, count, list.len());
+    check_reply(elements(list, range.start).take(range.len()).map(<[u8]>::len).sum(), range.len())?;
+    let taken = outermost_first(range.clone(), side, |start| elements(list, start));
+    reply_values(reply, key.into_iter().chain(taken))?;
+    list.remove_range(range.clone());
+    Ok(!range.is_empty())
+}
+
+/// Takes the element at an end of a list that is not empty.
+fn take_one(list: &mut Pack, side: Side) -> Result<Vec<u8>, Failure> {
+    let range = at_end(side, 1, list.len());
+    let element = elements(list, range.start).next().unwrap_or_default().to_vec();
+    check_reply(element.len(), 1)?;
+    list.remove_range(range);
+    Ok(element)
+}
+
+/// The same as [`take`] for a sorted set. Each member is followed by its score in eight bytes.
+fn take_scored(
+    sorted: &mut Sorted,
+    (side, count): (Side, usize),
+    key: Option<&[u8]>,
+    reply: &mut Vec<u8>,
+) -> Result<bool, Failure> {
     let range = at_end(side, count, sorted.len());
-    let mut taken: Vec<(Vec<u8>, f64)> = sorted
-        .iter_from(range.start)
-        .take(range.len())
-        .map(|(member, score)| (member.to_vec(), score))
-        .collect();
-    if side == Side::Last {
-        taken.reverse();
+    let bytes = sorted.iter_from(range.start).take(range.len()).map(|(member, _)| member.len() + 8).sum();
+    check_reply(bytes, 2 * range.len())?;
+    let start = reply.len();
+    begin_values(reply, usize::from(key.is_some()) + 2 * range.len());
+    key.inspect(|key| put_string(reply, key));
+    for (member, score) in outermost_first(range.clone(), side, |start| sorted.iter_from(start)) {
+        put_string(reply, member);
+        put_string(reply, &score.to_le_bytes());
     }
-    check_reply(taken.iter().map(|(member, _)| member.len() + 8).sum(), 2 * taken.len())?;
-    sorted.remove_range(range);
-    Ok(taken.into_iter().flat_map(|(member, score)| [member, score.to_le_bytes().to_vec()]).collect())
+    if reply.len() - start > VALUES_BYTES_MAX {
+        // The key has made it too long.
+        reply.truncate(start);
+        Reply::Failed(Failure::ReplyTooLarge).encode(reply);
+    }
+    sorted.remove_range(range.clone());
+    Ok(!range.is_empty())
 }
 
 fn pop(group: &mut Table, arguments: &[&[u8]], side: Side, reply: &mut Vec<u8>) -> Outcome {
@@ -69,12 +110,10 @@ fn pop(group: &mut Table, arguments: &[&[u8]], side: Side, reply: &mut Vec<u8>) 
             Reply::Nil.encode(reply);
             return Ok(((), false));
         }
-        let taken = take(list, side, wanted.unwrap_or(1))?;
         match wanted {
-            None => reply_value(reply, taken.first().map(Vec::as_slice))?,
-            Some(_) => reply_values(reply, taken.iter().map(Vec::as_slice))?,
+            None => reply_value(reply, Some(&take_one(list, side)?)).map(|()| ((), true)),
+            Some(count) => Ok(((), take(list, (side, count), None, reply)?)),
         }
-        Ok(((), !taken.is_empty()))
     })
 }
 
@@ -124,12 +163,12 @@ fn move_between(
     if source == destination {
         group.edit(source, Kind::List, |value| {
             let list = list_mut(value)?;
-            take(list, from, 1)?;
+            take_one(list, from)?;
             push(list, to, &element);
             Ok(((), true))
         })?;
     } else {
-        group.edit(source, Kind::List, |value| Ok((take(list_mut(value)?, from, 1)?, true)))?;
+        group.edit(source, Kind::List, |value| Ok((take_one(list_mut(value)?, from)?, true)))?;
         group.edit(destination, Kind::List, |value| {
             push(list_mut(value)?, to, &element);
             Ok(((), true))
@@ -158,9 +197,9 @@ pub(super) fn first_of_lists(group: &mut Table, arguments: &[&[u8]], reply: &mut
     let (keys, side, count) = read_many(arguments, ("left", "right"))?;
     for key in keys {
         if list(&ReadContext::new(group, 0, 0), key)?.is_some() {
-            let taken =
-                group.edit(key, Kind::List, |value| Ok((take(list_mut(value)?, side, count)?, true)))?;
-            return reply_values(reply, std::iter::once(*key).chain(taken.iter().map(Vec::as_slice)));
+            return group.edit(key, Kind::List, |value| {
+                Ok(((), take(list_mut(value)?, (side, count), Some(key), reply)?))
+            });
         }
     }
     reply_value(reply, None)
@@ -170,9 +209,9 @@ pub(super) fn first_of_sorted(group: &mut Table, arguments: &[&[u8]], reply: &mu
     let (keys, side, count) = read_many(arguments, ("min", "max"))?;
     for key in keys {
         if sorted(&ReadContext::new(group, 0, 0), key)?.is_some() {
-            let taken = group
-                .edit(key, Kind::Sorted, |value| Ok((take_scored(sorted_mut(value)?, side, count)?, true)))?;
-            return reply_values(reply, std::iter::once(*key).chain(taken.iter().map(Vec::as_slice)));
+            return group.edit(key, Kind::Sorted, |value| {
+                Ok(((), take_scored(sorted_mut(value)?, (side, count), Some(key), reply)?))
+            });
         }
     }
     reply_value(reply, None)
@@ -184,12 +223,9 @@ fn pop_scored(group: &mut Table, arguments: &[&[u8]], side: Side, reply: &mut Ve
         [wanted] => count(wanted)?,
         _ => return Err(Failure::Syntax),
     };
-    let taken = group.edit(arguments[0], Kind::Sorted, |value| {
-        let taken = take_scored(sorted_mut(value)?, side, wanted)?;
-        let is_changed = !taken.is_empty();
-        Ok((taken, is_changed))
-    })?;
-    reply_values(reply, taken.iter().map(Vec::as_slice))
+    group.edit(arguments[0], Kind::Sorted, |value| {
+        Ok(((), take_scored(sorted_mut(value)?, (side, wanted), None, reply)?))
+    })
 }
 
 pub(super) fn lowest(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {

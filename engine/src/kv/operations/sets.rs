@@ -1,6 +1,7 @@
 //! Sets.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 
 use crate::kv::object::{Kind, NamedItems, Value};
 use crate::kv::read_context::{ReadContext, draw};
@@ -80,13 +81,13 @@ pub(super) fn pop(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -
     group.edit(arguments[0], Kind::Set, |value| {
         let set = set_mut(value)?;
         let chosen = choose(&random, wanted.unwrap_or(1), set.len());
-        let popped: Vec<Vec<u8>> = set.pick(&chosen).into_iter().map(|(member, _)| member.to_vec()).collect();
+        let mut popped = set.pick(&chosen).into_iter().map(|(member, _)| member);
         match wanted {
-            Some(_) => reply_values(reply, popped.iter().map(Vec::as_slice))?,
-            None => reply_value(reply, popped.first().map(Vec::as_slice))?,
+            Some(_) => reply_values(reply, popped)?,
+            None => reply_value(reply, popped.next())?,
         }
         set.remove_at(&chosen);
-        Ok(((), !popped.is_empty()))
+        Ok(((), !chosen.is_empty()))
     })
 }
 
@@ -143,8 +144,8 @@ fn combine<'a>(
     mut take: impl FnMut(&'a [u8]) -> Result<bool, Failure>,
 ) -> Result<usize, Failure> {
     // A repeated key has no effect, unless it is subtracted from itself.
-    let is_first = |n: usize| n == 0 || !keys[1..n].contains(&keys[n]);
-    let distinct = keys.iter().enumerate().filter(|(n, _)| is_first(*n)).map(|(_, key)| key);
+    let mut known = BTreeSet::new();
+    let distinct = keys.iter().take(1).chain(keys.iter().skip(1).filter(|key| known.insert(**key)));
     let sets: Vec<Option<&NamedItems>> = distinct.map(|key| set(context, key)).collect::<Result<_, _>>()?;
     let bytes = sets.iter().flatten().map(|set| set.0.bytes()).fold(0, usize::saturating_add);
     let members: usize = sets.iter().flatten().map(|set| set.len()).sum();

@@ -80,6 +80,8 @@ enum Bounds<'a> {
     Positions(i64, i64),
     Scores(ScoreBound, ScoreBound),
     Names(NameBound<'a>, NameBound<'a>),
+    /// The first position within the bounds, and the first beyond them.
+    Found(usize, usize),
 }
 
 impl<'a> Bounds<'a> {
@@ -104,8 +106,22 @@ impl<'a> Bounds<'a> {
                 sorted.count_while(|_, name| low.is_behind(name)),
                 sorted.count_while(|_, name| high.reaches(name)),
             ),
+            Bounds::Found(start, end) => (start, end),
         };
         if start < end { start..end } else { 0..0 }
+    }
+
+    /// Where scores differ, names are not in order, and what a search finds depends on how a replica has divided the set into parts.
+    /// A limited entry goes through such a set from its start instead, so that all replicas agree.
+    fn agreed(self, sorted: Option<&Sorted>, is_limited: bool) -> Bounds<'a> {
+        let (Bounds::Names(low, high), Some(sorted), true) = (self, sorted, is_limited) else { return self };
+        let score_at = |position| sorted.iter_from(position).next().map(|(_, score)| score);
+        if score_at(0) == score_at(sorted.len().saturating_sub(1)) {
+            return self;
+        }
+        let names = || sorted.iter_from(0).map(|(name, _)| name);
+        let start = names().take_while(|name| low.is_behind(name)).count();
+        Bounds::Found(start, names().take_while(|name| high.reaches(name)).count())
     }
 }
 
@@ -228,12 +244,14 @@ pub(super) fn by_name_from_end(
 }
 
 pub(super) fn store(group: &mut Table, arguments: &[&[u8]], reply: &mut Vec<u8>) -> Outcome {
-    let wanted = RangeOptions::read(&arguments[2..], None)?;
+    let mut wanted = RangeOptions::read(&arguments[2..], None)?;
     if wanted.with_scores {
         return Err(Failure::Syntax);
     }
     let mut result = Sorted::default();
-    for (member, score) in wanted.members(sorted(&ReadContext::new(group, 0, 0), arguments[1])?) {
+    let source = sorted(&ReadContext::new(group, 0, 0), arguments[1])?;
+    wanted.ends = wanted.ends.agreed(source, group.is_limited());
+    for (member, score) in wanted.members(source) {
         result.set(member, score);
     }
     let len = result.len();
@@ -253,10 +271,10 @@ pub(super) fn count_names(context: &ReadContext<'_>, arguments: &[&[u8]], reply:
 
 fn remove_between(group: &mut Table, arguments: &[&[u8]], by: RangeKind, reply: &mut Vec<u8>) -> Outcome {
     let [key, low, high] = *arguments else { return Err(Failure::Syntax) };
-    let ends = Bounds::read(by, low, high)?;
+    let (ends, is_limited) = (Bounds::read(by, low, high)?, group.is_limited());
     let removed = group.edit(key, Kind::Sorted, |value| {
         let sorted = sorted_mut(value)?;
-        let range = ends.positions(Some(sorted));
+        let range = ends.agreed(Some(sorted), is_limited).positions(Some(sorted));
         let removed = range.len();
         sorted.remove_range(range);
         Ok((removed, removed > 0))

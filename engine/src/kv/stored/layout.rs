@@ -6,10 +6,11 @@ use logdrive_shard::GroupId;
 
 use super::Rows;
 use crate::api::DiskResult;
+use crate::kv::cost::Size;
 use crate::kv::expiry::NEVER;
 use crate::kv::object::{Kind, Object, Value};
 use crate::kv::order::order_of;
-use crate::kv::pack::Pack;
+use crate::kv::pack::{Damaged, Pack, Root};
 use crate::kv::record::{Content, Record};
 use crate::kv::slots::Ownership;
 use crate::kv::table::Table;
@@ -20,7 +21,9 @@ const DATA: u8 = 2;
 /// The sections of a generation.
 pub(super) const HEADS: u8 = 0;
 pub(super) const PARTS: u8 = 1;
-pub(super) const EXPIRIES: u8 = 2;
+const EXPIRIES: u8 = 2;
+pub(super) const PAGES: u8 = 3;
+pub(super) const DEAD_TREES: u8 = 4;
 
 /// The tag, group, generation and section in front of a data row's key.
 const PREFIX_BYTES: usize = 18;
@@ -33,11 +36,7 @@ const KIND_MASK: u8 = 0x0f;
 const HAS_EXPIRY: u8 = 0x10;
 const HAS_KEY: u8 = 0x20;
 const HAS_PARTS: u8 = 0x40;
-
-/// A row that passed the store's checksums but cannot have been written here.
-#[derive(Debug, thiserror::Error)]
-#[error("the store is damaged: {0}; replace this replica")]
-pub(super) struct Damaged(pub(super) &'static str);
+const HAS_TREES: u8 = 0x80;
 
 /// Takes a big-endian u64 off the front of a row.
 pub(super) fn take_number(bytes: &mut &[u8]) -> Result<u64, Damaged> {
@@ -75,7 +74,7 @@ pub(super) struct Summary {
     /// No stored key expired before this. [`NEVER`] if none has expired.
     pub(super) expired_from: u64,
     pub(super) is_typed: bool,
-    /// Earlier generations may still have rows.
+    /// Earlier generations or dropped trees may still have rows.
     pub(super) has_garbage: bool,
     pub(super) ownership: Option<Ownership>,
 }
@@ -167,6 +166,15 @@ impl Summary {
         self.row_key(PARTS, name, &part.to_be_bytes())
     }
 
+    /// What the keys of a tree's pages begin with. A tree is known by its key's name and its number.
+    pub(super) fn pages_prefix(&self, tree: &[u8]) -> Vec<u8> {
+        self.row_key(PAGES, tree, &[])
+    }
+
+    pub(super) fn dead_tree_key(&self, tree: &[u8]) -> Vec<u8> {
+        self.row_key(DEAD_TREES, tree, &[])
+    }
+
     pub(super) fn expiry_key(&self, time: u64, name: &[u8]) -> Vec<u8> {
         self.row_key(EXPIRIES, &time.to_be_bytes(), name)
     }
@@ -195,22 +203,27 @@ pub(super) struct Head<'a> {
     /// `None` for a string.
     pub(super) kind: Option<Kind>,
     pub(super) changed: u64,
-    /// The id of the first part, or 0 if the value is inline.
+    /// The id of the first part of a chain, or 0.
     pub(super) first_part: u64,
     part_bytes: u64,
+    /// The roots of the value's [packs](Value::packs), if they are stored as trees.
+    pub(super) trees: Vec<Root>,
     pub(super) inline: &'a [u8],
 }
 
 impl<'a> Head<'a> {
-    pub(super) fn new(record: &'a Record, first_part: u64) -> Head<'a> {
+    pub(super) fn new(record: &'a Record, first_part: u64, trees: Vec<Root>) -> Head<'a> {
         let (kind, changed, part_bytes, inline) = match record.content() {
             Content::String(value) => (None, 0, 0, value),
+            Content::Object(object) if !trees.is_empty() => {
+                (Some(object.value.kind()), object.changed, 0, &[][..])
+            }
             Content::Object(Object { value, changed, .. }) => {
                 let inline = value.pack().piece(0).filter(|_| first_part == 0).unwrap_or_default();
                 (Some(value.kind()), *changed, (value.pack().bytes() - inline.len()) as u64, inline)
             }
         };
-        Head { key: record.key(), end: record.end(), kind, changed, first_part, part_bytes, inline }
+        Head { key: record.key(), end: record.end(), kind, changed, first_part, part_bytes, trees, inline }
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
@@ -226,6 +239,12 @@ impl<'a> Head<'a> {
         put(self.end != NEVER, HAS_EXPIRY, self.end, &[]);
         put(self.kind.is_some(), 0, self.changed, &[]);
         put(self.first_part != 0, HAS_PARTS, self.first_part, &self.part_bytes.to_be_bytes());
+        for Root { bytes, ids, height, links } in &self.trees {
+            [*bytes, ids.start, ids.end, u64::from(*height)]
+                .into_iter()
+                .for_each(|number| put(true, 0, number, &[]));
+            put(true, HAS_TREES, links.len() as u64, links);
+        }
         put(self.key.len() >= LONG_KEY_BYTES.into(), HAS_KEY, self.key.len() as u64, self.key);
         row.extend_from_slice(self.inline);
         row
@@ -238,17 +257,37 @@ impl<'a> Head<'a> {
         let mut field = |flag, default| if flags & flag != 0 { take_number(&mut rest) } else { Ok(default) };
         let (end, changed) = (field(HAS_EXPIRY, NEVER)?, field(KIND_MASK, 0)?);
         let (first_part, part_bytes) = (field(HAS_PARTS, 0)?, field(HAS_PARTS, 0)?);
-        let halves = match field(HAS_KEY, 0)? {
+        let count = if flags & HAS_TREES == 0 { 0 } else { 1 + usize::from(kind == Some(Kind::Sorted)) };
+        let trees = (0..count).map(|_| take_root(&mut rest)).collect::<Result<_, _>>()?;
+        let halves = match if flags & HAS_KEY != 0 { take_number(&mut rest)? } else { 0 } {
             0 => name.get(NAME_HEADER_BYTES..).map(|key| (key, rest)),
             len => rest.split_at_checked(len as usize),
         };
         let (key, inline) = halves.ok_or(Damaged("a key is truncated"))?;
-        Ok(Head { key, end, kind, changed, first_part, part_bytes, inline })
+        Ok(Head { key, end, kind, changed, first_part, part_bytes, trees, inline })
     }
 
     /// The size of the key and its value.
     pub(super) fn bytes(&self) -> u64 {
+        self.trees.iter().map(|root| root.bytes).fold(self.untreed_bytes(), u64::saturating_add)
+    }
+
+    /// What [`Head::record`] reads.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.untreed_bytes() + self.trees.iter().map(|root| root.links.len() as u64).sum::<u64>()
+    }
+
+    fn untreed_bytes(&self) -> u64 {
         self.part_bytes.saturating_add((self.key.len() + self.inline.len()) as u64)
+    }
+
+    pub(super) fn size(&self) -> Size {
+        let bytes = self.trees.first().map_or(self.part_bytes + self.inline.len() as u64, |root| root.bytes);
+        if self.kind.is_some() {
+            Size { string: 0, collection: bytes }
+        } else {
+            Size { string: bytes, collection: 0 }
+        }
     }
 
     /// Follows the chain of parts, which `read` returns by id, and passes each one's id and items to `visit`.
@@ -272,9 +311,11 @@ impl<'a> Head<'a> {
         Ok(())
     }
 
-    /// The key with its value, and the ids of its parts.
+    /// The key with its value, and the ids of the parts in its chain. The pages of trees are not read yet.
     pub(super) fn record(
         &self,
+        summary: &Summary,
+        name: &[u8],
         read: impl FnMut(u64) -> DiskResult<Option<Vec<u8>>>,
     ) -> DiskResult<(Record, Vec<u64>)> {
         const INVALID: Damaged = Damaged("a collection has an invalid item");
@@ -282,15 +323,30 @@ impl<'a> Head<'a> {
         let Some(kind) = self.kind else {
             return Ok((Record::new(self.key, self.inline, self.end, 0, order), parts));
         };
-        if self.first_part == 0 {
+        if self.first_part == 0 && self.trees.is_empty() {
             pack.push_piece(self.inline, kind.name_bytes_min()).ok_or(INVALID)?;
         }
         self.walk_parts(read, |part, items| {
             parts.push(part);
             pack.push_piece(items, kind.name_bytes_min()).ok_or(INVALID)
         })?;
-        let value = Value::from_pack(kind, pack);
+        let open = |number: u8, kind: Kind| {
+            let prefix = summary.pages_prefix(&[name, &[number]].concat());
+            self.trees
+                .get(usize::from(number))
+                .map(|root| root.open(prefix, kind.name_bytes_min()).ok_or(INVALID))
+        };
+        let value =
+            Value::from_packs(kind, open(0, kind).unwrap_or(Ok(pack))?, open(1, Kind::Hash).transpose()?);
         let object = Object { key: self.key.into(), end: self.end, changed: self.changed, value };
         Ok((Record::with_object(object, 0, order), parts))
     }
+}
+
+fn take_root(row: &mut &[u8]) -> Result<Root, Damaged> {
+    let (bytes, ids, height) = (take_number(row)?, take_number(row)?..take_number(row)?, take_number(row)?);
+    let len = take_number(row)? as usize;
+    let root = row.split_off(..len).zip(u8::try_from(height).ok());
+    let (links, height) = root.ok_or(Damaged("the root of a collection is invalid"))?;
+    Ok(Root { bytes, ids, height, links: links.to_vec() })
 }

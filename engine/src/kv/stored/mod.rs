@@ -2,31 +2,38 @@
 //!
 //! There is no second implementation of the commands. A [`StoredGroup`] reads the keys that a request names into a scratch table, runs
 //! the code of [`KvMachine`](super::KvMachine) on it, and stages the rows that differ afterwards. Replies, digests and snapshots are
-//! therefore interchangeable between the two.
+//! therefore interchangeable between the two. Of a collection in trees, only the root is read beforehand, and the pages as the command
+//! reaches them.
 //!
 //! After each call that stages, write [`StoredGroup::take_staged`] atomically before using the group again. If such a call fails, drop
 //! the group and open it again.
 
-mod keys;
 mod layout;
 mod query;
+mod staging;
 mod tidy;
 mod transfer;
+mod trees;
+mod vacancies;
 mod working_set;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use logdrive_shard::GroupId;
 
 use self::layout::Summary;
-use self::working_set::{Collection, WorkingSet};
+use self::staging::Chain;
+use self::vacancies::Vacancies;
+use self::working_set::WorkingSet;
 use super::codec::{self, AnyCommandView};
+use super::entry;
 use super::expiry::NEVER;
 use super::load::KvLoading;
 use super::reply::{Failure, Reply};
 use super::slots::Ownership;
 use crate::api::{ApplyEntry, DiskResult, RecordWrite, Replies};
+use crate::node::LEVEL_WITH_LIMITS;
 
 /// Keys and values in ascending order of the keys.
 pub type RowIter = Box<dyn Iterator<Item = DiskResult<(Vec<u8>, Vec<u8>)>> + Send>;
@@ -49,8 +56,13 @@ pub struct StoredGroup {
     /// The summary as last staged.
     saved: Summary,
     staged: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    /// Large collections in decoded form, least recently used first.
-    cache: VecDeque<Collection>,
+    /// Large chains in decoded form, least recently used first.
+    cache: VecDeque<Chain>,
+    /// Whether the cluster level allows new trees.
+    writes_trees: bool,
+    /// The names of the chains that were used since then.
+    unconverted: BTreeSet<Vec<u8>>,
+    vacancies: Vacancies,
     loading: Option<Box<KvLoading>>,
     /// Where tidying resumes, so that it does not step over its own tombstones again.
     expired_cursor: Vec<u8>,
@@ -93,6 +105,9 @@ impl StoredGroup {
             saved: summary,
             staged: BTreeMap::new(),
             cache: VecDeque::new(),
+            writes_trees: false,
+            unconverted: BTreeSet::new(),
+            vacancies: Vacancies::default(),
             loading: None,
             expired_cursor: Vec::new(),
             garbage_cursor: Vec::new(),
@@ -100,6 +115,11 @@ impl StoredGroup {
             index: 0,
             reads: 0,
         })
+    }
+
+    /// Sets the cluster level. From level 6, collections are stored as trees, of which a command reads only what it touches.
+    pub fn set_level(&mut self, level: u16) {
+        self.writes_trees = level >= LEVEL_WITH_LIMITS;
     }
 
     /// Stages consecutive entries, and pushes a reply for each.
@@ -115,16 +135,14 @@ impl StoredGroup {
                 replies.push_with(|reply| Reply::Failed(Failure::Malformed).encode(reply));
                 continue;
             };
-            if set.is_full() {
-                set.stage()?;
-            }
             set.table.advance_clock(time);
             if command == AnyCommandView::Clear {
                 set.clear();
             }
-            set.table.begin(entry.index.0);
-            keys::of_command(command.clone(), &mut |key, need| set.fetch(key, need))?;
-            replies.push_with(|reply| set.table.execute(command, reply));
+            let (allowance, mut outcome) = (codec::allowance(entry.payload), Ok(()));
+            set.table.begin(entry.index.0, allowance.is_some());
+            replies.push_with(|reply| outcome = entry::execute(&mut set, command, allowance, reply));
+            outcome?;
         }
         set.stage()?;
         self.last_batch = (self.staged.len(), self.summary.bytes.saturating_sub(self.saved.bytes));

@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 
-use super::keys::{self, Need};
 use super::layout::{HEADS, Head, suffix};
 use super::working_set::WorkingSet;
 use super::{Rows, StoredGroup};
@@ -10,8 +9,9 @@ use crate::api::DiskResult;
 use crate::kv::answer::{answer, type_name};
 use crate::kv::glob::matches;
 use crate::kv::order::order_of;
+use crate::kv::pack::reading_from;
 use crate::kv::read_context::ReadContext;
-use crate::kv::reply::{VALUES_BYTES_MAX, put_scanned};
+use crate::kv::reply::put_scanned;
 use crate::kv::table::{MATCH_STEPS_PER_ITEM, SCAN_BYTES_MAX};
 use crate::kv::{AnyQueryView, Draft, QueryView, Reply};
 
@@ -33,7 +33,15 @@ impl StoredGroup {
             Ok(AnyQueryView::Scan { from, looks, pattern, type_name }) => {
                 return self.scan(rows, time, (from, looks as usize), (pattern, type_name), reply);
             }
-            _ => return self.query_keys(rows, time, request, reply),
+            Ok(query) => {
+                let seed = self.next_seed();
+                let mut set = WorkingSet::new(self, rows);
+                return set.answer(query, (time, seed), reply).inspect(|_| set.release());
+            }
+            Err(_) => {
+                answer(&ReadContext::new(&self.summary.empty_table(), time, 0), request, reply);
+                return Ok(false);
+            }
         };
         Reply::Integer(number as i64).encode(reply);
         Ok(false)
@@ -48,50 +56,20 @@ impl StoredGroup {
         run: impl FnOnce(Draft<'_>) -> R,
     ) -> DiskResult<R> {
         let (mut empty, seed) = (self.summary.empty_table(), self.next_seed());
-        empty.begin(self.index);
+        empty.begin(self.index, false);
         let mut set = WorkingSet::new(self, rows);
-        keys.iter().try_for_each(|key| set.fetch_to_read(*key, Need::Value))?;
-        let state = RefCell::new((set, Ok(())));
+        keys.iter().try_for_each(|key| set.fetch_for_draft(key).map(drop))?;
+        let state = RefCell::new((set, DiskResult::Ok(())));
         let fetch = |key: &[u8]| {
             let (set, outcome) = &mut *state.borrow_mut();
-            if outcome.is_ok() {
-                *outcome = set.fetch_to_read(key.to_vec(), Need::Value);
-            }
-            set.table.record(key).cloned()
+            outcome.as_ref().ok()?;
+            set.fetch_for_draft(key).map_err(|error| *outcome = Err(error)).ok()?.cloned()
         };
-        let result = run(Draft::new(&empty, time, seed).reading_from(&fetch));
+        let draft = Draft::new(&empty, time, seed).reading_from(&fetch);
+        let result = reading_from(&|key| rows.get(key), || run(draft));
         let (set, outcome) = state.into_inner();
         set.release();
-        outcome.map(|()| result)
-    }
-
-    fn query_keys(
-        &mut self,
-        rows: &dyn Rows,
-        time: u64,
-        request: &[u8],
-        reply: &mut Vec<u8>,
-    ) -> DiskResult<bool> {
-        let (seed, mut reply_bytes) = (self.next_seed(), 0);
-        let mut set = WorkingSet::new(self, rows);
-        if let Ok(query) = AnyQueryView::decode(request) {
-            let is_get_many = matches!(query, AnyQueryView::Basic(QueryView::GetMany { .. }));
-            keys::of_query(query, &mut |key, need| {
-                // An MGET whose reply is too large fails whatever its other keys hold.
-                if reply_bytes <= VALUES_BYTES_MAX {
-                    set.fetch_to_read(key, need)?;
-                }
-                if is_get_many && let Some(found) = set.table.find(key).filter(|found| found.end > time) {
-                    reply_bytes += found.value.string().map_or(0, <[u8]>::len);
-                }
-                Ok(())
-            })?;
-        }
-        let context = ReadContext::new(&set.table, time, seed);
-        answer(&context, request, reply);
-        let saw_expired = context.saw_expired();
-        set.release();
-        Ok(saw_expired)
+        outcome.and(result)
     }
 
     /// The counterpart of `Table::scan`, with the same cursors.

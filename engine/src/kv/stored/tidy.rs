@@ -4,11 +4,12 @@ use std::ops::Range;
 
 use logdrive_shard::GroupId;
 
-use super::layout::{Damaged, EXPIRIES, Summary, suffix, take_number};
-use super::working_set::Original;
+use super::layout::{Summary, suffix, take_number};
+use super::staging::Original;
 use super::{Rows, StoredGroup};
 use crate::api::DiskResult;
 use crate::kv::expiry::NEVER;
+use crate::kv::pack::Damaged;
 
 /// One step deletes about this many rows, or this many bytes.
 const STEP_ROWS: usize = 1024;
@@ -19,29 +20,43 @@ const KEY_OVERHEAD_BYTES: u64 = 48;
 impl StoredGroup {
     /// Whether [`StoredGroup::tidy`] has work.
     pub fn needs_tidying(&self) -> bool {
-        self.summary.has_garbage || self.summary.expired_from != NEVER
+        self.summary.has_garbage || self.summary.expired_from != NEVER || !self.unconverted.is_empty()
     }
 
-    /// Stages the deletion of some rows that no request can see any more.
+    /// Stages the deletion of some rows that no request can see any more, or turns one chain into trees.
     pub fn tidy(&mut self, rows: &dyn Rows) -> DiskResult<()> {
+        if let Some(name) = self.unconverted.pop_first() {
+            return self.convert(rows, name);
+        }
         if self.summary.expired_from != NEVER {
             self.delete_expired(rows)?;
         }
         if self.summary.has_garbage {
             let all = self.summary.generations(0..self.summary.generation);
-            let mut bytes = 0;
-            for (count, row) in rows.range(all.start.max(self.garbage_cursor.clone())..all.end)?.enumerate() {
-                let (key, value) = row?;
-                if count == STEP_ROWS || bytes >= STEP_BYTES {
-                    self.garbage_cursor = key;
-                    return Ok(());
-                }
-                bytes += value.len() as u64;
-                self.staged.insert(key, None);
-            }
-            self.summary.has_garbage = false;
+            let left = all.start.max(self.garbage_cursor.clone())..all.end.clone();
+            let next = if left.is_empty() { None } else { self.delete_some(rows, left)? };
+            self.summary.has_garbage = next.is_some() || self.delete_dead_pages(rows)?;
+            self.garbage_cursor = next.unwrap_or(all.end);
         }
         Ok(())
+    }
+
+    /// Stages the deletion of one step's worth of rows. Returns the key of the first that is left.
+    pub(super) fn delete_some(
+        &mut self,
+        rows: &dyn Rows,
+        keys: Range<Vec<u8>>,
+    ) -> DiskResult<Option<Vec<u8>>> {
+        let mut bytes = 0;
+        for (count, row) in rows.range(keys)?.enumerate() {
+            let (key, value) = row?;
+            if count == STEP_ROWS || bytes >= STEP_BYTES {
+                return Ok(Some(key));
+            }
+            bytes += value.len() as u64;
+            self.staged.insert(key, None);
+        }
+        Ok(None)
     }
 
     /// Deletes all rows of a group that is not open. Repeat it if it is interrupted.
@@ -65,11 +80,12 @@ impl StoredGroup {
             return Ok(());
         }
         summary.expired_from = summary.expired_from.min(summary.next_expiry);
-        let later = summary.section(EXPIRIES, &summary.clock.saturating_add(1).to_be_bytes());
-        let stored = rows.range(later.clone())?.next().transpose()?.map(|(key, _)| key);
-        let staged = self.staged.range(later).find_map(|(key, row)| row.as_ref().map(|_| key));
-        let first = stored.iter().chain(staged).min();
-        summary.next_expiry = first.map_or(Ok(NEVER), |key| take_number(&mut suffix(key)))?;
+        summary.next_expiry = self.vacancies.first_from(summary.clock.saturating_add(1), |times| {
+            let keys = summary.expiry_key(times.start, &[])..summary.expiry_key(times.end, &[]);
+            let stored = rows.range(keys.clone())?.next().transpose()?.map(|(key, _)| key);
+            let staged = self.staged.range(keys).find_map(|(key, row)| row.as_ref().map(|_| key));
+            Ok(stored.iter().chain(staged).min().map(|key| take_number(&mut suffix(key))).transpose()?)
+        })?;
         Ok(())
     }
 

@@ -1,17 +1,20 @@
 //! Passes over a whole group: digests, snapshots and splits.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::iter::Peekable;
 
 use logdrive_shard::GroupId;
 
-use super::layout::{HEADS, Head, PARTS, Summary, name_of, suffix};
+use super::layout::{HEADS, Head, PAGES, PARTS, Summary, name_of, suffix};
+use super::staging::Original;
 use super::tidy::delete_range;
-use super::working_set::Original;
 use super::{RowIter, Rows, StoredGroup};
 use crate::api::{BadSnapshot, DiskResult, SnapshotStream};
 use crate::kv::expiry::NEVER;
 use crate::kv::load::KvLoading;
+use crate::kv::object::Value;
+use crate::kv::pack::{page_key, reading_from};
 use crate::kv::record::Record;
 use crate::kv::slots::Split;
 use crate::kv::view::{
@@ -145,17 +148,18 @@ impl SnapshotBody {
     }
 }
 
-/// A frozen group. Heads and parts are both sorted by name, so one pass over each joins them.
+/// A frozen group. Heads, parts and pages are all sorted by name, so one pass over each joins them.
 struct Records {
     summary: Summary,
     heads: Peekable<RowIter>,
     parts: Peekable<RowIter>,
+    pages: Peekable<RowIter>,
 }
 
 impl Records {
     fn new(rows: &dyn Rows, summary: Summary) -> DiskResult<Records> {
         let section = |section| rows.range(summary.section(section, &[])).map(Iterator::peekable);
-        Ok(Records { summary, heads: section(HEADS)?, parts: section(PARTS)? })
+        Ok(Records { summary, heads: section(HEADS)?, parts: section(PARTS)?, pages: section(PAGES)? })
     }
 
     /// The unexpired records of the next order, sorted by key. There is rarely more than one.
@@ -168,11 +172,28 @@ impl Records {
             let mut parts = parts.collect::<DiskResult<BTreeMap<_, _>>>()?;
             let head = Head::decode(name, &row)?;
             if head.end > self.summary.clock {
-                records.push(head.record(|part| Ok(parts.remove(&self.summary.part_key(name, part))))?.0);
+                let read = |part| Ok(parts.remove(&self.summary.part_key(name, part)));
+                let mut record = head.record(&self.summary, name, read)?.0;
+                self.load_pages(name, &head, &mut record)?;
+                records.push(record);
             }
         }
         records.sort_unstable_by(|a, b| a.key().cmp(b.key()));
         Ok((!order.is_empty()).then_some(records))
+    }
+
+    /// Reads all items of a collection in trees. The pages before them are of other trees, or of dropped ones.
+    fn load_pages(&mut self, name: &[u8], head: &Head<'_>, record: &mut Record) -> DiskResult<()> {
+        let (Some(root), Some(object)) = (head.trees.first(), record.object_mut()) else { return Ok(()) };
+        let prefix = self.summary.pages_prefix(&[name, &[0]].concat());
+        let (start, end) = (page_key(&prefix, root.ids.start), page_key(&prefix, root.ids.end));
+        let rows =
+            std::iter::from_fn(|| self.pages.next_if(|row| row.as_ref().map_or(true, |row| row.0 < end)));
+        let pages = rows.filter(|row| row.as_ref().map_or(true, |row| row.0 >= start));
+        let pages = RefCell::new(pages.collect::<DiskResult<BTreeMap<_, _>>>()?);
+        let pack = reading_from(&|key| Ok(pages.borrow_mut().remove(key)), || object.value.pack().loaded())?;
+        object.value = Value::from_pack(object.value.kind(), pack);
+        Ok(())
     }
 }
 

@@ -1,54 +1,47 @@
-//! Reading keys into a scratch table, and staging what changed in it.
+//! Reading keys into a scratch table, and running commands on them.
 
-use std::borrow::Cow;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
-use super::keys::Need;
 use super::layout::{Head, name_of};
+use super::staging::{Chain, Original};
 use super::{Rows, StoredGroup};
 use crate::api::DiskResult;
-use crate::kv::expiry::NEVER;
+use crate::kv::answer::{answer_query, version_at};
+use crate::kv::cost::Size;
+use crate::kv::entry::Keyspace;
+use crate::kv::keys::{self, Need};
 use crate::kv::object::{Object, Value};
-use crate::kv::pack::Pack;
+use crate::kv::operations::KEYS_BYTES_MAX;
+use crate::kv::pack::reading_from;
+use crate::kv::read_context::ReadContext;
 use crate::kv::record::Record;
+use crate::kv::reply::VALUES_BYTES_MAX;
 use crate::kv::table::{Change, Table};
+use crate::kv::{AnyCommandView, AnyQueryView, Operation, QueryView, Reply};
 
-/// A working set that has read this much is staged before the next entry.
+/// A working set that has read this much is staged before the next command.
 const READ_BYTES_MAX: u64 = 4 << 20;
-/// A query fails once it has read this much. Commands have no such limit, because all replicas must execute them alike.
-const QUERY_BYTES_MAX: u64 = 320 << 20;
+/// A draft fails once it has read this much.
+const DRAFT_BYTES_MAX: u64 = 320 << 20;
 /// A smaller allocation is not worth shrinking.
 const KEPT_CAPACITY_BYTES: usize = 256;
-/// A collection with fewer parts is decoded again for each call.
-const CACHED_PARTS_MIN: usize = 4;
-/// The number of collections in a group's cache, which is searched linearly.
-const CACHED_MAX: usize = 256;
-
-/// A collection of several parts, as stored. Parts are copied on write, so a clone shares exactly those that it has not changed.
-pub(super) struct Collection {
-    pub(super) record: Record,
-    /// The id of each part.
-    parts: Vec<u64>,
-}
-
-/// A key as stored.
-#[derive(Default)]
-pub(super) struct Original {
-    pub(super) name: Vec<u8>,
-    pub(super) head: Option<Vec<u8>>,
-    /// The length of the value that was cut off the end of `head`, to save memory.
-    pub(super) omitted_bytes: usize,
-    /// `None` if there are no parts, or they were not read.
-    pub(super) collection: Option<Collection>,
-}
+/// A key with a longer row is not kept after a look at its size.
+const SIZED_BYTES_MAX: usize = 16 << 10;
 
 /// The keys that one call has read.
 pub(super) struct WorkingSet<'a> {
     group: &'a mut StoredGroup,
     rows: &'a dyn Rows,
     pub(super) table: Table,
-    originals: BTreeMap<Cow<'a, [u8]>, Original>,
-    read_bytes: u64,
+    originals: BTreeMap<Vec<u8>, Original>,
+    /// The keys that the current command only reads. They may lack their values, so they leave the set when it ends.
+    borrowed: Vec<Vec<u8>>,
+    read_bytes: Cell<u64>,
+    /// The size of the collections that the current command has borrowed.
+    source_bytes: u64,
+    /// The time of a query, which may be ahead of the group's clock.
+    time: u64,
 }
 
 impl<'a> WorkingSet<'a> {
@@ -58,75 +51,150 @@ impl<'a> WorkingSet<'a> {
             group,
             rows,
             originals: BTreeMap::new(),
-            read_bytes: 0,
+            borrowed: Vec::new(),
+            read_bytes: Cell::new(0),
+            source_bytes: 0,
+            time: 0,
         }
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.read_bytes > READ_BYTES_MAX
+    fn is_full(&self) -> bool {
+        self.read_bytes.get() > READ_BYTES_MAX
     }
 
-    /// Reads a key into the table, unless it was read before.
-    pub(super) fn fetch(&mut self, key: impl Into<Cow<'a, [u8]>>, need: Need) -> DiskResult<()> {
-        let key = key.into();
-        if self.originals.contains_key(&key) {
-            return Ok(());
-        }
-        let name = name_of(self.rows, &key);
-        let mut row = self.group.row(self.rows, &self.group.summary.head_key(&name))?;
-        let (mut collection, mut omitted_bytes) = (None, 0);
-        if let Some(row) = &mut row {
-            let head = Head::decode(&name, row)?;
-            omitted_bytes = head.inline.len();
-            match (need, head.kind) {
-                _ if head.end <= self.table.clock() => {}
-                (Need::Presence, _) => self.table.change(&key, |_| (Change::Set(&[], head.end), ())),
-                (Need::String, Some(kind)) => self.table.insert_object(Object {
-                    key: head.key.into(),
+    fn read_head(&self, key: &[u8]) -> DiskResult<Original> {
+        let name = name_of(self.rows, key);
+        let head = self.group.row(self.rows, &self.group.summary.head_key(&name))?;
+        Ok(Original { name, head, ..Original::default() })
+    }
+
+    /// Reads a key into the table, unless it is there.
+    fn fetch(&mut self, key: &[u8], need: Need) -> DiskResult<()> {
+        if self.originals.contains_key(key) { Ok(()) } else { self.insert(key, self.read_head(key)?, need) }
+    }
+
+    fn insert(&mut self, key: &[u8], mut original: Original, need: Need) -> DiskResult<()> {
+        if let Some(row) = &mut original.head {
+            let head = Head::decode(&original.name, row)?;
+            let is_live = head.end > self.table.clock();
+            let is_wanted = match (need, head.kind) {
+                (Need::Value, _) | (Need::String, None) => true,
+                // A command fails once its collections are too large, whatever the others hold.
+                (Need::Collection, Some(_)) => self.source_bytes <= KEYS_BYTES_MAX as u64,
+                _ => false,
+            };
+            let is_borrowed = is_live && !matches!(need, Need::Value | Need::Replace);
+            match head.kind {
+                _ if !is_live => {}
+                _ if is_wanted => {
+                    let is_source = need == Need::Collection && head.end > self.time;
+                    self.source_bytes += if is_source { head.size().collection } else { 0 };
+                    let (record, chain) = self.read_value(&original.name, &head)?;
+                    self.table.insert_record(record);
+                    original.chain = chain;
+                }
+                None => self.table.change(key, |_| (Change::Set(&[], head.end), ())),
+                Some(kind) => self.table.insert_object(Object {
+                    key: key.into(),
                     end: head.end,
                     changed: head.changed,
                     value: Value::new(kind),
                 }),
-                _ => {
-                    let found = self.read_value(&name, &head)?;
-                    self.table.insert_copy(&found.record);
-                    collection = Some(found).filter(|found| !found.parts.is_empty());
-                    omitted_bytes = 0;
-                }
             }
-            row.truncate(row.len() - omitted_bytes);
-            row.shrink_to(KEPT_CAPACITY_BYTES);
+            if is_borrowed {
+                self.borrowed.push(key.to_vec());
+                original.head = None;
+            } else if !(is_live && is_wanted) {
+                original.omitted_bytes = head.inline.len();
+                row.truncate(row.len() - original.omitted_bytes);
+                row.shrink_to(KEPT_CAPACITY_BYTES);
+            }
         }
-        self.originals.insert(key, Original { name, head: row, omitted_bytes, collection });
+        self.read_bytes.update(|bytes| bytes + (key.len() + size_of::<Original>()) as u64);
+        self.originals.insert(key.to_vec(), original);
         Ok(())
     }
 
-    /// Like `fetch`, for a set that will be released. It keeps no copy of the row.
-    pub(super) fn fetch_to_read(&mut self, key: impl Into<Cow<'a, [u8]>>, need: Need) -> DiskResult<()> {
-        if self.read_bytes > QUERY_BYTES_MAX {
-            return Err(format!(
-                "a read names more than {} MiB of values; use fewer keys",
-                QUERY_BYTES_MAX >> 20
-            )
-            .into());
+    fn read_value(&mut self, name: &[u8], head: &Head<'_>) -> DiskResult<(Record, Option<Chain>)> {
+        let group = &mut *self.group;
+        self.read_bytes.update(|bytes| bytes + head.memory_bytes());
+        if let Some(cached) = group.take_cached(head) {
+            return Ok((cached.record.clone(), Some(cached)));
         }
-        let key = key.into();
-        self.fetch(key.clone(), need)?;
-        if let Some(original) = self.originals.get_mut(&key) {
+        let (record, parts) = head
+            .record(&group.summary, name, |part| group.row(self.rows, &group.summary.part_key(name, part)))?;
+        let chain = (!parts.is_empty()).then(|| Chain { record: record.clone(), parts });
+        Ok((record, chain))
+    }
+
+    /// Runs `call`, which may read pages, and then drops the borrowed keys.
+    fn run<R>(&mut self, call: impl FnOnce(&mut Table) -> R) -> DiskResult<R> {
+        let read = |key: &[u8]| {
+            let row = self.group.row(self.rows, key)?;
+            self.read_bytes.update(|bytes| bytes + row.as_ref().map_or(0, Vec::len) as u64);
+            Ok(row)
+        };
+        let result = reading_from(&read, || call(&mut self.table))?;
+        for key in self.borrowed.drain(..) {
+            self.table.remove(&key);
+            self.group
+                .keep_cached(self.rows, self.originals.remove(&key).and_then(|original| original.chain));
+        }
+        self.source_bytes = 0;
+        Ok(result)
+    }
+
+    /// Answers a query about keys. Returns whether the reply depends on an expiry between the group's clock and `time`.
+    pub(super) fn answer(
+        &mut self,
+        query: AnyQueryView<'_>,
+        (time, seed): (u64, u64),
+        reply: &mut Vec<u8>,
+    ) -> DiskResult<bool> {
+        self.time = time;
+        if let AnyQueryView::Versions { keys } = query {
+            let (mut versions, mut saw_expired) = (Vec::new(), false);
+            for key in keys {
+                self.fetch(key, Need::String)?;
+                self.run(|table| {
+                    let context = ReadContext::new(table, time, seed);
+                    versions.extend(version_at(&context, key).to_le_bytes());
+                    saw_expired |= context.saw_expired();
+                })?;
+            }
+            Reply::Value(&versions).encode(reply);
+            return Ok(saw_expired);
+        }
+        let (is_get_many, mut reply_bytes) =
+            (matches!(query, AnyQueryView::Basic(QueryView::GetMany { .. })), 0);
+        keys::of_query(query.clone(), &mut |key, need| {
+            // An MGET whose reply is too large fails whatever its other keys hold.
+            if reply_bytes <= VALUES_BYTES_MAX {
+                self.fetch(key, need)?;
+            }
+            if is_get_many && let Some(found) = self.table.find(key).filter(|found| found.end > time) {
+                reply_bytes += found.value.string().map_or(0, <[u8]>::len);
+            }
+            DiskResult::Ok(())
+        })?;
+        self.run(|table| {
+            let context = ReadContext::new(table, time, seed);
+            answer_query(&context, query, reply);
+            context.saw_expired()
+        })
+    }
+
+    /// A key for a draft, which makes its own copy.
+    pub(super) fn fetch_for_draft(&mut self, key: &[u8]) -> DiskResult<Option<&Record>> {
+        if self.read_bytes.get() > DRAFT_BYTES_MAX {
+            let limit = DRAFT_BYTES_MAX >> 20;
+            return Err(format!("a script names more than {limit} MiB of values; use fewer keys").into());
+        }
+        self.fetch(key, Need::Value)?;
+        if let Some(original) = self.originals.get_mut(key) {
             original.head = None;
         }
-        Ok(())
-    }
-
-    fn read_value(&mut self, name: &[u8], head: &Head<'_>) -> DiskResult<Collection> {
-        let group = &mut *self.group;
-        if let Some(cached) = group.take_cached(head) {
-            return Ok(cached);
-        }
-        self.read_bytes += head.bytes();
-        let (record, parts) =
-            head.record(|part| group.row(self.rows, &group.summary.part_key(name, part)))?;
-        Ok(Collection { record, parts })
+        Ok(self.table.record(key))
     }
 
     /// Drops all keys of the group.
@@ -141,110 +209,70 @@ impl<'a> WorkingSet<'a> {
     pub(super) fn stage(&mut self) -> DiskResult<()> {
         self.group.summary.update_from(&self.table);
         for (key, original) in std::mem::take(&mut self.originals) {
-            let collection = self.group.stage_key(self.rows, original, self.table.record(&key))?;
-            self.group.keep_cached(collection);
+            let chain = self.group.stage_key(self.rows, original, self.table.record(&key))?;
+            self.group.keep_cached(self.rows, chain);
         }
-        (self.table, self.read_bytes) = (self.group.summary.empty_table(), 0);
+        let staged = std::mem::replace(&mut self.table, self.group.summary.empty_table());
+        self.table.begin(staged.index(), staged.is_limited());
+        self.read_bytes.set(0);
         Ok(())
+    }
+
+    fn make_room(&mut self) -> DiskResult<()> {
+        if self.is_full() { self.stage() } else { Ok(()) }
     }
 
     /// Ends a read.
     pub(super) fn release(self) {
-        self.originals.into_values().for_each(|original| self.group.keep_cached(original.collection));
+        self.originals.into_values().for_each(|original| self.group.keep_cached(self.rows, original.chain));
     }
 }
 
-impl StoredGroup {
-    /// Stages the rows that turn `original` into `record`. Returns the collection as it will be stored, if it has parts.
-    pub(super) fn stage_key(
-        &mut self,
-        rows: &dyn Rows,
-        original: Original,
-        record: Option<&Record>,
-    ) -> DiskResult<Option<Collection>> {
-        let name = &original.name[..];
-        let old = original.head.as_deref().map(|row| Head::decode(name, row)).transpose()?;
-        let before = original.collection.or_else(|| self.take_cached(old.as_ref()?));
-        if let (Some(old), None) = (&old, &before) {
-            self.delete_parts(rows, name, old)?;
-        }
-        let parts = self.stage_parts(name, before.as_ref(), record);
-        let new = record.map(|record| Head::new(record, parts.first().copied().unwrap_or(0)));
+impl Keyspace for WorkingSet<'_> {
+    type Error = Box<dyn std::error::Error + Send + Sync>;
 
-        let measure =
-            |head: &Option<Head<'_>>| head.as_ref().map_or((0, 0, NEVER), |head| (1, head.bytes(), head.end));
-        let ((old_keys, old_bytes, old_end), (keys, bytes, end)) = (measure(&old), measure(&new));
-        let summary = &mut self.summary;
-        summary.keys = (summary.keys + keys).saturating_sub(old_keys);
-        summary.bytes = (summary.bytes + bytes).saturating_sub(old_bytes + original.omitted_bytes as u64);
-        summary.next_expiry = summary.next_expiry.min(end);
-        for (time, row) in [(old_end, None), (end, Some(Vec::new()))] {
-            if old_end != end && time != NEVER {
-                self.staged.insert(summary.expiry_key(time, name), row);
+    fn table(&self) -> &Table {
+        &self.table
+    }
+
+    fn size(&mut self, key: &[u8]) -> DiskResult<Size> {
+        if self.originals.contains_key(key) {
+            return Ok(Size::of(self.table.record(key)));
+        }
+        let original = self.read_head(key)?;
+        let head = original.head.as_deref().map(|row| Head::decode(&original.name, row)).transpose()?;
+        let is_small = head.as_ref().is_none_or(|head| head.memory_bytes() <= SIZED_BYTES_MAX as u64);
+        let size = head.filter(|head| head.end > self.table.clock()).map(|head| head.size());
+        if is_small && !self.is_full() {
+            // The command will need it next.
+            self.insert(key, original, Need::Value)?;
+        }
+        Ok(size.unwrap_or_default())
+    }
+
+    fn version(&mut self, key: &[u8]) -> DiskResult<u64> {
+        self.fetch(key, Need::String)?;
+        self.run(|table| table.record(key).map_or(0, Record::version))
+    }
+
+    fn command(&mut self, command: AnyCommandView<'_>, reply: &mut Vec<u8>) -> DiskResult<()> {
+        self.make_room()?;
+        let pops =
+            matches!(command, AnyCommandView::Call { operation: Operation::LMPop | Operation::ZMPop, .. });
+        let mut is_found = false;
+        keys::of_command(command.clone(), &mut |key, need| {
+            // These pops look no further than the first key that exists.
+            if !is_found {
+                self.fetch(key, need)?;
+                is_found = pops && self.table.record(key).is_some();
             }
-        }
-        let row = new.as_ref().map(Head::encode);
-        if row != original.head || original.omitted_bytes > 0 {
-            self.staged.insert(summary.head_key(name), row);
-        }
-        Ok(record.filter(|_| !parts.is_empty()).map(|record| Collection { record: record.clone(), parts }))
+            DiskResult::Ok(())
+        })?;
+        self.run(|table| table.execute(command, reply))
     }
 
-    fn delete_parts(&mut self, rows: &dyn Rows, name: &[u8], head: &Head<'_>) -> DiskResult<()> {
-        let (key, mut deleted) = (|part| self.summary.part_key(name, part), Vec::new());
-        head.walk_parts(
-            |part| self.row(rows, &key(part)),
-            |part, _| {
-                deleted.push((key(part), None));
-                Ok(())
-            },
-        )?;
-        self.staged.extend(deleted);
-        Ok(())
-    }
-
-    /// Stages the parts that changed or have a new successor, and returns the ids of all parts.
-    fn stage_parts(&mut self, name: &[u8], before: Option<&Collection>, record: Option<&Record>) -> Vec<u64> {
-        let none = Pack::default();
-        let [old_pack, pack] = [before.map(|before| &before.record), record].map(|record| {
-            let pack = record.and_then(Record::object).map(|object| object.value.pack());
-            pack.filter(|pack| pack.piece(1).is_some()).unwrap_or(&none)
-        });
-        let old = before.map_or(&[][..], |before| &before.parts);
-        let origins = pack.shared_with(old_pack);
-        let mut kept = origins.iter().flatten().peekable();
-        let mut freed = (0..old.len()).filter(|at| kept.next_if_eq(&at).is_none()).map(|at| old[at]);
-        let mut highest = old.iter().copied().max().unwrap_or(0);
-        // Reusing ids in order usually gives a changed part its old id, so that its predecessor stays as it is.
-        let choose = |origin: &Option<usize>| {
-            origin.map(|at| old[at]).or_else(|| freed.next()).unwrap_or_else(|| {
-                highest += 1;
-                highest
-            })
-        };
-        let parts: Vec<u64> = origins.iter().map(choose).collect();
-        self.staged.extend(freed.map(|part| (self.summary.part_key(name, part), None)));
-        for (at, items) in pack.pieces().enumerate() {
-            let next = parts.get(at + 1);
-            if origins[at].is_none_or(|origin| old.get(origin + 1) != next) {
-                let row = [&next.unwrap_or(&0).to_be_bytes(), items].concat();
-                self.staged.insert(self.summary.part_key(name, parts[at]), Some(row));
-            }
-        }
-        parts
-    }
-
-    fn take_cached(&mut self, head: &Head<'_>) -> Option<Collection> {
-        if head.first_part == 0 {
-            return None;
-        }
-        self.cache.remove(self.cache.iter().rposition(|cached| cached.record.key() == head.key)?)
-    }
-
-    fn keep_cached(&mut self, collection: Option<Collection>) {
-        if let Some(collection) = collection.filter(|collection| collection.parts.len() >= CACHED_PARTS_MIN) {
-            self.cache.push_back(collection);
-            self.shrink_cache(CACHED_MAX);
-        }
+    fn query(&mut self, query: AnyQueryView<'_>, seed: u64, reply: &mut Vec<u8>) -> DiskResult<()> {
+        self.make_room()?;
+        self.answer(query, (0, seed), reply).map(drop)
     }
 }

@@ -65,8 +65,12 @@ impl Table {
 
     /// Adds a record from another table. A collection is shared; a string is copied.
     pub(in crate::kv) fn insert_copy(&mut self, record: &Record) {
+        self.insert_record(record.clone());
+    }
+
+    /// Adds a key that the table does not have.
+    pub(in crate::kv) fn insert_record(&mut self, mut record: Record) {
         let hash = hash_of(record.key());
-        let mut record = record.clone();
         record.set_epoch(self.epoch);
         self.insert(hash, place(address(hash), self.mask, self.chunks()), record);
     }

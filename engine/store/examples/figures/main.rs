@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 
 mod alone;
+mod collections;
 mod node;
 mod sleep;
 mod workload;
@@ -53,6 +54,12 @@ struct Args {
     /// The soak's requests per second: half overwrites, half checked reads.
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..))]
     soak_rate: u32,
+    /// Measures only point commands and expiry, with these numbers of elements, such as 10000,100000,1000000.
+    #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..=2_000_000))]
+    elements: Vec<u64>,
+    /// The cluster level for that.
+    #[arg(long, default_value_t = logdrive::node::LEVEL_MAX)]
+    level: u16,
     #[arg(long, hide = true)]
     phase: Option<Phase>,
     #[arg(long, hide = true, default_value_t = 1024)]
@@ -84,6 +91,12 @@ fn main() -> DiskResult<()> {
         };
     }
     let new_dir = || tempfile::tempdir_in(&args.dir);
+    if !args.elements.is_empty() {
+        return args
+            .elements
+            .iter()
+            .try_for_each(|count| collections::run(new_dir()?.path(), *count, args.level));
+    }
     println!("{} groups, {} in flight, {} MiB for the store", args.groups, args.in_flight, args.memory_mib);
     for bytes in [128, 1024].into_iter().filter(|_| args.seconds > 0) {
         let rate = |phase| measure(new_dir()?.path(), phase, bytes, "writes/s").map(|result| result.figure);

@@ -214,6 +214,10 @@ impl DiskMachine for StoreMachine {
         self.store.entry_moved(&group.keys, payload)
     }
 
+    fn set_level(&self, level: u16) {
+        self.store.set_level(level);
+    }
+
     fn settings(&self) -> DiskSettings {
         self.store.settings()
     }

@@ -136,6 +136,9 @@ impl<M: DiskMachine> DiskMachine for Boxing<M> {
     fn time_at(&self, payload: &[u8]) -> Option<usize> {
         self.0.time_at(payload)
     }
+    fn set_level(&self, level: u16) {
+        self.0.set_level(level);
+    }
     fn time_entry(&self) -> &[u8] {
         self.0.time_entry()
     }

@@ -1,26 +1,30 @@
-//! The keys that a request may access.
+//! The keys that a command or query may access.
 
-use crate::api::DiskResult;
-use crate::kv::decimal::integer;
-use crate::kv::{AnyCommandView, AnyQueryView, CommandView, Condition, Operation, QueryView, Strings};
+use super::decimal::integer;
+use super::{AnyCommandView, AnyQueryView, CommandView, Condition, Operation, QueryView, Strings};
 
-/// How much of a key a request needs.
+/// How much of a key a request needs. Only [`Need::Replace`] and [`Need::Value`] allow it to change a key that exists.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Need {
-    /// Only its existence and expiry. An empty string stands in for the value, so a command must replace or delete it.
+    /// Nothing, because the command replaces or deletes it in any case.
+    Replace,
+    /// Only its existence and expiry. The command may create it.
     Presence,
-    /// The value if it is a string. A collection is left empty, so this is for queries only.
+    /// The value if it is a string.
     String,
+    /// The value if it is a collection.
+    Collection,
     Value,
 }
 
-type Visit<'v, 'a> = &'v mut dyn FnMut(&'a [u8], Need) -> DiskResult<()>;
+type Visit<'v, 'a, E> = &'v mut dyn FnMut(&'a [u8], Need) -> Result<(), E>;
 
-pub(super) fn of_command<'a>(command: AnyCommandView<'a>, visit: Visit<'_, 'a>) -> DiskResult<()> {
+/// Visits nothing for a transaction, whose steps name its keys.
+pub(super) fn of_command<'a, E>(command: AnyCommandView<'a>, visit: Visit<'_, 'a, E>) -> Result<(), E> {
     match command {
         AnyCommandView::Basic(CommandView::Set { key, condition, get, .. })
         | AnyCommandView::SetFor { key, condition, get, .. } => {
-            visit(key, if condition == Condition::Always && !get { Need::Presence } else { Need::Value })
+            visit(key, if condition == Condition::Always && !get { Need::Replace } else { Need::Value })
         }
         AnyCommandView::Basic(CommandView::Increment { key, .. })
         | AnyCommandView::Expire { key, .. }
@@ -30,30 +34,20 @@ pub(super) fn of_command<'a>(command: AnyCommandView<'a>, visit: Visit<'_, 'a>) 
         | AnyCommandView::SetRange { key, .. }
         | AnyCommandView::IncrementDecimal { key, .. } => visit(key, Need::Value),
         AnyCommandView::Basic(CommandView::Delete { mut keys }) => {
-            keys.try_for_each(|key| visit(key, Need::Presence))
+            keys.try_for_each(|key| visit(key, Need::Replace))
         }
         AnyCommandView::Basic(CommandView::SetMany { mut pairs }) => {
-            pairs.try_for_each(|(key, _)| visit(key, Need::Presence))
+            pairs.try_for_each(|(key, _)| visit(key, Need::Replace))
         }
         AnyCommandView::SetManyIfAbsent { mut pairs } => {
-            pairs.try_for_each(|(key, _)| visit(key, Need::Value))
+            pairs.try_for_each(|(key, _)| visit(key, Need::Presence))
         }
         AnyCommandView::Call { operation, arguments } => of_call(operation, arguments, visit),
-        AnyCommandView::Transaction { mut watched, mut steps } => {
-            watched.try_for_each(|(key, _)| visit(key, Need::Value))?;
-            // The steps may not run, so no value can be left out.
-            let visit = &mut |key, _| visit(key, Need::Value);
-            steps.try_for_each(|step| match (AnyCommandView::decode(step), AnyQueryView::decode(step)) {
-                (Ok(AnyCommandView::Transaction { .. }), _) | (Err(_), Err(_)) => Ok(()),
-                (Ok(command), _) => of_command(command, visit),
-                (_, Ok(query)) => of_query(query, visit),
-            })
-        }
-        AnyCommandView::Clear | AnyCommandView::Time => Ok(()),
+        AnyCommandView::Transaction { .. } | AnyCommandView::Clear | AnyCommandView::Time => Ok(()),
     }
 }
 
-pub(super) fn of_query<'a>(query: AnyQueryView<'a>, visit: Visit<'_, 'a>) -> DiskResult<()> {
+pub(super) fn of_query<'a, E>(query: AnyQueryView<'a>, visit: Visit<'_, 'a, E>) -> Result<(), E> {
     match query {
         AnyQueryView::Basic(QueryView::Get { key }) | AnyQueryView::Type { key } => visit(key, Need::String),
         AnyQueryView::Memory { key } => visit(key, Need::Value),
@@ -61,16 +55,20 @@ pub(super) fn of_query<'a>(query: AnyQueryView<'a>, visit: Visit<'_, 'a>) -> Dis
         AnyQueryView::Basic(QueryView::Exists { mut keys }) => {
             keys.try_for_each(|key| visit(key, Need::Presence))
         }
-        AnyQueryView::Basic(QueryView::GetMany { mut keys }) => {
+        AnyQueryView::Basic(QueryView::GetMany { mut keys }) | AnyQueryView::Versions { mut keys } => {
             keys.try_for_each(|key| visit(key, Need::String))
         }
-        AnyQueryView::Versions { mut keys } => keys.try_for_each(|key| visit(key, Need::String)),
         AnyQueryView::Call { operation, arguments } => of_call(operation, arguments, visit),
         AnyQueryView::Basic(QueryView::Count | QueryView::Digest) | AnyQueryView::Scan { .. } => Ok(()),
     }
 }
 
-fn of_call<'a>(operation: Operation, mut arguments: Strings<'a>, visit: Visit<'_, 'a>) -> DiskResult<()> {
+/// The destination of an operation that stores its result comes first.
+pub(super) fn of_call<'a, E>(
+    operation: Operation,
+    mut arguments: Strings<'a>,
+    visit: Visit<'_, 'a, E>,
+) -> Result<(), E> {
     use Operation::*;
     // The number of leading keys, and whether `numkeys key...` follows. There is no default: a key that a new operation failed to name
     // would look absent.
@@ -87,7 +85,10 @@ fn of_call<'a>(operation: Operation, mut arguments: Strings<'a>, visit: Visit<'_
         | ZLexCount | ZRange | ZRevRange | ZRangeByScore | ZRevRangeByScore | ZRangeByLex
         | ZRevRangeByLex | ZRemRangeByRank | ZRemRangeByScore | ZRemRangeByLex => (1, false),
     };
-    arguments.by_ref().take(leading).try_for_each(|key| visit(key, Need::Value))?;
+    let rest = if operation.is_write() && !operation.is_store() { Need::Value } else { Need::Collection };
+    let mut need = if operation.is_write() { Need::Value } else { rest };
+    let mut visit = |key| visit(key, std::mem::replace(&mut need, rest));
+    arguments.by_ref().take(leading).try_for_each(&mut visit)?;
     let count = arguments.next().filter(|_| is_counted).and_then(integer).unwrap_or(0);
-    arguments.take(usize::try_from(count).unwrap_or(0)).try_for_each(|key| visit(key, Need::Value))
+    arguments.take(usize::try_from(count).unwrap_or(0)).try_for_each(visit)
 }

@@ -1,0 +1,256 @@
+//! What a [limited](super::limit_entry) entry may cost.
+//!
+//! The cost is estimated from above before anything changes, from the entry and the sizes of its keys. Those are equal on all replicas
+//! and in both stores, and a store on disk knows them without holding the values. Nothing ever has to be rolled back.
+//!
+//! These rules decide which entries take effect, so they never change. Other rules need another version of the encoding.
+
+use std::collections::BTreeMap;
+
+use super::basic::{CommandView, Condition};
+use super::codec::AnyCommandView;
+use super::decimal::integer;
+use super::encoding::Strings;
+use super::entry::{Keyspace, Step};
+use super::execute::KEY_BYTES_MAX;
+use super::keys;
+use super::operations::{KEYS_BYTES_MAX, OBJECT_BYTES_MAX, Operation};
+use super::query::AnyQueryView;
+use super::record::{Content, Record};
+use super::reply::Failure;
+
+/// The most memory that a limited entry may take: what it builds or rewrites, and the collections that one of its commands examines.
+/// It suffices for the largest ZUNIONSTORE.
+pub const ENTRY_MEMORY_BYTES_MAX: u64 = (KEYS_BYTES_MAX + 2 * OBJECT_BYTES_MAX) as u64;
+
+/// The most work of a limited entry, in bytes of strings that are read or copied.
+const WORK_MAX: u64 = 1 << 30;
+/// One command has limits of its own, and leaves the others this much.
+const COMMAND_WORK_MAX: u64 = WORK_MAX / 4 * 3;
+/// A scan stops after about this much.
+const SCAN_WORK_MAX: u64 = 16 << 20;
+/// The work per byte of a collection that is examined item by item.
+const ITEM_WORK: u64 = 4;
+
+/// What a change to one item rewrites, and what an item takes beyond its own bytes.
+const PART_BYTES: u64 = 2 << 10;
+const ITEM_OVERHEAD_BYTES: u64 = 16;
+/// Trimming a list leaves a deletion for each part, which is this many times smaller.
+const DELETION_RATIO: u64 = 16;
+
+/// The length of a key's string, or the packed size of its collection. The other is 0.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Size {
+    pub(super) string: u64,
+    pub(super) collection: u64,
+}
+
+impl Size {
+    pub(super) fn of(record: Option<&Record>) -> Size {
+        match record.map(Record::content) {
+            None => Size::default(),
+            Some(Content::String(value)) => Size { string: value.len() as u64, collection: 0 },
+            Some(Content::Object(object)) => {
+                Size { string: 0, collection: object.value.pack().bytes() as u64 }
+            }
+        }
+    }
+}
+
+/// Whether a command stays within the limits.
+pub(super) fn check<K: Keyspace>(
+    keys: &mut K,
+    command: AnyCommandView<'_>,
+    allowance: u64,
+) -> Result<Result<(), Failure>, K::Error> {
+    let mut cost = Cost { keys, bounds: BTreeMap::new(), work: 0, built: 0, examined: 0 };
+    cost.command(command)?;
+    let memory = cost.built + cost.examined;
+    Ok(match () {
+        _ if cost.work > WORK_MAX || memory > ENTRY_MEMORY_BYTES_MAX => Err(Failure::EntryTooLarge),
+        _ if memory > allowance => Err(Failure::NoRoom),
+        _ => Ok(()),
+    })
+}
+
+struct Cost<'k, 'a, K> {
+    keys: &'k mut K,
+    bounds: BTreeMap<&'a [u8], Bound>,
+    work: u64,
+    /// The bytes that are held until the entry ends.
+    built: u64,
+    /// The most bytes that one command holds besides.
+    examined: u64,
+}
+
+/// A key after the steps so far, whichever of them succeed.
+#[derive(Clone, Copy, Default)]
+struct Bound {
+    size: Size,
+    /// How much of the value is counted as built. Rewriting it again takes no more memory.
+    rewritten: u64,
+}
+
+impl<'a, K: Keyspace> Cost<'_, 'a, K> {
+    fn command(&mut self, command: AnyCommandView<'a>) -> Result<(), K::Error> {
+        match command {
+            AnyCommandView::Basic(CommandView::Set { key, value, condition, get })
+            | AnyCommandView::SetFor { key, value, condition, get, .. } => {
+                if condition == Condition::Always && !get {
+                    self.replace(key, value);
+                } else {
+                    self.may_set(key, value)?;
+                }
+            }
+            AnyCommandView::Basic(CommandView::Delete { keys }) => {
+                keys.for_each(|key| self.replace(key, &[]))
+            }
+            AnyCommandView::Basic(CommandView::SetMany { pairs }) => {
+                pairs.for_each(|(key, value)| self.replace(key, value));
+            }
+            AnyCommandView::SetManyIfAbsent { mut pairs } => {
+                pairs.try_for_each(|(key, value)| self.may_set(key, value))?;
+            }
+            AnyCommandView::Basic(CommandView::Increment { key, .. })
+            | AnyCommandView::IncrementDecimal { key, .. }
+            | AnyCommandView::GetDelete { key } => self.may_set(key, &[])?,
+            AnyCommandView::Expire { key, .. } | AnyCommandView::GetExpire { key, .. } => {
+                self.write_string(key, Some(0), &[])?;
+            }
+            AnyCommandView::Append { key, value } => self.write_string(key, None, value)?,
+            AnyCommandView::SetRange { key, offset, value } => self.write_string(key, Some(offset), value)?,
+            AnyCommandView::Call { operation, arguments } => self.call(operation, arguments)?,
+            AnyCommandView::Transaction { mut watched, steps } => {
+                watched.try_for_each(|(key, _)| self.may_set(key, &[]))?;
+                for step in steps.filter_map(Step::decode) {
+                    match step {
+                        Step::Command(command) => self.command(command)?,
+                        Step::Query(AnyQueryView::Call { operation, arguments }) => {
+                            self.call(operation, arguments)?;
+                        }
+                        Step::Query(query) => keys::of_query(query, &mut |key, _| self.may_set(key, &[]))?,
+                    }
+                }
+            }
+            AnyCommandView::Clear | AnyCommandView::Time => {}
+        }
+        Ok(())
+    }
+
+    /// Charges for reading a key, and returns its bound. Once the entry is refused in any case, no more keys are read.
+    fn read(&mut self, key: &'a [u8]) -> Result<&mut Bound, K::Error> {
+        let is_wanted = self.work <= WORK_MAX && !self.bounds.contains_key(key);
+        let size = if is_wanted { self.keys.size(key)? } else { Size::default() };
+        let bound = self.bounds.entry(key).or_insert(Bound { size, rewritten: 0 });
+        self.work += bound.size.string;
+        Ok(bound)
+    }
+
+    /// Dropping a value is free: it was paid for when it was written, and a full node must be able to delete.
+    fn replace(&mut self, key: &'a [u8], value: &[u8]) {
+        let size = Size { string: value.len() as u64, collection: 0 };
+        self.bounds.insert(key, Bound { size, rewritten: 0 });
+    }
+
+    fn may_set(&mut self, key: &'a [u8], value: &[u8]) -> Result<(), K::Error> {
+        let size = &mut self.read(key)?.size;
+        size.string = size.string.max(value.len() as u64);
+        Ok(())
+    }
+
+    /// Writes at an offset, or else at the end.
+    fn write_string(&mut self, key: &'a [u8], offset: Option<u64>, part: &[u8]) -> Result<(), K::Error> {
+        let bound = self.read(key)?;
+        let end = offset.unwrap_or(bound.size.string).saturating_add(part.len() as u64);
+        bound.size.string = bound.size.string.max(end.min(KEY_BYTES_MAX as u64));
+        self.built += bound.rewrite(u64::MAX, bound.size.string);
+        Ok(())
+    }
+
+    fn call(&mut self, operation: Operation, arguments: Strings<'a>) -> Result<(), K::Error> {
+        use Operation::*;
+        let mut named = Vec::new();
+        keys::of_call(operation, arguments.clone(), &mut |key, _| {
+            self.read(key).map(|bound| named.push((key, bound.size.collection)))
+        })?;
+        // A sorted set holds each member twice.
+        let copies = if operation.name().starts_with('z') { 2 } else { 1 };
+        match (operation, &named[..]) {
+            (_, [(destination, _), sources @ ..]) if operation.is_store() => {
+                let (mut sizes, sum) = (sources.iter().map(|(_, bytes)| *bytes), self.examine(sources));
+                let result = match operation {
+                    SUnionStore | ZUnionStore => Some(sum),
+                    SInterStore | ZInterStore => sizes.min(),
+                    _ => sizes.next(),
+                };
+                let result = result.unwrap_or(0).min(OBJECT_BYTES_MAX as u64);
+                self.built += copies * result;
+                let bound = self.bounds.entry(destination).or_default();
+                bound.size.collection = bound.size.collection.max(result);
+            }
+            (HScan | SScan | ZScan, [(_, bytes)]) => {
+                let pattern = arguments.clone().skip(1).map(|text| text.len() as u64).sum::<u64>();
+                self.work += (bytes * pattern).min(SCAN_WORK_MAX);
+            }
+            _ if operation.is_long_read() || matches!(operation, LRem | LInsert) => _ = self.examine(&named),
+            _ => {}
+        }
+        if operation.is_write() && !operation.is_store() {
+            self.edit(operation, &arguments, &named, copies);
+        }
+        Ok(())
+    }
+
+    /// Charges for looking up each item of these collections in the others. Returns their total size.
+    fn examine(&mut self, collections: &[(&[u8], u64)]) -> u64 {
+        let bytes = collections.iter().map(|(_, bytes)| bytes).sum::<u64>();
+        let others = collections.len().max(2) as u64 - 1;
+        self.work += bytes.saturating_mul(ITEM_WORK * others).min(COMMAND_WORK_MAX);
+        self.examined = self.examined.max(bytes);
+        bytes
+    }
+
+    /// Charges for the parts that an operation may rewrite.
+    fn edit(
+        &mut self,
+        operation: Operation,
+        arguments: &Strings<'a>,
+        named: &[(&'a [u8], u64)],
+        copies: u64,
+    ) {
+        use Operation::*;
+        let items = arguments.clone().count() as u64;
+        let mut added = arguments.clone().map(|text| text.len() as u64 + ITEM_OVERHEAD_BYTES).sum::<u64>();
+        for (key, bytes) in named {
+            let touched = match operation {
+                LRem | ZRemRangeByRank | ZRemRangeByScore | ZRemRangeByLex => *bytes,
+                LTrim => bytes / DELETION_RATIO,
+                LMove | RPopLPush => KEY_BYTES_MAX as u64,
+                SPop | LPop | RPop | LMPop | ZPopMin | ZPopMax | ZMPop => {
+                    let count = arguments.clone().skip(1).last().and_then(integer).unwrap_or(1);
+                    let touched = count.unsigned_abs().saturating_mul(PART_BYTES).min(*bytes);
+                    // A pop whose reply is too large removes nothing, so it can be repeated.
+                    self.work += touched;
+                    touched
+                }
+                _ => items * PART_BYTES,
+            };
+            let bound = self.bounds.entry(key).or_default();
+            let rewritten = bound.rewrite(touched, *bytes);
+            bound.size.collection = (bytes + added).min(OBJECT_BYTES_MAX as u64);
+            self.built += copies * rewritten;
+            if matches!(operation, LMove | RPopLPush) {
+                added += rewritten;
+            }
+        }
+    }
+}
+
+impl Bound {
+    /// Counts up to `bytes` more of a value of `size` as rewritten, and returns how many that were.
+    fn rewrite(&mut self, bytes: u64, size: u64) -> u64 {
+        let more = bytes.min(size.saturating_sub(self.rewritten));
+        self.rewritten += more;
+        more
+    }
+}

@@ -1,0 +1,160 @@
+//! Executing one entry: its limits, and the steps of a transaction.
+
+use std::convert::Infallible;
+
+use super::answer::answer_query;
+use super::basic::QueryView;
+use super::codec::{AnyCommandView, allowance};
+use super::cost::{Size, check};
+use super::digest::mix;
+use super::encoding::{Pairs, Strings};
+use super::query::AnyQueryView;
+use super::read_context::ReadContext;
+use super::record::Record;
+use super::reply::{Failure, Reply, VALUES_BYTES_MAX, begin_values};
+use super::slots::slot_of;
+use super::table::Table;
+
+/// The encoding overhead per item of a reply.
+const REPLY_OVERHEAD_BYTES: usize = 8;
+
+/// The maximum total size of a transaction's replies.
+const REPLIES_BYTES_MAX: usize = VALUES_BYTES_MAX / 2;
+
+/// The keys of a group. Each call names what it needs, so a store holds the values of one step at a time.
+pub(super) trait Keyspace {
+    type Error;
+
+    /// The group's state, with or without its keys.
+    fn table(&self) -> &Table;
+    fn size(&mut self, key: &[u8]) -> Result<Size, Self::Error>;
+    /// 0 if the key does not exist.
+    fn version(&mut self, key: &[u8]) -> Result<u64, Self::Error>;
+    /// Executes a command that is not a transaction.
+    fn command(&mut self, command: AnyCommandView<'_>, reply: &mut Vec<u8>) -> Result<(), Self::Error>;
+    fn query(&mut self, query: AnyQueryView<'_>, seed: u64, reply: &mut Vec<u8>) -> Result<(), Self::Error>;
+}
+
+impl Keyspace for Table {
+    type Error = Infallible;
+
+    fn table(&self) -> &Table {
+        self
+    }
+
+    fn size(&mut self, key: &[u8]) -> Result<Size, Infallible> {
+        Ok(Size::of(self.record(key)))
+    }
+
+    fn version(&mut self, key: &[u8]) -> Result<u64, Infallible> {
+        Ok(self.record(key).map_or(0, Record::version))
+    }
+
+    fn command(&mut self, command: AnyCommandView<'_>, reply: &mut Vec<u8>) -> Result<(), Infallible> {
+        self.execute(command, reply);
+        Ok(())
+    }
+
+    fn query(&mut self, query: AnyQueryView<'_>, seed: u64, reply: &mut Vec<u8>) -> Result<(), Infallible> {
+        answer_query(&ReadContext::new(self, 0, seed), query, reply);
+        Ok(())
+    }
+}
+
+/// A step of a transaction.
+pub(super) enum Step<'a> {
+    Command(AnyCommandView<'a>),
+    Query(AnyQueryView<'a>),
+}
+
+impl<'a> Step<'a> {
+    /// `None` if a transaction cannot contain it. That includes the queries that replicas answer differently.
+    pub(super) fn decode(step: &'a [u8]) -> Option<Step<'a>> {
+        match AnyCommandView::decode(step) {
+            Ok(AnyCommandView::Clear | AnyCommandView::Transaction { .. }) => None,
+            Ok(command) => allowance(step).is_none().then_some(Step::Command(command)),
+            Err(_) => match AnyQueryView::decode(step).ok()? {
+                AnyQueryView::Memory { .. }
+                | AnyQueryView::Scan { .. }
+                | AnyQueryView::Basic(QueryView::Count | QueryView::Digest) => None,
+                query => Some(Step::Query(query)),
+            },
+        }
+    }
+
+    fn is_read(&self) -> bool {
+        match self {
+            Step::Command(AnyCommandView::Call { operation, .. }) => !operation.is_write(),
+            Step::Command(_) => false,
+            Step::Query(_) => true,
+        }
+    }
+}
+
+/// Executes any command except FLUSHALL, unless it is limited and may cost too much.
+pub(super) fn execute<K: Keyspace>(
+    keys: &mut K,
+    command: AnyCommandView<'_>,
+    allowance: Option<u64>,
+    reply: &mut Vec<u8>,
+) -> Result<(), K::Error> {
+    if let Some(allowance) = allowance
+        && let Err(failure) = check(keys, command.clone(), allowance)?
+    {
+        Reply::Failed(failure).encode(reply);
+        return Ok(());
+    }
+    match command {
+        AnyCommandView::Transaction { watched, steps } => transact(keys, watched, steps, reply),
+        command => keys.command(command, reply),
+    }
+}
+
+/// Carries out the steps of a transaction, unless a watched key has changed.
+pub(super) fn transact<K: Keyspace>(
+    keys: &mut K,
+    watched: Pairs<'_>,
+    steps: Strings<'_>,
+    reply: &mut Vec<u8>,
+) -> Result<(), K::Error> {
+    for (key, version) in watched {
+        // A key in the other half of a split may have changed there.
+        let is_elsewhere = keys.table().ownership.is_some_and(|own| !own.slots().contains(&slot_of(key)));
+        if is_elsewhere || keys.version(key)?.to_le_bytes() != version {
+            Reply::Nil.encode(reply);
+            return Ok(());
+        }
+    }
+    begin_values(reply, steps.clone().count());
+    let (seed, is_limited) = (mix(keys.table().index()), keys.table().is_limited());
+    let (mut bytes, mut has_overflowed) = (0, false);
+    for (n, step) in steps.enumerate() {
+        reply.extend_from_slice(&[0; size_of::<u32>()]);
+        let start = reply.len();
+        match Step::decode(step) {
+            None => Reply::Failed(Failure::Malformed).encode(reply),
+            // Otherwise each of thousands of reads could build a long reply, only to have it dropped.
+            Some(step) if is_limited && has_overflowed && step.is_read() => {
+                Reply::Failed(Failure::ReplyTooLarge).encode(reply);
+            }
+            Some(Step::Command(command)) => keys.command(command, reply)?,
+            Some(Step::Query(_)) if bytes > REPLIES_BYTES_MAX => {
+                Reply::Failed(Failure::ReplyTooLarge).encode(reply);
+            }
+            Some(Step::Query(query)) => keys.query(query, seed ^ n as u64, reply)?,
+        }
+        if bytes + reply.len() - start + REPLY_OVERHEAD_BYTES > REPLIES_BYTES_MAX {
+            reply.truncate(start);
+            Reply::Failed(Failure::ReplyTooLarge).encode(reply);
+        }
+        let len = reply.len() - start;
+        has_overflowed |= is_limited && is_too_large(&reply[start..]);
+        reply[start - size_of::<u32>()..start].copy_from_slice(&(len as u32).to_le_bytes());
+        bytes += len + REPLY_OVERHEAD_BYTES;
+    }
+    Ok(())
+}
+
+fn is_too_large(reply: &[u8]) -> bool {
+    reply.len() == 2 && Reply::decode(reply) == Ok(Reply::Failed(Failure::ReplyTooLarge))
+}
