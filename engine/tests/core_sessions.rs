@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use crate::common::{Cluster, Setup, Simulated, ms};
 use logdrive::api::Error;
-use logdrive_shard::{LogIndex, SESSION_WINDOW, SessionOp};
+use logdrive::node::LEVEL_WITH_LIMITS;
+use logdrive_shard::{LogIndex, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SessionOp};
 
 fn command(session: u64, sequence: u64, command: &[u8]) -> SessionOp<'_> {
     SessionOp::Command { session, sequence, answered_below: 1, command }
@@ -201,4 +202,44 @@ fn an_idle_group_keeps_its_sessions_however_long_it_is_idle() {
     let leader = cluster.leader(1);
     let token = cluster.session(leader, 1, command(session, 1, b"a"));
     assert!(matches!(cluster.wait(leader, token).result, Ok(LogIndex(_))));
+}
+
+/// The leader's level decides, so members that have not heard of the new one yet do the same.
+#[test]
+fn excess_replies_end_other_sessions_only_below_level_6() {
+    for level in [LEVEL_WITH_LIMITS - 1, LEVEL_WITH_LIMITS] {
+        let mut cluster = one_group();
+        let leader = cluster.leader(1);
+        cluster.core(leader).set_level(level);
+        let (modest, greedy) = (cluster.open_session(1), cluster.open_session(1));
+        let call = |cluster: &mut Cluster, op| {
+            let leader = cluster.leader(1);
+            let token = cluster.session(leader, 1, op);
+            cluster.wait(leader, token)
+        };
+        let (first, large) = (call(&mut cluster, command(modest, 1, b"small")), vec![7; 100_000]);
+        (1..=11).for_each(|n| assert_eq!(call(&mut cluster, command(greedy, n, &large)).reply, large));
+        // One node starts from a snapshot, and the others from their logs.
+        let token = cluster.ask(1, |port, token| logdrive::core::Event::Snapshot {
+            port,
+            token,
+            slot: Cluster::slot(1),
+        });
+        assert!(cluster.wait(1, token).result.is_ok());
+        cluster.setup.level = LEVEL_WITH_LIMITS;
+        cluster.power_cycle();
+        cluster.elect();
+        let retries =
+            [command(modest, 1, b"small"), command(greedy, 1, &large)].map(|op| call(&mut cluster, op));
+        if level == LEVEL_WITH_LIMITS {
+            let dropped = Error::ReplyTooLarge { bytes: 100_000, limit: SESSION_REPLY_BYTES_MAX };
+            assert!(dropped.to_string().contains("sessions share 1048576 bytes"), "{dropped}");
+            assert_eq!((&retries[0], retries[1].result), (&first, Err(dropped)));
+            assert_eq!(call(&mut cluster, command(greedy, 11, &large)).reply, large);
+        } else {
+            assert_eq!(retries[0].result, Err(Error::UnknownSession { session: modest }));
+        }
+        assert_eq!(times_applied(&mut cluster, &large), [11; 3]);
+        assert!(digests(&mut cluster).windows(2).all(|pair| pair[0] == pair[1]));
+    }
 }

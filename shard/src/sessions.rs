@@ -10,24 +10,34 @@
 //! may be outstanding.
 //!
 //! A session ends when it is closed or stays idle longer than the leader's entries allow. The least recently
-//! used session is also evicted when a group exceeds [`SESSIONS_MAX`] sessions or [`SESSION_REPLY_BYTES_MAX`]
-//! of replies. A command in an unknown session is refused, because the table can no longer tell whether it
-//! has already executed.
+//! used session is also evicted when a group exceeds [`SESSIONS_MAX`] sessions. A command in an unknown session
+//! is refused, because the table can no longer tell whether it has already executed.
+//!
+//! A command's entry says what happens when the replies exceed [`SESSION_REPLY_BYTES_MAX`], so that all members
+//! do the same:
+//!
+//! | written by | at the limit |
+//! |---|---|
+//! | [`SessionEntry::encode_pooled`] | The session that holds the most loses its largest reply. No session ends. |
+//! | [`SessionEntry::encode`] | The least recently used sessions are evicted. |
 //!
 //! # Order of calls
 //!
 //! Call [`SessionTable::admit`] for each entry, in log order. On [`Admitted::Execute`], execute the command
 //! and pass its reply to [`SessionTable::executed`] before encoding the table. Several entries may be
-//! admitted before the first executes, for example to apply a batch in one call.
+//! admitted before the first executes, for example to apply a batch in one call. Pass the replies in log order.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 
 mod codec;
+mod pool;
+#[cfg(test)]
+mod pool_tests;
 #[cfg(test)]
 mod tests;
 
 pub use codec::{SESSION_HEADER_MAX, SessionEntry, SessionFormatError, SessionOp};
+use pool::{Reply, ReplyPool};
 
 /// The maximum number of sessions in one group.
 pub const SESSIONS_MAX: usize = 1024;
@@ -59,6 +69,12 @@ pub enum SessionRefused {
         from: u64,
         /// The highest valid number.
         to: u64,
+    },
+    /// The command has executed, but its reply was dropped to stay within [`SESSION_REPLY_BYTES_MAX`].
+    #[error("the command was executed, but its reply of {bytes} bytes was not kept")]
+    ReplyDropped {
+        /// The length of the reply.
+        bytes: u64,
     },
     /// The entry cannot be decoded.
     #[error("invalid session entry: {0}")]
@@ -125,6 +141,7 @@ struct Session {
     used_millis: u64,
     /// The client has all replies below this sequence number.
     answered_below: u64,
+    /// Its commands that are not in the pool.
     kept: BTreeMap<u64, Kept>,
 }
 
@@ -142,8 +159,9 @@ pub struct SessionTable {
     sessions: BTreeMap<u64, Session>,
     /// Sessions by the index of their last use, least recently used first.
     by_use: BTreeMap<u64, u64>,
-    /// The total cost of the stored replies.
+    /// The total cost of the replies that are not in the pool.
     bytes: u64,
+    pool: ReplyPool,
 }
 
 impl SessionTable {
@@ -164,7 +182,7 @@ impl SessionTable {
 
     /// Bytes of stored replies, including their overhead.
     pub fn bytes(&self) -> u64 {
-        self.bytes
+        self.bytes + self.pool.bytes()
     }
 
     /// Processes the entry at `index`.
@@ -174,18 +192,19 @@ impl SessionTable {
 
     /// Like [`SessionTable::admit`], but a session that the entry opens gets the number `id`, which no earlier one may have had.
     pub fn admit_with_id<'t, 'e>(&'t mut self, index: u64, id: u64, entry: &'e [u8]) -> Admitted<'t, 'e> {
+        let is_pooled = codec::is_pooled(entry);
         let entry = match SessionEntry::decode(entry) {
             Ok(entry) => entry,
             Err(error) => return Admitted::Refused(SessionRefused::Malformed(error)),
         };
         self.now_millis = self.now_millis.max(entry.time_millis);
-        self.expire(entry.expires_after_millis);
+        self.expire(index, entry.expires_after_millis);
         match entry.op {
             SessionOp::Open => {
                 self.open(id, index);
                 Admitted::Opened(id)
             }
-            SessionOp::Close { session } => match self.end(session) {
+            SessionOp::Close { session } => match self.end(session, index) {
                 true => Admitted::Closed,
                 false => Admitted::Refused(SessionRefused::Unknown { session }),
             },
@@ -194,19 +213,19 @@ impl SessionTable {
                 false => Admitted::Refused(SessionRefused::Unknown { session }),
             },
             SessionOp::Command { session, sequence, answered_below, command } => {
-                self.command(index, session, sequence, answered_below, command)
+                self.command(SessionKey { session, sequence, index }, answered_below, is_pooled, command)
             }
         }
     }
 
     fn command<'t, 'e>(
         &'t mut self,
-        index: u64,
-        id: u64,
-        sequence: u64,
+        key: SessionKey,
         answered_below: u64,
+        is_pooled: bool,
         command: &'e [u8],
     ) -> Admitted<'t, 'e> {
+        let SessionKey { session: id, sequence, index } = key;
         if !self.used(id, index) {
             return Admitted::Refused(SessionRefused::Unknown { session: id });
         }
@@ -215,6 +234,9 @@ impl SessionTable {
         };
         // A client cannot have replies to commands that it has not sent, so cap the floor at this command.
         let floor = answered_below.min(sequence);
+        if session.answered_below < floor {
+            self.pool.release(index, id, Some(floor));
+        }
         while session.answered_below < floor {
             match session.kept.first_entry() {
                 Some(first) if *first.key() < floor => self.bytes -= first.remove().cost(),
@@ -226,21 +248,40 @@ impl SessionTable {
         if sequence < from || sequence > to {
             return Admitted::Refused(SessionRefused::Sequence { session: id, sequence, from, to });
         }
-        if let Entry::Vacant(free) = session.kept.entry(sequence) {
-            self.bytes += free.insert(Kept { index, reply: None }).cost();
-            self.make_room();
-            return Admitted::Execute { key: SessionKey { session: id, sequence, index }, command };
+        if session.kept.contains_key(&sequence) || self.pool.get(id, sequence).is_some() {
+            return self.duplicate(id, sequence);
         }
-        match &self.sessions[&id].kept[&sequence] {
-            Kept { index, reply: Some(reply) } => Admitted::Again { index: *index, reply },
-            Kept { index, reply: None } => {
-                Admitted::Awaits(SessionKey { session: id, sequence, index: *index })
+        if is_pooled {
+            self.pool.insert(key, Reply::Awaited);
+        } else {
+            self.bytes += session.kept.entry(sequence).or_insert(Kept { index, reply: None }).cost();
+            self.make_room(index);
+        }
+        Admitted::Execute { key, command }
+    }
+
+    /// The answer to another copy of a command.
+    fn duplicate<'e>(&self, session: u64, sequence: u64) -> Admitted<'_, 'e> {
+        let kept = self.sessions.get(&session).and_then(|session| session.kept.get(&sequence));
+        match (kept, self.pool.get(session, sequence)) {
+            (Some(Kept { index, reply: Some(reply) }), _) | (_, Some((index, Reply::Kept(reply)))) => {
+                Admitted::Again { index: *index, reply }
             }
+            (Some(Kept { index, reply: None }), _) | (_, Some((index, Reply::Awaited))) => {
+                Admitted::Awaits(SessionKey { session, sequence, index: *index })
+            }
+            (_, Some(&(_, Reply::Dropped(bytes)))) => {
+                Admitted::Refused(SessionRefused::ReplyDropped { bytes })
+            }
+            (None, None) => Admitted::Refused(SessionRefused::Unknown { session }),
         }
     }
 
     /// Stores the reply of an executed command, if its session is still open.
     pub fn executed(&mut self, key: SessionKey, reply: &[u8]) {
+        if self.pool.executed(key, reply) {
+            return;
+        }
         let kept =
             self.sessions.get_mut(&key.session).and_then(|session| session.kept.get_mut(&key.sequence));
         let Some(kept) = kept else { return };
@@ -249,22 +290,33 @@ impl SessionTable {
         }
         kept.reply = Some(reply.into());
         self.bytes += reply.len() as u64;
-        self.make_room();
+        self.make_room(key.index);
     }
 
-    /// Evicts the least recently used sessions until the replies fit the limit. A single oversized reply
-    /// evicts its own session, so a retry of that command is refused, not executed again.
-    fn make_room(&mut self) {
+    /// Evicts the least recently used sessions until the replies outside the pool fit the limit. A single oversized
+    /// reply evicts its own session, so a retry of that command is refused, not executed again.
+    fn make_room(&mut self, index: u64) {
         while self.bytes > SESSION_REPLY_BYTES_MAX {
             let Some((_, &oldest)) = self.by_use.first_key_value() else { break };
-            self.end(oldest);
+            self.end(oldest, index);
         }
     }
 
     /// The stored reply to a command, if any.
     pub fn reply_to(&self, key: SessionKey) -> Option<&[u8]> {
-        let kept = self.sessions.get(&key.session)?.kept.get(&key.sequence)?;
-        if kept.index == key.index { kept.reply.as_deref() } else { None }
+        self.outcome_of(key).ok()
+    }
+
+    /// The stored reply to a command that has executed.
+    ///
+    /// # Errors
+    /// Why the table does not have it.
+    pub fn outcome_of(&self, key: SessionKey) -> Result<&[u8], SessionRefused> {
+        match self.duplicate(key.session, key.sequence) {
+            Admitted::Again { index, reply } if index == key.index => Ok(reply),
+            Admitted::Refused(refused) => Err(refused),
+            _ => Err(SessionRefused::Unknown { session: key.session }),
+        }
     }
 
     /// A digest that equal tables share: FNV-1a (Fowler, Noll, Vo) of what [`SessionTable::encode`] writes.
@@ -278,10 +330,10 @@ impl SessionTable {
     }
 
     fn open(&mut self, id: u64, index: u64) {
-        self.end(id);
+        self.end(id, index);
         while self.sessions.len() >= SESSIONS_MAX {
             let Some((_, &oldest)) = self.by_use.first_key_value() else { break };
-            self.end(oldest);
+            self.end(oldest, index);
         }
         let session = Session {
             used_at: index,
@@ -303,23 +355,24 @@ impl SessionTable {
         true
     }
 
-    /// Ends a session. Returns false if it does not exist.
-    fn end(&mut self, id: u64) -> bool {
+    /// Ends a session because of the entry at `index`. Returns false if it does not exist.
+    fn end(&mut self, id: u64, index: u64) -> bool {
         let Some(session) = self.sessions.remove(&id) else { return false };
         self.by_use.remove(&session.used_at);
         self.bytes -= session.cost();
+        self.pool.release(index, id, None);
         true
     }
 
     /// Ends sessions idle for longer than `after_millis`. The table's time never decreases, so `by_use` is
     /// also in time order.
-    fn expire(&mut self, after_millis: u64) {
+    fn expire(&mut self, index: u64, after_millis: u64) {
         while let Some((_, &oldest)) = self.by_use.first_key_value() {
             let used = self.sessions.get(&oldest).map_or(0, |session| session.used_millis);
             if used.saturating_add(after_millis) >= self.now_millis {
                 break;
             }
-            self.end(oldest);
+            self.end(oldest, index);
         }
     }
 }

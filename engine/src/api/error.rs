@@ -262,10 +262,14 @@ pub enum Error {
         /// The node.
         node: NodeId,
     },
-    /// The request was executed on another node, but its reply is too large to send.
-    #[error(
-        "the request was executed, but its reply of {bytes} bytes is over the limit of {limit} between nodes"
-    )]
+    /// The request was executed on another node, but its reply is too large to send. Or it repeats a session command whose reply
+    /// was too large to keep; the session stays open.
+    #[error("the request was executed, but its reply of {bytes} bytes {}", match *limit {
+        logdrive_shard::SESSION_REPLY_BYTES_MAX => {
+            format!("was not kept for a retry: a group's sessions share {limit} bytes for replies")
+        }
+        _ => format!("is over the limit of {limit} between nodes"),
+    })]
     ReplyTooLarge {
         /// Its size.
         bytes: u64,

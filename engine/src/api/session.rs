@@ -24,6 +24,10 @@ pub struct SessionCall {
 /// idle for [`super::CoreSettings::session_expiry`], or when it is evicted because the group has too many
 /// ([`logdrive_shard::SESSIONS_MAX`]). Commands then fail with [`super::Error::UnknownSession`].
 ///
+/// A group's sessions share [`logdrive_shard::SESSION_REPLY_BYTES_MAX`] for the replies that retries may need. Beyond that, the session
+/// that holds the most loses its largest reply, and a retry of that command fails with [`super::Error::ReplyTooLarge`]. Below cluster
+/// level 6, the least recently used sessions are evicted instead.
+///
 /// ```
 /// use logdrive::api::Session;
 ///

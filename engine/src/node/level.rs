@@ -9,6 +9,7 @@
 //!   bulletins, the catalog, and lists of more than 64 added nodes.
 //! - Level 6 ([`LEVEL_WITH_LIMITS`]) bounds what one entry can cost the replicas that apply it.
 //!   Key-value entries may be [limited](crate::kv::limit_entry), and the store on disk keeps collections as trees.
+//!   Large replies in one session no longer end others.
 //!
 //! Each data directory stores a level. It only increases, for the whole cluster at once, through
 //! `logdrive cluster upgrade`. A node adopts the highest level it hears of and saves it before passing it on.

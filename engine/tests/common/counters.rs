@@ -12,6 +12,8 @@ use logdrive::api::{
 
 /// Rows are padded in a snapshot, so that a small state takes several chunks.
 const ROW_BYTES: usize = 1500;
+/// A write that ends with this repeats its reply to more than a megabyte.
+pub const LOUD: &[u8] = b" loud";
 const LAST_INDEX: Row = *b"i.";
 const TIME: Row = *b"t.";
 const LOCK: Row = *b"l.";
@@ -103,7 +105,8 @@ impl<B: Backend> DiskMachine for Counters<B> {
                 group.set(row, group.get(row) + 1);
             }
             self.0.check(payload)?;
-            replies.push(&group.get(row).to_le_bytes());
+            let copies = if payload.ends_with(LOUD) { 140_000 } else { 1 };
+            replies.push(&group.get(row).to_le_bytes().repeat(copies));
         }
         Ok(())
     }

@@ -4,7 +4,8 @@ mod basics;
 mod checkpoints;
 mod crashes;
 mod failures;
-mod threads;
+mod sessions;
+pub(crate) mod threads;
 
 use std::collections::BTreeMap;
 

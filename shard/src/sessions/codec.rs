@@ -6,17 +6,28 @@
 //!                       2 close       session (8)
 //!                       3 keep alive  session (8)
 //!                       4 command     session (8)  number (8)  answered below (8)  the command
+//!                       5 command     the same, but its reply goes to the pool
 //!
-//! table   version (1, = 1)  7 bytes of zero  time ms (8)  sessions (8)
+//! table   version (1, = 1 or 2)  7 bytes of zero  time ms (8)  sessions (8)
 //!         per session   id (8)  used at (8)  used ms (8)  answered below (8)  replies (8)
 //!         per reply     number (8)  index (8)  length (8)  bytes
+//!         then, in version 2:  commands in the pool (8)
+//!         per command   session (8)  number (8)  index (8)  length (8)  bytes
 //! ```
+//!
+//! The top bit of a length in the pool marks a reply that was dropped, and no bytes follow. A table whose pool is empty has version 1.
+//! Operation 5 and version 2 begin at cluster level 6, and were first written by COMMIT.
 
 use std::collections::BTreeMap;
 
-use super::{Kept, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SESSIONS_MAX, Session, SessionTable};
+use super::pool::{Reply, ReplyPool};
+use super::{Kept, SESSION_REPLY_BYTES_MAX, SESSION_WINDOW, SESSIONS_MAX, Session, SessionKey, SessionTable};
 
 const VERSION: u8 = 1;
+const VERSION_WITH_POOL: u8 = 2;
+const COMMAND: u8 = 4;
+const POOLED_COMMAND: u8 = 5;
+const DROPPED: u64 = 1 << 63;
 /// The maximum size of the header before an entry's command.
 pub const SESSION_HEADER_MAX: usize = 48;
 
@@ -64,7 +75,7 @@ pub enum SessionOp<'e> {
 #[non_exhaustive]
 pub enum SessionFormatError {
     /// Written by another version.
-    #[error("version {found}, but this software reads version {VERSION}")]
+    #[error("version {found}, which this software does not read")]
     Version {
         /// The version found.
         found: u8,
@@ -117,13 +128,13 @@ impl<'b> Reader<'b> {
         Ok(taken)
     }
 
-    /// Checks the version and returns the byte after it.
-    fn head(&mut self) -> Result<u8, SessionFormatError> {
+    /// Checks the version, and returns it with the byte after it.
+    fn head(&mut self, version_max: u8) -> Result<(u8, u8), SessionFormatError> {
         let [version, op, ..] = self.u64()?.to_le_bytes();
-        if version != VERSION {
+        if !(VERSION..=version_max).contains(&version) {
             return Err(SessionFormatError::Version { found: version });
         }
-        Ok(op)
+        Ok((version, op))
     }
 
     fn end(&self) -> Result<(), SessionFormatError> {
@@ -131,15 +142,29 @@ impl<'b> Reader<'b> {
     }
 }
 
+/// Whether an entry is a command whose reply goes to the pool.
+pub(super) fn is_pooled(entry: &[u8]) -> bool {
+    entry.get(1) == Some(&POOLED_COMMAND)
+}
+
 impl<'e> SessionEntry<'e> {
-    /// Appends the bytes to `to`.
+    /// Appends the bytes to `to`, in the form that every release reads. A command's reply may evict sessions.
     pub fn encode(&self, to: &mut Vec<u8>) {
+        self.encode_as(COMMAND, to);
+    }
+
+    /// Like [`SessionEntry::encode`], but a command's reply ends no session. Every member must know this form.
+    pub fn encode_pooled(&self, to: &mut Vec<u8>) {
+        self.encode_as(POOLED_COMMAND, to);
+    }
+
+    fn encode_as(&self, command_op: u8, to: &mut Vec<u8>) {
         let (op, numbers, command): (u8, [Option<u64>; 3], &[u8]) = match self.op {
             SessionOp::Open => (1, [None; 3], &[]),
             SessionOp::Close { session } => (2, [Some(session), None, None], &[]),
             SessionOp::KeepAlive { session } => (3, [Some(session), None, None], &[]),
             SessionOp::Command { session, sequence, answered_below, command } => {
-                (4, [Some(session), Some(sequence), Some(answered_below)], command)
+                (command_op, [Some(session), Some(sequence), Some(answered_below)], command)
             }
         };
         to.extend_from_slice(&[VERSION, op, 0, 0, 0, 0, 0, 0]);
@@ -157,13 +182,13 @@ impl<'e> SessionEntry<'e> {
     /// If the bytes are not a valid entry.
     pub fn decode(bytes: &'e [u8]) -> Result<SessionEntry<'e>, SessionFormatError> {
         let mut reader = Reader::new(bytes);
-        let op = reader.head()?;
+        let (_, op) = reader.head(VERSION)?;
         let (time_millis, expires_after_millis) = (reader.u64()?, reader.u64()?);
         let op = match op {
             1 => SessionOp::Open,
             2 => SessionOp::Close { session: reader.u64()? },
             3 => SessionOp::KeepAlive { session: reader.u64()? },
-            4 => {
+            COMMAND | POOLED_COMMAND => {
                 let (session, sequence, answered_below) = (reader.u64()?, reader.u64()?, reader.u64()?);
                 let command = std::mem::take(&mut reader.rest);
                 SessionOp::Command { session, sequence, answered_below, command }
@@ -178,8 +203,9 @@ impl<'e> SessionEntry<'e> {
 impl SessionTable {
     /// Appends the whole table to `to`, for a snapshot.
     pub fn encode(&self, to: &mut Vec<u8>) {
+        let pooled = self.pool.commands().count() as u64;
         let mut put = |number: u64| to.extend_from_slice(&number.to_le_bytes());
-        put(u64::from(VERSION));
+        put(u64::from(if pooled > 0 { VERSION_WITH_POOL } else { VERSION }));
         put(self.now_millis);
         put(self.sessions.len() as u64);
         for (&id, session) in &self.sessions {
@@ -196,6 +222,20 @@ impl SessionTable {
                 to.extend_from_slice(reply);
             }
         }
+        if pooled > 0 {
+            to.extend_from_slice(&pooled.to_le_bytes());
+        }
+        for (key, reply) in self.pool.commands() {
+            let (len, bytes) = match reply {
+                Reply::Kept(reply) => (reply.len() as u64, &reply[..]),
+                Reply::Dropped(len) => (len | DROPPED, &[][..]),
+                Reply::Awaited => unreachable!("what was admitted was executed before the table is encoded"),
+            };
+            to.extend_from_slice(
+                [key.session, key.sequence, key.index, len].map(u64::to_le_bytes).as_flattened(),
+            );
+            to.extend_from_slice(bytes);
+        }
     }
 
     /// Decodes a table.
@@ -204,7 +244,7 @@ impl SessionTable {
     /// If the bytes are not a valid table.
     pub fn decode(bytes: &[u8]) -> Result<SessionTable, SessionFormatError> {
         let mut reader = Reader::new(bytes);
-        reader.head()?;
+        let (version, _) = reader.head(VERSION_WITH_POOL)?;
         let mut table = SessionTable { now_millis: reader.u64()?, ..SessionTable::default() };
         for _ in 0..reader.u64()? {
             let id = reader.u64()?;
@@ -214,9 +254,7 @@ impl SessionTable {
             for _ in 0..reader.u64()? {
                 let (sequence, index, len) = (reader.u64()?, reader.u64()?, reader.u64()?);
                 let kept = Kept { index, reply: Some(reader.take(len)?.into()) };
-                let is_in_window =
-                    sequence.checked_sub(session.answered_below).is_some_and(|n| n < SESSION_WINDOW);
-                if !is_in_window || session.kept.insert(sequence, kept).is_some() {
+                if !is_in_window(&session, sequence) || session.kept.insert(sequence, kept).is_some() {
                     return Err(SessionFormatError::Contradiction { session: id });
                 }
             }
@@ -228,7 +266,34 @@ impl SessionTable {
                 return Err(SessionFormatError::Contradiction { session: id });
             }
         }
+        if version == VERSION_WITH_POOL {
+            table.pool = table.decode_pool(&mut reader)?;
+        }
         reader.end()?;
         Ok(table)
     }
+
+    fn decode_pool(&self, reader: &mut Reader<'_>) -> Result<ReplyPool, SessionFormatError> {
+        let mut pool = ReplyPool::default();
+        for _ in 0..reader.u64()? {
+            let (session, sequence, index) = (reader.u64()?, reader.u64()?, reader.u64()?);
+            let reply = match reader.u64()? {
+                len @ DROPPED.. => Reply::Dropped(len - DROPPED),
+                len => Reply::Kept(reader.take(len)?.into()),
+            };
+            let is_free = |of: &Session| is_in_window(of, sequence) && !of.kept.contains_key(&sequence);
+            if !self.sessions.get(&session).is_some_and(is_free) || pool.get(session, sequence).is_some() {
+                return Err(SessionFormatError::Contradiction { session });
+            }
+            pool.insert(SessionKey { session, sequence, index }, reply);
+            if pool.bytes() > SESSION_REPLY_BYTES_MAX {
+                return Err(SessionFormatError::Contradiction { session });
+            }
+        }
+        Ok(pool)
+    }
+}
+
+fn is_in_window(session: &Session, sequence: u64) -> bool {
+    sequence.checked_sub(session.answered_below).is_some_and(|n| n < SESSION_WINDOW)
 }

@@ -4,8 +4,8 @@
 //! command that must be executed joins the call like any other entry. After the call, the other entries are answered and the replies are saved.
 
 use logdrive_shard::{
-    Admitted, GroupId, LogIndex, Moment, Random, SessionEntry, SessionKey, SessionOp, SessionRefused,
-    SessionTable,
+    Admitted, GroupId, LogIndex, Moment, Random, SESSION_REPLY_BYTES_MAX, SessionEntry, SessionKey,
+    SessionOp, SessionRefused, SessionTable,
 };
 
 use super::skipped::SkippedEntries;
@@ -142,18 +142,20 @@ impl Sessions {
         self.groups[slot as usize].get_or_insert_default()
     }
 
-    /// Writes the entry for `op` into `entry`, stamped with the group's time.
+    /// Writes the entry for `op` into `entry`, stamped with the group's time. `is_pooled`: every node knows the pool of replies.
     pub(crate) fn encode(
         &mut self,
         slot: u32,
         now: Moment,
         expires_after_millis: u64,
         op: SessionOp<'_>,
+        is_pooled: bool,
         entry: &mut Vec<u8>,
     ) {
         let time_millis = self.group(slot).time(now);
         entry.clear();
-        SessionEntry { time_millis, expires_after_millis, op }.encode(entry);
+        let stamped = SessionEntry { time_millis, expires_after_millis, op };
+        if is_pooled { stamped.encode_pooled(entry) } else { stamped.encode(entry) }
     }
 
     /// Adds a session entry to the batch, which has `before` entries for the state machine so far. Returns its command if that must
@@ -209,10 +211,10 @@ impl Sessions {
             SessionOutcome::Known(result, (start, end)) => (result, &self.replies[start..end]),
             SessionOutcome::Awaits(key) => {
                 let table = self.groups[slot as usize].as_ref().map(|group| &group.table);
-                match table.and_then(|table| table.reply_to(key)) {
-                    Some(reply) => (Ok(LogIndex(key.index)), reply),
-                    // The reply was evicted in the meantime.
-                    None => (Err(Error::UnknownSession { session: key.session }), &[][..]),
+                let unknown = Err(SessionRefused::Unknown { session: key.session });
+                match table.map_or(unknown, |table| table.outcome_of(key)) {
+                    Ok(reply) => (Ok(LogIndex(key.index)), reply),
+                    Err(refused) => (Err(error(refused)), &[][..]),
                 }
             }
         };
@@ -273,6 +275,9 @@ fn error(refused: SessionRefused) -> Error {
     match refused {
         SessionRefused::Unknown { session } => Error::UnknownSession { session },
         SessionRefused::Sequence { sequence, from, .. } => Error::SessionSequence { sequence, from },
+        SessionRefused::ReplyDropped { bytes } => {
+            Error::ReplyTooLarge { bytes, limit: SESSION_REPLY_BYTES_MAX }
+        }
         _ => Error::SessionFormat,
     }
 }

@@ -33,7 +33,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let mut entry = std::mem::take(&mut self.scratch.entry);
         if (slot.0 as usize) < self.raft.len() {
             let expiry = u64::try_from(self.parts.settings.session_expiry.as_millis()).unwrap_or(u64::MAX);
-            self.sessions.encode(slot.0, self.parts.now, expiry, op, &mut entry);
+            let is_pooled = self.level >= crate::node::LEVEL_WITH_LIMITS;
+            self.sessions.encode(slot.0, self.parts.now, expiry, op, is_pooled, &mut entry);
         }
         let place = match op {
             // The command is the end of its entry.
