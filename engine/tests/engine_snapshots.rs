@@ -58,3 +58,55 @@ fn a_crashed_node_goes_on_from_its_snapshots_and_a_log_that_was_cut() {
         assert!(status.log_first > LogIndex(50), "{status:?}");
     }
 }
+
+mod oversized {
+    use futures_lite::future::block_on;
+    use logdrive::api::{ApplyEntry, BadSnapshot, BytesLoading, GroupState, PerGroup};
+    use logdrive::runtime::Engine;
+
+    use crate::engine_common::{Cluster, eventually};
+
+    /// Appends payloads, and replies with its length. It loads at most `LOADS` bytes.
+    #[derive(Default)]
+    struct Growing<const LOADS: usize>(Vec<u8>);
+
+    impl<const LOADS: usize> GroupState for Growing<LOADS> {
+        fn apply(&mut self, entry: &ApplyEntry<'_>, reply: &mut Vec<u8>) {
+            self.0.extend(entry.payload);
+            self.query(&[], reply);
+        }
+        fn query(&self, _: &[u8], reply: &mut Vec<u8>) {
+            reply.extend(self.0.len().to_string().bytes());
+        }
+        fn save(&self, out: &mut Vec<u8>) {
+            out.extend(&self.0);
+        }
+        fn load(bytes: &[u8]) -> Result<Self, BadSnapshot> {
+            BytesLoading::new(LOADS).push(bytes).map(|()| Growing(bytes.to_vec()))
+        }
+    }
+
+    fn restart<const LOADS: usize>(cluster: &mut Cluster) {
+        cluster.engines[0].take().into_iter().for_each(|engine| engine.shutdown().unwrap());
+        let machine = |_| PerGroup::<Growing<LOADS>>::default();
+        cluster.engines[0] = Some(Engine::start(cluster.settings(1).clone(), machine, Vec::new()).unwrap());
+    }
+
+    #[test]
+    fn a_state_beyond_bytes_max_loads_and_a_limit_of_the_machine_is_named() {
+        let mut cluster = Cluster::new(1, 1, 1);
+        cluster.settings(1).core.snapshots.keep_trailing_entries = 0;
+        restart::<{ usize::MAX }>(&mut cluster);
+        // The log must have recycled the first entries.
+        for _ in 0..3 {
+            (0..20).for_each(|_| _ = cluster.propose(1, &[7; 200_000]));
+            block_on(cluster.group(1, 1).snapshot()).unwrap();
+        }
+        restart::<1234>(&mut cluster);
+        let failure =
+            eventually("a reason", || block_on(cluster.group(1, 1).status()).ok()?.snapshot.failure);
+        assert!(failure.contains("limit of 1234"), "{failure}");
+        restart::<{ usize::MAX }>(&mut cluster);
+        assert_eq!(cluster.propose(1, b"!"), b"12000001");
+    }
+}

@@ -10,8 +10,6 @@ use logdrive::api::{
 use crate::command::PREFIX;
 use crate::state::Catalog;
 
-const SNAPSHOT_BYTES_MAX: usize = 64 << 20;
-
 /// A state machine that holds the catalog's group, and passes all others to `M`.
 #[derive(Debug, Default)]
 pub struct WithCatalog<M> {
@@ -119,7 +117,7 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
 
     fn begin_load(&mut self, slot: u32) -> Self::Loading {
         match self.catalog(slot) {
-            Some(_) => Hosted::Catalog(BytesLoading::new(SNAPSHOT_BYTES_MAX)),
+            Some(_) => Hosted::Catalog(BytesLoading::new(usize::MAX)),
             None => Hosted::Inner(self.inner.begin_load(slot)),
         }
     }

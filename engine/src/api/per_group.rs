@@ -7,8 +7,8 @@ use super::{ApplyEntry, BadSnapshot, BytesLoading, BytesView, Replies, StateMach
 /// The state of one group, small enough (a few kilobytes) to copy for every snapshot or digest. [`PerGroup`]
 /// turns it into a [`StateMachine`].
 pub trait GroupState: Default + 'static {
-    /// The maximum output of [`save`](GroupState::save). A longer snapshot is refused before it can exhaust
-    /// memory.
+    /// The expected maximum output of [`save`](GroupState::save). A larger state is still saved and loaded, because its entries were
+    /// acknowledged, but its snapshots log a warning. To bound the state, have `apply` refuse to grow it.
     const BYTES_MAX: usize = 1 << 20;
 
     /// Whether the state implements `split`, `entry_moved` and `query_moved`.
@@ -55,6 +55,8 @@ pub trait GroupState: Default + 'static {
 #[derive(Clone, Debug, Default)]
 pub struct PerGroup<S> {
     groups: Vec<S>,
+    /// The size of the last state that was reported as too large. The next warning comes at twice that.
+    warned_bytes: usize,
 }
 
 impl<S> PerGroup<S> {
@@ -103,7 +105,17 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
     }
 
     fn freeze(&mut self, slot: u32) -> BytesView {
-        BytesView::new(self.saved(slot))
+        let saved = self.saved(slot);
+        if saved.len() > S::BYTES_MAX.max(self.warned_bytes.saturating_mul(2)) {
+            self.warned_bytes = saved.len();
+            tracing::warn!(
+                bytes = saved.len(),
+                bytes_max = S::BYTES_MAX,
+                "a group's state exceeds `GroupState::BYTES_MAX`, and each snapshot copies all of it while the core waits: raise \
+                 that limit, split the group, or implement `StateMachine`"
+            );
+        }
+        BytesView::new(saved)
     }
 
     fn write_view(&self, view: &mut BytesView, bytes_max: usize, out: &mut Vec<u8>) -> bool {
@@ -113,7 +125,8 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
     fn release(&mut self, _view: BytesView) {}
 
     fn begin_load(&mut self, _slot: u32) -> BytesLoading {
-        BytesLoading::new(S::BYTES_MAX)
+        // What was saved must load.
+        BytesLoading::new(usize::MAX)
     }
 
     fn load_part(&mut self, loading: &mut BytesLoading, bytes: &[u8]) -> Result<(), BadSnapshot> {
@@ -142,8 +155,7 @@ impl<S: GroupState> StateMachine for PerGroup<S> {
     }
 
     fn accepts_split(&self, slot: u32, argument: &[u8]) -> bool {
-        // The child of a larger state might be unable to load its part.
-        self.groups[slot as usize].accepts_split(argument) && self.saved(slot).len() <= S::BYTES_MAX
+        self.groups[slot as usize].accepts_split(argument)
     }
 
     fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
@@ -231,7 +243,8 @@ mod tests {
         machine.load_part(&mut loading, &[7; 5]).unwrap();
         assert_eq!(machine.finish_load(1, loading), Err(BadSnapshot::Truncated { bytes: 5 }));
         let mut loading = machine.begin_load(1);
-        assert!(matches!(machine.load_part(&mut loading, &[7; 9]), Err(BadSnapshot::TooLarge { .. })));
+        machine.load_part(&mut loading, &[7; 9]).unwrap();
+        assert_eq!(machine.finish_load(1, loading), Err(BadSnapshot::Trailing { at: 8 }));
         assert_eq!(machine.state(1).unwrap().0, 3);
         machine.forget(1);
         assert_eq!(machine.state(1).unwrap().0, 0);

@@ -39,7 +39,8 @@ pub enum BadSnapshot {
     },
     /// The state, or an item in it, exceeds the machine's size limit.
     #[error(
-        "the state has an item of {bytes} bytes at byte {at}, over the limit of {bytes_max}: use another snapshot"
+        "the state has an item of {bytes} bytes at byte {at}, over the state machine's limit of {bytes_max}: raise that limit, or \
+         use another snapshot"
     )]
     TooLarge {
         /// Where, counted from the first byte of the state.
@@ -96,7 +97,8 @@ pub struct BytesLoading {
 }
 
 impl BytesLoading {
-    /// Creates an empty buffer that accepts up to `bytes_max` bytes.
+    /// Creates an empty buffer that accepts up to `bytes_max` bytes. A state that outgrows them is saved but cannot be loaded, so
+    /// pass `usize::MAX` unless `apply` enforces the same bound.
     pub fn new(bytes_max: usize) -> BytesLoading {
         BytesLoading { bytes: Vec::new(), bytes_max }
     }

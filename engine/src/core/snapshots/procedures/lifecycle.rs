@@ -23,6 +23,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let applied = self.parts.groups[slot].applied;
         let newest =
             self.snapshots.store.newest(self.parts.groups.id(slot), self.parts.log.generation(slot).number());
+        // Without a file that loads, the group needs a leader or an operator, who must learn why.
+        let unloadable =
+            newest.as_ref().err().filter(|_| start.log_is_void).map(|why| why.to_string().into());
         let newest = newest.ok().flatten().map(|header| (header.index, header.file_bytes()));
         if let Some(before) = self.parts.log.generation(slot).number().checked_sub(1) {
             // Delete any files left over from earlier lives.
@@ -30,7 +33,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         let state = &mut self.snapshots.groups[at];
         (state.index, state.file_bytes) = newest.unwrap_or_default();
-        state.log_bytes = log_bytes;
+        (state.log_bytes, state.failure) = (log_bytes, unloadable);
         let in_force =
             start.memberships.iter().filter(|known| known.0 <= applied).max_by_key(|known| known.0);
         if let Some((index, membership)) = in_force {
