@@ -48,6 +48,7 @@ mod engine_client;
 mod engine_cluster;
 mod engine_common;
 mod engine_cores;
+mod engine_crashes;
 mod engine_embed;
 mod engine_fatal;
 mod engine_groups;

@@ -311,7 +311,7 @@ impl ClusterStatus {
         for (node, stopped, at) in self.stops() {
             let _ = writeln!(
                 text,
-                "node {node} has stopped {stopped} groups; after an error of its store, fix the cause and restart it; \
+                "node {node} has stopped {stopped} groups; after an error of its store or deaths of its process, fix the cause and restart it; \
                  after a panic, install a version that can apply these entries: {}",
                 at.join("; ")
             );

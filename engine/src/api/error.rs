@@ -58,16 +58,18 @@ pub enum Busy {
 
 /// Starts the message of a failure on disk, which need not be a panic.
 pub(crate) const FROM_STORE: &str = "in its store: ";
+/// Starts the message about an entry that kills the process.
+pub(crate) const FROM_CRASHES: &str = "the process died ";
 
-/// An entry that made the state machine panic, or fail on disk. Its group stops just before it.
+/// An entry that made the state machine panic, fail on disk or kill the process. Its group stops just before it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the state machine {} at entry {index} of group {group}: {message}", if message.starts_with(FROM_STORE) { "failed" } else { "panicked" })]
+#[error("the state machine {} at entry {index} of group {group}: {message}", if message.starts_with(FROM_STORE) || message.starts_with(FROM_CRASHES) { "failed" } else { "panicked" })]
 pub struct ApplyFailure {
     /// The group.
     pub group: GroupId,
     /// The entry.
     pub index: LogIndex,
-    /// The panic message, possibly truncated.
+    /// The reason, such as a panic message, possibly truncated.
     pub message: String,
 }
 
@@ -210,12 +212,9 @@ pub enum Error {
          group's status on every node: if a majority of the copies are damaged, see docs/failures.md"
     )]
     GroupCorrupt,
-    /// The group stopped on this node because the state machine panicked on an entry, and no other node leads
+    /// The group stopped on this node because the state machine failed at an entry, and no other node leads
     /// it; nothing was appended. The group resumes under a build that can apply the entry.
-    #[error(
-        "{0}. The group is stopped on this node until it runs a build that can apply the entry; nothing \
-         was appended"
-    )]
+    #[error("{0}. The group is stopped on this node until it can apply the entry; nothing was appended")]
     ApplyFailed(&'static ApplyFailure),
     /// The state machine failed or panicked during the read. Nothing changed.
     #[error("the state machine failed or panicked during this read; see the node's log")]

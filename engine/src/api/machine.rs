@@ -116,6 +116,9 @@ pub const VIEWS_PER_GROUP_MAX: usize = 4;
 /// work more than once. A panic in `query` fails that read, and a panic in `write_view` fails that snapshot.
 /// A panic in any other method ends the process.
 ///
+/// An entry that kills the process, for example by exhausting its memory or stack, also stops only its group. That takes three
+/// deaths, so run the program under a supervisor that restarts it.
+///
 /// # Snapshots
 ///
 /// To write a snapshot, the engine calls `freeze`, then `write_view` in separate turns until it returns true,

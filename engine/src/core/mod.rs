@@ -68,6 +68,7 @@ pub(crate) use self::feeds::{ChangeBatch, FeedRequest};
 pub use self::groups::timers::TimerWheel;
 pub use self::leadership::elections::{ElectionCause, ElectionCounts, VOTE_REFUSALS};
 pub use self::machine::clocks::LEVEL_WITH_TIME;
+pub use self::machine::crash_marker::CrashMarker;
 pub use self::peers::round_trips::RoundTrip;
 pub use self::report::metrics::{CoreMetrics, LinkMetrics, RefusedVotes, Survey};
 pub use self::report::types::{CoreHealth, CoreStatus, GroupDigest, GroupStatus, GroupSummary};

@@ -18,6 +18,7 @@ use super::dynamic::Dynamic;
 use super::feeds::Feeds;
 use super::log::promise::Promises;
 use super::machine::clocks::Clocks;
+use super::machine::crash_marker::CrashMarker;
 use super::machine::panic_guard::PanicGuard;
 use super::membership::retirements::Retirements;
 use super::parts::Parts;
@@ -40,7 +41,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         machine: M,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, OpenError> {
-        Core::open_on(now, options, disks, (machine, None), None, progress)
+        let guard = PanicGuard::new(None, CrashMarker::default());
+        Core::open_on(now, options, disks, (machine, guard), None, progress)
     }
 
     /// Like [`Core::open`], but with a factory for state machines. A panic in [`StateMachine::apply`] then stops only the group
@@ -53,11 +55,27 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         now: Moment,
         options: CoreOptions,
         disks: Disks<D>,
+        make: Box<dyn FnMut() -> M>,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<Self, OpenError> {
+        Core::open_with_marker(now, options, disks, make, CrashMarker::default(), progress)
+    }
+
+    /// Like [`Core::open_with`], and an entry that keeps killing the process stops only its group too. For a machine on disk, see
+    /// [`DiskStore::with_marker`](super::DiskStore::with_marker).
+    ///
+    /// # Errors
+    /// [`OpenError`].
+    pub fn open_with_marker(
+        now: Moment,
+        options: CoreOptions,
+        disks: Disks<D>,
         mut make: Box<dyn FnMut() -> M>,
+        marker: CrashMarker,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, OpenError> {
         let machine = make();
-        Core::open_on(now, options, disks, (machine, Some(make)), None, progress)
+        Core::open_on(now, options, disks, (machine, PanicGuard::new(Some(make), marker)), None, progress)
     }
 
     #[inline(never)]
@@ -65,13 +83,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         now: Moment,
         options: CoreOptions,
         disks: Disks<D>,
-        (machine, make): (M, Option<Box<dyn FnMut() -> M>>),
+        (machine, mut guard): (M, PanicGuard<M>),
         on_disk: Option<(OnDisk, &BTreeMap<GroupId, Record>)>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, OpenError> {
         let mut settings = options.settings.clone().checked()?;
         let (disk, records) = on_disk.unzip();
-        let mut guard = PanicGuard::new(make);
         let Recovered {
             groups,
             log,
@@ -131,6 +148,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             core.guard.note_panic();
             core.rebuild_states();
         }
+        core.stop_after_crashes();
         Ok(core)
     }
 

@@ -82,7 +82,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     #[inline]
-    fn deadlines(&self) -> [(&'static str, Moment); 19] {
+    fn deadlines(&self) -> [(&'static str, Moment); 20] {
         let at = |nanos: Option<u64>| nanos.map_or(Moment::NEVER, Moment);
         [
             ("a group's timer", self.parts.groups.next_timer()),
@@ -97,6 +97,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             ("local reads", self.parts.requests.next_local_read_deadline()),
             ("stalled reads", self.next_read_timeout()),
             ("loads", self.parts.log.next_read_retry()),
+            ("an entry that killed the process", self.guard.suspects.next_retry()),
             ("balance", self.parts.balancer.next_round()),
             ("retirement", self.retirements.next_deadline()),
             ("missing replicas", self.parts.invitations.next_deadline()),
@@ -128,6 +129,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.send_commit_notices();
         self.pulse_when_due();
         self.balance_when_due();
+        self.retry_crashed_when_due();
         if self.dynamic.next_poll() <= self.parts.now {
             self.poll_dynamic();
         }

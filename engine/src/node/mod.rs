@@ -6,6 +6,7 @@
 //! nodes       the founders; nodes added or removed since; address hints for other nodes
 //! peers       for each peer: incarnation, boot counter and name, durable ends of its logs
 //! ends        where the logs ended at the start of each recent boot
+//! applying    the entries being applied, and those that killed the process (`core/machine/crash_marker.rs`; not managed here)
 //! core-N/     the log of core N (not managed by this module)
 //! ```
 //!
@@ -20,6 +21,7 @@
 //! | `identity` | 3 | 1a3a87b, at level 2 | the cluster level |
 //! | `nodes` | 2 | 1a3a87b, at level 2 | address versions and hints |
 //! | `nodes` | 3 | 766872d, at level 3 | removed nodes; from level 5, more than 64 added ones |
+//! | `applying` | 1 | COMMIT, at any level; older builds ignore it, and it may be deleted while the node is down | |
 //!
 //! The cluster level (`level.rs`) selects the versions to write, so a node can roll back to its previous
 //! build until the cluster is upgraded.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use logdrive_shard::{GroupId, NodeId, VOTERS_MAX};
 
 use crate::api::{DiskMachine, Error, StateMachine};
-use crate::core::{CoreOptions, CoreStatus, DiskStore, ErasedMachine, Fatal};
+use crate::core::{CoreOptions, CoreStatus, CrashMarker, DiskStore, ErasedMachine, Fatal};
 use crate::ids::{CoreId, PeerAddress};
 
 use super::admin_error::{AddNodeError, RemoveNodeError, UpgradeError};
@@ -31,7 +31,7 @@ use super::thread::{CoreStart, LogEnd};
 use super::tls::PeerTls;
 use super::watchdog::Watchdog;
 use super::workers::Workers;
-use super::{clock, identity, thread};
+use super::{clock, identity, marker_file, thread};
 
 /// The maximum number of configured groups: as many as one handshake can list for a core.
 pub const GROUPS_MAX: u64 = crate::wire::handshake::HELLO_GROUPS_MAX as u64;
@@ -64,12 +64,13 @@ impl NodeMachine {
         &self,
         node: &Arc<Node>,
         core: CoreId,
+        marker: CrashMarker,
         workers: &mut Workers,
     ) -> Result<thread::Machine, StartError> {
         match self {
-            NodeMachine::InMemory(make) => Ok(thread::Machine::InMemory(make.clone())),
+            NodeMachine::InMemory(make) => Ok(thread::Machine::InMemory(make.clone(), marker)),
             NodeMachine::OnDisk(store) => {
-                workers.add_pool(node, core, store.clone()).map(thread::Machine::OnDisk)
+                workers.add_pool(node, core, store.clone().with_marker(marker)).map(thread::Machine::OnDisk)
             }
         }
     }
@@ -145,6 +146,7 @@ impl Engine {
         let connector = Arc::new(Connector::new(memory, tls));
         let services = Arc::new(services);
         let mut listener = Some(listener);
+        let marker = marker_file::open(&node.settings.dir);
         let mut workers = Workers::default();
         let mut starting = Starting::new(node.clone());
         for (core, dirs) in (0..node.settings.cores).zip(dirs) {
@@ -169,7 +171,7 @@ impl Engine {
                 opened: starting.opened_sender.clone(),
                 go,
             };
-            let machine = machine.for_core(&node, CoreId(core), &mut workers)?;
+            let machine = machine.for_core(&node, CoreId(core), marker.clone(), &mut workers)?;
             starting.spawn(core, go_sender, move || thread::run(start, machine))?;
         }
         let watchdog =

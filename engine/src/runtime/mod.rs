@@ -14,6 +14,7 @@
 //! | `accept`, `dial`, `connect` | establishing connections |
 //! | `links`, `link_task` | sending and receiving frames |
 //! | `identity`, `known_nodes` | the data directory and the node list |
+//! | `marker_file` | the note of what is being applied, which outlives the process |
 //! | `gossip`, `node_admin`, `upgrade` | spreading and changing the node list and the cluster level |
 //! | `group_admin`, `events` | operations on whole groups, and their events |
 //! | `changes` | change feeds |
@@ -52,6 +53,7 @@ mod known_nodes;
 mod link_task;
 mod links;
 mod locations;
+mod marker_file;
 mod meter;
 mod node_admin;
 mod notify;

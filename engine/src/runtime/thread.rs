@@ -12,7 +12,9 @@ use std::time::Duration;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement};
 use logdrive_wal::{DurableWrites, RingDisk, RingOptions};
 
-use crate::core::{Core, CoreOptions, Disks, ErasedCore, ErasedDisk, ErasedMachine, Event, Fatal, OpenError};
+use crate::core::{
+    Core, CoreOptions, CrashMarker, Disks, ErasedCore, ErasedDisk, ErasedMachine, Event, Fatal, OpenError,
+};
 use crate::ids::CoreId;
 use crate::panics::message_of;
 
@@ -37,7 +39,7 @@ pub(crate) type MachineFactory = Arc<dyn Fn(CoreId) -> ErasedMachine + Send + Sy
 
 /// Where a core's state lives.
 pub(crate) enum Machine {
-    InMemory(MachineFactory),
+    InMemory(MachineFactory, CrashMarker),
     OnDisk(Arc<Pool>),
 }
 
@@ -102,9 +104,14 @@ fn open_and_run(start: CoreStart, machine: Machine) {
         let progress = &mut |done, total| (node.settings.hooks.on_progress)(id, done, total);
         let core = match machine {
             // The factory is called again if the state machine panics.
-            Machine::InMemory(make) => {
-                Core::open_with(clock::now(), options, disks, Box::new(move || make(id)), progress)
-            }
+            Machine::InMemory(make, marker) => Core::open_with_marker(
+                clock::now(),
+                options,
+                disks,
+                Box::new(move || make(id)),
+                marker,
+                progress,
+            ),
             Machine::OnDisk(pool) => Core::open_on_disk(
                 clock::now(),
                 options,

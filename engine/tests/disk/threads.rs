@@ -123,7 +123,15 @@ fn a_store_that_opens_at_its_first_call_does_not_open_on_a_core() {
 }
 
 /// Its unsynced writes stay in the process, so `kill -9` loses them.
-struct Fjall(fjall::Database, fjall::Keyspace);
+pub(crate) struct Fjall(fjall::Database, fjall::Keyspace);
+
+impl Fjall {
+    pub(crate) fn open(dir: &Path) -> Fjall {
+        let db = fjall::Database::builder(dir).open().unwrap();
+        let rows = db.keyspace("rows", Default::default).unwrap();
+        Fjall(db, rows)
+    }
+}
 
 impl Backend for Fjall {
     fn scan(&self, prefix: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
@@ -168,11 +176,10 @@ fn write_until_killed(dir: &Path) -> ! {
     small(&mut settings);
     settings.bootstrap = !dir.join("node").exists();
     settings.core.snapshots.keep_trailing_entries = 0;
-    let db = fjall::Database::builder(dir.join("store")).open().unwrap();
-    let rows = db.keyspace("rows", Default::default).unwrap();
+    let store = Fjall::open(&dir.join("store"));
     let mut disk = DiskSettings::default();
     disk.sync_interval = ms(10);
-    let engine = Engine::start_on_disk(settings, None, Counters(Fjall(db, rows), disk), Vec::new()).unwrap();
+    let engine = Engine::start_on_disk(settings, None, Counters(store, disk), Vec::new()).unwrap();
     let groups: [_; GROUPS] = std::array::from_fn(|n| engine.group(GroupId(n as u64 + 1)).unwrap());
     let mut counts = groups.each_ref().map(count);
     loop {

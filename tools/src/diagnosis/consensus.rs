@@ -97,7 +97,7 @@ fn stopped(cluster: &Cluster) -> Option<Finding> {
     });
     let next = format!(
         "After an error of the store, fix its cause and restart the node. After a panic, install a version that can apply \
-         the entry, one node at a time. {} has the details.",
+         the entry, one node at a time. If the process died at the entry, do that or add memory, and restart. {} has the details.",
         cluster.command("group show GROUP")
     );
     Critical.finding(

@@ -115,7 +115,7 @@ fn groups(out: &mut Exposition, report: &Report, reading: &Reading) {
     out.gauge("groups_without_leader", "Groups for which this node knows no leader.")
         .value(groups.leaderless);
     out.gauge("groups_damaged", "Groups with lost entries that are not repaired yet.").value(groups.damaged);
-    out.gauge("groups_stopped", "Groups whose state machine panicked.").value(groups.stopped);
+    out.gauge("groups_stopped", "Groups whose state machine failed at an entry.").value(groups.stopped);
     out.gauge("draining", "Whether the node is drained of leaders.").value(u8::from(report.draining));
     out.gauge("commit_lag_entries", "Entries of groups led here that are not committed.")
         .value(groups.commit_lag);

@@ -137,6 +137,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         self.parts.counters.applied += batch.executed;
         let (first, last) = (before.0 + 1, before.0 + batch.kinds.len() as u64);
+        self.guard.suspects.on_passed(self.parts.groups.id(slot), last);
         self.wake_feeds(slot, LogIndex(last));
         self.end_range(ApplyRange { slot, first, last, bytes: batch.bytes });
         let due = self.parts.now.after(self.on_disk().sync_interval());

@@ -117,7 +117,14 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
         let is_isolated = first <= self.disk_group(slot).isolated_until;
         let mut batch = self.on_disk().spare_batches.pop().unwrap_or_default();
-        self.copy_entries(slot, first, if is_isolated { first } else { limit }, &mut batch);
+        let (care, last) = self.guard.suspects.care(self.parts.groups.id(slot), first.0);
+        batch.care = care;
+        self.copy_entries(
+            slot,
+            first,
+            if is_isolated { first } else { limit.min(LogIndex(last)) },
+            &mut batch,
+        );
         if batch.kinds.is_empty() {
             self.parts.log.read_for_apply(&mut self.parts.groups[slot], slot, first.0, limit.0);
             return None;

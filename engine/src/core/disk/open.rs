@@ -16,6 +16,7 @@ use super::{DiskGroup, OnDisk};
 use crate::api::StateMachine;
 use crate::core::base::errors::OpenError;
 use crate::core::base::options::{CoreOptions, Disks};
+use crate::core::machine::panic_guard::PanicGuard;
 use crate::core::state::Core;
 use crate::mutant;
 
@@ -42,7 +43,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             .and_then(|()| attempt(|| owner.read(&store, None)))
             .map_err(|why| OpenError::Store { why })?;
         let front = DiskFront::new(store.clone());
-        let machine = wrap(front.clone());
+        let (machine, guard) = (wrap(front.clone()), PanicGuard::new(None, store.marker().clone()));
         let disk = OnDisk {
             store,
             owner,
@@ -56,7 +57,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             lent_bytes: 0,
             heavy_jobs: 0,
         };
-        let mut core = Core::open_on(now, options, disks, (machine, None), Some((disk, &records)), progress)?;
+        let mut core =
+            Core::open_on(now, options, disks, (machine, guard), Some((disk, &records)), progress)?;
         for slot in 0..core.raft.len() as u32 {
             core.on_disk().add_slot(slot);
             if !core.parts.groups.table().is_free(slot) {

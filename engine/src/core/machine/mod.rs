@@ -1,7 +1,9 @@
-//! What the core keeps for the state machine: client sessions, the time of day, and a guard against its panics.
+//! What the core keeps for the state machine: client sessions, the time of day, and a guard against its panics and crashes.
 
 pub(super) mod clocks;
+pub(super) mod crash_marker;
 pub(super) mod panic_guard;
 pub(super) mod sessions;
 mod skipped;
 pub(super) mod split;
+pub(super) mod suspects;

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use logdrive_shard::{Group, LogIndex, NodeId};
 
+use super::crash_marker::CrashMarker;
+use super::suspects::Suspects;
 use crate::api::{ApplyEntry, ApplyFailure, Error, Replies, StateMachine};
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
@@ -39,11 +41,20 @@ pub(crate) struct PanicGuard<M> {
     one_by_one: bool,
     /// Times that the state machine panicked at an entry.
     panics: u64,
+    pub(crate) suspects: Suspects,
 }
 
 impl<M: StateMachine> PanicGuard<M> {
-    pub(crate) fn new(make: Option<Box<dyn FnMut() -> M>>) -> PanicGuard<M> {
-        PanicGuard { make, stopped: BTreeMap::new(), behind: BTreeMap::new(), one_by_one: false, panics: 0 }
+    pub(crate) fn new(make: Option<Box<dyn FnMut() -> M>>, marker: CrashMarker) -> PanicGuard<M> {
+        let suspects = Suspects::new(marker);
+        PanicGuard {
+            suspects,
+            make,
+            stopped: BTreeMap::new(),
+            behind: BTreeMap::new(),
+            one_by_one: false,
+            panics: 0,
+        }
     }
 
     /// Replaces a state machine that panicked during recovery with an empty one, and returns whether it did. The rebuild identifies
@@ -204,6 +215,12 @@ impl<M: StateMachine> PanicGuard<M> {
     /// Lets a group continue, because a snapshot replaced the entry or the group started a new life.
     pub(crate) fn resume(&mut self, groups: &mut Groups, slot: u32) {
         self.behind.remove(&slot);
+        self.suspects.on_passed(groups.id(slot), u64::MAX);
+        self.lift_stop(groups, slot);
+    }
+
+    /// Lets a stopped group try its entry again.
+    pub(crate) fn lift_stop(&mut self, groups: &mut Groups, slot: u32) {
         if self.stopped.remove(&slot).is_some() {
             groups[slot].flags.clear(SlotFlags::STOPPED);
         }

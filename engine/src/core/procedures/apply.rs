@@ -8,6 +8,7 @@ use crate::core::base::buggify::APPLY_ONE;
 use crate::core::base::slot::SlotFlags;
 use crate::core::groups::Groups;
 use crate::core::log::cold_reads::ReadPurpose;
+use crate::core::machine::crash_marker::{Care, Entries};
 use crate::core::machine::panic_guard::Panicked;
 use crate::core::machine::sessions::{SessionAnswer, Sessions};
 use crate::core::machine::split::moved_to;
@@ -34,10 +35,27 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         while budget > 0 && self.apply_some(&mut budget) {}
     }
 
-    /// Applies entries in one call of the state machine. True if there may be more for this turn: costly entries ended the call early.
+    /// Applies entries in one call of the state machine. True if there may be more for this turn: the call was ended early.
     fn apply_some(&mut self, budget: &mut u64) -> bool {
         let mut ranges = std::mem::take(&mut self.scratch.ranges);
-        let is_cut = self.choose_ranges(&mut ranges, budget);
+        let (is_cut, care) = self.choose_ranges(&mut ranges, budget);
+        let entries = match ranges[..] {
+            [ApplyRange { slot, first, last, .. }] => {
+                Some(Entries { group: self.parts.groups.id(slot), first, last })
+            }
+            _ => None,
+        };
+        let call = (!ranges.is_empty()).then(|| self.guard.suspects.marker.begin(entries, care));
+        let is_applied = self.apply_ranges(ranges, budget);
+        call.into_iter().for_each(|call| self.guard.suspects.marker.end(call));
+        if let Some(Entries { group, last, .. }) = entries.filter(|_| is_applied) {
+            self.guard.suspects.on_passed(group, last);
+        }
+        is_applied && is_cut
+    }
+
+    /// Returns false if the state machine failed.
+    fn apply_ranges(&mut self, mut ranges: Vec<ApplyRange>, budget: &mut u64) -> bool {
         let mut entries = recycle(std::mem::take(&mut self.scratch.entries));
         // Almost always empty.
         let mut configs = Vec::new();
@@ -111,7 +129,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.scratch.entries = recycle(entries);
         replies.clear();
         self.count_growth(cost);
-        self.end_batch(ranges, &configs) && is_cut
+        self.end_batch(ranges, &configs)
     }
 
     /// Updates the groups of a batch that was applied. Returns false if the state machine failed at a split.
@@ -131,8 +149,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         configs.iter().all(|(slot, index, bytes)| self.maybe_split(*slot, *index, bytes))
     }
 
-    /// Dequeues groups and chooses the entries to apply now. Returns true if it stopped because of costly entries.
-    fn choose_ranges(&mut self, ranges: &mut Vec<ApplyRange>, budget: &mut u64) -> bool {
+    /// Dequeues groups and chooses the entries to apply now. Returns true if it stopped because of costly entries or suspects, and the
+    /// care that the call needs.
+    fn choose_ranges(&mut self, ranges: &mut Vec<ApplyRange>, budget: &mut u64) -> (bool, Care) {
         let may_split = || self.machine.supports_splits() || self.dynamic.has_intents();
         let never: fn(&[u8]) -> bool = |_| false;
         let tells_costly = self.machine.costly().or_else(|| may_split().then_some(never));
@@ -144,7 +163,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 break;
             }
             prefetch_apply_queue(parts, &self.raft, n == 0);
-            let Some(slot) = parts.groups.begin_apply() else { break };
+            let Some(slot) = parts.groups.peek_apply(0) else { break };
+            let first = parts.groups[slot].applied.0 + 1;
+            let (care, last) = self.guard.suspects.care(parts.groups.id(slot), first);
+            if care != Care::Shared && !ranges.is_empty() {
+                return (true, Care::Shared);
+            }
+            parts.groups.begin_apply();
             let hot = &mut parts.groups[slot];
             let group = &self.raft[slot as usize];
             let mut limit =
@@ -152,10 +177,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             if hot.flags.has(SlotFlags::STOPPED) {
                 limit = self.guard.limit(slot, limit);
             }
-            let first = hot.applied.0 + 1;
             let (mut next, mut bytes) = (first, 0);
             let mut is_cold = false;
-            while next <= limit && *budget > 0 && costly < COSTLY_PER_CALL_MAX {
+            while next <= limit.min(last) && *budget > 0 && costly < COSTLY_PER_CALL_MAX {
                 let len = match tells_costly {
                     None => parts.log.entry_len(hot, slot, next),
                     Some(is_costly) => {
@@ -182,8 +206,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 parts.log.read_for_apply(hot, slot, next, limit);
             }
             parts.groups.end_apply(slot, next <= limit && (next > first || !is_cold));
+            if care != Care::Shared && next > first {
+                return (true, care);
+            }
         }
-        costly >= COSTLY_PER_CALL_MAX
+        (costly >= COSTLY_PER_CALL_MAX, Care::Shared)
     }
 
     /// Updates a group after a range of its entries was applied.

@@ -2,7 +2,8 @@
 //!
 //! A panic in [`StateMachine::apply`] recurs at the same entry, on every node and after every restart. So it must end neither the process nor the
 //! other groups: the group stops before that entry and reports why. Its log is kept and keeps growing. Nothing is skipped, and a program that
-//! can apply the entry continues from there. The stop is not recorded on disk; each start finds it again.
+//! can apply the entry continues from there. The stop is not recorded on disk; each start finds it again. An entry that ends the
+//! process instead is found [across restarts](super::crashes).
 //!
 //! **A state machine that panicked cannot be trusted.** It holds all groups of the core, and what they share may be broken too. So the core creates
 //! a new one, loads its own snapshots into it, and applies the later entries again from the log. Loading takes one turn, in which the core does
@@ -139,7 +140,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         }
     }
 
-    /// Why the group has stopped on this node, if its state machine panicked.
+    /// Why the group has stopped on this node, if its state machine failed at an entry.
     pub fn apply_failure(&self, slot: Slot) -> Option<&'static ApplyFailure> {
         self.guard.failure(slot.0)
     }

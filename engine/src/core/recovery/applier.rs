@@ -7,8 +7,10 @@ use logdrive_shard::{GroupId, LogIndex, Membership, Moment};
 use super::group::TailEntry;
 use super::leftovers::Leftovers;
 use crate::api::{ApplyEntry, COSTLY_PER_CALL_MAX, Replies, StateMachine};
+use crate::core::machine::crash_marker::{Care, Entries};
 use crate::core::machine::sessions::Sessions;
 use crate::core::machine::split::{Seed, apply_split, moved_to};
+use crate::core::machine::suspects::Suspects;
 use crate::panics::contained;
 use crate::wire::EntryKind;
 
@@ -37,6 +39,9 @@ pub(super) struct Applier<M> {
     /// The seeds of unfinished splits, by the slot of the parent.
     pub(super) seeds: BTreeMap<u32, Seed>,
     pub(super) leftovers: Leftovers,
+    pub(super) suspects: Suspects,
+    /// For the entry that is being pushed.
+    care: Care,
 }
 
 impl<M: StateMachine> Applier<M> {
@@ -55,15 +60,39 @@ impl<M: StateMachine> Applier<M> {
             panicked: None,
             seeds: BTreeMap::new(),
             leftovers: Leftovers::default(),
+            suspects: Suspects::default(),
+            care: Care::Shared,
         }
     }
 
     pub(super) fn push(&mut self, ids: &[GroupId], slot: u32, index: u64, entry: &TailEntry) {
+        let group = ids[slot as usize];
+        if self.suspects.care(group, index).0 == Care::Suspect {
+            self.flush(ids);
+            self.care = Care::Suspect;
+            self.add(ids, slot, index, entry);
+            self.flush(ids);
+            self.care = Care::Shared;
+            if self.panicked.is_none() {
+                self.suspects.on_passed(group, index);
+            }
+            return;
+        }
+        // The records are sorted by group, so the calls stay large.
+        if self.entries.last().is_some_and(|last| last.0 != slot) && self.suspects.marker.has_died() {
+            self.flush(ids);
+        }
+        self.add(ids, slot, index, entry);
+    }
+
+    fn add(&mut self, ids: &[GroupId], slot: u32, index: u64, entry: &TailEntry) {
         if self.panicked.is_some() {
             return;
         }
         if self.machine.has_split() {
-            match moved_to(&self.machine, slot, entry.kind, &entry.payload) {
+            let moved = || moved_to(&self.machine, slot, entry.kind, &entry.payload);
+            match self.suspects.marker.during(Some(Entries::one(ids[slot as usize], index)), self.care, moved)
+            {
                 Ok(None) => {}
                 Ok(Some(_)) => return self.sessions.skipped.insert(slot, index),
                 Err(message) => return self.fail(message),
@@ -107,9 +136,9 @@ impl<M: StateMachine> Applier<M> {
         if self.panicked.is_some() || crate::mutant::SPLIT_NOT_REPLAYED.on() {
             return;
         }
-        match contained(|| apply_split(&mut self.machine, &self.sessions, slot, index, &membership))
-            .and_then(|split| split)
-        {
+        let split = || contained(|| apply_split(&mut self.machine, &self.sessions, slot, index, &membership));
+        let entry = Some(Entries::one(ids[slot as usize], index.0));
+        match self.suspects.marker.during(entry, self.care, split).and_then(|split| split) {
             Ok(seed) => self.seeds.extend(seed.map(|seed| (slot, seed))),
             Err(message) => self.fail(message),
         }
@@ -152,7 +181,10 @@ impl<M: StateMachine> Applier<M> {
 
     /// One call of the state machine.
     fn apply(&mut self, entries: &[ApplyEntry<'_>]) {
-        if !entries.is_empty() && self.panicked.is_none() {
+        if let (Some(first), Some(last), None) = (entries.first(), entries.last(), &self.panicked) {
+            let is_one_group = entries.iter().all(|entry| entry.slot == first.slot);
+            let marked = Entries { group: first.group, first: first.index.0, last: last.index.0 };
+            let call = self.suspects.marker.begin(is_one_group.then_some(marked), self.care);
             let (machine, replies) = (&mut self.machine, &mut self.replies);
             let mut apply = || {
                 machine.apply(entries, replies);
@@ -162,6 +194,7 @@ impl<M: StateMachine> Applier<M> {
                 true => self.panicked = contained(apply).err(),
                 false => apply(),
             }
+            self.suspects.marker.end(call);
         }
         if self.panicked.is_some() {
             return;

@@ -90,6 +90,7 @@ pub(super) fn recover<D: Disk, M: StateMachine>(
         progress,
     };
     replay.applier.is_deferred = records.is_some();
+    replay.applier.suspects = std::mem::take(&mut guard.suspects);
     start_from_snapshots(&mut replay, &mut store, settings, records.unwrap_or(&BTreeMap::new()));
     let window_bytes = if replay.applier.is_deferred { 0 } else { WINDOW_BYTES };
     let mut by_group = ByGroup::new(&mut replay, window_bytes);
@@ -116,6 +117,7 @@ pub(super) fn recover<D: Disk, M: StateMachine>(
     for (group, tombstone) in table.tombstones() {
         store.forget(*group, tombstone.generation.number() - 1);
     }
+    guard.suspects = std::mem::take(&mut applier.suspects);
     let has_panicked = guard.replace_broken(&mut applier.machine, applier.panicked.take(), &table);
     let states = (0..).zip(table.ids()).zip(&replayed).map(|((slot, id), group)| {
         // A free slot writes nothing, so any stream without entries will do.

@@ -128,9 +128,14 @@ impl<M: StateMachine> Replay<'_, M> {
         if self.applier.is_deferred {
             return group.tail.clear();
         }
-        while let Some(entry) = group.pop_committed() {
+        let stopping = self.applier.suspects.stopping(self.table.ids()[slot], group.applied);
+        let last = stopping.map_or(u64::MAX, |suspect| suspect.index - 1);
+        while group.applied < last {
+            let Some(entry) = group.pop_committed() else { return };
             self.applier.push(self.table.ids(), slot as u32, group.applied, &entry);
         }
+        // The rest stays in the log until the group goes on.
+        group.tail.clear();
     }
 }
 

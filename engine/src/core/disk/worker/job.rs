@@ -8,6 +8,7 @@ use super::record::Identity;
 use super::replica::{Replica, wipe};
 use super::store::{DiskStore, attempt};
 use crate::api::{DiskResult, Error, RecordWrite, Replies, SnapshotStream};
+use crate::core::machine::crash_marker::{Care, Entries};
 use crate::ids::PortId;
 use crate::mutant;
 use crate::panics::contained;
@@ -100,6 +101,8 @@ pub(crate) struct Batch {
     pub(crate) bytes: u64,
     /// With a group's first entry: the configuration before it, empty if unknown.
     pub(crate) founding: Option<Vec<u8>>,
+    /// Unless this is `Shared`, they share no commit.
+    pub(crate) care: Care,
     pub(crate) executed: u64,
     pub(crate) results: Vec<(u64, Result<LogIndex, Error>)>,
     pub(crate) replies: Replies,
@@ -188,12 +191,15 @@ impl DiskJob {
     pub fn run(&mut self, store: &DiskStore) {
         match &mut self.0 {
             Work::Group(job) => {
+                let care = if let Task::Apply(batch) = &job.task { batch.care } else { Care::Shared };
+                let call = job.entries().map(|entries| store.marker().begin(Some(entries), care));
                 if let Err(why) = attempt(|| job.run(store)) {
                     job.fail(why);
                 }
-                if job.is_isolated {
+                if job.is_isolated || care != Care::Shared {
                     commit_staged(store, &mut [&mut **job]);
                 }
+                call.into_iter().for_each(|call| store.marker().end(call));
             }
             Work::Sync(_) if mutant::LOG_CUT_UNSYNCED.on() => {}
             Work::Sync(result) => *result = store.sync(),
@@ -208,7 +214,11 @@ impl DiskJob {
             Work::Group(job) if job.staged.is_some() => Some(&mut **job),
             _ => None,
         });
-        commit_staged(store, &mut of_groups.collect::<Vec<_>>());
+        let mut staged: Vec<_> = of_groups.collect();
+        let mut applying = staged.iter().filter_map(|job| job.entries());
+        let Some(first) = applying.next() else { return commit_staged(store, &mut staged) };
+        let entries = applying.next().is_none().then_some(first);
+        store.marker().during(entries, Care::Shared, || commit_staged(store, &mut staged));
     }
 }
 
@@ -262,6 +272,16 @@ impl Task {
 }
 
 impl GroupJob {
+    /// The entries that are to blame if the process dies in this job.
+    fn entries(&self) -> Option<Entries> {
+        let count = match &self.task {
+            Task::Apply(batch) => batch.kinds.len() as u64,
+            Task::Fork { .. } => 1,
+            _ => return None,
+        };
+        Some(Entries { group: self.loan.id.group, first: self.applied.0 + 1, last: self.applied.0 + count })
+    }
+
     fn run(&mut self, store: &DiskStore) -> DiskResult<()> {
         let (machine, Loan { slot, id, replica, .. }) = (store.machine(), &mut self.loan);
         let open = replica.take().filter(|_| !matches!(self.task, Task::Wipe | Task::BeginLoad));

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use logdrive_shard::GroupId;
 
 use crate::api::{ApplyEntry, DiskMachine, DiskResult, DiskSettings, RecordWrite, Replies, SnapshotStream};
+use crate::core::machine::crash_marker::CrashMarker;
 use crate::mutant;
 use crate::panics::contained;
 
@@ -17,7 +18,7 @@ const SAME_MACHINE: &str = "handles return to the machine that made them";
 
 /// A node's [`DiskMachine`], shared by its cores and their workers.
 #[derive(Clone)]
-pub struct DiskStore(Arc<Shared>);
+pub struct DiskStore(Arc<Shared>, CrashMarker);
 
 struct Shared {
     machine: Box<dyn DiskMachine<Group = Handle>>,
@@ -36,11 +37,21 @@ impl DiskStore {
     /// Wraps a machine.
     pub fn new(machine: impl DiskMachine) -> DiskStore {
         let settings = machine.settings();
-        DiskStore(Arc::new(Shared {
-            machine: Box::new(Boxing(machine)),
-            settings,
-            sync_failure: Mutex::new(None),
-        }))
+        DiskStore(
+            Arc::new(Shared { machine: Box::new(Boxing(machine)), settings, sync_failure: Mutex::new(None) }),
+            CrashMarker::default(),
+        )
+    }
+
+    /// Has the cores and jobs that get the result note in `marker` what they apply. An entry that keeps killing the process then stops
+    /// only its group.
+    #[must_use]
+    pub fn with_marker(self, marker: CrashMarker) -> DiskStore {
+        DiskStore(self.0, marker)
+    }
+
+    pub(crate) fn marker(&self) -> &CrashMarker {
+        &self.1
     }
 
     pub(crate) fn machine(&self) -> &dyn DiskMachine<Group = Handle> {

@@ -1,0 +1,82 @@
+//! The last resort for an entry that kills the process: it runs out of memory, aborts or overflows its stack.
+//!
+//! Every replica dies at such an entry, and again after every restart. So each call of the state machine is noted in the node's
+//! [`CrashMarker`](crate::core::CrashMarker), and each start after a death narrows the search:
+//!
+//! | the process died in a call for | the next start |
+//! |---|---|
+//! | several groups | gives each group calls of its own, for the entries that are already in its log |
+//! | some entries of one group | suspects them, and applies them one at a time |
+//! | one suspect, and that was the third death | stops the group before that entry, as a [panic](super::panics) does |
+//!
+//! Entries that the process survives are no longer suspects.
+//!
+//! **The verdict may be wrong.** A kill from outside looks just like the kernel's kill for lack of memory, and a slow entry attracts
+//! such kills. So no stop is final. The entry is tried again after a pause, and by every start that has a new executable or does not
+//! follow a death in a call. A retry that fails costs one more restart.
+
+use std::time::Duration;
+
+use logdrive_shard::LogIndex;
+use logdrive_wal::Disk;
+
+use crate::api::{FROM_CRASHES, StateMachine};
+use crate::core::machine::crash_marker::{Entries, Suspect};
+use crate::core::state::Core;
+
+/// The pause before the first retry. Each retry that fails makes it four times as long.
+const PAUSE_MIN: Duration = Duration::from_secs(60);
+const PAUSE_MAX: Duration = Duration::from_secs(6 * 3600);
+
+impl<D: Disk, M: StateMachine> Core<D, M> {
+    /// Stops the groups whose entries have killed the process too often. Call it once the groups have started.
+    pub(in crate::core) fn stop_after_crashes(&mut self) {
+        self.guard.suspects.retain(|group| self.parts.groups.slot_of(group).is_some());
+        for slot in 0..self.raft.len() as u32 {
+            if self.parts.groups.table().is_free(slot) {
+                continue;
+            }
+            let (group, applied) = (self.parts.groups.id(slot), self.parts.groups[slot].applied.0);
+            let last = self.raft[slot as usize].last_index().0;
+            self.guard.suspects.on_opened(Entries { group, first: applied + 1, last });
+            if let Some(suspect) = self.guard.suspects.stopping(group, applied)
+                && self.guard.failure(slot).is_none()
+            {
+                let pause = self.pause_before_retry(slot, &suspect);
+                let message = format!(
+                    "{FROM_CRASHES}{} times while applying it (out of memory, an abort, a stack overflow or a kill). It is tried again \
+                     {} s after this start, or when you restart the node",
+                    suspect.deaths(),
+                    pause.as_secs()
+                );
+                self.stop(slot, LogIndex(suspect.index), message);
+                self.guard.suspects.retry_at(self.parts.now.after(pause), slot);
+            }
+        }
+    }
+
+    /// Members wait for different times, so that they do not all die at once and take the other groups with them.
+    fn pause_before_retry(&self, slot: u32, suspect: &Suspect) -> Duration {
+        let members = self.raft[slot as usize].membership().members();
+        let rank = 1 + members.filter(|node| *node < self.parts.me).count() as u32;
+        PAUSE_MAX.min(PAUSE_MIN * (1 << (2 * suspect.failed_retries().min(8)))) * rank
+    }
+
+    #[inline]
+    pub(in crate::core) fn retry_crashed_when_due(&mut self) {
+        while let Some(slot) = self.guard.suspects.take_retry(self.parts.now) {
+            self.retry_crashed(slot);
+        }
+    }
+
+    #[cold]
+    fn retry_crashed(&mut self, slot: u32) {
+        let Some(failure) = self.guard.failure(slot).filter(|it| it.message.starts_with(FROM_CRASHES)) else {
+            return;
+        };
+        tracing::warn!(group = %failure.group, index = %failure.index, "trying again the entry at which the process died");
+        self.guard.lift_stop(&mut self.parts.groups, slot);
+        self.parts.groups.queue_apply(slot);
+        self.maybe_misplaced(slot);
+    }
+}
