@@ -109,7 +109,7 @@ impl World {
             | FaultKind::Link { from, to, .. }
             | FaultKind::Clog { from, to } => (from % nodes != to % nodes).then_some(0),
             FaultKind::Reset { .. } => (!self.connections.is_empty()).then_some(0),
-            FaultKind::Blackout | FaultKind::Partition { .. } => Some(0),
+            FaultKind::Blackout | FaultKind::Partition { .. } | FaultKind::FatalEntry { .. } => Some(0),
         }
     }
 
@@ -153,6 +153,7 @@ impl World {
             FaultKind::Restore { .. } => self.back_up(node),
             FaultKind::Wipe { .. } => self.wipe(node)?,
             FaultKind::Bug { after, kind, .. } => self.begin_bug(node, after, kind),
+            FaultKind::FatalEntry { after, .. } => self.begin_fatal_entry(active, after),
             FaultKind::Retimed { permille, .. } => self.restart_with_timeouts(node, permille)?,
             FaultKind::Partition { .. } | FaultKind::Bridge { .. } | FaultKind::Apart { .. } => {
                 self.recompute_routes();
@@ -249,6 +250,7 @@ impl World {
             }
             FaultKind::Restore { .. } => self.nodes[node].backup = None,
             FaultKind::Bug { .. } => self.repair(node)?,
+            FaultKind::FatalEntry { restarts, .. } => self.end_fatal_entry(restarts)?,
             FaultKind::Retimed { .. } => self.restart_with_timeouts(node, 1_000)?,
             FaultKind::Partition { .. }
             | FaultKind::Bridge { .. }

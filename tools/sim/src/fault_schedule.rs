@@ -283,7 +283,11 @@ fn make(class: FaultClass, shape: &Shape, random: &mut Random) -> (Nanos, FaultK
         }
         FaultClass::Bug => {
             let kind = [BugKind::Once, BugKind::Here, BugKind::Everywhere][random.below(3) as usize];
-            (span, FaultKind::Bug { node, after: random.below(200) as u16, kind })
+            let after = random.below(200) as u16;
+            match kind == BugKind::Everywhere && chance(random, 2) {
+                true => (4 * span, FaultKind::FatalEntry { after: after / 10, restarts: true }),
+                false => (span, FaultKind::Bug { node, after, kind }),
+            }
         }
         FaultClass::Retimed => {
             let permille = [100, 250, 500][random.below(3) as usize];

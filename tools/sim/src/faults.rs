@@ -209,6 +209,13 @@ pub enum FaultKind {
         /// Whether and where the panic recurs.
         kind: BugKind,
     },
+    /// A command kills every process that applies it, again after each restart, until the span is over.
+    FatalEntry {
+        /// Number of requests that are sent before it.
+        after: u16,
+        /// Whether a fixed program is started then. If not, the nodes take minutes to find out.
+        restarts: bool,
+    },
     /// A node restarts with different timeouts, and after the span with its usual ones.
     Retimed {
         /// Node index.
@@ -388,6 +395,7 @@ impl FaultKind {
             FaultKind::Restore { .. } => "backup restored",
             FaultKind::Wipe { .. } => "disk wiped",
             FaultKind::Bug { .. } => "state machine panics",
+            FaultKind::FatalEntry { .. } => "fatal entry",
             FaultKind::Retimed { .. } => "other times",
             FaultKind::Partition { ways: CutDirection::Both, .. } => "partition",
             FaultKind::Partition { .. } => "one-way partition",
@@ -424,7 +432,7 @@ impl FaultKind {
     }
 
     /// All names.
-    pub const NAMES: [&str; 63] = [
+    pub const NAMES: [&str; 64] = [
         "clean stop",
         "kill",
         "power loss",
@@ -453,6 +461,7 @@ impl FaultKind {
         "backup restored",
         "disk wiped",
         "state machine panics",
+        "fatal entry",
         "other times",
         "partition",
         "one-way partition",

@@ -21,6 +21,8 @@ impl FaultKind {
                 | FaultKind::Transfer { .. }
                 | FaultKind::Change { .. }
                 | FaultKind::Snapshots { .. }
+                // Nodes must outlive it, and then serve the other groups.
+                | FaultKind::FatalEntry { .. }
         )
     }
 }

@@ -16,7 +16,7 @@
 //! |---|---|
 //! | `plan`, `shape`, `heavy_load`, `random` | a run's inputs, and the parameters drawn from its seed |
 //! | `faults`, `fault_schedule`, `fault_file` | faults as data: kinds, generation, files |
-//! | `apply_fault`, `disk_faults`, `program_faults`, `core_stall`, `backups`, `snapshots`, `operators` | the effects of faults |
+//! | `apply_fault`, `disk_faults`, `program_faults`, `fatal_entry`, `core_stall`, `backups`, `snapshots`, `operators` | the effects of faults |
 //! | `traps`, `log_traps`, `buggify` | provoking rare situations |
 //! | `damage_tracker`, `health` | which disks are damaged, and which nodes are healthy |
 //! | `world`, `queue` | global state and the event loop |
@@ -43,6 +43,7 @@ mod deprecated;
 pub mod disk;
 pub mod disk_faults;
 mod dynamic;
+mod fatal_entry;
 pub mod fault_file;
 pub mod fault_schedule;
 pub mod faults;

@@ -19,6 +19,7 @@ use logdrive_shard::{GroupId, LogIndex};
 use self::erased::{AnyMachine, Opaque, erase};
 use super::dynamic::directory::{Cut, CutLog};
 use super::dynamic::range::KeyRange;
+use super::fatal_entry::Fatality;
 use super::plan::MachineKind;
 use super::user::replay::{Step, StepLog};
 
@@ -57,12 +58,18 @@ pub struct Bug {
     /// The attempt whose command panics.
     attempt: Cell<Option<u64>>,
     has_struck: Cell<bool>,
+    /// Set if the panic stands for the death of the process.
+    pub(crate) fatality: Option<Fatality>,
 }
 
 impl Bug {
     /// A bug that triggers after `after` commands.
     pub fn new(after: u16, lasts: bool) -> Bug {
         Bug { after: Cell::new(Some(after)), lasts, ..Bug::default() }
+    }
+
+    pub(crate) fn ending_in(self, fatality: Fatality) -> Bug {
+        Bug { fatality: Some(fatality), ..self }
     }
 
     /// Whether the bug is armed or has triggered.
@@ -77,7 +84,7 @@ impl Bug {
 
     /// Becomes a copy of a bug, for a store that cannot share it.
     pub(crate) fn copy_from(&mut self, other: &Bug) {
-        self.lasts = other.lasts;
+        (self.lasts, self.fatality) = (other.lasts, other.fatality.clone());
         self.continue_from(other);
     }
 
@@ -88,7 +95,16 @@ impl Bug {
     }
 
     pub(crate) fn strikes(&self, payload: &[u8]) -> bool {
+        let is_met = self.is_met_by(payload);
+        self.fatality.iter().filter(|_| is_met).for_each(Fatality::strike);
+        is_met
+    }
+
+    fn is_met_by(&self, payload: &[u8]) -> bool {
         let attempt = payload.first_chunk().copied().map(u64::from_le_bytes);
+        if self.fatality.as_ref().is_some_and(|fatality| fatality.spares(attempt)) {
+            return false;
+        }
         if let Some(after) = self.after.get() {
             self.after.set(after.checked_sub(1));
             self.has_struck.set(after == 0);

@@ -192,6 +192,7 @@ impl World {
         }
         let startup_crash = self.take_startup_crash(node);
         self.begin_mesh(node);
+        self.open_marker(node);
         self.open_store(node)?;
         self.nodes[node].registry = self.empty_registry();
         for at in self.nodes[node].cores.clone() {
@@ -203,7 +204,11 @@ impl World {
             if let Some((_, operations, _)) = startup_crash.filter(|(core, ..)| *core == at) {
                 self.cores[at].platter.halt_after(operations);
             }
-            match (self.open_core(CoreAt(at))?, startup_crash) {
+            let opened = self.open_core(CoreAt(at))?;
+            if self.has_died(node)? {
+                return self.crash_during_startup(node, Stop::Kill);
+            }
+            match (opened, startup_crash) {
                 (Ok(()), _) => {}
                 (Err(_), Some((.., how))) if self.cores[at].platter.halted() => {
                     return self.crash_during_startup(node, how);
@@ -325,7 +330,14 @@ impl World {
             Some(store) => {
                 Core::open_on_disk(now, options, disks, store, Machine::in_front_of_store, &mut |_, _| {})
             }
-            None => Core::open_with(now, options, disks, make, &mut |_, _| {}),
+            None => Core::open_with_marker(
+                now,
+                options,
+                disks,
+                make,
+                self.fatal.marker(state.node),
+                &mut |_, _| {},
+            ),
         };
         let mut core = match opened {
             Ok(core) => core,

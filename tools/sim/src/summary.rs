@@ -9,7 +9,7 @@ use super::run::Outcome;
 use super::world::Counts;
 
 /// Paths that a range of seeds should reach. Other paths are listed only if reached. The names are JSON keys.
-pub const PATHS: [&str; 59] = [
+pub const PATHS: [&str; 60] = [
     "appends held back",
     "appends refused",
     "backups of the boot that was met",
@@ -29,6 +29,7 @@ pub const PATHS: [&str; 59] = [
     "crashes while starting",
     "damage settled",
     "damaged frames refused",
+    "deaths at a fatal entry",
     "entries applied",
     "frames",
     "frames damaged",

@@ -116,6 +116,9 @@ impl World {
         if let Err(fatal) = turned {
             return self.log_failed(node, &fatal.to_string());
         }
+        if self.maybe_die(node)? {
+            return Ok(());
+        }
         if self.maybe_crash_at(node, TurnPoint::AfterTurn)? || self.maybe_crash_in_snapshot(at)? {
             return Ok(());
         }

@@ -15,6 +15,7 @@ use super::clock::{MILLISECOND, Nanos, SECOND};
 use super::damage_tracker::DamageTracker;
 use super::dynamic::directory::Directory;
 use super::dynamic::operator::GroupOperator;
+use super::fatal_entry::FatalEntries;
 use super::fault_schedule;
 use super::faults::Fault;
 use super::mesh::ClientConnection;
@@ -98,6 +99,7 @@ pub struct World {
     pub(super) observers: Vec<Box<dyn Observer>>,
     pub(super) watch_disks: bool,
     pub(super) damage: DamageTracker,
+    pub(super) fatal: FatalEntries,
     /// The trace of the run.
     pub trace: Trace,
     /// Faults that took effect, by name.
@@ -177,6 +179,7 @@ impl World {
             observers: Vec::new(),
             watch_disks: false,
             damage: DamageTracker::default(),
+            fatal: FatalEntries::default(),
             trace,
             injected: Counts::new(),
             reached: Counts::new(),

@@ -4,6 +4,7 @@
 mod sim_coverage;
 mod sim_disk;
 mod sim_extremes;
+mod sim_fatal_entries;
 mod sim_groups;
 mod sim_idle;
 mod sim_mesh;

@@ -37,7 +37,7 @@ impl World {
             [4 << 10, 256 << 10, 1 << 30][self.random.store.below(3) as usize];
         let store = factory(&state.journal)
             .map_err(|why| Violation::new("a store takes the same calls again", why).on_node(state.id))?;
-        state.store = Some(store);
+        state.store = Some(store.with_marker(self.fatal.marker(node)));
         Ok(())
     }
 
@@ -96,6 +96,8 @@ impl World {
         }
         let before = lock(&self.nodes[node].journal).calls.len() as u64;
         self.cores_of(node).try_for_each(|at| self.run_jobs(at, Nanos::MAX))?;
+        // The node is ending anyway.
+        self.fatal.take_death();
         let mut journal = lock(&self.nodes[node].journal);
         let made = within(&mut self.random.store, before..journal.calls.len() as u64 + 1);
         let synced = journal.calls[..made as usize]
