@@ -164,6 +164,19 @@ fn a_stale_replica_follows_the_tombstones_to_its_removal() {
 }
 
 #[test]
+fn replica_whose_peers_are_gone_stays_until_another_node_knows_better() {
+    let mut cluster = Cluster::with_group(dynamic(4));
+    cluster.kill(3);
+    cluster.must_operate(10, move_to(&[4]));
+    [1, 2, 4].into_iter().for_each(|node| cluster.kill(node));
+    cluster.start(3);
+    cluster.run_for(ms(30_000));
+    assert_eq!(cluster.hosts(10), [3]);
+    cluster.start(4);
+    assert_eq!(cluster.settle_group(10), [4]);
+}
+
+#[test]
 fn two_callers_with_the_same_voters_create_one_group() {
     let mut cluster = Cluster::with_group(dynamic(3));
     for (node, token) in [1, 2].map(|node| (node, cluster.begin(node, 11, create(&[1, 2, 3])))) {

@@ -26,6 +26,7 @@ mod core_priorities;
 mod core_random;
 mod core_relief;
 mod core_replicas;
+mod core_room;
 mod core_scale;
 mod core_sessions;
 mod core_shortage;

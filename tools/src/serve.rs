@@ -1,6 +1,7 @@
 //! `logdrive serve`: runs one node until it receives a stop signal.
 
 mod prefault;
+mod room;
 mod security;
 mod store;
 
@@ -95,6 +96,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let catalog = CatalogService::new(placement);
     let monitor = Monitor::start(&config, open_files_wanted, catalog.clone())?;
     let on_disk = store::machine(&config)?;
+    let room = room::gauge(&config);
 
     let (node, groups, cores) = (config.engine.node, config.engine.groups, config.engine.cores);
     let clients = config.frontend.listen;
@@ -119,6 +121,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     };
     drop(prefaulter);
     let engine = engine.map_err(|error| start_failure(&error))?;
+    engine.set_state_room(room);
     monitor.watch(engine.meter()).map_err(|error| Failure::io("the monitoring thread", &error))?;
     warn(config.listed.warnings(&engine.removed_nodes()));
     let peers = engine.peer_address();

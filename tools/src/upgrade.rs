@@ -63,6 +63,8 @@ struct NodeLevel {
     level_max: u16,
     #[serde(skip)]
     address: String,
+    #[serde(skip)]
+    has_catalog: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -110,15 +112,14 @@ fn upgrade(without: &[u32], common: &CommonArgs) -> Result<Exit, Failure> {
             return Err(Failure::with_help(Exit::Failed, format!("node {}: {error}", first.node), ""));
         }
     };
-    let lacked_catalog = nodes.iter().all(|node| node.level < LEVEL_WITH_CATALOG);
     let is_done = held_back_by.is_empty();
     let expected: Vec<u32> =
         nodes.iter().map(|node| node.node).filter(|node| is_done && !without.contains(node)).collect();
     let (nodes, followed) = wait_for_level(&mut cluster, level, &expected);
     let outcome = Outcome { level, nodes, held_back_by };
     output::print(&if common.json { to_json(&outcome)? } else { outcome.text() })?;
-    if is_done && lacked_catalog && level >= LEVEL_WITH_CATALOG {
-        // The nodes create it themselves, but would wait for those that were left out.
+    if is_done && !outcome.nodes.iter().any(|node| node.has_catalog) && level >= LEVEL_WITH_CATALOG {
+        // The nodes create it themselves, but would wait for those that were left out. They forget this when they restart.
         let excuse = ["CATALOG".to_owned(), "WITHOUT".to_owned(), format!("{without:?}")];
         outcome
             .nodes
@@ -142,7 +143,8 @@ fn query_levels(cluster: &mut ClusterClient) -> Vec<NodeLevel> {
     let addresses = cluster.addresses();
     let ask = |address: String| {
         let report = cluster.status(&address).ok()?;
-        Some(NodeLevel { node: report.node, level: report.level, level_max: report.level_max, address })
+        let (level, level_max, has_catalog) = (report.level, report.level_max, report.has_catalog);
+        Some(NodeLevel { node: report.node, level, level_max, address, has_catalog })
     };
     addresses.into_iter().filter_map(ask).collect()
 }

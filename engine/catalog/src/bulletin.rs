@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use logdrive::core::GroupStatus;
 use logdrive::kv::slots::{Ownership, initial_slots};
-use logdrive_shard::Role;
+use logdrive_shard::{Intent, Role};
 use serde::{Deserialize, Serialize};
 
 use crate::agent::Options;
@@ -25,6 +25,9 @@ pub(crate) struct Bulletin {
     pub(crate) leads: BTreeMap<u64, GroupReport>,
     /// By operation of that catalog.
     pub(crate) outcomes: BTreeMap<u64, Outcome>,
+    /// By operation of that catalog: why its group has put it off.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) obstacles: BTreeMap<u64, String>,
     /// Only from the catalog's leader.
     pub(crate) overview: Option<Overview>,
 }
@@ -32,6 +35,14 @@ pub(crate) struct Bulletin {
 impl Bulletin {
     pub(crate) fn encode(&self) -> Vec<u8> {
         [PREFIX, &crate::to_json(self)].concat()
+    }
+
+    /// Leaves out what begins at cluster level 6.
+    pub(crate) fn for_level_5(mut self) -> Bulletin {
+        self.obstacles.clear();
+        self.leads.values_mut().for_each(|report| report.underway = None);
+        self.overview.iter_mut().for_each(|overview| overview.stalls.clear());
+        self
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Bulletin> {
@@ -46,8 +57,19 @@ pub struct GroupReport {
     /// The group that was split off where its slots end.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) next: Option<u64>,
-    /// The configuration is applied, and no change is in progress. Only such reports are indexed.
+    /// The configuration is applied, and no change is in progress.
     pub(crate) is_settled: bool,
+    /// What its configuration declares, once that is applied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) underway: Option<Underway>,
+}
+
+/// A change during which a group keeps its voters.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Underway {
+    Move { voters: Vec<u32> },
+    Split { child: u64 },
 }
 
 impl GroupReport {
@@ -55,6 +77,13 @@ impl GroupReport {
     pub fn new(status: &GroupStatus, ownership: Option<Ownership>, options: &Options) -> Option<GroupReport> {
         let (raft, members) = (&status.raft, &status.raft.membership);
         let initial = if options.has_slots { initial_slots(status.id, options.groups) } else { 0..0 };
+        let is_applied = status.applied.0 >= raft.membership_index.0.max(1) && !members.is_joint();
+        let underway = members.intent().filter(|_| is_applied).and_then(|intent| match intent {
+            Intent::Move { voters } => {
+                Some(Underway::Move { voters: voters.iter().map(|node| node.0).collect() })
+            }
+            _ => intent.split().map(|(child, _)| Underway::Split { child: child.0 }),
+        });
         (raft.role == Role::Leader).then(|| GroupReport {
             record: GroupRecord {
                 slots: ownership.map_or(initial, Ownership::slots),
@@ -62,9 +91,8 @@ impl GroupReport {
                 version: (raft.term.0, raft.membership_index.0),
             },
             next: ownership.and_then(Ownership::next).map(|group| group.0),
-            is_settled: status.applied.0 >= raft.membership_index.0.max(1)
-                && !members.is_joint()
-                && members.intent().is_none(),
+            is_settled: is_applied && members.intent().is_none(),
+            underway,
         })
     }
 }
@@ -90,8 +118,11 @@ pub struct Overview {
     pub under_replicated: Vec<u64>,
     /// The operations that have begun and not ended.
     pub running: Vec<Operation>,
-    /// The number of moves that wait for their turn.
+    /// The number of moves and splits that wait for their turn.
     pub queued: u64,
+    /// By group: why its creation, move, split or removal makes no progress. At most 64 are listed.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub stalls: BTreeMap<u64, String>,
 }
 
 /// A node and its share of the groups.

@@ -17,7 +17,7 @@ pub(crate) const PREFIX: &[u8; 8] = b"LDCATOP1";
 pub enum Command {
     /// Accepted or refused as a whole.
     Request(Request),
-    /// Drops the queued moves, and calls off those that are still copying.
+    /// Drops the queued moves and splits, and calls off the moves that are still copying.
     Stop,
     /// Proposed by the catalog's leader.
     Update(Update),
@@ -49,7 +49,7 @@ pub struct Request {
     pub draining: BTreeMap<u32, bool>,
     /// The number of voters that groups should have from now on.
     pub replicas: Option<u8>,
-    /// How many moves may run at once from now on.
+    /// How many moves, and how many splits, may run at once from now on.
     pub moves_max: Option<u16>,
 }
 
@@ -63,8 +63,14 @@ pub struct Update {
     pub(crate) nodes: BTreeMap<u32, Option<NodeRecord>>,
     pub(crate) groups: BTreeMap<u64, GroupRecord>,
     pub(crate) outcomes: BTreeMap<u64, Outcome>,
-    /// Moves to call off, with the reasons.
+    /// Operations to call off, with the reasons.
     pub(crate) stalled: BTreeMap<u64, String>,
+    /// Operations that cannot be called off, and that the catalog stops waiting for. From cluster level 6 on.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) abandoned: BTreeMap<u64, String>,
+    /// Later splits wait for their turn. From cluster level 6 on.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) queues_splits: bool,
 }
 
 /// The operations that a command started, or why it changed nothing.

@@ -166,6 +166,10 @@ impl<M: StateMachine> StateMachine for WithCatalog<M> {
         self.inner.shortage()
     }
 
+    fn split_in_memory(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Self::Loading> {
+        self.inner.split_in_memory(slot, child, argument).map(Hosted::Inner)
+    }
+
     fn costly(&self) -> Option<fn(&[u8]) -> bool> {
         self.inner.costly()
     }

@@ -40,7 +40,7 @@ impl Change {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Phase {
-    /// A move waits for its turn.
+    /// A move or a split waits for its turn.
     Queued,
     /// The group is carrying it out.
     Running,
@@ -91,13 +91,25 @@ impl Operation {
         matches!(self.change, Change::Move { .. })
     }
 
-    /// A split or a removal cannot be called off. A creation is only abandoned: if the group appears after all, it is indexed.
+    pub(crate) fn is_split(&self) -> bool {
+        matches!(self.change, Change::Split { .. })
+    }
+
+    /// A running split or removal cannot be called off.
+    pub(crate) fn can_be_cancelled(&self) -> bool {
+        matches!(
+            (&self.phase, &self.change),
+            (Phase::Queued, _) | (Phase::Running, Change::Create { .. } | Change::Move { .. })
+        )
+    }
+
+    /// A creation is only abandoned: if the group appears after all, it is indexed.
     pub(crate) fn cancel(&mut self, reason: &str) {
-        self.phase = match (&self.phase, &self.change) {
-            (Phase::Queued, _) | (Phase::Running, Change::Create { .. }) => Phase::Failed(reason.to_owned()),
-            (Phase::Running, Change::Move { .. }) => Phase::Cancelling(reason.to_owned()),
-            _ => return,
-        };
+        if self.can_be_cancelled() {
+            let must_confirm = self.is_move() && self.phase == Phase::Running;
+            let phase = if must_confirm { Phase::Cancelling } else { Phase::Failed };
+            self.phase = phase(reason.to_owned());
+        }
     }
 }
 

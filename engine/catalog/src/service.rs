@@ -111,6 +111,22 @@ impl CatalogService {
         }
     }
 
+    /// Discards this node's replica of a group that the catalog does not list and that holds no hash slots. The engine does so only if
+    /// all other members have been removed from the cluster. Fails with `NoSuchGroup` if the node has no such replica.
+    pub async fn discard(&self, client: &CoreClient, group: GroupId) -> Result<(), Error> {
+        let directory = self.directory();
+        let is_unlisted = directory
+            .overview
+            .as_ref()
+            .is_some_and(|overview| overview.is_current && !overview.dynamic_groups.contains_key(&group.0));
+        let has_slots = directory.first_slots.values().any(|known| *known == group.0);
+        if !is_unlisted || has_slots || !(client.groups() + 1..CATALOG_GROUPS.start).contains(&group.0) {
+            return Err(Error::NoSuchGroup);
+        }
+        client.group_status(group).await?;
+        client.operate(group, GroupOperation::Remove).await
+    }
+
     fn led_group(&self, client: &CoreClient) -> Result<GroupId, Error> {
         let directory = self.directory();
         let leader = NodeId(directory.overview.as_ref().map_or(0, |overview| overview.leader));
@@ -248,6 +264,7 @@ impl Runner {
     }
 
     fn watch_nodes(&mut self) {
+        self.agent.set_level(self.client.level());
         let nodes = self.client.nodes();
         self.agent.set_nodes(
             nodes

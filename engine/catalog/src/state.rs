@@ -74,6 +74,9 @@ pub struct Catalog {
     requests: BTreeMap<u64, (u64, Range<u64>)>,
     /// A late report must not bring these back.
     removed: BTreeSet<u64>,
+    /// Set by the first update at cluster level 6.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) queues_splits: bool,
 }
 
 impl Catalog {
@@ -115,7 +118,7 @@ impl Catalog {
         }
     }
 
-    /// How many moves may run at once.
+    /// How many moves may run at once, and how many splits.
     pub fn moves_max(&self) -> u16 {
         self.moves_max.unwrap_or(MOVES_DEFAULT)
     }
@@ -265,7 +268,9 @@ impl Catalog {
         self.last_group = new_group.unwrap_or(self.last_group);
         self.last_operation += 1;
         self.is_pinned |= is_catalog;
-        let phase = if matches!(change, Change::Move { .. }) { Phase::Queued } else { Phase::Running };
+        let is_queued = matches!(change, Change::Move { .. })
+            || (self.queues_splits && matches!(change, Change::Split { .. }));
+        let phase = if is_queued { Phase::Queued } else { Phase::Running };
         self.operations.push(Operation { id: self.last_operation, change, new_group, before, phase });
         Ok(())
     }
@@ -298,6 +303,7 @@ impl Catalog {
         }
         let indexed = self.groups.range(..CATALOG_GROUPS.start).next_back().map_or(0, |(id, _)| *id);
         self.last_group = self.last_group.max(update.last_group).max(indexed);
+        self.queues_splits |= update.queues_splits;
         self.end_indexed_operations();
         for operation in self.operations.iter_mut().filter(|operation| !operation.has_ended()) {
             match (update.outcomes.get(&operation.id), &operation.phase, &operation.change) {
@@ -316,6 +322,9 @@ impl Catalog {
             if let Some(reason) = update.stalled.get(&operation.id) {
                 operation.cancel(reason);
             }
+            if let Some(reason) = update.abandoned.get(&operation.id).filter(|_| !operation.has_ended()) {
+                operation.phase = Phase::Failed(reason.clone());
+            }
         }
     }
 
@@ -328,17 +337,16 @@ impl Catalog {
         }
     }
 
-    /// Starts as many moves as may run, and trims the history.
+    /// Starts as many moves and splits as may run, and trims the history.
     fn advance(&mut self) {
         self.end_indexed_operations();
-        let running = self
-            .operations
-            .iter()
-            .filter(|operation| operation.is_move() && operation.phase == Phase::Running)
-            .count();
-        let room = usize::from(self.moves_max()).saturating_sub(running);
-        let queued = self.operations.iter_mut().filter(|operation| operation.phase == Phase::Queued);
-        queued.take(room).for_each(|operation| operation.phase = Phase::Running);
+        for is_of_kind in [Operation::is_move, Operation::is_split] {
+            let is_in = |operation: &Operation, phase| is_of_kind(operation) && operation.phase == phase;
+            let running = self.operations.iter().filter(|operation| is_in(operation, Phase::Running)).count();
+            let room = usize::from(self.moves_max()).saturating_sub(running);
+            let queued = self.operations.iter_mut().filter(|operation| is_in(operation, Phase::Queued));
+            queued.take(room).for_each(|operation| operation.phase = Phase::Running);
+        }
         for is_done in [true, false] {
             let counts =
                 |operation: &Operation| operation.has_ended() && (operation.phase == Phase::Done) == is_done;

@@ -8,6 +8,7 @@ use logdrive::core::{
 };
 use logdrive::kv::slots::{OWNERSHIP_QUERY, Ownership, SLOTS, initial_slots, slot_of};
 use logdrive::kv::{self, KvMachine};
+use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive_catalog::*;
 use logdrive_shard::{GroupId, Moment, NodeId};
 use logdrive_wal::{SimDisk, SimOptions, SimPlatter};
@@ -109,6 +110,7 @@ impl Cluster {
             return;
         }
         let (now, mut node) = (Moment(self.now), self.open(id));
+        node.agent.set_level(LEVEL_WITH_LIMITS);
         node.agent.set_nodes(self.peers());
         for (other_id, other) in &mut self.nodes {
             other.core.handle(now, Event::LinkUp { hello: &node.core.hello() }).unwrap();
@@ -151,7 +153,7 @@ impl Cluster {
         let mut core =
             Core::open_with(Moment(self.now), options, Disks { log, snapshots }, machine, &mut |_, _| {})
                 .unwrap();
-        core.set_level(LEVEL_WITH_CATALOG);
+        core.set_level(LEVEL_WITH_LIMITS);
         let mut options = Options::default();
         (options.node, options.groups, options.has_slots) = (id, GROUPS, true);
         Node {

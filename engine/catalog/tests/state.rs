@@ -115,3 +115,17 @@ fn a_request_whose_reply_was_lost_is_not_called_refused_after_another_operators(
     }
     assert_eq!(catalog, before);
 }
+
+#[test]
+fn splits_queue_only_after_the_update_of_level_6() {
+    for (update, running) in [("{}", 10), (r#"{"queues_splits":true}"#, 4)] {
+        let mut catalog = catalog(3, 0, 10);
+        catalog.apply(format!(r#"LDCATOP1{{"update":{update}}}"#).as_bytes());
+        let split = |group| Change::Split { group, at: catalog.groups[&group].slots.start + 1 };
+        let splits: Vec<Change> = (1..=10).map(split).collect();
+        catalog.execute(request(&catalog, 1, &splits)).unwrap();
+        catalog.execute(Command::Stop).unwrap();
+        assert_eq!(catalog.under_way().count(), running);
+        assert_eq!(String::from_utf8_lossy(&catalog.encode()).contains("queues_splits"), running == 4);
+    }
+}

@@ -116,3 +116,71 @@ fn a_former_leader_of_the_catalog_that_returns_does_not_revive_a_finished_move()
     cluster.check();
     assert_eq!(cluster.hosts(2), [4]);
 }
+
+fn stall_of(cluster: &Cluster, node: u32, group: u64) -> Option<&str> {
+    Some(cluster.directory(node).overview.as_ref()?.stalls.get(&group)?)
+}
+
+#[test]
+fn rebuilt_catalog_has_a_group_that_was_moving_to_a_dead_node_and_the_move_ends() {
+    let mut cluster = Cluster::new();
+    cluster.perform(Change::Move { group: CATALOG_GROUPS.start, voters: vec![1] });
+    let request = cluster.request(&[Change::Move { group: 2, voters: vec![1, 4, 5] }]);
+    cluster.submit(&request);
+    cluster.until("the learner", |cluster| cluster.hosts(2).contains(&1));
+    cluster.cut_power(1);
+    cluster.operate(
+        3,
+        CATALOG_GROUPS.start + 1,
+        GroupOperation::Create { voters: [2, 3, 4].map(NodeId).into() },
+    );
+    let reason = Some("it is moving to nodes [1, 4, 5], and node 1 is down");
+    cluster.until("the stall to show", |cluster| stall_of(cluster, 2, 2) == reason);
+    assert_eq!(cluster.catalog().unwrap().groups[&2].voters, [3, 4, 5]);
+    // The split has to wait for the end of the move.
+    assert_eq!(cluster.perform(Change::Split { group: 2, at: 9_000 }).phase, Phase::Done);
+    cluster.start_all();
+    cluster.check();
+    assert_eq!(cluster.hosts(2), [3, 4, 5]);
+}
+
+#[test]
+fn operations_on_groups_without_a_leader_show_why_and_fail() {
+    let mut cluster = Cluster::new();
+    let [removed, moved] =
+        [(); 2].map(|()| cluster.perform(Change::Create { voters: vec![4, 5] }).new_group.unwrap());
+    cluster.check();
+    [4, 5].into_iter().for_each(|node| cluster.cut_power(node));
+    let request = cluster.request(&[
+        Change::Split { group: 2, at: 9_000 },
+        Change::Remove { group: removed },
+        Change::Move { group: moved, voters: vec![1, 2, 3] },
+        Change::Create { voters: vec![3, 4, 5] },
+    ]);
+    let started = cluster.submit(&request);
+    cluster.until("the stall to show", |cluster| stall_of(cluster, 1, 2) == Some("the group has no leader"));
+    let reasons =
+        ["the group has no leader", "the group has no leader", "the group has no leader", "node 4 is down"];
+    for (operation, expected) in started.iter().zip(reasons) {
+        let phase = cluster.finish(operation.id).phase;
+        assert!(matches!(&phase, Phase::Failed(reason) if reason.starts_with(expected)), "{phase:?}");
+    }
+    cluster.start_all();
+    assert_eq!(cluster.perform(Change::Split { group: 2, at: 9_000 }).phase, Phase::Done);
+}
+
+#[test]
+fn splits_take_turns() {
+    let mut cluster = Cluster::new();
+    cluster.check();
+    let Command::Request(mut request) =
+        cluster.request(&[Change::Split { group: 1, at: 5 }, Change::Split { group: 2, at: 9_000 }])
+    else {
+        unreachable!()
+    };
+    request.moves_max = Some(1);
+    let started = cluster.submit(&Command::Request(request));
+    cluster.until("the first split", |cluster| !cluster.hosts(3).is_empty());
+    assert_eq!((cluster.catalog().unwrap().phase_of(&started[1]), cluster.hosts(4)), (Phase::Queued, vec![]));
+    assert_eq!(cluster.finish(started[1].id).phase, Phase::Done);
+}

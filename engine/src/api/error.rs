@@ -54,6 +54,8 @@ pub enum Busy {
     Removing,
     /// Committed entries of this group that wait for a state machine on disk.
     ApplyQueue,
+    /// Other splits and moves have taken a node's spare memory or disk space.
+    Room,
 }
 
 /// Starts the message of a failure on disk, which need not be a panic.
@@ -327,6 +329,21 @@ pub enum Error {
         /// The node.
         node: NodeId,
     },
+    /// A node has no room for a split or a move. The group keeps its data and its voters.
+    #[error(
+        "node {node} lacks {shortage} for this group: it needs {needed} bytes and has {free}. Delete data, move groups off the node, \
+         or give it more"
+    )]
+    NoRoomForGroup {
+        /// The node.
+        node: NodeId,
+        /// What it lacks.
+        shortage: super::Shortage,
+        /// The most bytes that the operation may take.
+        needed: u64,
+        /// The bytes that the node has left.
+        free: u64,
+    },
     /// The state machine does not support the operation; nothing changed.
     #[error("the state machine does not support this operation: implement `StateMachine::{method}`")]
     Unsupported {
@@ -398,6 +415,7 @@ impl Error {
             | Error::BadGroupId { .. }
             | Error::NoSuchNode { .. }
             | Error::NodeRefusesGroups { .. }
+            | Error::NoRoomForGroup { .. }
             | Error::Unsupported { .. }
             | Error::BadSplit
             | Error::SplitCancelled { .. }

@@ -91,3 +91,21 @@ pub struct GroupCounters {
     /// On the leader, the committed entries that its slowest member has not confirmed.
     pub replication_lag: u64,
 }
+
+/// How much more state a node can hold: in memory, or in the store of a [machine on disk](super::DiskMachine).
+/// See [`Engine::set_state_room`](crate::runtime::Engine::set_state_room).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StateRoom {
+    /// For groups that move here.
+    pub lasting_bytes: u64,
+    /// For splits and for snapshots that replace a state. They give their room back, so this may include a margin above the limit.
+    pub brief_bytes: u64,
+}
+
+impl StateRoom {
+    /// The room that is left now.
+    pub fn new(lasting_bytes: u64, brief_bytes: u64) -> StateRoom {
+        StateRoom { lasting_bytes, brief_bytes }
+    }
+}

@@ -128,7 +128,8 @@ pub const VIEWS_PER_GROUP_MAX: usize = 4;
 ///
 /// To load a snapshot, the engine calls `begin_load`, then `load_part` with all its bytes in order, then
 /// `finish_load`. Until then, the group keeps using its current state. An abandoned or failed load is
-/// dropped. Parts may be split anywhere; they do not match the parts that `write_view` produced.
+/// dropped. Parts may be split anywhere; they do not match the parts that `write_view` produced. On a
+/// node that is short of room, the engine may call `forget` for the group in between.
 ///
 /// # Time
 ///
@@ -278,6 +279,12 @@ pub trait StateMachine: 'static {
     /// This is applied like an entry: on every replica, again after a restart, and with the same effect each time. Live views must not
     /// change. Both states must remember what they own, in their snapshots too. `None` or a panic stops the group on this node.
     fn split(&mut self, _slot: u32, _child: GroupId, _argument: &[u8]) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// Like [`StateMachine::split`], but returns the child's state itself, which [`StateMachine::finish_load`] must accept for any slot.
+    /// A large state is then neither copied nor parsed. With `None`, nothing may have changed, and the engine calls `split`.
+    fn split_in_memory(&mut self, _slot: u32, _child: GroupId, _argument: &[u8]) -> Option<Self::Loading> {
         None
     }
 

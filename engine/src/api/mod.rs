@@ -19,7 +19,7 @@ pub use completion::{Answer, Completion, Completions};
 pub use disk::{DiskMachine, DiskResult, DiskSettings, RecordWrite, SnapshotStream};
 pub use error::{ApplyFailure, Busy, Error, Retry};
 pub(crate) use error::{FROM_CRASHES, FROM_STORE};
-pub use groups::{GroupCounters, GroupEvent, GroupOperation, SYSTEM_GROUPS, is_system_group};
+pub use groups::{GroupCounters, GroupEvent, GroupOperation, SYSTEM_GROUPS, StateRoom, is_system_group};
 pub(crate) use machine::COSTLY_PER_CALL_MAX;
 pub use machine::{ApplyEntry, Replies, StateMachine, VIEWS_PER_GROUP_MAX};
 pub use per_group::{GroupState, PerGroup};

@@ -76,6 +76,11 @@ impl KvLoading {
         }
     }
 
+    /// A load that needs no bytes.
+    pub(super) fn complete(table: Table) -> KvLoading {
+        KvLoading { expect: Expect::End, table, ..KvLoading::new() }
+    }
+
     /// Consumes the next bytes.
     pub(super) fn push(&mut self, mut bytes: &[u8]) -> Result<(), BadSnapshot> {
         // Only about as much is copied as completes the pending item. The rest is read in place.

@@ -144,14 +144,19 @@ impl StateMachine for KvMachine {
     }
 
     fn split(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Vec<u8>> {
-        let parent = &mut self.groups[slot as usize];
-        let mut half = parent.split_off(Split::decode(argument)?, child);
-        self.schedule.note(slot, parent);
-        self.has_split = true;
+        let mut half = self.split_in_memory(slot, child, argument)?.finish().ok()?;
         let (mut view, mut state) = (KvView::new(slot, half.freeze()), Vec::new());
         while !view.write(&half, 1 << 20, &mut state) {}
         self.garbage.add_table(half);
         Some(state)
+    }
+
+    fn split_in_memory(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<KvLoading> {
+        let parent = &mut self.groups[slot as usize];
+        let half = parent.split_off(Split::decode(argument)?, child);
+        self.schedule.note(slot, parent);
+        self.has_split = true;
+        Some(KvLoading::complete(half))
     }
 
     fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {

@@ -10,6 +10,7 @@
 //! - Level 6 ([`LEVEL_WITH_LIMITS`]) bounds what one entry can cost the replicas that apply it.
 //!   Key-value entries may be [limited](crate::kv::limit_entry), and the store on disk keeps collections as trees.
 //!   Large replies in one session no longer end others.
+//!   Splits and moves ask nodes for room, splits queue in the catalog, and stalled operations show why and end.
 //!
 //! Each data directory stores a level. It only increases, for the whole cluster at once, through
 //! `logdrive cluster upgrade`. A node adopts the highest level it hears of and saves it before passing it on.

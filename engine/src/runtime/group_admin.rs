@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use logdrive_shard::{GroupId, NodeId};
 
-use crate::api::{Error, GroupOperation};
+use crate::api::{Error, GroupOperation, StateRoom};
 
 use super::engine::Engine;
 use super::events::GroupEvents;
@@ -39,7 +39,7 @@ impl Engine {
     }
 
     /// Removes a dynamic group and its data for good. Call it on the group's leader. Members that are down discard their data when
-    /// they return.
+    /// they return. A replica whose other members have all been removed from the cluster needs no leader: call it on that node.
     ///
     /// # Errors
     ///
@@ -60,6 +60,7 @@ impl Engine {
     /// - `NotLeader`, `NoSuchGroup`: ask another node.
     /// - `NoSuchNode`, `NodeUnreachable`, `NodeRefusesGroups`, `BadChange`: the voters cannot be used.
     /// - `Busy`: the group is being split or removed.
+    /// - `NoRoomForGroup`: a new voter has no [room](Engine::set_state_room) for the group, or ran out of it during the move.
     /// - `MoveSuperseded`: another request changed the members.
     pub fn move_group(
         &self,
@@ -79,6 +80,7 @@ impl Engine {
     /// - `GroupExists`, `GroupRemoved`, `BadGroupId`: the child's id cannot be used.
     /// - `Unsupported`, `BadSplit`, `PayloadTooLarge`: the state machine cannot split, or not with this argument.
     /// - `SplitCancelled`: the voters could not carry out the split.
+    /// - `NoRoomForGroup`: a voter has no [room](Engine::set_state_room) for a second copy of the group.
     /// - `Busy`: the group is being moved or removed, or another split is in progress.
     pub fn split_group(
         &self,
@@ -87,6 +89,14 @@ impl Engine {
         argument: &[u8],
     ) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         operate(self.node.clone(), group, GroupOperation::Split { child, argument: argument.to_vec() })
+    }
+
+    /// Tells the engine how much more state this node can hold, in the units of
+    /// [`StateMachine::state_bytes`](crate::api::StateMachine::state_bytes). Snapshots that do not fit are then refused, and from cluster
+    /// level 6 on so are splits and moves. By default there is no limit. The cores call `gauge` while such work is under way, so it
+    /// must be quick.
+    pub fn set_state_room(&self, gauge: impl Fn() -> StateRoom + Send + 'static) {
+        self.node.registry.set_state_room(gauge);
     }
 
     /// The created and split-off groups that have a replica on this node, ascending.
@@ -106,6 +116,9 @@ pub(super) async fn operate(node: Arc<Node>, group: GroupId, operation: GroupOpe
         if let Some(&node) = voters.iter().find(|voter| !known.contains(voter)) {
             return Err(Error::NoSuchNode { node });
         }
+    }
+    if operation == GroupOperation::Remove {
+        node.registry.set_removed_nodes(node.known_nodes.removed());
     }
     let core = node.core_for(group);
     let (sender, waiting) = reply();

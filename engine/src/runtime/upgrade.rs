@@ -27,7 +27,9 @@ pub(crate) async fn upgrade(
 
 async fn raise(node: &Node, connector: &Connector, without: &[NodeId]) -> Result<u16, UpgradeError> {
     let known = node.known_nodes.ids();
-    if let Some(unknown) = without.iter().find(|left_out| !known.contains(left_out)) {
+    let is_unknown =
+        |left_out: &&NodeId| !known.contains(left_out) && !node.known_nodes.is_removed(**left_out);
+    if let Some(unknown) = without.iter().find(is_unknown) {
         return Err(UpgradeError::NoSuchNode { node: *unknown });
     }
     if connector.identity.level() < LEVEL_MAX {

@@ -12,6 +12,11 @@
 //! | 5, 6 | `Create`, `Discard` | origin |
 //! | 7, 8 | `Report`: free, unable | |
 //! | 9, 10, 11 | `Report`: bound, established, removed | origin |
+//! | 12, 13 | `AskRoom`: for a move, for a split | root (8), bytes of the state (8) |
+//! | 14, 15 | `Room`: granted, wait | |
+//! | 16, 17 | `Room`: lacks memory, lacks disk space | bytes needed (8), bytes free (8) |
+//!
+//! Kinds 12 to 17 (since COMMIT) are sent from cluster level 6 on, and for configured groups too.
 //!
 //! An origin is the number of founders (2), their ids (4 each) and the parent (8; 0 for none). A parent is followed by the root (8),
 //! the index (8) and the argument's CRC32C (4).
@@ -20,6 +25,7 @@ use logdrive_shard::{GroupId, LogIndex, Membership, NodeId, Random, ReplicaNumbe
 
 use super::bytes::{Put, Reader};
 use super::records::NUMBER_LIMIT;
+use crate::api::Shortage;
 
 /// The maximum length of an encoded origin.
 pub(crate) const ORIGIN_BYTES_MAX: usize = 2 + 4 * VOTERS_MAX + 28;
@@ -118,6 +124,28 @@ pub(crate) struct Share {
     pub(crate) origin: GroupOrigin,
 }
 
+/// Asks a node to keep room for a split of a group, or for a new replica of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RoomRequest {
+    /// Determines the group's core.
+    pub(crate) root: GroupId,
+    /// The size of the leader's state.
+    pub(crate) bytes: u64,
+    pub(crate) is_split: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RoomAnswer {
+    Granted,
+    /// Other operations have to end first.
+    Wait,
+    Lacks {
+        shortage: Shortage,
+        needed: u64,
+        free: u64,
+    },
+}
+
 /// A message about one dynamic group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum GroupMessage {
@@ -138,6 +166,8 @@ pub(crate) enum GroupMessage {
     /// A group with this origin can never have a leader.
     Discard(GroupOrigin),
     Report(IdStatus),
+    AskRoom(RoomRequest),
+    Room(RoomAnswer),
 }
 
 impl GroupMessage {
@@ -152,6 +182,11 @@ impl GroupMessage {
             GroupMessage::Report(IdStatus::Free) => (7, None),
             GroupMessage::Report(IdStatus::Unable) => (8, None),
             GroupMessage::Report(IdStatus::Used(origin, stage)) => (9 + *stage as u16, Some(origin)),
+            GroupMessage::AskRoom(request) => (12 + u16::from(request.is_split), None),
+            GroupMessage::Room(RoomAnswer::Granted) => (14, None),
+            GroupMessage::Room(RoomAnswer::Wait) => (15, None),
+            GroupMessage::Room(RoomAnswer::Lacks { shortage: Shortage::Memory, .. }) => (16, None),
+            GroupMessage::Room(RoomAnswer::Lacks { shortage: Shortage::Disk, .. }) => (17, None),
         };
         let mut out = Vec::new();
         out.put_u16(kind);
@@ -167,6 +202,14 @@ impl GroupMessage {
                 out.put_u64(index.0);
                 out.put_u64(term.0);
                 out.extend(membership.encode());
+            }
+            GroupMessage::AskRoom(RoomRequest { root, bytes, .. }) => {
+                out.put_u64(root.0);
+                out.put_u64(*bytes);
+            }
+            GroupMessage::Room(RoomAnswer::Lacks { needed, free, .. }) => {
+                out.put_u64(*needed);
+                out.put_u64(*free);
             }
             _ => {}
         }
@@ -208,6 +251,18 @@ impl GroupMessage {
                 let stage = [Stage::Bound, Stage::Established, Stage::Removed][usize::from(kind - 9)];
                 GroupMessage::Report(IdStatus::Used(GroupOrigin::decode(from)?, stage))
             }
+            12 | 13 => GroupMessage::AskRoom(RoomRequest {
+                root: GroupId(from.u64()?),
+                bytes: from.u64()?,
+                is_split: kind == 13,
+            }),
+            14 => GroupMessage::Room(RoomAnswer::Granted),
+            15 => GroupMessage::Room(RoomAnswer::Wait),
+            16 | 17 => GroupMessage::Room(RoomAnswer::Lacks {
+                shortage: if kind == 16 { Shortage::Memory } else { Shortage::Disk },
+                needed: from.u64()?,
+                free: from.u64()?,
+            }),
             _ => return None,
         };
         (from.left() == 0).then_some((group, message))
@@ -245,6 +300,10 @@ mod tests {
             GroupMessage::Report(IdStatus::Free),
             GroupMessage::Report(IdStatus::Unable),
             GroupMessage::Report(IdStatus::Used(origin.clone(), Stage::Removed)),
+            GroupMessage::AskRoom(RoomRequest { root: GroupId(2), bytes: 1 << 33, is_split: true }),
+            GroupMessage::Room(RoomAnswer::Granted),
+            GroupMessage::Room(RoomAnswer::Wait),
+            GroupMessage::Room(RoomAnswer::Lacks { shortage: Shortage::Disk, needed: 7, free: 5 }),
         ] {
             let (bytes, expected) = (message.encode(group), Some((group, message)));
             assert_eq!(GroupMessage::decode(&bytes), expected);

@@ -19,13 +19,15 @@ pub struct Journal {
     pub refuses: Cell<u32>,
     /// The current and peak numbers of concurrent loads.
     pub loads: (u32, u32),
+    /// How many entries the latest load has replaced.
+    pub replaced: usize,
     /// Handles timestamped commands, and queries other than `all`. Snapshots do not include it.
     pub kv: KvMachine,
     /// The most reply bytes produced by one `apply`.
     pub reply_bytes_max: usize,
     /// What it reports. Only payloads that start with `+` may grow.
     pub shortage: Cell<Option<Shortage>>,
-    /// Supports dynamic groups and splits. A payload or query that starts with `#` has its key in the next byte. A split at a key
+    /// Supports dynamic groups and splits. A payload or query that starts with `#` or `+#` has its key in the next byte. A split at a key
     /// moves that key and all higher ones, and leaves a marker at index 0: the key, then the child.
     pub is_dynamic: bool,
     /// Supports dynamic groups only.
@@ -49,6 +51,7 @@ impl Default for Journal {
             is_broken: false,
             refuses: Cell::new(0),
             loads: (0, 0),
+            replaced: 0,
             kv: KvMachine::new(),
             reply_bytes_max: 0,
             shortage: Cell::new(None),
@@ -257,13 +260,13 @@ impl StateMachine for Journal {
             entries.push((u64::from_le_bytes(*index), payload.to_vec()));
             rest = after;
         }
-        self.entries[slot as usize] = entries;
+        self.replaced = std::mem::replace(&mut self.entries[slot as usize], entries).len();
         Ok(())
     }
 }
 
 fn key_of(bytes: &[u8]) -> Option<u8> {
-    bytes.strip_prefix(b"#")?.first().copied()
+    bytes.strip_prefix(b"#").or(bytes.strip_prefix(b"+#"))?.first().copied()
 }
 
 fn encode(entries: &[(u64, Vec<u8>)]) -> Vec<u8> {

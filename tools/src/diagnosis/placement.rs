@@ -2,9 +2,9 @@
 
 use super::Severity::Warning;
 use super::{Cluster, Finding, Rule};
-use crate::placement::nodes::under_replicated;
+use crate::placement::nodes::{stall, under_replicated};
 
-pub(super) const RULES: &[Rule] = &[no_catalog, too_few_replicas];
+pub(super) const RULES: &[Rule] = &[no_catalog, too_few_replicas, stalled_operations];
 
 /// With fewer than two nodes missing, an election is about to settle it. With no group served, `no_leader` says it all.
 fn no_catalog(cluster: &Cluster) -> Option<Finding> {
@@ -37,4 +37,14 @@ fn too_few_replicas(cluster: &Cluster) -> Option<Finding> {
         cluster.command("rebalance")
     );
     Warning.finding("under_replicated", "Some groups lack replicas", vec![under_replicated(overview)], next)
+}
+
+fn stalled_operations(cluster: &Cluster) -> Option<Finding> {
+    let overview = cluster.reports().find_map(|report| report.placement.as_ref())?;
+    let evidence = overview.stalls.iter().map(|(group, reason)| stall(*group, reason)).collect();
+    let next = format!(
+        "Remove the cause, or wait: an operation that lacks a node or a leader fails after 30 s. {} calls off moves and queued splits.",
+        cluster.command("rebalance --stop")
+    );
+    Warning.finding("operation_stalled", "Some operations make no progress", evidence, next)
 }

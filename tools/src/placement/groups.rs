@@ -8,10 +8,12 @@ use std::time::Duration;
 use logdrive::kv::slots::SLOTS;
 use logdrive_catalog::{CATALOG_GROUPS, Change, Operation, Phase, Refusal, place};
 use serde::Deserialize;
+use serde_json::json;
 
-use super::{CatalogClient, OperationArgs, exit_of, no_plan, print_operations, refused};
+use super::{CatalogClient, OperationArgs, exit_of, listed, no_plan, print_operations, refused};
 use crate::failure::{Exit, Failure};
-use crate::group::{CommonArgs, Groups, node_number, words};
+use crate::group::{CommonArgs, Groups, node_number, to_json, words};
+use crate::output;
 
 /// How long writes are counted to find the busiest groups.
 const SAMPLE_TIME: Duration = Duration::from_secs(1);
@@ -31,6 +33,8 @@ pub(crate) enum Command {
         args: OperationArgs,
     },
     /// Split groups in two. Each new group gets the upper hash slots and the same voters. This cannot be undone.
+    ///
+    /// A few groups split at a time. A split fails if a voter has no room for a second copy of the group.
     Split {
         /// Groups: `7`, `1-16,20` or `all`.
         #[arg(value_name = "GROUPS", required_unless_present = "busiest")]
@@ -106,6 +110,18 @@ pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
 /// `logdrive group remove` without a node.
 pub(crate) fn remove(groups: &Groups, wait_s: u32, common: &CommonArgs) -> Result<Exit, Failure> {
     let mut client = CatalogClient::open(common)?;
+    if let Err(group) = groups.among(&client.catalog.data_groups().map(|(group, _)| group).collect()) {
+        let nodes = client.discard(group);
+        if !nodes.is_empty() {
+            let text = format!(
+                "group {group} was left behind on nodes {}, and is removed; no other group was changed\n",
+                listed(&nodes)
+            );
+            let report = json!({ "operations": [], "group": group, "discarded_on": nodes });
+            output::print(&if common.json { to_json(&report)? } else { text })?;
+            return Ok(Exit::Done);
+        }
+    }
     let changes = client.select(Some(groups))?.into_iter().map(|group| Change::Remove { group }).collect();
     let operations = client.perform(changes, wait_s)?;
     print_operations(&operations, common)?;
@@ -118,6 +134,17 @@ impl CatalogClient {
         groups
             .map_or(Ok(Vec::new()), |groups| groups.among(&known))
             .map_err(|group| refused(&Refusal::NoSuchGroup { group }))
+    }
+
+    /// Removes the replicas of a group that the catalog does not have. Returns their nodes.
+    fn discard(&mut self, group: u64) -> Vec<u32> {
+        let (down, request) = (self.goal().down, words(&["CATALOG", "DISCARD", &group.to_string()], &[]));
+        let mut nodes = self.cluster.nodes().to_vec();
+        nodes.retain(|known| {
+            !down.contains(&known.node)
+                && self.cluster.ask::<serde::de::IgnoredAny>(&known.address, &request).is_ok()
+        });
+        nodes.iter().map(|known| known.node).collect()
     }
 
     fn check_nodes(&self, nodes: &[u32]) -> Result<(), Failure> {

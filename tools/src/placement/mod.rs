@@ -4,6 +4,7 @@ pub(crate) mod groups;
 pub(crate) mod nodes;
 pub(crate) mod rebalance;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use logdrive::kv::slots::SLOTS;
@@ -129,6 +130,7 @@ impl CatalogClient {
         on_end: impl Fn(&Operation),
     ) -> Result<Vec<Operation>, Failure> {
         let deadline = Deadline::after(Duration::from_secs(wait_s.into()));
+        let mut noted = BTreeMap::new();
         while !operations.iter().all(Operation::has_ended) {
             if deadline.is_over() {
                 return Ok(operations);
@@ -141,6 +143,11 @@ impl CatalogClient {
                 operation.phase = self.catalog.phase_of(operation);
                 if operation.has_ended() {
                     on_end(operation);
+                } else if let Some(group) = operation.change.group().or(operation.new_group)
+                    && let Some(reason) = self.overview.stalls.get(&group)
+                    && noted.insert(group, reason.clone()).as_ref() != Some(reason)
+                {
+                    output::note(nodes::stall(group, reason));
                 }
             }
         }

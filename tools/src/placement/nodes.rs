@@ -76,11 +76,18 @@ pub(crate) fn summary(overview: &Overview) -> String {
             overview.queued
         );
     }
+    for (group, reason) in overview.stalls.iter().take(NAMED_MAX) {
+        let _ = writeln!(text, "{}", stall(*group, reason));
+    }
     if !overview.under_replicated.is_empty() {
         let _ =
             writeln!(text, "{}; start their nodes, or run `logdrive rebalance`", under_replicated(overview));
     }
     text
+}
+
+pub(crate) fn stall(group: u64, reason: &str) -> String {
+    format!("the operation on group {group} is stalled: {}", output::printable(reason))
 }
 
 pub(crate) fn under_replicated(overview: &Overview) -> String {

@@ -25,7 +25,7 @@ const ROUNDS_PER_MOVE: u32 = 6;
 pub(crate) struct Args {
     #[command(flatten)]
     options: PlanOptions,
-    /// Drop the queued moves, and call off those that are still copying. A later rebalance continues from there.
+    /// Drop the queued moves and splits, and call off the moves that are still copying. A later rebalance continues from there.
     #[arg(long, conflicts_with_all = ["PlanOptions", "resume"])]
     stop: bool,
     /// Wait for the moves that are under way, and then plan whatever is left.
@@ -43,7 +43,7 @@ struct PlanOptions {
     /// The number of voters for every group, from now on. At first, it is what most groups have.
     #[arg(long, value_name = "N")]
     replicas: Option<u8>,
-    /// How many groups move at once, from now on. At first, 4.
+    /// How many groups move at once, and how many split, from now on. At first, 4.
     #[arg(long, value_name = "N")]
     moves: Option<u16>,
     /// Move all replicas off these nodes, and keep them off.
@@ -73,8 +73,12 @@ struct Report {
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let OperationArgs { wait, common } = &args.operation;
     let mut client = CatalogClient::open(common)?;
-    let moving = moving(&client);
+    let mut moving = moving(&client);
     if args.stop {
+        let is_queued_split = |operation: &&Operation| {
+            matches!((&operation.change, &operation.phase), (Change::Split { .. }, Phase::Queued))
+        };
+        moving.extend(client.catalog.under_way().filter(is_queued_split).cloned());
         let reply = client.ask::<Reply>(&["CATALOG", "STOP"]).map_err(|failed| admin_failure(&failed))?;
         reply.map_err(|refusal| refused(&refusal))?;
         let stopped = client.follow(moving, *wait, |_| {})?;

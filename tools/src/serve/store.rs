@@ -92,6 +92,13 @@ fn watch_reserve(dir: &Path, reserve: Option<u64>) {
     }
 }
 
+/// The free space above the reserve.
+pub(super) fn room(dir: &Path, reserve: Option<u64>) -> u64 {
+    space(dir).map_or(u64::MAX, |(free, total)| {
+        free.saturating_sub(reserve.unwrap_or((total / RESERVE_PART).min(RESERVE_BYTES_MAX)))
+    })
+}
+
 /// The free and the total bytes of a directory's file system.
 fn space(dir: &Path) -> Option<(u64, u64)> {
     let space = rustix::fs::statvfs(dir).ok()?;

@@ -181,6 +181,12 @@ impl Node {
     }
 
     /// The most memory that the process has had, as the kernel counts it.
+    pub(crate) fn peak_kib(&self) -> u64 {
+        let path = format!("/proc/{}/status", self.process.as_ref().unwrap().child.id());
+        let status = std::fs::read_to_string(path).unwrap();
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        peak.trim_end_matches("kB").trim().parse().unwrap()
+    }
     pub(crate) fn peak_resident_bytes(&self) -> u64 {
         let path = format!("/proc/{}/status", self.process.as_ref().unwrap().child.id());
         let status = std::fs::read_to_string(path).unwrap();

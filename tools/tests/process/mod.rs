@@ -31,6 +31,7 @@ mod relay;
 mod removals;
 mod replicas;
 pub(crate) mod retry;
+mod room;
 mod secured;
 mod sleepers;
 mod snapshot;

@@ -166,3 +166,22 @@ fn a_command_that_loses_the_catalog_says_that_its_split_goes_on() {
     restart(&mut cluster, &[1, 2]);
     expect(&cluster, "group list", DONE, "12288-16383");
 }
+
+#[test]
+fn replica_of_a_removed_group_whose_peers_have_left_can_be_removed() {
+    let mut cluster = start_in_zones(shape(1));
+    grow(&mut cluster, 5);
+    let group = done(&cluster, "group create --on 3,4,5")["operations"][0]["new_group"].clone();
+    let replicas = |cluster: &Cluster| cluster.nodes[2].count("groups");
+    wait_for("the third replica", || (replicas(&cluster) == Some(2)).then_some(()));
+    cluster.nodes[2].stop();
+    done(&cluster, &format!("group remove {group}"));
+    for at in [3, 4] {
+        cluster.nodes[at].stop();
+        expect(&cluster, &format!("node remove {}", at + 1), UNWELL, "was removed");
+    }
+    restart(&mut cluster, &[2]);
+    expect(&cluster, &format!("group remove {group}"), DONE, "was left behind on nodes 3");
+    wait_for("the replica to go", || (replicas(&cluster) == Some(1)).then_some(()));
+    expect(&cluster, &format!("group remove {group}"), REFUSED, "the catalog has no group");
+}

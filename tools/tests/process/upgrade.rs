@@ -169,6 +169,21 @@ fn a_released_cluster_gets_its_catalog_with_the_upgrade_and_moves_its_keys_to_a_
     check(&cluster);
 }
 
+#[test]
+fn interrupted_upgrade_without_a_node_is_finished_by_repeating_it() {
+    let mut cluster = released();
+    start(&mut cluster, &[0, 1]);
+    cluster.nodes[0].wait_for_peers(1);
+    // The command's first step.
+    let mut raise = redis::cmd("LOGDRIVE");
+    raise
+        .arg(&["CLUSTER", "UPGRADE", "WITHOUT", "3"])
+        .exec(&mut cluster.nodes[0].connect().unwrap())
+        .unwrap();
+    done(&cluster, "cluster upgrade --without 3");
+    expect(&cluster, "group split 1", DONE, "split group 9 off group 1 at slot 1024: done");
+}
+
 /// The format version of a node's `identity` file, which makes older versions refuse the directory.
 fn identity_version(cluster: &Cluster, node: usize) -> u16 {
     let bytes = std::fs::read(cluster.nodes[node].dir.join("identity")).unwrap();

@@ -3,12 +3,13 @@
 //! A node may act on an outdated overview, though never on one from an earlier term than it has seen. That is safe: the engine refuses
 //! to repeat a split or to reuse an id, and a late move is an ordinary membership change, which the catalog then indexes.
 
-use logdrive::api::{Error, GroupOperation, Retry};
+use logdrive::api::{Busy, Error, GroupOperation, Retry};
 use logdrive::kv::slots::Split;
 use logdrive_shard::{GroupId, NodeId};
 
 use super::{Agent, Job};
 use crate::CATALOG_GROUPS;
+use crate::bulletin::Underway;
 use crate::operation::{Change, Operation, Outcome, Phase};
 
 impl Agent {
@@ -34,6 +35,13 @@ impl Agent {
             self.operate(Job::Retire, replaced, GroupOperation::Remove);
         }
         self.own.outcomes.retain(|id, _| running.iter().any(|operation| operation.id == *id));
+        let waits = |operation: &Operation| {
+            let report = operation.change.group().and_then(|group| self.own.leads.get(&group));
+            report.is_some_and(|report| !has_begun(operation, report.underway.as_ref()))
+        };
+        self.own
+            .obstacles
+            .retain(|id, _| running.iter().any(|operation| operation.id == *id && waits(operation)));
         for operation in &running {
             if !self.own.outcomes.contains_key(&operation.id)
                 && let Some((job, group, step)) = self.next_step(operation)
@@ -41,6 +49,25 @@ impl Agent {
                 self.operate(job, group, step);
             }
         }
+    }
+
+    /// Remembers why a step has to be repeated.
+    pub(super) fn note_obstacle(&mut self, job: Job, result: Result<(), Error>) {
+        let (Job::Run(id) | Job::Remove(id) | Job::Cancel(id) | Job::Confirm(id)) = job else { return };
+        let reason = match result {
+            Ok(()) | Err(Error::NotLeader { .. } | Error::NoSuchGroup) => {
+                self.own.obstacles.remove(&id);
+                return;
+            }
+            Err(Error::Busy { why: Busy::Room, .. }) => {
+                "other splits and moves have taken the spare room".to_owned()
+            }
+            Err(Error::Busy { why: Busy::Moving, .. }) => "the group is still moving".to_owned(),
+            Err(Error::Busy { why: Busy::Splitting, .. }) => "the group is still splitting".to_owned(),
+            Err(Error::Indeterminate) => "a node that it needs does not answer".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        self.own.obstacles.insert(id, reason);
     }
 
     /// What this node has to do for an operation, if anything.
@@ -74,6 +101,16 @@ impl Agent {
             _ => return None,
         };
         Some((job, group, step))
+    }
+}
+
+fn has_begun(operation: &Operation, underway: Option<&Underway>) -> bool {
+    match (&operation.change, underway) {
+        (Change::Move { voters, .. }, Some(Underway::Move { voters: declared })) => {
+            voters == declared && operation.phase == Phase::Running
+        }
+        (Change::Split { .. }, Some(Underway::Split { child })) => operation.new_group == Some(*child),
+        _ => false,
     }
 }
 

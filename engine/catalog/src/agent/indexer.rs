@@ -1,23 +1,18 @@
 //! The work of the catalog's leader: keeping the index in step with the groups, and publishing the overview.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
-
 use logdrive::api::GroupOperation;
 use logdrive_shard::Moment;
 
 use super::executor::node_ids;
-use super::{Action, Agent, Job, Reports};
+use super::{Action, Agent, Job, Reports, stalls};
 use crate::CATALOG_GROUPS;
-use crate::bulletin::{NodeOverview, Overview};
+use crate::bulletin::{GroupReport, NodeOverview, Overview};
 use crate::command::{Command, Update};
-use crate::operation::{Change, Operation, Phase};
+use crate::operation::Phase;
 use crate::state::{Catalog, NodeRecord};
 
 /// The most groups in one entry, about 10 KiB.
 pub(super) const RECORDS_MAX: usize = 128;
-/// A move is called off once it has lacked a new voter or a leader for this long.
-const STALL_MAX: Duration = Duration::from_secs(30);
 /// Each rebuilt catalog allocates from a new block of ids, because it cannot know all that were given out before.
 const IDS_PER_CATALOG: u64 = 1_000_000;
 
@@ -31,15 +26,9 @@ impl Agent {
         let mut update = self.missing_from(catalog, &reports);
         let reserved = self.options.groups + (group.0 - CATALOG_GROUPS.start) * IDS_PER_CATALOG;
         update.last_group = if catalog.last_group < reserved { reserved } else { 0 };
-        let mut stalls = BTreeMap::new();
-        for operation in catalog.under_way() {
-            let Some(obstacle) = self.obstacle(operation, &reports) else { continue };
-            let since = self.stalls.get(&operation.id).copied().unwrap_or(now);
-            stalls.insert(operation.id, since);
-            if now >= since.after(STALL_MAX) && update.stalled.len() < self.records_max {
-                update.stalled.insert(operation.id, obstacle);
-            }
-        }
+        update.queues_splits = self.has_limits && !catalog.queues_splits;
+        let stalls = self.find_stalls(now, catalog, &reports);
+        self.end_stalls(now, &stalls, &mut update);
         let own = &self.own.leads[&group.0];
         let followed =
             reports.get(&1).map(|(_, first)| first).filter(|first| first.is_settled && !catalog.is_pinned);
@@ -49,10 +38,11 @@ impl Agent {
         let overview = Overview {
             voters: own.record.voters.clone(),
             is_current: is_indexed && own.is_settled && target.is_none(),
+            stalls: stalls::shown(now, &stalls),
             ..self.summarise(catalog, &reports)
         };
         self.own.overview = Some(overview);
-        self.due = stalls.values().map(|since| since.after(STALL_MAX)).fold(self.due, Moment::min);
+        self.due = self.due.min(stalls::next_change(now, &stalls));
         self.stalls = stalls;
         if !is_indexed {
             self.start(Job::Update, |task| Action::Propose(task, group, Command::Update(update).encode()));
@@ -86,31 +76,18 @@ impl Agent {
         update.nodes.extend(
             catalog.nodes.keys().filter(|node| !self.nodes.contains_key(node)).map(|node| (*node, None)),
         );
+        // A change that is under way may take long. A rebuilt catalog must not lack the group meanwhile.
+        let is_fit = |group: &u64, report: &GroupReport| {
+            report.is_settled || (report.underway.is_some() && !catalog.groups.contains_key(group))
+        };
         let changed = reports
             .iter()
-            .filter(|(group, (_, report))| report.is_settled && catalog.lacks(**group, &report.record));
+            .filter(|(group, (_, report))| is_fit(group, report) && catalog.lacks(**group, &report.record));
         update.groups = changed
             .take(self.records_max)
             .map(|(group, (_, report))| (*group, report.record.clone()))
             .collect();
         update
-    }
-
-    /// Why a move cannot make progress.
-    fn obstacle(&self, operation: &Operation, reports: &Reports<'_>) -> Option<String> {
-        let (Change::Move { group, voters }, Phase::Queued | Phase::Running) =
-            (&operation.change, &operation.phase)
-        else {
-            return None;
-        };
-        let down: Vec<u32> = voters.iter().copied().filter(|node| self.bulletin(*node).is_none()).collect();
-        match down
-            .iter()
-            .find(|node| !operation.before.voters.contains(node) || 2 * down.len() >= voters.len())
-        {
-            Some(node) => Some(format!("node {node} is down")),
-            None => (!reports.contains_key(group)).then(|| "the group has no leader".to_owned()),
-        }
     }
 
     fn summarise(&self, catalog: &Catalog, reports: &Reports<'_>) -> Overview {

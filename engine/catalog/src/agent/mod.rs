@@ -3,15 +3,18 @@
 //! Every node reports the groups that it leads. The catalog's leader indexes those reports, and publishes the running operations
 //! (`indexer.rs`). Each group's leader carries out the operation on its own group (`executor.rs`), and the catalog ends it when the
 //! index shows the result. All of this depends only on the present state, so a new leader of either kind simply continues.
+//! `stalls.rs` ends what cannot finish.
 
 mod executor;
 mod indexer;
+mod stalls;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use logdrive::api::{Error, GroupOperation};
 use logdrive::kv::slots::initial_slots;
+use logdrive::node::LEVEL_WITH_LIMITS;
 use logdrive::runtime::NodeSettings;
 use logdrive_shard::{GroupId, Moment};
 
@@ -83,6 +86,8 @@ enum Job {
     Cancel(u64),
     /// Takes the place of `Cancel` once the group has the voters that the move asked for.
     Confirm(u64),
+    /// Calls off a move of this group that belongs to no operation.
+    Stay(u64),
 }
 
 /// What an [`Agent`] asks of its node's engine.
@@ -114,8 +119,12 @@ pub struct Agent {
     excused: BTreeSet<u32>,
     /// When each task may run again: never while it is in flight.
     tasks: BTreeMap<Task, Moment>,
-    /// Since when each move has lacked a node or a leader.
-    stalls: BTreeMap<u64, Moment>,
+    /// Only while this node leads the catalog.
+    stalls: stalls::Stalls,
+    /// By group that this node leads: since when its move has had no operation, and has lacked a node.
+    unowned_moves: BTreeMap<u64, Moment>,
+    /// The cluster has level 6.
+    has_limits: bool,
     /// The most groups in one entry. It shrinks if the engine's limit on payloads is low.
     records_max: usize,
     directory: Directory,
@@ -143,11 +152,20 @@ impl Agent {
             excused: BTreeSet::new(),
             tasks: BTreeMap::new(),
             stalls: BTreeMap::new(),
+            unowned_moves: BTreeMap::new(),
+            has_limits: false,
             records_max: indexer::RECORDS_MAX,
             directory: Directory { first_slots, ..Directory::default() },
             actions: Vec::new(),
             due: Moment(0),
             options,
+        }
+    }
+
+    /// Sets the cluster level. From level 6 on, splits wait for their turn, and stalled operations show their reasons and end.
+    pub fn set_level(&mut self, level: u16) {
+        if !self.has_limits && level >= LEVEL_WITH_LIMITS {
+            (self.has_limits, self.published, self.due) = (true, None, Moment(0));
         }
     }
 
@@ -176,6 +194,7 @@ impl Agent {
         if CATALOG_GROUPS.contains(&group.0) && self.own.catalog < Some(group.0) {
             self.own.catalog = Some(group.0);
             self.own.outcomes.clear();
+            self.own.obstacles.clear();
             self.catalog = None;
             self.wake_if(true);
         }
@@ -222,6 +241,7 @@ impl Agent {
         let is_early = matches!(task.job, Job::Cancel(id) if self.is_in_flight(Job::Run(id)));
         if task.catalog == self.own.catalog && !is_early {
             self.own.outcomes.extend(executor::outcome(task.job, result));
+            self.note_obstacle(task.job, result);
         }
         self.wake_if(true);
     }
@@ -242,9 +262,12 @@ impl Agent {
         self.lead_catalog(now);
         self.update_directory(now);
         self.run_operations();
+        self.end_unowned_moves(now);
         if self.published.as_ref() != Some(&self.own) {
             self.published = Some(self.own.clone());
-            self.actions.push(Action::Publish(self.own.encode()));
+            let bytes =
+                if self.has_limits { self.own.encode() } else { self.own.clone().for_level_5().encode() };
+            self.actions.push(Action::Publish(bytes));
         }
         std::mem::take(&mut self.actions)
     }

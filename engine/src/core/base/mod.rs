@@ -7,5 +7,6 @@ pub(super) mod generation;
 pub(super) mod options;
 pub(super) mod registry;
 pub(super) mod replica;
+pub(super) mod room;
 pub(super) mod slot;
 pub(super) mod window;

@@ -5,6 +5,8 @@ use std::sync::{PoisonError, RwLock};
 
 use logdrive_shard::{GroupId, NodeId};
 
+use super::room::NodeRoom;
+use crate::api::StateRoom;
 use crate::ids::{CoreId, GROUP_ID_MAX};
 
 /// The dynamic groups of a node, shared by its cores. It is rebuilt from their logs at each start.
@@ -16,6 +18,9 @@ pub struct GroupRegistry {
     cores: u16,
     configured: u64,
     stripes: Vec<Stripe>,
+    pub(in crate::core) room: NodeRoom,
+    /// The nodes that have left the cluster for good, as of the latest request to remove a group.
+    removed_nodes: RwLock<Vec<NodeId>>,
 }
 
 /// Every request looks its group up, so the cores must not all meet at one lock.
@@ -40,7 +45,21 @@ impl GroupRegistry {
             cores: cores.max(1),
             configured,
             stripes: (0..STRIPES).map(|_| Stripe::default()).collect(),
+            room: NodeRoom::default(),
+            removed_nodes: RwLock::default(),
         }
+    }
+
+    pub(crate) fn set_removed_nodes(&self, nodes: Vec<NodeId>) {
+        *self.removed_nodes.write().unwrap_or_else(PoisonError::into_inner) = nodes;
+    }
+
+    pub(crate) fn is_removed(&self, node: NodeId) -> bool {
+        self.removed_nodes.read().unwrap_or_else(PoisonError::into_inner).contains(&node)
+    }
+
+    pub(crate) fn set_state_room(&self, gauge: impl Fn() -> StateRoom + Send + 'static) {
+        self.room.lock().gauge = Some(Box::new(gauge));
     }
 
     /// The core that handles the operations on a dynamic group, whether or not the group exists yet.

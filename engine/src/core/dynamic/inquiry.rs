@@ -14,7 +14,7 @@ use crate::core::log::record::{decode_origin, decode_state};
 use crate::core::machine::split::SEED_TERM;
 use crate::core::state::Core;
 use crate::mutant;
-use crate::wire::groups::{GroupMessage, GroupOrigin, IdStatus, Stage};
+use crate::wire::groups::{GroupMessage, GroupOrigin, IdStatus, RoomAnswer, RoomRequest, Stage};
 
 /// The index of the removal of a group that never had a leader. A real one follows at least a leader's no-op.
 const UNBORN: LogIndex = LogIndex(1);
@@ -22,11 +22,19 @@ const UNBORN: LogIndex = LogIndex(1);
 /// The open questions about one id.
 #[derive(Default)]
 pub(super) struct Inquiry {
-    /// When to ask again, by link and by whether the question binds the id.
-    ask_at: BTreeMap<(usize, bool), Moment>,
+    /// When to ask again, by link and by the kind of question.
+    ask_at: BTreeMap<(usize, Question), Moment>,
     /// By link.
     reports: BTreeMap<usize, IdStatus>,
+    room: BTreeMap<usize, RoomAnswer>,
     is_needed: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Question {
+    Status,
+    Bind,
+    Room,
 }
 
 /// What is known so far about an id on some nodes.
@@ -78,7 +86,11 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                     self.dynamic.registry.get(group).filter(|known| known.core != self.id).map(|_| node);
                 vec![self.answer_inquiry(group, bind)]
             } else {
-                self.ask_node(group, node, bind)
+                let question = match bind {
+                    Some(origin) => (Question::Bind, GroupMessage::Create(origin.clone())),
+                    None => (Question::Status, GroupMessage::Query),
+                };
+                self.ask_node(group, node, question, |inquiry, at| inquiry.reports.get(&at).cloned())
             };
             let used = reports.iter().flatten().find(|status| matches!(status, IdStatus::Used(..)));
             match used {
@@ -92,13 +104,24 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         findings
     }
 
-    /// Asks the cores of a node that are in contact, and returns the latest report of each.
-    fn ask_node(
+    pub(super) fn ask_for_room(
         &mut self,
         group: GroupId,
         node: NodeId,
-        bind: Option<&GroupOrigin>,
-    ) -> Vec<Option<IdStatus>> {
+        request: RoomRequest,
+    ) -> Vec<Option<RoomAnswer>> {
+        let question = (Question::Room, GroupMessage::AskRoom(request));
+        self.ask_node(group, node, question, |inquiry, at| inquiry.room.get(&at).copied())
+    }
+
+    /// Asks the cores of a node that are in contact, and returns the latest answer of each.
+    fn ask_node<A>(
+        &mut self,
+        group: GroupId,
+        node: NodeId,
+        (question, message): (Question, GroupMessage),
+        answer_of: impl Fn(&Inquiry, usize) -> Option<A>,
+    ) -> Vec<Option<A>> {
         let (now, interval) = (self.parts.now, self.poll_interval());
         let inquiry = self.dynamic.inquiries.entry(group).or_default();
         inquiry.is_needed = true;
@@ -108,15 +131,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             if link.node() != node || !link.in_contact() {
                 continue;
             }
-            let ask_at = inquiry.ask_at.entry((at, bind.is_some())).or_insert(now);
+            let ask_at = inquiry.ask_at.entry((at, question)).or_insert(now);
             if *ask_at <= now && link.has_room() {
                 *ask_at = now.after(interval);
-                link.send_group_message(
-                    group,
-                    &bind.cloned().map_or(GroupMessage::Query, GroupMessage::Create),
-                );
+                link.send_group_message(group, &message);
             }
-            reports.push(inquiry.reports.get(&at).cloned());
+            reports.push(answer_of(inquiry, at));
         }
         // The question reopens the links to the node's other cores, and one of those may have the id.
         if !reports.is_empty() && self.parts.peers.iter().any(|link| link.node() == node && link.is_parked())
@@ -140,6 +160,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     pub(super) fn on_report(&mut self, at: usize, group: GroupId, status: IdStatus) {
         let Some(inquiry) = self.dynamic.inquiries.get_mut(&group) else { return };
         if inquiry.reports.insert(at, status.clone()) != Some(status) {
+            self.poll_dynamic_soon();
+        }
+    }
+
+    pub(super) fn on_room_answer(&mut self, at: usize, group: GroupId, answer: RoomAnswer) {
+        let Some(inquiry) = self.dynamic.inquiries.get_mut(&group) else { return };
+        if inquiry.room.insert(at, answer) != Some(answer) {
             self.poll_dynamic_soon();
         }
     }
@@ -209,6 +236,23 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 link.send_group_message(group, &GroupMessage::Discard(origin.clone()));
             }
         }
+    }
+
+    /// Removes a group whose other members have all left the cluster, so that this replica can never commit the removal.
+    pub(super) fn remove_if_left_behind(&mut self, slot: u32) -> bool {
+        let (raft, me) = (&self.raft[slot as usize], self.parts.me);
+        let Some(founding) = self.parts.groups.table().origin(slot).map(GroupOrigin::founding) else {
+            return false;
+        };
+        let known = if raft.membership().is_empty() { &founding } else { raft.membership() };
+        let is_left_behind = known.voters() != [me]
+            && !self.hears(raft.leader())
+            && known.members().all(|node| node == me || self.dynamic.registry.is_removed(node));
+        if is_left_behind {
+            let index = raft.last_index().max(UNBORN).next();
+            self.on_removal_reported(slot, (index, founding.with_intent(Some(Intent::Remove))));
+        }
+        is_left_behind
     }
 
     /// Removes a group that can never have a leader, and so cannot commit its own removal.

@@ -1,36 +1,32 @@
 //! Carrying out the intent in a group's configuration. Whichever node leads takes the next step.
 //!
-//! A **move** has added its new nodes as learners. Once they have caught up, one membership change makes them the voters.
+//! A **move** has added its new nodes as learners. Once they have caught up, one membership change makes them the voters. It is
+//! called off if one of them runs out of room.
 //!
 //! A **removal** retires every replica once it is committed, so it spreads like the removal of a member.
 //!
 //! A **split** takes three entries:
 //!
 //! 1. `Reserve`: the voters bind the child's id. If it turns out to be taken, the split is called off, and no data has moved.
-//! 2. `Split`: each replica cuts its state, and writes the child's part, the *seed*, as the child's first snapshot. Until then the
-//!    child's replica is empty: it votes, but cannot campaign. One that is no longer empty, or is gone, ignores the seed.
+//! 2. `Split`: each replica cuts its state, and writes the child's part, the *seed*, as the child's first snapshot (`seeds.rs`).
 //! 3. No intent: the child has committed an entry, so a majority holds its state. Until then, the parent takes no snapshot and
 //!    keeps its members. So a majority can always derive the seed again from the parent's log.
+//!
+//! Each replica of the parent then takes a snapshot, so that a restart need not cut again.
 
 use logdrive_shard::{
     GroupId, INTENT_BYTES_MAX, Intent, LogIndex, MEMBERSHIP_BYTES_MAX, MemberStep, Membership,
-    MembershipChange, NodeId, ReplicaNumber,
+    MembershipChange, NodeId,
 };
 use logdrive_wal::Disk;
 
 use crate::api::{Error, GroupEvent, StateMachine};
 use crate::core::base::slot::SlotFlags;
-use crate::core::machine::panic_guard::Panicked;
-use crate::core::machine::split::{Seed, apply_split};
 use crate::core::procedures::membership_change::refused_change;
 use crate::core::recovery::leftovers::Reservation;
 use crate::core::state::Core;
 use crate::mutant;
-use crate::panics::contained;
 use crate::wire::groups::{GroupOrigin, IdStatus, Parent, Stage};
-
-/// How often a node tries to write a seed, each time after twice the pause. It goes on only while the split needs it.
-const SEED_ATTEMPTS: u32 = 4;
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Starts to watch a group if its configuration has an intent.
@@ -89,9 +85,17 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let change = MembershipChange::of(&promoted.chain(removed).collect::<Vec<_>>());
         let appended = self.step(slot, |group, env| group.change_membership(env, &change));
         self.end_step(slot);
-        appended.map_err(refused_change)?;
-        self.parts.groups.queue_flush(slot);
-        Ok(())
+        if appended.is_ok() {
+            self.parts.groups.queue_flush(slot);
+            return Ok(());
+        }
+        let added: Vec<NodeId> = to.iter().copied().filter(|node| !from.contains(node)).collect();
+        if let Err(error @ Error::NoRoomForGroup { .. }) = self.secure_room(slot, &added, false) {
+            self.declare(slot, None)?;
+            tracing::warn!(group = %self.parts.groups.id(slot), %error, "calling off a move");
+            self.on_move_called_off(slot, to, error);
+        }
+        appended.map(drop).map_err(refused_change)
     }
 
     fn advance_split(&mut self, slot: u32, index: LogIndex, membership: &Membership) -> Result<(), Error> {
@@ -119,7 +123,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// The id and origin of the child, if the configuration at `index` belongs to a split.
-    fn child_of(
+    pub(super) fn child_of(
         &self,
         slot: u32,
         index: LogIndex,
@@ -215,6 +219,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if self.parts.groups.table().is_dynamic(slot) {
             self.inform_retired(slot);
         }
+        if membership.intent().is_none() {
+            self.end_lease(group);
+        }
         if membership.is_removal() && !mutant::REMOVED_SERVES.on() {
             // A follower may have accepted them before it received the removal.
             self.parts.requests.fail_all_reads(&mut self.parts.groups, slot);
@@ -222,74 +229,5 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if !self.dynamic.is_idle() {
             self.poll_dynamic_soon();
         }
-    }
-
-    /// Splits the state if the configuration entry that was just applied says so. Returns false if the state machine failed at that,
-    /// and was replaced.
-    #[cold]
-    pub(in crate::core) fn maybe_split(&mut self, slot: u32, index: LogIndex, bytes: &[u8]) -> bool {
-        let Ok(membership) = Membership::decode(bytes) else { return true };
-        match contained(|| apply_split(&mut self.machine, &self.sessions, slot, index, &membership))
-            .and_then(|split| split)
-        {
-            Ok(None) => {}
-            Ok(Some(seed)) => self.add_seed(slot, seed),
-            Err(message) => {
-                self.on_panic(Panicked { at: Some((slot, index)), message }, std::iter::empty());
-                return false;
-            }
-        }
-        true
-    }
-
-    pub(in crate::core) fn add_seed(&mut self, parent: u32, seed: Seed) {
-        if seed.membership.is_voter(self.parts.me) {
-            self.dynamic.seeds.insert((self.parts.groups.id(parent), seed.index), seed);
-            self.poll_dynamic_soon();
-        }
-    }
-
-    pub(super) fn poll_seeds(&mut self) {
-        let mut seeds = std::mem::take(&mut self.dynamic.seeds);
-        seeds.retain(|&(parent, _), seed| {
-            let Some(slot) = self.empty_child(parent, seed.index, &seed.membership) else { return false };
-            if seed.retry_at <= self.parts.now
-                && !self.has_outgrown_seed(slot, seed.index)
-                && self.prepare_for_seed(slot)
-                && self.begin_seeding(slot, seed)
-            {
-                seed.retry_at = self.after_elections(1 << seed.attempts);
-                seed.attempts = SEED_ATTEMPTS.min(seed.attempts + 1);
-            }
-            // Once the split has ended, the child's leader can send a snapshot instead.
-            let has_ended = |slot: u32| self.raft[slot as usize].committed_membership().0 > seed.index;
-            seed.attempts < SEED_ATTEMPTS || !self.parts.groups.slot_of(parent).is_some_and(has_ended)
-        });
-        self.dynamic.seeds = seeds;
-    }
-
-    /// Whether a child that lost its state had entries after its seed.
-    pub(in crate::core) fn has_outgrown_seed(&self, slot: u32, seed: LogIndex) -> bool {
-        self.dynamic.untouched.get(&slot).is_some_and(|untouched| untouched.last > seed)
-    }
-
-    /// Readies an empty child's log for its seed. Returns false if that has to wait.
-    pub(in crate::core) fn prepare_for_seed(&mut self, slot: u32) -> bool {
-        // Recovery cannot use a snapshot without the state record that names the group's origin.
-        !self.dynamic.binding.contains_key(&slot) && self.give_up_untouched_log(slot)
-    }
-
-    /// The slot of the child, if its replica on this node still needs the seed.
-    pub(in crate::core) fn empty_child(
-        &mut self,
-        parent: GroupId,
-        index: LogIndex,
-        split: &Membership,
-    ) -> Option<u32> {
-        let (child, origin) = self.child_of(self.parts.groups.slot_of(parent)?, index, split)?;
-        let slot = self.slot_for(child, &origin, true)?;
-        let raft = &self.raft[slot as usize];
-        let is_first = raft.number() == ReplicaNumber::FIRST || mutant::SPLIT_OVERWRITES_CHILD.on();
-        (is_first && raft.last_index() == LogIndex(0)).then_some(slot)
     }
 }

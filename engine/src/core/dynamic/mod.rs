@@ -9,6 +9,9 @@
 //! | `inquiry` | asking nodes what they know about an id |
 //! | `operations` | a client's request, from its checks to its answer |
 //! | `intents` | carrying out what a configuration declares, whoever asked for it |
+//! | `room` | making sure that nodes have room for a split or a move |
+//! | `seeds` | giving the child of a split its state |
+//! | `search` | finding the group of a replica whose peers are gone |
 //! | `damage` | starting a group whose disk lost data |
 //! | `observe` | events and per-group counters |
 
@@ -17,6 +20,9 @@ mod inquiry;
 mod intents;
 mod observe;
 mod operations;
+mod room;
+mod search;
+mod seeds;
 mod sharing;
 mod slots;
 
@@ -30,6 +36,8 @@ use logdrive_wal::{Disk, Ticket};
 use self::damage::UntouchedLog;
 use self::inquiry::Inquiry;
 use self::operations::Pending;
+use self::room::Claims;
+use self::search::Search;
 use super::base::registry::GroupRegistry;
 use super::machine::split::Seed;
 use super::state::Core;
@@ -56,6 +64,8 @@ pub(super) struct Dynamic {
     cancelled: Vec<(GroupId, GroupOrigin)>,
     /// By parent and index of the split.
     seeds: BTreeMap<(GroupId, LogIndex), Seed>,
+    claims: Claims,
+    search: Search,
     /// Slots whose first state record is not durable yet, with its ticket once the log has accepted it.
     binding: BTreeMap<u32, Option<Ticket>>,
     /// Slots without a replica: when each may be released, and the ticket that covers its last write.
@@ -79,6 +89,8 @@ impl Dynamic {
             intents: BTreeSet::new(),
             cancelled: Vec::new(),
             seeds: BTreeMap::new(),
+            claims: Claims::default(),
+            search: Search::NONE,
             binding: BTreeMap::new(),
             vacant: BTreeMap::new(),
             events: None,
@@ -111,6 +123,7 @@ impl Dynamic {
             && self.intents.is_empty()
             && self.cancelled.is_empty()
             && self.seeds.is_empty()
+            && self.claims.is_empty()
             && self.binding.is_empty()
             && self.vacant.is_empty()
             && self.untouched.is_empty()
@@ -127,13 +140,15 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.poll_bindings();
         self.poll_untouched_logs();
         self.bury_cancelled();
+        self.poll_claims();
         self.poll_seeds();
         self.poll_intents();
         self.poll_operations();
         self.end_inquiries();
         self.release_vacant_slots();
+        self.search_when_due();
         if self.dynamic.is_idle() {
-            self.dynamic.next_poll = Moment::NEVER;
+            self.dynamic.next_poll = self.dynamic.search.due;
         }
     }
 

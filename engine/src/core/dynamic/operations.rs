@@ -37,6 +37,8 @@ struct Progress {
     stalls_at: Moment,
     /// For a split that this node has seen end: whether the state was cut.
     was_cut: Option<bool>,
+    /// For a move that this node has called off: why.
+    refusal: Option<Error>,
 }
 
 impl<D: Disk, M: StateMachine> Core<D, M> {
@@ -65,8 +67,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         // Reports from before this request may be outdated.
         let subject = if let GroupOperation::Split { child, .. } = operation { child } else { group };
         self.dynamic.inquiries.remove(&subject);
-        let progress =
-            Progress { started: None, was_cut: None, stalls_at: self.after_elections(STALL_ELECTIONS) };
+        self.dynamic.inquiries.remove(&group);
+        let progress = Progress {
+            started: None,
+            was_cut: None,
+            refusal: None,
+            stalls_at: self.after_elections(STALL_ELECTIONS),
+        };
         let ends_at = self.after_elections(WAIT_ELECTIONS);
         self.dynamic.operations.push(Pending { from: (port, token), group, operation, progress, ends_at });
         self.poll_dynamic_soon();
@@ -126,7 +133,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                 && !self.parts.eligibility.is_handing_over();
             let result = match polled {
                 Ok(true) => Ok(LogIndex(0)),
-                Ok(false) | Err(Error::Busy { why: Busy::ChangePending | Busy::Transferring, .. })
+                Ok(false)
+                | Err(Error::Busy { why: Busy::ChangePending | Busy::Transferring | Busy::Room, .. })
                     if waits =>
                 {
                     return true;
@@ -186,6 +194,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         let raft = &self.raft[slot as usize];
         if raft.is_being_removed() {
             progress.started = Some(raft.membership_index());
+        } else if progress.started.is_none() && self.remove_if_left_behind(slot) {
+            progress.started = Some(LogIndex(0));
         } else if progress.started.is_none() {
             self.check_may_start(slot)?;
             progress.started = Some(self.declare(slot, Some(Intent::Remove))?);
@@ -224,7 +234,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             let (index, committed) =
                 retired_by.map_or(raft.committed_membership(), |(index, known)| (*index, known));
             if index >= started && !is_under_way(committed) {
-                return if has_arrived(committed) { Ok(true) } else { Err(Error::MoveSuperseded) };
+                return has_arrived(committed)
+                    .then_some(true)
+                    .ok_or(progress.refusal.unwrap_or(Error::MoveSuperseded));
             }
             if is_under_way(raft.membership()) && is_in_contact(raft.leader()) && unreachable.is_none() {
                 progress.stalls_at = self.after_elections(STALL_ELECTIONS);
@@ -241,15 +253,33 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if let Some(node) = unreachable {
             return Err(Error::NodeUnreachable { node });
         }
+        if self.may_host(slot, &added)? {
+            progress.started = Some(self.declare(slot, intent)?);
+        }
+        Ok(false)
+    }
+
+    /// Whether `nodes` can take replicas of a group. False while answers are missing.
+    fn may_host(&mut self, slot: u32, nodes: &[NodeId]) -> Result<bool, Error> {
         if let Some(origin) = self.parts.groups.table().origin(slot).cloned() {
-            let findings = self.inquire(group, &added, None);
+            let group = self.parts.groups.id(slot);
+            let findings = self.inquire(group, nodes, None);
             findings.check(group, |other| *other == origin).and(findings.check_able())?;
             if findings.is_incomplete {
                 return Ok(false);
             }
         }
-        progress.started = Some(self.declare(slot, intent)?);
-        Ok(false)
+        self.secure_room(slot, nodes, false)
+    }
+
+    /// Tells the requests for a move to `voters` why it ends.
+    pub(super) fn on_move_called_off(&mut self, slot: u32, voters: &[NodeId], why: Error) {
+        let group = self.parts.groups.id(slot);
+        for pending in self.dynamic.operations.iter_mut().filter(|pending| pending.group == group) {
+            if matches!(&pending.operation, GroupOperation::Move { voters: wanted } if wanted == voters) {
+                pending.progress.refusal = Some(why);
+            }
+        }
     }
 
     fn poll_split(
@@ -306,6 +336,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if !is_applied {
             // The state machine must judge the argument after all earlier splits.
             return Err(busy(Busy::ChangePending));
+        }
+        if !self.secure_room(slot, &voters, true)? {
+            return Ok(false);
         }
         let Some(is_accepted) = self.accepts_split(slot, argument) else { return Ok(false) };
         if !is_accepted {

@@ -15,8 +15,9 @@ use crate::wire::groups::{GroupMessage, GroupOrigin, Share};
 impl<D: Disk, M: StateMachine> Core<D, M> {
     #[cold]
     pub(in crate::core) fn on_group_message(&mut self, at: usize, bytes: &[u8]) {
-        let is_allowed = |(group, _): &(GroupId, GroupMessage)| {
-            self.level >= LEVEL_WITH_GROUPS && self.dynamic.registry.is_dynamic(*group)
+        let is_allowed = |(group, message): &(GroupId, GroupMessage)| {
+            matches!(message, GroupMessage::AskRoom(_) | GroupMessage::Room(_))
+                || (self.level >= LEVEL_WITH_GROUPS && self.dynamic.registry.is_dynamic(*group))
         };
         let Some((group, message)) = GroupMessage::decode(bytes).filter(is_allowed) else {
             self.parts.counters.ignored += 1;
@@ -37,6 +38,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             (GroupMessage::Create(origin), _) => self.send_report(at, group, Some(&origin)),
             (GroupMessage::Discard(origin), _) => self.discard_unborn(group, &origin),
             (GroupMessage::Report(status), _) => self.on_report(at, group, status),
+            (GroupMessage::AskRoom(request), _) => self.send_room_answer(at, group, request),
+            (GroupMessage::Room(answer), _) => self.on_room_answer(at, group, answer),
         }
     }
 

@@ -93,7 +93,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// Whether a group without a parent belongs on this core.
-    fn is_home(&self, root: GroupId) -> bool {
+    pub(super) fn is_home(&self, root: GroupId) -> bool {
         match self.dynamic.registry.is_dynamic(root) {
             true => self.dynamic.registry.home(root) == self.id,
             false => self.parts.groups.slot_of(root).is_some(),

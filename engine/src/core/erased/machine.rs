@@ -149,6 +149,10 @@ impl StateMachine for ErasedMachine {
     fn finish_load(&mut self, slot: u32, loading: Opaque) -> Result<(), BadSnapshot> {
         self.0.finish_load(slot, loading)
     }
+
+    fn split_in_memory(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Opaque> {
+        self.0.split_in_memory(slot, child, argument)
+    }
 }
 
 #[deny(clippy::missing_trait_methods)]
@@ -180,5 +184,9 @@ impl<M: StateMachine> StateMachine for Boxing<M> {
 
     fn finish_load(&mut self, slot: u32, loading: Opaque) -> Result<(), BadSnapshot> {
         self.0.finish_load(slot, *loading.downcast().expect(SAME_MACHINE))
+    }
+
+    fn split_in_memory(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<Opaque> {
+        Some(Box::new(self.0.split_in_memory(slot, child, argument)?))
     }
 }

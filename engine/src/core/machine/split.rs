@@ -1,11 +1,14 @@
 //! Applying a split, and the entries after it. A running core and recovery do this in the same way.
 
+use std::any::Any;
+
 use logdrive_shard::{GroupId, Intent, LogIndex, Membership, Moment, SessionEntry, SessionOp, Term};
 
 use super::sessions::Sessions;
 use crate::api::StateMachine;
 use crate::mutant;
 use crate::panics::contained;
+use crate::snapshot::SnapshotId;
 use crate::wire::EntryKind;
 
 /// The term of a child's first snapshot. All its leaders have higher terms.
@@ -17,11 +20,36 @@ pub(crate) struct Seed {
     /// The parent's entry that made the split. The child's log begins after it, because the sessions refer to earlier indexes.
     pub(crate) index: LogIndex,
     pub(crate) membership: Membership,
-    pub(crate) state: Vec<u8>,
+    pub(crate) state: SeedState,
     pub(crate) sessions: Vec<u8>,
+    /// The size of the parent before the cut.
+    pub(crate) parent_bytes: u64,
     /// The earliest time for the next attempt to write it.
     pub(crate) retry_at: Moment,
     pub(crate) attempts: u32,
+    /// Until then, it may wait for the parent's snapshot.
+    pub(crate) yields_until: Moment,
+    /// Its durable file, while the child's log has no room to begin.
+    pub(crate) written: Option<SnapshotId>,
+}
+
+/// Where the state of a seed is.
+#[derive(Debug)]
+pub(crate) enum SeedState {
+    /// From [`StateMachine::split`].
+    Bytes(Vec<u8>),
+    /// From [`StateMachine::split_in_memory`].
+    Built(Box<dyn Any>),
+    /// The state machine has it in the slot of this life of the child.
+    Placed { child: GroupId, life: u16 },
+    /// Recovery has found that the split has ended.
+    Unneeded,
+}
+
+impl Seed {
+    pub(crate) fn is_placed_in(&self, group: GroupId) -> bool {
+        matches!(self.state, SeedState::Placed { child, .. } if child == group)
+    }
 }
 
 /// Splits a group's state if the configuration at `index` says so. An error stops the group.
@@ -33,8 +61,15 @@ pub(crate) fn apply_split<M: StateMachine>(
     membership: &Membership,
 ) -> Result<Option<Seed>, String> {
     let Some(Intent::Split { child, argument, .. }) = membership.intent() else { return Ok(None) };
-    let state =
-        machine.split(slot, *child, argument).ok_or_else(|| format!("it cannot split off group {child}"))?;
+    let parent_bytes = machine.state_bytes(slot);
+    let state = match machine.split_in_memory(slot, *child, argument) {
+        Some(loading) => SeedState::Built(Box::new(loading)),
+        None => SeedState::Bytes(
+            machine
+                .split(slot, *child, argument)
+                .ok_or_else(|| format!("it cannot split off group {child}"))?,
+        ),
+    };
     let sessions = if mutant::SPLIT_DROPS_SESSIONS.on() { Vec::new() } else { sessions.encoded(slot) };
     Ok(Some(Seed {
         index,
@@ -43,6 +78,9 @@ pub(crate) fn apply_split<M: StateMachine>(
         sessions,
         retry_at: Moment(0),
         attempts: 0,
+        parent_bytes,
+        yields_until: Moment(0),
+        written: None,
     }))
 }
 

@@ -47,6 +47,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             );
         };
         self.on_link_down(link);
+        self.schedule_search();
         let at = link.0 as usize;
         self.parts.peers.connect(at, hello.boot, self.parts.now.after(self.config.heartbeat_interval));
         self.send_pulse(at);
@@ -86,6 +87,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if !self.parts.peers.get(at).is_some_and(|link| link.is_up()) {
             return;
         }
+        self.schedule_search();
         let (node, in_contact) = (self.parts.peers[at].node(), self.parts.peers[at].in_contact());
         for slot in self.parts.peers.disconnect(at) {
             if in_contact {

@@ -93,6 +93,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Loads this core's snapshots into a new state machine, and queues the later entries to be applied again.
     pub(in crate::core) fn rebuild_states(&mut self) {
         self.sessions.clear();
+        self.drop_seeds();
         let loaded = self.load_own_snapshots();
         for (slot, loaded) in (0..).zip(loaded) {
             let (at, meta) = (slot as usize, loaded);

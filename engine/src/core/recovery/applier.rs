@@ -9,7 +9,7 @@ use super::leftovers::Leftovers;
 use crate::api::{ApplyEntry, COSTLY_PER_CALL_MAX, Replies, StateMachine};
 use crate::core::machine::crash_marker::{Care, Entries};
 use crate::core::machine::sessions::Sessions;
-use crate::core::machine::split::{Seed, apply_split, moved_to};
+use crate::core::machine::split::{Seed, SeedState, apply_split, moved_to};
 use crate::core::machine::suspects::Suspects;
 use crate::panics::contained;
 use crate::wire::EntryKind;
@@ -36,7 +36,7 @@ pub(super) struct Applier<M> {
     /// Whether panics are caught. After one, nothing more is applied, and `panicked` has its message.
     contains: bool,
     pub(super) panicked: Option<String>,
-    /// The seeds of unfinished splits, by the slot of the parent.
+    /// The seeds of the latest splits, by the slot of the parent.
     pub(super) seeds: BTreeMap<u32, Seed>,
     pub(super) leftovers: Leftovers,
     pub(super) suspects: Suspects,
@@ -126,7 +126,7 @@ impl<M: StateMachine> Applier<M> {
 
     fn apply_config(&mut self, ids: &[GroupId], slot: u32, index: LogIndex, bytes: &[u8]) {
         // Any configuration after a split finishes it.
-        self.seeds.remove(&slot);
+        self.seeds.entry(slot).and_modify(|seed| seed.state = SeedState::Unneeded);
         let Ok(membership) = Membership::decode(bytes) else { return self.leftovers.forget(slot) };
         self.leftovers.on_configuration(slot, ids[slot as usize], index, &membership);
         if membership.intent().is_none() {

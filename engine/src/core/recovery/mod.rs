@@ -52,7 +52,7 @@ pub(super) struct Recovered<D: Disk, M> {
     pub(super) applied: u64,
     /// The state machine panicked, and `machine` is an empty replacement.
     pub(super) has_panicked: bool,
-    /// The seeds of unfinished splits, by the slot of the parent.
+    /// The seeds of the latest splits, by the slot of the parent.
     pub(super) seeds: BTreeMap<u32, Seed>,
     /// Splits that were called off, and whose children may still have replicas.
     pub(super) cancelled: Vec<Reservation>,

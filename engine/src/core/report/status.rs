@@ -183,7 +183,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// This node and those that were heard recently. A live leader is among them; a group keeps naming a dead one until it notices.
-    pub(super) fn heard_nodes(&self) -> Vec<NodeId> {
+    pub(in crate::core) fn heard_nodes(&self) -> Vec<NodeId> {
         let heard = self.parts.peers.iter().filter(|link| link.is_heard(self.parts.now));
         std::iter::once(self.parts.me).chain(heard.map(|link| link.node())).collect()
     }

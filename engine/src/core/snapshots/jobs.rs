@@ -46,8 +46,6 @@ pub(super) struct Origin {
     pub(super) generation: Generation,
     pub(super) from: NodeId,
     pub(super) leader_term: Term,
-    /// No node sent it: it comes from a split on this core.
-    pub(super) is_seed: bool,
 }
 
 /// A file that is being received.
@@ -68,6 +66,8 @@ pub(super) struct Install<L> {
     pub(super) rest: Vec<u8>,
     pub(super) from: usize,
     pub(super) is_stuck: bool,
+    /// The bytes of state that were read from the file.
+    pub(super) loaded_bytes: u64,
     /// The whole file was loaded without error.
     pub(super) is_built: bool,
     /// When to retry after the log had no room.

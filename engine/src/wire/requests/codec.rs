@@ -108,6 +108,7 @@ variants!(Error {
     28 NoSuchNode { node },
     29 NodeUnreachable { node },
     30 NodeRefusesGroups { node },
+    50 NoRoomForGroup { node, shortage, needed, free },
     31 Unsupported { method },
     32 BadSplit,
     33 MoveSuperseded,
@@ -142,6 +143,7 @@ variants!(Busy {
     12 Moving,
     13 Splitting,
     14 Removing,
+    30 Room,
     15 ApplyQueue,
 } else |_| Busy::Queue);
 

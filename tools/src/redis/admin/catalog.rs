@@ -16,6 +16,8 @@ pub(crate) enum CatalogRequest {
     Submit(Box<Command>),
     /// `CATALOG WITHOUT json`: nodes that the first catalog need not wait for.
     Without(Vec<u32>),
+    /// `CATALOG DISCARD group`: removes a replica that its group has left behind.
+    Discard(u64),
     /// `CATALOG REBUILD [FORCE]`
     Rebuild { force: bool },
 }
@@ -31,9 +33,11 @@ pub(super) fn parse(sub: &[u8], arguments: Arguments<'_>) -> Result<CatalogReque
         (b"submit", 4) => serde_json::from_slice(arguments.get(3))
             .map(|request| CatalogRequest::Submit(Command::Request(request).into())),
         (b"without", 4) => serde_json::from_slice(arguments.get(3)).map(CatalogRequest::Without),
+        (b"discard", 4) => serde_json::from_slice(arguments.get(3)).map(CatalogRequest::Discard),
         _ => {
             return Err(
-                "ERR use CATALOG SHOW | SUBMIT json | STOP | WITHOUT json | REBUILD [FORCE]".to_owned()
+                "ERR use CATALOG SHOW | SUBMIT json | STOP | WITHOUT json | DISCARD group | REBUILD [FORCE]"
+                    .to_owned(),
             );
         }
     };
@@ -61,6 +65,10 @@ pub(super) async fn perform(
             service.excuse(nodes);
             Ok(json(&object!({ "node": client.node().0 })))
         }
+        CatalogRequest::Discard(group) => service
+            .discard(client, logdrive::GroupId(group))
+            .await
+            .map(|()| json(&object!({ "node": client.node().0 }))),
         CatalogRequest::Rebuild { force: false } if !hears_majority(client) => {
             return Err(refuse(
                 "MINORITY",

@@ -57,6 +57,10 @@ impl StateMachine for Machine {
         self.kv.split(slot, child, argument)
     }
 
+    fn split_in_memory(&mut self, slot: u32, child: GroupId, argument: &[u8]) -> Option<KvLoading> {
+        self.kv.split_in_memory(slot, child, argument)
+    }
+
     fn entry_moved(&self, slot: u32, payload: &[u8]) -> Option<GroupId> {
         self.kv.entry_moved(slot, payload)
     }

@@ -74,7 +74,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return Err(BeginError::LogFull);
         }
         let generation = self.parts.log.generation(slot.0);
-        let origin = Origin { slot: slot.0, generation, from, leader_term, is_seed: false };
+        let origin = Origin { slot: slot.0, generation, from, leader_term };
         self.snapshots.more = true;
         let write = match self.snapshots.store.begin_receive(header, generation.number()) {
             Ok(write) => write,
@@ -123,7 +123,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return;
         }
         let Some(header) = self.snapshots.store.header(snapshot).cloned() else { return };
-        let is_needed = origin.is_seed || self.is_useful(origin.slot, origin.leader_term, header.index);
+        let is_needed = self.is_useful(origin.slot, origin.leader_term, header.index);
         if self.parts.log.generation(origin.slot).life != origin.generation.life || !is_needed {
             self.snapshots.store.remove(snapshot);
             return;
@@ -145,6 +145,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
                     rest: Vec::new(),
                     from: 0,
                     is_stuck: false,
+                    loaded_bytes: 0,
                     is_built: false,
                     not_before: Moment(0),
                 });
@@ -156,11 +157,20 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     /// Builds the next part of a state.
     pub(super) fn load_step(&mut self, at: usize, bytes_max: usize) -> SliceProgress {
         self.snapshots.more = true;
-        let install = &mut self.snapshots.installs[at];
+        let install = &self.snapshots.installs[at];
         if install.is_built {
             self.finish_install(at);
             return SliceProgress::Over;
         }
+        if install.from == install.rest.len() && !self.may_load_beside(at) {
+            return SliceProgress::Over;
+        }
+        self.load_next(at, bytes_max)
+    }
+
+    /// Passes bytes to the state machine, or reads more.
+    pub(super) fn load_next(&mut self, at: usize, bytes_max: usize) -> SliceProgress {
+        let install = &mut self.snapshots.installs[at];
         if install.from < install.rest.len() {
             let end = install.rest.len().min(install.from + bytes_max);
             let bytes = end - install.from;
@@ -173,7 +183,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return SliceProgress::Done(bytes as u64);
         }
         match self.snapshots.store.read_part(install.read) {
-            Ok(Some(ReadPart::State(bytes))) => (install.rest, install.from) = (bytes, 0),
+            Ok(Some(ReadPart::State(bytes))) => {
+                install.loaded_bytes += bytes.len() as u64;
+                (install.rest, install.from) = (bytes, 0);
+            }
             Ok(Some(ReadPart::Sessions(bytes))) => match decode_sessions(&bytes) {
                 Ok(sessions) => install.sessions = sessions,
                 Err(error) => {
@@ -192,8 +205,8 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// The state is built: the group decides, and everything is moved in this turn.
-    fn finish_install(&mut self, at: usize) {
-        let Origin { slot, generation, from, leader_term, is_seed } = self.snapshots.installs[at].origin;
+    pub(super) fn finish_install(&mut self, at: usize) {
+        let Origin { slot, generation, from, leader_term } = self.snapshots.installs[at].origin;
         let of = slot as usize;
         if !self.can_move_log(slot) {
             self.snapshots.installs[at].not_before = self.parts.now.after(COMPACTION_RETRY);
@@ -224,19 +237,12 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             return self.resume_postponed_snapshot(slot);
         }
         let last = self.raft[of].last_index();
-        if is_seed && last > LogIndex(0) {
-            self.snapshots.store.remove(header.id);
-            return;
-        }
-        let installs = is_seed || self.would_install(slot, from, leader_term, &meta);
+        let installs = self.would_install(slot, from, leader_term, &meta);
         if installs && let Err(error) = self.machine.finish_load(slot, loading) {
             return self.refuse_install((slot, from, leader_term), header.id, &error.to_string());
         }
 
-        let decision = self.step(slot, |group, env| match is_seed {
-            true => group.seed(env, &meta),
-            false => group.on_snapshot(env, from, leader_term, &meta),
-        });
+        let decision = self.step(slot, |group, env| group.on_snapshot(env, from, leader_term, &meta));
         assert_eq!(decision.installs(), installs, "slot {slot}: the group decides as its copy did");
         if installs {
             self.move_log(slot, meta.index, last, decision);
@@ -255,13 +261,13 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         self.end_step(slot);
     }
 
-    fn can_move_log(&mut self, slot: u32) -> bool {
+    pub(super) fn can_move_log(&mut self, slot: u32) -> bool {
         self.parts.log.has_room_to_install(slot)
             && self.parts.log.generation(slot).next_log().is_some()
             && !self.parts.groups[slot].flags.has(SlotFlags::UNWRITTEN)
     }
 
-    /// Starts an empty log after a state that a machine on disk holds durably. Returns false if that has to wait.
+    /// Starts an empty log after a state that is durable: a seed, or a fork in a store. Returns false if that has to wait.
     pub(in crate::core) fn seed_log(&mut self, slot: u32, base: &logdrive_shard::SnapshotMeta) -> bool {
         if !self.can_move_log(slot) || self.raft[slot as usize].last_index() > LogIndex(0) {
             return false;
@@ -285,7 +291,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// Asks a copy of the group what it will decide, because nothing may fail after the real decision.
-    fn would_install(
+    pub(super) fn would_install(
         &self,
         slot: u32,
         from: NodeId,
@@ -345,7 +351,7 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
     }
 
     /// Ends an installation whose contents cannot be loaded.
-    fn reject_install(&mut self, at: usize, why: &str) {
+    pub(super) fn reject_install(&mut self, at: usize, why: &str) {
         let install = self.end_install(at);
         let Origin { slot, from, leader_term, .. } = install.origin;
         self.refuse_install((slot, from, leader_term), install.header.id, why);

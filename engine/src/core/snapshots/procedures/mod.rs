@@ -8,6 +8,7 @@
 //! | `slices` | dividing the work on a file into slices |
 //! | `writing` | from the frozen state to the durable file; log compaction |
 //! | `install` | replacing a group's log and state with a received file |
+//! | `load_room` | the same on a node that is short of room |
 //! | `seed` | the first snapshot of a split's child |
 //! | `transfer` | the transfer protocol, and what both ends share |
 //! | `send`, `send_queue` | the leader's end, and the members that wait for their turn |
@@ -21,6 +22,7 @@ mod disk_space;
 mod export;
 pub(crate) mod install;
 mod lifecycle;
+mod load_room;
 mod receive;
 mod relay;
 mod repair_and_refusal;

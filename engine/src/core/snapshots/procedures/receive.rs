@@ -47,6 +47,9 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
         if self.is_seeding(slot) || self.is_store_busy(slot) {
             return self.answer_stray(link, slot, offer, SnapshotVerdict::Busy);
         }
+        if self.refuses_for_room(slot, &header) {
+            return self.answer_stray(link, slot, offer, SnapshotVerdict::NoRoom);
+        }
         let group = &self.raft[slot as usize];
         let leader = if offer.is_on_behalf() { group.leader() } else { from };
         if offer.is_on_behalf() && (group.term() != offer.term || !leader.is_some() || leader == from) {

@@ -73,7 +73,10 @@ impl<D: Disk, M: StateMachine> Core<D, M> {
             None => snapshots.writings[at].wants_slice(),
             Some(at) => snapshots.installs[at].wants_slice(self.parts.now),
         });
-        let Some(at) = ready else { return SliceProgress::Over };
+        // The child of a split serves nothing until its seed is written.
+        let seed =
+            snapshots.writings.iter().position(|writing| writing.wants_slice() && self.is_seed(writing));
+        let Some(at) = seed.or(ready) else { return SliceProgress::Over };
         self.snapshots.slices.turn = at;
         let mut left = u64::from(self.parts.settings.snapshots.slice_bytes.max(1));
         if self.parts.log.strikes(TINY_SLICE) {
